@@ -56,8 +56,7 @@ def with_base(path: Path, server: str, *, keys: int = 300) -> Path:
     """Make a folder whose base holds keys, and return the base."""
     damaged.folder(path, server, b"")
     with start_server(path, "--appendonly", "yes", server=server) as life:
-        for number in range(keys):
-            life.call("SET", f"key{number}", f"value {number} " * 9)
+        life.call_all(("SET", f"key{number}", f"value {number} " * 9) for number in range(keys))
         rewrite(life)
         life.call("SET", "since", "1")
         life.kill()

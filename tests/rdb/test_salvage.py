@@ -6,16 +6,27 @@ from collections import Counter
 import pytest
 
 from sturdis.rdb import checksum, writer
+from sturdis.rdb.records import STRING, read
 from sturdis.rdb.salvage import salvage
 from tests.integration.running import SERVERS
+from tests.integration.servers import start_server
 from tests.rdb import bases
-from tests.rdb.damaging import KINDS, PAGE, dice, records, untrue
+from tests.rdb.damaging import KINDS, PAGE, SECTOR, dice, records, untrue
 from tests.rdb.test_checksum import COMMANDS, ONE
 
 CASES = 12
 
 EXPIRY_BYTES = 9
 """With its opcode, before the type of a key."""
+
+HASH_LISTPACK, ZSET_LISTPACK = 16, 17
+
+
+def _moved(data: bytes, by: int) -> bytes:
+    """Return an RDB whose records stand so many bytes further into their sectors."""
+    name = b"\xfa\6filler"
+    size = (by - len(name) - 2) % SECTOR
+    return data[:9] + name + (1 << 14 | size).to_bytes(2) + bytes(size) + data[9:]
 
 
 @pytest.mark.parametrize("server", SERVERS)
@@ -84,6 +95,76 @@ def test_a_job_with_damaged_text_is_lost_rather_than_changed(server):
     truth, found = records(data), records(damaged)
     assert found.items() < truth.items()
     assert len(found) == len(truth) - 1
+
+
+@pytest.mark.parametrize("server", ONE)
+def test_a_type_that_may_be_the_last_byte_of_a_damaged_sector_is_not_trusted(server):
+    data = bases.write(server).jobs
+    scores = next(at for at, text in records(data).values() if text[0] == ZSET_LISTPACK)
+    moved = _moved(data, SECTOR - 1 - scores % SECTOR)
+    end = scores + len(moved) - len(data) + 1
+    sector = dice(end).randbytes(SECTOR - 1) + bytes([HASH_LISTPACK])
+    assert not untrue(records(moved[: end - SECTOR] + sector + moved[end:]), records(moved))
+
+
+@pytest.mark.parametrize("server", ONE)
+def test_a_string_that_swallows_the_keys_behind_a_gap_gives_them_back(server):
+    data = bases.write(server).jobs
+    truth = records(data)
+    places = sorted(at for at, _text in truth.values())
+    for index in range(2, len(places) // 2, 5):
+        swallowed = places[index]
+        behind = next(at for at in places if at > swallowed + PAGE)
+        length = (1 << 14 | (behind - swallowed)).to_bytes(2)
+        start = swallowed - len(b"\0\1k" + length)
+        damaged = data[: start - 9] + b"\xff" * 9 + b"\0\1k" + length + data[swallowed:]
+        found = records(damaged)
+        assert not untrue(found, truth)
+        # the type of the next key may be damaged, and strings behind it may be fields of a hash
+        certain = next(at for at in places[index + 1 :] if read(data, at).kind != STRING)
+        assert found.keys() >= {place for place, (at, _text) in truth.items() if at >= certain}
+
+
+NAMES = {
+    "numbers": "1{:06}",
+    "names that repeat themselves": "acme-webshop-production:acme-webshop-production-mails:{}",
+}
+
+
+@pytest.mark.parametrize("server", ONE)
+@pytest.mark.parametrize("kind", [*NAMES, "bitmaps"])
+def test_reading_resumes_whatever_the_keys_and_values_are(server, kind, tmp_path):
+    compressed = "no" if kind == "bitmaps" else "yes"
+    with start_server(tmp_path, "--rdbcompression", compressed, server=server) as one:
+        for number in range(600):
+            if kind == "bitmaps":
+                one.call("SETBIT", f"seen:{number}", 20_000, 1)
+            else:
+                one.call("SET", NAMES[kind].format(number), "some text")
+        one.call("SAVE")
+    data = (tmp_path / "dump.rdb").read_bytes()
+    at = 10 * SECTOR
+    found = salvage(data[:at] + bytes(SECTOR) + data[at + SECTOR :])
+    assert found.kept.total() > 540
+
+
+@pytest.mark.parametrize("server", ONE)
+def test_an_rdb_in_a_damaged_value_gives_no_keys(server, tmp_path):
+    with start_server(tmp_path, "--rdbcompression", "no", server=server) as one:
+        for number in range(300):
+            one.call("SET", f"inner:{number}", dice(number).randbytes(40))
+        one.call("SAVE")
+        inner = (tmp_path / "dump.rdb").read_bytes()
+        one.call("FLUSHALL")
+        one.call("SET", "backup", inner)
+        for number in range(300):
+            one.call("SET", f"outer:{number}", "text")
+        one.call("SAVE")
+    data = (tmp_path / "dump.rdb").read_bytes()
+    at = (data.index(b"inner:") // SECTOR + 4) * SECTOR
+    found = records(data[:at] + bytes(SECTOR) + data[at + SECTOR :])
+    assert all(key.startswith(b"outer:") for _database, key in found)
+    assert len(found) > 290
 
 
 @pytest.mark.parametrize("server", ONE)

@@ -218,13 +218,17 @@ def conversion(folder: str, data: StoredData) -> str:
 
 
 def newer_beside(found: FolderSurvey) -> str:
-    """Return that other data is newer than the append-only file; empty: there is none.
+    """Return that other data is newer than the append-only file, or led by a manifest of its own.
 
-    Servers that keep both write a snapshot when they end: it says the same then.
+    Servers that keep both write a snapshot when they end: it says the same then. Empty: neither.
     """
     newest = found.newest
-    if newest is None or newest.name == USUAL or found.find(USUAL) is None:
+    if newest is None or found.find(USUAL) is None:
         return ""
+    if newest.name == USUAL:
+        others = (item.name for item in found.data if item.is_led and item.name != USUAL)
+        other = next(others, "")
+        return other and f"{other} leads other data, of a server with another appendfilename"
     return (
         f"{newest.name} is newer than {FOLDER}: it is the same if the last server on the folder "
         "kept both; if that ran with appendonly no, it holds what was written since"

@@ -81,6 +81,27 @@ def read_manifest(path: str, text: bytes) -> Manifest:
         ) from error
 
 
+def refuse_other_name(folder: str, names: Iterable[str], do: str) -> None:
+    """Stop where the server's `appendfilename` is its own: it would not read a new manifest.
+
+    Args:
+        folder: With the append-only file.
+        names: What is in it.
+        do: What helps, with {} for the command that gives the manifest its usual name.
+
+    Raises:
+        DataError: `data.manifest`.
+    """
+    for name in sorted(names):
+        if name.endswith(".manifest") and not name.startswith("temp-"):
+            raise DataError(
+                "data.manifest",
+                f"the manifest in {folder} is called {name}",
+                why=f"the server that wrote it has another appendfilename than {SINGLE_FILE}",
+                do=do.format(shell_command("mv", f"{folder}/{name}", f"{folder}/{MANIFEST}")),
+            )
+
+
 def missing_manifest(folder: str, names: Collection[str]) -> DataError:
     """Say that files of an append-only file are there and no manifest leads them."""
     return DataError(

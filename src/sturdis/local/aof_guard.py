@@ -92,6 +92,8 @@ def read_manifest(folder: Path, parts: Path) -> Manifest | None:
         return manifest
     names = {name for name in names_in(parts) if not name.startswith("temp-")}
     if not all(_of_an_unfinished_start(parts / name) for name in names):
+        do = "on a copy of the data, made while no server runs:\n{}    then sturdis up"
+        guard.refuse_other_name(str(parts), names, do)
         raise guard.missing_manifest(str(parts), names)
     if folder.is_dir():
         forms.refuse_other_forms(survey(folder))

@@ -5,7 +5,7 @@ still hold bytes that are not its own, or end in some.
 """
 
 import re
-from collections.abc import Iterable
+from collections.abc import Collection
 
 from sturdis.rdb import values
 from sturdis.rdb.records import Data, Record, RecordError
@@ -22,26 +22,46 @@ _ZEROED = 8
 _TEXT = 2
 """Bytes that make a string text. Compressed data may begin with one such byte."""
 
+_JSON = (b"{", b"[", b'"')
+"""What makes one byte of text enough: jobs are JSON."""
+
+_JOB = frozenset({b"data", b"opts", b"timestamp"})
+"""Fields of a job, whose others are text, too."""
+
 
 def holds_zeros(data: Data, record: Record) -> bool:
-    """Return whether a record holds a sector of zeros.
+    """Return whether a record holds sectors of zeros that begin and end where those of the file do.
 
-    Servers compress strings: no value has 512 zeros in a row, unless `rdbcompression` is off.
+    Servers compress strings: no value has 512 zeros in a row, unless `rdbcompression` is off. Then
+    bitmaps have many, but anywhere.
     """
-    long = record.end - record.start >= SECTOR
-    return long and data.find(bytes(SECTOR), record.start, record.end) >= 0
+    at = record.start
+    while at < record.end and (start := data.find(bytes(SECTOR), at, record.end)) >= 0:
+        found = _NOT_ZERO.search(data, start, record.end)
+        at = found.start() if found else record.end
+        if -start % SECTOR <= _ZEROED and (found is None or at % SECTOR <= _ZEROED):
+            return True
+    return False
 
 
-def is_suspect(key: bytes, elements: Iterable[bytes]) -> bool:
+_NOT_ZERO = re.compile(rb"[^\0]")
+
+
+def is_suspect(key: bytes, elements: Collection[bytes]) -> bool:
     """Return whether a key is binary, or an element begins as text and goes on as binary data.
 
     Some applications store such data, but where it is rare it is more likely damaged.
     """
     if first_binary(key) is not None:
         return True
-    text = b"\n".join(elements)
-    binary = first_binary(text)
-    return binary is not None and binary - text.rfind(b"\n", 0, binary) > _TEXT
+    if first_binary(b"\n".join(elements)) is None:  # nearly always, and quick to tell
+        return False
+    text = 0 if _JOB.issubset(elements) else _TEXT
+    return any(
+        (binary := first_binary(element)) is not None
+        and (binary >= text or element.startswith(_JSON))
+        for element in elements
+    )
 
 
 def may_reach_into(data: Data, record: Record, error: RecordError) -> bool:

@@ -33,12 +33,16 @@ _INTEGERS = {0xC0: 1, 0xC1: 2, 0xC2: 4}
 class RecordError(ValueError):
     """The bytes at an offset are not a record that can be read."""
 
-    def __init__(self, start: int, why: str, key: bytes | None = None) -> None:
+    def __init__(
+        self, start: int, why: str, key: bytes | None = None, end: int | None = None
+    ) -> None:
         super().__init__(f"byte {start}: {why}")
         self.start = start
         self.why = why
         self.key = key
         """None where the damage is before or in it."""
+        self.end = end
+        """Where the next record stands if only the value is damaged; None: not known."""
 
 
 class UnknownTypeError(RecordError):

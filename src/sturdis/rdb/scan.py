@@ -38,7 +38,7 @@ def scan(data: Data) -> Iterator[Record | Gap]:
             record = _read_valid(data, at)
             suspects += record.suspect
             if record.suspect and suspects <= _SEARCHED:
-                _search(data, record)
+                _require_no_records(data, record)
         except RecordError as error:
             gap = _find_gap(data, list(recent), error)
             yield from (record for record in recent if record.start < gap.start)
@@ -61,15 +61,20 @@ _SEARCHED = 100
 """Suspect records that are searched for others. If there are more, they are what is stored."""
 
 
-def _search(data: Data, suspect: Record) -> None:
-    """Search a value for records, which a damaged length makes part of it.
+def _require_no_records(data: Data, suspect: Record) -> None:
+    if _holds_records(data, suspect):
+        raise RecordError(suspect.start, "other keys stand in its value", suspect.key)
 
-    Raises:
-        RecordError: There are some.
-    """
-    for beginning in _BEGINNING.finditer(data, suspect.value, suspect.end):
-        if _records_follow(data, beginning.start()):
-            raise RecordError(suspect.start, "other keys stand in its value", suspect.key)
+
+def _holds_records(data: Data, record: Record) -> bool:
+    """Return whether other records stand in a key or value, made part of it by a damaged length."""
+    starts = (one.start() for one in _BEGINNING.finditer(data, record.start + 1, record.end))
+    return any(
+        _records_follow(data, start)
+        # the last field of a hash can look like a string, and has real records behind it
+        and records.read(data, start).end < record.end
+        for start in starts
+    )
 
 
 def _read_valid(data: Data, at: int) -> Record:
@@ -82,7 +87,8 @@ def _read_valid(data: Data, at: int) -> Record:
     if record.key is not None:
         elements = values.validate(data, record)
         if damage.holds_zeros(data, record):
-            raise RecordError(at, "the value holds a sector of zeros", record.key)
+            end = record.end if record.kind == records.STRING else None
+            raise RecordError(at, "the value holds a sector of zeros", record.key, end)
         if damage.is_suspect(record.key, elements):
             return record._replace(suspect=True)
     elif record.kind == records.EOF and not checksum.is_end(data, record.end):
@@ -99,22 +105,29 @@ def _find_gap(data: Data, recent: list[Record], error: RecordError) -> Gap:
     start = recent[intact].start if intact < len(recent) else error.start
     keys = (*(record.key for record in recent[intact:]), error.key)
     readable = tuple(key for key in keys if key and damage.first_binary(key) is None)
+    if error.end is not None and _records_follow(data, error.end):
+        return Gap(start, error.end, readable, error.why)  # the value may hold an RDB itself
     return Gap(start, _resume(data, start + 1), readable, error.why)
 
 
 _BEGINNING = re.compile(
-    rb"(?=[\x00\x02\x04\x05\x07\x0a-\x19](?:[\x01-\x3f]|[\x40-\x43].)[ -~\x80-\xff]"
+    rb"(?=[\x00\x02\x04\x05\x07\x0a-\x19]"
+    rb"(?:(?:[\x01-\x3f]|[\x40-\x43].)[ -~\x80-\xff]|[\xc0-\xc2]|\xc3[\x01-\x43])"
     rb"|\xfc.{5}\x01\x00\x00[\x00-\x19\xf8\xf9]"
     rb"|\xfe.{1,5}\xfb)",
     re.DOTALL,
 )
 """Where reading may resume: a type and a key, an expiry from 2004 to 2039, or SELECTDB.
 
-Types that Redis 4 and later do not write do not count.
+Keys that are numbers are stored as such, and long ones that repeat themselves are compressed. Types
+that Redis 4 and later do not write do not count.
 """
 
 _TORN_EXPIRY = b"\x01\x00\x00"
 """The end of an expiry whose beginning is damaged. Its key would never expire."""
+
+_FIELDS_LIKE_KEYS = 2
+"""So many fields at the end of a damaged hash can look like strings, up to the next record."""
 
 _IN_A_ROW = 5
 """Keys that must be readable in a row before reading resumes."""
@@ -125,11 +138,33 @@ def _resume(data: Data, at: int) -> int:
     for beginning in _BEGINNING.finditer(data, at):
         start = beginning.start()
         if _records_follow(data, start):
-            if data[start] == records.STRING:
-                # the last field of a damaged hash can look like one, up to the next record
-                start = records.read(data, start).end
-            return records.read(data, start).end if _lacks_expiry(data, start) else start
+            doubtful = _doubtful(data, start)
+            resumed = doubtful[-1].end if doubtful else start
+            passed = (*doubtful, records.read(data, resumed))
+            still_follow = not doubtful or _records_follow(data, resumed)
+            if still_follow and not any(_holds_records(data, one) for one in passed):
+                return resumed
     return next((end for end in checksum.possible_ends(data) if at <= end < len(data)), len(data))
+
+
+def _doubtful(data: Data, start: int) -> list[Record]:
+    """Return the first records behind damage that may be made of its bytes."""
+    found = []
+    if _may_be_torn(data, start):
+        found.append(records.read(data, start))
+        start = found[-1].end
+    for _field in range(_FIELDS_LIKE_KEYS):
+        if data[start] == records.STRING:
+            found.append(records.read(data, start))
+            start = found[-1].end
+    return [*found, records.read(data, start)] if _lacks_expiry(data, start) else found
+
+
+def _may_be_torn(data: Data, at: int) -> bool:
+    """Return whether a record's type and expiry may belong to a damaged sector that ends there."""
+    record = records.read(data, at)
+    sector_end = at - at % damage.SECTOR + damage.SECTOR
+    return record.key is not None and sector_end <= record.value - len(record.key)
 
 
 def _lacks_expiry(data: Data, at: int) -> bool:

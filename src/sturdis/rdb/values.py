@@ -18,6 +18,10 @@ _PACKED_HASH_WITH_TTLS = 25
 _QUICKLIST, _PLAIN_NODE = 18, 1
 _STREAMS = (15, 19, 21)
 
+_MODULES = (6, 7)
+_MAY_BE_EMPTY = (*_STREAMS, *_MODULES)
+"""Types that a server keeps without an element; others are deleted when they are empty."""
+
 _UNIQUE = {
     **dict.fromkeys((records.SET, 3, records.SORTED_SET, 11, 12, 17, 20), 1),
     **dict.fromkeys((records.HASH, 13, 16, 25), 2),
@@ -89,6 +93,8 @@ def validate(data: Data, record: Record) -> list[bytes]:
             pass
     except (IndexError, ValueError) as error:
         raise RecordError(record.start, str(error), record.key) from None
+    if not compared and record.kind not in _MAY_BE_EMPTY:
+        raise RecordError(record.start, "it has no element", record.key)
     step = _UNIQUE.get(record.kind)
     if step is not None:
         unique = compared[::step]

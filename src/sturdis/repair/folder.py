@@ -20,7 +20,7 @@ from sturdis import servers
 from sturdis.aof import forms, guard
 from sturdis.aof.copying import CopyProgress
 from sturdis.aof.forms import FolderSurvey
-from sturdis.commands import PLAIN, shell_command
+from sturdis.commands import PLAIN
 from sturdis.errors import DataError
 from sturdis.local import data_folder, rights
 from sturdis.local import files as local_files
@@ -66,23 +66,6 @@ def no_append_only_file(path: Path) -> DataError:
         do=PLAIN.sturdis("repair", str(path.parent)) if inside
         else "sturdis repair DATA, with the folder that the server's `dir` names",
     )  # fmt: skip
-
-
-def refuse_other_name(parts: Path) -> None:
-    """Stop where the server's `appendfilename` is its own: it would not read a new manifest.
-
-    Raises:
-        DataError: `data.manifest`.
-    """
-    for name in sorted(names_in(parts)):
-        if name.endswith(".manifest") and not name.startswith("temp-"):
-            ours = shell_command("mv", str(parts / name), str(parts / guard.MANIFEST))
-            raise DataError(
-                "data.manifest",
-                f"the manifest in {parts} is called {name}",
-                why=f"the server that wrote it has another appendfilename than {guard.SINGLE_FILE}",
-                do=f"on a copy: {ours}, sturdis repair, and give the manifest its name back",
-            )
 
 
 def refuse_used_folder(path: Path, *, but: int | None = None) -> None:
@@ -267,7 +250,8 @@ class RepairFolder:
         with unreadable(self.path), rights.of_owner(self.path):
             text = self.manifest()
             if text is None:
-                refuse_other_name(self.parts)
+                do = "on a copy: {}, sturdis repair, and give the manifest its name back"
+                guard.refuse_other_name(str(self.parts), names_in(self.parts), do)
             marker = self.marker()
             half = _superseded(marker, text) if marker else set()
             files = [path for path in self.parts.iterdir() if path.is_file()]

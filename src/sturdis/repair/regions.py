@@ -120,7 +120,8 @@ _PLACE = re.compile(
 _HEAD = re.compile(rb"\*[1-9][0-9]{0,9}\r\n|#[^\n\0]{0,1021}\n")
 _NEXT = re.compile(rb"\$[0-9]{1,9}\r\n|\*[0-9]{1,9}\r\n|#|\Z")
 _MULTI = re.compile(rb"\*1\r\n\$5\r\n(?i:MULTI)\r\n")
-_OF_MULTI = re.compile(rb"\*1\r\n|\$5\r\n|(?i:MULT|ULTI)")
+_OF_MULTI = re.compile(rb"\*1\r\n|\$5\r\n(?i:MULT)|(?i:ULTI)\r\n")
+"""What damage at either end leaves of it."""
 
 
 class GapKind(Enum):

@@ -170,6 +170,14 @@ def test_a_region_that_stands_there_twice_is_kept_once():
     assert GapKind.DUPLICATE in {gap.kind for gap in part(twice).gaps}
 
 
+def test_commands_of_other_clients_between_two_damages_are_kept():
+    units = [command(b"LPUSH", b"celery", b"mail %d" % number) for number in range(1000)]
+    text = b"".join(units)
+    for at in (5 * 512, 40 * 512):
+        text = text[:at] + bytes(512) + text[at + 512 :]
+    assert kept(text).count(b"LPUSH") > 940
+
+
 def test_several_damages_in_one_file_are_all_passed():
     units = [add(number) for number in range(1, 40)]
     text = b"".join(units)
