@@ -161,6 +161,11 @@ def number(fields: Mapping[str, str], name: str) -> int:
     return int(value) if value.isdecimal() else 0
 
 
+def counted_memory(fields: Mapping[str, str]) -> int:
+    """Return the bytes that count towards maxmemory, from the fields of INFO."""
+    return number(fields, "used_memory") - number(fields, "mem_not_counted_for_evict")
+
+
 def fields_expire(fields: Mapping[str, str]) -> bool:
     """Return whether INFO says that single fields of hashes have an expiry."""
     databases = (parts(text) for name, text in fields.items() if name[:2] == "db")

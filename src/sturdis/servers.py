@@ -503,6 +503,9 @@ def vulnerabilities(release: Release) -> tuple[Vulnerability, ...]:
     )
 
 
+DATABASES = 16
+"""How many databases a server has unless it is configured otherwise."""
+
 REDIS_PORT = 6379
 """The standard port (IANA, service redis)."""
 

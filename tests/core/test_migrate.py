@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from sturdis.errors import MigrateError
-from sturdis.migrate.plan import Act, Goal, Pair, Role, Side, Standing, next_step
+from sturdis.migrate.plan import Act, Goal, Pair, Role, Side, Standing, Step, next_step
 from tests.core.moving import NOTE, Server, World
 
 GOALS = (Goal.MOVE, Goal.ABORT)
@@ -186,3 +186,24 @@ def test_the_only_copy_is_never_called_needless(goal):
     full = Standing(Role.PRIMARY, moved)
     with pytest.raises(MigrateError, match="not clear which one has the newest jobs"):
         next_step(goal, Pair(Standing(Role.PRIMARY), full))
+
+
+@pytest.mark.parametrize("goal", [Goal.MOVE, Goal.ABORT])
+@pytest.mark.parametrize("side", Side)
+def test_a_replica_that_no_move_made_stays_one(goal, side):
+    world = World()
+    world.of(side).role = Role.FOLLOWER
+    with pytest.raises(MigrateError, match="already replicates"):
+        next_step(goal, world.look())
+
+
+def test_a_part_of_a_copy_is_not_completed_from_a_server_that_was_written_to_since():
+    copying = replace(NOTE, copying=True)
+    left = Standing(Role.CLOSED, NOTE, is_open=True)
+    assert next_step(Goal.MOVE, Pair(left, Standing(Role.PRIMARY, copying, is_empty=True))) == Step(
+        Act.COPY, Side.TARGET
+    )
+    begun = Pair(left, Standing(Role.PRIMARY, copying))
+    with pytest.raises(MigrateError, match="a part of the keys"):
+        next_step(Goal.MOVE, begun)
+    assert next_step(Goal.ABORT, begun) == Step(Act.PROMOTE, Side.SOURCE)

@@ -47,9 +47,45 @@ def test_who_watches_is_no_client():
         "id=3 addr=10.0.0.3:1 name= flags=S cmd=replconf",
         "id=4 addr=10.0.0.4:1 name=bull:bWFpbHM= flags=b cmd=bzpopmin",
         "id=5 addr=10.0.0.5:1 name= flags=N cmd=evalsha",
+        "id=6 addr=10.0.0.6:1 name= age=700 idle=699 flags=N cmd=info",  # an idle FlowProducer
+        "id=7 addr=10.0.0.7:1 name= age=700 idle=9 flags=N cmd=info",
+        "id=8 addr=10.0.0.8:1 name= age=0 idle=0 flags=N cmd=info",
     )
     found = preflight.clients("\n".join(lines), "sturdis-migrate")
-    assert [client.address for client in found] == ["10.0.0.4:1", "10.0.0.5:1"]
+    assert [client.address for client in found] == ["10.0.0.4:1", "10.0.0.5:1", "10.0.0.6:1"]
+
+
+def keeping(file: str, save: str, fsync: str) -> tuple[Observed, dict[str, str]]:
+    return observed(aof_enabled=file), {"save": save, "appendfsync": fsync}
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "why"),
+    [
+        (keeping("0", "3600 1", "everysec"), keeping("0", "", "everysec"), "keeps nothing"),
+        (keeping("1", "", "always"), keeping("1", "", "everysec"), "appendfsync always"),
+        (keeping("0", "", "everysec"), keeping("0", "", "everysec"), ""),
+        (keeping("0", "3600 1", "always"), keeping("1", "", "everysec"), ""),
+        (keeping("1", "3600 1", "everysec"), keeping("1", "", "always"), ""),
+    ],
+)
+def test_a_target_that_keeps_less_is_refused(before, after, why):
+    (source, here), (target, there) = before, after
+    survey = Survey(source, target, saving=(here, there))
+    if not why:
+        preflight.refuse_unsuited(survey)
+        return
+    with pytest.raises(MigrateError) as refused:
+        preflight.refuse_unsuited(survey)
+    assert why in refused.value.why
+
+
+def test_what_valkey_sends_of_fields_that_expire_only_a_valkey_9_loads():
+    fields = {"valkey_version": "9.1.2", "db0": "keys=1,keys_with_volatile_items=1"}
+    for version, copies in {"redis": "8.0.0", "valkey": "9.0.0"}.items():
+        target = observed(THERE, **{f"{version}_version": copies})
+        assert Survey(observed(THERE, **fields), target).copies == (version == "redis")
+        assert not Survey(observed(THERE, **fields | {"db0": "keys=1"}), target).copies
 
 
 def test_a_server_with_nothing_but_a_note_is_empty():

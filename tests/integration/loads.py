@@ -9,6 +9,7 @@ import pytest
 
 from sturdis.address import Address
 from sturdis.drill import ledger
+from sturdis.drill.events import Event, InDoubt, Rejected
 from sturdis.drill.ledger import Account
 from sturdis.drill.load import log, survey
 from sturdis.drill.load import process as load_process
@@ -46,6 +47,11 @@ def load(
 
 def events_in(folder: Path, kind: type) -> int:
     return sum(isinstance(event, kind) for event in log.read(folder))
+
+
+def unpromised(folder: Path) -> list[Event]:
+    """Give the adds that were refused, or have no answer, with their reasons."""
+    return [event for event in log.read(folder) if isinstance(event, InDoubt | Rejected)]
 
 
 def wait_for_events(folder: Path, kind: type, count: int) -> None:

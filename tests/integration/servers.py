@@ -6,7 +6,7 @@ import socketserver
 import subprocess
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Self
@@ -14,7 +14,7 @@ from typing import Any, Self
 from sturdis.address import Address
 from sturdis.local import binaries, ports
 from sturdis.redis.client import Link
-from sturdis.replies import Reply
+from sturdis.replies import Command, Reply
 
 LOOPBACK = "127.0.0.1"
 POLL_SECONDS = 0.01
@@ -54,8 +54,13 @@ class Server:
 
     def call(self, *words: str | bytes | int) -> Reply:
         """Send one command and give its reply."""
+        (reply,) = self.call_all([words])
+        return reply
+
+    def call_all(self, commands: Iterable[Command]) -> tuple[Reply, ...]:
+        """Send many commands and give their replies, which must be small."""
         with Link(Address(LOOPBACK, self.port), reply_seconds=PATIENCE) as link:
-            return link.call(*words)
+            return link.call_all([*commands])
 
     def info(self, section: str) -> dict[str, str]:
         """Give one section of INFO."""

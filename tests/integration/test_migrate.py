@@ -11,7 +11,7 @@ import pytest
 
 from sturdis.address import Address
 from sturdis.drill.events import Acknowledged, Done
-from sturdis.drill.ledger import Fate, Unpromised
+from sturdis.drill.ledger import Fate
 from sturdis.local import binaries
 from sturdis.migrate import contents, copying, run
 from sturdis.migrate.plan import Goal
@@ -19,7 +19,7 @@ from sturdis.migrate.server import NOTE_KEY
 from sturdis.redis.client import Link
 from sturdis.replies import Reply, text
 from tests import matrix
-from tests.integration.loads import account, drain, events_in, load, wait_for_events
+from tests.integration.loads import account, drain, events_in, load, unpromised, wait_for_events
 from tests.integration.moves import AT_ONCE, GRACE, Service, migrate, moved, two_servers, url
 from tests.integration.running import STURDIS, sturdis
 from tests.integration.servers import LOOPBACK, PATIENCE, Server, start_server, wait_until
@@ -64,8 +64,8 @@ def test_no_job_is_lost_or_done_twice_on_the_way_there_and_back(source, target, 
         jobs.end()
         told = account(service.address, log)
         assert old.info("replication")["role"] == "master"
+    assert not unpromised(log)
     assert told.fates == {Fate.PROCESSED: told.asked}
-    assert told.unpromised == Unpromised(0, 0, 0, 0)
     assert (told.duplicates, told.done_twice) == ({}, 0)
 
 
@@ -230,8 +230,8 @@ def test_clients_that_keep_their_address_are_forwarded(tmp_path):
         jobs.end()
         told = account(Address(LOOPBACK, old.port), log)
         assert old.info("replication")["role"] == "master"
+    assert not unpromised(log)
     assert told.fates == {Fate.PROCESSED: told.asked}
-    assert told.unpromised == Unpromised(0, 0, 0, 0)
 
 
 def forwarding(old: Server, new: Server, output: IO[str]) -> subprocess.Popen[bytes]:

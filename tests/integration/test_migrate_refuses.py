@@ -98,6 +98,15 @@ def test_a_target_without_an_append_only_file(source, target):
         source.call("CONFIG", "SET", "appendonly", "no")
 
 
+@pytest.mark.parametrize("options", [(), ("--abort",)])
+def test_a_replica_that_no_move_made(options, source, target):
+    target.call("REPLICAOF", LOOPBACK, source.port)
+    is_up = ("master_link_status", "up")
+    wait_until(lambda: is_up in target.info("replication").items(), "it replicates")
+    assert "already replicates the source" in migrate(source, target, *options).stderr
+    assert is_up in target.info("replication").items()
+
+
 def test_a_second_move_at_once(source, target):
     with Link(Address(LOOPBACK, target.port)) as first:
         first.call("CLIENT", "SETNAME", CLIENT_NAME)

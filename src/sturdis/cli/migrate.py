@@ -22,6 +22,7 @@ from sturdis.cli.options import (
 from sturdis.cli.output import Output
 from sturdis.cli.progress import Seconds, StageLine
 from sturdis.commands import Commands
+from sturdis.errors import TargetError
 
 if TYPE_CHECKING:
     from sturdis.migrate.plan import Goal
@@ -189,12 +190,15 @@ class _Progress(AbstractContextManager["_Progress"]):
         return True
 
     def __exit__(self, kind: type[BaseException] | None, *_error: object) -> None:
-        """End the line; after Ctrl-C print how to go on, if anything was begun."""
+        """End the line; if anything was begun, say how to go on after Ctrl-C or a lost server."""
         self.line.end()
-        if kind is not KeyboardInterrupt or self.agreed is None:
+        is_cut = kind is not None and issubclass(kind, KeyboardInterrupt | TargetError)
+        if not is_cut or self.agreed is None:
             return
         lines = [f"  {_again(self.agreed, *self._options(self.agreed))}    continues"]
         if self.agreed.goal.value == "move":
+            if self.agreed.survey.copies:
+                lines[0] += f"; if keys were copied already, empty {self.agreed.target} before"
             lines.append(f"  {_again(self.agreed, '--abort')}    takes it back")
         self.output.aside("\n".join(lines))
 
@@ -305,8 +309,9 @@ def _text(moved: "Moved") -> str:
         lines += [
             ("next", _connect(planned)),
             ("then", _again(planned, "--confirm")),
-            ("or back", _again(planned, "--abort")),
         ]
+        if not moved.still_open:  # it may have changed since, so there is no way back to it
+            lines.append(("or back", _again(planned, "--abort")))
     return _lines(*lines)
 
 

@@ -253,6 +253,8 @@ class Handover:
     def _copy(self, side: Side) -> None:
         """Copy all keys and functions from a closed server, and compare the jobs of both."""
         server, closed = self._both(side)
+        if closed.look().is_master:  # clients may have come back to it
+            self._clients.prepare(closed)
         functions.copy(closed.link, server.link)
         total = sum(contents.keys(closed.link).values())
         with ForeignChanges(server.link, server.address) as foreign:
@@ -286,8 +288,7 @@ class Handover:
         left = contents.added(other.link, queues)
         contents.raise_ids(server.link, queues)
         closed = other.look()
-        refuses = closed.info.get("role") != "master"
-        closed_at = closed.place_in_history if refuses else ""
+        closed_at = "" if closed.is_master else closed.place_in_history
         note = replace(note, turn=note.turn + 1, writer=side, left=left, closed_at=closed_at)
         server.write_note(replace(note, is_left=False))
 
@@ -308,7 +309,7 @@ class Handover:
         if held is not None:
             self._servers[held].resume()
         left = other.look()
-        closed = left.info.get("role") != "master"
+        closed = not left.is_master
         self.still_open = not closed and left.note is not None and left.note.is_left
         both = (server, other) if closed else (server,)
         self.forgetful = tuple(one for one in both if not one.remember_role())

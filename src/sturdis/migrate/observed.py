@@ -7,11 +7,14 @@ from msgspec import Struct
 
 from sturdis import replies, servers
 from sturdis.migrate.plan import Note, Role, Standing
-from sturdis.servers import Release
+from sturdis.servers import Product, Release
 
 NOWHERE = ("127.0.0.1", 0)
 """The master of a closed server. Nothing can listen on port 0, so it never receives other data,
 keeps its own, and refuses writes: docs/decisions/migrate.md#closed-servers."""
+
+FIELDS_EXPIRE: Mapping[Product, tuple[int, int]] = {"redis": (7, 4), "valkey": (9, 0)}
+"""First releases in which a single field of a hash can expire."""
 
 MOST_OF_BACKLOG = 0.75
 """Share of the backlog up to which a server may follow without receiving everything anew; more is
@@ -33,6 +36,11 @@ class Observed(Struct, frozen=True):
     """How many jobs were ever added to its queues, if that was counted."""
     is_pod: bool = False
     """Whether it runs in a cluster, which may restart it at any time."""
+
+    @property
+    def is_master(self) -> bool:
+        """Whether it replicates no server, and so accepts writes."""
+        return self.info.get("role") == "master"
 
     @property
     def run_id(self) -> str:
@@ -96,17 +104,30 @@ def standing(server: Observed, other: Observed, *, may_follow: bool = True) -> S
         role,
         server.note,
         is_empty=server.is_empty,
-        can_load=may_follow and servers.can_follow(server.release, other.release, relaxed=True),
+        can_load=may_follow and can_load(server, other),
         is_synced=role is Role.FOLLOWER and _is_synced(server, other),
         can_resume=may_follow and can_resume(server, other),
         can_replace=role is Role.CLOSED and can_replace(server, other),
+        is_open=role is Role.CLOSED and server.is_master,
         added=server.added,
     )
 
 
+def can_load(server: Observed, other: Observed) -> bool:
+    """Return whether a server can load what the other sends to a replica.
+
+    Valkey sends hashes whose fields expire to no older release, and to no Redis.
+    """
+    product, version = server.release.product, server.release.version
+    knows = product == "valkey" and version[:2] >= FIELDS_EXPIRE[product]
+    if other.release.product == "valkey" and replies.fields_expire(other.info) and not knows:
+        return False
+    return servers.can_follow(server.release, other.release, relaxed=True)
+
+
 def role_of(server: Observed, other: Observed) -> Role:
     """Return what a server does with writes."""
-    if server.info.get("role") == "master":
+    if server.is_master:
         return Role.CLOSED if server.note is not None and server.note.is_left else Role.PRIMARY
     master = server.info.get("master_host", ""), replies.number(server.info, "master_port")
     if master == NOWHERE:

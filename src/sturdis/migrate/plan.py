@@ -90,6 +90,10 @@ class Note(Struct, frozen=True):
     settings: Mapping[str, str] = {}
     """Settings of the target before the move."""
 
+    def command(self, option: str) -> str:
+        """Return the command that takes this move back or ends it: `--abort`, `--confirm`."""
+        return PLAIN.sturdis("migrate", "--from", self.source, "--to", self.target, option)
+
 
 class Standing(Struct, frozen=True):
     """What one server is to the move."""
@@ -108,6 +112,8 @@ class Standing(Struct, frozen=True):
     can_replace: bool = False
     """Whether it has had no write since clients left it, so that all it has is an old copy, and can
     keep that until it has loaded everything that the other server has."""
+    is_open: bool = False
+    """Whether it still accepts writes though clients have left it, since it cannot refuse them."""
     added: int = 0
     """How many jobs were ever added to its queues."""
 
@@ -197,11 +203,14 @@ def next_step(goal: Goal, seen: Pair) -> Step | None:
     """Return the next step towards a goal; None: it is reached.
 
     Raises:
-        MigrateError: `migrate.unclear`, `migrate.not_empty` or `migrate.not_moved`.
+        MigrateError: `migrate.unclear`, `migrate.not_empty`, `migrate.not_moved` or
+            `migrate.not_suited`.
     """
     for side in Side:
         if seen.of(side).role is Role.FOREIGN:
             raise _unclear(f"the {side.value} replicates a third server")
+        if seen.of(side).role is Role.FOLLOWER and seen.of(side.other).note is None:
+            raise _replica_of_others(side)
     if seen.has_forgotten:
         raise _forgotten()
     if goal is Goal.CONFIRM:
@@ -259,6 +268,8 @@ def _finish(seen: Pair, to: Side) -> Step | None:
     if note is None and to is Side.TARGET:
         raise _emptied() if seen.target.is_empty else _confirmed(seen)
     if note is not None and note.copying:
+        if seen.of(to.other).is_open and not seen.of(to).is_empty:
+            raise _copied_in_part(note)
         return Step(Act.COPY, to)
     if note is not None and note.writer is not to:
         return Step(Act.SETTLE, to)
@@ -331,6 +342,25 @@ def _forgotten() -> MigrateError:
     )
 
 
+def _replica_of_others(side: Side) -> MigrateError:
+    return MigrateError(
+        "migrate.not_suited",
+        f"the {side.value} already replicates the {side.other.value}, and not for a move",
+        why="a move, or its end, would part them",
+        do="name another server with --to, an empty one; nothing was changed",
+    )
+
+
+def _copied_in_part(note: Note) -> MigrateError:
+    return MigrateError(
+        "migrate.not_empty",
+        "the target has a part of the keys, from a copy that was interrupted",
+        why="the source cannot refuse writes: some of them may have changed or ended there since",
+        do=f"{note.command('--abort')}    ends this attempt; then empty the "
+        f"target (replicaof no one, flushall, function flush, {AT_NEW}), and begin again",
+    )
+
+
 def _not_empty(seen: Pair, side: Side) -> MigrateError:
     if side is Side.SOURCE:
         return _not_replaced(seen)
@@ -350,8 +380,7 @@ def _not_empty(seen: Pair, side: Side) -> MigrateError:
 def _not_replaced(seen: Pair) -> MigrateError:
     """Return the error that the old server has data that must not be deleted unasked."""
     note = seen.target.note
-    place = () if note is None else ("--from", note.source, "--to", note.target)
-    confirm = PLAIN.sturdis("migrate", *place, "--confirm")
+    confirm = note.command("--confirm") if note else PLAIN.sturdis("migrate", "--confirm")
     move = PLAIN.sturdis(
         "migrate", "--from", "NEW" if note is None else note.target, "--to", "EMPTY"
     )

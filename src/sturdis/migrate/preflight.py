@@ -4,26 +4,31 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec import Struct
 
-from sturdis import replies, servers
+from sturdis import replies
 from sturdis.address import LOOPBACK
 from sturdis.bullmq import releases
 from sturdis.bullmq.queues import QueueSnapshot
 from sturdis.commands import PLAIN
 from sturdis.errors import MigrateError
 from sturdis.facts import Unseen
-from sturdis.migrate.observed import Observed
-from sturdis.servers import Product
+from sturdis.migrate import observed
+from sturdis.migrate.observed import FIELDS_EXPIRE, Observed
+from sturdis.servers import DATABASES
 from sturdis.units import human_bytes, listed
 
 ROOM = 1.1
 """Memory that the target needs for each byte that the source uses: other releases store some values
 in other forms."""
 
-FIELDS_EXPIRE: Mapping[Product, tuple[int, int]] = {"redis": (7, 4), "valkey": (9, 0)}
-"""First releases in which a single field of a hash can expire."""
-
 WATCHING = ("auth", "client", "command", "config", "hello", "info", "null", "ping", "slowlog")
 """Last commands of connections that neither add jobs nor take them: exporters, probes, people."""
+
+BEGINNING = ("auth", "client", "hello", "info")
+"""Commands with which the libraries of clients begin a connection. One that has sent nothing else
+for a while belongs to an application that has had nothing to say yet, such as a FlowProducer."""
+
+APPEND_FSYNC = ("no", "everysec", "always")
+"""Values of appendfsync, the safest last."""
 
 SENTINEL = "sentinel-"
 """How Sentinels name their connections."""
@@ -46,11 +51,13 @@ class Survey(Struct, frozen=True):
     target: Observed
     queues: tuple[QueueSnapshot, ...] = ()
     clients: tuple[Client, ...] = ()
-    databases: int = 16
+    databases: int = DATABASES
     """How many databases the target has."""
     asked_to_copy: bool = False
     watched: tuple[str, ...] = ()
     """Which of the servers a Sentinel watches: `source`, `target`."""
+    saving: tuple[Mapping[str, str], Mapping[str, str]] = ({}, {})
+    """The settings `save` and `appendfsync` of source and target, where they may be read."""
     unknown_users: tuple[str, ...] = ()
     """Users of the source that the target does not have."""
     libraries: Mapping[bytes, bytes] | Unseen = {}
@@ -59,9 +66,7 @@ class Survey(Struct, frozen=True):
     @property
     def copies(self) -> bool:
         """Whether keys are copied: as asked, or since the target cannot load what would be sent."""
-        return self.asked_to_copy or not servers.can_follow(
-            self.target.release, self.source.release, relaxed=True
-        )
+        return self.asked_to_copy or not observed.can_load(self.target, self.source)
 
     @property
     def jobs(self) -> int:
@@ -79,15 +84,21 @@ def clients(listed_clients: str, own_name: str) -> tuple[Client, ...]:
     found = []
     for line in listed_clients.splitlines():
         fields = dict(word.partition("=")[::2] for word in line.split(" "))
-        command = fields.get("cmd", "").partition("|")[0].lower()
         if (
             fields.get("name") != own_name
             and not fields.get("name", "").startswith(SENTINEL)
-            and command not in WATCHING
+            and not _only_watches(fields)
             and not set(fields.get("flags", "")).intersection(WITHOUT_DATA)
         ):
             found.append(Client(fields.get("addr", ""), fields.get("name", "")))
     return tuple(found)
+
+
+def _only_watches(fields: Mapping[str, str]) -> bool:
+    command = fields.get("cmd", "").partition("|")[0].lower()
+    age, idle = (replies.number(fields, name) for name in ("age", "idle"))
+    has_only_begun = command in BEGINNING and idle > 0 and age - idle <= 1
+    return command in WATCHING and not has_only_begun
 
 
 def is_watched(listed_clients: str) -> bool:
@@ -151,6 +162,7 @@ def _lesser_target(survey: Survey) -> Iterator[tuple[str, str]]:
             "the target has no append-only file: a crash would lose jobs that the source keeps",
             "set appendonly yes in the target's configuration",
         )
+    yield from _saves_less(survey)
     room = limit or replies.number(target, "total_system_memory")
     if room and survey.used * ROOM > room:
         yield (
@@ -173,8 +185,31 @@ def _lesser_target(survey: Survey) -> Iterator[tuple[str, str]]:
         )
 
 
+def _saves_less(survey: Survey) -> Iterator[tuple[str, str]]:
+    """Yield what the target would lose at a restart or power cut that the source keeps."""
+    before, after = survey.saving
+    has_file = [one.info.get("aof_enabled") == "1" for one in (survey.source, survey.target)]
+    if before.get("save") and after.get("save") == "" and not any(has_file):
+        yield (
+            "the source has snapshots, and the target keeps nothing: a restart would lose all jobs",
+            "set appendonly yes in the target's configuration",
+        )
+    often = [one.get("appendfsync", "") for one in (before, after)]
+    if all(has_file) and {*often} <= {*APPEND_FSYNC}:
+        here, there = map(APPEND_FSYNC.index, often)
+        if there < here:
+            yield (
+                f"the source has appendfsync {often[0]}: a power cut would lose more on the target",
+                f"set appendfsync {often[0]} in the target's configuration",
+            )
+
+
 def warnings(survey: Survey) -> Iterator[str]:
     """Yield what will be affected by the move, or later."""
+    limits = [replies.number(one.info, "maxmemory") for one in (survey.source, survey.target)]
+    if 0 < limits[1] < limits[0]:
+        here, there = map(human_bytes, limits)
+        yield f"the target may use {there} of memory, and the source {here}"
     if others := len(survey.source.replicas):
         yield f"the source has {others} replicas; they stay with it, and need a new master"
     if survey.unknown_users:

@@ -15,11 +15,12 @@ from sturdis.migrate.clients import LeavingClients
 from sturdis.migrate.forward import ForwardedClients, refuse_copying, refuse_unlike
 from sturdis.migrate.handover import GRACE_SECONDS, Clients, Handover
 from sturdis.migrate.place import Place
-from sturdis.migrate.plan import Act, Goal, Pair, Role
+from sturdis.migrate.plan import Act, Goal, Note, Pair, Role
 from sturdis.migrate.preflight import Survey
 from sturdis.migrate.server import CLIENT_NAME, MovingServer
 from sturdis.redis import client
 from sturdis.redis.client import RefusedError
+from sturdis.servers import DATABASES
 from sturdis.spec import Spec
 from sturdis.spec.load import load_spec
 from sturdis.target import ClusterRequest, TargetRequest
@@ -163,7 +164,12 @@ def forward(
         done(replace(moved, spare_port=old.port if moved.done else 0))
         pause = threading.Event()
         while moved.done:
-            tell(f"{clients.connections} connections to {old} are forwarded to {new}")
+            now = clients.connections
+            tell(
+                f"{now} connections to {old} are forwarded to {new}"
+                if now
+                else f"no client uses {old} now"
+            )
             pause.wait(FORWARDING_SECONDS)
 
 
@@ -285,20 +291,8 @@ def _planned(goal: Goal, place: Place, live: Handover, *, copies: bool = False) 
     """
     old, new, seen = place.old, place.new, live.look()
     note = seen.source.note
-    if note is not None and (note.source, note.target) == (str(new), str(old)):
-        raise MigrateError(
-            "migrate.running",
-            f"{old} is where the jobs of {new} were moved to",
-            why="the way back is open until that move is confirmed",
-            do=f"sturdis migrate --from {new} --to {old} --abort    takes it back",
-        )
-    if note is not None and note.target != str(new):
-        raise MigrateError(
-            "migrate.running",
-            f"{old} is being moved to {note.target}, not to {new}",
-            why="a server can only be moved to one other at a time",
-            do=f"sturdis migrate --from {old} --to {note.target} --abort    takes that move back",
-        )
+    if note is not None:
+        _refuse_another_move(note, str(old), str(new))
     survey = _survey(old, new, asked_to_copy=copies)
     begins = goal is Goal.MOVE and note is None and seen.target.role is Role.PRIMARY
     if begins:
@@ -325,8 +319,33 @@ def _planned(goal: Goal, place: Place, live: Handover, *, copies: bool = False) 
     )
 
 
+def _refuse_another_move(note: Note, old: str, new: str) -> None:
+    """Refuse if the old server's note is of a move between other servers, or of the way back.
+
+    Raises:
+        MigrateError: `migrate.running`.
+    """
+    if note.target == old:
+        do = f"{note.command('--confirm')}    ends it; then run the same command again"
+        if note.source == new:
+            do = f"{note.command('--abort')}    takes it back"
+        raise MigrateError(
+            "migrate.running",
+            f"{old} is where the jobs of {note.source} were moved to",
+            why="the way back is open until that move is confirmed",
+            do=do,
+        )
+    if note.target != new:
+        raise MigrateError(
+            "migrate.running",
+            f"{old} is being moved to {note.target}, not to {new}",
+            why="a server can only be moved to one other at a time",
+            do=f"{note.command('--abort')}    takes that move back",
+        )
+
+
 def _survey(old: MovingServer, new: MovingServer, *, asked_to_copy: bool) -> Survey:
-    databases = new.settings("databases").get("databases", "16")
+    databases = new.settings("databases").get("databases", DATABASES)
     known = new.users()
     listed = {"source": old.list_clients(), "target": new.list_clients()}
     return Survey(
@@ -337,6 +356,7 @@ def _survey(old: MovingServer, new: MovingServer, *, asked_to_copy: bool) -> Sur
         int(databases),
         asked_to_copy,
         tuple(name for name, text in listed.items() if preflight.is_watched(text)),
+        (old.settings("save", "appendfsync"), new.settings("save", "appendfsync")),
         tuple(sorted(old.users() - known)) if known else (),
         functions.libraries(old.link),
     )

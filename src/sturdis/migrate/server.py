@@ -240,7 +240,7 @@ class MovingServer(AbstractContextManager["MovingServer"]):
     def promote(self) -> None:
         """Accept writes from now on."""
         seen = self.look()
-        if seen.info.get("role") != "master":
+        if not seen.is_master:
             self.order("REPLICAOF", "NO", "ONE")
         if seen.note is not None and seen.note.is_left:
             self.write_note(msgspec.structs.replace(seen.note, is_left=False))
