@@ -74,17 +74,18 @@ def archiving(
     kept_seconds: float = 600,
     known: bool = False,
     claimed: bool = False,
-    max_loss: float | None = None,
+    **others: Any,
 ) -> Iterator[Archiving]:
     """Archive a server until the block ends; four segments become one.
 
-    What was archived before is known to be of this server, or claimed to be.
+    What was archived before is known to be of this server, or claimed to be. `others` are
+    options of the archiver.
     """
     whole = [chain.name for chain in segments.begin_archive(store) if chain.snapshots]
     last = whole[-1] if whole else ""
     port = server if isinstance(server, int) else server.port
-    options = {"known": last * known, "claimed": last * claimed, "max_loss": max_loss}
-    archiver = Archiving(port, store, kept_seconds, every=every, **options)
+    names = {"known": last * known, "claimed": last * claimed}
+    archiver = Archiving(port, store, kept_seconds, every=every, **names, **others)
     archiver.thread.start()
     try:
         yield archiver

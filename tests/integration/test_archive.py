@@ -77,6 +77,8 @@ def test_any_moment_comes_back_exactly(program, store, tmp_path):
     moments = []
     with start_server(tmp_path / "live", *SETTINGS, server=program) as server:
         write(server, 0)
+        server.call("HSET", "session", "token", 1)
+        server.call("HPEXPIRE", "session", 10**9, "FIELDS", 1, "token")  # an error if it is older
         with archiving(server, store) as archiver:
             archiver.next(Followed)
             for number in range(1, 40):

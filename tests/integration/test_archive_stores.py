@@ -5,10 +5,14 @@ import threading
 
 import pytest
 
+from sturdis.archive import layout
 from sturdis.archive.folder_store import FolderStore
+from sturdis.archive.notices import Followed, Interrupted, Recovered
 from sturdis.archive.store import ExistsError, is_guarded, open_store
 from sturdis.errors import ArchiveError, UsageError
 from tests.integration import buckets
+from tests.integration.archives import SETTINGS, archiving, digest, restored, wait_until_stored
+from tests.integration.servers import start_server
 
 ADDRESSES = (
     pytest.param("folder", id="folder"),
@@ -145,3 +149,60 @@ def test_a_folder_that_cannot_be_used_says_why(tmp_path):
         with pytest.raises(ArchiveError) as caught:
             use()
         assert caught.value.code == "archive.store"
+
+
+def _lose_the_first(names):
+    """As a rule of the bucket does, which removes what is old."""
+    return [name for name in names if name == layout.MARKER or name.endswith(layout.BEGUN)]
+
+
+def _lose_all_but_one(names):
+    return names[:-1]
+
+
+def _lose_the_snapshot(names):
+    return [name for name in names if ".rdb" in name]
+
+
+def _lose_a_segment(names):
+    return [name for name in names if name.endswith(layout.SEGMENT)][:1]
+
+
+@pytest.mark.tier("embedded")
+@pytest.mark.parametrize(
+    "lose", [_lose_the_first, _lose_all_but_one, _lose_the_snapshot, _lose_a_segment]
+)
+def test_an_archive_that_lost_what_a_restore_needs_gets_a_new_snapshot(lose, store, tmp_path):
+    live = start_server(tmp_path / "live", *SETTINGS)
+    with live as server, archiving(server, store, watch=0.1) as archiver:
+        archiver.next(Followed)
+        for number in range(3):
+            server.call("SET", "key", number)
+            wait_until_stored(server)
+        for name in lose([name for name, _size in store.objects()]):
+            store.remove(name)
+        assert "is missing" in archiver.next(Interrupted).what
+        assert archiver.next(Followed).anew
+        archiver.next(Recovered)
+        server.call("SET", "last", 1)
+        wait_until_stored(server)
+        expected = digest(server)
+    with restored(store, "latest", tmp_path / "latest") as again:
+        assert digest(again) == expected
+
+
+@pytest.mark.tier("embedded")
+@pytest.mark.parametrize("left", [None, b"", b'{"format'])
+def test_all_is_restored_where_only_the_first_object_is_lost_or_damaged(left, tmp_path):
+    store = open_store((tmp_path / "archive").as_uri())
+    live = start_server(tmp_path / "live", *SETTINGS)
+    with live as server, archiving(server, store) as archiver:
+        archiver.next(Followed)
+        server.call("SET", "key", 1)
+        wait_until_stored(server)
+        expected = digest(server)
+    store.remove(layout.MARKER)
+    if left is not None:
+        store.create(layout.MARKER, left)
+    with restored(store, "latest", tmp_path / "latest") as again:
+        assert digest(again) == expected

@@ -100,6 +100,19 @@ def test_an_earlier_moment_waits_until_its_queues_are_resumed(modules, store, tm
         assert bullmq(modules, again.port, script).split() == ["true", "true", "true", "6"]
 
 
+def test_the_last_moment_waits_too_if_more_is_known_to_have_been_written(store, tmp_path):
+    with start_server(tmp_path / "live", *SETTINGS) as server, archiving(server, store) as archiver:
+        archiver.next(Followed)
+        server.call("SET", "a", 1)
+        wait_until_stored(server)
+    assert not restore(store, "latest", tmp_path / "all").paused
+    # An archiver that was killed during its snapshot leaves this.
+    store.create(f"{layout.chain_name('f' * 40, 4_102_444_800_000)}/{layout.BEGUN}", b"")
+    restored = restore(store, "latest", tmp_path / "some")
+    assert restored.paused
+    assert restored.unfinished_ms == 4_102_444_800_000
+
+
 def test_nothing_is_touched_where_a_restore_is_refused(store, tmp_path):
     live = start_server(tmp_path / "live", *SETTINGS)
     with live as server, archiving(server, store) as archiver:
@@ -222,8 +235,7 @@ def test_a_moment_comes_back_into_a_running_server_that_nobody_uses(store, tmp_p
     live = start_server(tmp_path / "live", *SETTINGS)
     with live as server, archiving(server, store) as archiver:
         archiver.next(Followed)
-        for number in range(1_000):
-            server.call("HSET", f"key:{number}", "field", number)
+        server.call_all(("HSET", f"key:{number}", "field", number) for number in range(1_000))
         server.call("SET", "passing", "1", "EX", 1_000)
         with Link(Address(LOOPBACK, server.port, db=3)) as link:
             link.call("SET", b"\xff\r\n", b"\0")

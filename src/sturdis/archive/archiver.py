@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent import futures
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from threading import Event, Thread
 
 from msgspec import Struct
@@ -62,6 +62,10 @@ UPLOAD_LOOK_SECONDS = 0.01
 RETRY_SECONDS = (1.0, 30.0)
 """Pause before the second attempt at something, and the longest."""
 
+WATCH_SECONDS = 600.0
+"""How often to see that the archive is still whole: an expiry rule of the bucket removes first what
+all that follows needs. To list a month of segments costs about 1 $ a month."""
+
 TOLD_FAILURE = 2
 
 LAST_ATTEMPT_SECONDS = 5.0
@@ -82,6 +86,7 @@ class Archiver:
         claimed: The chain behind which it is said to belong: it has replaced that one's server.
         max_loss: Seconds that the archive may be behind; it is silent in time for the server to
             refuse writes. None: any.
+        watch: Seconds between two looks whether the archive is whole.
     """
 
     def __init__(
@@ -96,6 +101,7 @@ class Archiver:
         known: str = "",
         claimed: str = "",
         max_loss: float | None = None,
+        watch: float = WATCH_SECONDS,
     ) -> None:
         self.address = address
         self.store = store
@@ -104,6 +110,7 @@ class Archiver:
         self.every = min(every, self.most_behind / 2)
         self.owner = owner
         self.merging = merging or Merging(store)
+        self.watch = watch
         self.known = known
         self.claimed = claimed
         self.ended: Position | None = None
@@ -140,6 +147,9 @@ class Archiver:
                 except SturdisError as error:
                     if (is_first and not following.has_begun) or error.code in LASTING:
                         raise
+                    if error.code == "archive.damaged":
+                        following.position = position = None
+                        self._begin_again()
                     pause = self._met(error, pause)
                 is_first = is_first and not following.has_begun
                 if following.position != position:
@@ -168,6 +178,13 @@ class Archiver:
         """Return the time in ms since 1970; later than the last, even if the clock was put back."""
         self._last_ms = max(self._last_ms + 1, time.time_ns() // 1_000_000)
         return self._last_ms
+
+    def _begin_again(self) -> None:
+        """Prepare for a new snapshot where what was stored is gone, and tell of that at once."""
+        self._failures = TOLD_FAILURE - 1
+        marker = segments.packed_marker(self.owner)
+        with suppress(ExistsError, ArchiveError):  # the next attempt says what is wrong
+            self.store.create(layout.MARKER, marker)
 
     def _met(self, error: SturdisError, pause: float) -> float:
         """Tell of an error, and return how long to wait before the next attempt.
@@ -266,6 +283,10 @@ class _Following:
         """When the last segment was cut off."""
         self._since: float | None = None
         """When the first came that waits for the next one; None: nothing does."""
+        self._watched = time.monotonic()
+        """When the archive was last looked at."""
+        self._watch: Future[None] | None = None
+        """The look that is under way."""
 
     def run(self) -> None:
         """Follow until the connection ends, or `stop` is set; store all that came."""
@@ -340,6 +361,7 @@ class _Following:
                 self._cut(pending)
             stored = self._stored(pending)
             now = time.monotonic()
+            self._require_whole(now)
             is_due = stored != acknowledged or now - told >= ack_seconds
             if is_due and self._behind(now) <= self._archiver.most_behind:
                 server.acknowledge(stored)
@@ -419,6 +441,20 @@ class _Following:
         self._merges.submit(self._archiver.merging.add, at.chain, place, upload.content)
         self.position, self._upload = upload.behind, None
         self._archiver.well(Stored(upload.behind))
+
+    def _require_whole(self, now: float) -> None:
+        """See from time to time that nothing is gone of what was stored.
+
+        Raises:
+            ArchiveError: `archive.damaged`.
+        """
+        if self._watch is None and now - self._watched >= self._archiver.watch:
+            self._watched = now
+            store, chain = self._archiver.store, self._at.chain
+            self._watch = self._merges.submit(segments.require_whole, store, chain)
+        elif self._watch is not None and self._watch.done():
+            watch, self._watch = self._watch, None
+            watch.result()
 
     def _store_rest(self, pending: Pending) -> None:
         """Store what came before the connection ended: the server may be gone.

@@ -74,8 +74,7 @@ class FolderStore:
     @contextlib.contextmanager
     def _written(self, path: Path, chunks: Iterable[bytes]) -> Iterator[Path]:
         """Write a file beside `path`, to the disk; it goes when the block ends."""
-        if self._was_there and not self._top.is_dir():  # its disk was unmounted, or it was removed
-            raise store.unavailable(str(self), f"{self._top} is gone")
+        self._require_top()
         if not path.parent.is_dir():
             path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             _sync(path.parent.parent)
@@ -90,11 +89,16 @@ class FolderStore:
         finally:
             Path(unfinished).unlink(missing_ok=True)
 
+    def _require_top(self) -> None:
+        if self._was_there and not self._top.is_dir():  # its disk was unmounted, or it was removed
+            raise store.unavailable(str(self), f"{self._top} is gone")
+
     @contextlib.contextmanager
     def _translated(self, name: str) -> Iterator[None]:
         try:
             yield
         except FileNotFoundError as error:
+            self._require_top()
             raise store.lacking(str(self), name) from error
         except OSError as error:
             raise store.unavailable(str(self), f"{error.strerror}: {error.filename}") from error

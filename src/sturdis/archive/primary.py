@@ -89,6 +89,10 @@ class Primary(AbstractContextManager["Primary"]):
             TargetError: `target.lost`, or `target.refused`: it is not ready.
         """
         self._ask(b"REPLCONF", b"capa", b"eof", b"capa", b"psync2")
+        product, version = servers.told(self.info)
+        if product == "valkey" and replies.fields_expire(self.info):
+            # it ends a snapshot at the first such hash, unless its replica is known to read that
+            self._ask(b"REPLCONF", b"version", version.encode())
         wanted = offset if offset < 0 else offset + 1
         reply = self._ask(b"PSYNC", history.encode(), b"%d" % wanted)
         match reply.split():

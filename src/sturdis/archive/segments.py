@@ -12,6 +12,7 @@ from msgspec import UNSET
 
 from sturdis import units
 from sturdis.archive import layout
+from sturdis.archive import store as stores
 from sturdis.archive.layout import (
     Chain,
     Link,
@@ -39,6 +40,11 @@ def packed_segment(head: SegmentHead, body: bytes) -> tuple[bytes, str]:
 def packed_record(record: SnapshotRecord) -> bytes:
     """Return what is said of a snapshot as it is stored."""
     return _packed(msgspec.json.encode(record))
+
+
+def packed_marker(owner: str = "") -> bytes:
+    """Return the first object of an archive; `owner` is the only server that may write there."""
+    return msgspec.json.encode(Marker(server=owner or UNSET))
 
 
 def store_proof(store: Store, proof: Proof) -> None:
@@ -207,13 +213,20 @@ class SnapshotUpload:
 
 
 def chains(store: Store) -> tuple[Chain, ...]:
-    """Return the chains of an archive, the oldest first.
+    """Return the chains of an archive, the oldest first, also where its first object is gone.
 
     Raises:
-        ArchiveError: `archive.none`, `archive.foreign`; `archive.store`.
+        ArchiveError: `archive.none`, `archive.foreign`, `archive.damaged`; `archive.store`.
     """
     objects = store.objects()
-    if not any(name == layout.MARKER for name, _size in objects):
+    found = layout.chains(objects)
+    if any(name == layout.MARKER for name, _size in objects):
+        try:
+            require_readable(store)
+        except ArchiveError as error:
+            if error.code != "archive.damaged" or not found:
+                raise
+    elif not found:
         raise ArchiveError(
             "archive.none",
             f"there is no archive at {store}",
@@ -221,15 +234,14 @@ def chains(store: Store) -> tuple[Chain, ...]:
             + (f", but {len(objects)} others" if objects else ""),
             do=f"sturdis archive run TARGET {store}    begins one",
         )
-    require_readable(store)
-    return layout.chains(objects)
+    return found
 
 
 def require_readable(store: Store, owner: str = "") -> None:
     """Refuse an archive of another format, or of another server than `owner`, if that is known.
 
     Raises:
-        ArchiveError: `archive.foreign`, `archive.not_ours`; `archive.store`.
+        ArchiveError: `archive.foreign`, `archive.not_ours`, `archive.damaged`; `archive.store`.
     """
     content = b"".join(store.read(layout.MARKER))
     try:
@@ -253,6 +265,33 @@ def require_readable(store: Store, owner: str = "") -> None:
         )
 
 
+def require_whole(store: Store, name: str) -> None:
+    """See by the names in a store, if it answers, that a chain can be restored up to its end.
+
+    Raises:
+        ArchiveError: `archive.damaged`.
+    """
+    lacking = _lacking(store, name)
+    # What is pruned meanwhile may be seen half.
+    if lacking and (again := _lacking(store, name)):
+        raise stores.lacking(str(store), again)
+
+
+def _lacking(store: Store, name: str) -> str:
+    """Return what a restore of a chain would miss; empty: nothing, or the store does not answer."""
+    try:
+        objects = store.objects()
+    except ArchiveError:
+        return ""
+    if not any(found == layout.MARKER for found, _size in objects):
+        return layout.MARKER
+    chain = next((one for one in layout.chains(objects) if one.name == name), None)
+    if chain is None or not chain.snapshots:
+        return f"the snapshot of {name}"
+    missing = chain.missing()
+    return f"segment {missing[0]} of {name}" if missing else ""
+
+
 def begin_archive(store: Store, owner: str = "") -> tuple[Chain, ...]:
     """Return the chains of an archive that is to be written; an empty store becomes one.
 
@@ -267,7 +306,7 @@ def begin_archive(store: Store, owner: str = "") -> tuple[Chain, ...]:
     objects = store.objects()
     if not objects:
         with contextlib.suppress(ExistsError):  # another was faster, and is found below
-            store.create(layout.MARKER, msgspec.json.encode(Marker(server=owner or UNSET)))
+            store.create(layout.MARKER, packed_marker(owner))
             return ()
         objects = store.objects()
     names = [name for name, _size in objects]

@@ -40,7 +40,7 @@ SHOWN_GAPS = 3
 @click.option(
     "--pause/--no-pause",
     default=None,
-    help="Whether to pause the queues; default: unless it is the last moment.",
+    help="Whether to pause the queues; default: if something was written since.",
 )
 @click.option(
     "--server",
@@ -110,7 +110,7 @@ def _text(restored: "Restored") -> str:
     lines = [f"moment   {shown_time(restored.time_ms)}{latest}, {restored.position}"]
     if restored.unfinished_ms:
         begun = shown_time(restored.unfinished_ms)
-        lines.append(f"missing  what was written since {begun}: that snapshot was never complete")
+        lines.append(f"missing  what was written since: the snapshot of {begun} is not complete")
     for gap in restored.gaps[:SHOWN_GAPS]:
         since, until = shown_time(gap.since_ms), shown_time(gap.until_ms)
         keys = "" if gap.keys is None else f"; {gap.keys} keys followed"

@@ -210,6 +210,12 @@ def _heal(output: Output, request: "UpRequest") -> None:
     elif healed:
         moment = shown_time(healed.time_ms)
         output.aside(f"sturdis: the data was gone; it is back from the archive as of {moment}")
+        if healed.paused and healed.jobs:
+            output.aside(
+                "sturdis: its queues are paused: more was written than the archive has, and what "
+                "was done since would be done again. "
+                "`sturdis queues resume QUEUE` lets workers go on"
+            )
 
 
 def _refuse_contradictions(

@@ -59,8 +59,8 @@ class Restored(Struct, frozen=True):
     is_latest: bool
     """Whether the archive has nothing later."""
     unfinished_ms: int | None
-    """When a later snapshot was begun that is not complete: writes since then are not in the
-    archive; None: there is none."""
+    """When a later snapshot was begun that is not complete: what was written since this moment is
+    not in the archive; None: there is none."""
     paused: bool
     """Whether its queues were paused."""
     jobs: Mapping[str, Mapping[str, int]]
@@ -84,7 +84,7 @@ class RestoreRequest:
     server: str | None = None
     """The program that loads it; None: one at hand that reads the snapshot."""
     pause: bool | None = None
-    """Whether to pause the queues; None: unless it is the last moment."""
+    """Whether to pause the queues; None: unless nothing is known to have been written since."""
 
 
 def restore(request: RestoreRequest, folder: Path, tell: Tell = lambda _step: None) -> Restored:
@@ -225,13 +225,15 @@ class Restoring:
         """
         if refused := life.refused():
             raise _not_loaded("\n".join(refused))
-        pause = not fetched.is_latest if self._request.pause is None else self._request.pause
+        last = self._chains[-1]
+        begun = last.begun_ms if fetched.is_latest and not last.snapshots else None
+        # Jobs that were finished after it would run again.
+        is_old = not fetched.is_latest or begun is not None
+        pause = is_old if self._request.pause is None else self._request.pause
         found = list(every_snapshot(life.link, is_alone=True))
         changes = [one for queue, db in found for one in readied(queue, db, pause=pause)]
         life.apply([FORGET_MOVE, *changes])
         counts = {str(queue.queue): _some(queue.counts) for queue, _db in found}
-        last = self._chains[-1]
-        begun = last.begun_ms if fetched.is_latest and not last.snapshots else None
         return Restored(
             "", fetched.time_ms, fetched.position, fetched.is_latest, begun, pause,
             counts, sum(life.keys().values()), count_libraries(life.link),
