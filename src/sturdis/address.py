@@ -71,6 +71,8 @@ class Address:
     """A Unix socket, instead of host and port."""
     tls: Tls | None = None
     """None: without TLS."""
+    is_of_db: bool = field(default=False, compare=False)
+    """Whether it names a database, be it 0, and so speaks of that one alone."""
 
     def reaches(self, host: str, port: int) -> bool:
         """Return whether this is the address of `host`:`port`, by any name of this machine."""
@@ -79,11 +81,13 @@ class Address:
 
     def with_db(self, db: int | None) -> "Address":
         """Return the address with another database; None: unchanged."""
-        return self if db is None else replace(self, db=db)
+        return self if db is None else replace(self, db=db, is_of_db=True)
 
     def without_login(self) -> "Address":
         """Return the address without credentials and database."""
-        return replace(self, db=0, username=None, password=None, password_offered=False)
+        return replace(
+            self, db=0, is_of_db=False, username=None, password=None, password_offered=False
+        )
 
     def __str__(self) -> str:
         user = f"{quote(self.username, safe='')}@" if self.username else ""
@@ -145,7 +149,8 @@ def _of_network(parts: SplitResult) -> Address:
         raise _refusal("it needs a host, and a port above 0")
     if parts.query:
         raise _refusal("nothing may follow the database; write ? as %3F")
-    return Address(parts.hostname, port, db, tls=NO_FILES if parts.scheme == "rediss" else None)
+    tls = NO_FILES if parts.scheme == "rediss" else None
+    return Address(parts.hostname, port, db, is_of_db=parts.path.strip("/") != "", tls=tls)
 
 
 def _of_socket(parts: SplitResult) -> Address:
@@ -155,7 +160,7 @@ def _of_socket(parts: SplitResult) -> Address:
     name, equals, db = parts.query.partition("=")
     if parts.query and (name != "db" or not equals):
         raise _refusal("only ?db=DB may follow the path; write ? as %3F")
-    return Address("", db=_database(db), path=path)
+    return Address("", db=_database(db), is_of_db=db != "", path=path)
 
 
 def _database(text: str) -> int:

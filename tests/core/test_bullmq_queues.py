@@ -1,5 +1,7 @@
 """Telling BullMQ's queues from other keys."""
 
+from base64 import b64encode
+
 import pytest
 
 from sturdis.bullmq import queues
@@ -20,6 +22,7 @@ MAILS = Queue("bull", "mails")
         (b"bull:mails:metadata", None),
         (b"mails:meta", None),
         (b"meta", None),
+        (b":mails:meta", Queue("", "mails")),
         (b"bull::meta", None),
         (b"bull:\xff:meta", None),
         (b"sturdis:verify:5f1c:probe:meta", None),
@@ -39,7 +42,7 @@ def replies(**seen: Reply) -> list[Reply]:
     """Give the replies to the questions about a queue that has nothing but what is named."""
     nothing: dict[str, Reply] = {
         "meta": (None,) * 4, "paused_by_bull": 0, "limited": 0, "due": 0, "first": (),
-        "priorities": 0, "counter": None, "events": 0, "active": 0, "completed": 0, "delayed": 0,
+        "counter": None, "events": 0, "active": 0, "completed": 0, "delayed": 0,
         "failed": 0, "paused": 0, "prioritized": 0, "waiting": 0, "waiting_children": 0,
         "wait_end": (), "paused_end": (),
     }  # fmt: skip
@@ -79,11 +82,20 @@ def test_what_wakes_workers_is_no_job():
 
 
 def test_what_older_versions_left_is_named():
-    seen = looked_at(paused=2, paused_by_bull=1, priorities=3, paused_end=(b"2", b"1"))
+    seen = looked_at(paused=2, paused_by_bull=1, paused_end=(b"2", b"1"))
     assert seen.is_paused
     assert seen.next_jobs == ("1",)
     assert seen.older == (
         "2 jobs in the list of a paused queue (before BullMQ 6)",
         "paused by Bull 3",
-        "3 jobs with priorities of BullMQ 3",
     )
+
+
+def test_a_name_with_a_colon_names_its_own_queue_and_workers():
+    """Bull and BullMQ 1 to 4 allow one; nothing in the keys says where the prefix ends."""
+    queue = queues.named_by(b"bull:a:b:meta")
+    assert queue is not None
+    assert (queue.short, MAILS.short) == ("bull:a:b", "mails")
+    assert queues.named(queue.short).base == queue.base
+    assert f"bull:{b64encode(b'a:b').decode()}" in queue.worker_names
+    assert f"bull:a:{b64encode(b'b').decode()}" in queue.worker_names

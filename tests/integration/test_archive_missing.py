@@ -86,12 +86,14 @@ def test_jobs_that_a_power_cut_took_are_listed_and_put_back_once(tmp_path):
         add(server, "elsewhere", queue="quiet")
         shutil.copytree(live, tmp_path / "disk")
         assert add(server, "done", "begun", "lost") == ["2", "3", "4"]
+        add(server, "order", queue="orders", jobId="order-A")
         assert work(server, 2, leaves_one=True) == ["kept", "done"]
         wait_until_stored(server)
         server.kill()
         archiver.next(Interrupted)
         with start_server(tmp_path / "disk", *ON_DISK, port=server.port) as back:
             assert add(back, "new") == ["2"]  # the counter went back, too
+            add(back, "order", queue="orders", jobId="order-A")  # the same job once more
             archiver.next(Followed)
             saved = tmp_path / "saved.jsonl"
             found = missing(back, store, "--export", str(saved))

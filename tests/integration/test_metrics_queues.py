@@ -14,6 +14,7 @@ from bullmq import FlowProducer, Queue, Worker
 from sturdis import address
 from sturdis.address import Address
 from sturdis.bullmq.keys import STATES
+from sturdis.metrics import samples
 from sturdis.metrics.samples import exposition
 from sturdis.metrics.source import MetricsSource
 from sturdis.redis.client import Link
@@ -239,3 +240,15 @@ def test_the_queue_of_a_running_verify_is_not_told_of():
         up.cli("HSET", "bull:mails:meta", "version", "bullmq:6.7.0")
         ours = scrape(up.ready["metrics"])
     assert {dict(labels)["queue"] for labels in ours.labelled("bullmq_job_count")} == {"mails"}
+
+
+@pytest.mark.tier("embedded")
+def test_queues_beyond_the_limit_are_counted_and_not_hidden(tmp_path):
+    with start_server(tmp_path / "data") as server, source(server) as reader:
+        server.call_all(
+            ("HSET", f"bull:{n}:meta", *SETTINGS[2:]) for n in range(samples.MOST_QUEUES + 2)
+        )
+        wait_until(lambda: scraped(reader).value("bullmq_queues_searched") == 1, "the search")
+        ours = scraped(reader)
+    assert ours.value("bullmq_queues_left_out") == 2
+    assert len(ours.labelled("bullmq_queue_paused")) == samples.MOST_QUEUES

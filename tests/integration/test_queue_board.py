@@ -22,6 +22,9 @@ from tests.integration import preloaded
 from tests.integration.running import error_code, running, sturdis
 from tests.integration.servers import LOOPBACK, Server, start_server, wait_until
 
+TIMED_OUT = 124
+"""The status of timeout(1)."""
+
 pytestmark = [pytest.mark.tier("embedded"), pytest.mark.tier("older-bullmq")]
 
 MODULES = Path(__file__).parents[1] / "bullmq"
@@ -140,6 +143,17 @@ def fill(server: Server) -> None:
 
 
 @pytest.mark.tier("browser")
+def draw(command: list[str]) -> subprocess.CompletedProcess[str]:
+    """Run a browser; on a busy machine Chromium may stand still for good, and is started again."""
+    limited = ["timeout", "--kill-after=5", "60", *command]
+    for _attempt in range(3):
+        drawn = subprocess.run(limited, capture_output=True, text=True, check=False)
+        if drawn.returncode != TIMED_OUT:
+            break
+    assert drawn.returncode == 0, drawn.stderr
+    return drawn
+
+
 def test_a_browser_draws_what_the_picture_in_the_docs_shows(tmp_path):
     """`make picture` keeps what it draws."""
     picture = os.environ.get("BOARD_PICTURE") or tmp_path / "board.png"
@@ -151,7 +165,7 @@ def test_a_browser_draws_what_the_picture_in_the_docs_shows(tmp_path):
             profile = f"--user-data-dir={tmp_path / 'profile'}"
             drawing = ("--window-size=1000,400", "--hide-scrollbars", f"--screenshot={picture}")
             command = [str(tiers.browser()), *options, profile, *drawing, "--dump-dom", url]
-            drawn = subprocess.run(command, capture_output=True, text=True, check=True)
+            drawn = draw(command)
     texts = re.findall(r">([^<>]+)<", drawn.stdout[drawn.stdout.index("<main") :])
     read = " ".join(texts)
     assert re.search(r"\bmails No workers Failed 3 255 Jobs\b", read), read

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from sturdis.address import Address
+from sturdis.address import Address, parse
 from sturdis.bullmq.keys import is_marker
 from sturdis.bullmq.queues import Pause, Queue
 from sturdis.queues import changes, clean, find, jobs, pausing, restore
@@ -214,6 +214,11 @@ def fail(link: Link, queue: Queue, *ids: str) -> None:
         link.call("ZADD", queue.key("failed"), 2, job)
 
 
+def line(link: Link, queue: Queue) -> list[str]:
+    """Return the waiting jobs, the next one last."""
+    return [*texts(link.call("LRANGE", queue.key("wait"), 0, -1))]
+
+
 def test_keys_of_a_queue_stay_that_are_named_like_those_of_a_job(link):
     """The job `b` of the queue `a`, and the queue `b` with the prefix `bull:a`."""
     queue, other = Queue("bull", "a"), Queue("bull:a", "b")
@@ -252,14 +257,83 @@ def test_no_new_job_gets_the_id_of_one_that_came_back(link, tmp_path):
     assert link.call("INCR", queue.key("id")) == 8
 
 
+@pytest.mark.parametrize("depends", ["priority", "parentKey", "paused"])
+def test_a_job_is_not_put_where_an_older_bullmq_would_not_find_it(server, link, depends):
+    """Before 3.16, 4.18 and 5.21 BullMQ did not write which release it is."""
+    queue = Queue("bull", "mails")
+    fail(link, queue, "1", "2")
+    link.call("HSET", queue.key("meta"), "opts.maxLenEvents", 10_000)
+    if depends == "paused":
+        link.call("HSET", queue.key("meta"), "paused", 1)
+    else:
+        link.call("HSET", queue.key("2"), depends, 3)
+    retry = ("queues", "retry", "mails", "--yes", "--target", f"redis://{LOOPBACK}:{server.port}")
+    refused = sturdis(*retry)
+    assert "add --release" in refused.stderr
+    assert link.call("ZCARD", queue.key("failed")) == 2
+    assert sturdis(*retry, "--release", "5").returncode == 0
+    assert link.call("ZCARD", queue.key("failed")) == 0
+
+
+def test_a_job_with_a_priority_is_not_put_back_where_an_older_bullmq_has_no_order(
+    server, link, tmp_path
+):
+    queue, file = Queue("bull", "mails"), tmp_path / "jobs"
+    link.call("HSET", queue.key("meta"), "opts.maxLenEvents", 10_000)
+    link.call("HSET", queue.key("1"), "opts", "{}", "timestamp", 1, "priority", 7, "name", "x")
+    link.call("RPUSH", queue.key("wait"), 1)
+    at = ("--yes", "--target", f"redis://{LOOPBACK}:{server.port}")
+    sturdis("queues", "remove", "mails", "--state", "waiting", "--export", str(file), *at)
+    refused = sturdis("queues", "restore", str(file), *at)
+    assert "add --release" in refused.stderr
+    assert link.call("LLEN", queue.key("wait")) == 0
+    assert sturdis("queues", "restore", str(file), "--release", "3", *at).returncode == 0
+    assert link.call("ZSCORE", queue.key("priority"), "1") == b"7"
+
+
+def test_many_jobs_are_retried_in_their_order(link):
+    """A large sorted set is read in the order of its hashes."""
+    queue = Queue("bull", "many")
+    names = [str(number) for number in range(600)]
+    fail(link, queue, *names)
+    for name in names:
+        link.call("ZADD", queue.key("failed"), 1000 - int(name), name)
+    found = find.select(find.find(link, queue, Search(["failed"]), lambda _total: None))
+    *_, retried = find.change(link, queue, "retry", found, Export(None), release=6)
+    assert retried == len(names)
+    assert line(link, queue) == names
+
+
+@pytest.mark.parametrize("waiting", [1, 5])
+def test_jobs_that_waited_before_a_pause_are_next_after_it(link, waiting):
+    """BullMQ 5 has paused the queue, and BullMQ 6 has added to it since."""
+    queue = Queue("bull", "mails")
+    link.call("HSET", queue.key("meta"), "paused", 1, "version", "bullmq:6.3.0")
+    added = [f"new-{number}" for number in range(waiting)]
+    link.call("LPUSH", queue.key("paused"), "1", "2", "3")
+    link.call("LPUSH", queue.key("wait"), *added)
+    assert pausing.resume(link, queue, 6)
+    assert line(link, queue)[::-1] == ["1", "2", "3", *added]
+    assert link.call("EXISTS", queue.key("paused")) == 0
+
+
+def test_a_job_of_bull_whose_id_looks_like_a_marker_is_not_lost(link):
+    queue = Queue("bull", "shard")
+    link.call("HSET", queue.key("later"), "name", "x", "opts", "{}", "timestamp", 1)
+    link.call("ZADD", queue.key("delayed"), 4_000_000_000_000 * 0x1000, "later")
+    link.call("LPUSH", queue.key("wait"), "0:orders:41")
+    assert carry_out(link, "promote", queue, "delayed", [b"later"], release=jobs.BULL) == 1
+    assert line(link, queue) == ["later", "0:orders:41"]
+
+
 def test_an_address_with_a_database_has_only_that_one_cleaned(tmp_path):
     with start_server(tmp_path / "data") as server:
         for db in (0, 1, 2):
             with Link(Address(LOOPBACK, server.port, db=db)) as link:
                 fail(link, Queue("bull", "mails"), "1")
         retention = clean.Retention(0, failed=0)
-        for db, cleaned in ((0, {None, 1, 2}), (1, {None})):
-            with Link(Address(LOOPBACK, server.port, db=db)) as link:
+        for path, cleaned in (("", {None, 1, 2}), ("/0", {None}), ("/1", {None})):
+            with Link(parse(f"redis://{LOOPBACK}:{server.port}{path}")) as link:
                 assert {part.queue.db for part in clean.plan(link, (), retention).parts} == cleaned
 
 

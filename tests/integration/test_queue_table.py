@@ -8,7 +8,10 @@ from typing import Any
 import pytest
 from bullmq import Queue, Worker
 
-from tests.integration.running import error_code, sturdis
+from sturdis import address
+from sturdis.redis.client import Link
+from tests.integration.clusters import clustered
+from tests.integration.running import SERVERS, error_code, sturdis
 from tests.integration.servers import LOOPBACK, Server, start_server
 from tests.integration.test_queues import COUNTS, RECORDED
 
@@ -78,10 +81,11 @@ def test_text_fits_a_narrow_terminal_whatever_queues_are_called(server):
     assert all(line.isprintable() for line in lines)
 
 
-async def work(address: str) -> None:
+async def work(address: str, prefix: str) -> None:
     """Let one job of three fail in each of two ways."""
-    queue = Queue("seen", {"connection": address})
-    worker = Worker("seen", None, {"connection": address, "autorun": False})
+    queue = Queue("seen", {"connection": address, "prefix": prefix})
+    options = {"connection": address, "prefix": prefix, "autorun": False}
+    worker = Worker("seen", None, options)
     await queue.addBulk([{"name": "mail", "data": {}} for _ in range(6)])
     for number in range(6):
         job = await worker.getNextJob("token")
@@ -93,10 +97,13 @@ async def work(address: str) -> None:
     await queue.close()
 
 
-def test_one_queue_is_shown_with_the_reasons_of_its_failures(server):
+@pytest.mark.parametrize(("prefix", "name"), [("bull", "seen"), ("", ":seen")])
+def test_one_queue_is_shown_with_the_reasons_of_its_failures(server, prefix, name):
     address = url(server, db=3)
-    asyncio.run(work(address))
-    done = sturdis("queues", "show", "seen", "--target", address, "--json")
+    asyncio.run(work(address, prefix))
+    queues = json.loads(sturdis("queues", address, "--json").stdout)["queues"]
+    assert ("seen", prefix) in {(one["queue"], one["prefix"]) for one in queues}
+    done = sturdis("queues", "show", name, "--target", address, "--json")
     found = json.loads(done.stdout)
     assert {state: jobs for state, jobs in found["jobs"].items() if jobs} == {
         "completed": 2, "failed": 4,
@@ -105,8 +112,20 @@ def test_one_queue_is_shown_with_the_reasons_of_its_failures(server):
         (4, "no route to 10.0.0.5")
     ]
     assert len(found["slowest"]) == 2
-    text = sturdis("queues", "show", "seen", "--target", address).stdout
+    text = sturdis("queues", "show", name, "--target", address).stdout
     assert "no route to 10.0.0.5" in text
     assert "none connected" in text
     missing = sturdis("queues", "show", "nowhere", "--target", address)
     assert error_code(missing) == "usage"
+
+
+@pytest.mark.parametrize("program", SERVERS)
+def test_all_queues_of_a_cluster_node_are_in_the_table(program, tmp_path):
+    """A script may read keys of one slot alone there."""
+    with (
+        clustered(tmp_path, program, masters=1) as (server,),
+        Link(address.parse(url(server))) as link,
+    ):
+        for name in ("orders", "reports", "mails"):
+            link.call("HSET", f"{{{name}}}:{name}:meta", "opts.maxLenEvents", 10_000)
+        assert listed(url(server)).keys() == {"orders", "reports", "mails"}

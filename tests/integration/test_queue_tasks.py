@@ -4,6 +4,7 @@ import asyncio
 import json
 import signal
 from collections import Counter
+from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -56,12 +57,19 @@ def saved(file: str | Path, folder: Path) -> list[dict[str, Any]]:
 
 def finish(server: Server, queue: str, jobs: int, size: int = 10, state: str = "completed") -> None:
     """Write jobs as a worker leaves them."""
-    server.call("HSET", f"bull:{queue}:meta", "version", "bullmq:6.7.0", "opts.maxLenEvents", 100)
+    commands: list[tuple[str | int, ...]] = [
+        ("HSET", f"bull:{queue}:meta", "version", "bullmq:6.7.0", "opts.maxLenEvents", 100)
+    ]
     for job in range(jobs):
         fields = ("name", "mail", "data", json.dumps({"of": job % 10, "text": "x" * size}))
         ends = ("opts", "{}", "timestamp", "1", "finishedOn", "2", "failedReason", f"no {job % 2}")
-        server.call("HSET", f"bull:{queue}:{job}", *fields, *ends)
-        server.call("ZADD", f"bull:{queue}:{state}", 2, job)
+        commands.append(("HSET", f"bull:{queue}:{job}", *fields, *ends))
+        commands.append(("ZADD", f"bull:{queue}:{state}", 2, job))
+    server.call_all(commands)
+
+
+def all_there(server: Server, jobs: Iterable[bytes]) -> bool:
+    return all(server.call_all(("EXISTS", b"bull:mails:" + job) for job in jobs))
 
 
 async def add(server: Server, queue: str, jobs: int = 1) -> None:
@@ -112,7 +120,7 @@ def test_a_clean_that_is_interrupted_has_saved_what_it_deleted(server, tmp_path)
     assert isinstance(left, tuple)
     jobs = {job["id"].encode() for job in saved(export, tmp_path)}
     assert jobs | set(left) == {str(job).encode() for job in range(3000)}
-    assert all(server.call("EXISTS", b"bull:mails:" + job) for job in left)
+    assert all_there(server, left)
 
 
 def test_two_people_who_clean_at_once_leave_nothing_and_save_each_job_once(server, tmp_path):
@@ -144,7 +152,7 @@ def test_a_server_that_dies_in_the_middle_leaves_all_jobs_in_one_place(tmp_path)
     with start_server(tmp_path / "data", *settings) as server:
         left = server.call("ZRANGE", "bull:mails:completed", 0, -1)
         assert isinstance(left, tuple)
-        assert all(server.call("EXISTS", b"bull:mails:" + job) for job in left)
+        assert all_there(server, left)
         jobs = {job["id"].encode() for job in saved(export, tmp_path)}
         assert jobs | set(left) == {str(job).encode() for job in range(3000)}
 

@@ -63,7 +63,7 @@ const queue = new Queue('myqueue', {{ connection }});
 const worker = new Worker('myqueue', async (job) => job.data, {{
   connection,
   removeOnComplete: {{ count: {completed} }}, // otherwise all are kept, until memory is full
-  removeOnFail: {{ age: {failed} * 24 * 3600 }}, // in seconds
+  removeOnFail: {{ age: {failed} * 24 * 3600 }}, // in seconds; both remove older jobs, too
 }});
 worker.on('error', console.error);
 """
@@ -112,7 +112,7 @@ queue = Queue("myqueue", {{"connection": connection()}})
 worker = Worker("myqueue", process, {{
     "connection": connection(),
     "removeOnComplete": {{"count": {completed}}},  # otherwise all are kept, until memory is full
-    "removeOnFail": {{"age": {failed} * 24 * 3600}},  # in seconds
+    "removeOnFail": {{"age": {failed} * 24 * 3600}},  # in seconds; both remove older jobs, too
 }})
 """
 

@@ -55,12 +55,21 @@ class Queue(Struct, frozen=True):
         return name if self.db is None else f"{name} (database {self.db})"
 
     @property
-    def worker_names(self) -> tuple[str, str]:
+    def worker_names(self) -> tuple[str, ...]:
         """The connection names of its workers in Node, where the name is in base64, and in Python.
 
-        A worker may add `:w:` and a name of its own.
+        A worker may add `:w:` and a name of its own. Up to BullMQ 4 a queue's name may have colons.
         """
-        return f"{self.prefix}:{b64encode(self.name.encode()).decode()}", self.base
+        parts = self.base.split(":")
+        splits = ((":".join(parts[:at]), ":".join(parts[at:])) for at in range(1, len(parts)))
+        of_node = (f"{prefix}:{b64encode(name.encode()).decode()}" for prefix, name in splits)
+        return *of_node, self.base
+
+    @property
+    def short(self) -> str:
+        """What people call it, without the usual prefix; `named` gives the same queue for it."""
+        rest = str(self).removeprefix("bull:")
+        return str(self) if ":" in rest else rest
 
     @overload
     def key(self, part: str) -> str: ...
@@ -190,14 +199,14 @@ def paused_by(field: Reply) -> str:
 
 
 def named(name: str) -> Queue:
-    """Return the queue that a user names: `mails`, or with its prefix `{b}:mails`.
+    """Return the queue that a user names: `mails`, or with its prefix `{b}:mails` or `:mails`.
 
     BullMQ allows no colon in the name itself.
 
     Raises:
         UsageError: `usage`: the name is empty.
     """
-    prefix, _colon, rest = name.rpartition(":")
+    prefix, colon, rest = name.rpartition(":")
     if not rest:
         raise UsageError(
             "usage",
@@ -205,17 +214,17 @@ def named(name: str) -> Queue:
             why="perhaps it came from a variable that is not set",
             do="sturdis queues    lists the queues",
         )
-    return Queue(prefix or "bull", rest)
+    return Queue(prefix if colon else "bull", rest)
 
 
 def at_base(base: bytes, db: int | None = None) -> Queue | None:
     """Return the queue whose keys would begin with `base`, such as `bull:mails`."""
     try:
-        prefix, _colon, name = base.decode().rpartition(":")
+        prefix, colon, name = base.decode().rpartition(":")
     except UnicodeDecodeError:
         return None
     is_ours = f"{prefix}:".startswith(OURS)
-    return Queue(prefix, name, db) if prefix and name and not is_ours else None
+    return Queue(prefix, name, db) if colon and name and not is_ours else None
 
 
 def named_by(key: bytes, db: int | None = None) -> Queue | None:
@@ -246,7 +255,6 @@ def questions(queue: Queue, due_ms: int) -> tuple[Command, ...]:
         ("EXISTS", key("limiter")),
         ("ZCOUNT", key("delayed"), "-inf", due_ms * DELAY_UNIT - 1),
         ("ZRANGE", key("prioritized"), 0, 0),
-        ("ZCARD", key("priority")),
         ("GET", key("id")),
         ("XLEN", key("events")),
         *queue.counting(),
@@ -255,13 +263,12 @@ def questions(queue: Queue, due_ms: int) -> tuple[Command, ...]:
 
 def snapshot(queue: Queue, replies: Sequence[Reply]) -> QueueSnapshot:
     """Return the snapshot that the replies to `questions` give."""
-    meta, paused_by_bull, limited, due, first, priorities, counter, events, *rest = replies
+    meta, paused_by_bull, limited, due, first, counter, events, *rest = replies
     version, limit, paused, pause = meta if isinstance(meta, tuple) else (None,) * 4
     counts, lines = counted(rest)
     older: tuple[tuple[Reply, str], ...] = (
         (counts.get("paused"), "{} jobs in the list of a paused queue (before BullMQ 6)"),
         (paused_by_bull, "paused by Bull 3"),
-        (priorities, "{} jobs with priorities of BullMQ 3"),
     )
     return QueueSnapshot(
         queue,

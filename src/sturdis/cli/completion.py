@@ -64,7 +64,7 @@ def _queues(ctx: click.Context) -> Iterable[str]:
             found = queues.find_queues(link, sample=SAMPLE, seconds=LOOK_SECONDS)
     except client.RefusedError:
         return ()
-    return (str(one.queue).removeprefix("bull:") for one in found.queues)
+    return (one.queue.short for one in found.queues)
 
 
 drills, environments = _of(_drills), _of(_environments)

@@ -14,7 +14,7 @@ from sturdis.cli.options import AGE, Command, json_option
 from sturdis.cli.output import Output, is_terminal
 from sturdis.cli.progress import LiveLine
 from sturdis.cli.queue_changes import ChangeOptions, ask, change_options, logged, undo
-from sturdis.cli.queue_options import Place, place_options, queue_argument
+from sturdis.cli.queue_options import Place, place_options, queue_argument, release_option
 from sturdis.errors import UsageError
 from sturdis.units import printable, shortened
 
@@ -210,6 +210,7 @@ class _Progress:
 @click.option("--target", metavar="ADDRESS", help=FORMS)
 @place_options
 @change_options
+@release_option
 @json_option
 @queue_argument
 @click.pass_obj
@@ -220,9 +221,10 @@ def retry(
     queue: str,
     place: Place,
     how: ChangeOptions,
+    release: int | None,
 ) -> None:
     """Process failed jobs again: all of a queue, or those that are searched for."""
-    _change(output, "retry", queue, what.search(["failed"]), target, place, how)
+    _change(output, "retry", queue, what.search(["failed"]), target, place, how, release)
 
 
 @click.command("promote")
@@ -230,6 +232,7 @@ def retry(
 @click.option("--target", metavar="ADDRESS", help=FORMS)
 @place_options
 @change_options
+@release_option
 @json_option
 @queue_argument
 @click.pass_obj
@@ -240,12 +243,13 @@ def promote(
     queue: str,
     place: Place,
     how: ChangeOptions,
+    release: int | None,
 ) -> None:
     """Process delayed jobs now: all of a queue, or those that are searched for.
 
     The next job of a scheduler waits for its time.
     """
-    _change(output, "promote", queue, what.search(["delayed"]), target, place, how)
+    _change(output, "promote", queue, what.search(["delayed"]), target, place, how, release)
 
 
 @click.command("remove")
@@ -281,7 +285,7 @@ def remove(
 
 def _change(
     output: Output, action: "Action", name: str, search: "Search", target: str | None,
-    place: Place, how: ChangeOptions,
+    place: Place, how: ChangeOptions, release: int | None = None,
 ) -> None:  # fmt: skip
     """Find jobs, show the plan, save them, and change those that are still in the same state."""
     from sturdis.bullmq.queues import named
@@ -291,7 +295,7 @@ def _change(
 
     queue = named(name)
     with place.opened(output, target, f"queues {action}", name) as (link, server, commands):
-        release = jobs.release_of(link, queue)
+        known = jobs.release_of(link, queue, release)
         with _Progress() as progress:
             found = finding.select(finding.find(link, queue, search, progress.searched))
         if how.dry_run or not found.count:
@@ -299,6 +303,11 @@ def _change(
             values = {"target": server, "queue": queue.base, "jobs": states}
             output.value(values) if output.json else output.text(_plan(action, queue, found, None))
             return
+        if action != "remove" and not known and finding.depend_on_release(link, queue, found):
+            raise jobs.unknown_release(
+                queue,
+                "each keeps jobs with a priority or a parent, or of a paused queue, elsewhere",
+            )
         file = how.file(action) if action == "remove" or how.export else None
         output.text(_plan(action, queue, found, file), err=True)
         ask(how, "no job was changed")
@@ -310,7 +319,7 @@ def _change(
             Export(file) as export,
             _Progress() as progress,
         ):
-            for total in finding.change(link, queue, action, found, export, release=release):
+            for total in finding.change(link, queue, action, found, export, release=known):
                 done["jobs"] = total
                 progress.show(f"{DONE[action]} {total:,} jobs; Ctrl-C ends it safely")
     if output.json:
@@ -339,11 +348,7 @@ def _plan(action: "Action", queue: "Queue", found: "Selection", file: "Path | No
 
 @click.command("pause")
 @click.option("--why", default="", metavar="TEXT", help="Shown wherever the queue is.")
-@click.option(
-    "--release",
-    type=click.IntRange(3, 6),
-    help="The major release of the queue's BullMQ, if it cannot be read.",
-)
+@release_option
 @click.option("--target", metavar="ADDRESS", help=FORMS)
 @place_options
 @json_option
@@ -362,15 +367,10 @@ def pause(
     from sturdis.queues import jobs, log, pausing
 
     one = named(queue)
-    with place.opened(output, target, "queues pause", queue) as (link, server, _commands):
-        known = jobs.release_of(link, one) or release
-        if known is None:
-            raise UsageError(
-                "usage",
-                f"it is not known which release of BullMQ works on {one}",
-                why="no Queue of the Node BullMQ was opened, and releases pause in two ways",
-                do="add --release 6 for BullMQ 6 or the Python BullMQ 3, else --release 5",
-            )
+    with place.opened(output, target, "queues pause", queue) as (link, server, commands):
+        known = jobs.release_of(link, one, release)
+        if not known:
+            raise jobs.unknown_release(one, "releases pause in two ways")
         note = Pause(log.who(), why, log.now())
         done: dict[str, object] = {"queue": one.base, "changed": False, "why": why}
         with logged(output, "pause", server, done):
@@ -378,7 +378,9 @@ def pause(
     if output.json:
         output.value({"target": server, **done})
     else:
-        output.text(f"paused {one}" if done["changed"] else f"{one} was paused already")
+        # BullMQ 5 loses jobs when it resumes a queue to which BullMQ 6 has added some
+        resume = f"{commands.sturdis('queues resume', queue)}    lets workers go on"
+        output.text(f"paused {one}\n{resume}" if done["changed"] else f"{one} was paused already")
 
 
 @click.command("resume")

@@ -20,7 +20,6 @@ from sturdis.cli.options import (
     typed_spec,
 )
 from sturdis.cli.output import Output
-from sturdis.errors import TargetError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -28,6 +27,13 @@ if TYPE_CHECKING:
     from sturdis.address import Address
     from sturdis.commands import Commands
     from sturdis.redis.client import Link
+
+
+release_option = click.option(
+    "--release",
+    type=click.IntRange(3, 6),
+    help="The major release of the queue's BullMQ, if it cannot be read; of several, the oldest.",
+)
 
 
 @dataclass(frozen=True)
@@ -70,21 +76,14 @@ class Place:
             SturdisError: As for `reached`; or the user may not run a command.
         """
         from sturdis.queues import scripts
-        from sturdis.redis.client import Link, RefusedError
+        from sturdis.redis.client import Link
 
         with (
             self.reached(output, target, *verb) as (address, name, commands),
             Link(address) as link,
+            scripts.allowed(link, f"{name} refuses to show its queues"),
         ):
-            try:
-                yield link, name, commands
-            except RefusedError as error:
-                raise TargetError(
-                    "target.not_allowed",
-                    f"{name} refuses to show its queues",
-                    why=str(error),
-                    do=scripts.remedy(str(error), link.user),
-                ) from error
+            yield link, name, commands
 
 
 def place_options(command: Command) -> Command:

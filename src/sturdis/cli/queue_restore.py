@@ -12,7 +12,7 @@ from sturdis.cli.options import json_option
 from sturdis.cli.output import Output, is_terminal
 from sturdis.cli.progress import LiveLine, shown_meanwhile
 from sturdis.cli.queue_changes import logged
-from sturdis.cli.queue_options import Place, place_options
+from sturdis.cli.queue_options import Place, place_options, release_option
 from sturdis.errors import UsageError
 
 if TYPE_CHECKING:
@@ -31,6 +31,7 @@ OFTEN = 100
 @click.option("--skip-damaged", is_flag=True, help="Leave out lines that cannot be read.")
 @click.option("--again", is_flag=True, help="Put back also jobs that were back before.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@release_option
 @click.option("--target", metavar="ADDRESS", help=FORMS)
 @place_options
 @json_option
@@ -41,6 +42,7 @@ def restore(
     skip_damaged: bool,
     again: bool,
     yes: bool,
+    release: int | None,
     target: str | None,
     file: Path,
     place: Place,
@@ -77,7 +79,9 @@ def restore(
 
         with logged(output, "restore", server, done):
             try:
-                found = restoring.restore(link, file, saved, tell, again=again)
+                found = restoring.restore(
+                    link, file, saved, tell, again=again, release=release or 0
+                )
             finally:
                 line.end()
     _report(output, server, saved, found)

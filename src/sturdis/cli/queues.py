@@ -160,7 +160,7 @@ def _notes(found: "Table", hidden: int) -> Iterator[str]:
 
 
 def _line(row: "Row", room: int) -> str:
-    name = shortened(str(row.queue).removeprefix("bull:"), room - 1).ljust(room)
+    name = shortened(row.queue.short, room - 1).ljust(room)
     workers = "?" if row.workers is None else str(row.workers)
     cells = {
         "waiting": _short(row.waiting),

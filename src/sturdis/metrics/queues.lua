@@ -2,16 +2,17 @@
 -- Looks at queues of BullMQ and Bull, for `queues.py`, which names the fields of a line.
 -- ARGV: Unix time in ms, a time from which finished jobs are recent, then the beginnings of keys.
 -- Returns a line for each queue: empty if the keys are not those of a queue, ? if the user may not
--- read them.
+-- read them, ! if a cluster has them in another slot than those before.
 local now, recent = tonumber(ARGV[1]), ARGV[2]
 local lists = {"active", "wait", "paused"}
 local sorted = {"completed", "delayed", "failed", "prioritized", "waiting-children"}
-local refused
+local refused, is_elsewhere
 
 local function ask(...)
   local reply = redis.pcall(...)
   if type(reply) == "table" and reply.err then  -- a key of another type, or the ACL forbids it
     refused = refused or reply.err:find("permission")
+    is_elsewhere = is_elsewhere or reply.err:find("same slot")
     return nil
   end
   return reply
@@ -44,10 +45,11 @@ end
 
 local function look(key)
   local counts = {}
-  refused = false
+  refused, is_elsewhere = false, false
   for _, part in ipairs(lists) do counts[part] = ask("LLEN", key .. part) or false end
   for _, part in ipairs(sorted) do counts[part] = ask("ZCARD", key .. part) or false end
   local meta = ask("HMGET", key .. "meta", "version", "opts.maxLenEvents", "paused") or {}
+  if is_elsewhere then return "!" end
   if refused then return "?" end
   if not meta[2] and not (meta[1] and meta[1]:sub(1, 6) == "bullmq") and not has_job(key, counts) then
     return ""

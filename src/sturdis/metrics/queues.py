@@ -1,16 +1,19 @@
 """What metrics say about BullMQ's queues, read by a script that looks at a hundred at once."""
 
 import pkgutil
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from sturdis.bullmq.queues import RECENT_SECONDS, Queue, QueueFigures
 from sturdis.redis.client import Connection, ask
-from sturdis.replies import text
+from sturdis.replies import Reply, text
 
 SCRIPT = (pkgutil.get_data("sturdis.metrics", "queues.lua") or b"").decode()
 
 AT_ONCE = 100
 """Queues that one run of the script looks at, since other clients wait for it: 1 to 2 ms."""
+
+ELSEWHERE = b"!"
+"""The line of a queue whose keys are in another slot of a cluster than those before."""
 
 STATES = (
     "active", "waiting", "paused", "completed", "delayed", "failed", "prioritized",
@@ -34,14 +37,23 @@ def look_at_all(
     Raises:
         RefusedError: The user may not run the script.
     """
-    recent = now_ms - RECENT_SECONDS * 1000
     for start in range(0, len(names), AT_ONCE):
         some = names[start : start + AT_ONCE]
-        keys = (name.key("") for name in some)
-        (lines,) = ask(link, [("EVAL", SCRIPT, 0, now_ms, recent, *keys)])
-        for name, line in zip(some, lines if isinstance(lines, Sequence) else (), strict=True):
+        lines = dict(zip(some, _lines(link, [some], now_ms), strict=True))
+        apart = [name for name, line in lines.items() if line == ELSEWHERE]
+        lines |= zip(apart, _lines(link, [(name,) for name in apart], now_ms), strict=True)
+        for name, line in lines.items():
             if line:
-                yield name if line == b"?" else _figures(name, text(line).split(" "))
+                is_read = line not in (b"?", ELSEWHERE)
+                yield _figures(name, text(line).split(" ")) if is_read else name
+
+
+def _lines(link: Connection, batches: Iterable[Sequence[Queue]], now_ms: int) -> list[Reply]:
+    """Return the script's line for each queue; it runs once for each batch."""
+    recent = now_ms - RECENT_SECONDS * 1000
+    keys = ((name.key("") for name in some) for some in batches)
+    told = ask(link, [("EVAL", SCRIPT, 0, now_ms, recent, *some) for some in keys])
+    return [line for lines in told if isinstance(lines, tuple) for line in lines]
 
 
 def _figures(queue: Queue, fields: Sequence[str]) -> QueueFigures:

@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
-from sturdis import replies
+from sturdis import replies, servers
 from sturdis.metrics.samples import Kind, Metric, Sample
 
 SECTIONS = (
@@ -189,14 +189,11 @@ METRICS = (
 )  # fmt: skip
 """All that are served of a server, in the order of docs/metrics.md."""
 
-DATABASES = 16
-"""How many databases a server has unless it is configured otherwise."""
-
 _DATABASE = re.compile(r"db\d+")
 _WELL = {"ok": 1.0, "err": 0.0, "fail": 0.0}
 
 
-def samples(info: Mapping[str, str], databases: int = DATABASES) -> Iterator[Sample]:
+def samples(info: Mapping[str, str], databases: int = servers.DATABASES) -> Iterator[Sample]:
     """Return the samples of a server that answered with `info`; what it leaves out is left out.
 
     Args:

@@ -18,6 +18,7 @@ from sturdis.redis import queues
 from sturdis.redis.client import RefusedError
 from sturdis.redis.reconnecting import ReconnectingLink
 from sturdis.replies import Reply
+from sturdis.servers import DATABASES
 
 if TYPE_CHECKING:
     from sturdis.bullmq.queues import Queue
@@ -172,4 +173,4 @@ def _number(databases: Reply) -> int:
         case (b"databases", bytes(number)):
             return int(number)
         case _:
-            return server.DATABASES
+            return DATABASES

@@ -90,7 +90,7 @@ end
 local function enqueue(id, job, push)
   local list, is_open = waiting_list()
   local length, priority = call("LLEN", list), tonumber(call("HGET", job, "priority")) or 0
-  if action == "promote" and (call("LINDEX", list, 0) or ""):sub(1, 2) == "0:" then
+  if action == "promote" and not is_bull and (call("LINDEX", list, 0) or ""):sub(1, 2) == "0:" then
     write("LPOP", list)  -- which woke workers for a delayed job
     length = length - 1
   end

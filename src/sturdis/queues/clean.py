@@ -92,7 +92,7 @@ def plan(link: Link, names: Sequence[Queue], retention: Retention) -> CleanPlan:
     now_ms = _now_ms(link)
     sight = reading.look(link, found)
     parts: list[Part] = []
-    for db, _names in found.by_db[:1] if link.db else found.by_db:  # its own comes first
+    for db, _names in found.by_db[:1] if link.is_of_db else found.by_db:  # its own comes first
         some = [one for queue, one in sight.figures.items() if queue.db == db]
         with queues.selected(link, db):
             for state, seconds in retention.ages():

@@ -136,6 +136,27 @@ def select(found: Iterable[Found]) -> Selection:
     return Selection(places, reasons)
 
 
+def depend_on_release(link: Link, queue: Queue, selected: Selection) -> bool:
+    """Return whether releases of BullMQ would put any of these jobs in different places.
+
+    Raises:
+        RefusedError: The user may not read them.
+    """
+    if jobs.existing(link, queue).is_paused:
+        return True
+    ids = [job for places in selected.places.values() for job in places]
+    read = jobs.read_fields(link, queue, ids, (b"priority", b"parentKey"))
+    return any(
+        job.fields.get(b"parentKey") or job.fields.get(b"priority", b"0") != b"0"
+        for job in chain.from_iterable(read)
+    )
+
+
+def _score(job: tuple[bytes, bytes]) -> tuple[float, bytes]:
+    """Return by what a sorted set orders a job with its place there."""
+    return float(job[1]), job[0]
+
+
 def change(
     link: Link,
     queue: Queue,
@@ -163,9 +184,11 @@ def change(
     """
     changed = 0
     for state, places in selected.places.items():
-        # the next job first: where each follows the one ahead of it, they come back in their order
+        # the next job first: so they are retried, and come back, in their order
         is_list = BY_NAME[state].count == "LLEN"
-        remaining = iter(reversed(places.items()) if is_list else places.items())
+        remaining = iter(
+            reversed(places.items()) if is_list else sorted(places.items(), key=_score)
+        )
         while some := dict(islice(remaining, CHANGED_AT_ONCE)):
             for step in changes.change(
                 link, action, queue, state, some, export=export, release=release

@@ -182,8 +182,10 @@ def existing(link: Link, queue: Queue) -> QueueSnapshot:
     return found[0]
 
 
-def release_of(link: Link, queue: Queue) -> int:
+def release_of(link: Link, queue: Queue, asked: int | None = None) -> int:
     """Return the major release of BullMQ that works on a queue, or `BULL`; 0: not known.
+
+    The queue tells which one last opened it. `asked` is what the user says, who may have several.
 
     Raises:
         UsageError: `usage`: there is no such queue, or its jobs are changed in another way.
@@ -197,7 +199,17 @@ def release_of(link: Link, queue: Queue) -> int:
             why=f"this is known for Bull 3 and BullMQ 3 to {NEWEST}",
             do="call the method of the same name in your application",
         )
-    return BULL if found.is_of_bull else found.major
+    return asked or (BULL if found.is_of_bull else found.major)
+
+
+def unknown_release(queue: Queue, why: str) -> UsageError:
+    """Return the error that it matters which release works on a queue, and is not known."""
+    return UsageError(
+        "usage",
+        f"it is not known which release of BullMQ works on {queue}",
+        why=f"the Python BullMQ and older ones for Node do not say, and {why}",
+        do="add --release with the major release of your BullMQ; for the Python BullMQ 3, 6",
+    )
 
 
 BY_NAME = {state.name: state for state in STATES}

@@ -12,9 +12,9 @@ from sturdis.bullmq.keys import STATES, State
 from sturdis.bullmq.queues import MemoryShare, Queue, QueueSnapshot
 from sturdis.facts import Unseen
 from sturdis.redis import queues
-from sturdis.redis.client import Link, ask, ask_each, info
+from sturdis.redis.client import Link, RefusedError, ask, ask_each, info
 from sturdis.redis.queues import FoundQueues
-from sturdis.replies import count, number, text, texts
+from sturdis.replies import count, counted_memory, number, text, texts
 from sturdis.units import human_bytes, printable
 
 ENOUGH_PERCENT = 70
@@ -39,11 +39,15 @@ class MemoryUse(Struct, frozen=True):
 
 
 def memory_use(link: Link) -> MemoryUse:
-    """Return how much memory the server uses now."""
-    answer = info(link, "memory")
-    fields = {} if isinstance(answer, Unseen) else answer
-    used = number(fields, "used_memory") - number(fields, "mem_not_counted_for_evict")
-    return MemoryUse(used, number(fields, "maxmemory"))
+    """Return how much memory the server uses now.
+
+    Raises:
+        RefusedError: The user may not ask for INFO.
+    """
+    fields = info(link, "memory")
+    if isinstance(fields, Unseen):
+        raise RefusedError(fields.reason)
+    return MemoryUse(counted_memory(fields), number(fields, "maxmemory"))
 
 
 SAMPLE = 200

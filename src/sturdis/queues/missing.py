@@ -184,13 +184,16 @@ def _without(old: Link, new: Link, queue: Queue, ids: Sequence[bytes]) -> list[b
 
 
 def _not_back(live: Link, queue: Queue, some: Sequence[Job]) -> list[Job]:
-    """Return the jobs that a server lacks now; ids that others have there are replaced."""
+    """Return the jobs that a server lacks now; ids that others have there are replaced.
+
+    An id that no counter gave is the job's name: whoever added it again meant the same job.
+    """
     with queues.selected(live, queue.db):
         times = ask(live, [("HGET", queue.key(job.id), "timestamp") for job in some])
         left = [
             job if at is None or _is_of_flow(job) else _renamed(job)
             for job, at in zip(some, times, strict=True)
-            if at != job.fields.get(b"timestamp")
+            if at is None or (at != job.fields.get(b"timestamp") and job.id.isdigit())
         ]
         again = ask(live, [("HGET", queue.key(job.id), "timestamp") for job in left])
     pairs = zip(left, again, strict=True)

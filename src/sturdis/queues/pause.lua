@@ -23,7 +23,10 @@ end
 local function resume()
   local waiting, held = call("LLEN", wait), call("LLEN", paused)
   write("HDEL", meta, "paused", field)
-  if held > 0 then
+  if held > 0 and held < waiting then
+    for _, id in ipairs(call("LRANGE", paused, 0, -1)) do write("RPUSH", wait, id) end
+    write("DEL", paused)
+  elseif held > 0 then
     for _ = 1, waiting do write("RPOPLPUSH", wait, paused) end  -- BullMQ 5 loses what is in both lists
     write("RENAME", paused, wait)
   end

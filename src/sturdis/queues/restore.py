@@ -77,6 +77,8 @@ class Saved(Struct):
     """Jobs that were not removed: a worker may have had them since."""
     releases: dict[Queue, int] = field(default_factory=dict)
     """The major releases of BullMQ; 0: not known."""
+    in_turn: set[Queue] = field(default_factory=set)
+    """Queues with waiting jobs that have a priority: BullMQ 3 keeps their order elsewhere."""
     damaged: list[int] = field(default_factory=list)
     """Numbers of lines that cannot be read."""
     is_cut: bool = False
@@ -101,6 +103,8 @@ def read(path: Path) -> Saved:
                     case SavedJob() as job:
                         saved.jobs[job.queue, job.state] += 1
                         saved.releases[job.queue] = job.release
+                        if job.priority and job.state in ("waiting", "paused"):
+                            saved.in_turn.add(job.queue)
                     case KeptJobs(queue, state, ids):
                         saved.jobs[queue, state] -= len(ids)
                         saved.kept |= {(queue, job) for job in ids}
@@ -143,7 +147,13 @@ def _bytes(text: str) -> bytes:
 
 
 def restore(
-    link: Link, path: Path, saved: Saved, done: Callable[[int], None], *, again: bool = False
+    link: Link,
+    path: Path,
+    saved: Saved,
+    done: Callable[[int], None],
+    *,
+    again: bool = False,
+    release: int = 0,
 ) -> Restored:
     """Put the jobs of a file back into their places.
 
@@ -156,12 +166,13 @@ def restore(
         saved: What `read` returned for it.
         done: Called after each job with the number of those that are back.
         again: Put back also what the server remembers.
+        release: The major release of BullMQ; 0: as the queue says, or the file.
 
     Raises:
         UsageError: `usage`: a queue is of an unknown release.
         TargetError: `target.not_allowed`: the server refused it.
     """
-    releases = {queue: _release(link, queue, before) for queue, before in saved.releases.items()}
+    releases = {queue: _release(link, queue, saved, release) for queue in saved.releases}
     found = Restored()
     with path.open("rb") as lines:
         for job in map(_parsed, lines):
@@ -179,11 +190,18 @@ def restore(
     return found
 
 
-def _release(link: Link, queue: Queue, before: int) -> int:
+def _release(link: Link, queue: Queue, saved: Saved, asked: int) -> int:
     """Return the release that works on a queue now, or did if the queue is gone or began anew."""
     with queues.selected(link, queue.db):
         found = queues.look(link, [queue])
-        return jobs.release_of(link, queue) if found and found[0].major else before
+        known = jobs.release_of(link, queue) if found and found[0].major else saved.releases[queue]
+    release = asked or known
+    if not release and found and found[0].is_paused:
+        why = "some would lose what is put back in a paused queue when it is resumed"
+        raise jobs.unknown_release(queue, why)
+    if not release and queue in saved.in_turn:
+        raise jobs.unknown_release(queue, "each keeps the order of jobs with a priority elsewhere")
+    return release
 
 
 def _put_back(link: Link, job: SavedJob, release: int, *, again: bool) -> Reply:

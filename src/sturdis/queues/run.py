@@ -7,10 +7,9 @@ from collections.abc import Iterator
 from msgspec import Struct
 
 from sturdis.address import Address
-from sturdis.errors import TargetError
 from sturdis.queues import reading, scripts, table
 from sturdis.queues.table import Row, Sight
-from sturdis.redis.client import Link, RefusedError
+from sturdis.redis.client import Link
 
 SEARCH_SECONDS = 10.0
 """Longest search for queues: about ten million keys."""
@@ -46,16 +45,9 @@ def watch(address: Address, *, every: float) -> Iterator[Table]:
     Raises:
         TargetError: The server does not answer, or refuses to list its keys.
     """
-    with Link(address) as link:
-        try:
-            yield from _watch(link, every)
-        except RefusedError as error:
-            raise TargetError(
-                "target.not_allowed",
-                "the server refuses to show its queues",
-                why=str(error),
-                do=scripts.remedy(str(error), link.user),
-            ) from error
+    what = "the server refuses to show its queues"
+    with Link(address) as link, scripts.allowed(link, what):
+        yield from _watch(link, every)
 
 
 def _watch(link: Link, every: float) -> Iterator[Table]:

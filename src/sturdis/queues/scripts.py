@@ -3,12 +3,13 @@
 import hashlib
 import pkgutil
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Literal
 
 from sturdis.bullmq.queues import Queue
 from sturdis.errors import TargetError
-from sturdis.redis.client import Link
+from sturdis.redis.client import Link, RefusedError
 from sturdis.replies import ErrorReply, Reply, text
 
 Name = Literal["change", "pause", "restore"]
@@ -67,6 +68,21 @@ def refused(link: Link, what: str, queue: Queue, error: Reply) -> TargetError:
         why=why,
         do=remedy(why, link.user, f" ~{queue.key('*')}"),
     )
+
+
+@contextmanager
+def allowed(link: Link, what: str) -> Iterator[None]:
+    """Say what helps where the server refuses a command in the block.
+
+    Raises:
+        TargetError: `target.not_allowed`, of `what`: `the server refuses to show its queues`.
+    """
+    try:
+        yield
+    except RefusedError as error:
+        why = str(error)
+        do = remedy(why, link.user)
+        raise TargetError("target.not_allowed", what, why=why, do=do) from error
 
 
 def remedy(error: str, user: str, keys: str = "") -> str:

@@ -207,6 +207,11 @@ class Link(AbstractContextManager["Link"]):
         return self._address.db
 
     @property
+    def is_of_db(self) -> bool:
+        """Whether the address names a database, and so speaks of that one alone."""
+        return self._address.is_of_db
+
+    @property
     def user(self) -> str:
         """The name of the user."""
         return self._address.username or "default"
@@ -381,9 +386,12 @@ def admitted(address: Address) -> Address:
     return address
 
 
+_PLAIN = frozenset({bytes, int, type(None), ErrorReply})
+
+
 def _plain(reply: object) -> Reply:
-    if isinstance(reply, list):
-        return tuple(_plain(item) for item in reply)
+    if isinstance(reply, list):  # a server's settings have a thousand items
+        return tuple([item if type(item) in _PLAIN else _plain(item) for item in reply])
     if isinstance(reply, dict):  # a map of RESP3, which is a flat array in RESP2
         return tuple(_plain(item) for pair in reply.items() for item in pair)
     if reply is None or isinstance(reply, bytes | int | ErrorReply):

@@ -57,7 +57,7 @@ repeat
   local step = redis.call("SCAN", cursor, "MATCH", "*:[im][de]*", "COUNT", 1000)
   cursor = step[1]
   for _, key in ipairs(step[2]) do
-    local queue = key:match("^(.+:.+):id$") or key:match("^(.+:.+):meta$")
+    local queue = key:match("^(.*:.+):id$") or key:match("^(.*:.+):meta$")
     if queue and not seen[queue] then
       seen[queue] = true
       look(queue, now)
