@@ -18,7 +18,10 @@ from tests.core.cluster_objects import KUBECTL, nothing, pod, running
 
 SPEC = Spec()
 CLIENTS = Ref(SERVICE, "redis", "redis")
-FILES = "config-dir:/data\nconfig-appendfilename:appendonly.aof\nconfig-appenddirname:appendonlydir"
+FILES = (
+    "config-dir:/data\nconfig-databases:16\nconfig-appendfilename:appendonly.aof\n"
+    "config-appenddirname:appendonlydir"
+)
 WHOLE = (
     "# Persistence\r\nloading:0\r\naof_enabled:1\r\naof_rewrite_in_progress:0\r\n"
     "aof_rewrite_scheduled:0\r\naof_last_bgrewrite_status:ok\r\n\n"
@@ -60,6 +63,7 @@ def test_a_server_whose_append_only_file_is_whole_is_taken_over_without_a_word()
         ("dir:/data", "dir:/var/lib/redis", "dir /var/lib/redis, not /data", "move its files"),
         ("appendonly.aof", "queue.aof", "appendfilename queue.aof", "move its files"),
         ("appendonlydir", "aof", "appenddirname aof", "move its files"),
+        ("databases:16", "databases:32", "32 databases", "start it with databases 16"),
     ],
 )
 def test_a_server_whose_data_ours_would_not_load_is_not_taken_over(before, after, said, do):

@@ -1,5 +1,6 @@
 """What is rendered: the deployment of the README, and the tree of any spec."""
 
+import functools
 import io
 import json
 
@@ -244,16 +245,25 @@ def test_the_engine_chooses_the_image():
     assert container(Spec(storage=Storage(size="1Ti")), "redis")["image"] == "redis:8.2.10"
 
 
+@functools.cache
+def read_alike(text: str) -> bool:
+    """Return whether YAML 1.1 and 1.2 read the same; many specs have a file in common."""
+    return bool(
+        yaml.load(text, yaml.CSafeLoader) == YAML(typ="safe", pure=True).load(io.StringIO(text))
+    )
+
+
 @given(valid_specs.files())
 @settings(max_examples=25)
 def test_any_valid_spec_renders_to_objects_that_both_yamls_read(file):
     for path, text in tree.tree(file, SOURCE).items():
-        old, new = yaml.safe_load(text), YAML(typ="safe", pure=True).load(io.StringIO(text))
-        assert old == new, path
+        assert read_alike(text), path
     for deployment in (file.base, *file.environments.values()):
         found = objects.deployment(deployment.spec)
         text = yamltext.stream(found.values())
-        assert list(yaml.safe_load_all(text)) == json.loads(json.dumps(list(found.values())))
+        assert list(yaml.load_all(text, yaml.CSafeLoader)) == json.loads(
+            json.dumps(list(found.values()))
+        )
 
 
 @given(valid_specs.files())

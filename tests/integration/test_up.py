@@ -55,6 +55,20 @@ def test_the_server_runs_with_every_setting_that_was_written(server, tmp_path):
 
 
 @pytest.mark.tier("embedded")
+def test_data_that_leave_no_room_for_jobs_are_told(tmp_path):
+    data, spec = tmp_path / "data", tmp_path / "sturdis.yaml"
+    spec.write_text("name: jobs\nmemory: {maxmemory: 8Mi}\n")
+    with running("--data", str(data), "--server", "embedded") as up:
+        up.cli("eval", "for i = 1, 9 do redis.call('set', i, string.rep('x', 2^20)) end", "0")
+    with running("--data", str(data), "--spec", str(spec)) as small:
+        assert "it refuses new jobs" in small.ready["note"]
+        assert "Raise memory.maxmemory in the spec" in small.ready["note"]
+        with pytest.raises(AssertionError, match="OOM"):
+            small.cli("set", "k", "v")
+        assert small.cli("dbsize") == "9"
+
+
+@pytest.mark.tier("embedded")
 def test_a_new_data_folder_is_for_its_user_alone(tmp_path):
     data = tmp_path / "deep" / "data"
     with running("--data", str(data), "--server", "embedded"):

@@ -8,7 +8,7 @@ from sturdis.commands import Commands
 from sturdis.facts import Login, Unseen
 from sturdis.kubernetes.rights import Right
 from sturdis.manifests import Kind, Manifest, Ref
-from sturdis.servers import Server
+from sturdis.servers import DATABASES, Server
 from sturdis.spec import Spec
 
 APPLICATION = Kind("argoproj.io", "v1alpha1", "Application", "applications")
@@ -104,3 +104,5 @@ class Persistence:
     """Of Redis, or the one that a Valkey is compatible with; empty: not reported."""
     settings: Mapping[str, str]
     """`dir` and the names of `OURS`, as far as they are reported."""
+    databases: int = DATABASES
+    """How many it has, with the empty ones."""

@@ -12,7 +12,7 @@ from sturdis.kubernetes import owners
 from sturdis.kubernetes.troubles import is_restoring
 from sturdis.manifests import NAMESPACE, SERVICE, STATEFUL_SET, Manifest, Ref, class_of, is_ready
 from sturdis.render import metadata, objects, workload
-from sturdis.render.redis_conf import APPLICATION, EXPORTER, STURDIS
+from sturdis.render.redis_conf import OWNERS, STURDIS
 from sturdis.spec import Spec
 
 
@@ -278,8 +278,7 @@ def _incomplete_secret(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
     secret, keys = spec.access.password_secret, facts.secret_keys
     if secret is None or isinstance(keys, Unseen):
         return
-    wanted = (metadata.PASSWORD_KEY, metadata.EXPORTER_KEY, metadata.STURDIS_KEY)
-    missing = [key for key in wanted if key not in (keys or ())]
+    missing = [key for key in OWNERS if key not in (keys or ())]
     if missing:
         yield ClusterError(
             "cluster.secret",
@@ -319,13 +318,8 @@ def _saved_secret_command(spec: Spec, facts: Facts) -> str:
         one["name"] for part in containers for one in part.get("env") or ()
     }:
         return ""
-    users = {
-        metadata.PASSWORD_KEY: APPLICATION,
-        metadata.EXPORTER_KEY: EXPORTER,
-        metadata.STURDIS_KEY: STURDIS,
-    }
-    lines = "".join(f"{key}=%s\\n" for key in users)
-    values = " ".join(f'"${user.variable}"' for user in users.values())
+    lines = "".join(f"{key}=%s\\n" for key in OWNERS)
+    values = " ".join(f'"${user.variable}"' for user in OWNERS.values())
     kubectl, script = facts.commands.kubectl, f'printf "{lines}" {values}'
     asked = (facts.pod["metadata"]["name"], "-c", objects.CONTAINER, "--", "sh", "-c", script)
     made = kubectl("create", "secret", "generic", name, "--from-env-file=/dev/stdin")
@@ -334,10 +328,10 @@ def _saved_secret_command(spec: Spec, facts: Facts) -> str:
 
 def _create_secret_command(spec: Spec, facts: Facts) -> str:
     """Return the commands that create the Secret with random passwords, without showing them."""
-    keys = f"{metadata.PASSWORD_KEY} {metadata.EXPORTER_KEY} {metadata.STURDIS_KEY}"
     kubectl, name = facts.commands.kubectl, spec.access.password_secret or ""
-    made = f'for key in {keys}; do echo "$key=$(openssl rand -hex 32)"; done | ' + kubectl(
-        "create", "secret", "generic", name, "--from-env-file=/dev/stdin"
+    made = (
+        f'for key in {" ".join(OWNERS)}; do echo "$key=$(openssl rand -hex 32)"; done | '
+        + kubectl("create", "secret", "generic", name, "--from-env-file=/dev/stdin")
     )
     if facts.namespace is None:
         return f"{kubectl('create', 'namespace', spec.namespace)} && {made}"

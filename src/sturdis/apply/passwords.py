@@ -13,9 +13,8 @@ from msgspec.structs import replace
 from sturdis.kubernetes.api import Cluster
 from sturdis.manifests import POD, SECRET, STATEFUL_SET, Manifest, Ref
 from sturdis.render import metadata
+from sturdis.render.redis_conf import OWNERS
 from sturdis.spec import Spec
-
-KEYS = (metadata.PASSWORD_KEY, metadata.EXPORTER_KEY, metadata.STURDIS_KEY)
 
 BYTES = 24
 """Of chance in a password: as many as no one guesses, in letters that any URL can hold."""
@@ -53,4 +52,4 @@ def close(cluster: Cluster, spec: Spec) -> tuple[Spec, NewSecret | None]:
     closed = replace(spec, access=replace(spec.access, password_secret=name))
     if cluster.get(Ref(SECRET, name, spec.namespace)):  # of a deployment that was here before
         return closed, None
-    return closed, NewSecret(name, {key: secrets.token_hex(BYTES) for key in KEYS})
+    return closed, NewSecret(name, {key: secrets.token_hex(BYTES) for key in OWNERS})

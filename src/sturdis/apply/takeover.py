@@ -257,6 +257,7 @@ def parse(text: str) -> Persistence | Unseen:
             for key in ("dir", *OURS)
             if SETTING + key in fields and key in settings
         },
+        replies.number(settings, "databases") or servers.DATABASES,
     )
 
 
@@ -351,6 +352,14 @@ def _wrong_persistence(
             spec, "the last rewrite of its append-only file failed (aof_last_bgrewrite_status)",
             f"make room on the volume, {cli('bgrewriteaof')}; {then}",
         )  # fmt: skip
+    elif found.databases > servers.DATABASES:
+        yield refused(
+            spec,
+            f"its server has {found.databases} databases, and ours {servers.DATABASES}: what the "
+            "append-only file says of the others would change the first ones",
+            f"move away what is in databases {servers.DATABASES} and up; {cli('bgrewriteaof')}; "
+            f"{wait}; then start it with databases {servers.DATABASES}, and {facts.adopt_command}",
+        )
 
 
 def _has_single_file(facts: Facts, container: Mapping[str, Any]) -> bool:

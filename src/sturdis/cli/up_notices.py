@@ -68,6 +68,8 @@ def text_notices(output: Output, *, beside_command: bool) -> Notify:
                 text, to_stderr = banner(serving, ending), False
             case supervisor.Ready(serving=serving):
                 text, to_stderr = f"sturdis: {serving.url}  {serving.server}", True
+                if serving.note and serving.sentinels is None:  # else it tells of the password
+                    text += f"\nsturdis: {serving.note}"
             case _:
                 text, to_stderr = "\n".join(f"sturdis: {line}" for line in _lines(notice)), True
         progress.done()

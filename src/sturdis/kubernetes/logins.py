@@ -16,7 +16,7 @@ from sturdis.kubernetes import errors, streams
 from sturdis.kubernetes.api import Cluster
 from sturdis.manifests import SECRET, Ref
 from sturdis.render import metadata
-from sturdis.render.redis_conf import APPLICATION, EXPORTER, STURDIS
+from sturdis.render.redis_conf import APPLICATION, OWNERS, STURDIS
 from sturdis.servers import REDIS_PORT
 from sturdis.spec import Spec
 
@@ -61,10 +61,8 @@ RENEW_SECONDS = 120.0
 """Longest wait for a sentinel that is started again."""
 
 USERS = {
-    metadata.PASSWORD_KEY: APPLICATION.name,
+    **{key: user.name for key, user in OWNERS.items()},
     metadata.PREVIOUS_KEY: APPLICATION.name,
-    metadata.EXPORTER_KEY: EXPORTER.name,
-    metadata.STURDIS_KEY: STURDIS.name,
 }
 """Key of the Secret to the user whose password it holds."""
 

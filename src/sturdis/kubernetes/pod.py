@@ -14,7 +14,7 @@ from sturdis.kubernetes.troubles import container_statuses
 from sturdis.manifests import EVENT, NAMESPACE, POD, SECRET, Manifest, Ref
 from sturdis.render import metadata
 from sturdis.render.objects import ClusterDeployment
-from sturdis.render.redis_conf import APPLICATION, EXPORTER, STURDIS
+from sturdis.render.redis_conf import OWNERS, STURDIS
 from sturdis.servers import REDIS_PORT
 from sturdis.spec import Spec
 from sturdis.units import parse_bytes
@@ -174,14 +174,6 @@ def whole_numbers(shown: str) -> Sequence[int]:
     return [int(word) for word in words] if all(word.isdecimal() for word in words) else []
 
 
-OWNERS = {
-    metadata.PASSWORD_KEY: APPLICATION.name,
-    metadata.EXPORTER_KEY: EXPORTER.name,
-    metadata.STURDIS_KEY: STURDIS.name,
-}
-"""The user for each password in the Secret."""
-
-
 def find_pod(cluster: Cluster, place: ClusterDeployment) -> Manifest:
     """Return the deployment's pod.
 
@@ -239,7 +231,7 @@ def secret_password(cluster: Cluster, secret: str, namespace: str, key: str) -> 
         return base64.b64decode(encoded).decode(errors="surrogateescape")
     raise ClusterError(
         "cluster.secret",
-        f"{ref} has no password for the user {OWNERS[key]}",
+        f"{ref} has no password for the user {OWNERS[key].name}",
         why=f"it has no key {key}" if found else "it does not exist",
         do=f"{cluster.commands.sturdis('apply')}    shows how to create it",
     )

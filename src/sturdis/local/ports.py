@@ -83,18 +83,17 @@ def ping(place: ProbeAddress, *, seconds: float) -> str:
         return connection.reply(b"PING\r\n")
 
 
-def server_info(place: ProbeAddress) -> dict[str, str]:
-    """Return the fields of the server's INFO sections `server` and `persistence`.
+def server_info(place: ProbeAddress, *more: str) -> dict[str, str]:
+    """Return the fields of the server's INFO sections `server` and `persistence`, and of `more`.
 
     Raises:
         OSError: Nothing answers there.
     """
     with _Connection(place.host, place.port, REPLY_SECONDS, place.socket) as connection:
         _log_in(connection, place)
-        text = (
-            connection.reply(b"INFO server\r\n") + "\n" + connection.reply(b"INFO persistence\r\n")
-        )
-        return replies.parse(text)
+        names = ("server", "persistence", *more)
+        texts = [connection.reply(f"INFO {name}\r\n".encode()) for name in names]
+        return replies.parse("\n".join(texts))
 
 
 def count_keys(port: int) -> int | None:

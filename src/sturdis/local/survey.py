@@ -238,7 +238,9 @@ def _network(pid: int) -> str:
 def _port(pid: int, opened: set[str]) -> int | None:
     """Return the lowest port that a process listens on; None: it has none."""
     found = []
-    for line in _read(pid, "net/tcp").splitlines()[1:]:
+    for line in _read(pid, "net/tcp").splitlines():
+        if f" {LISTENS} " not in line:  # there may be thousands of connections
+            continue
         fields = line.split()
         if fields[3] == LISTENS and f"socket:[{fields[9]}]" in opened:
             found.append(int(fields[1].rpartition(":")[2], 16))

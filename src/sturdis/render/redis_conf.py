@@ -12,6 +12,7 @@ from msgspec import Struct, structs
 
 from sturdis import liveness, units
 from sturdis import spec as specs
+from sturdis.render import metadata
 from sturdis.servers import TLS_PORT
 
 SHUTDOWN_TIMEOUT = 10
@@ -412,7 +413,14 @@ EXPORTER = User("exporter", "EXPORTER_PASSWORD", ("%R~*", "resetchannels", *EXPO
 STURDIS = User("sturdis", "STURDIS_PASSWORD", ("~*", "&*", "+@all"))
 """The user of Sturdis itself."""
 
-USERS = (APPLICATION, EXPORTER, STURDIS)
+OWNERS = {
+    metadata.PASSWORD_KEY: APPLICATION,
+    metadata.EXPORTER_KEY: EXPORTER,
+    metadata.STURDIS_KEY: STURDIS,
+}
+"""Key of the Secret `access.passwordSecret` to the user whose password it holds."""
+
+USERS = tuple(OWNERS.values())
 
 SENTINEL_LOST = (
     "-sentinel|config", "-sentinel|debug", "-sentinel|failover", "-sentinel|flushconfig",

@@ -311,9 +311,7 @@ def _passwords(spec: Spec) -> list[Manifest]:
     if secret is None:
         return []
     return [
-        from_secret("REDISCLI_AUTH", secret, metadata.PASSWORD_KEY),
-        from_secret("EXPORTER_PASSWORD", secret, metadata.EXPORTER_KEY),
-        from_secret("STURDIS_PASSWORD", secret, metadata.STURDIS_KEY),
+        *(from_secret(user.variable, secret, key) for key, user in redis_conf.OWNERS.items()),
         from_secret("PREVIOUS_PASSWORD", secret, metadata.PREVIOUS_KEY, optional=True),
     ]
 

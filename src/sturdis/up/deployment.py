@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import platformdirs
 from msgspec.structs import replace
 
-from sturdis import address, servers
+from sturdis import address, replies, servers
 from sturdis import spec as specs
 from sturdis.address import LOOPBACK, PASSWORD_VARIABLE, TARGET_VARIABLE, Address
 from sturdis.archive.notices import Followed, Notice
@@ -24,6 +24,8 @@ from sturdis.render import redis_conf
 from sturdis.servers import REDIS_PORT, Offer, OfferOrigin
 from sturdis.spec import Spec
 from sturdis.target import RunningUp, UpServer
+from sturdis.units import human_bytes
+from sturdis.up import databases
 from sturdis.up.host import LocalHost
 
 if TYPE_CHECKING:
@@ -199,7 +201,7 @@ class Deployment:
             archiver = Archiver(address, store, note, known=known, claimed=claimed, max_loss=bound)
             self.stack.enter_context(beside(archiver))
         entry = RunningUp(self.planned, self.request.spec)
-        notes = [self.host.note] if self.host.note else []
+        notes = [note for note in (self._full(), self.host.note) if note]
         if self.folder.is_open:
             close = shell_command("chmod", "700", str(self.folder.path))
             notes.append(f"other users of this machine may look into the data folder: {close}")
@@ -208,6 +210,22 @@ class Deployment:
         except OSError as error:
             notes.append(f"other commands need the address: {error.filename}: {error.strerror}")
         return replace(self.planned, note="; ".join(notes))
+
+    def _full(self) -> str:
+        """Say that the server refuses new jobs, if its data leave no room; else nothing."""
+        try:
+            info = ports.server_info(self.host.place, "memory")
+        except OSError:  # it has just ended, which is told anyway
+            return ""
+        limit = replies.number(info, "maxmemory")
+        used = replies.counted_memory(info)
+        if not limit or used < limit:
+            return ""
+        setting = "limit" if self.request.spec.memory.maxmemory is None else "maxmemory"
+        return (
+            f"it refuses new jobs: {human_bytes(used)} are in use, and maxmemory is "
+            f"{human_bytes(limit)}. Raise memory.{setting} in the spec, then sturdis up"
+        )
 
 
 @contextmanager
@@ -274,7 +292,8 @@ def _place(request: UpRequest, folder: DataFolder) -> ports.ProbeAddress:
     place = redis_conf.ServerSetup(str(folder.path), listening, port, request.password, socket,
         archived=request.archive is not None,
     )  # fmt: skip
-    folder.write_conf(redis_conf.redis_conf(request.spec, place))
+    conf = redis_conf.redis_conf(request.spec, place)
+    folder.write_conf(conf + databases.setting(folder))
     return ports.ProbeAddress(ports.LOOPBACK, port, folder.conf, request.password, socket)
 
 

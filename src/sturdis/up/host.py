@@ -84,7 +84,7 @@ class LocalHost:
     ) -> None:
         self._server = server
         self._folder = folder
-        self._place = place
+        self.place = place
         self.command = CommandBeside(command, environ)
         self._every = every
         self._arguments = arguments
@@ -118,10 +118,10 @@ class LocalHost:
         adopted = self._adopted(life)
         repaired = None if adopted else self._before_start(life)
         self._process = process = adopted or self._spawned(life)
-        address = f"redis://{self._place.host}:{self._place.port}"
-        self._folder.hold(Holder(os.getpid(), process.pid, address, self._place.socket))
+        address = f"redis://{self.place.host}:{self.place.port}"
+        self._folder.hold(Holder(os.getpid(), process.pid, address, self.place.socket))
         _in_background(lambda: self.events.put(ServerExited(life, process.wait())))
-        _in_background(watch, self._place, life, self._every, self.events.put, self._settled)
+        _in_background(watch, self.place, life, self._every, self.events.put, self._settled)
         return repaired
 
     def _make_safe(self, life: int) -> GuardResult | None:

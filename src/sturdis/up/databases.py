@@ -1,0 +1,43 @@
+"""How many databases the data in a folder needs: a server that has fewer harms them as it loads.
+
+It passes over a SELECT beyond its databases, and runs what follows on the one before: FLUSHDB, say.
+"""
+
+import mmap
+import re
+from pathlib import Path
+
+from sturdis import servers
+from sturdis.aof import guard
+from sturdis.local import files
+from sturdis.local.data_folder import CONF, DataFolder, refusing
+
+_SETTING = re.compile(rb"^databases ([0-9]+)$", re.MULTILINE)
+_SELECT = re.compile(rb"\$6\r\n(?i:SELECT)\r\n\$[0-9]\r\n([0-9]{1,6})\r\n")
+
+
+def setting(folder: DataFolder) -> str:
+    """Return the line of redis.conf that gives a server all databases of the data; empty: none.
+
+    A rewrite leaves no SELECT, so the last start's line counts, too. A snapshot with more databases
+    needs no look: no server loads it.
+
+    Raises:
+        DataError: `data.not_writable`: the folder cannot be read.
+    """
+    if folder.fresh:
+        return ""
+    with refusing(folder.path):
+        conf = folder.path / CONF
+        before = _SETTING.search(files.read_small(conf)) if conf.exists() else None
+        commands = (folder.path / guard.FOLDER).glob("*.aof")
+        needed = max(int(before[1]) if before else 0, *map(_needed, commands), servers.DATABASES)
+    return f"databases {needed}\n" if needed > servers.DATABASES else ""
+
+
+def _needed(path: Path) -> int:
+    """Return how many databases the commands in a file select."""
+    if path.is_symlink() or not path.is_file() or not path.stat().st_size:
+        return 0  # links and pipes are refused later, by name
+    with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
+        return max((int(found[1]) + 1 for found in _SELECT.finditer(data)), default=0)
