@@ -79,6 +79,8 @@ def test_a_loss_belongs_to_the_first_kill_after_it():
 def test_a_loss_belongs_to_the_first_kill_after_the_job_was_last_seen():
     slow, fine = killed(1, 10_000, pending=True), killed(2, 12_000)
     assert judge(*lost(9_900), *slow, *fine).verdict is Verdict.PASS
+    begun_late = started("lost", 10_300)  # which a worker had fetched before the first kill
+    assert judge(*lost(9_900), begun_late, *slow, *fine).verdict is Verdict.PASS
     assert judge(*lost(9_900), started("lost", 11_000), *slow, *fine).verdict is Verdict.FAIL
 
 

@@ -95,6 +95,8 @@ def with_less_load(drill: str, folder: Path) -> str:
     load = written.setdefault("load", {})
     if load is not None:  # the fault makes its own
         load["rate"] = min(load.get("rate", MOST_ADDS), MOST_ADDS)
+        # Python's worker asks for as many jobs whenever it has one: enough for this rate.
+        load.setdefault("jobs_at_once", 2)
     file = folder / f"{drill}.yaml"
     file.write_text(yaml.safe_dump(written))
     return str(file)

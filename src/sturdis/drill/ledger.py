@@ -387,6 +387,10 @@ READ_WITHIN = 1000
 """Milliseconds. On a busy machine, a client may read a reply from before the kill this long after
 the server serves again. Measured: 155, on two processors with a load of 30."""
 
+BEGUN_WITHIN = 300
+"""Milliseconds. So long after the server serves again, a worker may begin with a job that it had
+fetched before the kill. Measured: 167, on two processors with a load of 14."""
+
 
 @dataclass(frozen=True)
 class LostJob:
@@ -495,7 +499,8 @@ def _before(entry: AccountedJob, event: Destroyed, account: Account) -> bool:
 def _kill_of(entry: AccountedJob, account: Account) -> Killed | None:
     """Return the kill that cost the job, which may come before its client read the reply."""
     for kill in account.faults:
-        if entry.seen_at < account.served.get(kill.round, math.inf):
+        served = account.served.get(kill.round, math.inf)
+        if entry.seen_at < served + (BEGUN_WITHIN if entry.acknowledged_at < served else 0):
             return kill
         late = 0 < entry.asked_at < kill.at and entry.seen_at == entry.acknowledged_at
         if late and entry.acknowledged_at < _read_by(kill, account):

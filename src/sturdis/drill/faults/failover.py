@@ -19,6 +19,7 @@ from sturdis.drill.local.bare import Workshop
 from sturdis.drill.local.rig import Rig
 from sturdis.drill.local.server import CLOCK
 from sturdis.drill.undo import ResumeProcess
+from sturdis.errors import SturdisError
 from sturdis.render.redis_conf import MOST_LAG
 
 JOBS = """\
@@ -80,6 +81,15 @@ class FailoverFault(RigFault):
         )  # fmt: skip
         return ()
 
+    def _has_successor(self) -> bool:
+        """Return whether another master is named, and answers: on a busy machine it may be down."""
+        master = self.address
+        if master.port in (0, self._former.port):
+            return False
+        with suppress(SturdisError):
+            return bool(self.deployed.info(master, "server"))
+        return False
+
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
         """Wait until a replica has taken over, and the former master has all data again.
 
@@ -91,8 +101,7 @@ class FailoverFault(RigFault):
         if self._failed is None:
             return ()
         failed, self._failed = self._failed, None
-        known = (0, self._former.port)
-        require(lambda: self.address.port not in known, seconds, "a replica to take over")
+        require(self._has_successor, seconds, "a replica to take over")
         master = self.address
         pid = int(self.deployed.info(master, "server")["process_id"])
         served = Served(CLOCK.now(), number, pid)

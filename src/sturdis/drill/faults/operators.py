@@ -188,7 +188,7 @@ def reused_address(workshop: Workshop) -> int:
 
 def _keys(deployed: Deployed) -> int:
     """Return how many keys the master has, as soon as there is one that takes writes."""
-    require(lambda: _takes_writes(deployed), WITHIN, "a master that takes writes")
+    require(lambda: _takes_writes(deployed), WITHIN, "a master that takes writes", every=0.1)
     return int(deployed.call(deployed.master(), "DBSIZE"))
 
 

@@ -210,23 +210,25 @@ def _not_repaired(copy: Path, why: str) -> DrillError:
     )
 
 
-def wait_for(condition: Callable[[], bool], seconds: float) -> bool:
+def wait_for(condition: Callable[[], bool], seconds: float, *, every: float = POLL_SECONDS) -> bool:
     """Wait until `condition` holds; return whether it did within `seconds`."""
     deadline = time.monotonic() + seconds
     while not condition():
         if time.monotonic() > deadline:
             return False
-        CLOCK.wait(POLL_SECONDS)
+        CLOCK.wait(every)
     return True
 
 
-def require(condition: Callable[[], bool], seconds: float, what: str) -> None:
+def require(
+    condition: Callable[[], bool], seconds: float, what: str, *, every: float = POLL_SECONDS
+) -> None:
     """Wait until `condition` holds.
 
     Raises:
         DrillError: `drill.not_served`: it did not within `seconds`.
     """
-    if not wait_for(condition, seconds):
+    if not wait_for(condition, seconds, every=every):
         raise not_served(f"it did not happen within {seconds:g} s", f"the drill waited for {what}")
 
 
