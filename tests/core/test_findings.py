@@ -1,5 +1,7 @@
+import re
+
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from sturdis.cli import findings
@@ -13,10 +15,12 @@ COMMANDS = Commands(
 
 
 @given(st.text("ab c,;.'`\"", max_size=200), st.integers(10, 100))
+@example("` ;;;;;;;;`", 10)
 def test_wrapping_changes_nothing_but_line_ends(text, width):
     lines = wrapped(text, width)
     assert "".join(lines).replace(" ", "") == text.replace(" ", "")
-    assert all(len(line) <= width or " " not in line.strip() for line in lines)
+    unbroken = re.compile(r" *(`[^`]+`\S*|\S*) *")
+    assert all(len(line) <= width or unbroken.fullmatch(line) for line in lines)
 
 
 @pytest.mark.parametrize("end", ["", "    keeps it", ", or bring the replicas back", "; then wait"])

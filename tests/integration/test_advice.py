@@ -300,6 +300,8 @@ def test_two_servers_in_one_folder_lose_nothing_by_what_is_advised(tmp_path):
             neighbour.call("SET", "its", "own")
             neighbour.call("SAVE")
             do = judged(url_of(server), "persistence.folder")["do"]
+            switch_on = judged(url_of(server), "persistence.appendonly")["do"]
+            assert switch_on.startswith("persistence.folder comes first")
             type_everything(url_of(server))
             assert server.info("persistence")["aof_enabled"] == "0"
             neighbour.kill()
@@ -365,6 +367,17 @@ def test_advice_on_a_server_in_trouble_takes_nothing_from_it(tmp_path, fault):
     before, after = sizes
     assert after >= before
     assert restarted >= before or fault == "appendonly-off"
+
+
+def test_a_cache_that_leaves_jobs_alone_is_not_made_to_fill_the_server(tmp_path):
+    evicting = ("--maxmemory", "4mb", "--maxmemory-policy", "volatile-lru")
+    with start_server(tmp_path / "data", *evicting) as server:
+        server.call("HSET", "bull:mails:meta", "version", "bullmq:6.3.0")
+        server.call_all([("SET", f"cache:{key}", "x" * 1000, "EX", 9999) for key in range(5000)])
+        assert server.info("stats")["evicted_keys"] != "0"
+        told = sturdis("doctor", f"redis://{LOOPBACK}:{server.port}").stdout
+    assert "make room first" in told
+    assert "maxmemory-policy noeviction" not in told
 
 
 @pytest.mark.parametrize("is_reversed", [False, True])

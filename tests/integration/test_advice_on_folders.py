@@ -5,29 +5,34 @@ import os
 import shutil
 import subprocess
 import time
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from sturdis.address import Address
 from sturdis.aof.forms import FolderServer
 from sturdis.local import binaries
 from sturdis.local.survey import find_server
+from sturdis.redis.client import Link
 from tests import matrix
 from tests.integration import start_corpus
 from tests.integration.faults import persistence, url_of
 from tests.integration.running import (
+    Up,
     error_code,
     running,
     sturdis,
     sturdis_of_an_ordinary_user,
     type_line,
 )
-from tests.integration.servers import Server, start_server, wait_until
+from tests.integration.servers import LOOPBACK, Server, start_server, wait_until
 
 pytestmark = pytest.mark.tier("embedded")
 
-AOF = ("--appendonly", "yes")
+AOF = ("--appendonly", "yes", "--appendfsync", "always")
+"""A server that is killed during an fsync would lose its last writes."""
 NOBODY = FolderServer(0)
 UP = ("--server", "embedded", "--port", "0", "--metrics-port", "0")
 
@@ -117,6 +122,59 @@ def test_an_append_only_file_of_another_name_is_not_passed_over_for_an_old_snaps
     type_all(advice_of(told))
     with start_server(data, *AOF) as server:
         assert server.call("DBSIZE") == 9
+
+
+def test_a_manifest_of_another_name_is_not_said_to_be_missing(tmp_path):
+    data, copy = tmp_path / "data", tmp_path / "copy"
+    with start_server(data, *AOF, "--appendfilename", "other.aof") as server:
+        fill(server, "key", 9)
+    for name in {path.name for path in data.iterdir()} - {"appendonlydir"}:
+        (data / name).unlink()
+    told = sturdis("up", *UP, "--data", str(data))
+    assert error_code(told) == "data.manifest"
+    shutil.copytree(data, copy)
+    (move,) = (line.strip() for line in advice_of(told).splitlines() if " mv " in line)
+    type_line(move.partition("    ")[0].replace(str(data), str(copy)))
+    with running("--server", "embedded", "--data", str(copy)) as up:
+        assert up.cli("dbsize") == "9"
+        up.cli("set", "one", "more")
+        up.cli("bgrewriteaof")
+    with running("--data", str(copy)) as up:
+        assert up.cli("dbsize") == "10"
+
+
+def test_data_that_another_manifest_leads_is_told_beside_the_usual_one(tmp_path):
+    data = tmp_path / "data"
+    for name, count in (("other.aof", 9), ("appendonly.aof", 1)):
+        with start_server(data, *AOF, "--appendfilename", name) as server:
+            fill(server, name, count)
+    (data / "server.log").unlink()
+    with running("--server", "embedded", "--data", str(data)) as up:
+        assert "other.aof.manifest leads other data" in up.ready["note"]
+    assert "other.aof.manifest leads" in sturdis("doctor", "--data", str(data)).stdout
+
+
+def _is_rewritten(up: Up) -> bool:
+    told = up.cli("info", "persistence").split()
+    return {"aof_rewrite_in_progress:0", "aof_rewrites:1"} <= {*told}
+
+
+def test_up_has_all_databases_that_the_data_select(tmp_path):
+    """With fewer, the FLUSHDB that a server loads would empty another one."""
+    data = tmp_path / "data"
+    with start_server(data, *AOF, "--databases", "300") as server:
+        fill(server, "key", 9)
+        with Link(Address(LOOPBACK, server.port, db=299)) as link:
+            link.call("SET", "its", "own")
+            link.call("FLUSHDB")
+            link.call("SET", "its", "last")
+    (data / "server.log").unlink()
+    for options in (("--server", "embedded"), (), ()):  # after a rewrite, too
+        with running("--data", str(data), *options) as up:
+            assert up.cli("dbsize") == "9"
+            assert "db299:keys=1" in up.cli("info", "keyspace")
+            up.cli("bgrewriteaof")
+            wait_until(partial(_is_rewritten, up), "the rewrite")
 
 
 def test_the_newer_of_two_files_is_brought_over(tmp_path):
@@ -226,7 +284,8 @@ def test_a_snapshot_of_another_time_outlasts_the_one_that_is_suggested(tmp_path)
         checks = json.loads(sturdis("verify", url_of(server), "--json").stdout)["checks"]
         (do,) = (one["do"] for one in checks if one["id"] == "settings.lasting")
         assert type_all(do)
-        wait_until(lambda: persistence(server, "rdb_saves") == "1", "the snapshot")
+        wait_until(lambda: persistence(server, "rdb_saves") == "1", "the snapshot to begin")
+        wait_until(lambda: persistence(server, "rdb_bgsave_in_progress") == "0", "its end")
     (data / "dump.rdb.copy").replace(data / "dump.rdb")
     with start_server(data) as server:
         assert server.call("DBSIZE") == 20

@@ -54,6 +54,16 @@ def test_jobs_of_a_queue_that_was_rolled_back_are_found_and_put_right(server):
     assert not {"ids.behind", "jobs.twice", "jobs.missing"} & set(ids(examined(server)))
 
 
+def test_a_numeric_id_that_a_client_chose_sets_no_counter_back(server):
+    """As Bull and BullMQ 1 to 4 allow: an order's number, for example."""
+    asyncio.run(add(url_of(server), 3))
+    server.call("HSET", "bull:mails:6000001", "data", "{}", "opts", '{"jobId":"6000001"}')
+    server.call("LPUSH", "bull:mails:wait", "6000001")
+    assert "ids.behind" not in ids(examined(server))
+    server.call("HSET", "bull:mails:6000001", "opts", "{}")
+    assert "ids.behind" in ids(examined(server))
+
+
 def type_removal(server: Server, advice: str) -> None:
     words = shlex.split(advice.partition("    ")[0])
     server.call(*words[words.index("eval") :])

@@ -6,6 +6,7 @@ orders of moments are tried; a server runs on each copy that the guard accepts.
 
 import itertools
 import os
+import shutil
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
@@ -71,10 +72,10 @@ def test_no_copy_is_started_that_lacks_what_was_there_when_it_began(server, tmp_
             seen.append(files)
             written.append(keys(run))
     accepted: dict[tuple[tuple[str, bytes], ...], int] = {}
-    refused, number = 0, itertools.count()
+    refused, copied = 0, tmp_path / "copied"
     for backwards, with_times in itertools.product((False, True), repeat=2):
         for listed, files in copies(seen, backwards=backwards):
-            copied = tmp_path / f"copy{next(number)}"
+            shutil.rmtree(copied, ignore_errors=True)
             write(copied / "appendonlydir", files, with_times=with_times)
             try:
                 aof_guard.read_manifest(copied, copied / "appendonlydir")
@@ -83,8 +84,8 @@ def test_no_copy_is_started_that_lacks_what_was_there_when_it_began(server, tmp_
             except DataError:
                 refused += 1
     assert refused, "old files with a newer manifest"
-    for content, listed in accepted.items():
-        copied = tmp_path / f"copy{next(number)}"
+    for number, (content, listed) in enumerate(accepted.items()):
+        copied = tmp_path / f"started{number}"
         write(copied / "appendonlydir", {n: (text, 0) for n, text in content}, with_times=False)
         with start_server(copied, *AOF, server=server) as run:
             assert keys(run) >= written[listed], [name for name, _text in content]

@@ -36,7 +36,8 @@ def test_a_killed_server_is_back_with_its_data_and_the_restart_is_told(server, t
 
 
 def serves_for(up: Up, seconds: float) -> bool:
-    return int(up.info("server")["uptime_in_seconds"]) > seconds
+    """Return whether a server has run for so long; its own count may be almost a second ahead."""
+    return int(up.info("server")["uptime_in_seconds"]) - 1 > seconds
 
 
 @pytest.mark.tier("embedded")

@@ -93,13 +93,19 @@ def test_a_run_that_goes_on_is_left_alone(server, tmp_path):
 
 def leftover(server: Server, client: object, age: int) -> str:
     """Write what a run leaves that began `age` seconds ago; give its key."""
-    uuid = str(uuid4())
+    (key,) = leftovers(server, client, age, runs=1)
+    return key
+
+
+def leftovers(server: Server, client: object, age: int, runs: int) -> list[str]:
     now = server.call("TIME")
     assert isinstance(now, tuple)
     assert isinstance(now[0], bytes)
-    server.call("HSET", REGISTER, uuid, f"{client} {int(now[0]) - age}")
-    server.call("SET", key := f"{mark(uuid)}:probe:wait", "x")
-    return key
+    found = {str(uuid4()): f"{client} {int(now[0]) - age}" for _run in range(runs)}
+    keys = [f"{mark(uuid)}:probe:wait" for uuid in found]
+    server.call("HSET", REGISTER, *(word for run in found.items() for word in run))
+    server.call("MSET", *(word for key in keys for word in (key, "x")))
+    return keys
 
 
 @pytest.mark.tier("embedded")
@@ -116,8 +122,8 @@ def test_where_connections_are_not_listed_the_age_of_a_run_tells(tmp_path):
 @pytest.mark.tier("embedded")
 def test_more_leftovers_than_one_run_looks_at_are_removed_by_several(tmp_path):
     with start_server(tmp_path) as server:
-        for _run in range(700):  # a hash of more than 512 fields is no list, and read in parts
-            leftover(server, 10**9, RUN_SECONDS + 1)
+        # A hash of more than 512 fields is no list, and read in parts.
+        leftovers(server, 10**9, RUN_SECONDS + 1, runs=700)
         sturdis("verify", "--write", url(server))
         left = len(keys(server))
         assert 350 < left < 680

@@ -169,7 +169,6 @@ QUEUE = """
          "bullmq.events"),
         ("redis.call('RPUSH', KEYS[1] .. 'paused', '1')", "bullmq.formats"),
         ("redis.call('SET', KEYS[1] .. 'meta-paused', '1')", "bullmq.formats"),
-        ("redis.call('ZADD', KEYS[1] .. 'priority', 1, '1')", "bullmq.formats"),
         ("redis.call('HSET', KEYS[1] .. 'meta', 'version', 'bullmq:6.3.0')", "bullmq.release"),
         ("for i = 1, 300 do redis.call('SET', 'cache:' .. i, string.rep('x', 9000)) end",
          "keys.expiry"),

@@ -98,7 +98,7 @@ def _memory(facts: ServerFacts, info: Mapping[str, str], load: Workload) -> Room
         whole = facts.machine.memory_limit
         limit = 0 if isinstance(whole, Unseen) else whole * specs.MAXMEMORY_PERCENT // 100
         limited_by = f"what {facts.machine.limited_by} leaves for data; no maxmemory is set"
-    used = number("used_memory") - number("mem_not_counted_for_evict")
+    used = replies.counted_memory(info)
     if not limit or not number("used_memory"):
         why = f"{human_bytes(used)} are used; no maxmemory is set, and its machine is not visible"
         return Room("memory", None, why)

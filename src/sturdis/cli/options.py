@@ -173,7 +173,7 @@ class ReachOptions:
         if address is not None and addresses.parse(address).password is not None:
             output.warning(
                 "every user of this machine can see the password in the address in the list of"
-                f" processes; use {PASSWORD_VARIABLE} or --password-file FILE instead"
+                f" processes; use {PASSWORD_VARIABLE} instead"
             )
         commands = replace(typed, password_file=self.password_file)
         return TargetRequest(address, self._password(output), self.tls, commands, verb)

@@ -1,8 +1,9 @@
 """`connect`: find out how an application reaches a server, and whether it needs a password."""
 
 from dataclasses import replace
+from os import environ
 
-from sturdis.address import NO_FILES, Address, Sentinels
+from sturdis.address import APPLICATION_PASSWORD_VARIABLE, NO_FILES, Address, Sentinels
 from sturdis.bullmq.connection import Login
 from sturdis.local.running import resolve
 from sturdis.manifests import STATEFUL_SET, Ref
@@ -30,10 +31,15 @@ def find_login(
     if isinstance(target, ClusterRequest):
         return _in_cluster(target, spec or load_spec())
     found = resolve(target)
-    is_closed = found.running is not None and found.running.at.password_required
+    needs_password = (
+        (found.running is not None and found.running.at.password_required)
+        or found.address.password is not None
+        or found.address.username is not None
+        or APPLICATION_PASSWORD_VARIABLE in environ
+    )
     address = replace(found.address, password=None, password_offered=False)
     sentinels = found.running.at.sentinels if found.running else None
-    return Login(address, is_closed or found.address.password is not None, sentinels=sentinels)
+    return Login(address, needs_password, sentinels=sentinels)
 
 
 def _by_sentinels(spec: Spec, secret: str) -> Login:

@@ -9,7 +9,7 @@ from sturdis.bullmq import queues
 from sturdis.bullmq.queues import MemoryShare, Queue
 from sturdis.commands import Commands
 from sturdis.doctor import memory, observe_queues
-from sturdis.queues import clean
+from sturdis.queues import clean, scripts
 from sturdis.queues.clean import CleanPlan, Part
 from sturdis.queues.export import Export
 from sturdis.queues.memory import ENOUGH_PERCENT, MemoryUse, measure, memory_use
@@ -73,9 +73,9 @@ def free_memory(
     Raises:
         TargetError: The server does not answer.
         AccessError: The server refuses the credentials.
-        RefusedError: The user may not run a command.
     """
-    with Link(address) as link:
+    what = f"{name} does not show what uses its memory"
+    with Link(address) as link, scripts.allowed(link, what):
         before = memory_use(link)
         measured = measure(link, observe_queues.find_queues(link))
         parts = memory.deletable(measured)

@@ -8,6 +8,7 @@ from sturdis.bullmq.queues import MemoryShare, Queue
 from sturdis.commands import Commands
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import ServerActivity
+from sturdis.replies import counted_memory
 from sturdis.report import Severity
 from sturdis.units import human_bytes
 
@@ -38,17 +39,13 @@ FULL_PERCENT = 95
 def is_full(activity: ServerActivity) -> bool:
     """Return whether memory is full: a worker that starts now cannot fetch jobs."""
     limit = activity.number("maxmemory")
-    return bool(limit) and 100 * _counted(activity) >= FULL_PERCENT * limit
+    return bool(limit) and 100 * counted_memory(activity.after) >= FULL_PERCENT * limit
 
 
 def used(activity: ServerActivity) -> str:
     """Return for people how much of maxmemory is in use: `38.2Mi of 38.4Mi`."""
-    return f"{human_bytes(_counted(activity))} of {human_bytes(activity.number('maxmemory'))}"
-
-
-def _counted(activity: ServerActivity) -> int:
-    """Return the bytes that count towards maxmemory."""
-    return activity.number("used_memory") - activity.number("mem_not_counted_for_evict")
+    counted = counted_memory(activity.after)
+    return f"{human_bytes(counted)} of {human_bytes(activity.number('maxmemory'))}"
 
 
 def deletable(shares: Sequence[MemoryShare]) -> list[tuple[Queue, MemoryShare]]:

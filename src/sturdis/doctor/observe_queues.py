@@ -4,7 +4,7 @@ import math
 import re
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from itertools import islice
 
 from msgspec.structs import asdict, replace
@@ -23,6 +23,7 @@ from sturdis.redis import queues
 from sturdis.redis.client import Link, ask, ask_each
 from sturdis.redis.queues import FoundQueues
 from sturdis.replies import Command, Reply, count, text, texts
+from sturdis.servers import DATABASES
 
 SEARCH_SECONDS = 2.0
 """Longest search for queues, in all databases together: about three million keys."""
@@ -30,9 +31,6 @@ SEARCH_SECONDS = 2.0
 LOOK_SECONDS = 8.0
 """About how long to look at the queues, in all databases together; then the same once more. An
 idle machine looks at 5,000 in 3 s."""
-
-DATABASES = 16
-"""Databases that are searched: as many as a server has by default."""
 
 SAMPLED = 2_000
 """Random keys of a database that are sampled: for orphans, ids, and keys outside queues."""
@@ -304,6 +302,13 @@ def _job_commands(queue: Queue) -> tuple[Command, ...]:
     )
 
 
+def _chosen(link: Link, queue: Queue, ids: Collection[str], counter: int) -> set[str]:
+    """Return those ids above the counter that a client chose, as Bull and BullMQ 1 to 4 allow."""
+    above = [job for job in ids if Numbers.of((job.encode(),)).given > counter]
+    options = ask(link, [("HGET", queue.key(job), "opts") for job in above]) if above else ()
+    return {job for job, found in zip(above, options, strict=True) if '"jobId"' in text(found)}
+
+
 def _sample_jobs(
     link: Link, seen: Mapping[Queue, QueueSample], jobs: Mapping[Queue, Sequence[str]]
 ) -> dict[Queue, QueueSample]:
@@ -312,7 +317,8 @@ def _sample_jobs(
     replies = ask_each(link, map(_job_commands, jobs))
     for queue, (*lists, counter) in zip(jobs, replies, strict=True):
         active, head, tail, completed, failed, repeat = map(_ids, lists)
-        ids = (*jobs[queue], *head, *tail, *active, *completed, *failed)
+        ids = {*jobs[queue], *head, *tail, *active, *completed, *failed}
+        ids -= _chosen(link, queue, ids, count(counter))
         sample = replace(
             seen[queue],
             counter=count(counter),

@@ -336,8 +336,8 @@ def _evicted(spec: Spec, facts: ServerFacts) -> Iterator[Diagnosis]:
             f"{info.get('maxmemory_policy', 'unknown')}",
             "At the memory limit, any policy but noeviction silently deletes keys, among them "
             "BullMQ's jobs, locks and counters.",
-            f"{stop_evictions(spec, facts)}\nat once; then compare the producers' records with the "
-            "queues. The count is reset when the server restarts",
+            f"{stop_evictions(spec, facts)}\nDo so at once, then compare the producers' records "
+            "with the queues. The count is reset when the server restarts",
         )
 
 

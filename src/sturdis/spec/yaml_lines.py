@@ -8,7 +8,7 @@ length of the text: docs/decisions/spec.md#strict-parsing.
 import re
 from collections.abc import Iterator, Mapping
 from functools import cached_property
-from typing import Any
+from typing import Any, cast
 
 import yaml
 from msgspec import Struct
@@ -80,9 +80,7 @@ def read(text: str, kind: str = "spec") -> tuple[Text, list[Problem]]:
             Problem(1, f"longer than {MAX_BYTES >> 10} KiB, the maximum for a {kind}")
         ]
     try:
-        if problem := _unreadable_event(text, kind):
-            return Text(None), [problem]
-        loader = yaml.SafeLoader(text)
+        loader = _Loader(text)
         node = loader.get_single_node()
         problems = list(_node_problems(node)) if node else []
         plain = loader.construct_document(node) if node and not problems else None
@@ -98,6 +96,8 @@ def read(text: str, kind: str = "spec") -> tuple[Text, list[Problem]]:
 
 
 def _unreadable(error: yaml.MarkedYAMLError, kind: str) -> str:
+    if isinstance(error, _AliasError):
+        return "aliases are not supported: repeat the value"
     reason = error.problem or error.context or "it cannot be read"
     if "'\\t'" in reason:
         return f"not a {kind} in YAML: a tab where YAML requires spaces"
@@ -106,20 +106,27 @@ def _unreadable(error: yaml.MarkedYAMLError, kind: str) -> str:
     return f"not a {kind} in YAML: {reason}"
 
 
-def _unreadable_event(text: str, kind: str) -> Problem | None:
-    """Return a problem that makes parsing costly: aliases, or deep nesting."""
-    depth = 0
-    for event in yaml.parse(text, Loader=yaml.SafeLoader):
-        line = event.start_mark.line + 1 if event.start_mark else 1
+class _AliasError(yaml.MarkedYAMLError):
+    """A value that is written elsewhere."""
+
+
+class _Loader(yaml.SafeLoader):
+    """Ends at what makes parsing costly: aliases, or deep nesting."""
+
+    _depth = 0
+
+    def get_event(self) -> yaml.Event:
+        event: yaml.Event = super().get_event()  # type: ignore[no-untyped-call]  # types-PyYAML leaves it out
+        mark = cast("yaml.error.Mark", event.start_mark)
         if isinstance(event, yaml.AliasEvent):
-            return Problem(line, "aliases are not supported: repeat the value")
+            raise _AliasError(problem_mark=mark)
         if isinstance(event, yaml.CollectionStartEvent):
-            depth += 1
+            self._depth += 1
         elif isinstance(event, yaml.CollectionEndEvent):
-            depth -= 1
-        if depth > DEEPEST:
-            return Problem(line, f"not a {kind} in YAML: nested too deeply")
-    return None
+            self._depth -= 1
+        if self._depth > DEEPEST:
+            raise yaml.MarkedYAMLError(problem="nested too deeply", problem_mark=mark)
+        return event
 
 
 def _node_problems(node: yaml.Node) -> Iterator[Problem]:

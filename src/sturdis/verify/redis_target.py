@@ -40,6 +40,7 @@ from sturdis.redis import sentinels
 from sturdis.redis.client import LINK_SECONDS, REPLY_SECONDS, Link, ask
 from sturdis.redis.queues import FoundQueues
 from sturdis.replies import Command, ErrorReply, Reply, text
+from sturdis.servers import DATABASES
 from sturdis.slots import SlotMap
 from sturdis.slots import parse as parse_slots
 from sturdis.units import printable
@@ -497,9 +498,6 @@ SAMPLE = 500
 SEARCH_SECONDS = 0.05
 """Longest search for queues in a database: enough for 100,000 keys; in more it finds the queues
 with many jobs."""
-
-DATABASES = 16
-"""Databases that are searched: as many as a server has by default."""
 
 MEASURED = 100
 """Stray keys of a database whose size is measured, to estimate the size of all."""

@@ -25,6 +25,7 @@ from sturdis.verify.checks.settings import (
     is_file_complete,
     is_on_since_start,
     neighbours,
+    shares_files,
     wrote_snapshot,
 )
 
@@ -59,7 +60,8 @@ def _to_own_folder(facts: ServerFacts) -> str:
         "restart neither, and take no snapshot: that may replace the data of the other. Start a "
         "new server with `appendonly yes` in a folder of its own; then\n"
         f"{migrate}    moves all jobs there. When it has confirmed that, end this server by "
-        "SHUTDOWN NOSAVE, which writes no file"
+        "SHUTDOWN NOSAVE, which writes no file; then BGREWRITEAOF on the other, whose file holds "
+        "writes of both"
     )
 
 
@@ -98,7 +100,8 @@ def _append_only(_spec: Spec, facts: ServerFacts) -> Judgement:
             f"{look}    shows aof_rewrite_in_progress:0 when it is; then {again}",
         )
     if "appendonly" not in _unsaved(facts):
-        return passed(f"{info(facts, 'config_file')} has `appendonly yes`")
+        file = info(facts, "config_file")
+        return passed(f"{file} has `appendonly yes`, unless its start command says otherwise")
     return warned(
         "settings were changed since the server started, and may not be in its configuration",
         _keep_all(facts),
@@ -148,7 +151,7 @@ def _snapshot(facts: ServerFacts) -> str:
     """
     keeps = "just before the next restart keeps the data even if the append-only file is off then"
     command = facts.commands.redis("bgsave")
-    if any(one.files != () for one in neighbours(facts)):
+    if shares_files(facts):
         return "take no snapshot before the next restart: persistence.folder comes first"
     if not isinstance(facts.info, Unseen) and wrote_snapshot(facts.info):
         return f"{command}    {keeps}"

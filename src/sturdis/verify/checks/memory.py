@@ -66,15 +66,19 @@ def stop_evictions(spec: Spec, facts: ServerFacts) -> str:
     """Return how to end evictions; a full server needs room first, or it would refuse writes."""
     info = {} if isinstance(facts.info, Unseen) else facts.info
     limit = replies.number(info, "maxmemory")
-    used = replies.number(info, "used_memory") - replies.number(info, "mem_not_counted_for_evict")
+    used = replies.counted_memory(info)
     policy = {"maxmemory-policy": "noeviction"}
     if not limit or percent(used, limit) <= USED_WARN:
         return change(facts, policy)
     higher = _highest_limit(spec, facts)
-    if higher > limit and percent(bytes_in_use(facts), higher) <= USED_WARN:
+    # It evicts only what expires: a cache, which would fill any limit, and have jobs refused.
+    spares_jobs = info.get("maxmemory_policy", "").startswith("volatile-")
+    has_room = higher > limit and percent(bytes_in_use(facts), higher) <= USED_WARN
+    if has_room and not spares_jobs:
         return (
             f"{change(facts, {'maxmemory': str(higher)} | policy)}\n"
-            "nothing removes cached keys then: give them an expiry, or a server of their own"
+            "nothing removes cached keys then, and they fill this limit, too: give them a server "
+            "of their own soon"
         )
     look = facts.commands.sturdis("verify")
     return (

@@ -122,6 +122,8 @@ def _change_here(facts: ServerFacts, values: Mapping[str, str]) -> str:
     if has_our_file(facts):
         return command
     if "appendonly" in values:
+        if shares_files(facts):
+            return "persistence.folder comes first: turning it on replaces files that another uses"
         switch_on = facts.commands.sturdis("doctor", "--append-only")
         there = "" if isinstance(facts.machine, Machine) else "on the server's machine, "
         return f"{there}{switch_on}    turns it on, and keeps what the server replaces"
@@ -181,6 +183,11 @@ def neighbours(facts: ServerFacts) -> Sequence[Neighbour]:
     """Return the other servers that may use the same files, as far as they can be seen."""
     found = facts.machine.neighbours if isinstance(facts.machine, Machine) else ()
     return () if isinstance(found, NotVisible) else found
+
+
+def shares_files(facts: ServerFacts) -> bool:
+    """Return whether another server writes the same files, or may do so."""
+    return any(one.files != () for one in neighbours(facts))
 
 
 def how_to_keep(facts: ServerFacts, values: Mapping[str, str]) -> str:
