@@ -46,9 +46,10 @@ up: .venv/runtime.stamp
 test: .venv/dev.stamp examples/bullmq/node_modules/.stamp tests/bullmq/node_modules/.stamp .venv/compiled.stamp
 	@PYTHONDONTWRITEBYTECODE= $(RUN)/python -m pytest -n auto --dist loadgroup --no-loadscope-reorder --ignore=tests/cluster $(ARGS)
 
-# Once, before eight processes would compile the same tests at the same time.
+# Once, before all processes would compile the same tests at the same time.
 .venv/compiled.stamp: .venv/dev.stamp $(shell find tests -name '*.py')
-	@PYTHONDONTWRITEBYTECODE= $(RUN)/python -m pytest --collect-only --quiet --ignore=tests/cluster > /dev/null || true
+	@export PYTHONDONTWRITEBYTECODE=; collect="$(RUN)/python -m pytest --collect-only --quiet"; \
+	  $$collect tests/integration > /dev/null & $$collect tests --ignore=tests/cluster --ignore=tests/integration > /dev/null; wait
 	@touch $@
 
 # A cluster of three nodes from Go modules; docs/cluster-tier.md.
@@ -74,7 +75,7 @@ cluster-fail cluster-return cluster-cut:
 
 # ONLY is a path, or a word of the tests' names. Most tests wait for the cluster, hence the many processes.
 test-cluster: .venv/dev.stamp examples/bullmq/node_modules/.stamp
-	@STURDIS_TEST_CLUSTER=1 PYTHONDONTWRITEBYTECODE= $(RUN)/python -m pytest -n 6 --dist loadgroup -o cache_dir=.pytest_cache/cluster \
+	@STURDIS_TEST_CLUSTER=1 PYTHONDONTWRITEBYTECODE= $(RUN)/python -m pytest -n 6 --dist loadgroup -o cache_dir=.pytest_cache/$(or $(CACHE),cluster) \
 	  $(if $(findstring /,$(ONLY)),$(ONLY),tests/cluster $(if $(ONLY),-k "$(ONLY)")) $(ARGS)
 
 lint: .venv/dev.stamp

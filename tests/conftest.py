@@ -1,6 +1,7 @@
 """Tiers, and where tests keep what a user keeps at home."""
 
 import contextlib
+import gc
 import os
 import signal
 import zlib
@@ -18,6 +19,10 @@ from tests import tiers
 signal.signal(signal.SIGINT, signal.default_int_handler)
 signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
+# All that collection makes stays: to search it for garbage again and again costs every
+# process seconds.
+gc.disable()
+
 # How long an example takes says something of the machine; benchmarks are for that.
 hypothesis.settings.register_profile("sturdis", deadline=None)
 hypothesis.settings.load_profile("sturdis")
@@ -26,7 +31,7 @@ hypothesis.settings.load_profile("sturdis")
 FOUND = "found"
 """The property of a test's report that holds lines for the closing summary."""
 
-PROCESSES_A_CORE = 4
+PROCESSES_A_CORE = 5
 
 LONG = tuple(
     f"tests/{path}"
@@ -55,6 +60,12 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         if item.get_closest_marker("xdist_group") is None:
             item.add_marker(pytest.mark.xdist_group(item.nodeid.partition("::")[0]))
     items.sort(key=place)
+
+
+def pytest_collection_finish() -> None:
+    """Search what tests make for garbage, and not what collection made."""
+    gc.freeze()
+    gc.enable()
 
 
 def place(item: pytest.Item) -> float:
@@ -104,6 +115,8 @@ def tell(
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    if "PYTEST_XDIST_WORKER" in os.environ:  # nobody reads it there
+        return
     ended = [
         report
         for reports in terminalreporter.stats.values()

@@ -111,6 +111,9 @@ exec redis-server --protected-mode no --dir /data --maxmemory-policy volatile-lr
 """
 
 SENTINEL_IN_HA = """\
+for number in 0 1 2; do
+  until redis-cli -h "$(address "$number")" ping > /dev/null; do sleep 1; done
+done
 cat > /data/sentinel.conf <<END
 port 26379
 protected-mode no
@@ -120,6 +123,7 @@ sentinel announce-ip $mine
 END
 exec redis-sentinel /data/sentinel.conf
 """
+"""It waits for all servers: one that is refused may spin for as long as it lives."""
 
 FIX_IN_HA = """\
 while sleep 2; do

@@ -108,9 +108,9 @@ def test_a_broken_change_is_mended_by_the_next(applying):
     applying.apply()
     applying.redis("set", "kept", "yes")
     applying.spec(engine={"image": "redis:8.0.99"})
-    error = applying.refused(wait="10")
+    errors = (applying.refused(wait="10") for _once_more in range(12))
+    error = next(error for error in errors if "redis:8.0.99" in error["why"])  # once it was pulled
     assert error["code"] == "cluster.not_serving"
-    assert "redis:8.0.99" in error["why"]
     applying.spec()
     told = applying.apply()
     assert changed(told) == {"statefulset/redis": "change", "pod/redis-0": "replace"}

@@ -5,6 +5,7 @@ import fcntl
 import shutil
 import sys
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -109,8 +110,10 @@ def _start(built: Path, archives: list[Path]) -> None:
     credentials.make()
     KUBECTL.symlink_to(TRIXIE / "bin/kubectl")
     (COMMANDS / "sturdis").symlink_to(ROOT / ".venv/bin/sturdis")
-    control_plane.start(built)
-    nodes.prepare(archives)
+    with ThreadPoolExecutor() as beside:
+        prepared = beside.submit(nodes.prepare, archives)
+        control_plane.start(built)
+        prepared.result()
     for node in NODES:
         nodes.start(node, built)
     for part in ("claims", "volumes"):

@@ -60,9 +60,15 @@ class Image:
         """Where its archive is kept, whether it is made or not."""
         recipe = (Path(archives.__file__), Path(__file__))
         inputs = (*self.inputs, *(self.base.inputs if self.base else ()))
-        found = [f"{one} {one.stat().st_size} {one.stat().st_mtime_ns}" for one in inputs]
-        key = key_of([*(one.read_bytes() for one in recipe), "\n".join(found).encode()])
+        # Not by their times: every clone has files of its own.
+        found = [part for one in inputs for part in (_inside(one), one.read_bytes())]
+        key = key_of([*(one.read_bytes() for one in recipe), *found])
         return CACHE / "images" / f"{re.sub('[/:]', '-', self.name)}-{key}.tar"
+
+
+def _inside(path: Path) -> bytes:
+    """Return a file's path without that of the clone that it may be in."""
+    return str(path.relative_to(ROOT) if path.is_relative_to(ROOT) else path).encode()
 
 
 def make(say: Callable[[str], None], binaries: Path | None = None) -> list[Path]:

@@ -4,6 +4,7 @@ import contextlib
 import json
 import os
 import shutil
+import signal
 import subprocess
 import tempfile
 import time
@@ -14,17 +15,37 @@ from tests.cluster.machine.places import BRIDGE, DNS, GATEWAY, NODES, PODS, POOL
 
 RESOLV_CONF = STATE / "resolv.conf"
 IMAGES = STATE / "images"
-"""The archives that a new node imports, one a line, the pause image first."""
+"""The archives that nodes have, one a line, the pause image first; who missed some imports all."""
 NOTHING_LISTENS = "nameserver 127.0.0.1\n"
+STORE = STATE / "images-of-all"
+"""Where containerd imported them, once for all nodes."""
 SCRIPT = Path(__file__).with_name("node.sh")
 REMOVAL_SECONDS = 10
 
 
 def prepare(archives: list[Path]) -> None:
-    """Write what all nodes read."""
-    IMAGES.write_text("".join(f"{archive}\n" for archive in archives))
+    """Write what all nodes read, and import the images that each new one begins with."""
     RESOLV_CONF.write_text(NOTHING_LISTENS)
     (STATE / "pods-resolv.conf").write_text("")
+    _list(archives)
+    STORE.mkdir()
+    (STORE / "containerd.toml").write_text(_containerd(STORE, STORE / "state"))
+    config = ("--config", STORE / "containerd.toml")
+    pid = processes.spawn("images", processes.CONTROL, "containerd", *config)
+    processes.wait("containerd listens", (STORE / "containerd.sock").is_socket)
+    for archive in archives:
+        _import(STORE, archive)
+    os.kill(pid, signal.SIGTERM)
+    os.waitpid(pid, 0)
+
+
+def _list(archives: list[Path]) -> None:
+    IMAGES.write_text("".join(f"{archive}\n" for archive in archives))
+
+
+def _import(folder: Path, archive: Path) -> None:
+    socket = folder / "containerd.sock"
+    processes.run("ctr", "--address", socket, "--namespace", "k8s.io", "images", "import", archive)
 
 
 def load_new(archives: list[Path]) -> None:
@@ -32,18 +53,18 @@ def load_new(archives: list[Path]) -> None:
     new = set(archives) - {Path(line) for line in IMAGES.read_text().splitlines()}
     for node in NODES if new else ():
         if is_running(node):
-            socket = f"{node.folder}/containerd.sock"
             for archive in new:
-                words = ("--address", socket, "--namespace", "k8s.io", "images", "import")
-                processes.run("ctr", *words, archive)
+                _import(node.folder, archive)
         else:
             (node.folder / "images").unlink(missing_ok=True)  # it imports all when it starts
-    prepare(archives)
+    _list(archives)
 
 
 def start(node: Node, binaries: Path) -> None:
     """Start a node, new or crashed; whether it is Ready is the API server's to say."""
-    node.folder.mkdir(exist_ok=True)
+    if not node.folder.exists():
+        node.folder.mkdir()
+        _give_images(node)
     _connect(node)
     _configure(node)
     environment = {
@@ -115,6 +136,15 @@ def _remove_cgroups(node: Node) -> None:
                     Path(folder).rmdir()
 
 
+def _give_images(node: Node) -> None:
+    """Let a new node share the files of all images, which nothing ever writes to."""
+    ours, theirs = STORE / "containerd", node.folder / "containerd"
+    processes.run("cp", "--archive", "--link", ours, theirs)
+    for database in ours.glob("*/*.db"):
+        processes.run("cp", "--remove-destination", database, theirs / database.relative_to(ours))
+    (node.folder / "images").touch()
+
+
 def _connect(node: Node) -> None:
     """Give the node its network: namespace, link to the bridge, and the route to its pods."""
     inside = ("ip", "-netns", node.namespace)
@@ -139,7 +169,9 @@ def _configure(node: Node) -> None:
     cni = node.folder / "cni"
     cni.mkdir(exist_ok=True)
     (cni / "10.conflist").write_text(json.dumps(_network(node)))
-    (node.folder / "containerd.toml").write_text(_containerd(node))
+    (node.folder / "containerd.toml").write_text(
+        _containerd(node.folder, Path("/run/containerd/state"))
+    )
     (node.folder / "kubelet.json").write_text(json.dumps(_kubelet(node)))
 
 
@@ -161,21 +193,21 @@ def _network(node: Node) -> dict[str, object]:
     return {"cniVersion": "0.4.0", "name": "pods", "plugins": [bridge, ports]}
 
 
-def _containerd(node: Node) -> str:
+def _containerd(folder: Path, state: Path) -> str:
     return f"""version = 2
-root = "{node.folder}/containerd"
-state = "/run/containerd/state"
+root = "{folder}/containerd"
+state = "{state}"
 [grpc]
-  address = "{node.folder}/containerd.sock"
+  address = "{folder}/containerd.sock"
 [plugins."io.containerd.internal.v1.opt"]
-  path = "{node.folder}/opt"
+  path = "{folder}/opt"
 [plugins."io.containerd.grpc.v1.cri"]
   sandbox_image = "cluster.test/pause:1"
   restrict_oom_score_adj = true   # the machine may lack CAP_SYS_RESOURCE
   disable_apparmor = true
 [plugins."io.containerd.grpc.v1.cri".cni]
   bin_dir = "/usr/lib/cni"
-  conf_dir = "{node.folder}/cni"
+  conf_dir = "{folder}/cni"
 [plugins."io.containerd.grpc.v1.cri".containerd]
   snapshotter = "{_snapshotter()}"
 [plugins."io.containerd.grpc.v1.cri".containerd.runtimes.runc]

@@ -45,12 +45,12 @@ def run(*command: str | Path, given: str | None = None, cwd: Path | None = None)
 
 def spawn(
     name: str, member: str, *command: str | Path, env: Mapping[str, str] | None = None
-) -> None:
+) -> int:
     """Start a process that outlives this one, marked as `member`'s; it logs to `LOGS/name.log`."""
     # Nothing of the caller's: a proxy or a KUBECONFIG of theirs would lead elsewhere.
     environment = {"PATH": SYSTEM_PATH, "HOME": str(STATE), MARK: member, **(env or {})}
     appended = os.O_WRONLY | os.O_CREAT | os.O_APPEND
-    os.posix_spawnp(
+    return os.posix_spawnp(
         DAEMON[0], (*DAEMON, *command), environment, setsid=True,
         file_actions=[
             (os.POSIX_SPAWN_OPEN, 0, "/dev/null", os.O_RDONLY, 0),
@@ -85,7 +85,7 @@ def kill(member: str | None = None) -> None:
         time.sleep(POLL_SECONDS)
 
 
-def wait(what: str, holds: Callable[[], bool], *, seconds: float = 120.0) -> None:
+def wait(what: str, holds: Callable[[], bool], *, seconds: float = 300.0) -> None:
     """Return as soon as `holds()` is true.
 
     Raises:
