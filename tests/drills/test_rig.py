@@ -1,6 +1,7 @@
 """A server of a drill's own: started, killed, started again, and nothing of it left."""
 
 import os
+import socket
 
 import pytest
 
@@ -139,6 +140,12 @@ def test_two_rigs_run_beside_each_other(tmp_path):
 def test_its_port_is_none_that_the_system_gives_to_connections():
     low = int(ports.PORT_RANGE.read_text().split()[0])
     assert all(ports.LOWEST_PORT <= ports.free_port() < low for _ in range(20))
+
+
+def test_a_port_is_given_once_though_its_server_has_not_started_yet():
+    given = [ports.free_port() for _ in range(600)]  # by chance alone, ten would be there twice
+    assert len({*given}) == len(given)
+    socket.create_server((ports.LOOPBACK, given[0])).close()
 
 
 @pytest.mark.tier("embedded")

@@ -1,5 +1,6 @@
 """TCP ports of this machine: finding free ones, and probing the server behind one."""
 
+import contextlib
 import errno
 import os
 import random
@@ -174,7 +175,7 @@ EVERYWHERE = ("0.0.0.0",)  # noqa: S104  what a user may ask for, with a passwor
 def claim(port: int, *, option: str, beside: str | None = None) -> int:
     """Return `port` if it can be listened on, or a free one for 0.
 
-    It is not reserved: check later that the server on it is the one that was started.
+    Another program can still take it: check later that its server is the one that was started.
 
     Args:
         port: On loopback, and at the address `beside`.
@@ -186,12 +187,13 @@ def claim(port: int, *, option: str, beside: str | None = None) -> int:
     """
     if port and _accepts(port):  # some systems allow a second listener
         raise refusal(port, OSError(errno.EADDRINUSE, ""), option=option)
+    port = port or free_port()
     for address in listening(beside):
-        port = _listened(address, port, option)
+        _try_to_listen(address, port, option)
     return port
 
 
-def _listened(address: str, port: int, option: str) -> int:
+def _try_to_listen(address: str, port: int, option: str) -> None:
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     with socket.socket(family) as listener:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -200,7 +202,6 @@ def _listened(address: str, port: int, option: str) -> int:
             listener.listen(1)
         except OSError as error:
             raise refusal(port, error, option=option, address=address) from error
-        return int(listener.getsockname()[1])
 
 
 def free_port() -> int:
@@ -208,6 +209,8 @@ def free_port() -> int:
 
     A client that keeps trying a port in that range while nobody listens there may get the same port
     for its own end: it is then connected to itself, and blocks the server's port.
+
+    No other process gets it from here for a minute, so its server has time to start.
 
     Raises:
         PortError: None was free.
@@ -217,11 +220,29 @@ def free_port() -> int:
         end = max(LOWEST_PORT + 1, int(PORT_RANGE.read_text(encoding="ascii").split()[0]))
     dice = random.SystemRandom()  # seeds are the same in many processes
     for _attempt in range(PORT_ATTEMPTS - 1):
-        try:
-            return claim(dice.randrange(LOWEST_PORT, end), option="another run")
-        except PortError:
-            continue
-    return claim(0, option="another run")
+        with contextlib.suppress(OSError):
+            return _reserve(dice.randrange(LOWEST_PORT, end))
+    try:
+        return _reserve(0)
+    except OSError as error:
+        raise refusal(0, error, option="--port") from error
+
+
+def _reserve(port: int) -> int:
+    """Leave a connection in TIME_WAIT at `port`, or at any for 0, and return the port.
+
+    Only a socket with SO_REUSEADDR can be bound there meanwhile, as that of every server can.
+
+    Raises:
+        OSError: The port is in use, or reserved.
+    """
+    with socket.socket() as listener:
+        listener.bind((LOOPBACK, port))
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        listener.listen(1)
+        with socket.create_connection(listener.getsockname()):
+            listener.accept()[0].close()  # TIME_WAIT is on the side that closes first
+        return int(listener.getsockname()[1])
 
 
 def listening(bind: str | None) -> tuple[str, ...]:

@@ -111,10 +111,7 @@ def _arranged(name: str, port: int) -> Parts:
         for wanted in both:
             ports.claim(wanted, option="--port")
     else:
-        free: set[int] = set()
-        while len(free) < SERVERS + SENTINELS:
-            free.add(ports.free_port())
-        both = sorted(free)
+        both = sorted(ports.free_port() for _ in range(SERVERS + SENTINELS))
     peers = (Peer(number, secrets.token_hex(20)) for number in both[SERVERS:])
     return Parts(f"{name}-{secrets.token_hex(3)}", tuple(both[:SERVERS]), tuple(peers))
 
