@@ -16,7 +16,7 @@ from sturdis.local import binaries
 from sturdis.migrate import contents, copying, run
 from sturdis.migrate.plan import Goal
 from sturdis.migrate.server import NOTE_KEY
-from sturdis.redis.client import Link
+from sturdis.redis.client import REPLY_SECONDS, Link
 from sturdis.replies import Reply, text
 from tests import matrix
 from tests.integration.loads import account, drain, events_in, load, unpromised, wait_for_events
@@ -99,6 +99,22 @@ def test_clients_with_a_fixed_address_are_waited_for(source, target, language, t
         assert text(old.call("SET", "late", 1)).startswith("READONLY")
     assert told.fates == {Fate.PROCESSED: told.asked}
     assert (told.duplicates, told.done_twice) == ({}, 0)
+
+
+def test_a_target_that_stands_still_while_it_waits_for_data_is_waited_for(tmp_path):
+    """As one does that resolves the source's name, and gets no answer to its first query."""
+    with (
+        start_server(tmp_path / "source", "--repl-diskless-sync-delay", "600") as old,
+        start_server(tmp_path / "target", "--enable-debug-command", "yes") as new,
+        ThreadPoolExecutor() as background,
+    ):
+        add_job(old)
+        move = background.submit(migrate, old, new)
+        wait_until(lambda: old.info("replication")["connected_slaves"] == "1", "it follows")
+        assert new.call("DEBUG", "SLEEP", int(REPLY_SECONDS) + 1) == b"OK"
+        old.call("CONFIG", "SET", "repl-diskless-sync-delay", 0)
+        assert move.result().returncode == 0, move.result().stderr
+        assert new.call("LLEN", "bull:mails:wait") == 1
 
 
 MANAGED = tuple(

@@ -28,7 +28,8 @@ HOLD_SECONDS = 10.0
 """Longest pause of writes. It ends by itself if this program is killed."""
 
 SILENT_SECONDS = 60.0
-"""Longest time without progress while the target receives data."""
+"""Longest time without progress while the target receives data. It answers nobody while it resolves
+the source's name, and a lost DNS query alone takes 5 s."""
 
 ATTEMPTS = 3
 """How often the target may begin anew to receive all data."""
@@ -162,7 +163,8 @@ class Handover:
     def _follow(self, side: Side) -> None:
         server, other = self._both(side)
         self._tell(f"{server} begins to replicate {other}")
-        server.follow(other)
+        with server.link.patient(SILENT_SECONDS):
+            server.follow(other)
 
     def _receive(self, side: Side) -> None:
         server, other = self._both(side)
@@ -175,7 +177,8 @@ class Handover:
         """
         follower, leader = self._both(side)
         try:
-            self._watch_data(follower, leader)
+            with follower.link.patient(SILENT_SECONDS):
+                self._watch_data(follower, leader)
         except MigrateError:
             follower.close()
             raise

@@ -261,6 +261,19 @@ class Link(AbstractContextManager["Link"]):
         with self._translated():
             return self._next_reply()
 
+    @contextmanager
+    def patient(self, reply_seconds: float) -> Iterator[None]:
+        """Wait so long for each reply, until the block ends."""
+        with self._translated():
+            opened = self._opened
+        usual = opened.inner.gettimeout()
+        opened.settimeout(reply_seconds)
+        try:
+            yield
+        finally:
+            with suppress(OSError):  # it was closed meanwhile
+                opened.settimeout(usual)
+
     def detach(self) -> socket.socket:
         """Return the socket, for what is neither a command nor a reply.
 
