@@ -20,7 +20,7 @@ from tests import matrix, tiers
 from tests.integration.running import sturdis
 from tests.matrix import Row
 
-SEED = 60
+SEEDS = range(60, 65)
 ROUNDS = 1
 
 MOST_ADDS = 25.0
@@ -53,15 +53,16 @@ def rows(drill: str) -> Sequence[Row]:
 
 
 def run(drill: str, row: Row, home: Path) -> Mapping[str, Any]:
-    """Run a drill on a server, and once more with the next seed where the first run is unknown.
+    """Run a drill on a server, and again with the next seed while its verdict is unknown.
 
     On a busy machine an fsync is over before the kill comes, or a client reads a reply so late that
     nobody can tell which server gave it.
     """
-    result = run_once(drill, row, home / "first", SEED)
-    return (
-        run_once(drill, row, home / "again", SEED + 1) if result["verdict"] == "unknown" else result
-    )
+    for seed in SEEDS:
+        result = run_once(drill, row, home / str(seed), seed)
+        if result["verdict"] != "unknown":
+            break
+    return result
 
 
 def run_once(drill: str, row: Row, state: Path, seed: int) -> Mapping[str, Any]:
@@ -114,7 +115,7 @@ def test_each_server_has_ten_drills_or_more_and_each_drill_a_server():
     assert all(map(rows, DRILLS))
 
 
-@pytest.mark.timeout(4 * ENDS_WITHIN + 60)
+@pytest.mark.timeout(len(SEEDS) * ENDS_WITHIN + 60)
 @pytest.mark.parametrize(
     "drill", [pytest.param(name, marks=pytest.mark.xdist_group(name)) for name in DRILLS]
 )

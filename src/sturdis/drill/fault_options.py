@@ -174,7 +174,7 @@ class CutConnections(Options, frozen=True, tag="cut-connections"):
     """Replies are dropped for a moment, and then all connections are cut, several times."""
 
     swallow: Milliseconds = 60
-    """How long replies are dropped before a cut."""
+    """How long replies are dropped before a cut; up to 2 s longer while there was none yet."""
     cuts: Count = 3
     pause: Milliseconds = 400
     """Time between two cuts, in which clients reconnect."""

@@ -45,6 +45,9 @@ REFUSED = b"-ERR max number of clients"
 
 CONNECT_SECONDS = 5.0
 
+ASKED_WITHIN = 2.0
+"""Seconds. Longest wait for a first reply to swallow: clients on a busy machine ask late."""
+
 TOLERANCE = 0.9
 """Share of the delay that a round trip must take: clocks are read a moment early."""
 
@@ -84,6 +87,7 @@ class CutConnectionsFault(ProxyFault):
                 CLOCK.wait(self.options.pause / 1000)
             proxy.swallow()
             CLOCK.wait(self.options.swallow / 1000)
+            wait_for(lambda: proxy.swallowed > swallowed, ASKED_WITHIN)
             proxy.cut()
         self.counts["swallowed_bytes"] += proxy.swallowed - swallowed
         self.counts["cut_connections"] += proxy.cut_off - cut_off

@@ -6,6 +6,7 @@ hypothesis: >-
 fault: {kind: memory-full}
 undo: Completed jobs are cleaned, and maxmemory is restored.
 needs: [set configuration]
+steady: {processed: 100, within: 60} # without completed jobs, cleaning frees nothing
 load: {filling: 2000}
 observe: 3
 expect:
