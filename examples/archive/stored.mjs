@@ -4,6 +4,7 @@
 //
 // `WAIT 1` alone would not tell: on a new connection it answers at once, and any replica answers it.
 import { createRequire } from 'node:module';
+import { setTimeout as sleep } from 'node:timers/promises';
 
 const require = createRequire(new URL('../bullmq/package.json', import.meta.url));
 const { Queue } = require('bullmq');
@@ -26,6 +27,7 @@ export async function untilStored(url, seconds = 10) {
       const archivers = replicas.filter((one) => one.includes('port=0,'));
       if (archivers.some((one) => Number(one.match(/offset=(\d+)/)[1]) >= wanted)) return;
       await server.wait(Math.max(1, replicas.length), 100);
+      await sleep(10); // WAIT returns at once where only ordinary replicas follow
     }
   } finally {
     server.disconnect();

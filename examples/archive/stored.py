@@ -38,6 +38,7 @@ def wait_until_stored(url: str, seconds: float = 10) -> None:
             if any(one["port"] == 0 and one["offset"] >= wanted for one in replicas):
                 return
             server.wait(max(1, len(replicas)), 100)
+            time.sleep(0.01)  # WAIT returns at once where only ordinary replicas follow
     raise TimeoutError(f"not in the archive within {seconds:.0f} s")
 
 
