@@ -12,6 +12,7 @@ from typing import Any
 from sturdis.spec import Spec, load
 from tests.cluster.clusters import Cluster
 from tests.integration.running import STURDIS, sturdis
+from tests.integration.servers import wait_until
 
 REDIS = "redis:8.0.2"
 PATIENCE = "120"
@@ -83,8 +84,7 @@ class Applying:
             for line in process.stderr:
                 told += line
                 if word in line:
-                    while process.poll() is None and not until():
-                        pass
+                    wait_until(lambda: process.poll() is not None or until(), "the moment")
                     os.kill(process.pid, signal.SIGINT)
         return process.returncode, told
 

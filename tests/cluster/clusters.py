@@ -10,15 +10,23 @@ import subprocess
 import tempfile
 from collections.abc import Iterator
 from dataclasses import dataclass
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any
 
+from lightkube import ApiError, Client
+from lightkube.models.meta_v1 import ObjectMeta
+from lightkube.resources.apps_v1 import StatefulSet
+from lightkube.resources.core_v1 import Namespace, PersistentVolume
+
+from sturdis.kubernetes.kubeconfig import choose
 from tests.cluster.machine import places
 
 ASKED_FOR = "STURDIS_TEST_CLUSTER"
 """Set to 1 by `make test-cluster`: without it no cluster of the user's own is touched."""
 OWN_LABEL = "sturdis-test"
 """On every namespace that a test made: one without it is never deleted on a user's cluster."""
+NODE_SELECTOR = "scheduler.alpha.kubernetes.io/node-selector"
 WAIT = "90s"
 TURN, GATE = (Path(tempfile.gettempdir(), f"sturdis-cluster.{name}") for name in ("turn", "gate"))
 
@@ -42,6 +50,8 @@ class Cluster:
         command = (self.program, f"--context={context or self.context}", *words)
         # The option takes one file, the variable a list of them.
         env = os.environ | {"KUBECONFIG": str(self.kubeconfig)}
+        # Each test has a new home, where kubectl would ask for all kinds and their schemas again.
+        env["KUBECACHEDIR"] = str(places.CACHE / "kubectl")
         return subprocess.run(
             command, input=given, capture_output=True, text=True, check=False, env=env
         )
@@ -81,35 +91,52 @@ class Cluster:
         """
         self._wait_until_free(name)
         if create:
-            self.kubectl("create", "namespace", name)
-            self.kubectl("label", "namespace", name, f"{OWN_LABEL}=1")
-        if self.pool:
-            selector = f"scheduler.alpha.kubernetes.io/node-selector={places.POOL}={self.pool}"
-            self.kubectl("annotate", "namespace", name, selector)
+            pool = {NODE_SELECTOR: f"{places.POOL}={self.pool}"} if self.pool else None
+            meta = ObjectMeta(name=name, labels={OWN_LABEL: "1"}, annotations=pool)
+            with self.api() as api:
+                api.create(Namespace(metadata=meta))
         try:
             yield name
         finally:
             self._remove(name)
 
+    def api(self) -> Client:
+        """Give a client in this process, for what is asked often: kubectl takes 70 ms to start."""
+        return Client(choose(self.context))
+
     def _wait_until_free(self, name: str) -> None:
-        found = self.try_kubectl("get", "namespace", name, "--output=json")
-        if found.returncode:
+        with self.api() as api:
+            found = [*api.list(Namespace, fields={"metadata.name": name})]
+        if not found:
             return
-        told = json.loads(found.stdout)
-        is_ours = self.node_faults or OWN_LABEL in told["metadata"].get("labels", {})
-        is_ours = is_ours or told["status"]["phase"] == "Terminating"
+        meta = found[0].to_dict()["metadata"]
+        is_ours = self.node_faults or OWN_LABEL in meta.get("labels", {})
+        is_ours = is_ours or "deletionTimestamp" in meta
         assert is_ours, f"the namespace {name} is there already, and no test made it"
         self._remove(name)
         self.kubectl("wait", f"namespace/{name}", "--for=delete", "--timeout=120s")
 
     def _remove(self, name: str) -> None:
         """Delete a namespace and its volumes; that it is gone is awaited by who needs its name."""
-        for volume in self.get("persistentvolumes")["items"]:
-            if volume["spec"].get("claimRef", {}).get("namespace") == name:
-                policy = {"spec": {"persistentVolumeReclaimPolicy": "Delete"}}
-                words = ("persistentvolume", volume["metadata"]["name"], "-p", json.dumps(policy))
-                self.try_kubectl("patch", *words)  # it may be gone meanwhile
-        self.kubectl("delete", "namespace", name, "--ignore-not-found", "--wait=false")
+        policy = {"spec": {"persistentVolumeReclaimPolicy": "Delete"}}
+        with self.api() as api:
+            for volume in (one.to_dict() for one in api.list(PersistentVolume)):
+                if volume["spec"].get("claimRef", {}).get("namespace") == name:
+                    with _unless_gone():
+                        api.patch(PersistentVolume, volume["metadata"]["name"], policy)
+            # Or its controller would try again and again to replace the pods that go.
+            api.deletecollection(StatefulSet, namespace=name)
+            with _unless_gone():
+                api.delete(Namespace, name)
+
+
+@contextlib.contextmanager
+def _unless_gone() -> Iterator[None]:
+    try:
+        yield
+    except ApiError as error:
+        if error.status.code != HTTPStatus.NOT_FOUND:
+            raise
 
 
 @contextlib.contextmanager

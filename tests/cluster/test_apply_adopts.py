@@ -10,6 +10,7 @@ from sturdis.apply.plan import Step
 from sturdis.target import ClusterRequest
 from tests.cluster import pods
 from tests.cluster.applying import REDIS, Applying, changed
+from tests.integration.servers import wait_until
 
 ARGUMENTS = ("--appendonly", "yes", "--appendfsync", "everysec", "--maxmemory-policy", "noeviction")
 OPEN = ("--protected-mode", "no", "--dir", "/data")
@@ -179,8 +180,8 @@ def test_a_server_without_an_append_only_file_is_taken_over_only_once_it_has_one
 
 def until_rewritten(applying: Applying) -> None:
     """Ask until the append-only file is whole, as the refusal says; the server does the work."""
-    while "aof_rewrite_in_progress:0" not in applying.redis("info", "persistence"):
-        pass
+    done = "aof_rewrite_in_progress:0"
+    wait_until(lambda: done in applying.redis("info", "persistence"), "the rewrite's end")
 
 
 def test_a_server_that_asks_for_a_password_is_not_taken_over_unasked(applying):

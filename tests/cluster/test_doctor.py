@@ -136,7 +136,6 @@ def test_a_password_that_was_changed_under_the_server_is_told_and_not_shown(clus
         assert doctor(found).ids == set()
 
 
-@pytest.mark.alone  # it has little time for what it waits for
 @pytest.mark.usefixtures("machine")
 def test_a_volume_that_fills_is_told_and_one_that_is_full_with_what_it_stops(cluster, tmp_path):
     with deployments.deployed(cluster, tmp_path) as found:

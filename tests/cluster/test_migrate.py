@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from lightkube.resources.core_v1 import Service
 
 from sturdis.address import Address, Sentinels, Tls
 from sturdis.drill.cluster.load_pods import LOGS, LoadPods, PodLoad
@@ -58,12 +59,18 @@ class Moving:
         """Send a signal to a run while the clients' Service leads nowhere; give what it tells."""
         name = self.old.host.partition(".")[0]
         command = (*STURDIS, *self._command("--forward", "--yes"))
-        with file.open("w") as told, subprocess.Popen(command, stderr=told) as process:
-            while process.poll() is None:
-                (port,) = self.applying.get("service", name)["spec"]["ports"]
-                if port["targetPort"] == CLOSED:
-                    process.send_signal(number)
-                    break
+        with (
+            self.applying.cluster.api() as client,
+            file.open("w") as told,
+            subprocess.Popen(command, stderr=told) as process,
+        ):
+
+            def leads_nowhere() -> bool:
+                service = client.get(Service, name, namespace=self.applying.namespace)
+                return bool(service.to_dict()["spec"]["ports"][0]["targetPort"] == CLOSED)
+
+            wait_until(lambda: process.poll() is not None or leads_nowhere(), "the cut", every=0.1)
+            process.send_signal(number)
         assert process.returncode not in {0, 70}
         return file.read_text()
 

@@ -82,7 +82,6 @@ def test_what_needs_hands_on_the_node_is_unknown_without_hooks(redis):
     assert (redis.uid(), redis.status()["containerID"], left(redis)) == (*before, [])
 
 
-@pytest.mark.alone  # it has little time for what it waits for
 def test_with_a_password_a_deleted_pod_costs_no_acknowledged_job_either(cluster, tmp_path, tell):
     with faulty(cluster, tmp_path, password=True) as redis:
         drilled = drill(redis, "pod-delete")

@@ -42,8 +42,6 @@ class Kit:
     """Packages of conda-forge that have programs of the kit, too."""
     compiler: str = ""
     """Flags of Go's compiler."""
-    niceness: int = 0
-    """Of the compiler: minutes of it need not hold up the tests beside it."""
 
     @cached_property
     def key(self) -> str:
@@ -100,7 +98,6 @@ GITOPS = Kit(
         ),
     },
     compiler=UNOPTIMISED,
-    niceness=19,
 )
 """Argo CD and Prometheus' operator take minutes more, so only who asks for them builds them."""
 
@@ -177,7 +174,7 @@ def _build(kit: Kit, package: str, target: Path, names: tuple[str, ...]) -> None
     environment = os.environ | {"CGO_ENABLED": "0", "GOFLAGS": FLAGS}
     flags = ("-gcflags", kit.compiler, "-ldflags", f"-s -w {_stamp()}")
     done = subprocess.run(
-        ["nice", f"--adjustment={kit.niceness}", "go", "build", *flags, "-o", partial, package],
+        ["go", "build", *flags, "-o", partial, package],
         cwd=kit.module, env=environment, capture_output=True, text=True, check=False,
     )  # fmt: skip
     if done.returncode:

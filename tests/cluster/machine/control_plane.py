@@ -93,6 +93,7 @@ def _start_api_server(binaries: Path) -> None:
         f"--service-account-signing-key-file={folder}/sa.key",
         "--service-account-issuer=https://kubernetes.default.svc",
         f"--service-cluster-ip-range={SERVICES}",
+        "--enable-priority-and-fairness=false",
         "--kubelet-preferred-address-types=InternalIP",
         "--enable-admission-plugins=PodNodeSelector",
         f"--admission-control-config-file={ADMISSION}",

@@ -21,6 +21,8 @@ TOKENS = FOLDER / "tokens.csv"
 CA = FOLDER / "ca.crt"
 NAMES = f"IP:{GATEWAY},IP:{KUBERNETES_SERVICE},IP:127.0.0.1,DNS:kubernetes.default.svc"
 DAYS = "365"
+CHEAP_TO_SIGN = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256")
+"""With RSA, handshakes take a tenth of the API server's time."""
 
 
 def make() -> None:
@@ -32,7 +34,7 @@ def make() -> None:
     _openssl("genrsa", "-out", FOLDER / "sa.key", "2048")
     _openssl("rsa", "-in", FOLDER / "sa.key", "-pubout", "-out", FOLDER / "sa.pub")
     names.write_text(f"subjectAltName={NAMES}\n")
-    _openssl("req", "-newkey", "rsa:2048", "-nodes", "-keyout", FOLDER / "api.key",
+    _openssl("req", *CHEAP_TO_SIGN, "-nodes", "-keyout", FOLDER / "api.key",
              "-out", FOLDER / "api.csr", "-subj", "/CN=kube-apiserver")  # fmt: skip
     _openssl("x509", "-req", "-in", FOLDER / "api.csr", "-CA", crt, "-CAkey", key, "-days", DAYS,
              "-CAcreateserial", "-out", FOLDER / "api.crt", "-extfile", names)  # fmt: skip

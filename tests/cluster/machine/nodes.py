@@ -185,12 +185,10 @@ def _network(node: Node) -> dict[str, object]:
         "type": "bridge",
         "bridge": "cni0",
         "isGateway": True,
-        "ipMasq": True,
         "hairpinMode": True,
         "ipam": addresses,
     }
-    ports = {"type": "portmap", "capabilities": {"portMappings": True}}
-    return {"cniVersion": "0.4.0", "name": "pods", "plugins": [bridge, ports]}
+    return {"cniVersion": "0.4.0", "name": "pods", "plugins": [bridge]}
 
 
 def _containerd(folder: Path, state: Path) -> str:
@@ -252,6 +250,7 @@ def _kubelet(node: Node) -> dict[str, object]:
         "healthzBindAddress": "127.0.0.1",
         "imageGCHighThresholdPercent": 100,
         "nodeLeaseDurationSeconds": 8,  # renewed each 2 s; see control_plane.GRACE_SECONDS
+        "nodeStatusReportFrequency": "5m",  # the default, unless the next is set
         "nodeStatusUpdateFrequency": "4s",
         "podLogsDir": str(node.folder / "podlogs"),
         "resolvConf": str(STATE / "pods-resolv.conf"),

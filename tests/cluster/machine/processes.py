@@ -17,9 +17,12 @@ from tests.cluster.machine.places import LOGS, STATE, MachineError
 MARK = "STURDIS_CLUSTER_MEMBER"
 CONTROL = "control"
 POLL_SECONDS = 0.1
+LONGEST_POLL_SECONDS = 1.0
 DAEMON = ("env", "--chdir=/", "nice", "--adjustment=-5")
 """Without a folder of the caller's, and before most of what the machine does: a kubelet that
 waits for the CPU loses its node."""
+THRIFTY_GO = {"GOMAXPROCS": "1", "GOGC": "400"}
+"""Dozens of Go programs share the processors: none need wake threads, or collect garbage often."""
 SYSTEM_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
@@ -48,7 +51,8 @@ def spawn(
 ) -> int:
     """Start a process that outlives this one, marked as `member`'s; it logs to `LOGS/name.log`."""
     # Nothing of the caller's: a proxy or a KUBECONFIG of theirs would lead elsewhere.
-    environment = {"PATH": SYSTEM_PATH, "HOME": str(STATE), MARK: member, **(env or {})}
+    environment = {"PATH": SYSTEM_PATH, "HOME": str(STATE), MARK: member}
+    environment |= {**THRIFTY_GO, **(env or {})}
     appended = os.O_WRONLY | os.O_CREAT | os.O_APPEND
     return os.posix_spawnp(
         DAEMON[0], (*DAEMON, *command), environment, setsid=True,
@@ -92,6 +96,7 @@ def wait(what: str, holds: Callable[[], bool], *, seconds: float = 300.0) -> Non
         MachineError: It was not within `seconds`; `what` names it.
     """
     deadline = time.monotonic() + seconds
+    pause = POLL_SECONDS
     while not holds():
         if time.monotonic() > deadline:
             raise MachineError(
@@ -99,4 +104,5 @@ def wait(what: str, holds: Callable[[], bool], *, seconds: float = 300.0) -> Non
                 why=f"the logs are in {LOGS}",
                 do="make cluster-down && make cluster",
             )
-        time.sleep(POLL_SECONDS)
+        time.sleep(pause)
+        pause = min(2 * pause, LONGEST_POLL_SECONDS)  # most questions start a kubectl

@@ -61,6 +61,7 @@ metadata:
   namespace: kube-system
 spec:
   clusterIP: 10.203.0.10
+  internalTrafficPolicy: Local # a node that one test crashes must not swallow another's queries
   selector:
     k8s-app: kube-dns
   ports:
