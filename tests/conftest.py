@@ -4,6 +4,7 @@ import contextlib
 import gc
 import os
 import signal
+import tempfile
 import zlib
 from collections.abc import Callable, Iterable
 from pathlib import Path
@@ -13,6 +14,7 @@ import hypothesis
 import pytest
 
 from tests import tiers
+from tests.cluster.machine.processes import THRIFTY_GO
 
 # A shell that runs the tests in the background has them ignore Ctrl-C, and nohup the end of its
 # terminal: so would all that they start.
@@ -40,6 +42,9 @@ LONG = tuple(
         "integration/test_alerts_exporter.py", "integration/test_archive",
         "integration/test_contract.py", "integration/test_migrate.py",
         "integration/test_manifest_damage.py", "integration/test_up_sentinel.py", "test_docs.py",
+        "cluster/drills/", "cluster/test_archive.py", "cluster/test_doctor.py",
+        "cluster/test_migrate.py", "cluster/test_node_failure.py", "cluster/test_rights.py",
+        "cluster/test_sentinel.py", "cluster/test_verify.py",
     )
 )  # fmt: skip
 """Files that take a minute or more, most of it to wait."""
@@ -70,6 +75,8 @@ def pytest_collection_finish() -> None:
 
 def place(item: pytest.Item) -> float:
     """Return where a test stands: those of long files begin with the first third of the others."""
+    if item.get_closest_marker("alone"):  # later it would wait for long ones to end
+        return -1
     group = repr(item.get_closest_marker("xdist_group")).encode()
     return zlib.crc32(group) / 2**32 / (3 if item.nodeid.startswith(LONG) else 1)
 
@@ -141,6 +148,7 @@ USERS_OWN = (
     "ARGS",
     "MAKEFLAGS",
     "MAKELEVEL",
+    "NODE_EXTRA_CA_CERTS",  # doubles what a start of Node costs
     "NO_COLOR",
     "NO_PROXY",
     "REDISCLI_AUTH",
@@ -158,13 +166,20 @@ USERS_OWN = (
 def common_home(tmp_path_factory: pytest.TempPathFactory):
     """Keep what outlives one test away from the user's own home."""
     with environment_at(tmp_path_factory.mktemp("common-home")):
+        os.environ.update(THRIFTY_GO)
         yield
 
 
+@pytest.fixture(scope="session")
+def homes(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Return a folder for all homes: pytest lists its own whenever it makes another in it."""
+    return tmp_path_factory.mktemp("homes")
+
+
 @pytest.fixture(autouse=True)
-def home(common_home: None, tmp_path_factory: pytest.TempPathFactory):
+def home(common_home: None, homes: Path):
     """Give every test a home of its own: nothing of the user's is read or written."""
-    home = tmp_path_factory.mktemp("home")
+    home = Path(tempfile.mkdtemp(dir=homes))
     with environment_at(home):
         yield home
 

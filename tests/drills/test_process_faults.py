@@ -24,9 +24,12 @@ as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root mounts a disk"
 
 PATIENCE = 60.0
 
+PAUSE = 0.001
+"""Seconds between two writes; without any, the writer and its server take a whole processor."""
+
 
 class Writer:
-    """Counts up in a server as fast as it is answered, and remembers what it was told when."""
+    """Counts up in a server, and remembers what it was told when."""
 
     def __init__(self, rig: Rig) -> None:
         self._rig = rig
@@ -43,9 +46,9 @@ class Writer:
         return max((number for when, number in self.acknowledged if when < at), default=0)
 
     def _write(self) -> None:
-        while not self._end.is_set():
+        while not self._end.wait(PAUSE):
             with contextlib.suppress(SturdisError), Link(self._rig.address) as link:
-                while not self._end.is_set():
+                while not self._end.wait(PAUSE):
                     number = link.call("INCR", "n")
                     if isinstance(number, int):
                         self.acknowledged.append((time.time(), number))

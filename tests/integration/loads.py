@@ -45,8 +45,8 @@ def load(
         yield process
 
 
-def events_in(folder: Path, kind: type) -> int:
-    return sum(isinstance(event, kind) for event in log.read(folder))
+def events_in(folder: Path, kind: type[Event]) -> int:
+    return log.LogFollower(folder).count(kind)
 
 
 def unpromised(folder: Path) -> list[Event]:
@@ -54,8 +54,9 @@ def unpromised(folder: Path) -> list[Event]:
     return [event for event in log.read(folder) if isinstance(event, InDoubt | Rejected)]
 
 
-def wait_for_events(folder: Path, kind: type, count: int) -> None:
-    wait_until(lambda: events_in(folder, kind) >= count, f"{count} {kind.__name__}")
+def wait_for_events(folder: Path, kind: type[Event], count: int) -> None:
+    follower = log.LogFollower(folder)
+    wait_until(lambda: follower.count(kind) >= count, f"{count} {kind.__name__}")
 
 
 def drain(address: Address) -> None:

@@ -158,34 +158,46 @@ def _serve(control: socket.socket) -> str:
     for name in LIBRARIES:
         importlib.import_module(name)
     gc.freeze()
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody waits for those that wait for a call
+    links: dict[int, socket.socket] = {}
+    woken, waking = socket.socketpair()
+    waking.settimeout(0)
+    signal.set_wakeup_fd(waking.fileno())
+    signal.signal(signal.SIGCHLD, lambda *_: None)
     while True:
+        if woken in select.select([control, woken], [], [])[0]:
+            woken.recv(1)
+            _report_ends(links)
+            continue
         message, files, _flags, _address = socket.recv_fds(control, 1, 4)
         if not message:
             sys.exit()
-        if not os.fork():
-            control.close()
-            return _wait_for_a_call(socket.socket(fileno=files[0]), files[1:])
-        for number in files:
+        link = socket.socket(fileno=files[0])
+        with link.makefile() as sent:
+            call = json.loads(sent.readline())
+        pid = os.fork()
+        if not pid:
+            signal.set_wakeup_fd(-1)
+            signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+            for other in (control, woken, waking, link, *links.values()):
+                other.close()
+            return _become(call, files[1:])
+        for number in files[1:]:  # who reads a pipe sees its end when the call has ended
             os.close(number)
+        links[pid] = link
+        _answer(link, pid)
 
 
-def _wait_for_a_call(link: socket.socket, files: list[int]) -> str:
-    """Fork once more, and answer with the number and the status; return in the new process."""
-    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    with link.makefile() as sent:
-        call = json.loads(sent.readline())
-    pid = os.fork()
-    if not pid:
-        link.close()
-        return _become(call, files)
-    for number in files:  # who reads a pipe sees its end when the call has ended
-        os.close(number)
+def _report_ends(links: dict[int, socket.socket]) -> None:
+    """Answer each call that has ended with its exit status."""
+    with contextlib.suppress(ChildProcessError):  # none is left
+        while (ended := os.waitpid(-1, os.WNOHANG))[0]:
+            with links.pop(ended[0]) as link:
+                _answer(link, os.waitstatus_to_exitcode(ended[1]))
+
+
+def _answer(link: socket.socket, number: int) -> None:
     with contextlib.suppress(BrokenPipeError):  # who called is gone
-        link.sendall(pid.to_bytes(NUMBER))
-        status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
-        link.sendall(status.to_bytes(NUMBER, signed=True))
-    os._exit(0)
+        link.sendall(number.to_bytes(NUMBER, signed=True))
 
 
 def _become(call: dict[str, Any], files: list[int]) -> str:

@@ -19,6 +19,7 @@ from sturdis.replies import Command, Reply
 LOOPBACK = "127.0.0.1"
 POLL_SECONDS = 0.01
 LONGEST_POLL_SECONDS = 0.2
+LONGEST_REST_SECONDS = 1.0
 
 PATIENCE = 300.0
 """Seconds after which what is waited for is taken to hang: the machine may be busy."""
@@ -38,10 +39,15 @@ def wait_until(
     """
     deadline = time.monotonic() + seconds
     pause = every or POLL_SECONDS
-    while not holds():
-        assert time.monotonic() < deadline, f"not within {seconds:.0f} s: {what}"
-        time.sleep(pause)
-        if every is None:  # a busy machine is not kept busy by questions
+    while True:
+        asked = time.monotonic()
+        if holds():
+            return
+        now = time.monotonic()
+        assert now < deadline, f"not within {seconds:.0f} s: {what}"
+        # A busy machine is not kept busy by questions: a costly one is asked less often.
+        time.sleep(max(pause, min(2 * (now - asked), LONGEST_REST_SECONDS)))
+        if every is None:
             pause = min(pause * 1.1, LONGEST_POLL_SECONDS)
 
 
