@@ -14,6 +14,7 @@ from sturdis.migrate import contents, copying, functions, observed
 from sturdis.migrate.observed import Observed
 from sturdis.migrate.plan import Act, Note, Pair, Role, Side, Step
 from sturdis.migrate.server import NOTE_KEY, RELAXED, SETTINGS, MovingServer
+from sturdis.redis.client import REPLY_SECONDS
 from sturdis.redis.foreign import ForeignChanges
 from sturdis.replies import fields_expire, number
 from sturdis.units import human_bytes
@@ -100,7 +101,7 @@ class Handover:
 
     def look(self) -> Pair:
         """Return both servers as they are now."""
-        source, target = (server.look() for server in self._servers.values())
+        source, target = map(self._look_at, self._servers.values())
         can_load = not self._copies
         pair = Pair(
             observed.standing(source, target, may_follow=can_load),
@@ -109,6 +110,11 @@ class Handover:
             self._sent_to,
         )
         return pair if self._held or not pair.has_turned else self._counted(pair)
+
+    def _look_at(self, server: MovingServer) -> Observed:
+        """Return a server as it is now; it has time to answer unless clients wait."""
+        with server.link.patient(SILENT_SECONDS if self._held is None else REPLY_SECONDS):
+            return server.look()
 
     def do(self, step: Step) -> None:
         """Carry out one step."""
