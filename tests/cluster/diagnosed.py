@@ -11,7 +11,7 @@ from typing import Any
 
 from tests.cluster.deployments import POD, Deployed
 from tests.cluster.machine import processes
-from tests.cluster.machine.places import NODES, VOLUMES
+from tests.cluster.machine.places import NODES, STEADY, VOLUMES
 
 SLOW_DISK = {"persistence.fsync", "disk.slow"}
 """What the disk of a busy machine may add to anything."""
@@ -98,8 +98,9 @@ def _servers() -> Iterator[int]:
 
 @contextmanager
 def small_disk(folder: Path, size: str) -> Iterator[None]:
-    """Have a file system of that size at a folder, on every node of our own cluster."""
-    entered = [("nsenter", "--mount", "--target", str(kubelet(node.name))) for node in NODES]
+    """Have a file system of that size at a folder, on every node that no test crashes."""
+    steady = (node.name for node in NODES if node.pool == STEADY)
+    entered = [("nsenter", "--mount", "--target", str(kubelet(name))) for name in steady]
     try:
         for enter in entered:
             mount = ("mount", "-t", "tmpfs", "-o", f"size={size}", "test", str(folder))
@@ -114,9 +115,12 @@ def small_disk(folder: Path, size: str) -> Iterator[None]:
 
 def kubelet(node: str) -> int:
     """Give the kubelet's process of a node of our own cluster."""
-    (pid,) = [
-        pid
-        for pid in processes.members(node)
-        if Path(f"/proc/{pid}/comm").read_text().strip() == "kubelet"
-    ]
+    (pid,) = [pid for pid in processes.members(node) if _name(pid) == "kubelet"]
     return pid
+
+
+def _name(pid: int) -> str:
+    """Give the name of a process; empty: it has ended meanwhile."""
+    with suppress(OSError):
+        return Path(f"/proc/{pid}/comm").read_text().strip()
+    return ""

@@ -45,6 +45,16 @@ def spec(*containers: dict[str, Any], **rest: Any) -> dict[str, Any]:
     }
 
 
+def fair_share() -> dict[str, Any]:
+    """Give a default request: on a busy node, a pod without one gets next to no processor."""
+    return {
+        "apiVersion": "v1",
+        "kind": "LimitRange",
+        "metadata": {"name": "fair-share"},
+        "spec": {"limits": [{"type": "Container", "defaultRequest": {"cpu": "50m"}}]},
+    }
+
+
 def client(name: str = "client") -> dict[str, Any]:
     """Give a pod that waits for commands: a shell, redis-cli, curl, nslookup."""
     return pod(name, container("client", CLIENT, "sleep", "infinity"))

@@ -147,6 +147,7 @@ def longest_wait(log: Path) -> float:
 
 @pytest.fixture
 def applying(cluster, namespace, tmp_path):
+    cluster.apply(pods.fair_share(), namespace=namespace)
     return Applying(cluster, namespace, tmp_path)
 
 
@@ -264,6 +265,9 @@ def test_the_default_of_redis_ha_is_copied_once_its_clients_are_stopped(applying
     applying.apply()
     servers = [f"queue-redis-ha-server-{number}" for number in range(3)]
     applying.cluster.wait_ready(applying.namespace, *servers)
+    # The chart's master refuses writes until a replica has its data.
+    replication = ("exec", servers[0], "-c", "redis", "--", "redis-cli", "info", "replication")
+    wait_until(lambda: applying.kubectl(*replication).count("state=online") == 2, "two replicas")
     moving = Moving(applying, Address(f"queue-redis-ha.{applying.namespace}.svc"))
     hosts = (f"queue-redis-ha-announce-{number}.{applying.namespace}.svc" for number in range(3))
     sentinels = Sentinels("mymaster", tuple(Address(host, 26379) for host in hosts))
@@ -274,7 +278,8 @@ def test_the_default_of_redis_ha_is_copied_once_its_clients_are_stopped(applying
         moving.accounted(log),
         ThreadPoolExecutor() as background,
     ):
-        plan = loads.plan(moving.old, log, "python", sentinels=sentinels, rate=20.0)
+        # Python's workers, when they are closed, can leave jobs active that then run twice.
+        plan = loads.plan(moving.old, log, "node", sentinels=sentinels, rate=20.0)
         with PodLoad(cluster, made, plan) as load:
             loads.wait_for_events(log, Done, 50)
             move = background.submit(moving.migrate, "--copy")
@@ -286,6 +291,6 @@ def test_the_default_of_redis_ha_is_copied_once_its_clients_are_stopped(applying
             load.wait_until_added(120)
             load.end()
         assert move.result()["done"]
-        with PodLoad(cluster, made, loads.plan(new, log, "node")) as load:
+        with PodLoad(cluster, made, loads.plan(new, log, "python")) as load:
             more(log)
             moving.finish(load)
