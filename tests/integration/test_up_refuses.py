@@ -12,6 +12,7 @@ import pytest
 
 from sturdis.local import binaries, ports
 from tests.integration.running import (
+    STURDIS,
     error_code,
     program,
     running,
@@ -84,6 +85,15 @@ def test_whoever_has_the_port_may_say_anything(reply):
 def test_a_port_of_the_system_is_refused():
     answer = sturdis_of_an_ordinary_user("up", "--ephemeral", "--port", "1")
     assert (answer.returncode, error_code(answer)) == (12, "port.refused")
+
+
+@pytest.mark.tier("mounts")
+@pytest.mark.parametrize("port", ["0", "6379"])
+def test_a_loopback_interface_that_is_down_is_named(port):
+    command = ["unshare", "--map-root-user", "--net", *STURDIS, "up", "--ephemeral", "--port", port]
+    answer = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (answer.returncode, error_code(answer)) == (12, "port.refused")
+    assert "ip link set lo up" in answer.stderr
 
 
 def test_a_folder_in_use_is_refused_and_its_server_goes_on(tmp_path):

@@ -266,6 +266,13 @@ def refusal(port: int, error: OSError, *, option: str, address: str = LOOPBACK) 
             why=f"{_occupant(port)} listens on {address}:{port}",
             do=f"stop it, or choose another port with {option}",
         )
+    if error.errno == errno.ENETUNREACH:
+        return PortError(
+            "port.refused",
+            f"nobody could connect to {address}",
+            why="the loopback interface is down, as in a new network namespace",
+            do="ip link set lo up",
+        )
     if error.errno == errno.EADDRNOTAVAIL or isinstance(error, socket.gaierror):
         return PortError(
             "port.refused",
@@ -284,7 +291,9 @@ def refusal(port: int, error: OSError, *, option: str, address: str = LOOPBACK) 
 def _accepts(port: int) -> bool:
     try:
         socket.create_connection((LOOPBACK, port), timeout=1).close()
-    except OSError:
+    except OSError as error:
+        if error.errno == errno.ENETUNREACH:
+            raise refusal(port, error, option="--port") from error
         return False
     return True
 
