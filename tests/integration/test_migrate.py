@@ -101,17 +101,20 @@ def test_clients_with_a_fixed_address_are_waited_for(source, target, language, t
     assert (told.duplicates, told.done_twice) == ({}, 0)
 
 
-def test_a_target_that_stands_still_while_it_waits_for_data_is_waited_for(tmp_path):
-    """As one does that resolves the source's name, and gets no answer to its first query."""
+@pytest.mark.parametrize("slow", ["source", "target"])
+def test_a_server_that_stands_still_before_the_data_is_sent_is_waited_for(slow, tmp_path):
+    """As a large source does that forks, or a target whose first DNS query is lost."""
+    debug = ("--enable-debug-command", "yes")
     with (
-        start_server(tmp_path / "source", "--repl-diskless-sync-delay", "600") as old,
-        start_server(tmp_path / "target", "--enable-debug-command", "yes") as new,
+        start_server(tmp_path / "source", *debug, "--repl-diskless-sync-delay", "600") as old,
+        start_server(tmp_path / "target", *debug) as new,
         ThreadPoolExecutor() as background,
     ):
         add_job(old)
         move = background.submit(migrate, old, new)
         wait_until(lambda: old.info("replication")["connected_slaves"] == "1", "it follows")
-        assert new.call("DEBUG", "SLEEP", int(REPLY_SECONDS) + 1) == b"OK"
+        server = old if slow == "source" else new
+        assert server.call("DEBUG", "SLEEP", int(REPLY_SECONDS) + 1) == b"OK"
         old.call("CONFIG", "SET", "repl-diskless-sync-delay", 0)
         assert move.result().returncode == 0, move.result().stderr
         assert new.call("LLEN", "bull:mails:wait") == 1

@@ -200,6 +200,8 @@ class _Progress(AbstractContextManager["_Progress"]):
             if self.agreed.survey.copies:
                 lines[0] += f"; if keys were copied already, empty {self.agreed.target} before"
             lines.append(f"  {_again(self.agreed, '--abort')}    takes it back")
+        if kind is not KeyboardInterrupt:
+            lines.append("  until then the server that clients use may refuse writes")
         self.output.aside("\n".join(lines))
 
     def _options(self, planned: "MovePlan") -> tuple[str, ...]:

@@ -30,7 +30,7 @@ HOLD_SECONDS = 10.0
 
 SILENT_SECONDS = 60.0
 """Longest time without progress while the target receives data. It answers nobody while it resolves
-the source's name, and a lost DNS query alone takes 5 s."""
+the source's name, and a lost DNS query alone takes 5 s; nor does the source while it forks."""
 
 ATTEMPTS = 3
 """How often the target may begin anew to receive all data."""
@@ -183,7 +183,7 @@ class Handover:
         """
         follower, leader = self._both(side)
         try:
-            with follower.link.patient(SILENT_SECONDS):
+            with follower.link.patient(SILENT_SECONDS), leader.link.patient(SILENT_SECONDS):
                 self._watch_data(follower, leader)
         except MigrateError:
             follower.close()
