@@ -18,7 +18,7 @@ help:
 	@echo "make picture  draw the pictures in the README and docs/queues.md from real runs"
 	@echo "make lock     renew requirements/*.txt, and say what changed (needs uv)"
 	@echo "make clean    remove what make made"
-	@echo "A Kubernetes of three nodes on this machine, as root (docs/cluster-tier.md):"
+	@echo "A Kubernetes of four nodes on this machine, as root (docs/cluster-tier.md):"
 	@echo "make cluster         start it, or what of it does not run (GITOPS=1: build Argo CD, too)"
 	@echo "make cluster-env     what a shell is told of it: eval \"\$$(make -s cluster-env)\""
 	@echo "make test-cluster    the tests on it, or on the cluster of KUBECONFIG (ONLY=word or path)"
@@ -52,7 +52,7 @@ test: .venv/dev.stamp examples/bullmq/node_modules/.stamp tests/bullmq/node_modu
 	  $$collect tests/integration > /dev/null & $$collect tests --ignore=tests/cluster --ignore=tests/integration > /dev/null; wait
 	@touch $@
 
-# A cluster of three nodes from Go modules; docs/cluster-tier.md.
+# A cluster of four nodes from Go modules; docs/cluster-tier.md.
 MACHINE := $(RUN)/python -m tests.cluster.machine
 NODE ?= node1
 ONLY ?=
