@@ -222,6 +222,11 @@ MANIFESTS = [
     unreadable("path", LINE.replace(b"file ", b"file ../appendonlydir/")),
     unreadable("two-bases", BASE_LINE + BASE_LINE + LINE),
     unreadable("sequence-falls", BASE_LINE + SECOND_LINE + LINE),
+    # The files fit these manifests, so nothing but the rule itself refuses them.
+    refused("two-bases-there", "data.manifest", standing("b1 b2 i2", "b1", "b2", "i2")),
+    refused("falling-and-there", "data.manifest", standing("b1 i1 i2 i3", "b1", "i2", "i1", "i3")),
+    unreadable("path-in-history", BASE_LINE + b"file ../x seq 1 type h\n" + LINE),
+    unreadable("no-kind-twice", BASE_LINE + LINE + LINE.replace(b"type i", b"type x")),
     refused("no-increment", "data.missing_file", with_manifest(ABSENT)),
     refused("no-base-file", "data.missing_file", with_manifest(ABSENT_BASE + LINE)),
 ]  # fmt: skip
