@@ -94,7 +94,8 @@ def test_it_is_told_why_jobs_wait(tmp_path):
     with stuck(tmp_path / "data") as (server, process):
         add_by_hand(server, "nobody")
         found = examined(server)
-        server.call("CONFIG", "SET", "maxmemory", int(server.info("memory")["used_memory"]))
+        # Well below what is used: buffers that shrink would let the new worker fetch its job.
+        server.call("CONFIG", "SET", "maxmemory", int(server.info("memory")["used_memory"]) // 2)
         start_worker(process, "nobody")
         full = examined(server)
     assert queues_of(found, "workers.none") == ["bull:nobody"]
