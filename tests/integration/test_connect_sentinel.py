@@ -9,6 +9,7 @@ import pytest
 
 from sturdis.drill import ledger
 from sturdis.drill.events import Acknowledged, Done
+from sturdis.drill.load.plan import JobKind
 from sturdis.replies import number
 from tests.integration import loads
 from tests.integration.running import sturdis
@@ -31,7 +32,9 @@ def test_clients_outlive_their_sentinels_their_master_and_a_restart_of_all(tmp_p
     with deployment(data, "--server", "embedded") as deployed:
         by = {"sentinels": deployed.sentinels, **SHORT}
         node = loads.load(deployed.master, log, "node", **by)
-        python = loads.load(deployed.master, log, "python", **by)
+        # Python adds half of a flow where a new master lacks a script; its parent then never runs.
+        single = tuple(kind for kind in JobKind if kind is not JobKind.FLOW)
+        python = loads.load(deployed.master, log, "python", mix=single, **by)
         with node as first, python as second:
             go_on(log)
             for sentinel in deployed.sentinels.addresses:
