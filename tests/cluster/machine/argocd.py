@@ -106,7 +106,8 @@ def _apply(*objects: dict[str, Any]) -> None:
 
 def _start_redis(folder: Path) -> None:
     words = ("--port", str(PORTS["redis"]), "--bind", "127.0.0.1", "--save", "", "--dir", folder)
-    processes.spawn("argocd-redis", MEMBER, "redis-server", *words)
+    # A title would overwrite the environment, by which it is found and ended.
+    processes.spawn("argocd-redis", MEMBER, "redis-server", *words, "--set-proc-title", "no")
     processes.wait("Argo CD's Redis listens", lambda: _listens("redis"))
 
 
