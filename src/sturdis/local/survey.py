@@ -25,7 +25,7 @@ SERVER = re.compile(r"(redis|valkey|keydb)\d*-server")
 SENTINEL = re.compile(r"--sentinel\b|\[sentinel\]|\b(redis|valkey)-sentinel[\0 ]")
 """In the command line of a sentinel, which has no data; any path may have the word in it."""
 
-LISTENS = "0A"
+LISTENS = b"0A"
 """The state of a socket in /proc/net/tcp that accepts connections."""
 
 
@@ -216,11 +216,8 @@ def describe(pid: int) -> FolderServer:
     Raises:
         OSError: It has ended, or is another user's.
     """
-    opened = []
-    for path in (PROCESSES / str(pid) / "fd").iterdir():
-        with contextlib.suppress(OSError):
-            opened.append(str(path.readlink()))
-    port = _port(pid, set(opened))
+    opened = _opened(pid)
+    port = min(_ports(pid, opened, "tcp"), default=None)
     is_contained = _network(pid) != _network(os.getpid())
     return FolderServer(
         pid,
@@ -235,13 +232,32 @@ def _network(pid: int) -> str:
     return str((PROCESSES / str(pid) / "ns/net").readlink())
 
 
-def _port(pid: int, opened: set[str]) -> int | None:
-    """Return the lowest port that a process listens on; None: it has none."""
+def listens(pid: int, port: int) -> bool:
+    """Return whether a process listens on `port`; False if it has ended, or is another user's."""
+    try:
+        opened = _opened(pid)
+    except OSError:
+        return False
+    return any(port in _ports(pid, opened, table) for table in ("tcp", "tcp6"))
+
+
+def _opened(pid: int) -> set[str]:
+    """Return the files and sockets that a process has open."""
+    opened = set()
+    for path in (PROCESSES / str(pid) / "fd").iterdir():
+        with contextlib.suppress(OSError):
+            opened.add(str(path.readlink()))
+    return opened
+
+
+def _ports(pid: int, opened: Collection[str], table: str) -> list[int]:
+    """Return the ports that a process listens on."""
     found = []
-    for line in _read(pid, "net/tcp").splitlines():
-        if f" {LISTENS} " not in line:  # there may be thousands of connections
-            continue
-        fields = line.split()
-        if fields[3] == LISTENS and f"socket:[{fields[9]}]" in opened:
-            found.append(int(fields[1].rpartition(":")[2], 16))
-    return min(found, default=None)
+    with contextlib.suppress(OSError), (PROCESSES / str(pid) / "net" / table).open("rb") as lines:
+        for line in lines:
+            _slot, local, _remote, state, *rest = line.split()
+            if state == LISTENS and f"socket:[{int(rest[5])}]" in opened:
+                found.append(int(local.rpartition(b":")[2], 16))
+            elif found and state != LISTENS:  # Linux lists thousands of connections behind them
+                break
+    return found

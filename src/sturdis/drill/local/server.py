@@ -5,7 +5,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -17,7 +17,7 @@ from sturdis.address import Address
 from sturdis.drill import journal
 from sturdis.drill.events import Killed, Served
 from sturdis.errors import DrillError, SturdisError
-from sturdis.local import data_folder, running
+from sturdis.local import data_folder, running, survey
 from sturdis.local.data_folder import Holder
 from sturdis.redis.client import Link
 from sturdis.redis.reconnecting import ReconnectingLink
@@ -241,10 +241,6 @@ def _not_ours(address: Address, pid: int) -> DrillError:
     )
 
 
-LISTENING = "0A"
-"""State of a socket that waits for connections; proc_pid_net(5)."""
-
-
 def server_of_up(address: Address) -> int | None:
     """Return the process that serves `address` for an `up` of this user that allows drills.
 
@@ -270,23 +266,4 @@ def listens(pid: int, port: int) -> bool:
 
     Only Linux shows that; elsewhere a process has one pid in the whole machine, and this is True.
     """
-    if sys.platform != "linux":
-        return True
-    sockets = {f"socket:[{inode}]" for inode in _listening(pid, port)}
-    with suppress(OSError):
-        for descriptor in Path(f"/proc/{pid}/fd").iterdir():
-            with suppress(OSError):
-                if str(descriptor.readlink()) in sockets:
-                    return True
-    return False
-
-
-def _listening(pid: int, port: int) -> Iterator[str]:
-    """Return the inodes of the sockets that listen on `port` in the process's network."""
-    for table in ("tcp", "tcp6"):
-        with suppress(OSError):
-            text = Path(f"/proc/{pid}/net/{table}").read_text(encoding="ascii")
-            for line in text.splitlines()[1:]:
-                _slot, local, _remote, state, *rest = line.split()
-                if state == LISTENING and int(local.rpartition(":")[2], 16) == port:
-                    yield rest[5]
+    return sys.platform != "linux" or survey.listens(pid, port)
