@@ -1,6 +1,8 @@
 # `make up` runs the Redis, `make test` proves it. Works with GNU make 3.81 (macOS) and newer.
 RUN := .venv/bin
 ARGS ?=
+# Of the servers, in tests where they take turns (tests/turns.py); empty: both.
+TURN ?= 1
 
 # Two installs into one .venv would meet.
 .NOTPARALLEL:
@@ -44,7 +46,8 @@ up: .venv/runtime.stamp
 
 # Compiled code is kept: every process reads all tests, and most tests start another Python.
 test: .venv/dev.stamp examples/bullmq/node_modules/.stamp tests/bullmq/node_modules/.stamp .venv/compiled.stamp
-	@PYTHONDONTWRITEBYTECODE= $(RUN)/python -m pytest -n auto --dist loadgroup --no-loadscope-reorder --ignore=tests/cluster $(ARGS)
+	@PYTHONDONTWRITEBYTECODE= $(RUN)/python -m pytest -n auto --dist loadgroup --no-loadscope-reorder --ignore=tests/cluster \
+	  $(if $(TURN),--turn $(TURN)) $(ARGS)
 
 # Once, before all processes would compile the same tests at the same time.
 .venv/compiled.stamp: .venv/dev.stamp $(shell find tests -name '*.py')

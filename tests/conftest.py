@@ -13,8 +13,9 @@ from typing import Any
 import hypothesis
 import pytest
 
-from tests import tiers
+from tests import tiers, turns
 from tests.cluster.machine.processes import THRIFTY_GO
+from tests.integration import preloaded
 
 # A shell that runs the tests in the background has them ignore Ctrl-C, and nohup the end of its
 # terminal: so would all that they start.
@@ -56,11 +57,27 @@ def pytest_xdist_auto_num_workers() -> int:
     return max(4, PROCESSES_A_CORE * (os.cpu_count() or 1))
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_configure(config: pytest.Config) -> None:
+    """Load `sturdis` once, for all processes of the run."""
+    if "PYTEST_XDIST_WORKER" not in os.environ and not config.getoption("collectonly"):
+        ending = contextlib.ExitStack()
+        config.add_cleanup(ending.close)
+        ending.enter_context(preloaded.serving())
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--turn", type=int, choices=turns.TURNS, help="of the servers; default: both")
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Keep the tests of a file in one process, since they share servers; begin with long files.
 
     The others are shuffled, always alike: some wait for servers while others compute.
     """
+    if turn := config.getoption("turn"):
+        marked = {item.nodeid for item in items if item.get_closest_marker("in_turns")}
+        waiting = {*turns.waiting(turn, marked)}
+        items[:] = [item for item in items if item.nodeid not in waiting]
     for item in items:
         if item.get_closest_marker("xdist_group") is None:
             item.add_marker(pytest.mark.xdist_group(item.nodeid.partition("::")[0]))
@@ -142,6 +159,10 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
             terminalreporter.line(f"did not run  {name} ({count} left out): {reason}")
         else:
             terminalreporter.line(f"there        {name}: {meaning}")
+    if turn := terminalreporter.config.getoption("turn"):
+        terminalreporter.line(
+            f"did not run  the other half of the servers that take turns: make test TURN={3 - turn}"
+        )
 
 
 USERS_OWN = (

@@ -7,7 +7,6 @@ import json
 import os
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -34,9 +33,6 @@ NO_OTHER_SERVER = (
     ("server-upgrade", "valkey-9.1"),
 )  # fmt: skip
 """No server of the matrix is older, or reads what these write."""
-
-AT_ONCE = 2
-"""Servers that a drill runs on beside each other: half of its time is waiting."""
 
 ENDS_WITHIN = 300
 """Seconds for one drill, which takes 5 where nothing else runs."""
@@ -115,22 +111,23 @@ def test_each_server_has_ten_drills_or_more_and_each_drill_a_server():
     assert all(map(rows, DRILLS))
 
 
+@pytest.mark.in_turns
 @pytest.mark.timeout(len(SEEDS) * ENDS_WITHIN + 60)
 @pytest.mark.parametrize(
-    "drill", [pytest.param(name, marks=pytest.mark.xdist_group(name)) for name in DRILLS]
-)
-def test_a_fault_costs_no_more_than_its_drill_says_on_any_server(drill, request, tmp_path, tell):
-    servers = [row for row in rows(drill) if not tiers.left_out(row.tier, request.node)]
-    with ThreadPoolExecutor(AT_ONCE) as pool:
-        running = {row: pool.submit(run, drill, row, tmp_path / str(row)) for row in servers}
-    results = {row: future.result() for row, future in running.items()}
-    unknown = []
-    for row, result in results.items():
-        why = [f"{reason['verdict']}: {reason['what']}" for reason in result["reasons"]]
-        tell([f"{row}, seed {result['seed']}: {reason}" for reason in why[:2]])
-        if result["verdict"] == "unknown" and not tiers.REQUIRED:
-            unknown.append(f"{row}: {why[0]}")
-        else:
-            assert result["verdict"] == "pass", "\n".join(why)
-    if unknown:
-        pytest.skip("; ".join(unknown))
+    ("drill", "row"),
+    [
+        pytest.param(
+            drill, row, id=f"{drill}-{row}",
+            marks=[pytest.mark.tier(row.tier), pytest.mark.xdist_group(f"{drill} {row}")],
+        )
+        for drill in DRILLS
+        for row in rows(drill)
+    ],
+)  # fmt: skip
+def test_a_fault_costs_no_more_than_its_drill_says(drill, row, tmp_path, tell):
+    result = run(drill, row, tmp_path)
+    why = [f"{reason['verdict']}: {reason['what']}" for reason in result["reasons"]]
+    tell([f"seed {result['seed']}: {reason}" for reason in why[:2]])
+    if result["verdict"] == "unknown" and not tiers.REQUIRED:
+        pytest.skip(why[0])
+    assert result["verdict"] == "pass", "\n".join(why)

@@ -81,6 +81,7 @@ def lost_of(cuts, trial):
     return [len(torn_there) for torn_there in cuts if not keeps_later_writes(trial(torn_there))]
 
 
+@pytest.mark.in_turns
 @pytest.mark.tier("dash")
 def test_torn_multi_with_the_start_script_no_later_write_is_lost(server, written, tell, tmp_path):
     some, home = written(server)
@@ -107,6 +108,7 @@ def test_torn_multi_without_the_guard_later_writes_are_lost(server, written, tel
     assert bool(lost) is not mends_itself
 
 
+@pytest.mark.in_turns
 def test_torn_multi_every_cut_of_the_file_ends_at_a_whole_unit(server, written, tell):
     some, home = written(server)
     whole, ends = some.increment, unit_ends(some.increment)

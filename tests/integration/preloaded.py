@@ -4,9 +4,7 @@ A call costs 20 to 70 ms of CPU in place of 60 to 500. It is a process of its ow
 environment, folder and files, as on a command line; `running.STURDIS` is the real one.
 """
 
-import atexit
 import contextlib
-import functools
 import gc
 import importlib
 import json
@@ -18,7 +16,7 @@ import socket
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import IO, Any, NoReturn
 
@@ -32,6 +30,9 @@ LIBRARIES = ("bullmq", "jsonschema_rs", "prometheus_client.parser", "redis.excep
 """What functions of `sturdis` import when they are called."""
 
 OWN_PROGRAMS = ("__main__", "pod_load", "python_bullmq")
+
+SOCKET = "STURDIS_TEST_PRELOADED"
+"""The variable that says where the process that forks takes calls."""
 
 NUMBER = 4
 """Bytes of a process' number, and of its exit status."""
@@ -61,11 +62,11 @@ class Process:
             "cwd": str(cwd or Path.cwd()),
         }
         self.returncode: int | None = None
-        self._link, theirs = socket.socketpair()
+        self._link = socket.socket(socket.AF_UNIX)
+        self._link.connect(os.environ[SOCKET])
         output = stdout if isinstance(stdout, int) else stdout.fileno()
-        with theirs, Path(os.devnull).open() as nothing:
-            files = [theirs.fileno(), nothing.fileno(), output, stderr.fileno()]
-            socket.send_fds(_server(), [b"."], files)
+        with Path(os.devnull).open() as nothing:
+            socket.send_fds(self._link, [b"."], [nothing.fileno(), output, stderr.fileno()])
         self._link.sendall(json.dumps(call).encode() + b"\n")
         self.pid = self._number()
 
@@ -133,25 +134,24 @@ def text_of(file: IO[bytes]) -> str:
     return file.read().decode(errors="surrogateescape")
 
 
-@functools.cache
-def _server() -> socket.socket:
-    """Start the process that serves this one until it ends, and return what leads to it."""
-    ours, theirs = socket.socketpair()
-    with theirs:
-        number = theirs.fileno()
-        command = [sys.executable, "-m", __name__, str(number)]
-        process = subprocess.Popen(command, pass_fds=[number], cwd=ROOT)
+@contextlib.contextmanager
+def serving() -> Iterator[None]:
+    """Run the process that forks, for this process and for those that it starts meanwhile."""
+    with (
+        tempfile.TemporaryDirectory(dir="/tmp") as folder,  # the path of a socket must be short
+        socket.create_server(f"{folder}/socket", family=socket.AF_UNIX) as listener,
+    ):
+        command = [sys.executable, "-m", __name__, str(listener.fileno())]
+        with subprocess.Popen(
+            command, stdin=subprocess.PIPE, pass_fds=[listener.fileno()], cwd=ROOT
+        ):
+            os.environ[SOCKET] = listener.getsockname()
+            listener.close()
+            yield
 
-    def end() -> None:
-        ours.close()
-        process.wait()
 
-    atexit.register(end)
-    return ours
-
-
-def _serve(control: socket.socket) -> str:
-    """Fork for each call until the other end is closed; in its process, return its program."""
+def _serve(listener: socket.socket) -> str:
+    """Fork for each call until the input is closed; in its process, return its program."""
     for module in pkgutil.walk_packages(sturdis.__path__, "sturdis."):
         if not module.name.endswith(OWN_PROGRAMS):
             importlib.import_module(module.name)
@@ -164,24 +164,28 @@ def _serve(control: socket.socket) -> str:
     signal.set_wakeup_fd(waking.fileno())
     signal.signal(signal.SIGCHLD, lambda *_: None)
     while True:
-        if woken in select.select([control, woken], [], [])[0]:
+        ready = select.select([listener, woken, sys.stdin], [], [])[0]
+        if sys.stdin in ready:
+            sys.exit()
+        if woken in ready:
             woken.recv(1)
             _report_ends(links)
             continue
-        message, files, _flags, _address = socket.recv_fds(control, 1, 4)
-        if not message:
-            sys.exit()
-        link = socket.socket(fileno=files[0])
+        link = listener.accept()[0]
+        files = socket.recv_fds(link, 1, 3)[1]
         with link.makefile() as sent:
-            call = json.loads(sent.readline())
+            call = sent.readline()
+        if not call.endswith("\n"):  # who called is gone
+            link.close()
+            continue
         pid = os.fork()
         if not pid:
             signal.set_wakeup_fd(-1)
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-            for other in (control, woken, waking, link, *links.values()):
+            for other in (listener, woken, waking, link, *links.values()):
                 other.close()
-            return _become(call, files[1:])
-        for number in files[1:]:  # who reads a pipe sees its end when the call has ended
+            return _become(json.loads(call), files)
+        for number in files:  # who reads a pipe sees its end when the call has ended
             os.close(number)
         links[pid] = link
         _answer(link, pid)

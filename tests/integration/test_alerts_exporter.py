@@ -92,6 +92,7 @@ def written(value: float | None) -> str:
     return f"_x{SCRAPES}" if value is None else f"{value:.17g}x{SCRAPES - 1}"
 
 
+@pytest.mark.in_turns
 @pytest.mark.parametrize("server_path", SERVERS)
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_fault_fires_its_alert(server_path, fault, tmp_path):
@@ -103,6 +104,7 @@ def test_a_fault_fires_its_alert(server_path, fault, tmp_path):
     hold(tmp_path, fires([before, before]), fires([before, after], *expected))
 
 
+@pytest.mark.in_turns
 @pytest.mark.parametrize("server_path", SERVERS)
 def test_more_connections_than_the_threshold_fire(server_path, tmp_path):
     with watched(tmp_path / "data", server_path) as (server, metrics), contextlib.ExitStack() as on:
@@ -113,6 +115,7 @@ def test_more_connections_than_the_threshold_fire(server_path, tmp_path):
     hold(tmp_path, fires([before, after], "RedisConnectionsHigh"))
 
 
+@pytest.mark.in_turns
 @pytest.mark.parametrize("server_path", SERVERS)
 def test_five_starts_are_a_loop_and_four_are_none(server_path, tmp_path):
     seen = []

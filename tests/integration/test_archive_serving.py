@@ -122,6 +122,7 @@ def await_stored(pod: Pod, word: bytes) -> None:
     wait_until(is_stored, "the archive has it")
 
 
+@pytest.mark.in_turns
 @pytest.mark.parametrize("spec", [Spec(), WITH_PASSWORDS], ids=["open", "passwords"])
 @pytest.mark.parametrize(("server", "shell_name"), IMAGES)
 def test_a_lost_volume_gets_its_jobs_back(server, shell_name, spec, tmp_path):

@@ -277,6 +277,7 @@ def test_a_snapshot_is_brought_over_as_the_refusal_says(server, tmp_path):
     assert (data / "dump.rdb").exists()
 
 
+@pytest.mark.in_turns
 @pytest.mark.parametrize("server", SERVERS)
 @pytest.mark.parametrize("with_rdb", [True, False])
 def test_the_one_file_of_redis_6_is_brought_over_as_the_refusal_says(with_rdb, server, tmp_path):

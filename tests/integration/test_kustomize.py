@@ -38,7 +38,7 @@ def composed(folder: Path) -> list[Any]:
         [tiers.kubectl() or "kubectl", "kustomize", folder], capture_output=True, check=False
     )
     assert made.returncode == 0, made.stderr.decode()
-    return list(yaml.safe_load_all(made.stdout))
+    return list(yaml.load_all(made.stdout, yaml.CSafeLoader))
 
 
 def by_name(manifests) -> dict[tuple[str, str], Any]:

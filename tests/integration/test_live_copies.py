@@ -63,6 +63,7 @@ def write(parts: Path, files: Moment, *, with_times: bool) -> None:
             os.utime(parts / name, ns=(modified, modified))
 
 
+@pytest.mark.in_turns
 @pytest.mark.parametrize("server", SERVERS)
 def test_no_copy_is_started_that_lacks_what_was_there_when_it_began(server, tmp_path):
     parts = tmp_path / "data/appendonlydir"

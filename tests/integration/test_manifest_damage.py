@@ -57,15 +57,17 @@ def accepted(data: Path) -> list[bytes]:
     text = path.read_bytes()
     found: dict[object, bytes] = {}
     for other in damaged(text):
-        path.write_bytes(other)
         with contextlib.suppress(DataError, ManifestError):
-            aof_guard.read_manifest(data, path.parent)
-            entries = parse(other).entries
-            found.setdefault(tuple((e.name, e.sequence, e.kind) for e in entries), other)
+            meaning = tuple((e.name, e.sequence, e.kind) for e in parse(other).entries)
+            if meaning not in found:
+                path.write_bytes(other)
+                aof_guard.read_manifest(data, path.parent)
+                found[meaning] = other
     path.write_bytes(text)
     return list(found.values())
 
 
+@pytest.mark.in_turns
 @pytest.mark.parametrize("server", SERVERS)
 @pytest.mark.parametrize("rewrites", ["", "done", "done killed", "killed done"])
 def test_no_manifest_that_is_accepted_costs_data(rewrites, server, tmp_path):

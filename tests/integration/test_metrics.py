@@ -25,6 +25,7 @@ def endpoint(address: Address) -> Iterator[str]:
         yield f"http://{LOOPBACK}:{served.port}/metrics"
 
 
+@pytest.mark.in_turns
 @pytest.mark.parametrize("server", SERVERS)
 def test_each_scrape_asks_the_server_anew(server):
     with running("--ephemeral", "--server", server) as up:

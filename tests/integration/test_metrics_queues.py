@@ -107,6 +107,7 @@ def exported_by_node(url: str, name: str, folder: Path) -> Scraped:
     return read(json.loads(told.stdout) + "\n")
 
 
+@pytest.mark.in_turns
 @pytest.mark.tier("node")
 @pytest.mark.parametrize("server", SERVERS)
 def test_names_labels_and_values_are_those_that_node_bullmq_exports(server, tmp_path):

@@ -38,6 +38,7 @@ def pair(source: str, target: str, language: str):
     return pytest.param(*servers, language, marks=marks, id=f"{source}-{target}-{language}")
 
 
+@pytest.mark.in_turns
 @pytest.mark.parametrize(
     ("source", "target", "language"),
     [

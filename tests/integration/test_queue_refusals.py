@@ -96,6 +96,7 @@ def jobs(link: Link) -> list[str]:
     return sorted(key for key in keys if key.isdigit())
 
 
+@pytest.mark.in_turns
 @pytest.mark.parametrize("task", TASKS)
 def test_a_user_who_lacks_a_right_loses_no_job_and_learns_which(server, task, tmp_path):
     """The advice is then typed as it is printed."""

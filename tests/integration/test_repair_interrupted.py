@@ -1,55 +1,25 @@
 """A repair that is killed at any moment leaves the old set or the new one, and the next ends it."""
 
-import os
 import shutil
 import signal
 import subprocess
-import sys
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from sturdis.repair import run
 from tests import matrix
-from tests.integration import damaged, preloaded
+from tests.integration import damaged, preloaded, self_killing
 from tests.integration.damaged import MANIFEST
 from tests.integration.servers import PATIENCE
 
 pytestmark = pytest.mark.tier("embedded")
 EMBEDDED = matrix.ROWS[3].server
 
-CHANGES = [
-    "open", "os.rename", "os.remove", "os.mkdir", "os.rmdir", "os.truncate", "os.link",
-    "os.symlink", "os.chmod",
-]  # fmt: skip
-"""What Python tells of before the system is called: each call that changes what a folder holds."""
-
-
-def repair_and_kill_itself() -> None:
-    """Repair a folder, and send itself a signal before one of the changes."""
-    data, kill_at, number = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
-    changes = 0
-
-    def audit(event: str, arguments: tuple[Any, ...]) -> None:
-        nonlocal changes
-        if event not in CHANGES or not str(arguments[0]).startswith(data):
-            return
-        if event == "open" and not arguments[2] & (os.O_WRONLY | os.O_RDWR):
-            return
-        changes += 1
-        if changes == kill_at:
-            os.kill(os.getpid(), number)
-
-    sys.addaudithook(audit)
-    run.repair(Path(data), agree=lambda _plan: True, server=EMBEDDED)
-    print(changes)  # noqa: T201  for the process that started this one
-
 
 def child(data: Path, kill_at: int, by: int = signal.SIGKILL) -> subprocess.CompletedProcess[str]:
     """Repair in a process that kills itself before its change number `kill_at`; 0: never."""
     words = (str(data), str(kill_at), str(int(by)))
-    program = f"{__name__}:{repair_and_kill_itself.__name__}"
+    program = f"{self_killing.__name__}:main"
     return preloaded.run(words, seconds=PATIENCE, program=program)
 
 

@@ -108,6 +108,7 @@ def test_core_does_what_the_corpus_says(case, data):
     assert contents(data) == (case.files if case.after is None else case.after)
 
 
+@pytest.mark.in_turns
 @every_image
 @pytest.mark.parametrize("case", INCREMENTS, ids=str)
 def test_the_script_does_with_a_file_what_core_does(case, shell, data):

@@ -96,6 +96,7 @@ def test_the_server_is_the_process_that_the_container_was_started_as(shell, tmp_
         assert link.call("GET", "k") == b"v"
 
 
+@pytest.mark.in_turns
 @every_image
 def test_what_bullmq_wrote_is_cut_where_core_says_at_any_offset(bullmq, shell, tmp_path):
     chance = random.Random(SEED)  # noqa: S311  nothing secret
@@ -111,6 +112,7 @@ def test_what_bullmq_wrote_is_cut_where_core_says_at_any_offset(bullmq, shell, t
         assert kept == ([left[end:]] if left[end:] else [])
 
 
+@pytest.mark.in_turns
 @every_server
 @pytest.mark.tier("dash")
 @pytest.mark.parametrize("language", [PYTHON, NODE])

@@ -19,6 +19,7 @@ from tests.integration.running import SERVERS, STURDIS, Up, program, running, st
 from tests.integration.servers import PATIENCE, wait_until
 
 
+@pytest.mark.in_turns
 @pytest.mark.parametrize("server", SERVERS)
 def test_a_killed_server_is_back_with_its_data_and_the_restart_is_told(server, tmp_path):
     data = ("--data", str(tmp_path / "data"), "--server", server)

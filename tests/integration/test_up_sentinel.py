@@ -18,6 +18,7 @@ from tests.integration.servers import wait_until
 embedded = pytest.mark.tier("embedded")
 
 
+@pytest.mark.in_turns
 @pytest.mark.tier("node")
 @pytest.mark.parametrize("server", SERVERS)
 def test_jobs_go_on_after_their_master_is_killed(server, tmp_path):

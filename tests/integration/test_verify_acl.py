@@ -80,6 +80,7 @@ def server(request, tmp_path_factory):
         yield server
 
 
+@pytest.mark.in_turns
 @pytest.mark.parametrize("command", NEEDED_BY)
 def test_a_command_that_the_acl_refuses_makes_its_checks_unknown_and_ends_nothing(server, command):
     rules = ("reset", "on", "nopass", "~*", "&*", "+@all", f"-{command}")
@@ -109,6 +110,7 @@ def test_a_user_of_other_keys_is_told_of_and_ends_nothing(server):
     assert "fail" not in found.values()
 
 
+@pytest.mark.in_turns
 @pytest.mark.parametrize("program", SERVERS)
 @pytest.mark.parametrize("command", ["CONFIG", "DBSIZE", "GET", "INFO", "MEMORY", "PING", "SCAN"])
 def test_a_command_of_another_name_makes_its_checks_unknown(tmp_path, program, command):

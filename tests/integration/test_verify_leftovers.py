@@ -64,6 +64,7 @@ def verify_in_the_middle_of_its_job(server: Server) -> Iterator[subprocess.Popen
                 process.kill()
 
 
+@pytest.mark.in_turns
 @pytest.mark.parametrize("server", SERVERS)
 def test_what_a_killed_run_left_is_removed_by_the_next(server, tmp_path):
     with (
@@ -80,6 +81,7 @@ def test_what_a_killed_run_left_is_removed_by_the_next(server, tmp_path):
         assert keys(running) == {b"sturdis:verify:mine"}
 
 
+@pytest.mark.in_turns
 @pytest.mark.parametrize("server", SERVERS)
 def test_a_run_that_goes_on_is_left_alone(server, tmp_path):
     with (
