@@ -19,7 +19,15 @@ from sturdis.migrate.server import NOTE_KEY
 from sturdis.redis.client import REPLY_SECONDS, Link
 from sturdis.replies import Reply, text
 from tests import matrix
-from tests.integration.loads import account, drain, events_in, load, unpromised, wait_for_events
+from tests.integration.loads import (
+    SHORT_LOCKS,
+    account,
+    drain,
+    events_in,
+    load,
+    unpromised,
+    wait_for_events,
+)
 from tests.integration.moves import AT_ONCE, GRACE, Service, migrate, moved, two_servers, url
 from tests.integration.running import STURDIS, sturdis
 from tests.integration.servers import LOOPBACK, PATIENCE, Server, start_server, wait_until
@@ -119,6 +127,28 @@ def test_a_server_that_stands_still_before_the_data_is_sent_is_waited_for(slow, 
         old.call("CONFIG", "SET", "repl-diskless-sync-delay", 0)
         assert move.result().returncode == 0, move.result().stderr
         assert new.call("LLEN", "bull:mails:wait") == 1
+
+
+def test_a_source_that_stands_still_while_its_clients_leave_is_waited_for(tmp_path):
+    with (
+        start_server(tmp_path / "source", "--enable-debug-command", "yes", *AT_ONCE) as old,
+        start_server(tmp_path / "target") as new,
+        ThreadPoolExecutor() as background,
+    ):
+        add_job(old)
+        with Link(Address(LOOPBACK, old.port), reply_seconds=PATIENCE) as client:
+            client.call("LLEN", "bull:mails:wait")
+            move = background.submit(migrate, old, new)
+            wait_until(lambda: client_lists(old) > 10, "the move waits for the client")
+            assert client.call("DEBUG", "SLEEP", int(REPLY_SECONDS) + 1) == b"OK"
+        assert move.result().returncode == 0, move.result().stderr
+        assert new.call("LLEN", "bull:mails:wait") == 1
+
+
+def client_lists(server: Server) -> int:
+    """Give how often the server was asked for its clients."""
+    calls = server.info("commandstats").get("cmdstat_client|list", "calls=0")
+    return int(calls.removeprefix("calls=").partition(",")[0])
 
 
 MANAGED = tuple(
@@ -235,7 +265,11 @@ def test_functions_that_the_target_cannot_load_are_refused_before_the_move(tmp_p
 
 def test_clients_that_keep_their_address_are_forwarded(tmp_path):
     log, at = tmp_path / "log", tmp_path / "printed"
-    with two_servers(tmp_path) as (old, new), load(old, log, "python", rate=50.0) as jobs:
+    with (
+        two_servers(tmp_path) as (old, new),
+        # A job whose reply ends with the killed command is stalled.
+        load(old, log, "python", rate=50.0, **SHORT_LOCKS) as jobs,
+    ):
         wait_for_events(log, Done, 50)
         for ending in (signal.SIGKILL, signal.SIGINT):
             with at.open("w") as output, forwarding(old, new, output) as process:

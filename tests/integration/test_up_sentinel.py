@@ -23,10 +23,9 @@ embedded = pytest.mark.tier("embedded")
 @pytest.mark.parametrize("server", SERVERS)
 def test_jobs_go_on_after_their_master_is_killed(server, tmp_path):
     log = tmp_path / "log"
-    short = {"lock_duration": 2000, "stalled_interval": 1000, "most_stalls": 100}
     with deployment(tmp_path / "data", "--server", server) as deployed:
         first = deployed.master
-        by = {"sentinels": deployed.sentinels, **short}
+        by = {"sentinels": deployed.sentinels, **loads.SHORT_LOCKS}
         with (
             loads.load(first, log, "node", **by) as node,
             loads.load(first, log, "python", **by) as python,

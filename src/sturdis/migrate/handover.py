@@ -4,6 +4,7 @@ import threading
 import time
 import uuid
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Protocol
 
 from msgspec.structs import replace
@@ -29,7 +30,7 @@ HOLD_SECONDS = 10.0
 """Longest pause of writes. It ends by itself if this program is killed."""
 
 SILENT_SECONDS = 60.0
-"""Longest time without progress while the target receives data. It answers nobody while it resolves
+"""Longest time without progress while no client waits. The target answers nobody while it resolves
 the source's name, and a lost DNS query alone takes 5 s; nor does the source while it forks."""
 
 ATTEMPTS = 3
@@ -101,7 +102,8 @@ class Handover:
 
     def look(self) -> Pair:
         """Return both servers as they are now."""
-        source, target = map(self._look_at, self._servers.values())
+        with self._patience():
+            source, target = (server.look() for server in self._servers.values())
         can_load = not self._copies
         pair = Pair(
             observed.standing(source, target, may_follow=can_load),
@@ -111,10 +113,13 @@ class Handover:
         )
         return pair if self._held or not pair.has_turned else self._counted(pair)
 
-    def _look_at(self, server: MovingServer) -> Observed:
-        """Return a server as it is now; it has time to answer unless clients wait."""
-        with server.link.patient(SILENT_SECONDS if self._held is None else REPLY_SECONDS):
-            return server.look()
+    @contextmanager
+    def _patience(self) -> Iterator[None]:
+        """Give both servers time to answer, unless clients wait."""
+        seconds = SILENT_SECONDS if self._held is None else REPLY_SECONDS
+        source, target = self._servers.values()
+        with source.link.patient(seconds), target.link.patient(seconds):
+            yield
 
     def do(self, step: Step) -> None:
         """Carry out one step."""
@@ -131,7 +136,8 @@ class Handover:
             Act.RELEASE: self._release,
             Act.FORGET: self._forget,
         }
-        acts[step.act](step.on)
+        with self._patience():
+            acts[step.act](step.on)
 
     def end(self) -> None:
         """Let clients go on where they were, if they are still held.
@@ -169,8 +175,7 @@ class Handover:
     def _follow(self, side: Side) -> None:
         server, other = self._both(side)
         self._tell(f"{server} begins to replicate {other}")
-        with server.link.patient(SILENT_SECONDS):
-            server.follow(other)
+        server.follow(other)
 
     def _receive(self, side: Side) -> None:
         server, other = self._both(side)
@@ -183,8 +188,7 @@ class Handover:
         """
         follower, leader = self._both(side)
         try:
-            with follower.link.patient(SILENT_SECONDS), leader.link.patient(SILENT_SECONDS):
-                self._watch_data(follower, leader)
+            self._watch_data(follower, leader)
         except MigrateError:
             follower.close()
             raise
@@ -225,11 +229,12 @@ class Handover:
             self._held, self._held_at = side, time.monotonic()
             return  # clients have left, and keys are copied when the leader is closed
         self._held = side
-        self._clients.hold(leader)
-        self._held_at = time.monotonic()
-        leader.pause_and_cut_clients(HOLD_SECONDS, self._grace)
-        self._await_writes(follower, leader)
-        differs = contents.difference(leader.link, follower.link, questions)
+        with self._patience():  # it is shorter from here on
+            self._clients.hold(leader)
+            self._held_at = time.monotonic()
+            leader.pause_and_cut_clients(HOLD_SECONDS, self._grace)
+            self._await_writes(follower, leader)
+            differs = contents.difference(leader.link, follower.link, questions)
         if time.monotonic() - self._held_at > HOLD_SECONDS + self._grace:
             raise _too_slow(leader)
         if differs:
