@@ -7,6 +7,7 @@ import pytest
 from tests.cluster.applying import Applying, changed
 from tests.cluster.deployments import grant
 from tests.cluster.machine.places import LIMITED
+from tests.integration.servers import wait_until
 
 EVERYTHING = ["get", "list", "watch", "create", "patch"]
 KINDS = ("configmaps", "services", "statefulsets", "pods", "persistentvolumeclaims")
@@ -78,11 +79,8 @@ def strict(applying) -> Iterator[str]:
 def test_a_policy_of_another_namespace_does_not_forbid_the_first_apply(applying, strict):
     name = applying.namespace[:40]
     applying.spec(name=name, **PLAIN)
-    while True:  # until the API server has read the policy
-        shown = applying.run("--dry-run").stdout
-        if strict in shown:
-            break
-    assert f"create     statefulset/{name}: no dry run" in shown
+    wait_until(lambda: strict in applying.run("--dry-run").stdout, "the policy is enforced")
+    assert f"create     statefulset/{name}: no dry run" in applying.run("--dry-run").stdout
     told = applying.apply()
     assert told["serves"]
     assert changed(applying.apply()) == {}

@@ -10,6 +10,7 @@ from sturdis.render import objects, yamltext
 from tests.cluster.applying import Applying, changed
 from tests.cluster.deployments import grant
 from tests.cluster.machine.places import LIMITED
+from tests.integration.servers import wait_until
 
 MONITORS = "servicemonitors.monitoring.coreos.com"
 
@@ -264,8 +265,12 @@ def serve(applying: Applying, *, is_served: bool) -> None:
         "patch", "crd", MONITORS, "--type=json", f"--patch={json.dumps(change)}"
     )
     path = "/apis/monitoring.coreos.com/v1"
-    while is_served != ('"servicemonitors"' in applying.cluster.kubectl("get", "--raw", path)):
-        pass  # until the API server has read it
+    wait_until(
+        lambda: (
+            is_served == ('"servicemonitors"' in applying.cluster.kubectl("get", "--raw", path))
+        ),
+        "the API server has read the change",
+    )
 
 
 @pytest.mark.alone

@@ -150,14 +150,17 @@ def serving() -> Iterator[None]:
             yield
 
 
-def _serve(listener: socket.socket) -> str:
-    """Fork for each call until the input is closed; in its process, return its program."""
+def _load() -> None:
     for module in pkgutil.walk_packages(sturdis.__path__, "sturdis."):
         if not module.name.endswith(OWN_PROGRAMS):
             importlib.import_module(module.name)
     for name in LIBRARIES:
         importlib.import_module(name)
     gc.freeze()
+
+
+def _serve(listener: socket.socket) -> str:
+    """Fork for each call until the input is closed; in its process, return its program."""
     links: dict[int, socket.socket] = {}
     woken, waking = socket.socketpair()
     waking.settimeout(0)
@@ -227,4 +230,5 @@ def _run(program: Callable[[], None]) -> NoReturn:
 
 
 if __name__ == "__main__":
+    _load()
     _run(pkgutil.resolve_name(_serve(socket.socket(fileno=int(sys.argv[1])))))
