@@ -20,6 +20,8 @@ from tests.cluster.machine.places import (
 FORWARDING = Path("/proc/sys/net/ipv4/ip_forward")
 FORWARDED = STATE / "ip_forward"
 """What the machine's setting was before."""
+BRIDGE_MAC = "02:00:0a:c9:00:01"
+"""Without one it takes the lowest of its links, and earlier nodes send to the old one for 50 s."""
 ETCD = "http://127.0.0.1:23790"
 ETCD_PEER = "http://127.0.0.1:23800"
 GRACE_SECONDS = 10
@@ -66,7 +68,7 @@ def remove_bridge() -> None:
 def _make_bridge() -> None:
     FORWARDED.write_text(FORWARDING.read_text())
     FORWARDING.write_text("1")
-    processes.run("ip", "link", "add", BRIDGE, "type", "bridge")
+    processes.run("ip", "link", "add", BRIDGE, "address", BRIDGE_MAC, "type", "bridge")
     processes.run("ip", "address", "add", f"{GATEWAY}/24", "dev", BRIDGE)
     processes.run("ip", "link", "set", BRIDGE, "up")
 
