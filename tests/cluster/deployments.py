@@ -48,6 +48,7 @@ class Deployed:
         }
         self.cluster.kubectl(
             "apply", "--server-side", "--force-conflicts", "--field-manager=sturdis", "-f", "-",
+            "--validate=false",  # the API server does, and kubectl would read all schemas for it
             given=json.dumps(listed),
         )  # fmt: skip
 

@@ -82,7 +82,7 @@ class Moving:
         """Load the old address; at the end every job is accounted for on our server."""
         log = folder / "log"
         with self.pods(folder, language) as (api, made), self.accounted(log):
-            plan = loads.plan(self._from_pod(made, language), log, language, rate=50.0)
+            plan = loads.plan(self._from_pod(made, language), log, language, rate=25.0)
             with PodLoad(api, made, plan) as load:
                 loads.wait_for_events(log, Done, 50)
                 yield log

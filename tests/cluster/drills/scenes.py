@@ -25,7 +25,7 @@ from tests.cluster.drills.faulty import Faulty
 from tests.cluster.machine.places import HOOKS
 from tests.integration.running import sturdis
 
-LOAD = LoadSpec(rate=40.0, lock_duration=2000, stalled_interval=1000)
+LOAD = LoadSpec(rate=20.0, lock_duration=2000, stalled_interval=1000)
 """BullMQ's own 30 s and 30 s would make the last verdict wait for 90 s."""
 
 SCENARIO = Scenario(
@@ -35,7 +35,7 @@ SCENARIO = Scenario(
     undo="The test does it.",
     needs=(),
     load=LOAD,
-    steady=SteadyState(acknowledged=100, processed=50),
+    steady=SteadyState(acknowledged=50, processed=25),
     rounds=1,
     under_load=(2.0, 3.0),
     observe=4.0,

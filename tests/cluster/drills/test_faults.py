@@ -87,7 +87,9 @@ def test_memory_that_is_really_full_is_worked_off_and_no_container_is_killed(
     cluster, tmp_path, tell
 ):
     kinds = (JobKind.PLAIN, JobKind.FLOW)
-    heavy = msgspec.structs.replace(LOAD, filling=FILLING, work=200, jobs_at_once=3, mix=kinds)
+    heavy = msgspec.structs.replace(
+        LOAD, rate=40.0, filling=FILLING, work=200, jobs_at_once=3, mix=kinds
+    )
     # The load fills it by itself, maybe while it gets steady.
     filling = msgspec.structs.replace(SCENARIO, load=heavy, under_load=(0.0, 0.0), observe=0.0)
 
