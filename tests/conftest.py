@@ -69,14 +69,21 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--turn", type=int, choices=turns.TURNS, help="of the servers; default: both")
 
 
+def turn_of(config: pytest.Config) -> int | None:
+    """Return the servers' turn; None: both. Tests that are asked for by name wait for no turn."""
+    by_name = config.getoption("keyword") or any("::" in argument for argument in config.args)
+    return None if by_name else config.getoption("turn")
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Keep the tests of a file in one process, since they share servers; begin with long files.
 
     The others are shuffled, always alike: some wait for servers while others compute.
     """
-    if turn := config.getoption("turn"):
+    if turn := turn_of(config):
         marked = {item.nodeid for item in items if item.get_closest_marker("in_turns")}
         waiting = {*turns.waiting(turn, marked)}
+        config.hook.pytest_deselected(items=[item for item in items if item.nodeid in waiting])
         items[:] = [item for item in items if item.nodeid not in waiting]
     for item in items:
         if item.get_closest_marker("xdist_group") is None:
@@ -159,7 +166,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
             terminalreporter.line(f"did not run  {name} ({count} left out): {reason}")
         else:
             terminalreporter.line(f"there        {name}: {meaning}")
-    if turn := terminalreporter.config.getoption("turn"):
+    if turn := turn_of(terminalreporter.config):
         terminalreporter.line(
             f"did not run  the other half of the servers that take turns: make test TURN={3 - turn}"
         )

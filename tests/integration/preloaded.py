@@ -143,7 +143,11 @@ def serving() -> Iterator[None]:
     ):
         command = [sys.executable, "-m", __name__, str(listener.fileno())]
         with subprocess.Popen(
-            command, stdin=subprocess.PIPE, pass_fds=[listener.fileno()], cwd=ROOT
+            command,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.DEVNULL,  # after a terminal, each call would flush its lines unasked
+            pass_fds=[listener.fileno()],
+            cwd=ROOT,
         ):
             os.environ[SOCKET] = listener.getsockname()
             listener.close()
@@ -230,5 +234,9 @@ def _run(program: Callable[[], None]) -> NoReturn:
 
 
 if __name__ == "__main__":
-    _load()
-    _run(pkgutil.resolve_name(_serve(socket.socket(fileno=int(sys.argv[1])))))
+    try:
+        _load()
+        called = _serve(socket.socket(fileno=int(sys.argv[1])))
+    except KeyboardInterrupt:  # pytest reports it
+        sys.exit()
+    _run(pkgutil.resolve_name(called))

@@ -46,7 +46,6 @@ def pair(source: str, target: str, language: str):
     return pytest.param(*servers, language, marks=marks, id=f"{source}-{target}-{language}")
 
 
-@pytest.mark.in_turns
 @pytest.mark.parametrize(
     ("source", "target", "language"),
     [
