@@ -3,6 +3,7 @@ import shutil
 import signal
 import sys
 import time
+from pathlib import Path
 
 import pytest
 
@@ -13,7 +14,7 @@ from sturdis.render.redis_conf import MOST_LAG
 from tests.integration import loads
 from tests.integration.running import SERVERS, STURDIS, error_code, program, running, sturdis
 from tests.integration.sentinels import deployment, shell
-from tests.integration.servers import wait_until
+from tests.integration.servers import LOOPBACK, wait_until
 
 embedded = pytest.mark.tier("embedded")
 
@@ -58,10 +59,34 @@ def test_it_goes_on_with_the_master_that_was_promoted(tmp_path):
         wait_until(lambda: deployed.call("SET", "k", "new") == "OK", "a replica follows")
         promoted, name = deployed.master.port, deployed.sentinels.master_name
         assert deployed.up.stop() == 0
-    assert (data / "server-1/former-master/appendonlydir").is_dir()
     with deployment(data) as again:
         assert (again.master.port, again.sentinels.master_name) == (promoted, name)
         assert again.call("GET", "k") == "new"
+    assert b"\r\nold\r\n" in kept_by_the_first_master(data)
+
+
+def kept_by_the_first_master(data: Path) -> bytes:
+    return b"".join(map(Path.read_bytes, data.glob("server-1/former-master/appendonlydir/*.aof")))
+
+
+@embedded
+def test_a_master_keeps_its_last_writes_if_up_ends_before_it_is_a_replica(tmp_path):
+    data = tmp_path / "data"
+    with deployment(data, "--server", "embedded") as deployed:
+        deployed.call("SET", "k", "last")
+        deployed.up.process.send_signal(signal.SIGSTOP)
+        try:
+            deployed.signal(signal.SIGKILL)
+            sentinel = deployed.with_password(deployed.sentinels.addresses[0])
+            former = f"address={LOOPBACK}:{deployed.master.port},"
+            wait_until(
+                lambda: former not in deployed.info("sentinel", sentinel)["master0"], "a failover"
+            )
+        finally:
+            deployed.up.process.kill()
+    with deployment(data) as again:
+        assert again.master.port != deployed.master.port
+    assert b"\r\nlast\r\n" in kept_by_the_first_master(data)
 
 
 @embedded

@@ -146,14 +146,14 @@ def _first_master(path: Path, parts: Parts) -> int:
     known = _known_master(path, parts)
     folders = [layout.server_folder(path, number) for number in range(len(parts.servers))]
     newest = first_master.choose([layout.evidence(folder) for folder in folders], known)
-    if known is None:
-        for number, folder in enumerate(folders):
-            if number != newest:  # nothing says that it ever copied the other
-                layout.set_aside(folder)
-        return newest
-    if newest != known:
-        layout.hand_over(folders[newest], folders[known])
-    return known
+    first = newest if known is None else known
+    if newest != first:
+        layout.hand_over(folders[newest], folders[first])
+    for number, folder in enumerate(folders):
+        # Unless it is known to have copied the master, it may have writes that no other has.
+        if number != first and (known is None or not layout.was_replica(folder)):
+            layout.set_aside(folder)
+    return first
 
 
 def _known_master(path: Path, parts: Parts) -> int | None:

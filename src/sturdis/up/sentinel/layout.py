@@ -5,6 +5,7 @@ a data folder as that of a single one, and each sentinel a folder with its own s
 """
 
 import os
+import re
 import secrets
 import shutil
 from pathlib import Path
@@ -30,6 +31,9 @@ SENTINELS = 3
 
 SENTINEL_PORTS = 20_000
 """Distance from a server's port to its sentinel's: 6379 and 26379 are the usual ones."""
+
+IS_REPLICA = re.compile(r"^replicaof \S+ \d+", re.MULTILINE)
+"""A line of redis.conf; sentinels have the server rewrite it when they change its role."""
 
 FORMER_MASTER = "former-master"
 """Folder in a server's own, with its data from when it was master last."""
@@ -162,6 +166,15 @@ def evidence(folder: Path) -> Evidence:
 def _has_no_key(base: Path) -> bool:
     with base.open("rb") as file:
         return servers.count_keys(file.read(servers.HEAD_BYTES)) == 0
+
+
+def was_replica(folder: Path) -> bool:
+    """Return whether a server is known to have copied another one when it ran last."""
+    try:
+        conf = (folder / data_folder.CONF).read_text(errors="replace")
+    except OSError:
+        return False
+    return IS_REPLICA.search(conf) is not None
 
 
 def set_aside(folder: Path) -> None:

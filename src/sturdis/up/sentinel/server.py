@@ -1,6 +1,5 @@
 """What a server of a Sentinel deployment does before each start: it finds out whom to copy."""
 
-import re
 import threading
 import time
 from dataclasses import dataclass, replace
@@ -19,9 +18,6 @@ from sturdis.up.sentinel import layout
 
 EVERY = 0.1
 """Seconds between two questions to the sentinels."""
-
-IS_REPLICA = re.compile(r"^replicaof \S+ \d+", re.MULTILINE)
-"""A line of redis.conf; sentinels have the server rewrite it when they change its role."""
 
 
 @dataclass(frozen=True)
@@ -61,13 +57,13 @@ class ReplicatedServer:
         try:
             return aof_guard.make_safe(self.folder, self.server)
         except DataError:
-            if not self._is_replica():
+            if not layout.was_replica(self.folder.path):
                 raise
             layout.set_aside(self.folder.path)  # it gets the master's
             return None
 
     def _rejoin(self) -> None:
-        was_master = not self._is_replica()
+        was_master = not layout.was_replica(self.folder.path)
         master = self._wait_for_other_master(was_master=was_master)
         if master is None:
             return
@@ -89,6 +85,3 @@ class ReplicatedServer:
             if not was_master or (time.monotonic() > until and not self.folder.fresh):
                 return None
         return None
-
-    def _is_replica(self) -> bool:
-        return IS_REPLICA.search(self.folder.conf.read_text(errors="replace")) is not None
