@@ -191,7 +191,10 @@ def test_the_real_exporter_scrapes_as_its_user(guarded, tmp_path):
     )
     assert waiting == 2
     with as_user("sturdis", guarded) as link:
-        assert not link.call("ACL", "LOG"), "nothing was refused"
+        refusals = link.call("ACL", "LOG")
+    assert isinstance(refusals, tuple)
+    # Any `verify` on this machine may have tried its own password here.
+    assert not [one for one in refusals if isinstance(one, tuple) and b"exporter" in one]
 
 
 def inside(one: Started, script: str, *words: str) -> list[str]:
