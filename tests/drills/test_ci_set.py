@@ -3,6 +3,7 @@
 `make drill-record ARGS=--others` runs every drill on every server.
 """
 
+import contextlib
 import json
 import os
 from collections import Counter
@@ -17,6 +18,7 @@ from record import batches
 from sturdis.drill import scenario_files
 from tests import matrix, tiers
 from tests.integration.running import sturdis
+from tests.integration.servers import wait_until
 from tests.matrix import Row
 
 SEEDS = range(60, 65)
@@ -104,6 +106,15 @@ def has_node_load(drill: str, row: Row) -> bool:
     return (DRILLS.index(drill) // 2 + matrix.ROWS.index(row) // 2) % 2 == 0
 
 
+def running_in(folder: Path) -> bool:
+    """Return whether a process works in a folder or below, as every server does in its own."""
+    for process in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):
+            if (process / "cwd").readlink().is_relative_to(folder):
+                return True
+    return False
+
+
 def test_each_server_has_ten_drills_or_more_and_each_drill_a_server():
     cases = Counter(row for drill in DRILLS for row in rows(drill))
     assert {*cases} == {*matrix.ROWS}
@@ -126,6 +137,7 @@ def test_each_server_has_ten_drills_or_more_and_each_drill_a_server():
 )  # fmt: skip
 def test_a_fault_costs_no_more_than_its_drill_says(drill, row, tmp_path, tell):
     result = run(drill, row, tmp_path)
+    wait_until(lambda: not running_in(tmp_path), "all that the drill started has ended")
     why = [f"{reason['verdict']}: {reason['what']}" for reason in result["reasons"]]
     tell([f"seed {result['seed']}: {reason}" for reason in why[:2]])
     if result["verdict"] == "unknown" and not tiers.REQUIRED:

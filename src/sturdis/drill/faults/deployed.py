@@ -10,7 +10,7 @@ from sturdis.address import Address, Sentinels
 from sturdis.drill.faults.rig_fault import require
 from sturdis.drill.local.bare import Workshop
 from sturdis.errors import SturdisError
-from sturdis.local import files, ports
+from sturdis.local import files, ports, survey
 from sturdis.local.process import RUN_MODULE
 from sturdis.redis.client import Link
 from sturdis.redis.sentinels import SentinelLinks
@@ -95,3 +95,8 @@ class Deployed:
         for address in (*self.servers, *self.sentinels):
             with suppress(SturdisError, ProcessLookupError):
                 self.kill(address)
+        for number in range(len(self.servers)):  # one may not listen yet, or has lost its address
+            left, _hidden = survey.servers_on(layout.server_folder(self.data, number))
+            for pid in left:
+                with suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
