@@ -87,6 +87,9 @@ def test_a_master_keeps_its_last_writes_if_up_ends_before_it_is_a_replica(tmp_pa
     with deployment(data) as again:
         assert again.master.port != deployed.master.port
     assert b"\r\nlast\r\n" in kept_by_the_first_master(data)
+    (data / "server-1/redis.conf").unlink()
+    with deployment(data):
+        assert b"\r\nlast\r\n" in kept_by_the_first_master(data), "a replica's copy replaced it"
 
 
 @embedded

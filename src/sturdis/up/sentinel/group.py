@@ -150,8 +150,8 @@ def _first_master(path: Path, parts: Parts) -> int:
     if newest != first:
         layout.hand_over(folders[newest], folders[first])
     for number, folder in enumerate(folders):
-        # Unless it is known to have copied the master, it may have writes that no other has.
-        if number != first and (known is None or not layout.was_replica(folder)):
+        # One that may never have copied this master can have writes that no other has.
+        if number != first and (known is None or layout.last_role(folder) == "master"):
             layout.set_aside(folder)
     return first
 

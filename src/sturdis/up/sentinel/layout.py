@@ -9,6 +9,7 @@ import re
 import secrets
 import shutil
 from pathlib import Path
+from typing import Literal
 
 import msgspec
 from msgspec import Struct
@@ -168,13 +169,13 @@ def _has_no_key(base: Path) -> bool:
         return servers.count_keys(file.read(servers.HEAD_BYTES)) == 0
 
 
-def was_replica(folder: Path) -> bool:
-    """Return whether a server is known to have copied another one when it ran last."""
+def last_role(folder: Path) -> Literal["master", "replica"] | None:
+    """Return what a server was when it ran last; None: its redis.conf cannot be read."""
     try:
         conf = (folder / data_folder.CONF).read_text(errors="replace")
     except OSError:
-        return False
-    return IS_REPLICA.search(conf) is not None
+        return None
+    return "replica" if IS_REPLICA.search(conf) else "master"
 
 
 def set_aside(folder: Path) -> None:

@@ -57,13 +57,13 @@ class ReplicatedServer:
         try:
             return aof_guard.make_safe(self.folder, self.server)
         except DataError:
-            if not layout.was_replica(self.folder.path):
+            if layout.last_role(self.folder.path) != "replica":
                 raise
             layout.set_aside(self.folder.path)  # it gets the master's
             return None
 
     def _rejoin(self) -> None:
-        was_master = not layout.was_replica(self.folder.path)
+        was_master = layout.last_role(self.folder.path) != "replica"
         master = self._wait_for_other_master(was_master=was_master)
         if master is None:
             return
