@@ -10,6 +10,7 @@ from sturdis.address import Address
 from sturdis.drill.local import server as local_server
 from sturdis.drill.local.server import LocalServer
 from sturdis.errors import DrillError
+from sturdis.local import survey
 from tests.integration.running import running
 from tests.integration.servers import LOOPBACK, start_server
 
@@ -102,9 +103,9 @@ def test_a_process_that_a_server_only_names_is_no_proof(tmp_path):
         subprocess.Popen(["sleep", "600"]) as victim,
         start_server(tmp_path / "data") as server,
     ):
-        assert local_server.listens(server.process.pid, server.port)
-        assert not local_server.listens(victim.pid, server.port)
-        assert not local_server.listens(server.process.pid, server.port + 1)
+        assert survey.listens(server.process.pid, server.port)
+        assert not survey.listens(victim.pid, server.port)
+        assert not survey.listens(server.process.pid, server.port + 1)
         victim.kill()
 
 

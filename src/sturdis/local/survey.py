@@ -6,6 +6,7 @@ Whoever gives advice about a folder looks through this function, so that all see
 import contextlib
 import os
 import re
+import sys
 from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 
@@ -233,7 +234,12 @@ def _network(pid: int) -> str:
 
 
 def listens(pid: int, port: int) -> bool:
-    """Return whether a process listens on `port`; False if it has ended, or is another user's."""
+    """Return whether a process listens on `port`; False if it has ended, or is another user's.
+
+    Only Linux shows that; elsewhere a process has one pid in the whole machine, and this is True.
+    """
+    if sys.platform != "linux":
+        return True
     try:
         opened = _opened(pid)
     except OSError:

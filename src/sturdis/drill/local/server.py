@@ -2,7 +2,6 @@
 
 import os
 import signal
-import sys
 import threading
 import time
 from collections.abc import Callable, Mapping
@@ -250,7 +249,7 @@ def server_of_up(address: Address) -> int | None:
     for up in running.find():
         if up.at.drills and address.reaches(up.at.host, up.at.port):
             pid = _last_server(Path(up.at.data))
-            if pid is not None and listens(pid, up.at.port):
+            if pid is not None and survey.listens(pid, up.at.port):
                 return pid
     return None
 
@@ -259,11 +258,3 @@ def _last_server(data: Path) -> int | None:
     with suppress(OSError, msgspec.MsgspecError):
         return msgspec.json.decode((data / data_folder.LOCK).read_bytes(), type=Holder).server
     return None
-
-
-def listens(pid: int, port: int) -> bool:
-    """Return whether the process `pid` of this machine listens on `port`.
-
-    Only Linux shows that; elsewhere a process has one pid in the whole machine, and this is True.
-    """
-    return sys.platform != "linux" or survey.listens(pid, port)
