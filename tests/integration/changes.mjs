@@ -51,6 +51,8 @@ async function fill(queue) {
   await finish('failed-1', true);
   await finish('failed-2', true, { lifo: true });
   await finish('failed-3', true, { priority: 7 });
+  // Jobs that fail in the same millisecond are sorted by name, which would put the child first.
+  for (const failed = Date.now(); Date.now() === failed;);
   const child = { name: 'child', queueName: queue.name, opts: { jobId: 'child' } };
   await flows.add({ name: 'parent', queueName: queue.name, opts: { jobId: 'parent' }, children: [child] });
   await (await worker.getNextJob('token')).moveToFailed(new Error('no route'), 'token', false);
