@@ -1,6 +1,6 @@
 """`sturdis drill` as its users run it: runs, what it refuses, and that it mends what it broke."""
 
-import contextlib
+import itertools
 import json
 import os
 import re
@@ -171,9 +171,9 @@ def lives(step: EndProcess | ResumeProcess) -> bool:
         ((signal.SIGINT,), {130}),
         ((signal.SIGTERM,), {130}),
         # the last may come when Python hears none any more
-        ((signal.SIGINT, signal.SIGINT, signal.SIGINT), {130, -signal.SIGINT}),
+        (itertools.repeat(signal.SIGINT), {130, -signal.SIGINT}),
     ],
-    ids=["ctrl-c", "sigterm", "ctrl-c three times"],
+    ids=["ctrl-c", "sigterm", "ctrl-c until it ends"],
 )
 def test_what_was_broken_is_mended_when_the_drill_is_told_to_end(numbers, statuses, tmp_path):
     process, run = begun(tmp_path)
@@ -182,8 +182,8 @@ def test_what_was_broken_is_mended_when_the_drill_is_told_to_end(numbers, status
     assert all(map(lives, left))
     for number in numbers:
         process.send_signal(number)
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            process.wait(0.05)  # each is a signal of its own, while it undoes
+        if process.poll() is not None:
+            break
     printed = process.communicate(timeout=60)
     assert process.returncode in statuses, printed
     assert not any(map(lives, left))

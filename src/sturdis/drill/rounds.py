@@ -52,16 +52,9 @@ def run_rounds(stage: Stage, notify: NotifyPhase) -> RunResult:
             rounds.break_once(number, dice.uniform(*stage.run.scenario.under_load))
         survey = rounds.finish()
     except _RunEndedError as ended:
-        if _is_interrupt(ended):
+        if signals.is_interrupt(ended):
             raise KeyboardInterrupt from ended
     return RunResult(survey, dict(stage.fault.figures()), tuple(rounds.found))
-
-
-def _is_interrupt(error: BaseException | None) -> bool:
-    """Return whether the run was interrupted before something else ended it."""
-    if error is None or isinstance(error, KeyboardInterrupt):
-        return error is not None
-    return _is_interrupt(error.__context__)
 
 
 @dataclass

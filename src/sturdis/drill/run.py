@@ -219,20 +219,20 @@ def _run_stored(
         return stored
 
     ended_by = "a bug in sturdis ended it"
-    try:
-        result = finish(
-            *run_on(target, run, lambda phase, number: notify(PhaseBegun(phase, number)))
-        )
-    except KeyboardInterrupt:
-        ended_by = "it was interrupted"
-        raise
-    except SturdisError as error:
-        ended_by = _reason(error)
-        raise
-    finally:
-        with signals.deferred():  # a second Ctrl-C would leave the run without a result
+    with signals.once():  # a second Ctrl-C would leave the run without a result
+        try:
+            result = finish(
+                *run_on(target, run, lambda phase, number: notify(PhaseBegun(phase, number)))
+            )
+        except KeyboardInterrupt:
+            ended_by = "it was interrupted"
+            raise
+        except SturdisError as error:
+            ended_by = _reason(error)
+            raise
+        finally:
             if not (run.folder / store.RESULT).exists():
-                with suppress(SturdisError):  # the first error is the one to report
+                with signals.deferred(), suppress(SturdisError):  # the first error is reported
                     finish(verdict.not_run([ended_by]), None)
     notify(Ended(result, run.folder))
     return result

@@ -3,6 +3,7 @@
 import contextlib
 import os
 import signal
+import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from types import FrameType
@@ -23,6 +24,28 @@ def unwinding() -> Iterator[None]:
             if handler in (signal.SIG_DFL, signal.default_int_handler):
                 signal.signal(number, signal.default_int_handler)
         yield
+
+
+@contextlib.contextmanager
+def once() -> Iterator[None]:
+    """As `unwinding`, but a signal is ignored while the block cleans up after an earlier one."""
+
+    def handle(_number: int, _frame: FrameType | None) -> None:
+        if not is_interrupt(sys.exception()):
+            raise KeyboardInterrupt
+
+    with _restored() as before:
+        for number, handler in before.items():
+            if handler in (signal.SIG_DFL, signal.default_int_handler):
+                signal.signal(number, handle)
+        yield
+
+
+def is_interrupt(error: BaseException | None) -> bool:
+    """Return whether an error is a KeyboardInterrupt, or was raised while one was handled."""
+    if error is None or isinstance(error, KeyboardInterrupt):
+        return error is not None
+    return is_interrupt(error.__context__)
 
 
 @contextlib.contextmanager
