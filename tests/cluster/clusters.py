@@ -82,6 +82,11 @@ class Cluster:
         ready = "--for=condition=Ready"
         self.kubectl("wait", "-n", namespace, *names, ready, f"--timeout={timeout}")
 
+    def wait_routed(self, namespace: str, pod: str, host: str) -> None:
+        """Return when the Service `host` leads to a server, a moment after that is ready."""
+        asked = f"until redis-cli -h {host} ping; do sleep 0.1; done"
+        self.kubectl("exec", "-n", namespace, pod, "--", "timeout", "60", "sh", "-c", asked)
+
     @contextlib.contextmanager
     def namespace(self, name: str, *, create: bool = True) -> Iterator[str]:
         """Have a namespace for one test: not there before, and taken away behind it.

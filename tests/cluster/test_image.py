@@ -14,7 +14,9 @@ USER = {"runAsNonRoot": True, "seccompProfile": {"type": "RuntimeDefault"}}
 
 def test_it_verifies_a_deployment_from_inside_the_cluster(cluster: Cluster, tmp_path: Path):
     with deployments.deployed(cluster, tmp_path) as found:
-        address = f"redis://redis.{found.namespace}.svc:6379"
+        host = f"redis.{found.namespace}.svc"
+        cluster.wait_routed(found.namespace, deployments.POD, host)
+        address = f"redis://{host}:6379"
         containers = [
             pods.container("version", STURDIS, args=["--version"]),
             pods.container("verify", STURDIS, args=["verify", "--json", address]),

@@ -32,9 +32,8 @@ def test_a_pod_reaches_another_by_the_name_of_its_service(cluster, namespace):
     )
     cluster.wait_ready(namespace, "redis", "client")
     name = f"redis.{namespace}.svc.cluster.local"
-    # Once more until kube-proxy knows the pod.
-    asked = f"until redis-cli -h {name} ping; do sleep 0.1; done"
-    assert execute(cluster, namespace, "client", "sh", "-c", asked).endswith("PONG\n")
+    cluster.wait_routed(namespace, "client", name)
+    assert execute(cluster, namespace, "client", "redis-cli", "-h", name, "ping") == "PONG\n"
     assert "Address" in execute(cluster, namespace, "client", "nslookup", name)
 
 

@@ -106,4 +106,5 @@ def test_the_names_that_people_look_for_are_there(shell):
 
 def test_clients_find_it_by_its_name(shell):
     name = "redis.redis.svc.cluster.local"
+    shell.cluster.wait_routed("redis", "redis-0", name)
     assert shell(f"{REDIS_CLI} -h {name} ping") == "PONG\n"

@@ -2,15 +2,19 @@
 
 import os
 import shutil
+import signal
 import subprocess
 from pathlib import Path
+from subprocess import PIPE
 
 import pytest
 
 from sturdis.facts import NotVisible, Unseen
 from sturdis.kubernetes import pod as kubernetes_pod
 from sturdis.kubernetes.streams import ProgramResult
+from sturdis.local import ports
 from sturdis.manifests import Manifest
+from tests.integration.servers import start_server
 
 SHELLS = {"dash": ("dash",), "bash": ("bash", "--posix"), "busybox": ("busybox", "sh")}
 MEBI = 1 << 20
@@ -47,9 +51,14 @@ def look(
     return found
 
 
-@pytest.mark.parametrize("shell", [name for name in SHELLS if shutil.which(SHELLS[name][0])])
+every_shell = pytest.mark.parametrize(
+    "shell", [name for name in SHELLS if shutil.which(SHELLS[name][0])]
+)
+
+
+@every_shell
 def test_the_script_shows_this_machine_by_whatever_shell_runs_it(shell, tmp_path):
-    words = [*SHELLS[shell], "-c", kubernetes_pod.SCRIPT, "sh", "127.0.0.1", str(tmp_path)]
+    words = [*SHELLS[shell], "-c", kubernetes_pod.SCRIPT, "sh", "no..host", str(tmp_path)]
     ran = subprocess.run(words, capture_output=True, check=True)
     found = kubernetes_pod.read(ProgramResult(0, ran.stdout, ran.stderr), pod(), "redis")
     assert isinstance(found, kubernetes_pod.PodView)
@@ -63,6 +72,20 @@ def test_the_script_shows_this_machine_by_whatever_shell_runs_it(shell, tmp_path
     assert isinstance(machine.disk_free, int)
     assert 0 < machine.disk_free <= disk.f_blocks * disk.f_frsize
     assert found.asked.reply, "what redis-cli said, or the shell that found none"
+
+
+@pytest.mark.tier("embedded")
+@pytest.mark.tier("redis-server")
+@every_shell
+def test_an_address_that_refuses_at_first_is_asked_again(shell, tmp_path):
+    port = ports.free_port()
+    words = [*SHELLS[shell], "-xc", kubernetes_pod.ASK, "sh", "127.0.0.1", "", str(port)]
+    with subprocess.Popen(words, stdout=PIPE, stderr=PIPE, text=True) as asking:
+        assert any("Connection refused" in line for line in asking.stderr or ())
+        asking.send_signal(signal.SIGSTOP)  # however long the server takes to start
+        with start_server(tmp_path, port=port):
+            asking.send_signal(signal.SIGCONT)
+            assert asking.communicate()[0].endswith("reply PONG\n")
 
 
 @pytest.mark.parametrize(

@@ -26,6 +26,9 @@ PING_SECONDS = 12
 """Longest wait for a reply to PING, within the script: if a packet of DNS is lost, as happens on a
 busy node, the name is known after 5 s."""
 
+ROUTED_SECONDS = 4
+"""How long a refused PING is tried again: a Service leads to a pod a moment after that is ready."""
+
 KIBI = 1024
 
 UNLIMITED = 2**62
@@ -35,7 +38,12 @@ ASK = f"""\
 cli=$(command -v redis-cli || command -v valkey-cli)
 echo "resolved $(getent hosts "$1" 2>/dev/null | head -n 1 | cut -d ' ' -f 1)"
 port=${{3:-{REDIS_PORT}}}
-echo "reply $(timeout {PING_SECONDS} "$cli" -h "$1" -p "$port" ping 2>&1 | head -n 1)"
+left={ROUTED_SECONDS}
+while
+  reply=$(timeout {PING_SECONDS} "$cli" -h "$1" -p "$port" ping 2>&1 | head -n 1)
+  [ "${{reply%Connection refused}}" != "$reply" ] && [ $((left -= 1)) -ge 0 ]
+do sleep 1; done
+echo "reply $reply"
 """
 """Sends PING to host $1 and port $3, by default the server's, and prints the reply; redis-cli reads
 REDISCLI_AUTH."""
