@@ -11,7 +11,7 @@ from sturdis.drill import ledger
 from sturdis.drill.events import Acknowledged, Done
 from sturdis.local import binaries
 from sturdis.render.redis_conf import MOST_LAG
-from tests.integration import loads
+from tests.integration import damaged, loads
 from tests.integration.running import SERVERS, STURDIS, error_code, program, running, sturdis
 from tests.integration.sentinels import deployment, shell
 from tests.integration.servers import LOOPBACK, wait_until
@@ -139,6 +139,44 @@ def test_the_data_of_a_single_server_is_taken_over_by_the_commands_that_are_show
     assert shell(copy).returncode == 0
     with deployment(tmp_path / "a folder-sentinel") as deployed:
         assert deployed.call("GET", "k") == "v"
+
+
+@embedded
+def test_what_is_advised_after_a_repair_keeps_what_only_the_replicas_have(tmp_path):
+    data = tmp_path / "a folder"
+    with deployment(data, "--server", "embedded") as deployed:
+        for key in ("first", "damaged", "last"):
+            deployed.call("SET", key, "v")
+    (increment,) = data.glob("server-1/appendonlydir/*.incr.aof")
+    lost = b"$3\r\nSET\r\n$7\r\ndamaged"
+    increment.write_bytes(increment.read_bytes().replace(lost, bytes(len(lost))))
+    before = damaged.contents(data)
+    for folder in (data / "server-1", data / "server-2", data):
+        refused = sturdis("up", "--data", str(folder), "--port", "0", "--", "true")
+        assert error_code(refused) == "spec.topology"
+        assert f"sturdis up --data '{data}' --spec FILE" in refused.stderr
+    assert damaged.contents(data) == before
+    repaired = sturdis("repair", str(data / "server-1"), "--yes").stdout
+    copy, start = repaired.partition("\nnext ")[2].splitlines()[:2]
+    assert shell(copy.partition("    (")[0]).returncode == 0
+    assert f"sturdis up --data '{data}' --spec FILE" in start
+    with deployment(data) as again:
+        assert again.call("EXISTS", "first", "damaged", "last") == "2"
+    replica = tmp_path.glob("a folder.before-start/server-2/appendonlydir/*.aof")
+    assert lost in b"".join(map(Path.read_bytes, replica))
+
+
+@embedded
+def test_data_outlives_the_record_of_its_deployment_by_the_commands_that_are_shown(tmp_path):
+    data = tmp_path / "a folder"
+    with deployment(data, "--server", "embedded") as deployed:
+        deployed.call("SET", "k", "v")
+    (data / "sentinel.json").unlink()
+    refused = sturdis("up", "--json", "--spec", str(data.with_suffix(".yaml")), "--data", str(data))
+    copy, _up = json.loads(refused.stdout)["error"]["do"].splitlines()
+    assert shell(copy).returncode == 0
+    with deployment(tmp_path / "a folder-new", "--server", "embedded") as again:
+        assert (again.call("GET", "k"), again.password) == ("v", deployed.password)
 
 
 @embedded

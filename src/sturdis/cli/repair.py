@@ -15,7 +15,7 @@ from sturdis.cli import output as cli_output
 from sturdis.cli.options import json_option
 from sturdis.cli.output import Output, is_terminal, paint
 from sturdis.cli.progress import show_copying
-from sturdis.commands import PLAIN
+from sturdis.commands import PLAIN, shell_command
 
 if TYPE_CHECKING:
     from sturdis.repair.jobs import Resolution
@@ -47,9 +47,15 @@ def result_text(repaired: "Repaired", *, dry_run: bool) -> str:
 
 def _next(folder: str) -> str:
     """Return what to do with a repaired folder: `up` starts only in one of its own user."""
-    if Path(folder).stat().st_uid == os.geteuid():
-        return PLAIN.sturdis("up", "--data", folder)
-    return "start its server again, as before"
+    from sturdis.local import data_folder
+
+    if Path(folder).stat().st_uid != os.geteuid():
+        return "start its server again, as before"
+    if group := data_folder.group_of(Path(folder)):
+        copy = shell_command("cp", "-a", str(group), f"{group}.before-start")
+        why = "its other servers may have what this one lost, and will copy their master"
+        return f"{copy}    ({why})\n         {data_folder.group_start(group)}"
+    return PLAIN.sturdis("up", "--data", folder)
 
 
 def undone_text(undone: "Undone") -> str:

@@ -33,6 +33,8 @@ AOF_FOLDER = guard.FOLDER
 CUT_FOLDER = guard.CUT_FOLDER
 RECORD = "server.json"
 UNFINISHED_RECORD = f"{RECORD}.new"
+GROUP_RECORD = "sentinel.json"
+"""In the folder of a Sentinel deployment, beside the data folders of its servers."""
 LOCK = "sturdis.lock"
 UP_LOCK = "up.lock"
 CONF = "redis.conf"
@@ -207,6 +209,19 @@ def open_folder(path: Path, *, ephemeral: bool = False, adopt: bool = False) -> 
 
 def _again(path: Path) -> str:
     return PLAIN.sturdis("up", "--data", str(path), "--server", "PATH")
+
+
+def group_of(path: Path) -> Path | None:
+    """Return the folder of the Sentinel deployment that has its data in `path`; None: none has."""
+    real = Path(os.path.realpath(path))
+    is_member = re.fullmatch(r"(server|sentinel)-\d", real.name)
+    return real.parent if is_member and os.path.lexists(real.with_name(GROUP_RECORD)) else None
+
+
+def group_start(group: Path) -> str:
+    """Return the command that starts the Sentinel deployment in a folder."""
+    command = PLAIN.sturdis("up", "--data", str(group), "--spec", "FILE")
+    return f"{command}    with topology: sentinel in FILE"
 
 
 def is_held(path: Path) -> bool:

@@ -16,7 +16,7 @@ from sturdis import spec as specs
 from sturdis.address import LOOPBACK, PASSWORD_VARIABLE, TARGET_VARIABLE, Address
 from sturdis.archive.notices import Followed, Notice
 from sturdis.commands import PLAIN, shell_command
-from sturdis.errors import AccessError, CommandError, DataError, UsageError
+from sturdis.errors import AccessError, CommandError, DataError, SpecError, UsageError
 from sturdis.local import archives, binaries, data_folder, ports, programs, running, signals
 from sturdis.local.data_folder import DataFolder
 from sturdis.metrics.endpoint import MetricsEndpoint
@@ -315,7 +315,15 @@ def require_command(request: UpRequest) -> None:
 def _open_folder(request: UpRequest) -> DataFolder:
     if request.ephemeral:
         return data_folder.open_temporary()
-    return data_folder.open_folder(folder_of(request), adopt=request.adopt)
+    path = folder_of(request)
+    if os.path.lexists(path / data_folder.GROUP_RECORD):
+        raise SpecError(
+            "spec.topology",
+            f"{path} has the data of a Sentinel deployment",
+            why="the spec does not have topology: sentinel",
+            do=data_folder.group_start(path),
+        )
+    return data_folder.open_folder(path, adopt=request.adopt)
 
 
 def folder_of(request: UpRequest) -> Path:
@@ -323,9 +331,18 @@ def folder_of(request: UpRequest) -> Path:
 
     Raises:
         DataError: `data.not_writable`: none is named, and this user has no home.
+        SpecError: `spec.topology`: it is a part of a Sentinel deployment.
     """
     if request.data is not None:
-        return Path(request.data).absolute()
+        path = Path(request.data).absolute()
+        if group := data_folder.group_of(path):
+            raise SpecError(
+                "spec.topology",
+                f"{path} is a part of the Sentinel deployment in {group}",
+                why="what a server writes there by itself would be replaced at the next start",
+                do=data_folder.group_start(group),
+            )
+        return path
     try:
         return platformdirs.user_data_path("sturdis") / request.spec.name
     except RuntimeError as error:

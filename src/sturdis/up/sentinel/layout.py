@@ -23,7 +23,7 @@ from sturdis.local.data_folder import AOF_FOLDER
 from sturdis.render.sentinel_conf import Peer
 from sturdis.up.sentinel.first_master import Evidence
 
-RECORD = "sentinel.json"
+RECORD = data_folder.GROUP_RECORD
 PASSWORD = "password"  # noqa: S105  a file's name
 CONF = "sentinel.conf"
 
@@ -97,6 +97,17 @@ def _require_new(path: Path) -> None:
             why="the spec has topology: sentinel, whose servers have a folder each",
             do=f"mkdir {shell_command(str(new))} && {copied}\n"
             f"{PLAIN.sturdis('up', '--data', str(new))}    then begins with the copy",
+        )
+    if sentinel_folder(path, 0).name in names:
+        new = path.with_name(f"{path.name}-new")
+        kept = (path / PASSWORD, *(server_folder(path, number) for number in range(SERVERS)))
+        copied = shell_command("cp", "-a", *(str(one) for one in kept if one.exists()), str(new))
+        raise DataError(
+            "data.foreign",
+            f"{path / RECORD} is missing or damaged",
+            why="it says how the servers and sentinels find each other; their data is still there",
+            do=f"mkdir -m 700 {shell_command(str(new))} && {copied}\n"
+            f"{PLAIN.sturdis('up', '--data', str(new))}    then begins with the newest copy",
         )
     expected = {RECORD, f"{RECORD}.new", PASSWORD}
     expected |= {server_folder(path, number).name for number in range(SERVERS)}
