@@ -13,6 +13,7 @@ from typing import Any
 import hypothesis
 import pytest
 
+from sturdis.__main__ import FEW_COLLECTIONS
 from tests import tiers, turns
 from tests.cluster.machine.processes import THRIFTY_GO
 from tests.integration import preloaded
@@ -42,13 +43,19 @@ LONG = tuple(
         "drills/test_ci_set.py", "drills/test_process_faults.py", "integration/test_advice.py",
         "integration/test_alerts_exporter.py", "integration/test_archive",
         "integration/test_contract.py", "integration/test_migrate.py",
-        "integration/test_manifest_damage.py", "integration/test_up_sentinel.py", "test_docs.py",
+        "integration/test_manifest_damage.py", "integration/test_up_sentinel.py",
+        "integration/test_verify.py", "integration/test_verify_sentinel.py",
+        "integration/test_verify_targets.py", "drills/test_kill9.py", "repair/test_corpus.py",
+        "test_docs.py",
         "cluster/drills/", "cluster/test_archive.py", "cluster/test_doctor.py",
         "cluster/test_migrate.py", "cluster/test_node_failure.py", "cluster/test_rights.py",
         "cluster/test_sentinel.py", "cluster/test_verify.py",
     )
 )  # fmt: skip
-"""Files that take a minute or more, most of it to wait."""
+"""Files that take about a minute or more, most of it to wait."""
+
+PURE = "tests/core/"
+"""Files that are short, and never wait."""
 
 
 @pytest.hookimpl(optionalhook=True)
@@ -94,15 +101,19 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 def pytest_collection_finish() -> None:
     """Search what tests make for garbage, and not what collection made."""
     gc.freeze()
+    gc.set_threshold(FEW_COLLECTIONS)
     gc.enable()
 
 
 def place(item: pytest.Item) -> float:
-    """Return where a test stands: those of long files begin with the first third of the others."""
+    """Return where a test stands, from 0 to 1: no processor waits for a long one at the end."""
     if item.get_closest_marker("alone"):  # later it would wait for long ones to end
         return -1
     group = repr(item.get_closest_marker("xdist_group")).encode()
-    return zlib.crc32(group) / 2**32 / (3 if item.nodeid.startswith(LONG) else 1)
+    share = zlib.crc32(group) / 2**32
+    if item.nodeid.startswith(PURE):
+        return 1 - share**2
+    return share * (0.4 if item.nodeid.startswith(LONG) else 0.8)
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -224,5 +235,6 @@ def environment_at(home: Path):
         yield
     finally:
         os.chdir(folder)
-        os.environ.clear()
-        os.environ.update(before)
+        for name in os.environ.keys() - before.keys():
+            del os.environ[name]
+        os.environ.update(before.items() - os.environ.items())

@@ -1,6 +1,7 @@
 """Each shipped drill can fail: by each figure that it expects, by its losses, and by its code."""
 
 import ast
+import functools
 import inspect
 import textwrap
 from collections.abc import Iterator, Mapping
@@ -85,14 +86,18 @@ def test_a_loss_that_the_drill_does_not_allow_fails_it(scenario):
         assert concluded(scenario, RunResult(left.survey, fine), left) is Verdict.FAIL
 
 
+@functools.cache
+def tree_of(kind: type) -> ast.Module:
+    return ast.parse(textwrap.dedent(inspect.getsource(kind)))
+
+
 def counted(of: type) -> Iterator[str]:
     """Name the figures that a class counts: what it only sets at the beginning is none.
 
     Read are `x[name] += …`, where `name` may be chosen among words of the same method, and what
     `figures` gives that is no constant.
     """
-    tree = ast.parse(textwrap.dedent(inspect.getsource(of)))
-    for method in (node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef)):
+    for method in (node for node in ast.walk(tree_of(of)) if isinstance(node, ast.FunctionDef)):
         words = [str(one.value) for one in ast.walk(method) if isinstance(one, ast.Constant)]
         for node in ast.walk(method):
             if isinstance(node, ast.AugAssign) and isinstance(node.target, ast.Subscript):

@@ -29,6 +29,13 @@ ROOT = Path(__file__).parents[2]
 LIBRARIES = ("bullmq", "jsonschema_rs", "prometheus_client.parser", "redis.exceptions")
 """What functions of `sturdis` import when they are called."""
 
+CACHED = (
+    "sturdis.drill.scenario_files:shipped",
+    "sturdis.local.process:_ends_with_us",
+    "sturdis.spec.environments:whole",
+)
+"""Functions that work only at their first call."""
+
 OWN_PROGRAMS = ("__main__", "pod_load", "python_bullmq")
 
 SOCKET = "STURDIS_TEST_PRELOADED"
@@ -160,6 +167,8 @@ def _load() -> None:
             importlib.import_module(module.name)
     for name in LIBRARIES:
         importlib.import_module(name)
+    for name in CACHED:
+        pkgutil.resolve_name(name)()
     gc.freeze()
 
 

@@ -1,5 +1,6 @@
 """What container `redis` does before its server starts: the guard of sturdis.aof, in a shell."""
 
+import functools
 import os
 import re
 import subprocess
@@ -29,6 +30,8 @@ FORMATS = (b"REDIS0009", b"REDIS0010", b"REDIS0011", b"REDIS0012", b"REDIS0013",
 
 SERVER_REFUSED_CONF = 1
 """The server's own exit status where its configuration is not there: the guard let it start."""
+
+inspected = functools.cache(binaries.inspect)
 
 
 @pytest.fixture(scope="module")
@@ -81,7 +84,7 @@ def code_of_core(server: str, data: Path) -> str:
     lock = os.open(os.devnull, os.O_RDONLY)
     with closing(DataFolder(data, lock)) as folder:
         try:
-            aof_guard.make_safe(folder, binaries.inspect(server))
+            aof_guard.make_safe(folder, inspected(server))
         except DataError as error:
             return error.code
     return ""

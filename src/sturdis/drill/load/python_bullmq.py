@@ -7,6 +7,7 @@ Standard output: the line `ready`, and `added` once every add has an answer.
 
 import asyncio
 import contextlib
+import gc
 import sys
 import time
 import warnings
@@ -299,6 +300,7 @@ def main() -> int:
     """Run the plan on standard input until that ends; return the exit status."""
     # BullMQ warns about the server's eviction policy, which does not concern the drill.
     warnings.simplefilter("ignore")
+    gc.freeze()  # searching all modules for garbage would pause the load
     try:
         asyncio.run(_run())
     except DrillError as error:
