@@ -44,16 +44,9 @@ up: .venv/runtime.stamp
 	@$(RUN)/python -c '' 2>/dev/null || scripts/venv runtime
 	@exec $(RUN)/sturdis up $(ARGS)
 
-# Compiled code is kept: every process reads all tests, and most tests start another Python.
-test: .venv/dev.stamp examples/bullmq/node_modules/.stamp tests/bullmq/node_modules/.stamp .venv/compiled.stamp
-	@PYTHONDONTWRITEBYTECODE= $(RUN)/python -m pytest -n auto --dist loadgroup --no-loadscope-reorder --ignore=tests/cluster \
-	  $(if $(TURN),--turn $(TURN)) $(ARGS)
-
-# Once, before all processes would compile the same tests at the same time.
-.venv/compiled.stamp: .venv/dev.stamp $(shell find tests -name '*.py')
-	@export PYTHONDONTWRITEBYTECODE=; collect="$(RUN)/python -m pytest --collect-only --quiet"; \
-	  $$collect tests/integration > /dev/null & $$collect tests --ignore=tests/cluster --ignore=tests/integration > /dev/null; wait
-	@touch $@
+# Compiled code is kept: many tests start another Python.
+test: .venv/dev.stamp examples/bullmq/node_modules/.stamp tests/bullmq/node_modules/.stamp
+	@PYTHONDONTWRITEBYTECODE= $(RUN)/python -m pytest --processes auto --ignore=tests/cluster $(if $(TURN),--turn $(TURN)) $(ARGS)
 
 # A cluster of four nodes from Go modules; docs/cluster-tier.md.
 MACHINE := $(RUN)/python -m tests.cluster.machine
@@ -78,7 +71,7 @@ cluster-fail cluster-return cluster-cut:
 
 # ONLY is a path, or a word of the tests' names. Most tests wait for the cluster, hence the many processes.
 test-cluster: .venv/dev.stamp examples/bullmq/node_modules/.stamp
-	@STURDIS_TEST_CLUSTER=1 PYTHONDONTWRITEBYTECODE= $(RUN)/python -m pytest -n 6 --dist loadgroup -o cache_dir=.pytest_cache/$(or $(CACHE),cluster) \
+	@STURDIS_TEST_CLUSTER=1 PYTHONDONTWRITEBYTECODE= $(RUN)/python -m pytest --processes 6 -o cache_dir=.pytest_cache/$(or $(CACHE),cluster) \
 	  $(if $(findstring /,$(ONLY)),$(ONLY),tests/cluster $(if $(ONLY),-k "$(ONLY)")) $(ARGS)
 
 lint: .venv/dev.stamp
@@ -106,7 +99,7 @@ repair-record: .venv/dev.stamp examples/bullmq/node_modules/.stamp
 
 picture: .venv/dev.stamp tests/bullmq/node_modules/.stamp
 	@$(RUN)/python scripts/picture.py docs/picture.svg
-	@BOARD_PICTURE=$(CURDIR)/docs/board.png $(RUN)/python -m pytest -q -n 0 tests/integration/test_queue_board.py -k picture
+	@BOARD_PICTURE=$(CURDIR)/docs/board.png $(RUN)/python -m pytest -q tests/integration/test_queue_board.py -k picture
 
 lock:
 	@scripts/lock

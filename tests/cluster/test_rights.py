@@ -17,7 +17,7 @@ from tests.cluster.deployments import POD, Deployed
 from tests.cluster.machine.places import HOOKS
 from tests.integration.running import sturdis
 
-pytestmark = pytest.mark.xdist_group("rights")
+pytestmark = pytest.mark.group("rights")
 
 ROLES = tiers.ROOT / "examples/rights"
 ACCOUNT = "limited"
