@@ -36,7 +36,7 @@ FOUND = "found"
 LONG = tuple(
     f"tests/{path}"
     for path in (
-        "drills/test_ci_set.py", "drills/test_process_faults.py", "integration/test_advice.py",
+        "drills/test_process_faults.py", "integration/test_advice.py",
         "integration/test_alerts_exporter.py", "integration/test_archive",
         "integration/test_contract.py", "integration/test_migrate.py",
         "integration/test_manifest_damage.py", "integration/test_up_sentinel.py",
@@ -100,7 +100,7 @@ def place(item: pytest.Item) -> float:
     share = zlib.crc32(group) / 2**32
     if item.nodeid.startswith(PURE):
         return share
-    return share * (0.5 if item.nodeid.startswith(LONG) else 0.8)
+    return share * (0.15 if item.nodeid.startswith(LONG) else 0.75)
 
 
 @pytest.hookimpl(tryfirst=True)
