@@ -5,6 +5,7 @@ names other company. Groups begin in the order of the tests. docs/decisions/test
 """
 
 import contextlib
+import gc
 import multiprocessing
 import os
 from collections.abc import Iterator, Sequence
@@ -14,6 +15,8 @@ from multiprocessing.process import BaseProcess
 from typing import Any
 
 import pytest
+from _pytest.threadexception import collect_thread_exception
+from _pytest.unraisableexception import collect_unraisable
 
 PROCESSES_A_CORE = 6
 """For `--processes auto`: most tests wait for a server's answer."""
@@ -42,7 +45,8 @@ def group_of(item: pytest.Item) -> str:
 def pytest_runtestloop(session: pytest.Session) -> bool | None:
     """Run all tests; None leaves that to pytest."""
     options = session.config.option
-    if options.processes < 2 or options.collectonly or options.usepdb or session.testsfailed:
+    needs_terminal = options.usepdb or options.capture == "no"
+    if options.processes < 2 or options.collectonly or needs_terminal or session.testsfailed:
         return None
     session.config.pluginmanager.getplugin("terminalreporter").showfspath = False
     _folders(session.config).getbasetemp()  # made once, for all
@@ -165,7 +169,16 @@ def _work(
                     config.hook.pytest_runtest_protocol(item=item, nextitem=after)
         finally:
             session._setupstate.teardown_exact(None)  # noqa: SLF001  no hook does only this
+        _raise_what_nobody_caught(config)
         writing.send(None)
+    os._exit(0)  # a thread that a test left would hold up the summary
+
+
+def _raise_what_nobody_caught(config: pytest.Config) -> None:
+    """Do what pytest does at its end, which a worker never reaches."""
+    gc.collect()
+    collect_unraisable(config)
+    collect_thread_exception(config)
 
 
 def _silence(config: pytest.Config) -> None:

@@ -12,7 +12,7 @@ from tests.integration.servers import wait_until
 from tests.tiers import ROOT
 
 HEAD = """
-import os, time, pytest
+import os, threading, time, pytest
 
 def note(what):
     with open("notes", "a") as notes:
@@ -101,6 +101,23 @@ def test_other(n): ...
     assert status == pytest.ExitCode.TESTS_FAILED
     assert "FAILED test_some.py::test_ends" in printed
     assert "1 failed, 3 passed" in printed
+
+
+def test_what_is_left_open_fails_the_run_and_a_thread_does_not_hold_it_up():
+    status, printed = run(
+        """
+def test_leaves_a_file():
+    cycle = [open(os.devnull)]
+    cycle.append(cycle)
+
+@pytest.mark.group("other")
+def test_leaves_a_thread():
+    threading.Thread(target=threading.Event().wait).start()
+""",
+        "-Werror",
+    )
+    assert status == pytest.ExitCode.TESTS_FAILED
+    assert "ResourceWarning" in printed
 
 
 WAITING = """

@@ -150,20 +150,22 @@ def test_what_is_advised_after_a_repair_keeps_what_only_the_replicas_have(tmp_pa
     (increment,) = data.glob("server-1/appendonlydir/*.incr.aof")
     lost = b"$3\r\nSET\r\n$7\r\ndamaged"
     increment.write_bytes(increment.read_bytes().replace(lost, bytes(len(lost))))
-    before = damaged.contents(data)
+    (data / "server-2").symlink_to((data / "server-2").rename(tmp_path / "another disk"))
+    before = damaged.contents(tmp_path)
     for folder in (data / "server-1", data / "server-2", data):
         refused = sturdis("up", "--data", str(folder), "--port", "0", "--", "true")
         assert error_code(refused) == "spec.topology"
         assert f"sturdis up --data '{data}' --spec FILE" in refused.stderr
-    assert damaged.contents(data) == before
+    assert damaged.contents(tmp_path) == before
     repaired = sturdis("repair", str(data / "server-1"), "--yes").stdout
     copy, start = repaired.partition("\nnext ")[2].splitlines()[:2]
     assert shell(copy.partition("    (")[0]).returncode == 0
     assert f"sturdis up --data '{data}' --spec FILE" in start
     with deployment(data) as again:
         assert again.call("EXISTS", "first", "damaged", "last") == "2"
-    replica = tmp_path.glob("a folder.before-start/server-2/appendonlydir/*.aof")
-    assert lost in b"".join(map(Path.read_bytes, replica))
+    (replica,) = data.glob("*.servers/server-2")
+    with running("--data", str(replica)) as alone:
+        assert alone.cli("get", "damaged").strip() == "v"
 
 
 @embedded
@@ -173,7 +175,10 @@ def test_data_outlives_the_record_of_its_deployment_by_the_commands_that_are_sho
         deployed.call("SET", "k", "v")
     (data / "sentinel.json").unlink()
     refused = sturdis("up", "--json", "--spec", str(data.with_suffix(".yaml")), "--data", str(data))
-    copy, _up = json.loads(refused.stdout)["error"]["do"].splitlines()
+    copy, start = json.loads(refused.stdout)["error"]["do"].splitlines()
+    assert start.startswith(f"sturdis up --data '{data}-new' --spec FILE")
+    alone = sturdis("up", "--data", str(data / "server-2"), "--port", "0", "--", "true")
+    assert error_code(alone) == "spec.topology"
     assert shell(copy).returncode == 0
     with deployment(tmp_path / "a folder-new", "--server", "embedded") as again:
         assert (again.call("GET", "k"), again.password) == ("v", deployed.password)

@@ -40,22 +40,25 @@ def result_text(repaired: "Repaired", *, dry_run: bool) -> str:
     return "\n".join((
         f"repaired {plan.folder}",
         f"copy     {plan.keep}    (as it was; remove it when all is well)",
-        f"next     {_next(plan.folder)}",
+        f"next     {_next(plan)}",
         f"undo     {PLAIN.sturdis('repair', '--undo', plan.folder)}",
     ))  # fmt: skip
 
 
-def _next(folder: str) -> str:
+def _next(plan: "Plan") -> str:
     """Return what to do with a repaired folder: `up` starts only in one of its own user."""
     from sturdis.local import data_folder
 
-    if Path(folder).stat().st_uid != os.geteuid():
+    folder = Path(plan.folder)
+    if folder.stat().st_uid != os.geteuid():
         return "start its server again, as before"
-    if group := data_folder.group_of(Path(folder)):
-        copy = shell_command("cp", "-a", str(group), f"{group}.before-start")
-        why = "its other servers may have what this one lost, and will copy their master"
-        return f"{copy}    ({why})\n         {data_folder.group_start(group)}"
-    return PLAIN.sturdis("up", "--data", folder)
+    group = data_folder.group_of(folder)
+    if group is None:
+        return PLAIN.sturdis("up", "--data", plan.folder)
+    kept, servers = f"{plan.keep}.servers", map(str, sorted(group.glob("server-?")))
+    copy = f"{shell_command('mkdir', kept)} && {shell_command('cp', '-aH', *servers, kept)}"
+    why = "the others may have what this one lost, and will copy their master"
+    return f"{copy}    ({why})\n         {data_folder.group_start(group)}"
 
 
 def undone_text(undone: "Undone") -> str:

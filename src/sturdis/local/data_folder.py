@@ -211,11 +211,17 @@ def _again(path: Path) -> str:
     return PLAIN.sturdis("up", "--data", str(path), "--server", "PATH")
 
 
+def is_group(path: Path) -> bool:
+    """Return whether a folder is that of a Sentinel deployment, even if its record is lost."""
+    return any(os.path.lexists(path / name) for name in (GROUP_RECORD, "sentinel-1"))
+
+
 def group_of(path: Path) -> Path | None:
     """Return the folder of the Sentinel deployment that has its data in `path`; None: none has."""
-    real = Path(os.path.realpath(path))
-    is_member = re.fullmatch(r"(server|sentinel)-\d", real.name)
-    return real.parent if is_member and os.path.lexists(real.with_name(GROUP_RECORD)) else None
+    for member in (path.absolute(), Path(os.path.realpath(path))):  # either may be the link
+        if re.fullmatch(r"(server|sentinel)-\d", member.name) and is_group(member.parent):
+            return member.parent
+    return None
 
 
 def group_start(group: Path) -> str:

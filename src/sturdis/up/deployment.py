@@ -316,7 +316,7 @@ def _open_folder(request: UpRequest) -> DataFolder:
     if request.ephemeral:
         return data_folder.open_temporary()
     path = folder_of(request)
-    if os.path.lexists(path / data_folder.GROUP_RECORD):
+    if data_folder.is_group(path):
         raise SpecError(
             "spec.topology",
             f"{path} has the data of a Sentinel deployment",
@@ -340,7 +340,8 @@ def folder_of(request: UpRequest) -> Path:
                 "spec.topology",
                 f"{path} is a part of the Sentinel deployment in {group}",
                 why="what a server writes there by itself would be replaced at the next start",
-                do=data_folder.group_start(group),
+                do=f"{shell_command('cp', '-a', f'{path}/.', 'NEW')} && sturdis up --data NEW"
+                f"    runs a copy of this server alone\n{data_folder.group_start(group)}",
             )
         return path
     try:

@@ -101,13 +101,13 @@ def _require_new(path: Path) -> None:
     if sentinel_folder(path, 0).name in names:
         new = path.with_name(f"{path.name}-new")
         kept = (path / PASSWORD, *(server_folder(path, number) for number in range(SERVERS)))
-        copied = shell_command("cp", "-a", *(str(one) for one in kept if one.exists()), str(new))
+        copied = shell_command("cp", "-aH", *(str(one) for one in kept if one.exists()), str(new))
         raise DataError(
             "data.foreign",
             f"{path / RECORD} is missing or damaged",
             why="it says how the servers and sentinels find each other; their data is still there",
             do=f"mkdir -m 700 {shell_command(str(new))} && {copied}\n"
-            f"{PLAIN.sturdis('up', '--data', str(new))}    then begins with the newest copy",
+            f"{data_folder.group_start(new)}; it begins with the data that was written last",
         )
     expected = {RECORD, f"{RECORD}.new", PASSWORD}
     expected |= {server_folder(path, number).name for number in range(SERVERS)}
