@@ -5,9 +5,12 @@ names other company. Groups begin in the order of the tests. docs/decisions/test
 """
 
 import contextlib
+import enum
 import gc
 import multiprocessing
 import os
+import sys
+import traceback
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from multiprocessing.connection import Connection, wait
@@ -22,6 +25,16 @@ PROCESSES_A_CORE = 6
 """For `--processes auto`: most tests wait for a server's answer."""
 
 FORKING = multiprocessing.get_context("fork")
+
+Group = Sequence[int]
+"""Positions among the session's tests."""
+
+
+class Said(enum.Enum):
+    """What a worker sends, beside the position of each test that it begins, and its reports."""
+
+    IDLE = "it asks for a group"
+    DONE = "none was left, and its fixtures have ended"
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -50,86 +63,73 @@ def pytest_runtestloop(session: pytest.Session) -> bool | None:
         return None
     session.config.pluginmanager.getplugin("terminalreporter").showfspath = False
     _folders(session.config).getbasetemp()  # made once, for all
-    groups = Groups(session.items)
-    workers: dict[Connection, Worker] = {}
+    groups = _groups(session.items)
+    workers: list[Worker] = []
     try:
         for number in range(min(options.processes, len(groups))):
-            reading, writing = FORKING.Pipe(duplex=False)
-            given = (session, groups, number, writing, [reading, *workers])
-            process = FORKING.Process(target=_work, args=given)
-            process.start()
-            writing.close()
-            workers[reading] = Worker(process)
-        _follow(session, workers)
+            workers.append(_start(session, number, workers))
+        _follow(session, workers, iter(groups))
     finally:
-        for reading in workers:  # each ends after its test, when it finds nobody to report to
-            reading.close()
-        for worker in workers.values():
+        for worker in workers:  # each ends after its test, when it finds nobody to report to
+            worker.link.close()
+        for worker in workers:
             worker.process.join()
     return True
 
 
-class Groups:
-    """The positions of all tests, by group. Of all processes that iterate, one gets each group."""
-
-    def __init__(self, items: Sequence[pytest.Item]) -> None:
-        by_name: dict[str, list[int]] = {}
-        for position, item in enumerate(items):
-            by_name.setdefault(group_of(item), []).append(position)
-        self._all = [*by_name.values()]
-        self._taken = FORKING.Value("i", 0)
-
-    def __len__(self) -> int:
-        return len(self._all)
-
-    def __iter__(self) -> Iterator[Sequence[int]]:
-        while True:
-            with self._taken.get_lock():
-                number = self._taken.value
-                self._taken.value += 1
-            if number >= len(self._all):
-                return
-            yield self._all[number]
+def _groups(items: Sequence[pytest.Item]) -> Sequence[Group]:
+    by_name: dict[str, list[int]] = {}
+    for position, item in enumerate(items):
+        by_name.setdefault(group_of(item), []).append(position)
+    return [*by_name.values()]
 
 
 @dataclass
 class Worker:
-    """A process that runs tests, as the first one sees it."""
+    """A process that runs tests, as the first process sees it."""
 
     process: BaseProcess
-    test: pytest.Item | None = None
+    link: Connection
+    test: pytest.Item
     """The last that it began."""
 
 
-def _follow(session: pytest.Session, workers: dict[Connection, Worker]) -> None:
-    """Hand the reports of the workers to pytest, until all have ended or pytest has had enough."""
-    running = dict(workers)
-    while running:
-        ready = wait(running)
-        for reading, worker in [*running.items()]:
-            if reading in ready and not _receive(session, reading, worker):
-                del running[reading]
+def _start(session: pytest.Session, number: int, others: Sequence[Worker]) -> Worker:
+    ours, its = FORKING.Pipe()
+    inherited = [ours, *(other.link for other in others)]
+    process = FORKING.Process(target=_work, args=(session, number, its, inherited))
+    process.start()
+    its.close()
+    return Worker(process, ours, session.items[0])
+
+
+def _follow(session: pytest.Session, workers: Sequence[Worker], groups: Iterator[Group]) -> None:
+    """Serve the workers until all have ended, or pytest has had enough."""
+    while workers:
+        ready = wait([worker.link for worker in workers])
+        workers = [one for one in workers if one.link not in ready or _serve(session, one, groups)]
         if session.shouldfail or session.shouldstop:
             raise session.Failed(session.shouldfail or session.shouldstop)
 
 
-def _receive(session: pytest.Session, reading: Connection, worker: Worker) -> bool:
-    """Take a message: a test's position, its reports, or None. Return whether more may come."""
+def _serve(session: pytest.Session, worker: Worker, groups: Iterator[Group]) -> bool:
+    """Take one message of a worker; return whether more may come."""
     config = session.config
     try:
-        message = reading.recv()
-    except EOFError:
+        message = worker.link.recv()
+        if message is Said.IDLE:
+            worker.link.send(next(groups, ()))
+    except (EOFError, ConnectionError):
         worker.process.join()
-        _report_crash(worker.test or session.items[0], worker.process.exitcode)
+        _report_crash(worker.test, worker.process.exitcode)
         return False
-    if message is None:
-        return False
-    if isinstance(message, int):
-        worker.test = session.items[message]
-    else:
-        read = config.hook.pytest_report_from_serializable
-        _report(config, [read(config=config, data=data) for data in message])
-    return True
+    match message:
+        case int(position):
+            worker.test = session.items[position]
+        case list(reports):
+            read = config.hook.pytest_report_from_serializable
+            _report(config, [read(config=config, data=data) for data in reports])
+    return message is not Said.DONE
 
 
 def _report_crash(test: pytest.Item, status: int | None) -> None:
@@ -146,32 +146,42 @@ def _report(config: pytest.Config, reports: Sequence[pytest.TestReport]) -> None
 
 
 def _work(
-    session: pytest.Session,
-    groups: Groups,
-    number: int,
-    writing: Connection,
-    inherited: Sequence[Connection],
+    session: pytest.Session, number: int, link: Connection, inherited: Sequence[Connection]
 ) -> None:
-    """Run tests until no group is left."""
-    for reading in inherited:
-        reading.close()
+    """Be a worker. Its end waits for no thread that a test left."""
+    for other in inherited:
+        other.close()
+    try:
+        _run_groups(session, number, link)
+    except BaseException:  # noqa: BLE001  the end of a process
+        traceback.print_exc(file=sys.__stderr__)
+        os._exit(1)
+    os._exit(0)
+
+
+def _run_groups(session: pytest.Session, number: int, link: Connection) -> None:
     config = session.config
     _silence(config)
     _use_own_folder(config, number)
-    config.pluginmanager.register(_Sender(config, writing))
-    with contextlib.suppress(BrokenPipeError, KeyboardInterrupt):
+    config.pluginmanager.register(_Sender(config, link))
+    with contextlib.suppress(EOFError, ConnectionError, KeyboardInterrupt):  # the run was ended
         try:
-            for group in groups:
-                items = [session.items[position] for position in group]
-                # With the session as the last one's successor, only its own fixtures stay.
-                for position, item, after in zip(group, items, [*items[1:], session], strict=True):
-                    writing.send(position)
-                    config.hook.pytest_runtest_protocol(item=item, nextitem=after)
+            link.send(Said.IDLE)
+            while group := link.recv():
+                _run(session, group, link)
+                link.send(Said.IDLE)
         finally:
             session._setupstate.teardown_exact(None)  # noqa: SLF001  no hook does only this
         _raise_what_nobody_caught(config)
-        writing.send(None)
-    os._exit(0)  # a thread that a test left would hold up the summary
+        link.send(Said.DONE)
+
+
+def _run(session: pytest.Session, group: Group, link: Connection) -> None:
+    items = [session.items[position] for position in group]
+    # With the session as the last one's successor, only the session's fixtures stay.
+    for position, item, after in zip(group, items, [*items[1:], session], strict=True):
+        link.send(position)
+        session.config.hook.pytest_runtest_protocol(item=item, nextitem=after)
 
 
 def _raise_what_nobody_caught(config: pytest.Config) -> None:
@@ -204,9 +214,9 @@ def _use_own_folder(config: pytest.Config, number: int) -> None:
 class _Sender:
     """The plugin of a worker that sends the reports of each test when that has ended."""
 
-    def __init__(self, config: pytest.Config, writing: Connection) -> None:
+    def __init__(self, config: pytest.Config, link: Connection) -> None:
         self._config = config
-        self._writing = writing
+        self._link = link
         self._reports: list[object] = []
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
@@ -216,5 +226,5 @@ class _Sender:
         )
 
     def pytest_runtest_logfinish(self) -> None:
-        self._writing.send(self._reports)
+        self._link.send(self._reports)
         self._reports.clear()

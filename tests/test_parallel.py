@@ -12,7 +12,7 @@ from tests.integration.servers import wait_until
 from tests.tiers import ROOT
 
 HEAD = """
-import os, threading, time, pytest
+import gc, os, threading, time, pytest
 
 def note(what):
     with open("notes", "a") as notes:
@@ -107,10 +107,10 @@ def test_what_is_left_open_fails_the_run_and_a_thread_does_not_hold_it_up():
     status, printed = run(
         """
 def test_leaves_a_file():
+    gc.disable()
     cycle = [open(os.devnull)]
     cycle.append(cycle)
 
-@pytest.mark.group("other")
 def test_leaves_a_thread():
     threading.Thread(target=threading.Event().wait).start()
 """,
