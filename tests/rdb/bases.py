@@ -120,7 +120,8 @@ def _fill(client: Any, database: int) -> None:
 
 def _keys(client: Any) -> list[bytes]:
     """Return the keys that do not expire during the tests."""
-    return [key for key in sorted(client.keys()) if not 0 <= client.pttl(key) < DAY]
+    left = {key: client.pttl(key) for key in sorted(client.keys())}  # -2: it has just expired
+    return [key for key in left if left[key] == -1 or left[key] >= DAY]
 
 
 def _digests(life: Serving) -> dict[Key, bytes]:
