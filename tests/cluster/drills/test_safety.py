@@ -108,7 +108,8 @@ def test_a_server_that_was_asked_to_end_is_no_kill(redis, hands):
     kubectl = f"{redis.deployed.cluster.program} --context {redis.deployed.cluster.context}"
     asked = f"{kubectl} exec -n {{namespace}} {{pod}} -c redis -- redis-cli shutdown || true"
     drilled = hands.drill({"kill": ["sh", "-c", asked]}, **KILL)
-    assert (drilled.status, drilled.run["figures"]["kills"]) == (1, 0)
+    assert drilled.status == 1, drilled.run["reasons"]
+    assert drilled.run["figures"]["kills"] == 0
 
 
 def test_a_partition_that_drops_nothing_is_told(hands):
