@@ -19,10 +19,7 @@ def unwinding() -> Iterator[None]:
 
     `ignore` then protects the clean-up from further signals, until the block ends.
     """
-    with _restored() as before:
-        for number, handler in before.items():
-            if handler in (signal.SIG_DFL, signal.default_int_handler):
-                signal.signal(number, signal.default_int_handler)
+    with _instead_of_default(signal.default_int_handler):
         yield
 
 
@@ -34,10 +31,7 @@ def once() -> Iterator[None]:
         if not is_interrupt(sys.exception()):
             raise KeyboardInterrupt
 
-    with _restored() as before:
-        for number, handler in before.items():
-            if handler in (signal.SIG_DFL, signal.default_int_handler):
-                signal.signal(number, handle)
+    with _instead_of_default(handle):
         yield
 
 
@@ -109,6 +103,16 @@ def ignore() -> None:
     if threading.current_thread() is threading.main_thread():
         for number in STOP_SIGNALS:
             signal.signal(number, signal.SIG_IGN)
+
+
+@contextlib.contextmanager
+def _instead_of_default(ours: _Handler) -> Iterator[None]:
+    """Handle in the block those signals that are neither ignored nor handled already."""
+    with _restored() as before:
+        for number, handler in before.items():
+            if handler in (signal.SIG_DFL, signal.default_int_handler):
+                signal.signal(number, ours)
+        yield
 
 
 @contextlib.contextmanager
