@@ -179,6 +179,8 @@ def test_data_outlives_the_record_of_its_deployment_by_the_commands_that_are_sho
     assert start.startswith(f"sturdis up --data '{data}-new' --spec FILE")
     alone = sturdis("up", "--data", str(data / "server-2"), "--port", "0", "--", "true")
     assert error_code(alone) == "spec.topology"
+    copy_alone = alone.stderr.partition("do:  ")[2].partition(" && sturdis up")[0]
+    assert [shell(copy_alone).returncode for _time in range(2)] == [0, 1], "it overwrote a copy"
     assert shell(copy).returncode == 0
     with deployment(tmp_path / "a folder-new", "--server", "embedded") as again:
         assert (again.call("GET", "k"), again.password) == ("v", deployed.password)

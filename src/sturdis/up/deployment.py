@@ -336,11 +336,12 @@ def folder_of(request: UpRequest) -> Path:
     if request.data is not None:
         path = Path(request.data).absolute()
         if group := data_folder.group_of(path):
+            copy = shell_command("cp", "-a", f"{path}/.", "NEW")
             raise SpecError(
                 "spec.topology",
                 f"{path} is a part of the Sentinel deployment in {group}",
                 why="what a server writes there by itself would be replaced at the next start",
-                do=f"{shell_command('cp', '-a', f'{path}/.', 'NEW')} && sturdis up --data NEW"
+                do=f"mkdir NEW && {copy} && sturdis up --data NEW"
                 f"    runs a copy of this server alone\n{data_folder.group_start(group)}",
             )
         return path
