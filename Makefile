@@ -3,6 +3,8 @@ RUN := .venv/bin
 ARGS ?=
 # Of the servers, in tests where they take turns (tests/turns.py); empty: both.
 TURN ?= 1
+# A group of tests, by default a file, runs in one process; tests/conftest.py orders the groups.
+PARALLEL := --dist loadgroup --no-loadscope-reorder
 
 # Two installs into one .venv would meet.
 .NOTPARALLEL:
@@ -46,7 +48,7 @@ up: .venv/runtime.stamp
 
 # Compiled code is kept: many tests start another Python.
 test: .venv/dev.stamp examples/bullmq/node_modules/.stamp tests/bullmq/node_modules/.stamp
-	@PYTHONDONTWRITEBYTECODE= $(RUN)/python -m pytest --processes auto --ignore=tests/cluster $(if $(TURN),--turn $(TURN)) $(ARGS)
+	@PYTHONDONTWRITEBYTECODE= $(RUN)/python -m pytest $(PARALLEL) -n auto --ignore=tests/cluster $(if $(TURN),--turn $(TURN)) $(ARGS)
 
 # A cluster of four nodes from Go modules; docs/cluster-tier.md.
 MACHINE := $(RUN)/python -m tests.cluster.machine
@@ -71,7 +73,7 @@ cluster-fail cluster-return cluster-cut:
 
 # ONLY is a path, or a word of the tests' names. Most tests wait for the cluster, hence the many processes.
 test-cluster: .venv/dev.stamp examples/bullmq/node_modules/.stamp
-	@STURDIS_TEST_CLUSTER=1 PYTHONDONTWRITEBYTECODE= $(RUN)/python -m pytest --processes 6 -o cache_dir=.pytest_cache/$(or $(CACHE),cluster) \
+	@STURDIS_TEST_CLUSTER=1 PYTHONDONTWRITEBYTECODE= $(RUN)/python -m pytest $(PARALLEL) -n 6 -o cache_dir=.pytest_cache/$(or $(CACHE),cluster) \
 	  $(if $(findstring /,$(ONLY)),$(ONLY),tests/cluster $(if $(ONLY),-k "$(ONLY)")) $(ARGS)
 
 lint: .venv/dev.stamp

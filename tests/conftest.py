@@ -8,12 +8,13 @@ import tempfile
 import zlib
 from collections.abc import Callable, Iterable
 from pathlib import Path
+from typing import Any
 
 import hypothesis
 import pytest
 
 from sturdis.__main__ import FEW_COLLECTIONS
-from tests import parallel, tiers, turns
+from tests import tiers, turns
 from tests.cluster.machine.processes import THRIFTY_GO
 from tests.integration import preloaded
 
@@ -32,6 +33,8 @@ hypothesis.settings.load_profile("sturdis")
 
 FOUND = "found"
 """The property of a test's report that holds lines for the closing summary."""
+
+PROCESSES_A_CORE = 5
 
 LONG = tuple(
     f"tests/{path}"
@@ -54,9 +57,15 @@ PURE = "tests/core/"
 """Files that are short, and never wait."""
 
 
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_auto_num_workers() -> int:
+    """Return the number of processes for `-n auto`: most tests wait for a server's answer."""
+    return max(4, PROCESSES_A_CORE * (os.cpu_count() or 1))
+
+
 def pytest_configure(config: pytest.Config) -> None:
     """Load `sturdis` once, for all processes of the run."""
-    if not config.getoption("collectonly"):
+    if "PYTEST_XDIST_WORKER" not in os.environ and not config.getoption("collectonly"):
         ending = contextlib.ExitStack()
         config.add_cleanup(ending.close)
         ending.enter_context(preloaded.serving())
@@ -73,7 +82,7 @@ def turn_of(config: pytest.Config) -> int | None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Leave out what waits for another turn, and begin with long files.
+    """Keep the tests of a file in one process, since they share servers; begin with long files.
 
     The others are shuffled, always alike: some wait for servers while others compute.
     """
@@ -82,6 +91,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         waiting = {*turns.waiting(turn, marked)}
         config.hook.pytest_deselected(items=[item for item in items if item.nodeid in waiting])
         items[:] = [item for item in items if item.nodeid not in waiting]
+    for item in items:
+        if item.get_closest_marker("xdist_group") is None:
+            item.add_marker(pytest.mark.xdist_group(item.nodeid.partition("::")[0]))
     items.sort(key=place)
 
 
@@ -96,7 +108,7 @@ def place(item: pytest.Item) -> float:
     """Return where a test stands, from 0 to 1: no processor waits for a long one at the end."""
     if item.get_closest_marker("alone"):  # later it would wait for long ones to end
         return -1
-    group = parallel.group_of(item).encode()
+    group = repr(item.get_closest_marker("xdist_group")).encode()
     share = zlib.crc32(group) / 2**32
     if item.nodeid.startswith(PURE):
         return share
@@ -109,6 +121,23 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
         (name,) = mark.args
         if reason := tiers.left_out(name, item):
             pytest.skip(f"{name}: {reason}")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_report_to_serializable():
+    """Escape output that is not UTF-8, which xdist cannot send between processes."""
+    return encodable((yield))
+
+
+def encodable(value: Any) -> Any:
+    match value:
+        case str():
+            return value.encode(errors="backslashreplace").decode()
+        case dict():
+            return {encodable(key): encodable(item) for key, item in value.items()}
+        case list() | tuple():
+            return type(value)(map(encodable, value))
+    return value
 
 
 @pytest.fixture
@@ -127,6 +156,8 @@ def tell(
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    if "PYTEST_XDIST_WORKER" in os.environ:  # only the controller prints
+        return
     ended = [
         report
         for reports in terminalreporter.stats.values()

@@ -24,9 +24,9 @@ from tests.documents import ROOT
 def with_marks(path: Path):
     """Let each document run in a process of its own; those on the usual ports follow each other."""
     name = str(path.relative_to(ROOT))
-    marks = [pytest.mark.group(name)]
+    marks = [pytest.mark.xdist_group(name)]
     if documents.needs_usual_ports(path):
-        marks = [pytest.mark.group("usual ports"), pytest.mark.tier("usual-ports")]
+        marks = [pytest.mark.xdist_group("usual ports"), pytest.mark.tier("usual-ports")]
     return pytest.param(path, id=name, marks=marks)
 
 

@@ -58,6 +58,8 @@ CODES: Mapping[str, str] = {
     "target.tls": "the TLS connection failed: a certificate, or only one side uses TLS",
     "target.silent": "the address accepts connections but does not answer as Redis",
     "target.sentinel": "the address is that of a Sentinel, which has no data",
+    "target.cluster": "the target is a Redis Cluster, which this command cannot cover",
+    "target.replica": "the target is a replica, and this command needs the master",
     "target.refused": "the server refused the connection because of its database or an ACL",
     "target.lost": "the connection broke before a reply arrived",
     "target.no_aof": "the target has no append-only file",
@@ -75,6 +77,7 @@ CODES: Mapping[str, str] = {
     "archive.not_ours": "the archive is, or may be, that of another server",
     "archive.behind": "the archive does not get what the server writes",
     "archive.other_writer": "another server or archiver writes to the same place",
+    "format.newer": "a newer Sturdis wrote the file or record; nothing was changed",
     "access.denied": "the server refused the user name or password",
     "access.unreadable": "the password file cannot be read",
     "access.no_password": "a user that the deployment needs has an empty password",
@@ -238,6 +241,12 @@ class MigrateError(SturdisError):
     exit_status = 20
 
 
+class FormatError(SturdisError):
+    """Stored data in a format that a newer Sturdis wrote."""
+
+    exit_status = 21
+
+
 FAMILIES: Mapping[str, type[SturdisError]] = {
     "usage": UsageError,
     "spec": SpecError,
@@ -253,6 +262,7 @@ FAMILIES: Mapping[str, type[SturdisError]] = {
     "command": CommandError,
     "cluster": ClusterError,
     "migrate": MigrateError,
+    "format": FormatError,
 }
 """The exceptions by the first part of their codes."""
 

@@ -20,7 +20,7 @@ from tests.integration import buckets
 from tests.integration.buckets import BUCKET, S3Server
 from tests.integration.servers import wait_until
 
-pytestmark = [pytest.mark.tier("s3"), pytest.mark.group("archive")]
+pytestmark = [pytest.mark.tier("s3"), pytest.mark.xdist_group("archive")]
 
 SPEC = f"""\
 archive: {{store: "s3://{BUCKET}/%s", secret: bucket}}

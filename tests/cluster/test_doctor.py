@@ -13,7 +13,7 @@ from tests.cluster.diagnosed import Diagnosed, doctor, redis, restarted, scale, 
 from tests.cluster.machine.places import LIMITED
 from tests.integration.running import error_code, sturdis
 
-pytestmark = pytest.mark.group("doctor")
+pytestmark = pytest.mark.xdist_group("doctor")
 
 FILL = "for i = 1, ARGV[1] do redis.call('set', i, string.rep('x', ARGV[2])) end"
 

@@ -7,7 +7,7 @@ from tests.cluster.clusters import Cluster
 from tests.cluster.conftest import on_nodes_to_crash
 from tests.cluster.machine.images import REDIS
 
-pytestmark = pytest.mark.group("crashes")
+pytestmark = pytest.mark.xdist_group("crashes")
 
 OUT_OF_SERVICE = "node.kubernetes.io/out-of-service=nodeshutdown:NoExecute"
 GONE = "--timeout=60s"

@@ -32,7 +32,7 @@ from tests.integration.servers import wait_until
 from tests.integration.tls_servers import Authority
 
 # One after the other: several of these loads at once stretch a hand-over until adds time out.
-pytestmark = pytest.mark.group("migrate")
+pytestmark = pytest.mark.xdist_group("migrate")
 
 
 @dataclass(frozen=True)

@@ -13,7 +13,7 @@ from tests.cluster.machine import images, monitoring, processes
 from tests.cluster.prometheus import Prometheus
 from tests.integration import promtool
 
-pytestmark = [pytest.mark.tier("monitoring"), pytest.mark.group("monitoring")]
+pytestmark = [pytest.mark.tier("monitoring"), pytest.mark.xdist_group("monitoring")]
 
 QUEUE = "mails"
 INTERVAL = "2m"

@@ -22,7 +22,7 @@ OUT_OF_SERVICE = "node.kubernetes.io/out-of-service"
 UNKNOWN = "--for=condition=Ready=Unknown"
 WRITES = 200
 
-pytestmark = [pytest.mark.usefixtures("machine"), pytest.mark.group("crashes")]
+pytestmark = [pytest.mark.usefixtures("machine"), pytest.mark.xdist_group("crashes")]
 
 
 @pytest.fixture(scope="module")

@@ -21,7 +21,7 @@ from sturdis.replies import text
 from tests.cluster import pods
 from tests.cluster.clusters import Cluster
 
-pytestmark = pytest.mark.group("port forward")
+pytestmark = pytest.mark.xdist_group("port forward")
 
 IMAGE = "redis:8.0.2"
 SECONDS = 60.0

@@ -27,7 +27,7 @@ from tests.cluster.machine import images
 from tests.integration.running import sturdis
 from tests.integration.servers import wait_until
 
-pytestmark = pytest.mark.group("queues")
+pytestmark = pytest.mark.xdist_group("queues")
 
 PAGE = f"monitoring: {{board: {{image: '{images.BOARD}', passwordSecret: {deployments.SECRET}}}}}\n"
 DAY_MS = 86_400_000

@@ -17,7 +17,7 @@ from tests.cluster.deployments import POD, Deployed
 from tests.cluster.machine.places import HOOKS
 from tests.integration.running import sturdis
 
-pytestmark = pytest.mark.group("rights")
+pytestmark = pytest.mark.xdist_group("rights")
 
 ROLES = tiers.ROOT / "examples/rights"
 ACCOUNT = "limited"

@@ -11,7 +11,7 @@ from sturdis.render import objects, yamltext
 from sturdis.spec import file
 from tests.cluster.clusters import Cluster
 
-pytestmark = pytest.mark.group("namespace redis")
+pytestmark = pytest.mark.xdist_group("namespace redis")
 
 SPEC = "{engine: {image: 'redis:8.0.2'}, memory: {limit: 128Mi}, storage: {size: 1Gi}}"
 WITH_PASSWORD = SPEC.replace("{engine", "{access: {passwordSecret: redis-auth}, engine", 1)

@@ -13,7 +13,7 @@ from tests.cluster.clusters import Cluster
 from tests.cluster.deployments import IMAGE, POD, Deployed
 from tests.integration.running import error_code, sturdis
 
-pytestmark = pytest.mark.group("verify")
+pytestmark = pytest.mark.xdist_group("verify")
 
 OPEN = {"access": "warn"}
 

@@ -17,7 +17,7 @@ from tests.cluster.clusters import Cluster
 from tests.cluster.deployments import POD, SECRET, Deployed
 from tests.integration.running import error_code, sturdis
 
-pytestmark = pytest.mark.group("verify explains")
+pytestmark = pytest.mark.xdist_group("verify explains")
 
 
 @pytest.fixture(scope="module")

@@ -10,7 +10,7 @@ from tests.cluster.clusters import Cluster
 from tests.cluster.deployments import POD, Deployed
 from tests.integration.running import error_code
 
-pytestmark = pytest.mark.group("verify restart")
+pytestmark = pytest.mark.xdist_group("verify restart")
 
 CHECK = "persistence.restart"
 

@@ -11,7 +11,7 @@ from tests.cluster.machine.places import LIMITED
 from tests.integration.running import error_code
 
 # The user of few rights is our cluster's
-pytestmark = [pytest.mark.usefixtures("machine"), pytest.mark.group("verify rights")]
+pytestmark = [pytest.mark.usefixtures("machine"), pytest.mark.xdist_group("verify rights")]
 
 LOOKING = {
     "pods": ["get"],

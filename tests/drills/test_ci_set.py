@@ -129,7 +129,7 @@ def test_each_server_has_ten_drills_or_more_and_each_drill_a_server():
     [
         pytest.param(
             drill, row, id=f"{drill}-{row}",
-            marks=[pytest.mark.tier(row.tier), pytest.mark.group(f"{drill} {row}")],
+            marks=[pytest.mark.tier(row.tier), pytest.mark.xdist_group(f"{drill} {row}")],
         )
         for drill in DRILLS
         for row in rows(drill)

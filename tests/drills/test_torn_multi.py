@@ -31,7 +31,7 @@ pytestmark = [
         [
             pytest.param(
                 *row.values, id=row.id,
-                marks=[*row.marks, pytest.mark.group(f"torn {row.id}")],
+                marks=[*row.marks, pytest.mark.xdist_group(f"torn {row.id}")],
             )
             for row in SERVERS
         ],

@@ -41,7 +41,7 @@ def cases_of(row):
     [
         pytest.param(
             row, id=str(row),
-            marks=[pytest.mark.tier(row.tier), pytest.mark.group(f"corpus {row}")],
+            marks=[pytest.mark.tier(row.tier), pytest.mark.xdist_group(f"corpus {row}")],
         )
         for row in matrix.ROWS
     ],

@@ -12,7 +12,7 @@ from tests.cluster.drills.scenes import drill, left, passes, where
 from tests.cluster.machine.places import HOOKS, LIMITED
 from tests.integration.running import error_code, sturdis
 
-pytestmark = pytest.mark.group("drills")
+pytestmark = pytest.mark.xdist_group("drills")
 
 
 @pytest.fixture(scope="module")

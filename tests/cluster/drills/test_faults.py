@@ -26,7 +26,7 @@ from tests.cluster.drills.scenes import (
 )
 from tests.integration.servers import wait_until
 
-pytestmark = pytest.mark.group("faults")
+pytestmark = pytest.mark.xdist_group("faults")
 
 FILLING = 100_000
 """Bytes of a job that fills the memory: the limit is met in seconds."""

@@ -12,7 +12,7 @@ from tests.cluster.drills.faulty import NAME, Faulty, faulty, marked_node
 from tests.cluster.drills.scenes import drill, left, passes, typed
 from tests.integration.running import STURDIS, error_code, sturdis
 
-pytestmark = pytest.mark.group("crashes")
+pytestmark = pytest.mark.xdist_group("crashes")
 
 OUT_OF_SERVICE = "node.kubernetes.io/out-of-service"
 

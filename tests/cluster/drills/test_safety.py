@@ -18,7 +18,7 @@ from tests.cluster.drills.scenes import SCENARIO, Act, act, drill, left, typed, 
 from tests.integration.running import STURDIS, sturdis
 from tests.integration.servers import wait_until
 
-pytestmark = pytest.mark.group("safety")
+pytestmark = pytest.mark.xdist_group("safety")
 
 UNLOADED = msgspec.structs.replace(SCENARIO, load=None, under_load=(0.0, 0.0), observe=0.0)
 CUT = {"partition": ["touch", "cut-{pod-uid}"], "partition-end": ["touch", "joined-{pod-uid}"]}

@@ -1,0 +1,51 @@
+"""Format versions of what Sturdis stores; docs/upgrading.md.
+
+Each stored JSON object has the field `format`. Without it, the version is the first. Readers check
+the version before they decode anything else, so that a newer format is never taken for damage.
+"""
+
+import msgspec
+
+from sturdis.errors import FormatError
+
+FIRST = 1
+"""The version of everything that was stored without one."""
+
+
+class _Versioned(msgspec.Struct):
+    format: int = FIRST
+
+
+def version_of(content: bytes | str) -> int:
+    """Return the format version of a JSON object.
+
+    Anything unreadable counts as the first version, whose decoder then reports the damage.
+    """
+    try:
+        return msgspec.json.decode(content, type=_Versioned).format
+    except (msgspec.DecodeError, UnicodeError):
+        return FIRST
+
+
+def require_known(name: str, version: int, newest: int = FIRST) -> None:
+    """Refuse a version above `newest`; `name` is the path or description of what was read.
+
+    Raises:
+        FormatError: `format.newer`.
+    """
+    if version > newest:
+        raise FormatError(
+            "format.newer",
+            f"{name} was written by a newer Sturdis",
+            why=f"its format version is {version}, and this release reads up to {newest}",
+            do="upgrade Sturdis, and run the command again",
+        )
+
+
+def require_readable(name: str, content: bytes | str, newest: int = FIRST) -> None:
+    """Refuse a JSON object whose format version is above `newest`.
+
+    Raises:
+        FormatError: `format.newer`.
+    """
+    require_known(name, version_of(content), newest)
