@@ -8,7 +8,7 @@ import os
 import shutil
 import socket
 import subprocess
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import cache
 from pathlib import Path
 
@@ -187,7 +187,7 @@ def _usual_ports() -> str:
 
 
 TIERS: dict[str, tuple[str, Callable[[], str]]] = {
-    **{row.tier: (f"{row.name} of the test matrix", row.missing) for row in matrix.ROWS},
+    **{row.tier: (f"{row.name} of the test matrix", row.missing) for row in matrix.ALL_ROWS},
     "exporter": (f"redis_exporter {matrix.EXPORTER_RELEASE}", _exporter),
     "promtool": ("Prometheus' promtool, for the alerts", _promtool),
     "node": ("Node with BullMQ and ioredis", _node),
@@ -223,6 +223,9 @@ REQUIRED = os.environ.get("STURDIS_REQUIRE_TIERS") == "1"
 LEFT_OUT = "left out"
 """The property of a test's report that names a missing part which kept it, or an example, back."""
 
+NEEDED = "needed"
+"""The property of a test's report that names a part which the test needed and had."""
+
 
 class TierRequiredError(Exception):
     """A part is missing where all are required."""
@@ -238,6 +241,8 @@ def left_out(name: str, test: pytest.Item) -> str:
         test.user_properties.append((LEFT_OUT, name))
         if REQUIRED:
             raise TierRequiredError(f"the tier {name} is required here: {reason}")
+    else:
+        test.user_properties.append((NEEDED, name))
     return reason
 
 
@@ -245,3 +250,20 @@ def left_out(name: str, test: pytest.Item) -> str:
 def missing(name: str) -> str:
     """Say why the part `name` is missing; empty when it is there."""
     return TIERS[name][1]()
+
+
+def servers_that_ran(reports: Iterable[pytest.TestReport]) -> str:
+    """Return the summary line that names each release with a passed test marked with its tier."""
+    marked = [
+        value
+        for report in reports
+        if report.when == "call" and report.passed
+        for name, value in report.user_properties
+        if name == NEEDED
+    ]
+    ran = [
+        f"{row.exact_name()} ({count})"
+        for row in matrix.ALL_ROWS
+        if (count := marked.count(row.tier))
+    ]
+    return f"servers that ran (tests): {', '.join(ran)}" if ran else ""

@@ -20,8 +20,11 @@ SERVER = re.compile(f"({'|'.join(PAIRS)})(?:-busybox|-dash)?")
 
 
 def waiting(turn: int, names: Iterable[str]) -> Sequence[str]:
-    """Return the tests that wait for the other turn; each of their cases runs on another server."""
-    turns = {name: _turn_of(name) for name in names}
+    """Return the tests that wait for the other turn; each of their cases runs on another server.
+
+    The extra releases of the matrix take no turns: they run only where the release matters.
+    """
+    turns = {name: _turn_of(name) for name in names if SERVER.search(name)}
     running = {_case(name) for name in turns if turns[name] == turn}
     return [name for name in turns if turns[name] != turn and _case(name) in running]
 
