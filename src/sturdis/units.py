@@ -141,3 +141,106 @@ def lasting(seconds: float) -> str:
     if seconds < 2 * hour:
         return f"{seconds / minute:.0f} min"
     return f"{seconds / hour:.1f} h" if seconds < 2 * day else f"{seconds / day:.0f} days"
+
+
+_UNIT_NAMES = {
+    "0.000000001": "ns",
+    "0.000001": "us \u00b5s \u03bcs",
+    "0.001": "ms msec msecs millisecond milliseconds",
+    "1": "s sec secs second seconds",
+    "60": "m min mins minute minutes",
+    "3600": "h hr hrs hour hours",
+    "86400": "d day days",
+    "604800": "w wk wks week weeks",
+}
+_UNIT_SECONDS = {
+    name: Decimal(seconds) for seconds, names in _UNIT_NAMES.items() for name in names.split()
+}
+_CALENDAR_UNITS = ("mo", "mon", "month", "months", "y", "yr", "yrs", "year", "years")
+
+_NUMBER = r"(?:[1-9][0-9]{0,2}(?:,[0-9]{3})+|[0-9]+)(?:\.[0-9]*)?|\.[0-9]+"
+_TERM = re.compile(rf"(?P<number>{_NUMBER})\s*(?P<unit>[^\W\d_]+)(?:\s*,\s+|\s+and\s+|\s*)")
+_CLOCK = re.compile(r"(?:([0-9]+) days?, )?([0-9]+):([0-5][0-9]):([0-5][0-9](?:\.[0-9]+)?)")
+"""A duration as `datetime.timedelta` prints it."""
+_ISO_8601 = re.compile(r"P((?:[0-9.]+[WD])*)(?:T((?:[0-9.]+[HMS])+))?")
+
+LONGEST_DURATION = 1000 * 365 * 86_400
+"""In seconds. A time that far from now is still a date, and fits a timeout of the system."""
+
+
+def parse_duration(text: str, *, bare_unit: float | None = None) -> float:
+    """Return the seconds in a duration: 500ms, 1h30m, 1.5h, 90 min, 2 days, 1w, 1:30:00, PT90M.
+
+    Args:
+        text: The duration. Zero needs no unit.
+        bare_unit: The seconds that a number without a unit counts; None: it is refused.
+
+    Raises:
+        ValueError: It is not a duration, or is ambiguous. The message names the cause.
+    """
+    try:
+        seconds = _duration_seconds(text.strip().removeprefix("+"), bare_unit)
+    except ValueError as error:
+        cause = str(error)
+    else:
+        if seconds <= LONGEST_DURATION:
+            return float(seconds)
+        cause = "it is longer than 1000 years"
+    raise ValueError(f"cannot read {shortened(text)!r} as a duration: {cause}")
+
+
+def _duration_seconds(text: str, bare_unit: float | None) -> Decimal:
+    if not text:
+        raise ValueError("it is empty")
+    if len(text) > LONGEST:
+        raise ValueError(f"it is longer than {LONGEST} characters")
+    if text.startswith("-"):
+        raise ValueError("it is negative")
+    if re.fullmatch(rf"(?:{_NUMBER})(?:[eE][+-]?[0-9]{{1,2}})?", text):
+        number = Decimal(text.replace(",", ""))
+        if number and bare_unit is None:
+            raise ValueError(f"it has no unit; write {text}s, {text}m, {text}h or {text}d")
+        return number * Decimal(str(bare_unit or 0))
+    if clock := _CLOCK.fullmatch(text):
+        days, hours, minutes, seconds = map(Decimal, clock.groups("0"))
+        return ((days * 24 + hours) * 60 + minutes) * 60 + seconds
+    if clock := re.fullmatch(r"([0-9]+):([0-9]{2})", text):
+        first, second = clock.groups()
+        raise ValueError(f"it may be {first}h{second}m or {first}m{second}s; write one of these")
+    if (iso := _ISO_8601.fullmatch(text)) and any(iso.groups()):
+        text = "".join(iso.groups("")).lower()
+    return _sum_terms(text)
+
+
+def _sum_terms(text: str) -> Decimal:
+    total, position = Decimal(0), 0
+    used: set[Decimal] = set()
+    while position < len(text):
+        term = _TERM.match(text, position)
+        if term is None:
+            raise ValueError(_why_no_term(text[position:]))
+        unit = _unit_seconds(term["unit"])
+        if unit in used:
+            raise ValueError(f"it has the unit {term['unit']} twice")
+        used.add(unit)
+        total += Decimal(term["number"].replace(",", "")) * unit
+        position = term.end()
+    return total
+
+
+def _why_no_term(rest: str) -> str:
+    if re.fullmatch(_NUMBER, rest):
+        return f"the {rest} at its end has no unit"
+    if re.match(r"[0-9]+,[0-9]", rest):
+        return "decimals follow a point, as in 1.5h"
+    return "expected numbers with units, such as 90s, 1h30m or 2 days"
+
+
+def _unit_seconds(name: str) -> Decimal:
+    if name == "M":
+        raise ValueError("M may mean minutes or months; write m for minutes, or days as in 30d")
+    if name.lower() in _CALENDAR_UNITS:
+        raise ValueError("months and years differ in length; write days, as in 30d or 365d")
+    if name.lower() not in _UNIT_SECONDS:
+        raise ValueError(f"{name!r} is not a unit; use ms, s, m, h, d or w")
+    return _UNIT_SECONDS[name.lower()]

@@ -1,7 +1,8 @@
 import re
+from datetime import timedelta
 
 import pytest
-from hypothesis import given
+from hypothesis import given, seed
 from hypothesis import strategies as st
 
 from sturdis import units
@@ -137,3 +138,69 @@ def test_the_human_form_takes_the_largest_unit_that_fits(count, shown):
 )
 def test_how_long_something_lasts_is_told_as_people_do(seconds, told):
     assert units.lasting(seconds) == told
+
+
+@pytest.mark.parametrize(
+    ("text", "seconds"),
+    [
+        ("90s", 90), ("1h30m", 5400), ("1h 30m", 5400), ("1.5h", 5400), ("90min", 5400),
+        ("90 min", 5400), ("2 days", 172_800), ("1w", 604_800), ("500ms", 0.5), (" 2H\r", 7200),
+        ("1 hour and 30 minutes", 5400), ("1 day, 2 hours", 93_600), ("1,500 ms", 1.5), ("0", 0),
+        ("250 \u00b5s", 0.00025), ("1:30:00", 5400), ("PT1H30M", 5400), ("P1DT1S", 86_401),
+        (".5s", 0.5), ("999999999s", 999_999_999),
+    ],
+)  # fmt: skip
+def test_durations_are_read_as_people_type_them(text, seconds):
+    assert units.parse_duration(text) == seconds
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        ("", "empty"), ("90", "no unit"), ("1h30", "30 at its end"), ("-5m", "negative"),
+        ("1M", "minutes or months"), ("1y", "differ in length"), ("1,5h", "point"),
+        ("1:30", "1h30m or 1m30s"), ("5 parsecs", "not a unit"), ("1m1min", "twice"),
+        ("nan", "expected"), ("inf", "expected"), ("P1M", "expected"), ("P", "expected"),
+        ("9999999w", "1000 years"),
+    ],
+)  # fmt: skip
+def test_an_ambiguous_duration_is_refused_with_the_cause(text, cause):
+    with pytest.raises(ValueError, match=cause):
+        units.parse_duration(text)
+
+
+def test_a_bare_number_counts_the_given_unit():
+    assert units.parse_duration("1.5", bare_unit=86_400) == 129_600
+    assert units.parse_duration("1e-3", bare_unit=1) == 0.001
+    assert units.parse_duration("2s", bare_unit=86_400) == 2
+
+
+@seed(1)
+@given(st.floats(0, 1e9))
+def test_every_printed_duration_reads_back(seconds):
+    printed = units.lasting(seconds)
+    assert units.parse_duration(printed) == pytest.approx(seconds, rel=0.25, abs=0.5)
+    assert units.parse_duration(units.lasting(units.parse_duration(printed))) == (
+        units.parse_duration(printed)
+    )
+    for text in (str(timedelta(seconds=seconds)), f"{seconds:.3f} s", f"{seconds * 1e3:,.0f} ms"):
+        assert units.parse_duration(text) == pytest.approx(seconds, abs=0.001)
+
+
+@seed(1)
+@given(st.lists(st.integers(0, 999), min_size=5, max_size=5), st.sampled_from(["", " ", ", "]))
+def test_the_terms_of_a_duration_add_up(counts, separator):
+    names = ("weeks", "days", "hours", "minutes", "seconds")
+    terms = dict(zip(names, counts, strict=True))
+    text = separator.join(f"{count}{name[0]}" for name, count in terms.items())
+    assert units.parse_duration(text) == timedelta(**terms).total_seconds()
+
+
+@seed(1)
+@given(st.text("0123456789.,:+- eEhmsdwPTM\u0663"))
+def test_any_text_is_a_duration_in_range_or_a_value_error(text):
+    try:
+        outcome = 0 <= units.parse_duration(text, bare_unit=1) <= units.LONGEST_DURATION
+    except ValueError as error:
+        outcome = "as a duration: " in str(error)
+    assert outcome
