@@ -1,12 +1,16 @@
 """Addresses of Redis: redis://, rediss:// with TLS, and unix:// with a socket's path."""
 
+import ipaddress
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from urllib.parse import SplitResult, quote, unquote, urlsplit
+from urllib.parse import parse_qsl, quote, unquote, urlsplit
 
 from sturdis.errors import UsageError
+from sturdis.redaction import without_passwords as without_passwords  # noqa: PLC0414  public here
 
 DEFAULT_PORT = 6379
+MAX_PORT = 65_535
 
 LOOPBACK = ("127.0.0.1", "::1", "localhost")
 """Names of this machine."""
@@ -32,7 +36,9 @@ SENTINELS_VARIABLE = "REDIS_SENTINELS"
 MASTER_NAME_VARIABLE = "REDIS_MASTER_NAME"
 """Variable with the name that they know the master by."""
 
-SCHEMES = ("redis", "rediss", "unix")
+_TLS_SCHEMES = ("rediss", "valkeys")
+_SOCKET_SCHEMES = ("unix", "redis+unix", "redis+socket", "valkey+unix")
+SCHEMES = ("redis", "valkey", *_TLS_SCHEMES, *_SOCKET_SCHEMES)
 
 
 @dataclass(frozen=True)
@@ -62,7 +68,7 @@ class Address:
     host: str
     port: int = DEFAULT_PORT
     db: int = 0
-    username: str | None = None
+    username: str | None = field(default=None, repr=False)
     password: str | None = field(default=None, repr=False)
     """Bytes that are not UTF-8 are kept as surrogate escapes."""
     password_offered: bool = False
@@ -73,6 +79,14 @@ class Address:
     """None: without TLS."""
     is_of_db: bool = field(default=False, compare=False)
     """Whether it names a database, be it 0, and so speaks of that one alone."""
+    lone_user: bool = field(default=False, compare=False)
+    """Whether `username` stood before the @ without a password.
+
+    ioredis reads such a word as the user, redis-cli as the password. While this is set, the word
+    is a secret, and the text of the address omits it.
+    """
+    family: int | None = field(default=None, compare=False)
+    """ioredis' option of that name: 4, 6, or 0 for both. Sturdis itself always tries both."""
 
     def reaches(self, host: str, port: int) -> bool:
         """Return whether this is the address of `host`:`port`, by any name of this machine."""
@@ -85,12 +99,24 @@ class Address:
 
     def without_login(self) -> "Address":
         """Return the address without credentials and database."""
+        anonymous = replace(self, username=None, password=None, lone_user=False)
+        return replace(anonymous, db=0, is_of_db=False, password_offered=False)
+
+    def with_lone_word_as_user(self) -> "Address":
+        """Return the address with its lone word confirmed as the user, which may be printed."""
+        return replace(self, lone_user=False)
+
+    def with_lone_word_as_password(self) -> "Address":
+        """Return the address with its lone word, if any, as the default user's password."""
+        if not self.lone_user:
+            return self
         return replace(
-            self, db=0, is_of_db=False, username=None, password=None, password_offered=False
+            self, username=None, password=self.username, password_offered=False, lone_user=False
         )
 
     def __str__(self) -> str:
-        user = f"{quote(self.username, safe='')}@" if self.username else ""
+        name = None if self.lone_user else self.username
+        user = f"{quote(name, safe='', errors='surrogateescape')}@" if name else ""
         if self.path:
             db = f"?db={self.db}" if self.db else ""
             return f"unix://{user}{quote(self.path, errors='surrogateescape')}{db}"
@@ -112,70 +138,269 @@ class Sentinels:
         return ",".join(f"{at.host}:{at.port}" for at in self.addresses)
 
 
-_HOST_AND_PORT = re.compile(r"[A-Za-z0-9.-]+:\d{1,5}(/\d+)?")
+class _InvalidError(Exception):
+    """Why a text is not an address. It quotes nothing of the text, which may hold a password."""
 
 
-def parse(text: str) -> Address:
-    """Parse an address.
+_ANY_SCHEME = "|".join(map(re.escape, sorted(SCHEMES, key=len, reverse=True)))
+_SCHEME = re.compile(rf"(?:({_ANY_SCHEME}|tcp)://|(unix):(?=/))", re.IGNORECASE)
+_BROKEN_SCHEME = re.compile(rf"(?:{_ANY_SCHEME})\s*[:;]*\s*[/\\]", re.IGNORECASE)
+_QUOTES = {'"': '"', "'": "'", "`": "`", "\u201c": "\u201d", "\u2018": "\u2019"}
+_QUERY = re.compile(r"\?(?=[^@]*$|(?:[^@?]*&)?(?:\w*[pP]assword|username|\w+Name|path)=)")
+"""The start of the options. Another ? before an @ is part of a password."""
+_HOST_AND_PORT = re.compile(r"(?:\[(?P<ipv6>[^\]]*)\]|(?P<name>[^:]*))(?::(?P<port>[^:]*))?")
+_FILE_NAME = re.compile(r"[^@:]*\.(?:ya?ml|json|conf|env|rdb|aof)|\.\.?(?:/.*)?|~.*")
+
+
+def parse(text: str, *, origin: str = "") -> Address:
+    """Parse an address in any form that ioredis or redis-cli accepts.
+
+    Args:
+        text: The address, possibly with the quotes and white space of a .env file.
+        origin: Where the text came from, for errors: "REDIS_URL", "--target".
 
     Raises:
         UsageError: `usage.address`. The message omits the text, which may contain a password.
     """
-    if not text:
-        raise _refusal("it is empty; perhaps a variable is not set")
-    if "://" not in text:
-        meant = f"redis://{text}" if _HOST_AND_PORT.fullmatch(text) else ""
-        raise _refusal("it does not start with redis://, rediss:// or unix://", meant)
     try:
-        parts = urlsplit(text)
-        if parts.scheme not in SCHEMES:
-            raise _refusal(f"{parts.scheme}:// is not redis://, rediss:// or unix://")
-        place = _of_socket(parts) if parts.scheme == "unix" else _of_network(parts)
-        username = unquote(parts.username or "", errors="strict")
-        username.encode()
-        password = unquote(parts.password or "", errors="surrogateescape")
-    except ValueError as error:
-        raise _refusal("its user, host, port or database is invalid") from error
-    if parts.fragment:
-        raise _refusal("nothing may follow the database; write # as %23")
-    return replace(place, username=username or None, password=password or None)
+        return _parse(_clean(text))
+    except _InvalidError as error:
+        raise _refusal(str(error), origin) from None
 
 
-def _of_network(parts: SplitResult) -> Address:
-    port = DEFAULT_PORT if parts.port is None else parts.port
-    db = _database(parts.path.strip("/"))
-    (parts.hostname or "").encode("idna")  # raises UnicodeError, as connecting would
-    if not parts.hostname or port == 0:
-        raise _refusal("it needs a host, and a port above 0")
-    if parts.query:
-        raise _refusal("nothing may follow the database; write ? as %3F")
-    tls = NO_FILES if parts.scheme == "rediss" else None
-    return Address(parts.hostname, port, db, is_of_db=parts.path.strip("/") != "", tls=tls)
+def has_scheme(word: str) -> bool:
+    """Return whether a word begins with a Redis scheme, and so is meant as an address."""
+    found = _SCHEME.match(_clean(word).lstrip("".join(_QUOTES)))
+    return found is not None and found[0].lower() != "tcp://"
 
 
-def _of_socket(parts: SplitResult) -> Address:
-    path = unquote(parts.path, errors="surrogateescape")
-    if parts.netloc.rpartition("@")[2] or len(path) <= 1 or "\0" in path:
-        raise _refusal("it needs the full path of the socket: unix:///PATH, or unix://USER@/PATH")
-    name, equals, db = parts.query.partition("=")
-    if parts.query and (name != "db" or not equals):
-        raise _refusal("only ?db=DB may follow the path; write ? as %3F")
-    return Address("", db=_database(db), is_of_db=db != "", path=path)
+def from_host_and_port(host: str | None, port: str | None) -> str:
+    """Return the address that REDIS_HOST and REDIS_PORT name; either may be unset.
+
+    Kubernetes sets REDIS_PORT to tcp://IP:PORT in every pod of a namespace that has a Service
+    named redis. Its IP counts only without REDIS_HOST. A REDIS_HOST with a port keeps that.
+
+    Raises:
+        UsageError: `usage.address`.
+    """
+    host, port = _clean(host or ""), _clean(port or "")
+    if "://" in port:
+        service = parse(port, origin="REDIS_PORT")
+        host, port = host or service.host, str(service.port)
+    try:
+        number = _port(port)
+    except _InvalidError as error:
+        raise _refusal(str(error), "REDIS_PORT") from None
+    host = f"[{host}]" if _is_ipv6(host) else host or "localhost"
+    if not (_SCHEME.match(host) or host.startswith("/")):
+        host = f"redis://{host}"
+    if not parse(host, origin="REDIS_HOST").path:
+        prefix, login, place, query = _split_url(host)
+        endpoint, slash, db = place.partition("/")
+        if not re.search(r":[0-9]+$", endpoint):
+            return f"{prefix}{login}{endpoint.removesuffix(':')}:{number}{slash}{db}{query}"
+    return host
 
 
-def _database(text: str) -> int:
-    if text and not (text.isascii() and text.isdigit()):
-        raise ValueError(text)
-    return int(text or "0")
+def _clean(text: str) -> str:
+    """Return a value without what a .env file leaves around it: spaces, quotes, a comment."""
+    text = re.sub(r"\s+#[^@]*$", "", text.lstrip("\ufeff")).strip()
+    while len(text) > 1 and _QUOTES.get(text[0]) == text[-1]:
+        text = text[1:-1].strip()
+    return text
 
 
-_WITH_PASSWORD = re.compile(r"\b(rediss?:/{1,2}|unix:/{1,2})([^\s:@/]*):\S*@")
-"""The beginning of an address with a password, also as a path has it."""
+def _parse(text: str) -> Address:
+    if not text:
+        raise _InvalidError("it is empty; perhaps a variable is not set")
+    found = _SCHEME.match(text)
+    if found is None:
+        return _parse(_add_scheme(text))
+    scheme, rest = (found[1] or found[2]).lower(), text[found.end() :]
+    if _SCHEME.match(rest):
+        raise _InvalidError("it has two schemes")
+    if scheme in _SOCKET_SCHEMES:
+        return _parse_socket(rest)
+    _, login, place, query = _split_url(text)
+    options = _options(query)
+    endpoint, _, db = place.partition("/")
+    if "#" in place:
+        raise _InvalidError("it has a # after the host")
+    if options.get("path"):
+        address = Address("", path=_socket_path(options["path"]))
+    else:
+        _check_order(login, endpoint)
+        host, port = _endpoint(endpoint, options)
+        family = {"0": 0, "4": 4, "6": 6}.get(options.get("family", ""))
+        address = Address(host, port, tls=_tls(scheme, options), family=family)
+    return _with_login(address.with_db(_database(db.strip("/"), options)), login, options)
 
 
-def without_passwords(text: str) -> str:
-    """Return a text that may repeat what was typed, without the passwords in its addresses."""
-    return _WITH_PASSWORD.sub(r"\1\2:…@", text)
+def _add_scheme(text: str) -> str:
+    """Return the URL that a text without a scheme stands for."""
+    if text[0] in _QUOTES:
+        raise _InvalidError("it begins with a quote that is not closed")
+    if re.match(r"(?:export\s+)?\w+=.*://", text):
+        raise _InvalidError("it begins with NAME=; give only the value")
+    if re.match(r"(?:redis|valkey)-cli\s|-", text):
+        raise _InvalidError("it is a command line; give only the address")
+    if _BROKEN_SCHEME.match(text) or re.match(r"[^@]*://|[^@:]+//", text):
+        raise _InvalidError(
+            "its scheme is not redis://, rediss://, valkey://, valkeys:// or unix://"
+        )
+    if text.startswith("//"):
+        return f"redis:{text}"
+    if text.startswith("/") or re.fullmatch(r"[^@:]*\.sock", text):
+        path, mark, query = text.partition("?")
+        return f"unix://{quote(path, errors='surrogateescape')}{mark}{query}"
+    if _FILE_NAME.fullmatch(text):
+        raise _InvalidError("it looks like the name of a file")
+    return f"redis://:{text}" if text.isascii() and text.isdigit() else f"redis://{text}"
+
+
+def _split_url(url: str) -> tuple[str, str, str, str]:
+    """Split a URL into `scheme://`, `login@`, `host:port/db` and `?options`.
+
+    The login ends at the last @, so that a password need not escape @, /, ? or #.
+    """
+    scheme, separator, rest = url.partition("://")
+    query = _QUERY.search(rest)
+    end = query.start() if query else len(rest)
+    login, at, place = rest[:end].rpartition("@")
+    return scheme + separator, login + at, place, rest[end:]
+
+
+def _parse_socket(rest: str) -> Address:
+    login = ""
+    if not rest.startswith("/") and "@/" in rest:
+        end = rest.rindex("@/") + 1
+        login, rest = rest[:end], rest[end:]
+    path, _, query = rest.partition("?")
+    if "#" in path:
+        raise _InvalidError("it has a # in the path; write it as %23")
+    options = _options(query)
+    address = Address("", path=_socket_path(unquote(path, errors="surrogateescape")))
+    return _with_login(address.with_db(_database("", options)), login, options)
+
+
+def _socket_path(path: str) -> str:
+    if not path.startswith("/") or path == "/" or "\0" in path:
+        raise _InvalidError("it needs the full path of the socket: unix:///PATH")
+    return path
+
+
+def _options(query: str) -> Mapping[str, str]:
+    """Return the options of a URL. Like ioredis, callers ignore those that they do not know."""
+    if "#" in query.removesuffix("#"):
+        raise _InvalidError("it has a # in its options; write it as %23")
+    query = query.removeprefix("?").removesuffix("#")
+    options: dict[str, str] = {}
+    for name, value in parse_qsl(query, keep_blank_values=True, errors="surrogateescape"):
+        if options.setdefault(name, value) != value:
+            raise _InvalidError("it has an option twice, with different values")
+        if name != "db" and name.lower() in ("db", "database"):
+            raise _InvalidError("ioredis ignores this spelling of the database; write ?db=NUMBER")
+        if name == "db" and not value:
+            raise _InvalidError("?db= needs a number")
+        if name == "sentinels":
+            raise _InvalidError("?sentinels= is not supported; give the address of one sentinel")
+    return options
+
+
+def _check_order(login: str, endpoint: str) -> None:
+    """Refuse HOST:PORT@PASSWORD, whose password would be printed as the name of the host."""
+    looks_like_server = re.fullmatch(r"(?:localhost|[0-9.]{7,}):[0-9]+@|[^:]+:2?63(79|80)@", login)
+    if looks_like_server and not re.search(r":[0-9]+$", endpoint):
+        raise _InvalidError("the host and port stand before the @; they belong after it")
+
+
+def _endpoint(text: str, options: Mapping[str, str]) -> tuple[str, int]:
+    if re.search(r"[$<{]", text):
+        raise _InvalidError(
+            "its host or port is a placeholder, or a variable that was not expanded"
+        )
+    if "," in text:
+        raise _InvalidError("it has a comma after the host; give one server, and options after a ?")
+    if _is_ipv6(text) and not re.search(r":[0-9]{4}$", text):
+        text = f"[{text}]"
+    found = _HOST_AND_PORT.fullmatch(text)
+    if found is None:
+        raise _InvalidError(
+            "it has several colons after the host; an IPv6 host needs brackets, as in [::1]:6379, "
+            "and a password needs an @ after it"
+        )
+    port = found["port"] or options.get("port", "")
+    if found["ipv6"] is not None:
+        host = found["ipv6"].replace("%25", "%")
+        if not _is_ipv6(host):
+            raise _InvalidError("the host in brackets is not an IPv6 address")
+        number, percent, zone = host.partition("%")
+        return number.lower() + percent + zone, _port(port)
+    host = found["name"] or options.get("host") or ("localhost" if port else "")
+    return _host_name(host), _port(port)
+
+
+def _host_name(host: str) -> str:
+    if not host:
+        raise _InvalidError("it has no host; perhaps a variable is not set")
+    try:
+        valid = re.fullmatch(rb"[\w.-]+", host.encode("idna")) is not None
+    except UnicodeError:
+        valid = False
+    if not valid:
+        raise _InvalidError("its host is not a valid name")
+    return host.lower()
+
+
+def _is_ipv6(text: str) -> bool:
+    try:
+        ipaddress.IPv6Address(text)
+    except ValueError:
+        return False
+    return True
+
+
+def _port(text: str) -> int:
+    if not text:
+        return DEFAULT_PORT
+    if not re.fullmatch(r"[0-9]{1,9}", text):
+        raise _InvalidError("its port is not a number; a password needs an @ and the host after it")
+    if not 0 < int(text) <= MAX_PORT:
+        raise _InvalidError(f"its port is not between 1 and {MAX_PORT}")
+    return int(text)
+
+
+def _database(in_path: str, options: Mapping[str, str]) -> int | None:
+    given = [text for text in (in_path, options.get("db")) if text]
+    if not all(re.fullmatch(r"[0-9]{1,10}", text) for text in given):
+        hint = "; a socket is written unix:///PATH" if ".sock" in in_path else ""
+        raise _InvalidError(f"its database is not a number{hint}")
+    numbers = set(map(int, given))
+    if len(numbers) > 1:
+        raise _InvalidError("its path and ?db= name different databases; clients disagree on that")
+    return numbers.pop() if numbers else None
+
+
+def _tls(scheme: str, options: Mapping[str, str]) -> Tls | None:
+    if options.get("tls", "").lower() in ("false", "0", "no") and scheme not in _TLS_SCHEMES:
+        raise _InvalidError(
+            "ioredis turns TLS on for any value of ?tls=; remove it, or use rediss://"
+        )
+    wanted = options.get("tls") or options.get("ssl", "").lower() in ("true", "1", "yes")
+    return NO_FILES if wanted or scheme in _TLS_SCHEMES else None
+
+
+def _with_login(address: Address, login: str, options: Mapping[str, str]) -> Address:
+    word, _, secret = login.removesuffix("@").partition(":")
+    word, secret = (unquote(part, errors="surrogateescape") for part in (word, secret))
+    for name, value in (("username", word), ("password", secret)):
+        if value and options.get(name, value) != value:
+            raise _InvalidError(f"it has one {name} before the @ and another in ?{name}=")
+    username, password = word or options.get("username"), secret or options.get("password")
+    if re.search("[\ud800-\udfff]", username or ""):
+        raise _InvalidError("its user is not valid UTF-8")
+    lone = bool(word) and not password and "username" not in options
+    return replace(address, username=username or None, password=password or None, lone_user=lone)
 
 
 def parse_metrics_url(text: str) -> str:
@@ -200,11 +425,10 @@ def parse_metrics_url(text: str) -> str:
     )
 
 
-def _refusal(why: str, meant: str = "") -> UsageError:
-    general = "use redis://HOST:PORT, or redis://USER@HOST:PORT/DB with REDISCLI_AUTH set"
+def _refusal(why: str, origin: str) -> UsageError:
     return UsageError(
         "usage.address",
-        "the target is not a valid address",
+        f"{origin or 'the target'} is not a valid address",
         why=why,
-        do=f"use {meant}" if meant else general,
+        do="use redis://HOST:PORT, or redis://USER@HOST:PORT/DB with REDISCLI_AUTH set",
     )

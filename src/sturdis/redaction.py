@@ -1,0 +1,100 @@
+"""Removes passwords from messages that may repeat an address, also a mistyped one."""
+
+import re
+
+MASK = "…"
+
+_SCHEME = r"(?:(?:redis|valkey|unix)[a-z+]*[:;]+[/\\]{1,2}|[a-z][a-z+]{1,11}:?//)"
+_NEXT_URL = re.compile(r"\s\W?(?:rediss?|valkeys?|unix|https?|s3)://|\n", re.IGNORECASE)
+_URL_START = re.compile(rf"(?<![a-z0-9])(?:{_SCHEME})", re.IGNORECASE)
+_CLOSING = {"'": "'", '"': '"', "`": "`", "(": ")"}
+_PUNCTUATION = "'\"`).,;:"
+
+_ENDPOINT = re.compile(
+    r"(?:\[[^\]]*\]|[^:@]*)(?::(?:[0-9]{1,5}|PORT))?(?:/[0-9A-Z]*)?(?:[?,]\w+=[^@]*)?"
+    r"|/.*|\[USER@\].*"
+)
+"""The part after the scheme of an address without a login, or of a form in a help text."""
+
+_PASSWORD_OPTION = re.compile(
+    r"([?&,;]\w*(?:password|pass|pwd|auth)=)[^\n]*?(?=$|\n|\s--)", re.IGNORECASE
+)
+_SCHEMELESS_LOGIN = re.compile(
+    r"""(?<![^\s'(=])(?!arn:)([\w./-]*:)(?![/\\]{2})\S*@(?!sha256:)(?=[\w\[])"""
+    r"""|(?<=['(])([\w./-]*:)(?![/\\]{2})[^\n]*@(?!sha256:)(?=[\w\[])"""
+)
+_SCHEMELESS_WORD = re.compile(
+    r"""(?<![^\s'"(=])(?!\S*:[/\\]|\S*…@)[^\s'"(]\S*@(?=[\w.-]+:[0-9]+\b|localhost|\[|[0-9.]{7})"""
+)
+
+
+def without_passwords(text: str, *, keep_users: bool = False) -> str:
+    """Return a text that may repeat what was typed, without the passwords in its addresses.
+
+    Args:
+        text: A message.
+        keep_users: Keep a lone word before an @. It may be a password, so this is only for
+            text that Sturdis made from parsed addresses, such as a suggested command.
+    """
+    text = _PASSWORD_OPTION.sub(rf"\1{MASK}", text)
+    parts, position = [], 0
+    while start := _URL_START.search(text, position):
+        end = _url_end(text, start)
+        before = text[position : start.start()]
+        if "@" in text[start.end() : end] and (outer := re.search(r"[^\s'\"(=]*:\S*$", before)):
+            # USER:PASS//WORD@HOST: what looked like a scheme is within a password
+            head = before[: outer.start()] + outer[0].partition(":")[0]
+            parts += [_mask_schemeless(head), _mask_url(f":{text[start.end() : end]}")]
+        else:
+            url = _mask_url(
+                text[start.end() : end], keep_users=keep_users, is_redis=_is_redis(start[0])
+            )
+            parts += [_mask_schemeless(before), start[0], url]
+        position = end
+    parts.append(_mask_schemeless(text[position:]))
+    return "".join(parts)
+
+
+def _is_redis(scheme: str) -> bool:
+    return re.match(r"red|valk|unix", scheme, re.IGNORECASE) is not None
+
+
+def _url_end(text: str, start: re.Match[str]) -> int:
+    """Return where the URL ends: at white space, unless that may be within its password."""
+    boundary = _NEXT_URL.search(text, start.end())
+    line = text[start.end() : boundary.start() if boundary else len(text)]
+    word = re.split(r"\s", line, maxsplit=1)[0]
+    closing = _CLOSING.get(text[start.start() - 1 : start.start()])
+    bare = word.rstrip(_PUNCTUATION)
+    is_open = closing is not None and closing in line.rpartition("@")[2]
+    has_port = re.search(r"[^:@]:(?:[0-9]{1,5}|PORT)(?:/\w*)?$", bare) is not None
+    is_complete = has_port or ":" not in bare
+    if re.search("@(?!sha256:)", line[len(word) :]) and (
+        is_open or word.startswith((":", "default:")) or not is_complete
+    ):
+        return start.end() + line.rindex("@") + 1
+    return start.end() + len(word)
+
+
+def _mask_url(rest: str, *, keep_users: bool = False, is_redis: bool = True) -> str:
+    """Return the part of a URL after its scheme, with the password masked."""
+    bare = rest.rstrip(_PUNCTUATION)
+    login, at, place = rest.rpartition("@")
+    if not at:
+        if not is_redis or _ENDPOINT.fullmatch(bare):
+            return rest
+        return f"{bare.partition(':')[0]}:{MASK}{rest[len(bare) :]}"
+    user, colon, _ = login.partition(":")
+    if login in ("USER", "[USER") or (not colon and (keep_users or login.startswith("/"))):
+        return rest
+    if re.fullmatch(r"(?:localhost|[0-9.]{7,}):[0-9]+|[^:]+:2?63(?:79|80)", login):
+        return MASK  # HOST:PORT@PASSWORD
+    is_user = colon and login != f"{user}:" and re.fullmatch(r"[\w.-]*", user)
+    return f"{user}:{MASK}@{place}" if is_user else f"{MASK}@{place}"
+
+
+def _mask_schemeless(text: str) -> str:
+    if "@" not in text:
+        return text
+    text = _SCHEMELESS_LOGIN.sub(lambda found: f"{found[1] or found[2]}{MASK}@", text)
+    return _SCHEMELESS_WORD.sub(f"{MASK}@", text)
