@@ -1,6 +1,8 @@
 """Passwords, read from files."""
 
+import codecs
 import os
+import re
 import stat
 import sys
 from dataclasses import dataclass, field
@@ -14,6 +16,11 @@ ASKED = "-"
 MAX_BYTES = 64 << 10
 """Longest password file that is read, in bytes: room for any password, and an end to /dev/zero."""
 
+_WIDE_ENCODINGS = {  # UTF-32 first: its little-endian mark begins with that of UTF-16
+    "UTF-32": (codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE),
+    "UTF-16": (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE),
+}
+
 
 @dataclass(frozen=True)
 class PasswordFile:
@@ -25,7 +32,10 @@ class PasswordFile:
 
 
 def read_password(path: str) -> PasswordFile:
-    """Read the password in the file `path`, without the line's end; `-` reads standard input.
+    """Read the password in the file `path`, or from standard input for `-`.
+
+    A byte order mark, the line ending and blank lines after the password are dropped. Spaces on
+    its line are kept, since a password may have them.
 
     Raises:
         AccessError: `access.unreadable`.
@@ -59,12 +69,27 @@ def _parse(path: str, file: BinaryIO) -> PasswordFile:
     content = file.read(MAX_BYTES + 1)
     if len(content) > MAX_BYTES:
         raise _unusable(path, f"it is longer than {MAX_BYTES >> 10} KiB")
-    password = content.removesuffix(b"\n").removesuffix(b"\r")
+    password = _without_blank_end(_decode(path, content))
     if not password:
         raise _unusable(path, "it is empty")
-    return PasswordFile(
-        password.decode(errors="surrogateescape"), readable_by_all=_readable_by_all(file)
-    )
+    return PasswordFile(password, readable_by_all=_readable_by_all(file))
+
+
+def _decode(path: str, content: bytes) -> str:
+    """Return the text of a file; `echo … > FILE` in Windows PowerShell writes UTF-16."""
+    for encoding, marks in _WIDE_ENCODINGS.items():
+        if content.startswith(marks):
+            try:
+                return content.decode(encoding)
+            except UnicodeDecodeError:
+                why = f"it has the byte order mark of {encoding}, but is not valid {encoding}"
+                raise _unusable(path, why) from None
+    return content.removeprefix(codecs.BOM_UTF8).decode(errors="surrogateescape")
+
+
+def _without_blank_end(text: str) -> str:
+    last = len(text.rstrip(" \t\r\n"))
+    return text[:last] + re.split("[\r\n]", text[last:], maxsplit=1)[0]
 
 
 def _readable_by_all(file: BinaryIO) -> bool:
