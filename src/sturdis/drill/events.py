@@ -7,8 +7,11 @@ All times are whole milliseconds since 1970, by the clock of the machine that wr
 """
 
 from enum import Enum
+from typing import Literal
 
 import msgspec
+
+from sturdis.formats import FIRST
 
 
 class PhaseName(Enum):
@@ -32,7 +35,13 @@ class PhaseName(Enum):
     """All jobs in Redis are read."""
 
 
-class _Event(msgspec.Struct, frozen=True, tag_field="event", forbid_unknown_fields=True):
+class _Line(msgspec.Struct, frozen=True, kw_only=True):
+    """Every line has its format version, so a line of another version is never an event."""
+
+    format: Literal[1] = 1
+
+
+class _Event(_Line, frozen=True, tag_field="event", forbid_unknown_fields=True):
     """Something that happened at a time, in milliseconds since 1970."""
 
     at: int
@@ -227,3 +236,4 @@ class Survey(msgspec.Struct, frozen=True):
 
     at: int
     jobs: tuple[SurveyedJob, ...]
+    format: int = FIRST

@@ -18,10 +18,11 @@ from dataclasses import replace
 from pathlib import Path
 
 from sturdis import address as addresses
+from sturdis import formats
 from sturdis.address import PASSWORD_VARIABLE
 from sturdis.drill import undo as steps
 from sturdis.drill.undo import Step, StepNoted, StepUndone
-from sturdis.errors import DrillError, SturdisError
+from sturdis.errors import DrillError, FormatError, SturdisError
 from sturdis.local import files, signals
 from sturdis.local.process import Adopted
 from sturdis.redis.client import Link
@@ -171,6 +172,7 @@ class Journal(AbstractContextManager["Journal"]):
 
     Raises:
         DrillError: `drill.running`: its run lives. `drill.log_lost`: it cannot be written or read.
+        FormatError: `format.newer`; the file is left as it is.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -195,6 +197,7 @@ class Journal(AbstractContextManager["Journal"]):
         try:
             files.sync_folder(folder)
             content = self.path.read_bytes()
+            _require_known(self.path, content)
             os.truncate(self._file, content.rfind(b"\n") + 1)  # a torn line would spoil the next
         except OSError as error:
             raise _lost(self.path, error) from error
@@ -284,7 +287,8 @@ def left_behind(runs: Path) -> tuple[Path, ...]:
 def _is_left(path: Path) -> bool:
     """Return whether a journal that nobody holds has steps left, or cannot be read.
 
-    Those of another user do not count: steps run commands, and sudo may leave HOME as it was.
+    A newer format may have steps left. Those of another user do not count: steps run commands, and
+    sudo may leave HOME as it was.
     """
     try:
         if path.lstat().st_uid != os.geteuid():
@@ -292,23 +296,46 @@ def _is_left(path: Path) -> bool:
         with path.open("rb") as file:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
             content = file.read()
-            return bool(steps.still_open(content) or steps.damaged(content))
+            is_newer = steps.version(content) > formats.FIRST
+            return is_newer or bool(steps.still_open(content) or steps.damaged(content))
     except (BlockingIOError, FileNotFoundError):
         return False
     except OSError:
         return True
 
 
+def require_readable(folder: Path) -> None:
+    """Refuse the journal in `folder` if its format is newer; other faults show when it is opened.
+
+    Raises:
+        FormatError: `format.newer`.
+    """
+    with contextlib.suppress(OSError):
+        _require_known(folder / NAME, (folder / NAME).read_bytes())
+
+
+def _require_known(path: Path, content: bytes) -> None:
+    try:
+        formats.require_known(f"the undo journal {path}", steps.version(content))
+    except FormatError as error:
+        error.why += "; whether its drill left something behind is unknown"
+        error.do = (
+            "upgrade Sturdis, then: sturdis drill undo\n"
+            f"to run drills with this release after that, move {path.parent} elsewhere"
+        )
+        raise
+
+
 def refuse_failed(failed: Sequence[SturdisError]) -> None:
     """Raise everything that failed as one error, if anything did.
 
     Raises:
-        DrillError: With the code of the first.
+        SturdisError: With the class and code of the first.
     """
     if len(failed) == 1:
         raise failed[0]
     if failed:
-        raise DrillError(
+        raise type(failed[0])(
             failed[0].code,
             f"drills could not undo {len(failed)} changes",
             why="\n".join(f"{error.what}: {error.why}" for error in failed),

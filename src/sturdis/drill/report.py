@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 
 import msgspec
 
-from sturdis import address
+from sturdis import address, formats
 from sturdis.commands import option_words, shell_command
 from sturdis.drill import ledger
 from sturdis.drill import verdict as verdicts
@@ -80,6 +80,7 @@ class StoredRun(msgspec.Struct, frozen=True):
     """Milliseconds; 0: the drill has no load."""
     bullmq: str = ""
     """Release of the Node BullMQ that made load; empty: none did, or it is not known."""
+    format: int = formats.FIRST
 
     @property
     def verdict(self) -> Verdict:

@@ -14,7 +14,7 @@ from sturdis.drill import configurations, scenario_files, verdict
 from sturdis.drill.report import LOCAL, UP, Choices, StoredReason, StoredRun
 from sturdis.drill.scenario import MOST_ROUNDS, NEVER, Scenario
 from sturdis.drill.verdict import Outcome
-from sturdis.errors import SturdisError, UsageError
+from sturdis.errors import FormatError, SturdisError, UsageError
 from sturdis.report import Verdict
 
 if TYPE_CHECKING:
@@ -351,6 +351,7 @@ def undo_drills(notify: "Callable[[Step], None]" = lambda _step: None) -> None:
     Raises:
         DrillError: `drill.running`: a drill is running. `drill.not_undone`, `drill.log_damaged` or
             `drill.log_lost`: something is left, after everything was tried.
+        FormatError: `format.newer`: a journal was left alone; the others were undone.
     """
     from sturdis.drill import journal, store
 
@@ -373,13 +374,19 @@ def report_drill(named: str | None = None) -> "Report":
     Raises:
         DrillError: `drill.no_run`, `drill.log_damaged` or `drill.log_lost`. Damaged is also a
             folder whose logs and survey do not match the stored result.
+        FormatError: `format.newer`.
     """
     from sturdis.drill import report, store
     from sturdis.drill.load import log
 
     folder = store.find(named)
-    run, survey = store.read(folder)
-    events = log.read(folder)
+    try:
+        run, survey = store.read(folder)
+        events = log.read(folder)
+    except FormatError as error:
+        if named is None and (other := store.readable_alternative()):
+            error.do += f"\n{other}"
+        raise
     found = report.report(run, events, survey, str(folder))
     if differences := report.differences(run, events, found.account):
         raise store.damaged(folder, differences)

@@ -14,10 +14,13 @@ from pathlib import Path
 import msgspec
 import platformdirs
 
+from sturdis import formats
+from sturdis.commands import shell_command
 from sturdis.drill import journal
 from sturdis.drill.events import Survey
+from sturdis.drill.load import log
 from sturdis.drill.report import StoredRun
-from sturdis.errors import DrillError
+from sturdis.errors import DrillError, FormatError
 from sturdis.local import files
 
 KEPT = 50
@@ -66,8 +69,11 @@ def refuse_left_behind() -> None:
 
     Raises:
         DrillError: `drill.left_behind`.
+        FormatError: `format.newer`: an undo journal cannot be read by this release.
     """
     if left := journal.left_behind(home()):
+        for folder in left:
+            journal.require_readable(folder)
         raise DrillError(
             "drill.left_behind",
             f"{len(left)} earlier {'drill' if len(left) == 1 else 'drills'} left something behind",
@@ -78,6 +84,8 @@ def refuse_left_behind() -> None:
 
 def new_folder(drill: str, seed: int) -> Path:
     """Return a new folder for a run that begins now; remove the oldest beyond `KEPT`.
+
+    Runs that have something to undo, or that a newer Sturdis wrote, are never removed.
 
     Raises:
         DrillError: `drill.log_lost`.
@@ -90,9 +98,37 @@ def new_folder(drill: str, seed: int) -> Path:
         raise _unwritable(folder, error) from error
     left = set(journal.left_behind(home()))
     for old in _folders()[:-KEPT]:
-        if old not in left:
+        if old not in left and _is_readable(old):
             shutil.rmtree(old, ignore_errors=True)
     return folder
+
+
+def _is_readable(folder: Path) -> bool:
+    """Return whether all files of a run can be opened, and none has a newer format."""
+    try:
+        for path in (folder / RESULT, folder / SURVEY):
+            if path.exists():
+                _content(path)
+        journal.require_readable(folder)
+        log.require_readable(folder)
+    except (FormatError, DrillError, OSError):
+        return False
+    return True
+
+
+def _content(path: Path) -> bytes:
+    content = path.read_bytes()
+    formats.require_readable(str(path), content)
+    return content
+
+
+def readable_alternative() -> str:
+    """Return advice that names the latest run that this release can report; empty: none."""
+    for folder in reversed(_folders()):
+        if (folder / RESULT).is_file() and _is_readable(folder):
+            command = shell_command("sturdis", "drill", "report", folder.name)
+            return f"{command}    shows the latest run that this release can read"
+    return ""
 
 
 def _folders() -> list[Path]:
@@ -158,11 +194,13 @@ def read(folder: Path) -> tuple[StoredRun, Survey | None]:
 
     Raises:
         DrillError: `drill.log_damaged` or `drill.log_lost`.
+        FormatError: `format.newer`.
     """
     try:
-        stored = msgspec.json.decode((folder / RESULT).read_bytes(), type=StoredRun)
-        survey = folder / SURVEY
-        jobs = msgspec.json.decode(survey.read_bytes(), type=Survey) if survey.exists() else None
+        result = _content(folder / RESULT)
+        survey = _content(folder / SURVEY) if (folder / SURVEY).exists() else None
+        stored = msgspec.json.decode(result, type=StoredRun)
+        jobs = None if survey is None else msgspec.json.decode(survey, type=Survey)
     except msgspec.MsgspecError as error:
         raise damaged(folder, str(error)) from error
     except OSError as error:

@@ -5,6 +5,8 @@ A step is harmless if there is nothing to undo: a process that merely reuses a p
 
 import msgspec
 
+from sturdis import formats
+
 
 class _Step(msgspec.Struct, frozen=True, tag_field="step", forbid_unknown_fields=True):
     """Something to undo."""
@@ -120,12 +122,14 @@ class StepNoted(msgspec.Struct, frozen=True, tag_field="entry", tag="noted"):
 
     number: int
     step: Step
+    format: int = formats.FIRST
 
 
 class StepUndone(msgspec.Struct, frozen=True, tag_field="entry", tag="undone"):
     """A line of the journal: a step that is no longer necessary."""
 
     number: int
+    format: int = formats.FIRST
 
 
 Entry = StepNoted | StepUndone
@@ -136,6 +140,11 @@ _DECODER: msgspec.json.Decoder[Entry] = msgspec.json.Decoder(Entry)
 def encode(entry: Entry) -> bytes:
     """Return the entry as one line of the journal, newline included."""
     return msgspec.json.encode(entry) + b"\n"
+
+
+def version(journal: bytes) -> int:
+    """Return the highest format version of any line; check it before the lines are decoded."""
+    return max(map(formats.version_of, journal.split(b"\n")))
 
 
 def still_open(journal: bytes) -> list[StepNoted]:

@@ -54,6 +54,7 @@ LIBRARY_FILES = (
     "drill/load/plan.py",
     "drill/load/python_bullmq.py",
     "errors.py",
+    "formats.py",
     "local/__init__.py",
     "local/files.py",
     "redis/__init__.py",

@@ -40,7 +40,7 @@ class LedgerLog {
 
   append(...happened) {
     this.lines ??= [];
-    this.lines.push(...happened.map((event) => `${JSON.stringify(event)}\n`));
+    this.lines.push(...happened.map((event) => `${JSON.stringify({ ...event, format: 1 })}\n`));
     this.next ??= this.#write(this.writing);
     return this.next;
   }

@@ -12,6 +12,7 @@ from concurrent.futures import Future
 from contextlib import AbstractContextManager
 from pathlib import Path
 
+from sturdis import formats
 from sturdis.drill import events as drill_events
 from sturdis.drill.events import Event
 from sturdis.errors import DrillError
@@ -139,15 +140,29 @@ def read(folder: Path) -> tuple[Event, ...]:
     Raises:
         DrillError: `drill.log_damaged`: a complete line is not an event. `drill.log_lost`: a file
             cannot be read.
+        FormatError: `format.newer`.
     """
     events: list[Event] = []
     for path in sorted(folder.glob(f"*{SUFFIX}")):
         for number, line in enumerate(_complete_lines(path), start=1):
             event = drill_events.decode(line)
             if event is None:
+                require_readable(folder)
                 raise _damaged(path, number)
             events.append(event)
     return tuple(events)
+
+
+def require_readable(folder: Path) -> None:
+    """Refuse logs in `folder` that have a line of a newer format.
+
+    Raises:
+        FormatError: `format.newer`.
+        DrillError: `drill.log_lost`.
+    """
+    for path in sorted(folder.glob(f"*{SUFFIX}")):
+        newest = max(map(formats.version_of, _complete_lines(path)), default=formats.FIRST)
+        formats.require_known(f"the ledger's log {path}", newest)
 
 
 def _complete_lines(path: Path) -> Iterator[bytes]:
