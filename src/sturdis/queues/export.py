@@ -9,6 +9,7 @@ from io import FileIO
 from pathlib import Path
 from typing import Self
 
+from sturdis import formats
 from sturdis.bullmq.queues import Queue
 from sturdis.errors import OutputError
 from sturdis.queues.jobs import Job
@@ -16,6 +17,8 @@ from sturdis.queues.jobs import Job
 
 class Export(contextlib.AbstractContextManager["Export"]):
     """A new file, readable by its user alone, with one line for each job.
+
+    Every line has the format version, so that it survives `grep` and `cat`.
 
     Args:
         path: The file; None: nothing is saved.
@@ -70,7 +73,8 @@ class Export(contextlib.AbstractContextManager["Export"]):
         if self._file is None or self.path is None:
             return
         with _reported(self.path):
-            left = b"".join(json.dumps(value).encode() + b"\n" for value in values)
+            lines = (json.dumps({"format": formats.FIRST} | value) for value in values)
+            left = b"".join(line.encode() + b"\n" for line in lines)
             while left:
                 left = left[self._file.write(left) :]
 

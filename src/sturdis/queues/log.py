@@ -7,6 +7,7 @@ from pathlib import Path
 
 from msgspec import json
 
+from sturdis import formats
 from sturdis.local import running
 
 
@@ -33,14 +34,15 @@ def now() -> str:
 
 
 def write(task: str, target: str, **details: object) -> None:
-    """Add a line to the log.
+    """Add a line to the log. Each line has its own format version, so releases can share the file.
 
     Raises:
         OSError: It cannot be written.
     """
     file = path()
     file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    line = json.encode({"at": now(), "by": who(), "task": task, "target": target, **details})
+    entry = {"at": now(), "by": who(), "task": task, "target": target, **details}
+    line = json.encode(entry | {"format": formats.FIRST})
     descriptor = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW, 0o600)
     with os.fdopen(descriptor, "ab") as opened:
         opened.write(line + b"\n")

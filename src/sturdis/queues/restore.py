@@ -9,9 +9,10 @@ from typing import Any
 
 from msgspec import Struct, field
 
+from sturdis import formats
 from sturdis.bullmq.queues import FINISHED, Queue
 from sturdis.errors import UsageError
-from sturdis.queues import jobs, scripts
+from sturdis.queues import history, jobs, scripts
 from sturdis.queues.jobs import BY_NAME, DEDUPLICATION, MORE
 from sturdis.redis import queues
 from sturdis.redis.client import Link
@@ -90,12 +91,13 @@ def read(path: Path) -> Saved:
 
     Raises:
         UsageError: `usage`: the file cannot be read, or has no saved jobs.
+        FormatError: `format.newer`: any of its lines has a newer format.
     """
     saved = Saved()
     try:
         with path.open("rb") as lines:
             for number, line in enumerate(lines, start=1):
-                match _parsed(line):
+                match _parsed(line, path):
                     case None if line.endswith(b"\n"):
                         saved.damaged.append(number)
                     case None:
@@ -120,10 +122,16 @@ def _unusable(what: str, why: str) -> UsageError:
     return UsageError("usage", what, why=why, do=do)
 
 
-def _parsed(line: bytes) -> SavedJob | KeptJobs | None:
-    """Return what a line says; None: it is damaged."""
+def _parsed(line: bytes, path: Path) -> SavedJob | KeptJobs | None:
+    """Return what a line says; None: it is damaged.
+
+    Raises:
+        FormatError: `format.newer`.
+    """
     try:
-        return _read(json.loads(line))
+        values = json.loads(line)
+        formats.require_known(str(path), values.get("format", formats.FIRST))
+        return _read(values)
     except (ValueError, KeyError, TypeError, AttributeError):
         return None
 
@@ -171,11 +179,15 @@ def restore(
     Raises:
         UsageError: `usage`: a queue is of an unknown release.
         TargetError: `target.not_allowed`: the server refused it.
+        FormatError: `format.newer`, of a queue's record of removed jobs; no job was put back.
     """
+    for queue in saved.releases:
+        with queues.selected(link, queue.db):
+            history.require_readable(link, queue)
     releases = {queue: _release(link, queue, saved, release) for queue in saved.releases}
     found = Restored()
     with path.open("rb") as lines:
-        for job in map(_parsed, lines):
+        for job in (_parsed(line, path) for line in lines):
             if not isinstance(job, SavedJob) or (job.queue, job.id) in saved.kept:
                 continue
             with queues.selected(link, job.queue.db):
