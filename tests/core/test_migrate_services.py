@@ -1,13 +1,14 @@
 """The Service of clients in a cluster is led to another server, and back to exactly what it was."""
 
 import copy
+import json
 from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sturdis.errors import ClusterError, UsageError
+from sturdis.errors import ClusterError, FormatError, UsageError
 from sturdis.manifests import POD, SERVICE, Ref
 from sturdis.migrate import services
 from sturdis.migrate.services import CLOSED
@@ -79,3 +80,19 @@ def test_a_service_that_cannot_lead_clients_is_refused(service, new, why):
     with pytest.raises(ClusterError) as refused:
         services.refuse_unmovable(found, REF, Ref(POD, "redis-0", new))
     assert why in refused.value.why
+
+
+def test_the_annotation_has_a_format_version_and_a_newer_one_is_refused():
+    before = services.Former({"app": "queue"}, [{"port": 6379}])
+    keeper = services.keeper(REF, before, {"metadata": {}}, 6379)
+    annotations = keeper["metadata"]["annotations"]
+    stored = json.loads(annotations[services.FORMER])
+    assert services.former({}, keeper) == before
+
+    assert stored.pop("format") == 1
+    annotations[services.FORMER] = json.dumps(stored)
+    assert services.former({}, keeper) == before
+
+    annotations[services.FORMER] = json.dumps({"format": 2, "routes": []})
+    with pytest.raises(FormatError, match="Service queue-before-move was written by a newer"):
+        services.former({}, keeper)

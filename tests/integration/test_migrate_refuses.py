@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import json
 import os
 import signal
 import subprocess
@@ -15,7 +16,7 @@ from sturdis.errors import MigrateError, SturdisError
 from sturdis.local import binaries, ports
 from sturdis.migrate import run
 from sturdis.migrate.handover import Handover
-from sturdis.migrate.plan import Act, Goal, Step
+from sturdis.migrate.plan import Act, Goal, Note, Step
 from sturdis.migrate.server import CLIENT_NAME, NOTE_KEY, MovingServer
 from sturdis.redis.client import Link
 from tests.integration.moves import Service, migrate, moved, two_servers, url, writing
@@ -65,6 +66,32 @@ def test_a_target_with_data(source, target):
     with Link(Address(LOOPBACK, target.port, db=3)) as link:
         link.call("SET", "theirs", 1)
     require_refused(source, target, "migrate.not_empty", "the target is not empty")
+
+
+@pytest.mark.parametrize(
+    ("side", "options"), [(0, ()), (1, ()), (0, ("--abort",)), (1, ("--confirm",))]
+)
+def test_the_marker_of_a_newer_sturdis(side, options, source, target):
+    marked, marker = (source, target)[side], '{"format": 2, "legs": []}'
+    marked.call("SET", NOTE_KEY, marker)
+    try:
+        assert "error[format.newer]" in migrate(source, target, *options).stderr
+        assert marked.call("GET", NOTE_KEY) == marker.encode()
+        assert (source, target)[1 - side].call("EXISTS", NOTE_KEY) == 0
+        assert {server.info("replication")["role"] for server in (source, target)} == {"master"}
+    finally:
+        marked.call("DEL", NOTE_KEY)
+
+
+def test_the_marker_has_a_format_version_and_is_read_without_one(target):
+    note = Note("id", "redis://old", "redis://new", begun=1)
+    with MovingServer(Address(LOOPBACK, target.port)) as server:
+        server.write_note(note)
+        assert server.look().note == note
+        stored = json.loads(target.call("GET", NOTE_KEY))
+        assert stored.pop("format") == 1
+        target.call("SET", NOTE_KEY, json.dumps(stored))
+        assert server.look().note == note
 
 
 def test_the_same_server_under_another_name(source):

@@ -23,6 +23,7 @@ from enum import Enum
 from msgspec import Struct
 from msgspec.structs import replace
 
+from sturdis import formats
 from sturdis.commands import PLAIN
 from sturdis.errors import MigrateError
 
@@ -89,6 +90,7 @@ class Note(Struct, frozen=True):
     """Where the old server listens while its address is forwarded; 0: it is not."""
     settings: Mapping[str, str] = {}
     """Settings of the target before the move."""
+    format: int = formats.FIRST
 
     def command(self, option: str) -> str:
         """Return the command that takes this move back or ends it: `--abort`, `--confirm`."""

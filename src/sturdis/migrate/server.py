@@ -10,7 +10,7 @@ from dataclasses import replace
 import msgspec
 from msgspec import Struct
 
-from sturdis import servers
+from sturdis import formats, servers
 from sturdis.address import Address
 from sturdis.errors import MigrateError, TargetError
 from sturdis.facts import Unseen
@@ -93,11 +93,17 @@ class MovingServer(AbstractContextManager["MovingServer"]):
         return replace(self.usual, port=self.port)
 
     def look(self) -> Observed:
-        """Return what the server says of itself."""
+        """Return what the server says of itself.
+
+        Raises:
+            FormatError: `format.newer`: a newer Sturdis is moving it.
+        """
         fields = info(self.link)
         if isinstance(fields, Unseen):
             raise self._refused("INFO", fields.reason)
         note = self.link.call("GET", NOTE_KEY)
+        if isinstance(note, bytes):
+            formats.require_readable(f"the migration marker {NOTE_KEY} on {self}", note)
         usual = self._place(fields)
         place = usual if self.port == self.usual.port else (usual[0], self.port)
         seen = Observed(place, usual, fields, _read(note), is_pod=self._route is not None)

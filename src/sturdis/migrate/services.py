@@ -10,6 +10,7 @@ from typing import Any
 
 from msgspec import Struct
 
+from sturdis import formats
 from sturdis.errors import ClusterError, UsageError
 from sturdis.kubernetes import owners
 from sturdis.manifests import SERVICE, Manifest, Ref, selects
@@ -77,8 +78,15 @@ class Former(Struct, frozen=True):
 
 
 def former(service: Manifest, keeper: Manifest | None) -> Former:
-    """Return how the clients' Service leads to the old server, or did before the move."""
+    """Return how the clients' Service leads to the old server, or did before the move.
+
+    Raises:
+        FormatError: `format.newer`.
+    """
     noted = (keeper or {"metadata": {}})["metadata"].get("annotations") or {}
+    if keeper is not None and FORMER in noted:
+        name = f"the annotation {FORMER} of the Service {keeper['metadata']['name']}"
+        formats.require_readable(name, noted[FORMER])
     spec = json.loads(noted[FORMER]) if FORMER in noted else service["spec"]
     return Former(spec.get("selector") or {}, spec.get("ports") or ())
 
@@ -94,7 +102,7 @@ def keeper(service: Ref, before: Former, pod: Manifest, port: int) -> Manifest:
     """
     ref, labels = keeper_ref(service), pod["metadata"].get("labels") or {}
     only = {POD_NAME: labels[POD_NAME]} if POD_NAME in labels else {}
-    noted = json.dumps({"selector": before.selector, "ports": before.ports}, sort_keys=True)
+    noted = {"format": formats.FIRST, "selector": before.selector, "ports": before.ports}
     return {
         "apiVersion": "v1",
         "kind": "Service",
@@ -102,7 +110,7 @@ def keeper(service: Ref, before: Former, pod: Manifest, port: int) -> Manifest:
             "name": ref.name,
             "namespace": ref.namespace,
             "labels": {metadata.MANAGED_BY: metadata.MANAGER, metadata.COMPONENT: COMPONENT},
-            "annotations": {FORMER: noted},
+            "annotations": {FORMER: json.dumps(noted, sort_keys=True)},
         },
         "spec": {
             "type": "ClusterIP",
