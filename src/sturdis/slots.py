@@ -33,6 +33,8 @@ class Node(Struct, frozen=True):
     master: str
     """The id of its master; `-`: it is one."""
     slots: Sequence[range]
+    hostname: str = ""
+    """Its `cluster-announce-hostname`, if it has one."""
 
     @property
     def is_here(self) -> bool:
@@ -71,6 +73,11 @@ class SlotMap(Struct, frozen=True):
         """The slots of the node that was asked."""
         return [part for node in self.nodes if node.is_here for part in node.slots]
 
+    def master_of(self, key: str) -> Node | None:
+        """Return the master that serves a key; None: its slot is not assigned."""
+        slot = slot_of(key)
+        return next((node for node in self.nodes if any(slot in part for part in node.slots)), None)
+
     def is_here(self, key: str) -> bool:
         """Return whether the node that was asked serves a key."""
         slot = slot_of(key)
@@ -86,7 +93,8 @@ def _node(line: str) -> Node:
     node, address, flags, master, _ping, _pong, _epoch, _link, *parts = line.split(" ")
     slots = [_range(part) for part in parts if not part.startswith("[")]  # [: it is moving
     host = address.partition("@")[0]
-    return Node(node, host, frozenset(flags.split(",")), master, tuple(slots))
+    _ports, hostname, *_more = *address.split(","), ""
+    return Node(node, host, frozenset(flags.split(",")), master, tuple(slots), hostname)
 
 
 def _range(part: str) -> range:

@@ -4,6 +4,7 @@ import contextlib
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from sturdis import slots
 from sturdis.local import ports
 from sturdis.replies import text
 from sturdis.slots import SLOTS
@@ -37,6 +38,12 @@ def clustered(
             replica.call("CLUSTER", "REPLICATE", text(master.call("CLUSTER", "MYID")))
         wait_until(lambda: _follow(first, replicas), "the replicas are known")
         yield servers
+
+
+def owner(servers: Sequence[Server], key: str) -> Server:
+    """Return the master that serves a key."""
+    node = slots.parse(text(servers[0].call("CLUSTER", "NODES"))).master_of(key)
+    return next(one for one in servers if node and node.address.endswith(f":{one.port}"))
 
 
 def _joined(bus: int) -> Sequence[str]:

@@ -5,8 +5,9 @@ program. So a name is that of a queue only if its `meta` has BullMQ's settings, 
 a job.
 """
 
-from base64 import b64encode
+from base64 import b64decode, b64encode
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import NamedTuple, overload
 
 from msgspec import DecodeError, Struct, json
@@ -231,6 +232,19 @@ def named_by(key: bytes, db: int | None = None) -> Queue | None:
     """Return the queue that a `meta` or `id` key would belong to."""
     base, _colon, part = key.rpartition(b":")
     return at_base(base, db) if part in (b"meta", b"id") else None
+
+
+def of_connection(name: str, db: int | None = None) -> set[Queue]:
+    """Return the queues that a connection's name may stand for; the inverse of `worker_names`.
+
+    `name` is without what a worker adds of its own. QueueEvents add `:qe`.
+    """
+    base = name.removesuffix(":qe")
+    prefix, _colon, encoded = base.rpartition(":")
+    bases = {name.encode(), base.encode()}
+    with suppress(ValueError):  # not base64, as the names of Python's workers
+        bases.add(f"{prefix}:".encode() + b64decode(encoded, validate=True))
+    return {queue for one in bases if ":" in base and (queue := at_base(one, db))}
 
 
 def holding(key: bytes, db: int | None = None) -> Iterator[Queue]:

@@ -1,0 +1,69 @@
+"""How much of a server a search for queues has seen."""
+
+from msgspec import Struct
+
+
+class Coverage(Struct, frozen=True):
+    """The keys, databases and nodes that a search covered, and how many there are.
+
+    Only a complete search shows that a queue does not exist. The default is that of a result that
+    needs no search: one server, and nothing left out.
+    """
+
+    keys: int = 0
+    """Keys on the nodes that answered."""
+    keys_searched: int = 0
+    """An estimate while the search is incomplete, and then always less than `keys`."""
+    databases: int = 1
+    databases_searched: int = 1
+    """Databases that were searched to the end on every node that answered."""
+    nodes: int = 1
+    """The masters of a Redis Cluster; 1 for any other server."""
+    nodes_searched: int = 1
+    """Nodes that answered throughout."""
+    unread: int = 0
+    """Possible queues that were found but not read, for lack of time or of rights."""
+    failures: tuple[str, ...] = ()
+    """Why a node or database could not be searched, for people."""
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether every queue of the target was seen."""
+        return not self.gaps
+
+    @property
+    def gaps(self) -> tuple[str, ...]:
+        """What was left out, for people."""
+        masters = f"only {self.nodes_searched} of {self.nodes} masters were searched"
+        keys = f"only {self.keys_searched:,} of {self.keys:,} keys were searched"
+        names = (
+            "1 possible queue was" if self.unread == 1 else f"{self.unread:,} possible queues were"
+        )
+        gaps = (
+            (self.nodes_searched < self.nodes, masters),
+            (self.keys_searched < self.keys, keys),
+            (self.unread > 0, f"{names} not read"),
+        )
+        return (*(gap for applies, gap in gaps if applies), *self.failures)
+
+    def __str__(self) -> str:
+        """Return the gaps in one line, or else what was searched."""
+        if gaps := self.gaps:
+            return "; ".join(gaps)
+        databases = f" in {self.databases} databases" if self.databases > 1 else ""
+        nodes = f" on {self.nodes} masters" if self.nodes > 1 else ""
+        return f"all {self.keys:,} keys{databases}{nodes} were searched"
+
+    def values(self) -> dict[str, object]:
+        """Return the field `coverage` of JSON output."""
+        return {
+            "complete": self.is_complete,
+            "keys": self.keys,
+            "keys_searched": self.keys_searched,
+            "databases": self.databases,
+            "databases_searched": self.databases_searched,
+            "nodes": self.nodes,
+            "nodes_searched": self.nodes_searched,
+            "unread": self.unread,
+            "gaps": list(self.gaps),
+        }

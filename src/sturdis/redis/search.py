@@ -1,0 +1,309 @@
+"""Searches all databases and masters of a server for queues, and says how much it covered.
+
+A sample of keys shows every queue with many jobs. Then SCAN walks over all keys while there is
+time. If it does not reach the end, the names of workers' connections add the queues in use.
+"""
+
+import math
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import chain
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis.bullmq import queues as bullmq
+from sturdis.bullmq.coverage import Coverage
+from sturdis.bullmq.queues import Queue, QueueSnapshot
+from sturdis.facts import Unseen
+from sturdis.redis import queues
+from sturdis.redis.client import KEYS_A_STEP, Link, RefusedError, info
+from sturdis.redis.masters import Masters
+from sturdis.redis.queues import LOOKED_AT, FoundNames, FoundQueues
+from sturdis.replies import Command, ErrorReply, Reply, count, number, parts, strings
+
+MOST_KEYS_A_STEP = 10_000
+"""Other clients wait about 4 ms for such a step, which keeps it out of the default slow log."""
+
+KEYS_A_SECOND = 2_000_000
+"""About how fast a server scans with a pattern."""
+
+DATABASES_AT_ONCE = 16
+"""Databases that share one round trip."""
+
+Progress = Callable[[Coverage], None]
+"""Is told after each step how far a search is."""
+
+
+class NameSearch(Struct, frozen=True):
+    """The possible queues of a server."""
+
+    databases: Mapping[int | None, FoundNames]
+    """First that of the connection, as None. The masters of a cluster are merged."""
+    coverage: Coverage
+
+
+class QueueSearch(Struct, frozen=True):
+    """The queues of a server."""
+
+    databases: tuple[FoundQueues, ...]
+    """First that of the connection. The masters of a cluster are merged."""
+    coverage: Coverage
+
+    @property
+    def queues(self) -> tuple[QueueSnapshot, ...]:
+        """The queues of all databases."""
+        return tuple(snapshot for found in self.databases for snapshot in found.queues)
+
+
+def search_queues(
+    link: Link,
+    *,
+    sample: int = 1,
+    seconds: float = math.inf,
+    look_seconds: float = math.inf,
+    late_ms: int = 0,
+    progress: Progress | None = None,
+) -> QueueSearch:
+    """Find and read the queues in all databases, and on all masters if `link` is in a cluster.
+
+    Args:
+        link: The connection, with its own database selected.
+        sample: How many keys of each database to sample.
+        seconds: Longest walk over the keys, of all databases and masters together.
+        look_seconds: About how long to read what was found.
+        late_ms: As for `queues.look`.
+        progress: Is told how far the walk is.
+
+    Raises:
+        RefusedError: The user may not list or read keys.
+        TargetError: The server does not answer. A master of several is a gap in the coverage.
+    """
+    with Masters(link) as masters:
+        found = search_names(masters, sample=sample, seconds=seconds, progress=progress)
+        end = time.monotonic() + look_seconds
+        databases = tuple(
+            _read(masters, db, names, end, late_ms) for db, names in found.databases.items()
+        )
+        unread = sum(len(one.left_out) for one in databases)
+        return QueueSearch(databases, updated(found.coverage, masters, unread=unread))
+
+
+def updated(coverage: Coverage, masters: Masters, *, unread: int = 0) -> Coverage:
+    """Return the coverage with the masters that have failed since, and names that were not read."""
+    return replace(
+        coverage,
+        nodes=masters.count,
+        nodes_searched=len(masters.links),
+        unread=coverage.unread + unread,
+        failures=tuple(dict.fromkeys((*coverage.failures, *masters.failures.values()))),
+    )
+
+
+def _read(
+    masters: Masters, db: int | None, found: FoundNames, end: float, late_ms: int
+) -> FoundQueues:
+    snapshots: list[QueueSnapshot] = []
+    left = set(found.names)
+    for name, names in masters.split(found.names).items():
+        for start in range(0, len(names), LOOKED_AT):
+            if name not in masters.links or time.monotonic() >= end:
+                break
+            with masters.using(name) as link, queues.selected(link, db):
+                some = names[start : start + LOOKED_AT]
+                snapshots += queues.look(link, some, late_ms=late_ms)
+                left.difference_update(some)
+    snapshots.sort(key=lambda one: (one.queue.prefix, one.queue.name))
+    return FoundQueues(
+        db, tuple(snapshots), found.sample, found.total, found.searched, frozenset(left)
+    )
+
+
+@dataclass
+class _Scan:
+    """The state of SCAN in one database of one master."""
+
+    db: int | None
+    total: int
+    cursor: bytes | None = None
+    """None: not begun."""
+    examined: int = 0
+    sample: tuple[bytes, ...] = ()
+    names: set[Queue] = field(default_factory=set)
+    refusal: str = ""
+
+    @property
+    def is_done(self) -> bool:
+        return self.cursor == b"0"
+
+    @property
+    def searched(self) -> int:
+        return self.total if self.is_done else min(self.examined, self.total - 1)
+
+    def commands(self, sample: int, step: int) -> list[Command]:
+        if self.cursor is None:
+            return [("DBSIZE",), ("SCAN", 0, "COUNT", sample)]
+        return [("SCAN", self.cursor, "MATCH", bullmq.PATTERN, "COUNT", step)]
+
+    def advance(self, replies: Sequence[Reply], sample: int, step: int) -> None:
+        """Take the replies to `commands`."""
+        cursor, found = replies[-1] if isinstance(replies[-1], tuple) else (b"0", ())
+        keys = strings(found)
+        self.names.update(filter(None, (bullmq.named_by(key, self.db) for key in keys)))
+        if self.cursor is None:
+            self.total, self.sample, step = count(replies[0]), keys[: 2 * sample], len(keys)
+            self.names.update(chain(*(bullmq.holding(key, self.db) for key in self.sample)))
+        self.cursor = cursor
+        self.examined += step
+        self.total = max(self.total, not self.is_done)
+
+
+class _NodeSearch:
+    """The search of one master, a round trip at a time."""
+
+    def __init__(self, link: Link, sample: int, *, own_db_only: bool) -> None:
+        self._link, self._sample = link, sample
+        self.failures: list[str] = []
+        began = time.monotonic()
+        keyspace = info(link, "keyspace")
+        self._round_trip = time.monotonic() - began
+        if isinstance(keyspace, Unseen) and not own_db_only:
+            self.failures.append(f"other databases are not known: {keyspace.reason}")
+        sizes = {} if isinstance(keyspace, Unseen) else _sizes(keyspace)
+        self.scans = {link.db: _Scan(None, max(1, sizes.pop(link.db, 0)))}
+        if not own_db_only:
+            self.scans |= {db: _Scan(db, max(1, size)) for db, size in sizes.items()}
+
+    def add_queues_of_workers(self, is_here: Callable[[Queue], bool]) -> None:
+        """Add the queues that connections are named for, where SCAN may have missed them."""
+        try:
+            workers = queues.workers(self._link)
+        except RefusedError:
+            return
+        for scan in self.pending:
+            db = self._link.db if scan.db is None else scan.db
+            named = (bullmq.of_connection(one.name, scan.db) for one in workers if one.db == db)
+            names = [*filter(is_here, set(chain(*named)) - scan.names)]
+            # Any client may have such a name, and this user no right to the keys that it suggests.
+            asked: list[Command] = [("EXISTS", one.key("meta"), one.key("id")) for one in names]
+            replies = self._link.call_all(_in_database(scan.db, self._link.db, asked))
+            found = zip(names, replies if scan.db is None else replies[1:-1], strict=True)
+            scan.names.update(name for name, keys in found if count(keys))
+
+    @property
+    def pending(self) -> list[_Scan]:
+        """The databases that are still to search, those without a sample first."""
+        scans = (scan for scan in self.scans.values() if not (scan.is_done or scan.refusal))
+        return sorted(scans, key=lambda scan: scan.cursor is not None)
+
+    def step(self) -> None:
+        """Advance several databases in one round trip.
+
+        Raises:
+            RefusedError: The user may not list the keys of the connection's own database.
+        """
+        scans, link = self.pending[:DATABASES_AT_ONCE], self._link
+        step = max(1, keys_a_step(self._round_trip) // len(scans))
+        batches = [
+            _in_database(scan.db, link.db, scan.commands(self._sample, step)) for scan in scans
+        ]
+        began = time.monotonic()
+        replies = iter(link.call_all([*chain(*batches)]))
+        self._round_trip = min(self._round_trip, time.monotonic() - began)
+        for scan, batch in zip(scans, batches, strict=True):
+            own = [next(replies) for _command in batch]
+            if refusal := next(_refusals(batch, own), ""):
+                if scan.db is None:
+                    raise RefusedError(refusal)
+                scan.refusal = refusal
+                self.failures.append(f"database {scan.db}: {refusal}")
+            else:
+                scan.advance(own if scan.db is None else own[1:-1], self._sample, step)
+
+
+def keys_a_step(round_trip: float) -> int:
+    """Return SCAN's COUNT for a round trip in seconds: a far server gets fewer, larger steps."""
+    return min(max(KEYS_A_STEP, round(round_trip * KEYS_A_SECOND)), MOST_KEYS_A_STEP)
+
+
+def _sizes(keyspace: Mapping[str, str]) -> dict[int, int]:
+    """Return the number of keys by database, from INFO keyspace."""
+    lines = ((name.removeprefix("db"), parts(line)) for name, line in keyspace.items())
+    return {int(db): number(fields, "keys") for db, fields in lines if db.isdecimal()}
+
+
+def _in_database(db: int | None, own: int, commands: list[Command]) -> list[Command]:
+    return commands if db is None else [("SELECT", db), *commands, ("SELECT", own)]
+
+
+def _refusals(commands: Sequence[Command], replies: Sequence[Reply]) -> Iterator[str]:
+    for command, reply in zip(commands, replies, strict=True):
+        if isinstance(reply, ErrorReply):
+            yield f"{command[0]!s} is refused: {reply.text}"
+
+
+def search_names(
+    masters: Masters,
+    *,
+    sample: int = 1,
+    seconds: float = math.inf,
+    own_db_only: bool = False,
+    progress: Progress | None = None,
+) -> NameSearch:
+    """Find the names of possible queues; arguments and errors as for `search_queues`.
+
+    With `own_db_only` the target is the connection's database alone.
+    """
+    nodes: dict[str, _NodeSearch] = {}
+    for name in tuple(masters.links):
+        with masters.using(name) as link:
+            node = _NodeSearch(link, max(1, sample // masters.count), own_db_only=own_db_only)
+            node.step()
+            nodes[name] = node
+    end, has_walked = time.monotonic() + seconds, False
+    while pending := [name for name in masters.links if nodes[name].pending]:
+        if has_walked and time.monotonic() >= end:
+            break
+        for name in pending:
+            with masters.using(name):
+                nodes[name].step()
+        has_walked = True
+        if progress:
+            progress(_coverage(nodes, masters))
+    for name in pending:
+        with masters.using(name):
+            nodes[name].add_queues_of_workers(partial(masters.is_on, name))
+    databases = {db: _merged(scans) for db, scans in _by_database(nodes).items()}
+    return NameSearch(databases, _coverage(nodes, masters))
+
+
+def _by_database(nodes: Mapping[str, _NodeSearch]) -> dict[int | None, list[_Scan]]:
+    found: dict[int | None, list[_Scan]] = {None: []}
+    for scan in chain(*(node.scans.values() for node in nodes.values())):
+        found.setdefault(scan.db, []).append(scan)
+    return {db: scans for db, scans in found.items() if not any(one.refusal for one in scans)}
+
+
+def _merged(scans: Sequence[_Scan]) -> FoundNames:
+    names = {name for scan in scans for name in scan.names}
+    return FoundNames(
+        tuple(sorted(names, key=lambda queue: (queue.prefix, queue.name))),
+        tuple(key for scan in scans for key in scan.sample),
+        total=sum(scan.total for scan in scans),
+        searched=sum(scan.searched for scan in scans),
+    )
+
+
+def _coverage(nodes: Mapping[str, _NodeSearch], masters: Masters) -> Coverage:
+    scans = [scan for node in nodes.values() for scan in node.scans.values()]
+    databases = {None, *(scan.db for scan in scans)}
+    searched = Coverage(
+        keys=sum(scan.total for scan in scans),
+        keys_searched=sum(scan.searched for scan in scans),
+        databases=len(databases),
+        databases_searched=len(databases - {scan.db for scan in scans if not scan.is_done}),
+        failures=tuple(chain(*(node.failures for node in nodes.values()))),
+    )
+    return updated(searched, masters)
