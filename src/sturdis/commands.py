@@ -27,6 +27,7 @@ WITH_CONTEXT = (
     "doctor",
     "grow",
     "migrate",
+    "probe",
     "queues",
     "verify",
 )
@@ -71,6 +72,8 @@ class Commands:
     """The namespace in the spec."""
     spec_file: str | None = None
     environment: str | None = None
+    master_name: str | None = None
+    """The value of --master-name."""
 
     def sturdis(self, verb: str, *words: str) -> str:
         """Return a command of Sturdis; a verb with several tasks is `queues clean`.
@@ -121,6 +124,7 @@ class Commands:
         if verb in WITH_TARGET:
             options |= {"--password-file": self.password_file, "--tls-ca": self.tls.ca}
             options |= {"--tls-cert": self.tls.cert, "--tls-key": self.tls.key}
+            options["--master-name"] = self.master_name
         return options
 
 

@@ -140,7 +140,7 @@ def error_code(answer: subprocess.CompletedProcess[str]) -> str:
 
     Warnings may stand before it, and on a slow machine what it waits for.
     """
-    before = ("warning: ", "sturdis: loading")
+    before = ("warning: ", "sturdis: loading", "server   ")
     lines = answer.stderr.splitlines()
     head, *rest = (line for line in lines if not line.startswith(before))
     assert any(line.startswith("why: ") for line in rest), answer.stderr

@@ -1,7 +1,6 @@
 """Options that several commands share."""
 
 import functools
-import re
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -10,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from sturdis import address as addresses
+from sturdis import units
 from sturdis.address import NO_FILES, PASSWORD_VARIABLE, Tls
 from sturdis.cli import completion
 from sturdis.cli.output import Output
@@ -28,7 +28,7 @@ SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 
 
 class Age(click.ParamType[float]):
-    """A duration such as 90s, 30m, 12h or 7d, in seconds."""
+    """A duration with its unit, such as 90s, 1h30m or 2 days, in seconds."""
 
     name = "age"
 
@@ -36,12 +36,10 @@ class Age(click.ParamType[float]):
         self, value: Any, parameter: click.Parameter | None, ctx: click.Context | None
     ) -> float:
         """Return the seconds."""
-        if isinstance(value, float):
-            return value
-        match = re.fullmatch(r"(\d{1,9})([smhd])", str(value))
-        if match is None:
-            self.fail(f"{value!r} is not an age such as 30m, 12h or 7d.", parameter, ctx)
-        return float(int(match[1]) * SECONDS[match[2]])
+        try:
+            return value if isinstance(value, float) else units.parse_duration(str(value))
+        except ValueError as error:
+            self.fail(f"{error}.", parameter, ctx)
 
 
 AGE = Age()
@@ -152,6 +150,7 @@ class ReachOptions:
 
     password_file: str | None
     tls: Tls
+    master_name: str | None = None
 
     def server(
         self, output: Output, address: str | None, *verb: str, typed: Commands = PLAIN
@@ -176,7 +175,10 @@ class ReachOptions:
                 f" processes; use {PASSWORD_VARIABLE} instead"
             )
         commands = replace(typed, password_file=self.password_file)
-        return TargetRequest(address, self._password(output), self.tls, commands, verb)
+        password = self._password(output)
+        return TargetRequest(
+            address, password, self.tls, commands, verb, master_name=self.master_name
+        )
 
     def anywhere(
         self,
@@ -300,6 +302,9 @@ REACH_OPTIONS = (
     ),
     click.option("--tls-cert", metavar="FILE", help="Client certificate (PEM)."),
     click.option("--tls-key", metavar="FILE", help="Key of the client certificate (PEM)."),
+    click.option(
+        "--master-name", metavar="NAME", help="The master to ask for, if a sentinel has several."
+    ),
 )
 
 
@@ -313,9 +318,10 @@ def reach_options(command: Command) -> Command:
         tls_ca: str | None,
         tls_cert: str | None,
         tls_key: str | None,
+        master_name: str | None,
         **options: Any,
     ) -> Any:
-        reach = ReachOptions(password_file, Tls(tls_ca, tls_cert, tls_key))
+        reach = ReachOptions(password_file, Tls(tls_ca, tls_cert, tls_key), master_name)
         return command(*arguments, reach=reach, **options)
 
     return functools.reduce(lambda inner, option: option(inner), reversed(REACH_OPTIONS), gathered)

@@ -19,16 +19,33 @@ if TYPE_CHECKING:
 
 
 class Seconds(click.FloatRange):
-    """A finite number of seconds."""
+    """A duration within a range: a number of seconds, or any form of `units.parse_duration`."""
+
+    name = "duration"
+    unit_seconds = 1.0
+    """The unit of a bare number, of the range, and of the result."""
 
     def convert(
         self, value: Any, parameter: click.Parameter | None, ctx: click.Context | None
     ) -> float:
         """Return the number."""
-        seconds: float = super().convert(value, parameter, ctx)
-        if not math.isfinite(seconds):
-            self.fail(f"{value!r} is not a time in seconds.", parameter, ctx)
-        return seconds
+        try:
+            number = float(value)
+        except ValueError:
+            try:
+                number = units.parse_duration(value) / self.unit_seconds
+            except ValueError as error:
+                self.fail(f"{error}.", parameter, ctx)
+        if not math.isfinite(number):
+            self.fail(f"{value!r} is not a duration.", parameter, ctx)
+        checked: float = super().convert(number, parameter, ctx)
+        return checked
+
+
+class Days(Seconds):
+    """The same in days."""
+
+    unit_seconds = 86_400.0
 
 
 @dataclass

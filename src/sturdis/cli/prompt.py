@@ -40,14 +40,24 @@ class Prompt:
         address: The server.
         name: What the prompt calls it.
         send: Sends one command, prints its reply and returns it.
+        connect: Opens a connection, as `Link` does.
 
     Raises:
         SturdisError: The server cannot be reached.
     """
 
-    def __init__(self, output: Output, address: Address, name: str, send: Send) -> None:
+    def __init__(
+        self,
+        output: Output,
+        address: Address,
+        name: str,
+        send: Send,
+        *,
+        connect: Callable[..., Link] = Link,
+    ) -> None:
+        self._connect = connect
         self._output, self._address, self._name, self._send = output, address, name, send
-        self._link: Link | None = Link(address, reply_seconds=None)
+        self._link: Link | None = connect(address, reply_seconds=None)
 
     def __str__(self) -> str:
         db = f"[{self._address.db}]" if self._address.db else ""
@@ -69,7 +79,7 @@ class Prompt:
 
     def _answer(self, words: Sequence[str]) -> None:
         if self._link is None:
-            self._link = Link(self._address, reply_seconds=None)
+            self._link = self._connect(self._address, reply_seconds=None)
         reply = self._send(self._link, words)
         if words[0].lower() == "select" and not isinstance(reply, ErrorReply):
             self._address = self._address.with_db(int(words[1]))

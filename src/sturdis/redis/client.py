@@ -202,6 +202,11 @@ class Link(AbstractContextManager["Link"]):
                 raise connection_refused(self._address, reply)
 
     @property
+    def address(self) -> Address:
+        """The address that it was opened to, with credentials."""
+        return self._address
+
+    @property
     def db(self) -> int:
         """The number of the selected database."""
         return self._address.db

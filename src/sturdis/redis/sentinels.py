@@ -60,7 +60,7 @@ def find(found: ResolvedTarget) -> tuple[ResolvedTarget, Sentinels | None]:
         TargetError: No Redis answers at the address.
         AccessError: It refuses the credentials.
     """
-    if found.running is not None:
+    if found.running and found.address.reaches(found.running.at.host, found.running.at.port):
         return found, found.running.at.sentinels
     with Link(client.admitted(found.address), life_seconds=client.LINK_SECONDS) as link:
         if not is_sentinel(client.info(link)):

@@ -1,0 +1,72 @@
+"""The command line of `sturdis cli`: our options, those of redis-cli, then the Redis command."""
+
+from collections.abc import Sequence
+
+import click
+
+from sturdis import address as addresses
+from sturdis.cli.targets import OPTION, TargetCommand, is_option, several_targets
+from sturdis.errors import UsageError
+
+
+class RedisCliCommand(TargetCommand):
+    """A command whose words after the first argument are a Redis command."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Refuse our options after the Redis command: sent along, they would not take effect.
+
+        Raises:
+            UsageError: `usage`.
+        """
+        if args == ["-h"]:  # with anything else it names a host, and a health check must not pass
+            args = ["--help"]
+        starts = (
+            position
+            for position in self.own_words(ctx, args)
+            if not is_option(args[position]) and not addresses.has_scheme(args[position])
+        )
+        start = next(starts, None)
+        if start is None or ctx.resilient_parsing:
+            return super().parse_args(ctx, args)
+        names = {name for one in self.get_params(ctx) for name in one.opts if is_option(name)}
+        return super().parse_args(ctx, [*args[:start], "--", *_literal(args[start:], names)])
+
+
+def _literal(words: Sequence[str], options: set[str]) -> list[str]:
+    """Return the Redis command, without a `--` that protects words that look like our options."""
+    ours = [at for at, word in enumerate(words) if word.partition("=")[0] in options]
+    if not ours:
+        return list(words)
+    if "--" in words[: ours[0]]:
+        at = words.index("--")
+        return [*words[:at], *words[at + 1 :]]
+    option = words[ours[0]].partition("=")[0]
+    raise UsageError(
+        "usage",
+        f"{option} stands after the Redis command; nothing was sent",
+        why="there it would be an argument of the command, not an option of sturdis cli",
+        do=f"sturdis cli {option} … COMMAND, or to send it as an argument: sturdis cli -- COMMAND",
+    )
+
+
+def named_target(
+    target: str | None, url: str | None, host: str | None, port: int | None
+) -> str | None:
+    """Return the address that --target, or redis-cli's -u, -h and -p name; None: none does.
+
+    Raises:
+        UsageError: `usage`: several do; `usage.address`.
+    """
+    named = [one for one in (target, url) if one is not None]
+    if host is not None or port is not None:
+        if host is not None and (not host or is_option(host)):
+            raise UsageError(
+                "usage.address",
+                "-h has no host",
+                why="perhaps it came from a variable that is not set",
+                do=f"sturdis cli -h HOST …, or {OPTION} ADDRESS; sturdis cli --help",
+            )
+        named.append(addresses.from_host_and_port(host or "127.0.0.1", str(port or "")))
+    if len(named) > 1:
+        raise several_targets(click.get_current_context())
+    return named[0] if named else None

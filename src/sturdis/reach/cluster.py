@@ -1,0 +1,76 @@
+"""From one node of a Redis Cluster to all of its masters."""
+
+from dataclasses import replace
+from typing import NamedTuple
+
+from sturdis import slots
+from sturdis.address import Address
+from sturdis.errors import AccessError, TargetError
+from sturdis.redis import client
+from sturdis.redis.client import Link
+from sturdis.replies import ErrorReply, text
+from sturdis.slots import SLOTS, Node, SlotMap
+
+AT_ONCE = 16
+"""Masters that are tried side by side: each that is out of reach takes seconds."""
+
+
+class Masters(NamedTuple):
+    """The masters of a Cluster; the fields are those of `Reached`."""
+
+    reached: tuple[Address, ...]
+    unreached: dict[str, str]
+    slots: SlotMap | None
+
+
+def find_masters(named: Address) -> Masters:
+    """Return the masters that accept the login of `named`, in the order of their slots.
+
+    Raises:
+        SturdisError: The node that was named no longer answers.
+    """
+    from concurrent.futures import ThreadPoolExecutor
+
+    with Link(named, life_seconds=client.LINK_SECONDS) as link:
+        listed = link.call("CLUSTER", "NODES")
+    if isinstance(listed, ErrorReply):
+        why = f"CLUSTER NODES is refused: {listed.text}"
+        return Masters((named,), {"the other masters": why}, None)
+    nodes = slots.parse(text(listed))
+    masters = sorted(nodes.masters, key=lambda node: node.slots[0].start)
+    with ThreadPoolExecutor(AT_ONCE) as pool:
+        tried = list(pool.map(lambda node: _try(named, node), masters))
+    unreached = {str(at.without_login()): why for at, why in tried if why}
+    if missing := SLOTS - sum(len(part) for node in masters for part in node.slots):
+        unreached[f"{missing:,} slots"] = "no master serves them"
+    return Masters(tuple(at for at, why in tried if not why), unreached, nodes)
+
+
+def address_of(named: Address, node: Node) -> Address:
+    """Return the address that a node announces, with the login of `named`."""
+    host, _colon, port = node.address.rpartition(":")
+    return replace(named, host=host.strip("[]") or named.host, port=int(port or 0), path="")
+
+
+def _try(named: Address, node: Node) -> tuple[Address, str]:
+    """Return where a master answers, or where it does not and why.
+
+    Its own address comes first, since `named` may lead to another node with each connection.
+    """
+    announced = address_of(named, node)
+    why = _trouble(announced, node)
+    if why and node.is_here and not _trouble(named, node):
+        return named, ""
+    return announced, why
+
+
+def _trouble(address: Address, node: Node) -> str:
+    try:
+        with Link(address, life_seconds=client.REPLY_SECONDS) as link:
+            found = link.call("CLUSTER", "MYID")
+    except (AccessError, TargetError) as error:
+        return error.why
+    is_other = found != node.id.encode() and (
+        not isinstance(found, ErrorReply) or "cluster support disabled" in found.text
+    )
+    return "another server answers at this address" if is_other else ""

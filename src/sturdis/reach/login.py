@@ -1,0 +1,74 @@
+"""Logs in at an address, and asks what answers there."""
+
+from dataclasses import replace
+from typing import Literal, NamedTuple
+
+from sturdis.address import Address
+from sturdis.errors import AccessError, TargetError
+from sturdis.facts import Unseen
+from sturdis.redis import client, sentinels
+from sturdis.redis.client import Link
+
+
+class Identity(NamedTuple):
+    """What a server says that it is."""
+
+    address: Address
+    """With the login that it accepted."""
+    mode: Literal["standalone", "sentinel", "cluster"]
+    is_replica: bool = False
+    master: str = ""
+    """HOST:PORT of a replica's master, if it says so."""
+    run_id: str = ""
+
+
+def identify(address: Address) -> Identity:
+    """Log in, and return what answers.
+
+    A sentinel has no databases, and often no password: the address' are then for its master.
+
+    Raises:
+        UsageError: `usage.tls`.
+        TargetError: No Redis answers, or it has no such database.
+        AccessError: It refuses the credentials.
+    """
+    try:
+        return _ask(client.admitted(address))
+    except (AccessError, TargetError) as error:
+        if error.code not in ("access.denied", "target.refused"):
+            raise
+        found = _as_sentinel(address)
+        if found is None:
+            raise
+        return found
+
+
+def _as_sentinel(address: Address) -> Identity | None:
+    """Return the sentinel that accepts the address without its database, or without any login."""
+    for other in dict.fromkeys((replace(address, db=0), address.without_login())):
+        if other != address:
+            try:
+                found = _ask(client.admitted(other))
+            except (AccessError, TargetError):
+                continue
+            return found if found.mode == "sentinel" else None
+    return None
+
+
+def _ask(address: Address) -> Identity:
+    with Link(address, life_seconds=client.LINK_SECONDS) as link:
+        info = client.info(link)
+        if isinstance(info, Unseen):  # no ACL denies HELLO
+            info = sentinels.fields(link.call("HELLO", 2))
+    modes = {info.get(name) for name in ("redis_mode", "server_mode", "mode")}
+    if "sentinel" in modes:
+        return Identity(address, "sentinel")
+    is_cluster = "cluster" in modes or info.get("cluster_enabled") == "1"
+    master = f"{info['master_host']}:{info.get('master_port')}" if "master_host" in info else ""
+    return Identity(
+        address,
+        "cluster" if is_cluster else "standalone",
+        info.get("role") in ("slave", "replica"),
+        master,
+        info.get("run_id", ""),
+    )

@@ -1,0 +1,103 @@
+"""A server that was reached: what kind of thing it is, and what it allows."""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+from sturdis.address import Address, Sentinels
+from sturdis.commands import Commands
+from sturdis.errors import TargetError
+from sturdis.redis.client import REPLY_SECONDS, Link
+from sturdis.redis.cluster import ClusterLink
+from sturdis.slots import SlotMap
+from sturdis.target import RunningUp
+
+Kind = Literal["single", "replica", "sentinel", "cluster", "pod", "sentinel itself"]
+"""`sentinel` is the master of a Sentinel group, and only `cli` gets a `sentinel itself`. `cluster`
+is a Redis Cluster, not Kubernetes."""
+
+
+@dataclass(frozen=True)
+class Reached:
+    """A server that has accepted our login."""
+
+    address: Address
+    """With the login. Of a Sentinel group the master, of a Cluster the node that was named."""
+    name: str
+    """Its name in messages."""
+    commands: Commands
+    """Builds suggested commands for the same server."""
+    kind: Kind
+    origin: str
+    """Where its name came from, such as `REDIS_URL` or `the command line`."""
+    masters: tuple[Address, ...]
+    """The servers to read for the whole data set: `address` alone, except in a Cluster."""
+    unreached: Mapping[str, str] = field(default_factory=dict)
+    """The parts of a Cluster that `masters` lacks, each with the reason."""
+    slots: SlotMap | None = None
+    """The nodes of a Cluster, if they may be listed."""
+    replica_of: str = ""
+    """HOST:PORT of its master, if it is a replica."""
+    sentinels: Sentinels | None = None
+    running: RunningUp | None = None
+    """The `up` that runs it, if there is one."""
+
+    def __iter__(self) -> Iterator[Any]:
+        """Unpack as the tuple that `verify.run.reach` has always yielded."""
+        return iter((self.address, self.name, self.commands))
+
+    @property
+    def described(self) -> str:
+        """The server and where its name came from, for the plan of a change."""
+        detail = ""
+        if self.kind == "sentinel" and self.sentinels is not None:
+            detail = f", the master of {self.sentinels.master_name}"
+        elif self.kind == "sentinel itself":
+            detail = ", a sentinel"
+        elif self.kind == "cluster":
+            detail = ", a node of a Redis Cluster"
+        return f"{self.name}{detail} (from {self.origin})"
+
+    def link(
+        self,
+        master: Address | None = None,
+        *,
+        reply_seconds: float | None = REPLY_SECONDS,
+        life_seconds: float | None = None,
+    ) -> Link:
+        """Connect to `address`, or to one of `masters`. In a Cluster the link follows redirects.
+
+        Raises:
+            SturdisError: As for `Link`.
+        """
+        connect = ClusterLink if self.kind == "cluster" else Link
+        at = master or self.address
+        return connect(at, reply_seconds=reply_seconds, life_seconds=life_seconds)
+
+    def require_master(self, verb: str) -> None:
+        """Refuse a replica, for a verb that writes.
+
+        Raises:
+            TargetError: `target.replica`.
+        """
+        if self.kind == "replica":
+            raise TargetError(
+                "target.replica",
+                f"{self.name} is a replica, and `{verb}` needs the master",
+                why=f"it replicates {self.replica_of or 'another server'}",
+                do="name the master, or one of its sentinels",
+            )
+
+    def require_one_server(self, verb: str, instead: str) -> None:
+        """Refuse a Redis Cluster, for a verb that would cover one node; `instead` is what to do.
+
+        Raises:
+            TargetError: `target.cluster`.
+        """
+        if self.kind == "cluster":
+            raise TargetError(
+                "target.cluster",
+                f"{self.name} is a node of a Redis Cluster, which `{verb}` cannot cover",
+                why=f"each master has only a part of the keys, and `{verb}` works on one server",
+                do=instead,
+            )
