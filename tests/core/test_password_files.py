@@ -20,10 +20,11 @@ def test_spaces_and_bytes_on_the_line_are_kept(tmp_path):
     assert read(tmp_path, b" a\xff b \r\n\r\n") == " a\udcff b "
 
 
-@pytest.mark.parametrize(
-    ("content", "cause"), [(b"\xef\xbb\xbf\r\n\n", "empty"), (b"\xff\xfea", "not valid UTF-16")]
-)
-def test_a_file_without_a_password_is_refused(tmp_path, content, cause):
+def test_a_binary_password_may_begin_like_a_byte_order_mark(tmp_path):
+    assert read(tmp_path, b"\xff\xfea") == "\udcff\udcfea"
+
+
+def test_a_file_with_only_a_mark_and_blank_lines_is_empty(tmp_path):
     with pytest.raises(AccessError) as refusal:
-        read(tmp_path, content)
-    assert cause in refusal.value.why
+        read(tmp_path, b"\xef\xbb\xbf\r\n\n")
+    assert refusal.value.why == "it is empty"

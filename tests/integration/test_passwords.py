@@ -38,15 +38,15 @@ def ping(url: str, *options: str) -> subprocess.CompletedProcess[str]:
     return answer
 
 
-@pytest.mark.parametrize("end", ["", "\n", "\r\n"])
+@pytest.mark.parametrize("end", ["", "\n", "\r\n\r\n"])
 def test_a_password_file_holds_the_password_and_perhaps_the_end_of_a_line(closed, tmp_path, end):
     path = password_file(tmp_path, f"{SECRET}{end}".encode())
     answer = ping(closed, "--password-file", path)
     assert (answer.stdout, answer.stderr) == ("PONG\n", "")
 
 
-def test_only_one_end_of_a_line_is_taken_off(closed, tmp_path):
-    answer = ping(closed, "--password-file", password_file(tmp_path, f"{SECRET}\n\n".encode()))
+def test_a_space_at_the_end_is_part_of_the_password(closed, tmp_path):
+    answer = ping(closed, "--password-file", password_file(tmp_path, f"{SECRET} \n".encode()))
     assert (answer.returncode, error_code(answer)) == (14, "access.denied")
 
 

@@ -5,6 +5,7 @@ import os
 import re
 import stat
 import sys
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import BinaryIO
 
@@ -69,21 +70,18 @@ def _parse(path: str, file: BinaryIO) -> PasswordFile:
     content = file.read(MAX_BYTES + 1)
     if len(content) > MAX_BYTES:
         raise _unusable(path, f"it is longer than {MAX_BYTES >> 10} KiB")
-    password = _without_blank_end(_decode(path, content))
+    password = _without_blank_end(_decode(content))
     if not password:
         raise _unusable(path, "it is empty")
     return PasswordFile(password, readable_by_all=_readable_by_all(file))
 
 
-def _decode(path: str, content: bytes) -> str:
+def _decode(content: bytes) -> str:
     """Return the text of a file; `echo … > FILE` in Windows PowerShell writes UTF-16."""
     for encoding, marks in _WIDE_ENCODINGS.items():
-        if content.startswith(marks):
-            try:
+        if content.startswith(marks) and content not in marks:
+            with suppress(UnicodeDecodeError):  # a binary password may begin like a mark
                 return content.decode(encoding)
-            except UnicodeDecodeError:
-                why = f"it has the byte order mark of {encoding}, but is not valid {encoding}"
-                raise _unusable(path, why) from None
     return content.removeprefix(codecs.BOM_UTF8).decode(errors="surrogateescape")
 
 
