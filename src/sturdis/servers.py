@@ -107,7 +107,7 @@ Product = Literal["redis", "valkey"]
 Version = tuple[int, int, int]
 
 TESTED: dict[Product, tuple[tuple[int, int], ...]] = {
-    "redis": ((7, 0), (8, 0)),
+    "redis": ((6, 2), (7, 0), (7, 2), (7, 4), (8, 0), (8, 8)),
     "valkey": ((8, 1), (9, 1)),
 }
 """Releases of the test matrix: docs/decisions/servers.md#releases."""
@@ -116,14 +116,20 @@ OLDEST: Version = (7, 0, 0)
 """First Redis with the multi-part append-only file, which every Valkey has."""
 
 NEWEST_RDB: dict[Product, tuple[tuple[tuple[int, int], int], ...]] = {
-    "redis": (((7, 0), 10), ((7, 2), 11), ((7, 4), 12), ((8, 0), 12)),
+    "redis": (
+        ((6, 2), 9), ((7, 0), 10), ((7, 2), 11), ((7, 4), 12), ((8, 0), 12), ((8, 2), 12),
+        ((8, 4), 12), ((8, 6), 13), ((8, 8), 14), ((8, 10), 15),
+    ),
     "valkey": (((7, 2), 11), ((8, 0), 11), ((8, 1), 11), ((9, 0), 80), ((9, 1), 80)),
-}
-"""The newest RDB version that each release writes and reads:
+}  # fmt: skip
+"""The release lines that the tables cover, and the newest RDB version that each writes and reads:
 docs/decisions/servers.md#releases."""
 
 NEWEST_SHARED_RDB = 11
 """Newest RDB version of Redis that Valkey reads: docs/decisions/servers.md#releases."""
+
+NEWEST_RELAXED_RDB = 12
+"""Newest RDB version of Redis whose streams Valkey 9 reads with `rdb-version-check relaxed`."""
 
 _VERSION_LINE = re.compile(r"(?P<product>Redis|Valkey) server v=(?P<version>\d+\.\d+\.\d+)")
 
@@ -141,6 +147,11 @@ class Release(Struct, frozen=True):
     def tested(self) -> bool:
         """Whether its release is in the test matrix."""
         return self.version[:2] in TESTED[self.product]
+
+    @property
+    def known(self) -> bool:
+        """Whether the tables of formats, defects and vulnerabilities cover its release line."""
+        return self.version[:2] in dict(NEWEST_RDB[self.product])
 
     @property
     def too_old(self) -> bool:
@@ -220,6 +231,15 @@ def told(info: Mapping[str, str]) -> tuple[Product, str]:
     return product, info.get(f"{product}_version", "")
 
 
+def release_of(product: str, version: str) -> Release | None:
+    """Parse a product and a version such as `7.0.15`; None: either is something else."""
+    match = re.fullmatch(r"(\d{1,4})\.(\d{1,4})\.(\d{1,4})", version)
+    name = next((name for name in get_args(Product) if name == product), None)
+    if name is None or match is None:
+        return None
+    return Release(name, (int(match[1]), int(match[2]), int(match[3])))
+
+
 def dotted(version: Version) -> str:
     """Return a version as people write it: 7.0.15."""
     return ".".join(map(str, version))
@@ -247,7 +267,7 @@ def choose(offers: Iterable[Offer]) -> Offer:
                     do="--server PATH, with Redis 7.0 or newer, or any Valkey",
                 )
             return offer
-        if server.tested:
+        if server.tested and not server.too_old:
             return offer
         passed_over.append(
             f"{server} at {server.path} is {'too old' if server.too_old else 'untested'}"
@@ -264,9 +284,8 @@ def choose(offers: Iterable[Offer]) -> Offer:
 def can_read(server: Release, written_by: Release) -> bool:
     """Return whether `server` can read every file that `written_by` may have written.
 
-    The base of the append-only file is an RDB, and servers read formats up to their own: Redis 7.0
-    writes 10, 7.2 writes 11, 7.4 and 8 write 12; Valkey 7.2 and 8 write 11, and Valkey 9 writes 80,
-    and reads 11 but not 12. Tested on the test matrix: docs/decisions/servers.md#releases.
+    The base of the append-only file is an RDB, and servers read formats up to their own
+    (`NEWEST_RDB`); Valkey reads those of Redis up to 7.2: docs/decisions/servers.md#releases.
     """
     if server.product == written_by.product:
         return server.version[:2] >= written_by.version[:2]
@@ -301,10 +320,20 @@ def can_follow(follower: Release, leader: Release, *, relaxed: bool = False) -> 
     if leader.product == "valkey":
         return reads(follower, Format("REDIS", NEWEST_SHARED_RDB))
     sent = dict(NEWEST_RDB["redis"]).get(leader.version[:2])
-    if sent is None:
+    if sent is None or not leader.tested:  # it may replicate commands that the follower lacks
         return False
     can_relax = relaxed and follower.product == "valkey" and follower.version >= (9, 0, 0)
-    return can_relax or reads(follower, Format("REDIS", sent))
+    return (can_relax and sent <= NEWEST_RELAXED_RDB) or reads(follower, Format("REDIS", sent))
+
+
+def accepts_dump(target: Release, source: Release) -> bool:
+    """Return whether RESTORE on `target` is known to accept the output of DUMP on `source`."""
+    if target.product == source.product and target.version[:2] >= source.version[:2]:
+        return True
+    version = dict(NEWEST_RDB[source.product]).get(source.version[:2])
+    if version is None or (source.product == "valkey" and version > NEWEST_SHARED_RDB):
+        return False
+    return reads(target, Format("REDIS", version))
 
 
 def reads(server: Release, base: Format) -> bool:
@@ -417,6 +446,10 @@ _START_GUARDED = "start it through Sturdis, which cuts a torn end before the ser
 
 DEFECTS: Sequence[Defect] = (
     Defect(
+        "redis", (6, 2, 0), OLDEST, _TORN, f"move to Redis 7.2 or newer, and {_START_GUARDED}",
+        "valkey#4342", costs_jobs=True,
+    ),
+    Defect(
         "redis", (7, 0, 0), None, _TORN, _START_GUARDED, "valkey#4342",
         costs_jobs=True, guarded=True,
     ),
@@ -435,7 +468,7 @@ DEFECTS: Sequence[Defect] = (
         "never run valkey-check-aof --fix on the manifest", "valkey#4739", costs_jobs=False,
     ),
 )  # fmt: skip
-"""Measured on Redis 7.0.15 and 8.0.2, Valkey 8.0.1 (WAITAOF), 8.1.8 and 9.1.2."""
+"""Measured on the test matrix, and on Valkey 8.0.1 (WAITAOF)."""
 
 
 def of(product: Product, version: Version) -> tuple[Defect, ...]:
@@ -456,24 +489,31 @@ class Vulnerability(Struct, frozen=True):
     name: str
     """Of the CVE, or of the project's tracker where it has none."""
     fixed: Mapping[tuple[int, int], int | None]
-    """Release line to its first patch without it; None: the line is not maintained any more."""
+    """Release line to its first patch without it; None: the line never got the fix."""
     source: str
 
 
 VULNERABILITIES: Sequence[Vulnerability] = (
     Vulnerability(
         "redis", "CVE-2025-49844",
-        {(7, 0): None, (7, 2): 11, (7, 4): 6, (8, 0): 4, (8, 2): 2},
+        {(6, 2): 20, (7, 0): None, (7, 2): 11, (7, 4): 6, (8, 0): 4, (8, 2): 2},
         "docker-library/official-images#20011",
+    ),
+    Vulnerability(  # later lines got this fix together with the next one
+        "redis", "CVE-2026-25243", {(6, 2): 22, (7, 0): None},
+        "docker-library/official-images#21383",
     ),
     Vulnerability(
         "redis", "CVE-2026-23479",
-        {(7, 0): None, (7, 2): 14, (7, 4): 9, (8, 0): None, (8, 2): 6, (8, 4): 3, (8, 6): 3},
+        {(7, 2): 14, (7, 4): 9, (8, 0): None, (8, 2): 6, (8, 4): 3, (8, 6): 3},
         "docker-library/official-images#21383",
     ),
     Vulnerability(
         "redis", "redis#15522",
-        {(7, 0): None, (7, 2): 15, (7, 4): 10, (8, 0): None, (8, 2): 8, (8, 4): 5, (8, 6): 5},
+        {
+            (6, 2): 23, (7, 0): None, (7, 2): 15, (7, 4): 10, (8, 0): None, (8, 2): 8, (8, 4): 5,
+            (8, 6): 5, (8, 8): 1,
+        },
         "docker-library/official-images#21922",
     ),
     Vulnerability(
@@ -484,15 +524,29 @@ VULNERABILITIES: Sequence[Vulnerability] = (
         "valkey#3631 to #3634",
     ),
     Vulnerability(
-        "valkey", "CVE-2026-63639", {(8, 1): 9, (9, 0): 5, (9, 1): 1},
-        "release notes of Valkey 8.1.9, 9.0.5 and 9.1.1",
+        "valkey", "CVE-2026-63639", {(7, 2): 14, (8, 0): 10, (8, 1): 9, (9, 0): 5, (9, 1): 1},
+        "GHSA-mvcj-73cw-22m4",
     ),
 )  # fmt: skip
-"""docs/decisions/servers.md#vulnerabilities. A line that a row does not name is not judged."""
+"""docs/decisions/servers.md#vulnerabilities. A known line that a row omits never had it."""
+
+RECOMMENDED: dict[Product, tuple[Version, ...]] = {
+    "redis": (
+        (6, 2, 24), (7, 2, 16), (7, 4, 11), (8, 2, 10), (8, 4, 6), (8, 6, 7), (8, 8, 3), (8, 10, 2),
+    ),
+    "valkey": ((7, 2, 14), (8, 0, 10), (8, 1, 10), (9, 0, 5), (9, 1, 2)),
+}  # fmt: skip
+"""The latest known patch of each maintained line, oldest line first."""
+
+
+def upgrade_for(release: Release) -> Release | None:
+    """Return the nearest recommended release that reads the data of `release`; None: none does."""
+    later = (version for version in RECOMMENDED[release.product] if version >= release.version)
+    return next((Release(release.product, version) for version in later), None)
 
 
 def vulnerabilities(release: Release) -> tuple[Vulnerability, ...]:
-    """Return the known vulnerabilities of a release, as its project published it."""
+    """Return the known vulnerabilities of a release; for a line that is not `known`, none."""
     line, patch = release.version[:2], release.version[2]
     return tuple(
         item

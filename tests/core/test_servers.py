@@ -41,14 +41,15 @@ def test_a_version_line_tells_product_and_version(line, server):
 
 
 def test_a_server_asked_for_runs_even_when_untested():
-    offer = Offer(OfferOrigin.ASKED, redis(7, 2, 4))
+    offer = Offer(OfferOrigin.ASKED, redis(8, 4, 4))
     assert servers.choose([offer]) is offer
     assert not offer.server.tested
 
 
-def test_an_untested_server_on_path_gives_way_to_the_embedded_one():
+@pytest.mark.parametrize("on_path", [redis(8, 4, 4), redis(6, 2, 6)])
+def test_an_untested_or_too_old_server_on_path_gives_way_to_the_embedded_one(on_path):
     embedded = Offer(OfferOrigin.EMBEDDED, valkey(9, 1, 2))
-    assert servers.choose([Offer(OfferOrigin.ON_PATH, redis(7, 2, 4)), embedded]) is embedded
+    assert servers.choose([Offer(OfferOrigin.ON_PATH, on_path), embedded]) is embedded
 
 
 def test_a_tested_server_on_path_is_taken_and_no_later_offer_is_looked_at():
@@ -112,6 +113,8 @@ def test_unreadable_data_is_refused_with_the_way_back():
         ("redis", (7, 0, 15), "REDIS", 10),
         ("redis", (7, 2, 5), "REDIS", 11),
         ("redis", (8, 0, 2), "REDIS", 12),
+        ("redis", (8, 2, 10), "REDIS", 12),
+        ("redis", (8, 8, 0), "REDIS", 14),
         ("valkey", (7, 2, 8), "REDIS", 11),
         ("valkey", (8, 1, 8), "REDIS", 11),
         ("valkey", (9, 1, 2), "REDIS", 11),
@@ -126,7 +129,7 @@ def test_a_server_reads_bases_up_to_its_own_format(product, version, magic, newe
 
 
 def test_a_release_that_is_not_known_may_try():
-    assert servers.reads(Server("redis", (8, 8, 0), "/server"), Format("REDIS", 14))
+    assert servers.reads(Server("redis", (9, 0, 0), "/server"), Format("REDIS", 16))
     assert servers.reads(Server("valkey", (10, 0, 0), "/server"), Format("VALKEY", 81))
 
 

@@ -3,13 +3,12 @@
 import re
 
 from sturdis import servers
-from sturdis import spec as specs
 from sturdis.facts import ServerFacts
 from sturdis.render import redis_conf
 from sturdis.render.redis_conf import ServerSetup
 from sturdis.report import Severity
-from sturdis.servers import Product, Release, Version
-from sturdis.spec import Spec
+from sturdis.servers import Release
+from sturdis.spec import IMAGES, Spec
 from sturdis.verify.checks.check import (
     Check,
     Judgement,
@@ -52,30 +51,39 @@ IN_A_CLUSTER = "give each master a replica, which has what its file loses"
 def _version(_spec: Spec, facts: ServerFacts) -> Judgement:
     fields = known(facts.info, facts.commands.redis("info", "server"))
     if other := servers.other_product(fields):
-        return _untested(other)
-    product, version = _release(facts)
-    name = f"{product} {servers.dotted(version)}"
-    if version[:2] in servers.TESTED[product]:
-        return passed(f"{name}, in the test matrix")
-    return _untested(name)
+        images = " or ".join(IMAGES.values())
+        return warned(f"{other} is untested", f"run Redis or Valkey, such as {images}")
+    release = _release(facts)
+    if release.tested:
+        return passed(f"{release}, whose release line is in the test matrix")
+    if release.known:
+        return passed(f"{release}, known from its release notes; not in the test matrix")
+    return warned(f"{release} is untested", _leave_unknown_line(release))
 
 
-def _untested(name: str) -> Judgement:
-    tested = (
-        f"{product} {major}.{minor}"
-        for product, releases in servers.TESTED.items()
-        for major, minor in releases
-    )
-    return warned(f"{name} is untested", f"run a release from the test matrix: {', '.join(tested)}")
+def _leave_unknown_line(release: Release) -> str:
+    """Return the way to a known release; never a downgrade, which may not read the data."""
+    upgrade = servers.upgrade_for(release)
+    if upgrade is None:
+        return "keep the server, and upgrade Sturdis to a release that knows it"
+    return f"{_run(upgrade)}; for a managed server, see its provider's release notes"
+
+
+def _run(release: Release) -> str:
+    """Name one line only: the first patches of a newer line may be vulnerable again."""
+    major, minor, _patch = release.version
+    return f"run {release} or a later {major}.{minor}.x"
 
 
 def _defects(_spec: Spec, facts: ServerFacts) -> Judgement:
     fields = known(facts.info, facts.commands.redis("info", "server"))
     if other := servers.other_product(fields):
         return _defects_of_another(other)
-    product, version = _release(facts)
-    found = servers.of(product, version)
-    holes = servers.vulnerabilities(Release(product, version))
+    release = _release(facts)
+    if not release.known:
+        return unknown(f"the defects of {release} are not known", _leave_unknown_line(release))
+    found = servers.of(release.product, release.version)
+    holes = servers.vulnerabilities(release)
     if not found and not holes:
         return passed("none known")
     harmful = [
@@ -85,9 +93,10 @@ def _defects(_spec: Spec, facts: ServerFacts) -> Judgement:
     todo = [defect.do if facts.slots is None else IN_A_CLUSTER for defect in harmful]
     if holes:
         names = ", ".join(item.name for item in holes)
-        newer = specs.IMAGES[product].rpartition(":")[2]
         seen = f"clients can run code on the server's machine: {names}" + f"; {seen}" * bool(todo)
-        todo.append(f"run {product} {newer} or newer, or a package whose changelog names these")
+        upgrade = servers.upgrade_for(release)
+        step = "upgrade the server" if upgrade is None else _run(upgrade)
+        todo.append(f"{step}, or a package whose changelog names these")
     return warned(seen, "; ".join(todo)) if todo else passed(seen)
 
 
@@ -107,17 +116,16 @@ def _described(defect: servers.Defect, facts: ServerFacts) -> str:
     return f"{defect.what} [{defect.reference}]{closed}"
 
 
-def _release(facts: ServerFacts) -> tuple[Product, Version]:
+def _release(facts: ServerFacts) -> Release:
     fields = known(facts.info, facts.commands.redis("info", "server"))
-    product: Product = "valkey" if "valkey_version" in fields else "redis"
+    product, _version = servers.told(fields)
     text = info(facts, f"{product}_version")
-    parts = text.split(".")
-    if len(parts) != len(servers.OLDEST) or not all(part.isdecimal() for part in parts):
+    release = servers.release_of(product, text)
+    if release is None:
         raise UndecidedError(
             unknown(f"INFO says {product}_version:{text}", facts.commands.redis("info", "server"))
         )
-    major, minor, patch = map(int, parts)
-    return product, (major, minor, patch)
+    return release
 
 
 def _configuration(spec: Spec, facts: ServerFacts) -> Judgement:
@@ -179,10 +187,10 @@ def _clients(_spec: Spec, facts: ServerFacts) -> Judgement:
 SERVER = (
     Check(
         "server.version",
-        "the server's release is in the test matrix",
-        "Sturdis is tested with these releases, and with no others.",
+        "Sturdis knows the server's release",
+        "The file formats and defects of other releases are not known.",
         _version,
-        problem="the server's release is not in the test matrix",
+        problem="Sturdis does not know the server's release",
     ),
     Check(
         "server.defects",
