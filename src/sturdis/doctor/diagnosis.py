@@ -1,7 +1,7 @@
 """The result of `doctor`: every problem that it found, the worst first."""
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from msgspec import Struct
 
@@ -11,6 +11,34 @@ from sturdis.report import Finding, Severity
 
 RANKS = tuple(Severity)
 """The worst first."""
+
+FORMER_IDS: Mapping[str, tuple[str, ...]] = {
+    "bullmq.events": ("events.large",),
+    "bullmq.formats": ("jobs.older",),
+    "bullmq.retention": ("jobs.kept",),
+    "clients": ("clients.limit",),
+    "cluster.claim": ("claim.differs",),
+    "cluster.drift": ("drift",),
+    "cluster.image": ("image.other",),
+    "cluster.monitor": ("monitor.broken",),
+    "cluster.service": ("service.broken",),
+    "configuration": ("settings.changed",),
+    "keys.expiry": ("keys.stray",),
+    "memory.maxmemory": ("maxmemory.unset",),
+    "memory.overcommit": ("memory.fork",),
+    "memory.policy": ("policy.changed",),
+    "memory.used": ("memory.full",),
+    "metrics": ("exporter.silent",),
+    "persistence.appendfsync": ("aof.fsync",),
+    "persistence.appendonly": ("aof.off",),
+    "persistence.disk": ("disk.room",),
+    "persistence.fsync": ("aof.slow_disk",),
+    "persistence.rewrite": ("aof.rewrite",),
+    "persistence.write": ("aof.write",),
+    "ping": ("server.reply",),
+    "role": ("server.role",),
+}
+"""The ids that earlier releases reported a problem under, by its id today."""
 
 
 class Diagnosis(Struct, frozen=True):
@@ -26,6 +54,11 @@ class Diagnosis(Struct, frozen=True):
     """The cause, and the consequences."""
     do: str
     """What to type next."""
+
+    @property
+    def former_ids(self) -> tuple[str, ...]:
+        """The ids of this problem in earlier releases."""
+        return FORMER_IDS.get(self.id, ())
 
 
 class Diagnoses(Struct, frozen=True):

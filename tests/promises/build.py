@@ -1,0 +1,67 @@
+"""The Sturdis that is installed in this Python, run in a folder and a home of its own."""
+
+import contextlib
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+FREE_PORTS = ("--port", "0", "--metrics-port", "0")
+
+EMBEDDED = ("--server", "embedded")
+
+INHERITED = ("PATH", "LANG", "TMPDIR", "PYTHONPYCACHEPREFIX")
+
+
+class Build:
+    """Runs command lines in `folder`, where the state folder is `state`."""
+
+    def __init__(self, folder):
+        self.folder = Path(folder)
+        self.environ = {name: os.environ[name] for name in INHERITED if name in os.environ} | {
+            "HOME": str(folder),
+            "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
+            "XDG_STATE_HOME": str(self.folder / "state"),
+        }
+        self._place = {"cwd": folder, "env": self.environ, "stdin": subprocess.DEVNULL}
+
+    def _command(self, words):
+        return [sys.executable, "-m", "sturdis", *map(str, words)]
+
+    def run(self, *words, statuses=(0,)):
+        done = subprocess.run(
+            self._command(words), capture_output=True, text=True, check=False, **self._place
+        )
+        said = f"{done.stdout}{done.stderr}"
+        assert done.returncode in statuses, f"{words} exits with {done.returncode}\n{said}"
+        return done
+
+    def json(self, *words, statuses=(0,)):
+        return json.loads(self.run(*words, "--json", statuses=statuses).stdout)
+
+    def has(self, *verb):
+        return self.run(*verb, "--help", statuses=(0, 2)).returncode == 0
+
+    @contextlib.contextmanager
+    def up(self, *options):
+        """Run `up` while the block runs, and yield the variables that it gives to a command."""
+        waiting = ("--", "sh", "-c", "env; echo; exec sleep 3600")
+        command = self._command(("up", *FREE_PORTS, *options, *waiting))
+        with (
+            (self.folder / "up.log").open("w+") as log,
+            subprocess.Popen(
+                command, stdout=subprocess.PIPE, stderr=log, text=True, **self._place
+            ) as process,
+        ):
+            try:
+                variables = {}
+                while line := process.stdout.readline().strip():
+                    variables.update(re.findall(r"^((?:REDIS|STURDIS)\w*)=(.*)", line))
+                assert variables, f"up {options} does not serve\n{Path(log.name).read_text()}"
+                yield variables
+            finally:
+                process.send_signal(signal.SIGTERM)
+                process.communicate()

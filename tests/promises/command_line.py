@@ -1,0 +1,60 @@
+"""Verbs, options and positional arguments, as the lines of `commands.txt`."""
+
+import click
+
+from sturdis.cli.main import group
+from sturdis.cli.output import Output
+
+
+def entries(command=group, path="sturdis"):
+    """Yield the entries of a command and of those below it."""
+    yield f"verb {path}"
+    for option in (one for one in command.params if isinstance(one, click.Option)):
+        for name in (*option.opts, *option.secondary_opts):
+            yield f"option {path} {name}" + ("" if option.is_flag else " VALUE")
+            for choice in getattr(option.type, "choices", ()):
+                yield f"choice {path} {name} {choice}"
+    if isinstance(command, click.Group):
+        context = click.Context(command)
+        for name in command.list_commands(context):
+            yield from entries(command.get_command(context, name), f"{path} {name}")
+    else:
+        yield from (" ".join(("parses", path, *words)) for words in _usages(command))
+
+
+def _usages(command):
+    """Yield the shortest command line, and the one with every positional argument."""
+    arguments = [one for one in command.params if isinstance(one, click.Argument)]
+    required = [one for one in command.params if one.required and one not in arguments]
+    options = [word for one in required for word in (one.opts[0], "1")]
+    yield [*options, *(one.name.upper() for one in arguments if one.required)]
+    yield [*options, *(one.name.upper() for one in arguments for _ in range(1 + (one.nargs < 0)))]
+
+
+def lost(promised):
+    """Yield the promised entries that this build lacks."""
+    present = set(entries())
+    for entry in promised:
+        if entry.startswith("parses "):
+            if refusal := _refusal(entry.split()[2:]):
+                yield f"{entry}: {refusal}"
+        elif entry not in present:
+            yield f"{entry}: gone"
+
+
+def _refusal(words):
+    """Return why a command line does not parse; empty if it does. No command is run."""
+    from sturdis.errors import TargetError  # noqa: PLC0415  71b5e86 had it elsewhere
+
+    command = group
+    while isinstance(command, click.Group):
+        command = command.get_command(click.Context(command), words.pop(0))
+    if command is None:
+        return "gone"
+    try:
+        with command.make_context("sturdis", words, obj=Output()):
+            return ""
+    except TargetError:  # a default was looked up in the running `up`, after parsing
+        return ""
+    except click.UsageError as error:
+        return error.format_message()

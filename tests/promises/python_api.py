@@ -1,0 +1,151 @@
+"""Public Python names with their parameters, as the lines of `python.txt`.
+
+sturdis.errors:USAGE                          a name; a dot leads to a member of a class
+sturdis.drill.run:drill(scenario, *, seed=)   a callable; `=` marks a parameter with a default
+"""
+
+import ast
+import enum
+import importlib
+import inspect
+import pkgutil
+import warnings
+from inspect import Parameter
+from pathlib import Path
+
+from msgspec import NODEFAULT
+
+import sturdis
+
+PROGRAMS = ("pod_load", "python_bullmq", "load_python")
+"""Modules that are started as processes of their own, and are not for importing."""
+
+
+def entries():
+    """Yield the entry of every public name that a module defines or lists in `__all__`."""
+    for found in pkgutil.walk_packages(sturdis.__path__, "sturdis."):
+        if found.name.endswith(PROGRAMS):
+            continue
+        module = importlib.import_module(found.name)
+        body = ast.parse(Path(module.__file__).read_text()).body
+        for name in {*_defined(body), *getattr(module, "__all__", ())}:
+            yield _entry(f"{found.name}:{name}")
+        for node in body:
+            if isinstance(node, ast.ClassDef) and not node.name.startswith("_"):
+                members = (f"{found.name}:{node.name}.{name}" for name in _defined(node.body))
+                yield from (_entry(name) for name in members if not _is_field(name))
+    yield "sturdis:__version__"
+
+
+def _defined(body):
+    for node in body:
+        match node:
+            case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.ClassDef():
+                names = [node.name]
+            case ast.Assign():
+                parts = (part for target in node.targets for part in ast.walk(target))
+                names = [part.id for part in parts if isinstance(part, ast.Name)]
+            case ast.AnnAssign(target=ast.Name(id=name)):
+                names = [name]
+            case _:
+                names = []
+        yield from (name for name in names if not name.startswith("_"))
+
+
+def _is_field(name):
+    """Return whether a member is set on instances; the entry of its class lists it, if any."""
+    owner, _dot, member = name.rpartition(".")
+    kind = _resolve(owner)
+    return not hasattr(kind, member) or member in {one.name for one in _parameters(kind) or ()}
+
+
+def _resolve(name):
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+        return pkgutil.resolve_name(name)
+
+
+def _parameters(value):
+    """Return the parameters of a function or a constructor of ours; None for other values."""
+    if not (inspect.isroutine(value) or inspect.isclass(value)) or isinstance(value, enum.EnumType):
+        return None
+    is_ours = str(getattr(value, "__module__", "")).startswith("sturdis")
+    if not is_ours or getattr(value, "_is_protocol", False):
+        return None
+    try:
+        return _signature(value)
+    except ValueError:  # inherited from a class in C
+        return None
+
+
+def _signature(value):
+    if not hasattr(value, "__struct_fields__"):
+        return list(inspect.signature(value).parameters.values())
+    # msgspec's own signature evaluates annotations, and fails on those imported for mypy only.
+    fields, defaults = value.__struct_fields__, value.__struct_defaults__
+    defaults = (NODEFAULT,) * (len(fields) - len(defaults)) + defaults
+    kinds = {True: Parameter.POSITIONAL_OR_KEYWORD, False: Parameter.KEYWORD_ONLY}
+    return [
+        Parameter(
+            name,
+            kinds[name in value.__match_args__],
+            default=Parameter.empty if default is NODEFAULT else default,
+        )
+        for name, default in zip(fields, defaults, strict=True)
+    ]
+
+
+def _entry(name):
+    parameters = _parameters(_resolve(name))
+    return name if parameters is None else f"{name}({', '.join(_words(parameters))})"
+
+
+def _words(parameters):
+    words = []
+    for one in parameters:
+        if one.kind is Parameter.KEYWORD_ONLY and not any(word[0] == "*" for word in words):
+            words.append("*")
+        stars = {Parameter.VAR_POSITIONAL: "*", Parameter.VAR_KEYWORD: "**"}.get(one.kind, "")
+        words.append(f"{stars}{one.name}{'' if one.default is one.empty else '='}")
+    return words
+
+
+def lost(promised):
+    """Yield the promised entries that this build lacks, or that cannot be called as before."""
+    for entry in promised:
+        name, is_callable, listed = entry.removesuffix(")").partition("(")
+        try:
+            value = _resolve(name)
+        except (ImportError, AttributeError):
+            yield f"{entry}: gone"
+            continue
+        if not is_callable:
+            continue
+        if not callable(value):
+            yield f"{entry}: no longer callable"
+            continue
+        now = _words(_signature(value))
+        if problem := incompatibility(listed.split(", ") if listed else [], now):
+            yield f"{entry}: {problem}"
+
+
+def incompatibility(before, now):
+    """Return why a call that fitted the parameters `before` may not fit; empty if all do."""
+    for index, word in enumerate(_positional(before)):
+        if [one.rstrip("=") for one in _positional(now)[index : index + 1]] != [word.rstrip("=")]:
+            return f"{word.rstrip('=')} is no longer parameter {index + 1}"
+    for word in before:
+        if word.startswith("*"):
+            if word != "*" and _stars(word) not in {_stars(one) for one in now if one != "*"}:
+                return f"{word} is gone"
+        elif word.rstrip("=") not in {one.rstrip("=") for one in now}:
+            return f"{word.rstrip('=')} is gone"
+    required = (word for word in now if not word.startswith("*") and not word.endswith("="))
+    return next((f"{word} is now required" for word in required if word not in before), "")
+
+
+def _positional(words):
+    return words[: next((at for at, word in enumerate(words) if word[0] == "*"), len(words))]
+
+
+def _stars(word):
+    return word.count("*")

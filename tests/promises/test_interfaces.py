@@ -1,0 +1,80 @@
+"""Promise 1: no entry of the public surface of a release disappears. Additions are free."""
+
+import pytest
+
+from sturdis.doctor.diagnosis import FORMER_IDS
+from tests.documents import ROOT
+from tests.promises import command_line, names, python_api, releases
+from tests.promises.build import Build
+
+each_release = pytest.mark.parametrize("release", releases.RELEASES)
+
+
+def hold(release, lost):
+    if lost := list(lost):
+        pytest.fail(releases.broken(releases.INTERFACES, release, lost), pytrace=False)
+
+
+@pytest.fixture(scope="module")
+def present_names(tmp_path_factory):
+    present = set(names.entries(Build(tmp_path_factory.mktemp("names")), ROOT / "docs"))
+    renamed = (
+        old for new, olds in FORMER_IDS.items() if f"doctor {new}" in present for old in olds
+    )
+    return present | {f"doctor {old}" for old in renamed}
+
+
+def test_both_early_releases_are_recorded():
+    assert {"71b5e86", "109b777"} <= set(releases.RELEASES)
+
+
+@each_release
+def test_every_command_line_still_parses(release):
+    hold(release, command_line.lost(releases.read(release, "commands")))
+
+
+@each_release
+def test_every_name_is_still_there(release, present_names):
+    promised = releases.read(release, "names")
+    hold(release, (f"{entry}: gone" for entry in promised if entry not in present_names))
+
+
+@each_release
+def test_every_python_name_can_be_used_as_before(release):
+    hold(release, python_api.lost(releases.read(release, "python")))
+
+
+def test_a_lost_verb_option_or_argument_is_noticed():
+    gone = [
+        "verb sturdis fly",
+        "option sturdis up --wings VALUE",
+        "option sturdis up --ephemeral VALUE",
+        "parses sturdis fly",
+        "parses sturdis status TARGET",
+        "parses sturdis repair",
+    ]
+    lost = command_line.lost([*gone, "option sturdis up --ephemeral", "parses sturdis repair DATA"])
+    assert [line.partition(":")[0] for line in lost] == gone
+
+
+def test_a_lost_python_name_is_noticed():
+    gone = ["sturdis.wings:fly", "sturdis.errors:FLY", "sturdis.report:Verdict.FLY"]
+    assert list(python_api.lost(gone)) == [f"{entry}: gone" for entry in gone]
+
+
+@pytest.mark.parametrize(
+    ("before", "now", "problem"),
+    [
+        ("a b= * c", "a b= d= * c= e=", ""),
+        ("a * b", "a b", ""),
+        ("a *rest **more", "a *others **named", ""),
+        ("a b", "b a", "a is no longer parameter 1"),
+        ("a b=", "a * b=", "b is no longer parameter 2"),
+        ("a * b=", "a", "b is gone"),
+        ("a *rest", "a **rest", "*rest is gone"),
+        ("a b=", "a b", "b is now required"),
+        ("a", "a * b", "b is now required"),
+    ],
+)
+def test_parameters_may_be_added_but_not_changed(before, now, problem):
+    assert python_api.incompatibility(before.split(), now.split()) == problem
