@@ -273,14 +273,13 @@ class Workers:
 
     async def _process(self, job: Job, _token: str) -> str:
         uuid, failures = str(job.data["uuid"]), int(job.data["failures"])
-        who = {"uuid": uuid, "job_id": str(job.id), "worker": self._plan.writer}
-        starts = job.attemptsStarted
-        self._log.append(Started(now(), **who, starts=starts, attempts=job.attemptsMade))
+        start = (uuid, str(job.id), self._plan.writer, job.attemptsStarted)
+        self._log.append(Started(now(), *start, attempts=job.attemptsMade))
         await asyncio.sleep(self._plan.work / 1000)
         if job.attemptsMade < failures:
-            await self._write(FailedOnPurpose(now(), **who, starts=starts))
+            await self._write(FailedOnPurpose(now(), *start))
             raise FailureOnPurpose("failed on purpose")
-        await self._write(Done(now(), **who, starts=starts))
+        await self._write(Done(now(), *start))
         return "done"
 
     async def _write(self, event: Done | FailedOnPurpose) -> None:
