@@ -9,8 +9,9 @@ from sturdis import slots
 from sturdis.address import Address
 from sturdis.bullmq.queues import Queue
 from sturdis.errors import AccessError, TargetError
-from sturdis.redis.client import Link, RefusedError
-from sturdis.replies import ErrorReply, parse, text
+from sturdis.facts import Unseen
+from sturdis.redis.client import Link, RefusedError, info
+from sturdis.replies import ErrorReply, text
 from sturdis.slots import Node, SlotMap
 
 CONNECTING = 16
@@ -22,30 +23,28 @@ class Masters(AbstractContextManager["Masters"]):
 
     Commands without a key (SCAN, INFO, CLIENT LIST, our scripts) are never redirected, so each
     master must be asked itself. A master that fails is dropped, and named in `failures`. `link`
-    stays the caller's to close.
+    stays the caller's to close. With `one_node` the target is that node alone.
 
     Raises:
         TargetError: The server behind `link` does not answer.
     """
 
-    def __init__(self, link: Link) -> None:
+    def __init__(self, link: Link, *, one_node: bool = False) -> None:
         self.entry = link
         self.links: dict[str, Link] = {}
         """The masters that answer, by HOST:PORT; a server outside a cluster has the empty name."""
         self.failures: dict[str, str] = {}
         """Why each other master cannot be used, for people."""
         self._slots: SlotMap | None = None
-        reply, about = link.call_all([("CLUSTER", "NODES"), ("INFO", "cluster")])
-        is_cluster = parse(text(about)).get("cluster_enabled") == "1"
+        is_cluster = not one_node and _may_be_cluster(link)
+        reply = link.call("CLUSTER", "NODES") if is_cluster else None
         if isinstance(reply, bytes) and (found := slots.parse(text(reply))).masters:
             self._slots = found
             self._connect(found.masters)
             return
         self.links[""] = link
-        if is_cluster and isinstance(reply, ErrorReply):
-            self.failures["others"] = (
-                f"the cluster's other masters are not known: CLUSTER NODES is refused: {reply.text}"
-            )
+        if isinstance(reply, ErrorReply) and "cluster support disabled" not in reply.text:
+            self.failures["others"] = f"other masters are not known: {reply.text}"
 
     def __exit__(self, *_error: object) -> None:
         for link in self.links.values():
@@ -139,6 +138,11 @@ class Masters(AbstractContextManager["Masters"]):
             return link
         link.close()  # through a tunnel, the address that a node announces can be anybody's
         return f"master {node.address} cannot be reached (another server answers there)"
+
+
+def _may_be_cluster(link: Link) -> bool:
+    fields = info(link, "cluster")
+    return not isinstance(fields, Unseen) and fields.get("cluster_enabled") == "1"
 
 
 def _address_of(node: Node, entry: Address) -> Address:

@@ -65,6 +65,7 @@ def search_queues(
     seconds: float = math.inf,
     look_seconds: float = math.inf,
     late_ms: int = 0,
+    one_node: bool = False,
     progress: Progress | None = None,
 ) -> QueueSearch:
     """Find and read the queues in all databases, and on all masters if `link` is in a cluster.
@@ -75,13 +76,14 @@ def search_queues(
         seconds: Longest walk over the keys, of all databases and masters together.
         look_seconds: About how long to read what was found.
         late_ms: As for `queues.look`.
+        one_node: The target is this node of a cluster alone.
         progress: Is told how far the walk is.
 
     Raises:
         RefusedError: The user may not list or read keys.
         TargetError: The server does not answer. A master of several is a gap in the coverage.
     """
-    with Masters(link) as masters:
+    with Masters(link, one_node=one_node) as masters:
         found = search_names(masters, sample=sample, seconds=seconds, progress=progress)
         end = time.monotonic() + look_seconds
         databases = tuple(
@@ -259,7 +261,7 @@ def search_names(
     nodes: dict[str, _NodeSearch] = {}
     for name in tuple(masters.links):
         with masters.using(name) as link:
-            node = _NodeSearch(link, max(1, sample // masters.count), own_db_only=own_db_only)
+            node = _NodeSearch(link, sample, own_db_only=own_db_only)
             node.step()
             nodes[name] = node
     end, has_walked = time.monotonic() + seconds, False
@@ -288,9 +290,11 @@ def _by_database(nodes: Mapping[str, _NodeSearch]) -> dict[int | None, list[_Sca
 
 def _merged(scans: Sequence[_Scan]) -> FoundNames:
     names = {name for scan in scans for name in scan.names}
+    # Estimates take the sample for a uniform one, so each master adds the same share of its keys.
+    share = min((len(scan.sample) / scan.total for scan in scans if scan.sample), default=0)
     return FoundNames(
         tuple(sorted(names, key=lambda queue: (queue.prefix, queue.name))),
-        tuple(key for scan in scans for key in scan.sample),
+        tuple(key for scan in scans for key in scan.sample[: math.ceil(share * scan.total)]),
         total=sum(scan.total for scan in scans),
         searched=sum(scan.searched for scan in scans),
     )
