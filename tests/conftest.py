@@ -176,6 +176,8 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
             terminalreporter.line(f"did not run  {name} ({count} left out): {reason}")
         else:
             terminalreporter.line(f"there        {name}: {meaning}")
+    if ran := tiers.servers_that_ran(terminalreporter.stats.get("passed", [])):
+        terminalreporter.line(ran)
     if turn := turn_of(terminalreporter.config):
         terminalreporter.line(
             f"did not run  the other half of the servers that take turns: make test TURN={3 - turn}"

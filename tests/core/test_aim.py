@@ -117,7 +117,7 @@ def test_the_words_that_reach_it_again_are_whole_and_hold_no_password(named, tls
     options = dict(zip(words[::2], words[1::2], strict=True))
     assert verb == "cli"
     told = addresses.parse(options["--target"])
-    assert str(told) == str(chosen.address)
+    assert str(told.with_lone_word_as_user()) == str(chosen.address)
     assert options.get("--tls-ca") == request.tls.ca
     assert options.get("--password-file") == (None if told.tls else "-")
 

@@ -8,12 +8,12 @@ import click
 from click.core import ParameterSource
 
 from sturdis import units
-from sturdis.address import FORMS
 from sturdis.cli import archive_missing
 from sturdis.cli import output as cli_output
 from sturdis.cli.options import AGE, ReachOptions, json_option, reach_options, store_argument
 from sturdis.cli.output import Output, is_terminal, paint
-from sturdis.cli.progress import LiveLine, Seconds, show_copying
+from sturdis.cli.progress import Days, LiveLine, Seconds, show_copying
+from sturdis.cli.targets import TargetCommand
 from sturdis.commands import PLAIN
 from sturdis.errors import CHECK_FAILED, OK
 
@@ -35,7 +35,7 @@ def command() -> None:
     """
 
 
-@command.command("run")
+@command.command("run", cls=TargetCommand, needs_target=True)
 @click.option(
     "--every",
     type=Seconds(min=0.05, max=60),
@@ -72,7 +72,6 @@ def command() -> None:
 )
 @reach_options
 @json_option
-@click.argument("target", metavar="TARGET")
 @click.argument("store", metavar="STORE")
 @click.pass_obj
 def run_command(
@@ -114,8 +113,7 @@ def run_command(
             )  # fmt: skip
 
 
-@command.command("status")
-@click.option("--target", metavar="ADDRESS", help=f"The server that is archived: {FORMS}")
+@command.command("status", cls=TargetCommand)
 @reach_options
 @json_option
 @store_argument
@@ -123,14 +121,14 @@ def run_command(
 def status_command(output: Output, target: str | None, store: str, reach: ReachOptions) -> int:
     """Fail if the archive is not up to date, or could not be restored.
 
-    Only with --target can it be known whether the server wrote something since; without STORE it
+    Only with a TARGET can it be known whether the server wrote something since; without STORE it
     is the running `sturdis up`.
     """
     from sturdis.archive import run
 
     is_of_up = click.get_current_context().get_parameter_source("store") is ParameterSource.DEFAULT
     request = None
-    if target or is_of_up:
+    if target is not None or is_of_up:
         request = reach.server(output, target, "archive", "status", store)
     found = run.status(store, request)
     if output.json:
@@ -232,7 +230,7 @@ def _verified_text(found: "Verified") -> str:
     return "\n".join((f"{verdict}  {_chain_text(found.chain)}", *damage))
 
 
-@command.command("prove")
+@command.command("prove", cls=TargetCommand, needs_target=True)
 @click.option(
     "--server",
     metavar="PATH",
@@ -240,7 +238,6 @@ def _verified_text(found: "Verified") -> str:
 )
 @reach_options
 @json_option
-@click.argument("target", metavar="TARGET")
 @click.argument("store", metavar="STORE")
 @click.pass_obj
 def prove_command(
@@ -302,7 +299,7 @@ def snapshot_command(output: Output, store: str, server: str | None) -> None:
 @command.command("prune")
 @click.option(
     "--days",
-    type=click.FloatRange(min=0, min_open=True),
+    type=Days(min=0, min_open=True),
     required=True,
     metavar="DAYS",
     help="Keep every moment of the last DAYS, and all that they need.",

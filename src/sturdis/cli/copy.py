@@ -5,18 +5,17 @@ from typing import TYPE_CHECKING
 
 import click
 
-from sturdis.address import FORMS
 from sturdis.cli.options import ReachOptions, json_option, reach_options
 from sturdis.cli.output import Output
 from sturdis.cli.progress import show_copying
+from sturdis.cli.targets import TargetCommand
 from sturdis.commands import PLAIN
 
 if TYPE_CHECKING:
     from sturdis.aof.copying import Copied
 
 
-@click.command
-@click.option("--target", metavar="ADDRESS", help=FORMS)
+@click.command(cls=TargetCommand)
 @reach_options
 @json_option
 @click.argument("folder", type=click.Path(path_type=Path), metavar="DIR")
@@ -24,7 +23,7 @@ if TYPE_CHECKING:
 def command(output: Output, target: str | None, folder: Path, reach: ReachOptions) -> None:
     """Back up the running server to a new folder.
 
-    Without --target the running `sturdis up` is found. The server must run on this machine, and its
+    Without a TARGET the running `sturdis up` is found. The server must run on this machine, and its
     files must be readable. It goes on serving; `sturdis up --data DIR` runs on the copy at once.
     """
     from sturdis.copy import run

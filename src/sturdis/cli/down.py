@@ -4,21 +4,21 @@ import click
 
 from sturdis.cli.options import json_option
 from sturdis.cli.output import Output
+from sturdis.cli.targets import TargetCommand
 
 
-@click.command
+@click.command(cls=TargetCommand)
 @json_option
-@click.argument("address", required=False)
 @click.pass_obj
-def command(output: Output, address: str | None) -> None:
+def command(output: Output, target: str | None) -> None:
     """End what `sturdis up` runs on this machine.
 
-    ADDRESS is that of its server, if several are running. The server saves its data first, and
-    `sturdis up` starts it again. If nothing is running, nothing happens.
+    TARGET is its server or one of its sentinels, if several are running. The server saves its data
+    first, and `sturdis up` starts it again. If nothing is running, nothing happens.
     """
     from sturdis.up import background
 
-    ended = background.stop(address)
+    ended = background.stop(target)
     if output.json:
         output.value({"ended": ended and ended.url, "data": ended and ended.data})
     elif ended is None:

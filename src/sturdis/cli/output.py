@@ -26,7 +26,8 @@ class Output:
 
         If that cannot be printed either, the exit status is all there is.
         """
-        what, why, do = map(without_passwords, (error.what, error.why, error.do))
+        what, why = without_passwords(error.what), without_passwords(error.why)
+        do = without_passwords(error.do, keep_users=True)
         with contextlib.suppress(OutputError):
             if self.json:
                 values = {"code": error.code, "what": what, "why": why, "do": do}

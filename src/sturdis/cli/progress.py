@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from sturdis.cli.output import Output, is_terminal, labelled
-from sturdis.units import shortened, visible
+from sturdis.units import parse_duration, shortened, visible
 
 if TYPE_CHECKING:
     from sturdis.aof.copying import CopyProgress
@@ -33,7 +33,7 @@ class Seconds(click.FloatRange):
             number = float(value)
         except ValueError:
             try:
-                number = units.parse_duration(value) / self.unit_seconds
+                number = parse_duration(value) / self.unit_seconds
             except ValueError as error:
                 self.fail(f"{error}.", parameter, ctx)
         if not math.isfinite(number):

@@ -10,6 +10,7 @@ from sturdis.cli import output as cli_output
 from sturdis.cli.options import ReachOptions, json_option, reach_options, store_argument
 from sturdis.cli.output import Output
 from sturdis.cli.progress import show_copying
+from sturdis.cli.targets import TargetCommand, several_targets
 from sturdis.commands import PLAIN
 from sturdis.errors import UsageError
 
@@ -23,7 +24,7 @@ SHOWN_GAPS = 3
 """The same for gaps."""
 
 
-@click.command
+@click.command(cls=TargetCommand)
 @click.option(
     "--to",
     "moment",
@@ -55,6 +56,7 @@ SHOWN_GAPS = 3
 @click.pass_obj
 def command(
     output: Output,
+    target: str | None,
     store: str,
     moment: str,
     place: str | None,
@@ -69,9 +71,13 @@ def command(
 
     Every object is checked, and a real server has loaded all before anything gets its new place. At
     an earlier moment the queues are paused: work that was finished since would run again.
+    TARGET is the same as --into with an address.
     """
     from sturdis.restore import plan, run
 
+    if target is not None and place is not None:
+        raise several_targets(click.get_current_context())
+    place = place if target is None else target
     request = run.RestoreRequest(store, plan.parse_moment(moment), server, pause)
     if dry_run:
         restored = run.look(request, show_copying)
@@ -82,7 +88,7 @@ def command(
             why="a restore never replaces what is there",
             do="sturdis restore … --into DIR, or --dry-run to see what the moment holds",
         )
-    elif "://" not in place:
+    elif target is None and "://" not in place:
         restored = run.restore(request, Path(place), show_copying)
     else:
 
@@ -91,8 +97,8 @@ def command(
             do = PLAIN.sturdis("restore", store, "--to", moment, "--into", place, "--yes")
             cli_output.ask("Write it there?", yes=yes, refused="nothing was written", do=do)
 
-        target = reach.server(output, place, "restore", store)
-        restored = run.restore_into(request, target, agree, show_copying)
+        asked = reach.server(output, place, "restore", store)
+        restored = run.restore_into(request, asked, agree, show_copying)
     output.value(_values(restored)) if output.json else output.text(_text(restored))
 
 

@@ -18,19 +18,20 @@ OPTION = "--target"
 class TargetCommand(click.Command):
     """A command with the option `--target`, whose value may also be typed as an argument.
 
-    Among other arguments, only a word with a Redis scheme is the target, and none after `--`. A
-    command without other arguments takes any word.
+    Among other arguments, only a word with a Redis scheme is the target. A command without
+    other arguments takes any word. After `--` no word is an optional target among others.
     """
 
-    def __init__(self, *arguments: Any, **options: Any) -> None:
+    def __init__(self, *arguments: Any, needs_target: bool = False, **options: Any) -> None:
         super().__init__(*arguments, **options)
+        self._needs_target = needs_target
         text = f"The server, as TARGET: {addresses.FORMS}"
         self.params.insert(0, click.Option([OPTION], metavar="ADDRESS", help=text))
 
     def collect_usage_pieces(self, ctx: click.Context) -> list[str]:
         """Show the target before the other arguments."""
         options, *arguments = super().collect_usage_pieces(ctx)
-        return [options, "[TARGET]", *arguments]
+        return [options, "TARGET" if self._needs_target else "[TARGET]", *arguments]
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Turn a positional target into the option.
@@ -40,8 +41,10 @@ class TargetCommand(click.Command):
         """
         takes_any = not any(isinstance(one, click.Argument) for one in self.params)
         words, named = list(args), 0
-        if takes_any and words[-2:-1] == ["--"]:
-            words[-2:] = [f"{OPTION}={words[-1]}"]
+        if "--" in words[:-1] and (takes_any or self._needs_target):
+            at = words.index("--")
+            if takes_any or addresses.has_scheme(words[at + 1]):
+                words[at : at + 2] = f"{OPTION}={words[at + 1]}", "--"
         for position in self.own_words(ctx, words):
             word = words[position]
             if not is_option(word):
@@ -52,7 +55,10 @@ class TargetCommand(click.Command):
             named += words[position].partition("=")[0] == OPTION
         if named > 1 and not ctx.resilient_parsing:
             raise several_targets(ctx)
-        return super().parse_args(ctx, words)
+        rest = super().parse_args(ctx, words)
+        if self._needs_target and not named and not ctx.resilient_parsing:
+            raise click.MissingParameter(ctx=ctx, param_hint="'TARGET'", param_type="argument")
+        return rest
 
     def own_words(self, ctx: click.Context, words: Sequence[str]) -> Iterator[int]:
         """Yield the positions of options and arguments before `--`, without the options' values."""

@@ -48,9 +48,19 @@ def login_refused(address: Address, reply: ErrorReply) -> AccessError:
     return AccessError(
         "access.denied",
         f"{address} refuses the login",
-        why=reply.text,
+        why=reply.text + _password_hint(address.password or ""),
         do=f"set the password with REDISCLI_AUTH or --password-file FILE, and the user in {user}",
     )
+
+
+def _password_hint(password: str) -> str:
+    """Return a line on what a file or a variable may have added to a password, if anything."""
+    if password != password.strip():
+        end = "ends" if password[-1].isspace() else "begins"
+        return f"\nthe password {end} with white space, which is sent as part of it"
+    if password[1:] and password[0] == password[-1] and password[0] in "'\"":
+        return "\nthe password is in quotes, which are sent as part of it"
+    return ""
 
 
 def connection_refused(address: Address, reply: ErrorReply) -> TargetError:
@@ -387,13 +397,23 @@ def _connected_port(address: Address) -> socket.socket:
 def admitted(address: Address) -> Address:
     """Return the address with credentials that the server accepts.
 
-    A password from the environment is dropped if the server has none.
+    A password from the environment is dropped if the server has none. A lone word before the @ is
+    the user if there is a password, and is otherwise tried as the password first.
 
     Raises:
         UsageError: `usage.tls`.
         TargetError: The server cannot be reached, or does not answer as Redis.
         AccessError: The server refuses the credentials.
     """
+    if address.lone_user and address.password is None:
+        try:
+            return admitted(address.with_lone_word_as_password())
+        except AccessError as error:
+            try:
+                Link(address, life_seconds=REPLY_SECONDS).close()  # a user without a password
+            except AccessError:
+                raise error from None
+            return address.with_lone_word_as_user()
     try:
         Link(address, life_seconds=REPLY_SECONDS).close()
     except AccessError as error:
@@ -401,7 +421,7 @@ def admitted(address: Address) -> Address:
             raise
         address = replace(address, password=None, password_offered=False)
         Link(address, life_seconds=REPLY_SECONDS).close()
-    return address
+    return address.with_lone_word_as_user()
 
 
 _PLAIN = frozenset({bytes, int, type(None), ErrorReply})
