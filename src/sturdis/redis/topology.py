@@ -15,7 +15,7 @@ AT_ONCE = 16
 """Masters that are tried side by side: each that is out of reach takes seconds."""
 
 
-class Masters(NamedTuple):
+class Topology(NamedTuple):
     """The masters of a Cluster; the fields are those of `Reached`."""
 
     reached: tuple[Address, ...]
@@ -23,7 +23,7 @@ class Masters(NamedTuple):
     slots: SlotMap | None
 
 
-def find_masters(named: Address) -> Masters:
+def find_masters(named: Address) -> Topology:
     """Return the masters that accept the login of `named`, in the order of their slots.
 
     Raises:
@@ -35,7 +35,7 @@ def find_masters(named: Address) -> Masters:
         listed = link.call("CLUSTER", "NODES")
     if isinstance(listed, ErrorReply):
         why = f"CLUSTER NODES is refused: {listed.text}"
-        return Masters((named,), {"the other masters": why}, None)
+        return Topology((named,), {"the other masters": why}, None)
     nodes = slots.parse(text(listed))
     masters = sorted(nodes.masters, key=lambda node: node.slots[0].start)
     with ThreadPoolExecutor(AT_ONCE) as pool:
@@ -43,12 +43,14 @@ def find_masters(named: Address) -> Masters:
     unreached = {str(at.without_login()): why for at, why in tried if why}
     if missing := SLOTS - sum(len(part) for node in masters for part in node.slots):
         unreached[f"{missing:,} slots"] = "no master serves them"
-    return Masters(tuple(at for at, why in tried if not why), unreached, nodes)
+    return Topology(tuple(at for at, why in tried if not why), unreached, nodes)
 
 
 def address_of(named: Address, node: Node) -> Address:
     """Return the address that a node announces, with the login of `named`."""
     host, _colon, port = node.address.rpartition(":")
+    if named.tls is not None and node.hostname:  # certificates name hosts
+        host = node.hostname
     return replace(named, host=host.strip("[]") or named.host, port=int(port or 0), path="")
 
 
