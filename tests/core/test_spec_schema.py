@@ -35,7 +35,7 @@ def test_every_key_of_the_schema_is_described():
 def test_the_defaults_are_in_the_schema_and_hold_to_it():
     schema = specschema.schema()
     whole = schema["$defs"]["Sturdis"]["properties"]
-    defaults = {key: value["default"] for key, value in whole.items()}
+    defaults = {key: value["default"] for key, value in whole.items() if key != "format"}
     assert jsonschema_rs.validator_for(schema).is_valid(defaults)
     file = specfile.read("", source="x.yaml")
     assert defaults == msgspec.to_builtins(file.base.spec) | {"environments": file.overlays}

@@ -93,7 +93,10 @@ def test_all_problems_are_told_at_once_in_the_order_of_their_lines():
         ("[" * 5000, "not a spec in YAML"),
         ("memory: !!set {limit}", "a set is not allowed here"),
         ('name: "\\ud800"', "half of a character"),
-        ("zzz: 1", "possible are access, annotations, archive, engine, environments, gitops"),
+        (
+            "zzz: 1",
+            "possible are access, annotations, archive, engine, environments, format, gitops",
+        ),
     ],
 )
 def test_what_cannot_be_meant_is_refused_in_words(text, told):

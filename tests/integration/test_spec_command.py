@@ -6,6 +6,7 @@ from pathlib import Path
 import jsonschema_rs
 import pytest
 
+from sturdis.spec import load
 from tests.integration.running import error_code, sturdis
 
 SPEC = """memory:
@@ -66,7 +67,7 @@ def test_up_runs_an_environment(spec):
     ("content", "told"),
     [
         (b"name: a\nmemory: \xff\n", "line 2: not UTF-8: invalid start byte at byte 16"),
-        ("name: a\n".encode("utf-16"), "line 1: not UTF-8: invalid start byte at byte 0"),
+        ("name: a".encode("utf-16")[:-1], "line 1: not UTF-16: truncated data at byte 14"),
         (b"# x\n" * (10 << 18), "it is longer than 64 KiB"),
     ],
 )
@@ -103,3 +104,29 @@ def test_a_shell_can_name_the_spec(tmp_path):
 def test_a_spec_that_a_shell_names_and_that_is_not_there_is_told_of():
     refused = shown(STURDIS_SPEC="/missing/sturdis.yaml")
     assert json.loads(refused.stdout)["error"]["code"] == "spec.unreadable"
+
+
+def test_the_default_spec_may_end_in_yml():
+    Path("sturdis.yml").write_text("storage: {class: fast}\n")
+    assert json.loads(shown().stdout)["storage"]["class"] == "fast"
+    assert load.load_spec().storage.storage_class == "fast"
+    assert "sturdis.yml has no environment" in sturdis("spec", "show", "--env", "x").stderr
+
+
+def test_two_default_specs_that_differ_are_refused_unless_one_is_named():
+    Path("sturdis.yaml").write_text("name: long\n")
+    Path("sturdis.yml").write_text("name: short\n")
+    refused = sturdis("spec", "show")
+    assert (refused.returncode, error_code(refused)) == (2, "spec.invalid")
+    assert "both sturdis.yaml and sturdis.yml" in refused.stderr
+    assert json.loads(shown(STURDIS_SPEC="sturdis.yml").stdout)["name"] == "short"
+
+
+def test_two_equal_default_specs_are_read_with_a_warning_unless_one_is_a_link():
+    for name in ("sturdis.yaml", "sturdis.yml"):
+        Path(name).write_text("name: same\n")
+    assert load.load_spec().name == "same"
+    assert "are both here" in load.duplicate_warning()
+    Path("sturdis.yaml").unlink()
+    Path("sturdis.yaml").symlink_to("sturdis.yml")
+    assert (load.load_spec().name, load.duplicate_warning()) == ("same", "")

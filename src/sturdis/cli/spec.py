@@ -14,7 +14,7 @@ def command() -> None:
 
 
 @command.command
-@spec_option("STURDIS_SPEC, else ./sturdis.yaml, else the defaults")
+@spec_option("STURDIS_SPEC, else ./sturdis.yaml or .yml, else the defaults")
 @json_option
 @click.pass_obj
 def show(output: Output, spec_file: Path | None, environment: str | None) -> None:

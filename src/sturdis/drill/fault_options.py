@@ -15,9 +15,13 @@ Memory = Annotated[int, msgspec.Meta(ge=16 << 20, le=1 << 32)]
 DiskSize = Annotated[int, msgspec.Meta(ge=16, le=1024)]
 """MiB of the machine's memory."""
 
-Milliseconds = Annotated[int, msgspec.Meta(ge=0, le=600_000)]
+PER_SECOND = "per second"
+IN_SECONDS, IN_MILLISECONDS = {PER_SECOND: 1}, {PER_SECOND: 1000}
+"""Mark a field as a time, with its unit, so that a file may also have a duration such as 2m."""
 
-Seconds = Annotated[float, msgspec.Meta(gt=0, le=3600)]
+Milliseconds = Annotated[int, msgspec.Meta(ge=0, le=600_000, extra=IN_MILLISECONDS)]
+
+Seconds = Annotated[float, msgspec.Meta(gt=0, le=3600, extra=IN_SECONDS)]
 
 Part = Annotated[float, msgspec.Meta(ge=0, le=1)]
 
@@ -29,7 +33,7 @@ class Options(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field
 class ClockStep(Options, frozen=True, tag="clock-step"):
     """The server's clock jumps ahead in odd rounds and back in even ones, and later returns."""
 
-    step: Annotated[float, msgspec.Meta(ge=120, le=10 * 365 * 86400)] = 3600.0
+    step: Annotated[float, msgspec.Meta(ge=120, le=10 * 365 * 86400, extra=IN_SECONDS)] = 3600.0
     """Seconds."""
 
 

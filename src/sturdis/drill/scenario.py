@@ -12,12 +12,12 @@ from typing import Annotated, get_args
 import msgspec
 
 from sturdis import errors
-from sturdis.drill import fault_options
-from sturdis.drill.fault_options import Fault, Milliseconds, Seconds
+from sturdis.drill import durations, fault_options
+from sturdis.drill.fault_options import IN_MILLISECONDS, IN_SECONDS, Fault, Milliseconds, Seconds
 from sturdis.drill.load.plan import JobKind
 from sturdis.errors import DrillError
 from sturdis.report import Verdict
-from sturdis.spec import yaml_lines
+from sturdis.spec import document, yaml_lines
 from sturdis.spec.yaml_lines import Path, Problem, Text
 
 
@@ -143,7 +143,8 @@ def _of(name: str, figures: Figures) -> str:
 Rate = Annotated[float, msgspec.Meta(ge=0, le=10_000)]
 Some = Annotated[int, msgspec.Meta(ge=1, le=1000)]
 Least = Annotated[int, msgspec.Meta(ge=0, le=1_000_000)]
-Rest = Annotated[float, msgspec.Meta(le=3600)]
+Rest = Annotated[float, msgspec.Meta(le=3600, extra=IN_SECONDS)]
+Interval = Annotated[int, msgspec.Meta(ge=100, le=600_000, extra=IN_MILLISECONDS)]
 
 MOST_ROUNDS = 10_000
 """More is most likely a slip: rounds take seconds."""
@@ -165,9 +166,9 @@ class LoadSpec(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Bytes that each job carries beside its own few."""
     longest_delay: Milliseconds = 500
     """Delayed jobs wait up to this, in milliseconds."""
-    lock_duration: Annotated[int, msgspec.Meta(ge=100, le=600_000)] = 1000
+    lock_duration: Interval = 1000
     """Milliseconds; BullMQ's 30,000 would make each verdict wait for 90 s."""
-    stalled_interval: Annotated[int, msgspec.Meta(ge=100, le=600_000)] = 500
+    stalled_interval: Interval = 500
     """Milliseconds; BullMQ's: 30,000."""
     most_stalls: Least = 100
     """How often a job's worker may lose it; BullMQ's: 1. Locks are 30 times shorter than BullMQ's
@@ -252,8 +253,11 @@ def read(text: str, *, source: str) -> Scenario:
 
     Raises:
         DrillError: `drill.invalid`, with the line of each problem that is found.
+        FormatError: `format.newer`.
     """
-    said, problems = yaml_lines.read(text, "drill")
+    said, problems = document.read(text, "drill", source=source)
+    if not problems:
+        said, problems = durations.convert(said, Scenario)
     if not problems:
         try:
             scenario = msgspec.convert(said.plain, Scenario)

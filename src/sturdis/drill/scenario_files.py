@@ -7,7 +7,7 @@ from sturdis import errors
 from sturdis.drill import scenario
 from sturdis.drill.scenario import Scenario
 from sturdis.errors import DrillError
-from sturdis.spec import yaml_lines
+from sturdis.spec import document, yaml_lines
 
 FOLDER = Path(__file__).with_name("scenarios")
 """One file for each drill, with its name."""
@@ -44,7 +44,7 @@ def _read(path: Path) -> Scenario:
 
 
 def read_yaml(path: Path, kind: str, *, do: str) -> str:
-    """Return the text of a file, one byte longer than allowed at most: its parser refuses that.
+    """Return the text of a file, cut only where it is too long, which its parser refuses.
 
     Args:
         path: The file.
@@ -56,8 +56,8 @@ def read_yaml(path: Path, kind: str, *, do: str) -> str:
     """
     try:
         with path.open("rb") as file:
-            return file.read(yaml_lines.MAX_BYTES + 1).decode()
-    except (OSError, UnicodeDecodeError) as error:
+            return document.decode(file.read(4 * (yaml_lines.MAX_BYTES + 1)))  # 4 bytes a character
+    except (OSError, ValueError) as error:
         raise DrillError(
             "drill.unreadable",
             f"the {kind} {path} cannot be read",

@@ -14,10 +14,9 @@ from msgspec import Meta
 
 from sturdis import units
 from sturdis.spec.forms import (
-    BOUND,
     BUCKET_ADDRESS,
-    DAYS,
     DNS_LABEL,
+    DURATION,
     LABEL_VALUE,
     ONE_WORD,
     QUEUE_NAME,
@@ -158,15 +157,15 @@ class Archive(Section, frozen=True):
         ),
     ] = True
     keep: Annotated[
-        Annotated[str, Meta(pattern=DAYS)] | None,
+        Annotated[str, Meta(pattern=DURATION)] | None,
         Meta(
-            description="How long every moment stays, in days: 30d, the default. What is older is "
+            description="How long every moment stays, a day or more. Default 30d. What is older is "
             "removed after each proof that went well, so nothing is with `prove: false`. null: "
             "nothing is removed."
         ),
     ] = "30d"
     max_loss: Annotated[
-        Annotated[str, Meta(pattern=BOUND)] | None,
+        Annotated[str, Meta(pattern=DURATION)] | None,
         Meta(
             description="How far the archive may be behind, 5s or more, before the server refuses "
             "writes; also for `up --archive`. It refuses them, too, while no archiver runs, and "
@@ -548,7 +547,16 @@ def maxmemory(spec: Spec) -> int:
 def max_loss(spec: Spec) -> int | None:
     """Return how many seconds the archive may be behind; None: any."""
     bound = spec.archive.max_loss
-    return None if bound is None else int(bound.removesuffix("s"))
+    return None if bound is None else int(units.parse_duration(bound))
+
+
+def archive_keep(spec: Spec) -> str | None:
+    """Return `archive.keep` in a form that every release in `tools.image` reads; None: for ever."""
+    if spec.archive.keep is None:
+        return None
+    seconds = math.ceil(units.parse_duration(spec.archive.keep))
+    days, rest = divmod(seconds, 86_400)
+    return f"{seconds}s" if rest else f"{days}d"
 
 
 def storage_size(spec: Spec) -> int:

@@ -14,8 +14,9 @@ from typing import Annotated, Any, get_args, get_origin
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 
+from sturdis import formats
 from sturdis import spec as specs
-from sturdis.spec import Section, Spec, forms
+from sturdis.spec import Section, Spec, document, forms
 from sturdis.spec.yaml_lines import Path, Text
 
 Tree = Mapping[str, Any]
@@ -45,6 +46,8 @@ DESCRIPTION = (
     "and lists are replaced, and null removes a value of the base. Default: stage and prod, with "
     "5Gi and 20Gi of storage, unless storage.size is set (docs/decisions/spec.md)."
 )
+
+_FORMAT_DESCRIPTION = "Version of the format of this file. Without it, the version is 1."
 
 
 class ValueOrigin(Struct, frozen=True):
@@ -201,13 +204,17 @@ def _without(tree: Tree, key: str) -> dict[str, Any]:
 
 @cache
 def whole() -> type[msgspec.Struct]:
-    """Return the type of a sturdis.yaml: a spec with environments."""
+    """Return the type of a sturdis.yaml: a spec with environments and a format version."""
     name = Annotated[str, Meta(pattern=forms.DNS_LABEL)]
     by_name = GenericAlias(dict, (name, _overlay_of(Spec)))
     described = Meta(description=DESCRIPTION, extra_json_schema={"default": DEFAULTS})
-    field = (KEY, Annotated[by_name, described] | UnsetType, UNSET)
+    version = Meta(ge=formats.FIRST, le=formats.FIRST, description=_FORMAT_DESCRIPTION)
+    fields = [
+        (KEY, Annotated[by_name, described] | UnsetType, UNSET),
+        (document.KEY, Annotated[int, version] | UnsetType, UNSET),
+    ]
     return msgspec.defstruct(
-        "Sturdis", [field], bases=(Spec,), frozen=True, forbid_unknown_fields=True
+        "Sturdis", fields, bases=(Spec,), frozen=True, forbid_unknown_fields=True
     )
 
 

@@ -10,7 +10,7 @@ from msgspec import Struct
 
 from sturdis import errors
 from sturdis.errors import SpecError, UsageError
-from sturdis.spec import Spec, rules, schema, yaml_lines
+from sturdis.spec import Spec, document, rules, schema, yaml_lines
 from sturdis.spec import environments as spec_environments
 from sturdis.spec.environments import Deployment, Tree
 from sturdis.spec.rules import Broken
@@ -64,8 +64,9 @@ def read(text: str, *, source: str) -> SpecFile:
 
     Raises:
         SpecError: `spec.invalid`, with all problems and their lines.
+        FormatError: `format.newer`.
     """
-    parsed, problems = yaml_lines.read(text)
+    parsed, problems = document.read(text, "spec", source=source)
     problems = problems or schema.problems(parsed)
     if not problems:
         file = SpecFile(

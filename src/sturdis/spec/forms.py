@@ -32,11 +32,14 @@ WEB_ADDRESS = '^https?://[!"$-~]+$'
 BUCKET_ADDRESS = "^s3://[a-z0-9][-.a-z0-9]{1,61}[a-z0-9](/[!-~]*)?$"
 """A bucket, as S3 names it, and a prefix."""
 
+DURATION = "^[+]?[.0-9P][ ,.:0-9A-Za-z]{0,62}$"
+"""The outline of a duration; `units.parse_duration` decides the rest."""
+
 DAYS = "^[1-9][0-9]{0,3}d$"
-"""A number of days: 30d."""
+"""The durations that every release accepts for `archive.keep`: 30d."""
 
 BOUND = "^([5-9]|[1-9][0-9]{1,2})s$"
-"""Seconds from 5 to 999: 5s."""
+"""The durations that every release accepts for `archive.maxLoss`: 5s to 999s."""
 
 QUEUE_NAME = "^[^:]+$"
 """BullMQ joins the parts of a key with colons and refuses them in a queue's name."""

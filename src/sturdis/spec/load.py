@@ -15,12 +15,15 @@ if TYPE_CHECKING:
 SPEC_FILE = "sturdis.yaml"
 """The spec in the current folder, which is read by default."""
 
+SHORT_SPEC_FILE = "sturdis.yml"
+"""Its other name."""
+
 SPEC_VARIABLE = "STURDIS_SPEC"
 """Variable with the path of the spec, for a whole shell."""
 
 
 def load_spec(path: Path | None = None, environment: str | None = None) -> Spec:
-    """Return the spec at `path`, else at STURDIS_SPEC, else in `sturdis.yaml`, else the default.
+    """Return the spec at `path`, else at STURDIS_SPEC, else in this folder, else the default.
 
     Args:
         path: The file.
@@ -29,9 +32,10 @@ def load_spec(path: Path | None = None, environment: str | None = None) -> Spec:
     Raises:
         SpecError: `spec.unreadable`, or `spec.invalid` with all problems and their lines.
         UsageError: `usage`: there is no such environment.
+        FormatError: `format.newer`.
     """
-    path = path or _from_environment()
-    if path is None and environment is None and not os.path.lexists(SPEC_FILE):
+    path = path or _from_environment() or _in_this_folder()
+    if path is None and environment is None:
         return Spec()  # the usual case, without importing YAML
     return load_spec_file(path).deployment(environment).spec
 
@@ -45,14 +49,48 @@ def load_spec_file(path: Path | None = None) -> "SpecFile":
 
     Raises:
         SpecError: `spec.unreadable`, or `spec.invalid` with all problems and their lines.
+        FormatError: `format.newer`.
     """
     from sturdis.spec import file as specfile
 
-    path = path or _from_environment()
+    path = path or _from_environment() or _in_this_folder()
     if path is None:
-        path = Path(SPEC_FILE)
-        if not os.path.lexists(path):  # a broken link is an error
-            return specfile.read("", source="the default spec")
+        return specfile.read("", source="the default spec")
+    return specfile.read(_read_text(path), source=str(path))
+
+
+def duplicate_warning() -> str:
+    """Return a warning if the default spec is in this folder under both names; empty: it is not.
+
+    Files that differ get no warning here: loading them is an error.
+    """
+    if _from_environment() or not os.path.lexists(SHORT_SPEC_FILE):
+        return ""
+    try:
+        if _in_this_folder() != Path(SPEC_FILE) or Path(SPEC_FILE).samefile(SHORT_SPEC_FILE):
+            return ""
+    except SpecError:
+        return ""
+    return f"{SPEC_FILE} and {SHORT_SPEC_FILE} are both here, with the same text; remove one"
+
+
+def _in_this_folder() -> Path | None:
+    """Return the spec in the current folder, under either name; a broken link counts."""
+    found = [Path(name) for name in (SPEC_FILE, SHORT_SPEC_FILE) if os.path.lexists(name)]
+    if len(found) > 1 and _read_text(found[0]) != _read_text(found[1]):
+        raise SpecError(
+            "spec.invalid",
+            f"both {SPEC_FILE} and {SHORT_SPEC_FILE} are in this folder",
+            why="they differ, and either may be the spec that you mean",
+            do=f"remove one of them, or choose: --spec {SPEC_FILE}, or {SPEC_VARIABLE}={SPEC_FILE}",
+        )
+    return found[0] if found else None
+
+
+def _read_text(path: Path) -> str:
+    from sturdis.spec import document
+    from sturdis.spec import file as specfile
+
     try:
         with sys.stdin.buffer if str(path) == STDIN else path.open("rb") as file:
             content = file.read(specfile.MAX_BYTES + 1)
@@ -61,12 +99,9 @@ def load_spec_file(path: Path | None = None) -> "SpecFile":
     if len(content) > specfile.MAX_BYTES:
         raise _unreadable(path, f"it is longer than {specfile.MAX_BYTES >> 10} KiB")
     try:
-        text = content.decode()
-    except UnicodeDecodeError as error:
-        line = content.count(b"\n", 0, error.start) + 1
-        why = f"line {line}: not UTF-8: {error.reason} at byte {error.start}"
-        raise _unreadable(path, why) from error
-    return specfile.read(text, source=str(path))
+        return document.decode(content)
+    except ValueError as error:
+        raise _unreadable(path, str(error)) from error
 
 
 def _from_environment() -> Path | None:

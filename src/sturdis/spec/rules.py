@@ -70,6 +70,7 @@ def broken(spec: Spec, environments: Collection[str] = ()) -> Iterator[Broken]:
     yield from _images(spec)
     yield from _access(spec)
     yield from _archive(spec)
+    yield from _durations(spec)
     yield from _monitoring(spec)
     yield from _pod(spec)
     yield from _metadata(spec)
@@ -180,6 +181,22 @@ def _archive(spec: Spec) -> Iterator[Broken]:
         yield Broken(("name",), what, (("archive", "store"),))
     if spec.archive.secret and not spec.archive.store:
         yield Broken(("archive", "secret"), "it means nothing without store: s3://BUCKET/PREFIX")
+
+
+def _durations(spec: Spec) -> Iterator[Broken]:
+    for key, written, least, most in (
+        ("keep", spec.archive.keep, "1d", "9999d"),
+        ("maxLoss", spec.archive.max_loss, "5s", "999s"),
+    ):
+        if written is None:
+            continue
+        try:
+            seconds = units.parse_duration(written)
+        except ValueError as error:
+            yield Broken(("archive", key), str(error))
+            continue
+        if not units.parse_duration(least) <= seconds <= units.parse_duration(most):
+            yield Broken(("archive", key), f"{written} is out of range: use {least} to {most}")
 
 
 def _monitoring(spec: Spec) -> Iterator[Broken]:

@@ -25,6 +25,9 @@ IDENTIFIER = "urn:sturdis:spec"
 SECRETS = (("passwordSecret",), ("secret",))
 """Ends of the paths whose values name a Secret."""
 
+DURATIONS: Mapping[Path, str] = {("archive", "keep"): "d", ("archive", "maxLoss"): "s"}
+"""Ends of the paths whose values are durations, with their usual unit."""
+
 MOST_PROBLEMS = 20
 """Problems that are reported at once."""
 
@@ -39,8 +42,7 @@ EXPECTED: Mapping[str, str] = {
     forms.CPU: "cores such as 250m, 0.5 or 2",
     forms.QUALIFIED_NAME: "the key of a label, such as team or example.com/team",
     forms.LABEL_VALUE: "at most 63 letters, digits, hyphens, dots and underscores",
-    forms.BOUND: "seconds from 5s to 999s",
-    forms.DAYS: "days such as 30d",
+    forms.DURATION: "a duration such as 90s, 1h30m or 30d",
     forms.BUCKET_ADDRESS: "the place of an archive, s3://BUCKET/PREFIX",
     forms.WEB_ADDRESS: "an address such as https://example.com/operations, without a #",
 }
@@ -129,7 +131,13 @@ def _wrong_value(plain: object, path: Path, error: Any) -> str:
         return f"{_message(error, value)}; {hint}"
     if _takes_quantity(_schema_at(path)):
         return _no_quantity(value)
-    return _message(error, value) + ("" if path[-1] != "maxmemoryPolicy" else NO_OTHER_POLICY)
+    return _message(error, value) + _hint(path, value)
+
+
+def _hint(path: Path, value: object) -> str:
+    if path[-2:] in DURATIONS and isinstance(value, int | float):
+        return f"; it needs a unit, as in {value}{DURATIONS[path[-2:]]}"
+    return NO_OTHER_POLICY if path[-1] == "maxmemoryPolicy" else ""
 
 
 def _takes_quantity(wanted: Mapping[str, Any]) -> bool:

@@ -15,7 +15,7 @@ from sturdis import errors
 from sturdis.drill import scenario_files
 from sturdis.drill.scenario import Abilities, Ability
 from sturdis.errors import DrillError
-from sturdis.spec import yaml_lines
+from sturdis.spec import document
 
 Command = tuple[str, ...]
 
@@ -114,8 +114,9 @@ def parse_hooks(text: str, path: str) -> Hooks:
 
     Raises:
         DrillError: `drill.invalid`, with what is wrong.
+        FormatError: `format.newer`.
     """
-    said, unreadable = yaml_lines.read(text, "file of hooks")
+    said, unreadable = document.read(text, "file of hooks", source=path)
     if unreadable:
         raise _invalid(path, "\n".join(map(str, unreadable)))
     try:

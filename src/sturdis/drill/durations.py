@@ -1,0 +1,60 @@
+"""Converts the durations in a drill's file, such as `500ms` or `2 min`, to their fields' units."""
+
+from collections.abc import Iterator, Mapping
+from functools import cache
+from typing import Any
+
+from msgspec import inspect
+
+from sturdis import units
+from sturdis.drill.fault_options import PER_SECOND
+from sturdis.spec.yaml_lines import Path, Problem, Text, dotted
+
+
+def convert(text: Text, model: type) -> tuple[Text, list[Problem]]:
+    """Return the text with a number for each duration in a time field of `model`, and problems.
+
+    Numbers stay as they are, and so does whatever does not fit the model: msgspec reports that.
+    """
+    problems: list[Problem] = []
+
+    def visit(value: Any, kind: inspect.Type, path: Path) -> Any:
+        match kind, value:
+            case inspect.Metadata(extra=dict(extra)), str() if PER_SECOND in extra:
+                try:
+                    return _in_unit(value, extra[PER_SECOND], kind.type)
+                except ValueError as error:
+                    problems.append(Problem(text.line(path), f"{dotted(path)}: {error}"))
+            case inspect.TupleType(item_types=kinds), list() if len(kinds) == len(value):
+                pairs = enumerate(zip(value, kinds, strict=True))
+                return [visit(item, inner, (*path, index)) for index, (item, inner) in pairs]
+            case _, dict():
+                fields = dict(_fields(kind, value))
+                return {
+                    key: visit(item, fields[key], (*path, key)) if key in fields else item
+                    for key, item in value.items()
+                }
+        return value
+
+    return Text(visit(text.plain, _type_info(model), ()), text.node), problems
+
+
+@cache
+def _type_info(model: type) -> inspect.Type:
+    return inspect.type_info(model)
+
+
+def _fields(kind: inspect.Type, value: Mapping[str, Any]) -> Iterator[tuple[str, inspect.Type]]:
+    """Yield key and type of each field of the struct that `value` stands for."""
+    for one in kind.types if isinstance(kind, inspect.UnionType) else (kind,):
+        if isinstance(one, inspect.StructType) and value.get(one.tag_field or "") == one.tag:
+            yield from ((field.encode_name, field.type) for field in one.fields)
+
+
+def _in_unit(duration: str, per_second: int, kind: inspect.Type) -> float:
+    number = round(units.parse_duration(duration, bare_unit=1 / per_second) * per_second, 6)
+    if not isinstance(kind, inspect.IntType):
+        return number
+    if not number.is_integer():
+        raise ValueError(f"{duration!r} is not a whole number of milliseconds")
+    return int(number)
