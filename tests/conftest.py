@@ -26,8 +26,9 @@ signal.signal(signal.SIGHUP, signal.SIG_DFL)
 # All that collection makes stays: to search it for garbage again and again costs seconds.
 gc.disable()
 
-# How long an example takes says something of the machine; benchmarks are for that.
-hypothesis.settings.register_profile("sturdis", deadline=None)
+# How long an example takes says something of the machine; benchmarks are for that. The examples
+# are seeded, so that a rerun cannot excuse a counterexample.
+hypothesis.settings.register_profile("sturdis", deadline=None, derandomize=True)
 hypothesis.settings.load_profile("sturdis")
 
 
@@ -170,12 +171,12 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
         for text in found:
             terminalreporter.line(str(text))
     terminalreporter.section("tiers")
-    for name, (meaning, _check) in tiers.TIERS.items():
+    for name in tiers.TIERS:
         if reason := tiers.missing(name):
             count = properties.count((tiers.LEFT_OUT, name))
             terminalreporter.line(f"did not run  {name} ({count} left out): {reason}")
-        else:
-            terminalreporter.line(f"there        {name}: {meaning}")
+    there = [name for name in tiers.TIERS if not tiers.missing(name)]
+    terminalreporter.line(f"there        {', '.join(there)}")
     if ran := tiers.servers_that_ran(terminalreporter.stats.get("passed", [])):
         terminalreporter.line(ran)
     if turn := turn_of(terminalreporter.config):

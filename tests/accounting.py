@@ -1,0 +1,83 @@
+"""A pytest plugin that accounts for every collected test, and says what a rerun may excuse.
+
+docs/decisions/tests.md#reruns.
+"""
+
+from pathlib import Path
+
+import pytest
+
+MOST_FILES = 8
+"""Failures in more files than this are not the noise of a shared machine."""
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--note-failed", type=Path, help="write the failed tests' files here, if a rerun may follow"
+    )
+    parser.addoption("--only-noted", type=Path, help="run only the files that are listed here")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if not hasattr(config, "workerinput") and not config.getoption("collectonly"):
+        config.pluginmanager.register(Account())
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if noted := config.getoption("only_noted"):
+        files = noted.read_text().splitlines()
+        config.hook.pytest_deselected(items=[i for i in items if file_of(i.nodeid) not in files])
+        items[:] = [item for item in items if file_of(item.nodeid) in files]
+
+
+def file_of(nodeid: str) -> str:
+    return nodeid.partition("::")[0]
+
+
+class Account:
+    """The outcome of each collected test, as the controlling process hears of it."""
+
+    def __init__(self) -> None:
+        self.collected: set[str] = set()
+        self.ended: set[str] = set()
+        self.failed: set[str] = set()
+        self.inexcusable: list[str] = []
+
+    def pytest_collection_finish(self, session: pytest.Session) -> None:
+        self.collected.update(item.nodeid for item in session.items)
+
+    @pytest.hookimpl(optionalhook=True)
+    def pytest_xdist_node_collection_finished(self, ids: list[str]) -> None:
+        self.collected.update(ids)
+
+    def pytest_collectreport(self, report: pytest.CollectReport) -> None:
+        if report.failed:
+            self.inexcusable.append(f"{report.nodeid} could not be collected")
+
+    @pytest.hookimpl(optionalhook=True)
+    def pytest_testnodedown(self, error: object | None) -> None:
+        if error is not None:
+            self.inexcusable.append(f"a test process died: {error}")
+
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        if report.when == "call" or not report.passed:
+            self.ended.add(report.nodeid)
+        if report.failed:
+            self.failed.add(report.nodeid)
+
+    def pytest_sessionfinish(self, session: pytest.Session) -> None:
+        if left := sorted(self.collected - self.ended):
+            self.inexcusable.append(f"{len(left)} tests were neither run nor skipped: {left[0]}, …")
+        files = sorted({*map(file_of, self.failed)})
+        if len(files) > MOST_FILES:
+            self.inexcusable.append(f"tests failed in {len(files)} files")
+        if self.inexcusable:
+            session.exitstatus = session.exitstatus or pytest.ExitCode.TESTS_FAILED
+        elif session.exitstatus == pytest.ExitCode.TESTS_FAILED and (
+            note := session.config.getoption("note_failed")
+        ):
+            note.write_text("".join(f"{file}\n" for file in files))
+
+    def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
+        for reason in self.inexcusable:
+            terminalreporter.line(f"this run fails, and no rerun excuses it: {reason}", red=True)

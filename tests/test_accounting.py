@@ -1,0 +1,87 @@
+"""CI's step for tests, as .ci/run has it, on small suites that go wrong in each way."""
+
+import os
+import re
+import subprocess
+import sys
+
+import pytest
+
+from tests.tiers import ROOT
+
+STEADILY = re.search(r"(?ms)^steadily\(\) \{.*?^\}", (ROOT / ".ci/run").read_text())[0]
+
+HELPERS = """
+import os, pathlib, pytest
+
+def note(name):
+    with open("ran", "a") as file:
+        print(name, file=file)
+
+def is_first_run():
+    mark = pathlib.Path("mark")
+    return not mark.exists() and not mark.touch()
+"""
+
+
+def step(folder, **files):
+    """Return the status of the step, its output, and the tests in the order that they ran."""
+    for name, tests in files.items():
+        (folder / f"test_{name}.py").write_text(HELPERS + tests)
+    options = "-q --disable-plugin-autoload -p xdist -n 2 --dist loadfile --basetemp temp"
+    (folder / "Makefile").write_text(f"test:\n\t@{sys.executable} -m pytest {options} $(ARGS)\n")
+    (folder / "ran").touch()
+    done = subprocess.run(
+        ["bash", "-euc", f"{STEADILY}\nsteadily make -s test"],
+        cwd=folder, env=os.environ | {"PYTHONPATH": str(ROOT)},
+        stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False,
+    )  # fmt: skip
+    return done.returncode, done.stdout, (folder / "ran").read_text().split()
+
+
+def test_noise_is_excused_by_the_whole_file_in_its_order(tmp_path):
+    noisy = """
+def test_z(): note("z")
+def test_noisy(): note("noisy"); assert not is_first_run()
+def test_a(): note("a")
+"""
+    status, _said, ran = step(tmp_path, noisy=noisy, other='def test_other(): note("other")')
+    assert status == 0
+    assert ran.count("other") == 1
+    assert [name for name in ran if name != "other"] == ["z", "noisy", "a"] * 2
+
+
+@pytest.mark.parametrize(
+    ("tests", "reason"),
+    [
+        pytest.param(
+            "seen = []\ndef test_a(): seen.append(1)\ndef test_b(): assert not seen",
+            "FAILED test_it.py::test_b",
+            id="passes only alone",
+        ),
+        pytest.param(
+            "def test_a(): is_first_run() and os.kill(os.getpid(), 9)\ndef test_b(): pass",
+            "a test process died",
+            id="dies once",
+        ),
+        pytest.param(
+            "def test_a(): assert not is_first_run(); os._exit(0)\ndef test_b(): pass",
+            "a test process died",
+            id="ends the rerun with status 0",
+        ),
+        pytest.param("def test_a(:", "could not be collected", id="is not collected"),
+    ],
+)
+def test_nothing_else_is_excused(tmp_path, tests, reason):
+    status, said, _ran = step(tmp_path, it=tests, other="def test_other(): pass")
+    assert status != 0
+    assert reason in said
+
+
+def test_a_run_that_leaves_a_test_out_fails(tmp_path):
+    (tmp_path / "conftest.py").write_text(
+        "def pytest_runtest_protocol(item):\n    return item.name == 'test_b' or None\n"
+    )
+    status, said, _ran = step(tmp_path, it="def test_a(): pass\ndef test_b(): pass")
+    assert status != 0
+    assert "neither run nor skipped: test_it.py::test_b" in said
