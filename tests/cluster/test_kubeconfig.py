@@ -101,3 +101,13 @@ def test_without_a_current_context_none_is_guessed(cluster, parts, tmp_path):
     file = write(tmp_path / "config", parts)
     assert asked(file).startswith("cluster.none")
     assert asked(file, context=cluster.context) == "there"
+
+
+def test_an_impersonated_user_has_only_their_own_rights(cluster, parts, tmp_path):
+    (context,) = (one["context"] for one in parts["contexts"] if one["name"] == cluster.context)
+    (user,) = (one["user"] for one in parts["users"] if one["name"] == context["user"])
+    user["as"] = "sturdis-test-nobody"
+    told = asked(write(tmp_path / "config", parts), context=cluster.context)
+    assert told.startswith("cluster.forbidden")
+    user["as-groups"] = ["system:masters"]
+    assert asked(write(tmp_path / "config", parts), context=cluster.context) == "there"

@@ -57,8 +57,8 @@ class Cluster(AbstractContextManager["Cluster"]):
         self._session = Session(context, commands)
         self.commands = self._session.commands
         """Commands that name the context."""
-        self.name = self._session.config.context_name
-        self.namespace = self._session.config.context.namespace
+        self.name = self._session.config.name
+        self.namespace = self._session.config.namespace
 
     @property
     def server(self) -> str:

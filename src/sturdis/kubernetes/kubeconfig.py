@@ -1,26 +1,29 @@
 """Reads the kubeconfig as kubectl does.
 
-Several files are merged, and the first definition wins; without a file, the pod's own account is
-used. Unlike the client library this reads all files of KUBECONFIG, and supports login helpers with
-client.authentication.k8s.io/v1.
+Several files are merged, and the first definition of a name wins; without a file, the pod's own
+service account is used.
 """
 
 import difflib
 import os
+import re
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, TypeVar
 
+import msgspec
 import yaml
-from lightkube.config.kubeconfig import KubeConfig, SingleConfig
-from lightkube.config.models import User
-from lightkube.core.exceptions import ConfigError
 
 from sturdis.commands import shell_command
 from sturdis.errors import ClusterError
+from sturdis.kubernetes.kubeconfig_entries import ClusterEntry, ContextEntry, Selection, UserEntry
+
+if TYPE_CHECKING:
+    from lightkube.config.kubeconfig import SingleConfig
 
 VARIABLE = "KUBECONFIG"
 USUAL = "~/.kube/config"
+SERVICE_ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 
 FILES = {
     "cluster": ("certificate-authority",),
@@ -28,8 +31,13 @@ FILES = {
 }
 """Keys with paths that are relative to their file."""
 
+_IDENTITY_OR_ROUTE = re.compile(r"^as[-_A-Z]|act-as|(?i:impersonat|auth-?provider|proxy|signature)")
+"""Keys that must not be ignored if we do not know them; kubectl ignores all unknown keys."""
 
-def choose(context: str | None) -> SingleConfig:
+_Entry = TypeVar("_Entry", ClusterEntry, ContextEntry, UserEntry)
+
+
+def load(context: str | None) -> Selection:
     """Return the cluster and user of a context; None: the current one.
 
     Raises:
@@ -44,15 +52,52 @@ def choose(context: str | None) -> SingleConfig:
     name = merged["current-context"] if context is None else context
     if not name and context is None:
         raise _none(f"{_named()} names no current context")
-    known = [str(item["name"]) for item in merged["contexts"]]
-    if name not in known:
-        raise _unknown(name, known)
+    if name not in merged["contexts"]:
+        raise _unknown(name, list(merged["contexts"]))
+    chosen = _entry(merged, "context", name, ContextEntry)
+    cluster = _entry(merged, "cluster", chosen.cluster, ClusterEntry)
+    if "://" not in cluster.server:
+        cluster = msgspec.structs.replace(cluster, server=f"http://{cluster.server}")
+    user = _entry(merged, "user", chosen.user, UserEntry) if chosen.user else UserEntry()
+    if user.token and (user.username or user.password):
+        raise unusable(f"user {chosen.user} has both a token and a username; only one is allowed")
+    return Selection(name, cluster, user, chosen.namespace)
+
+
+def choose(context: str | None) -> "SingleConfig":
+    """Return a context as the configuration of a lightkube client.
+
+    Raises:
+        ClusterError: As `load`; also if the context has a key that lightkube would ignore.
+    """
+    from lightkube.config import models
+    from lightkube.config.kubeconfig import SingleConfig
+
+    selection = load(context)
+    cluster, user = msgspec.to_builtins((selection.cluster, selection.user))
+    if ignored := {"as", "proxy-url", "tls-server-name"} & {*cluster, *user}:
+        raise unusable(f"lightkube does not support {', '.join(sorted(ignored))}")
+    if "exec" in user:  # lightkube lacks v1, whose output is the same
+        user["exec"]["apiVersion"] = re.sub("/v1$", "/v1beta1", user["exec"]["apiVersion"])
+        user["exec"]["env"] = [{"value": ""} | item for item in user["exec"].get("env", ())]
+    return SingleConfig(
+        selection.name,
+        models.Context(selection.name, namespace=selection.namespace),
+        msgspec.convert(cluster, models.Cluster),
+        msgspec.convert(user, models.User),
+    )
+
+
+def read_file(key: str, path: str) -> bytes:
+    """Return the content of the file that a key of the kubeconfig names; empty if it names none.
+
+    Raises:
+        ClusterError: `cluster.kubeconfig`.
+    """
     try:
-        chosen = KubeConfig.from_dict(merged).get(name)
-    except (ConfigError, KeyError, TypeError, ValueError) as error:
-        raise unusable(f"context {name}: {error}") from error
-    chosen = cast("SingleConfig", chosen)  # None only without a name
-    return chosen if chosen.user else chosen._replace(user=User())
+        return Path(path).read_bytes() if path else b""
+    except (OSError, ValueError) as error:
+        raise unusable(f"{key} {path}: {getattr(error, 'strerror', None) or error}") from error
 
 
 def contexts() -> list[str]:
@@ -61,7 +106,7 @@ def contexts() -> list[str]:
     Raises:
         ClusterError: `cluster.kubeconfig`.
     """
-    return [str(item["name"]) for item in _merged(_files())["contexts"]]
+    return list(_merged(_files())["contexts"])
 
 
 def unusable(why: str) -> ClusterError:
@@ -95,28 +140,64 @@ def _named() -> str:
     return os.environ.get(VARIABLE) or USUAL
 
 
-def _service_account() -> SingleConfig | None:
+def _service_account() -> Selection | None:
     try:
-        return cast("SingleConfig", KubeConfig.from_service_account().get())
-    except (ConfigError, KeyError):
+        host, port = os.environ["KUBERNETES_SERVICE_HOST"], os.environ["KUBERNETES_SERVICE_PORT"]
+        namespace = (SERVICE_ACCOUNT / "namespace").read_text().strip()
+    except (KeyError, OSError):
         return None
+    server = f"https://[{host}]:{port}" if ":" in host else f"https://{host}:{port}"
+    cluster = ClusterEntry(server=server, certificate_authority=str(SERVICE_ACCOUNT / "ca.crt"))
+    return Selection(
+        "default", cluster, UserEntry(token_file=str(SERVICE_ACCOUNT / "token")), namespace
+    )
 
 
 def _merged(paths: list[Path]) -> dict[str, Any]:
-    merged: dict[str, Any] = {"current-context": ""}
-    tables: dict[str, dict[str, Any]] = {"clusters": {}, "contexts": {}, "users": {}}
+    """Return the current context, and the clusters, contexts and users by name."""
+    merged: dict[str, Any] = {"current-context": "", "clusters": {}, "contexts": {}, "users": {}}
     for path in paths:
         content = _read(path)
         merged["current-context"] = merged["current-context"] or content.get("current-context")
-        for key, table in tables.items():
-            for entry in content.get(key) or ():
-                table.setdefault(entry["name"], _normalised(entry, path.parent))
-    return merged | {key: list(table.values()) for key, table in tables.items()}
+        for kind in ("cluster", "context", "user"):
+            for entry in content.get(f"{kind}s") or ():
+                section = _resolve_paths(kind, entry.get(kind) or {}, path.absolute().parent)
+                merged[f"{kind}s"].setdefault(entry["name"], section)
+    return merged
+
+
+def _entry(merged: dict[str, Any], kind: str, name: str, model: type[_Entry]) -> _Entry:
+    """Return an entry. As for kubectl, mistakes in entries that are not used do not matter."""
+    if name not in merged[f"{kind}s"]:
+        raise unusable(f"the context names the {kind} {name}, which {_named()} does not define")
+    section = _normalise(merged[f"{kind}s"][name])
+    try:
+        entry = msgspec.convert(section, model)
+    except msgspec.ValidationError as error:
+        raise unusable(f"{kind} {name}: {error}") from error
+    for key in section.keys() - set(model.__struct_encode_fields__):
+        if _IDENTITY_OR_ROUTE.search(key):
+            hint = "; use an exec plugin, such as kubelogin" if key == "auth-provider" else ""
+            raise unusable(f"{kind} {name} has the key {key}, which is not supported{hint}")
+    return entry
+
+
+def _normalise(section: Any) -> Any:
+    """Drop keys without a value, and the line breaks in base64, as Go's decoder does."""
+    if not isinstance(section, dict):
+        return section
+    normal = {key: value for key, value in section.items() if value not in (None, "")}
+    for key, value in normal.items():
+        if key == "exec":
+            normal[key] = _normalise(value)
+        elif str(key).endswith("-data") and isinstance(value, str):
+            normal[key] = "".join(value.split())
+    return normal
 
 
 def _read(path: Path) -> dict[str, Any]:
     try:
-        content = yaml.safe_load(path.read_text())
+        content = yaml.safe_load(path.read_bytes())
     except OSError as error:
         raise unusable(f"{path}: {error.strerror}") from error
     except (yaml.YAMLError, UnicodeDecodeError) as error:  # its text could contain a credential
@@ -140,21 +221,18 @@ def _is_named(entry: Any) -> bool:
     return isinstance(entry, dict) and isinstance(entry.get("name"), str)
 
 
-def _normalised(entry: dict[str, Any], folder: Path) -> dict[str, Any]:
-    """Make paths absolute, and rename v1 of login helpers to v1beta1, which is equivalent."""
-    whole = dict(entry)
-    for part, keys in FILES.items():
-        if isinstance(section := entry.get(part), dict):
-            paths = {key: section[key] for key in keys if isinstance(section.get(key), str)}
-            absolute = {key: str(folder / path) for key, path in paths.items() if path}
-            whole[part] = section | absolute
-    user = whole.get("user")
-    helper = user.get("exec") if isinstance(user, dict) else None
-    if isinstance(helper, dict):
-        version = str(helper.get("apiVersion", ""))
-        version += "beta1" if version.endswith("/v1") else ""
-        whole["user"] = whole["user"] | {"exec": helper | {"apiVersion": version}}
-    return whole
+def _resolve_paths(kind: str, section: Any, folder: Path) -> Any:
+    """Return an entry with its paths made absolute; a command without a slash is found on PATH."""
+    if not isinstance(section, dict):
+        return section
+    resolved = dict(section)
+    for key in FILES.get(kind, ()):
+        if section.get(key) and isinstance(section[key], str):
+            resolved[key] = str(folder / section[key])
+    plugin = section.get("exec")
+    if isinstance(plugin, dict) and "/" in str(plugin.get("command")):
+        resolved["exec"] = plugin | {"command": str(folder / str(plugin["command"]))}
+    return resolved
 
 
 def _none(why: str) -> ClusterError:

@@ -10,13 +10,11 @@ from dataclasses import replace
 from typing import Any
 
 import httpx2
-from lightkube.config import client_adapter
-from lightkube.config.client_adapter import ConnectionParams
-from lightkube.core.exceptions import ConfigError
 
 from sturdis.commands import Commands
 from sturdis.errors import ClusterError
 from sturdis.kubernetes import errors, kubeconfig
+from sturdis.kubernetes.transport import Transport
 from sturdis.manifests import Kind, Manifest, Ref
 
 CONNECT_SECONDS = 5.0
@@ -43,14 +41,19 @@ class Session:
     """
 
     def __init__(self, context: str | None, commands: Commands) -> None:
-        self.config = kubeconfig.choose(context)
-        self.commands = replace(commands, context=self.config.context_name)
+        self.config = kubeconfig.load(context)
+        self.commands = replace(commands, context=self.config.name)
         self.server = self.config.cluster.server
         timeout = httpx2.Timeout(ANSWER_SECONDS, connect=CONNECT_SECONDS)
         try:
-            self._http = client_adapter.Client(self.config, ConnectionParams(timeout=timeout))
-        except (ConfigError, OSError, ValueError, TypeError, httpx2.InvalidURL) as error:
-            raise kubeconfig.unusable(str(error)) from error
+            self._http = httpx2.Client(
+                base_url=self.server,
+                transport=Transport(self.config, self.commands),
+                timeout=timeout,
+                trust_env=False,  # the transport reads the proxy variables, as kubectl does
+            )
+        except (OSError, ValueError, httpx2.InvalidURL) as error:
+            raise kubeconfig.unusable(f"server: {error}") from error
         self.warnings: list[str] = []
         """Warnings of the API server, in their order."""
         self._lock = threading.Lock()
@@ -196,8 +199,8 @@ class Session:
                     response = self._http.request(method, where, **request)
             except httpx2.HTTPError as error:
                 raise self._broken(error) from error
-            except (ConfigError, OSError, KeyError, ValueError) as error:
-                raise kubeconfig.unusable(f"logging in: {error}") from error
+            except (OSError, ValueError) as error:  # SSL_CERT_FILE, or a host that IDNA refuses
+                raise errors.unreachable(self.server, error, self.commands) from error
             if (seconds := errors.retry_after(response, until)) is None:
                 break
             self._closed.wait(seconds)

@@ -4,6 +4,7 @@ import socket
 import ssl
 from contextlib import suppress
 
+from sturdis import certificates
 from sturdis.address import Address, Tls
 from sturdis.errors import TargetError, UsageError
 
@@ -18,7 +19,7 @@ def context(tls: Tls) -> ssl.SSLContext:
         UsageError: `usage.tls`: a file cannot be used.
     """
     try:
-        made = ssl.create_default_context(cafile=tls.ca)
+        made = certificates.client_context(tls.ca)
     except OSError as error:
         raise _unusable("--tls-ca", tls.ca or "", error) from error
     if tls.cert is not None:

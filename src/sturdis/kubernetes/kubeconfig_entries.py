@@ -1,0 +1,91 @@
+"""The entries of a kubeconfig, with the keys that kubectl knows."""
+
+from typing import Any, Literal
+
+from msgspec import Struct, field
+
+EXEC_EXTENSION = "client.authentication.k8s.io/exec"
+"""Name of the cluster's extension that is passed to an exec plugin."""
+
+
+class _Entry(Struct, frozen=True, kw_only=True, omit_defaults=True, rename="kebab"):
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}(…)"  # most entries can hold a credential
+
+
+class Extension(_Entry, frozen=True):
+    """Settings of another program."""
+
+    name: str = ""
+    extension: Any = None
+
+
+class ClusterEntry(_Entry, frozen=True):
+    """The address of an API server, the route to it, and how it is verified."""
+
+    server: str
+    tls_server_name: str = ""
+    insecure_skip_tls_verify: bool = False
+    certificate_authority: str = ""
+    certificate_authority_data: bytes = b""
+    proxy_url: str = ""
+    disable_compression: bool = False
+    extensions: tuple[Extension, ...] = ()
+
+
+class Variable(_Entry, frozen=True):
+    """An environment variable of an exec plugin."""
+
+    name: str
+    value: str = ""
+
+
+class ExecPlugin(_Entry, frozen=True, rename="camel"):
+    """A program that prints credentials."""
+
+    api_version: Literal[
+        "client.authentication.k8s.io/v1",
+        "client.authentication.k8s.io/v1beta1",
+        "client.authentication.k8s.io/v1alpha1",
+    ]
+    command: str
+    args: tuple[str, ...] = ()
+    env: tuple[Variable, ...] = ()
+    install_hint: str = ""
+    provide_cluster_info: bool = False
+    interactive_mode: Literal["Never", "IfAvailable", "Always"] = "IfAvailable"
+
+
+class UserEntry(_Entry, frozen=True):
+    """Credentials, and the identity to impersonate with them."""
+
+    client_certificate: str = ""
+    client_certificate_data: bytes = b""
+    client_key: str = ""
+    client_key_data: bytes = b""
+    token: str = ""
+    token_file: str = field(default="", name="tokenFile")
+    username: str = ""
+    password: str = ""
+    exec: ExecPlugin | None = None
+    as_user: str = field(default="", name="as")
+    as_uid: str = ""
+    as_groups: tuple[str, ...] = ()
+    as_user_extra: dict[str, tuple[str, ...]] = field(default_factory=dict)
+
+
+class ContextEntry(_Entry, frozen=True):
+    """The names of a cluster and a user."""
+
+    cluster: str
+    user: str = ""
+    namespace: str | None = None
+
+
+class Selection(Struct, frozen=True):
+    """One context, with its cluster and user."""
+
+    name: str
+    cluster: ClusterEntry
+    user: UserEntry
+    namespace: str | None = None

@@ -1,0 +1,39 @@
+"""Chooses the proxy for an API server from the environment, by the rules of kubectl."""
+
+import ipaddress
+from collections.abc import Mapping
+from urllib.parse import urlsplit
+
+
+def from_environment(server: str, environ: Mapping[str, str]) -> str:
+    """Return the URL of the proxy for a server; empty: it is reached directly.
+
+    Unlike Python's HTTP clients, kubectl ignores ALL_PROXY, never sends loopback traffic to a
+    proxy, and takes networks such as 10.0.0.0/8 in NO_PROXY.
+    """
+    url = urlsplit(server)
+    host, port = url.hostname or "", url.port or (443 if url.scheme == "https" else 80)
+    proxy = _variable(environ, f"{url.scheme}_proxy")
+    exempt = ["127.0.0.0/8", "::1", *_variable(environ, "no_proxy").lower().split(",")]
+    if not proxy or host == "localhost" or any(_covers(e.strip(), host, port) for e in exempt):
+        return ""
+    return proxy if "://" in proxy else f"http://{proxy}"
+
+
+def _variable(environ: Mapping[str, str], name: str) -> str:
+    return environ.get(name.upper()) or environ.get(name, "")
+
+
+def _covers(entry: str, host: str, port: int) -> bool:
+    """Return whether an entry of NO_PROXY covers a server."""
+    if entry == "*":
+        return True
+    if entry.count(":") == 1 or "]:" in entry:
+        entry, _, only_port = entry.rpartition(":")
+        if only_port not in ("", str(port)):
+            return False
+    try:
+        return ipaddress.ip_address(host) in ipaddress.ip_network(entry.strip("[]"), strict=False)
+    except ValueError:
+        domain = entry.removeprefix("*")
+    return bool(domain) and (host == domain or host.endswith(f".{domain.removeprefix('.')}"))
