@@ -67,6 +67,25 @@ def test_a_byte_order_mark_names_the_encoding(encoding, read):
     assert read("\ufeff", encoding) == read()
 
 
+@pytest.mark.parametrize(
+    ("head", "why"),
+    [
+        ("```yaml\n", "line 1: ``` is the code fence"),
+        ("format:\xa01\n", "line 1: it contains U+00A0"),
+    ],
+)
+def test_what_pasting_leaves_is_named_with_its_line(head, why, read):
+    with pytest.raises((SpecError, DrillError)) as refused:
+        read(head)
+    assert refused.value.why.startswith(why)
+
+
+def test_a_quoted_number_gets_a_hint():
+    with pytest.raises(SpecError) as refused:
+        specfile.parse("monitoring: {exporter: {port: '9121'}}", source="x.yaml")
+    assert refused.value.why.endswith("remove the quotes")
+
+
 def test_editors_accept_the_version_and_durations():
     values = {"format": 1, "archive": {"keep": "2 weeks", "maxLoss": "1m30s"}}
     assert jsonschema_rs.validator_for(schema.schema()).is_valid(values)

@@ -225,6 +225,8 @@ def test_a_drill_that_is_killed_itself_is_undone_by_command(tmp_path):
         (["kill-9", "--target", "up"], "target.none", ""),
         (["kill-9", "--target", "nonsense"], "usage.address", ""),
         (["kill-9", "--target", "redis://127.0.0.1:1"], "drill.not_ours", "no `up` of yours"),
+        (["redis://127.0.0.1:1", "kill-9"], "drill.not_ours", "no `up` of yours"),
+        (["kill-9", "redis://127.0.0.1:1", "--target", "up"], "usage", "more than one target"),
         (["kill-9", "--target", "up", "--server", "embedded"], "usage", "only with --target local"),
         (["kill-9", "--target", "up", "--no-guard"], "usage", "only with --target local"),
         (["kill-9", "--server", "/no/such/server"], "server.missing", ""),

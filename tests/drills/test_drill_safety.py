@@ -17,8 +17,9 @@ def test_the_password_of_an_up_is_in_nothing_that_is_kept_or_printed(tmp_path):
     with running("--ephemeral", "--server", "embedded", *options) as up:
         typed = up.url.replace("redis://", f"redis://default:{SECRET}@")
         quick = written(tmp_path, QUICK)
-        ran = drill("run", quick, "--target", typed, "--seed", "1")
+        ran = drill("run", quick, typed, "--seed", "1")
     assert ran.returncode == 0, ran.stdout + ran.stderr
+    assert f"server   {up.url.replace('//', '//default@')} (from the command line)" in ran.stderr
     (folder,) = runs()
     page = tmp_path / "report.html"
     told = [ran, drill("report"), drill("report", "--json"), drill("report", "--html", str(page))]

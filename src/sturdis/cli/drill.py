@@ -15,6 +15,7 @@ from sturdis.cli import completion
 from sturdis.cli.options import ClusterOptions, Command, cluster_options, json_option, spec_option
 from sturdis.cli.output import Output, is_terminal, labelled, paint
 from sturdis.cli.progress import LiveLine
+from sturdis.cli.targets import OPTION, TargetCommand
 from sturdis.errors import SturdisError, UsageError
 from sturdis.report import Verdict, exit_status, tally
 
@@ -37,13 +38,21 @@ def command() -> None:
     """Inject faults under load, and account for every job."""
 
 
+class DrillCommand(TargetCommand):
+    """A command whose target may also be `local` or `up`."""
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        for option in self.params:
+            if isinstance(option, click.Option) and OPTION in option.opts:
+                option.metavar = "TARGET"
+                option.help = (
+                    "What to break: `local`, a server started for the drill (default); or `up`, or "
+                    "its address, if it was started with --drills."
+                )
+
+
 _TARGET_OPTIONS: "tuple[Callable[[Any], Any], ...]" = (
-    click.option(
-        "--target",
-        metavar="TARGET",
-        help="What to break: `local`, a server started for the drill (default); or `up`, or its "
-        "address, if it was started with --drills.",
-    ),
     cluster_options,
     click.option(
         "--hooks",
@@ -61,7 +70,7 @@ _TARGET_OPTIONS: "tuple[Callable[[Any], Any], ...]" = (
 
 
 def target_options(command: Command) -> Command:
-    """Add the options that name a target, and pass them to the command as `choices`."""
+    """Add further options of a target to a `DrillCommand`, which takes all as `choices`."""
 
     @functools.wraps(command)
     def with_choices(
@@ -107,7 +116,7 @@ def _refuse_idle_hooks() -> None:
         )
 
 
-@command.command(name="list")
+@command.command(name="list", cls=DrillCommand)
 @target_options
 @json_option
 @click.pass_obj
@@ -147,7 +156,7 @@ def listed_values(listed: "ListedDrill") -> Mapping[str, object]:
     }
 
 
-@command.command
+@command.command(cls=DrillCommand)
 @target_options
 @click.option("--all", "every", is_flag=True, help="Run all that this kind of target can run.")
 @click.option(
@@ -202,8 +211,9 @@ def run(
         choices, guarded=not no_guard, configuration=configuration, modules=modules
     )
     runs = drill_run.run_drills(
-        drills, choices, seed=seed, rounds=rounds, keep=keep, notify=_progress(output)
-    )
+        drills, choices, seed=seed, rounds=rounds, keep=keep, notify=_progress(output),
+        announce=lambda server: output.aside(f"server   {server}"),
+    )  # fmt: skip
     if output.json:
         output.value({"runs": [run_values(run) for run in runs]})
     elif len(runs) > 1:

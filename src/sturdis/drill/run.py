@@ -91,6 +91,7 @@ def run_drills(
     rounds: int | None = None,
     keep: bool = False,
     notify: Callable[[Notice], None] = lambda _notice: None,
+    announce: Callable[[str], None] = lambda _server: None,
 ) -> tuple[StoredRun, ...]:
     """Run drills one after the other; each result is stored below the user's state folder.
 
@@ -103,6 +104,7 @@ def run_drills(
         rounds: How many times to inject the fault; None: as each drill says.
         keep: Keep the data of the drill's server even if the drill passed.
         notify: Called with each notice.
+        announce: Called first with the server that will be broken, unless it is the drill's own.
 
     Raises:
         UsageError: An option has no meaning.
@@ -121,6 +123,8 @@ def run_drills(
     seed = random.SystemRandom().randrange(MOST_SEED) if seed is None else seed
     with store.alone(), _target(choices) as target:
         store.refuse_left_behind()
+        if server := _describe(target, choices):
+            announce(server)
         runs = []
         for named in drills or _all_for(target):
             scenario = scenario_files.find(named)
@@ -161,6 +165,18 @@ def check_options(choices: Choices, seed: int | None, rounds: int | None) -> Non
                 why="other targets are running already",
                 do=f"leave out {option}, or --target and --context",
             )
+
+
+def _describe(target: "Target", choices: Choices) -> str:
+    """Return the server of a target and where its name came from; empty: the drill starts one."""
+    from sturdis.drill.local.target import UpTarget
+
+    if choices.in_cluster:
+        from sturdis.drill.cluster.target import ClusterDrillTarget
+
+        if isinstance(target, ClusterDrillTarget):
+            return f"{target.spec.namespace}/{target.spec.name} (from --context {choices.target})"
+    return target.described if isinstance(target, UpTarget) else ""
 
 
 def _all_for(target: "Target") -> list[str]:

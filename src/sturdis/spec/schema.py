@@ -5,7 +5,7 @@ is derived from the same types, finds the others: docs/decisions/spec.md#strict-
 """
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Any
 
@@ -131,10 +131,12 @@ def _wrong_value(plain: object, path: Path, error: Any) -> str:
         return f"{_message(error, value)}; {hint}"
     if _takes_quantity(_schema_at(path)):
         return _no_quantity(value)
-    return _message(error, value) + _hint(path, value)
+    return _message(error, value) + _hint(path, value, wanted)
 
 
-def _hint(path: Path, value: object) -> str:
+def _hint(path: Path, value: object, wanted: Sequence[str]) -> str:
+    if "integer" in wanted and isinstance(value, str) and value.isdecimal():
+        return "; remove the quotes"
     if path[-2:] in DURATIONS and isinstance(value, int | float):
         return f"; it needs a unit, as in {value}{DURATIONS[path[-2:]]}"
     return NO_OTHER_POLICY if path[-1] == "maxmemoryPolicy" else ""

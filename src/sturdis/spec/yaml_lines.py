@@ -86,7 +86,8 @@ def read(text: str, kind: str = "spec") -> tuple[Text, list[Problem]]:
         plain = loader.construct_document(node) if node and not problems else None
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
-        return Text(None), [Problem(mark.line + 1 if mark else 1, _unreadable(error, kind))]
+        problem = Problem(mark.line + 1 if mark else 1, _unreadable(error, kind))
+        return Text(None), [_pasting_problem(text, problem.line) or problem]
     except yaml.reader.ReaderError as error:
         line = text.count("\n", 0, error.position) + 1
         what = f"not a {kind} in YAML: unacceptable character U+{ord(text[error.position]):04X}"
@@ -104,6 +105,16 @@ def _unreadable(error: yaml.MarkedYAMLError, kind: str) -> str:
     if reason == "but found another document":
         return f"not a {kind} in YAML: a second document; a {kind} has only one"
     return f"not a {kind} in YAML: {reason}"
+
+
+def _pasting_problem(text: str, up_to_line: int) -> Problem | None:
+    """Return what a copy from a web page left in a text, where YAML reports only the effect."""
+    for number, line in enumerate(text.split("\n")[:up_to_line], start=1):
+        if line.lstrip("\ufeff ").startswith("```"):
+            return Problem(number, "``` is the code fence of Markdown, not YAML: remove the line")
+        if "\xa0" in line.partition("#")[0]:
+            return Problem(number, "it contains U+00A0, a no-break space: type a space instead")
+    return None
 
 
 class _AliasError(yaml.MarkedYAMLError):

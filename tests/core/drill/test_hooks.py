@@ -54,6 +54,8 @@ def test_a_name_that_looks_like_a_place_is_not_replaced_twice():
         ("node-crash: [halt]", "needs `node-return`"),
         ("partition-end: [heal]", "needs `partition`"),
         ("kill: [end, '{pid}']", "names {pid}; there are node, "),
+        ("kill: [kill, -9, '1']", "line 1: word 2 of `kill` is not text"),
+        ("\nkill: [ssh, {node}]", "line 2: word 2 of `kill` is not text"),
         ("- kill", "Expected `object`"),
         ("kill: [", "line 1: "),
         ("kill: [a]\nkill: [b]", "line 2: "),

@@ -16,6 +16,7 @@ from sturdis.drill import scenario_files
 from sturdis.drill.scenario import Abilities, Ability
 from sturdis.errors import DrillError
 from sturdis.spec import document
+from sturdis.spec.yaml_lines import Problem, Text
 
 Command = tuple[str, ...]
 
@@ -122,7 +123,7 @@ def parse_hooks(text: str, path: str) -> Hooks:
     try:
         hooks = msgspec.convert(said.plain, Hooks)
     except msgspec.ValidationError as error:
-        raise _invalid(path, str(error) + _meant(said.plain)) from error
+        raise _invalid(path, _unquoted_words(said) or str(error) + _meant(said.plain)) from error
     if problems := "; ".join(_problems(hooks)):
         raise _invalid(path, problems)
     return hooks
@@ -138,6 +139,19 @@ def _problems(hooks: Hooks) -> Iterator[str]:
         for place in (found for word in command for found in BRACED.findall(word)):
             if place not in PLACES:
                 yield f"`{key}` names {{{place}}}; there are {', '.join(PLACES)}"
+
+
+def _unquoted_words(text: Text) -> str:
+    """Return a line for each word of a command that YAML does not read as text, such as -9."""
+    commands = text.plain.items() if isinstance(text.plain, dict) else ()
+    what = "word {} of `{}` is not text for YAML, as -9, off and {{node}} are not: quote it"
+    return "\n".join(
+        str(Problem(text.line((key, index)), what.format(index + 1, key)))
+        for key, command in commands
+        if isinstance(command, list)
+        for index, word in enumerate(command)
+        if not isinstance(word, str)
+    )
 
 
 def _meant(plain: object) -> str:
