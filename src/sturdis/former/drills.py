@@ -1,0 +1,158 @@
+"""The drill functions of the former `sturdis.wiring`, on top of `drill/run`."""
+
+import tempfile
+from collections.abc import Callable, Mapping
+from contextlib import nullcontext
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Protocol
+
+from msgspec.structs import replace
+
+from sturdis.drill import report, run, scenario_files, verdict
+from sturdis.drill.events import Phase, PhaseName
+from sturdis.drill.load import log
+from sturdis.drill.report import Choices, StoredRun
+from sturdis.drill.undo import Step
+from sturdis.errors import UsageError
+from sturdis.spec import Spec
+from sturdis.spec.load import load_spec
+from sturdis.target import ClusterRequest
+
+
+@dataclass(frozen=True)
+class Changes:
+    """Overrides for the file of a drill."""
+
+    seed: int
+    rounds: int | None = None
+    modules: str | None = None
+    """A folder with the Node BullMQ in its node_modules; None: only Python makes load."""
+    load: Mapping[str, Any] = field(default_factory=dict)
+    """Fields of the load."""
+    scenario: Mapping[str, Any] = field(default_factory=dict)
+    """Other fields of the file."""
+
+
+@dataclass(frozen=True)
+class Outcome(verdict.Outcome):
+    """The result of a run, with its phases and its text."""
+
+    phases: tuple[Phase, ...] = ()
+
+    def lines(self) -> list[str]:
+        """Return the account and the reasons, for people."""
+        return list(report.outcome_lines(self))
+
+
+@dataclass(frozen=True)
+class DrillRequest:
+    """Drills to run or list; the fields are the parameters of `run.run_drills`."""
+
+    choices: Choices = field(default_factory=Choices)
+    drills: tuple[str, ...] = ()
+    seed: int | None = None
+    rounds: int | None = None
+    keep: bool = False
+    cluster: ClusterRequest | None = None
+    spec: Spec = field(default_factory=Spec)
+    """Of the deployment in the cluster."""
+
+
+class Hear(Protocol):
+    """Receives the progress of a run."""
+
+    def begins(self, drill: str, seed: int, rounds: int) -> None:
+        """Handle the start of a drill."""
+
+    def part(self, part: PhaseName, number: int) -> None:
+        """Handle the start of a phase, in round `number`."""
+
+    def ended(self, run: StoredRun, folder: str) -> None:
+        """Handle the result of a drill, which is stored in `folder`."""
+
+
+def drill(
+    named: str,
+    changes: Changes,
+    *,
+    target: str = report.LOCAL,
+    server: str | None = None,
+    guarded: bool = True,
+    configuration: str | None = None,
+    folder: Path | None = None,
+) -> Outcome:
+    """Run one drill, as `run.drill` does."""
+    scenario = scenario_files.find(named)
+    load = scenario.load and replace(scenario.load, **changes.load)
+    scenario = replace(scenario, load=load, **changes.scenario)
+    choices = Choices(target, server, guarded, configuration, changes.modules)
+    with nullcontext(folder) if folder else tempfile.TemporaryDirectory() as name:
+        place = Path(name)
+        result = run.drill(
+            scenario, choices, seed=changes.seed, rounds=changes.rounds, folder=place
+        )
+        events = log.read(place) if result.account else ()
+    phases = sorted((one for one in events if isinstance(one, Phase)), key=lambda one: one.at)
+    return Outcome(**vars(result), phases=tuple(phases))
+
+
+def list_drills(request: DrillRequest) -> tuple[run.ListedDrill, ...]:
+    """Return the requested drills, or all, and whether each can run on the target."""
+    wanted = [scenario_files.find(named) for named in request.drills]
+    if not wanted:
+        return run.list_drills(_choices(request))
+    with run._target(_choices(request)) as target:  # noqa: SLF001  it lists shipped drills only
+        return tuple(run.ListedDrill(one, tuple(target.lacking(one))) for one in wanted)
+
+
+def run_drills(request: DrillRequest, hear: Hear) -> tuple[StoredRun, ...]:
+    """Run drills and store their results, as `run.run_drills` does."""
+
+    def notify(notice: run.Notice) -> None:
+        match notice:
+            case run.Begun():
+                hear.begins(notice.drill, notice.seed, notice.rounds)
+            case run.PhaseBegun():
+                hear.part(notice.phase, notice.round)
+            case run.Ended():
+                hear.ended(notice.run, str(notice.folder))
+
+    return run.run_drills(
+        request.drills,
+        _choices(request),
+        seed=request.seed,
+        rounds=request.rounds,
+        keep=request.keep,
+        notify=notify,
+    )
+
+
+def undo_drills(tell: Callable[[Step], None] = lambda _step: None) -> None:
+    """Undo what killed drills left behind, as `run.undo_drills` does."""
+    run.undo_drills(tell)
+
+
+def _choices(request: DrillRequest) -> Choices:
+    """Return the choices, with the cluster of the request as their target."""
+    choices, cluster = request.choices, request.cluster
+    if cluster is None:
+        return choices
+    choices = replace(
+        choices,
+        target=cluster.context or "",
+        in_cluster=True,
+        namespace=cluster.namespace,
+        spec=choices.spec or cluster.commands.spec_file,
+        environment=choices.environment or cluster.commands.environment,
+    )
+    file = Path(choices.spec) if choices.spec else None
+    # Today's drills read the spec from its file: another one would aim them at another deployment.
+    if cluster.context is None or load_spec(file, choices.environment) != request.spec:
+        raise UsageError(
+            "usage",
+            "a drill in a cluster needs a context, and the file of its spec",
+            why="the request names no context, or its spec is not that of the file",
+            do="call drill.run.run_drills with Choices(CONTEXT, in_cluster=True, spec=FILE)",
+        )
+    return choices

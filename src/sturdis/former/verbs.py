@@ -1,0 +1,125 @@
+"""The functions of the former `sturdis.wiring` whose parameters differ from today's."""
+
+import shlex
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from sturdis.address import NO_FILES, Tls
+from sturdis.commands import Commands
+from sturdis.spec import Spec
+from sturdis.spec.load import load_spec, load_spec_file
+from sturdis.target import ClusterRequest, TargetRequest
+
+if TYPE_CHECKING:
+    from sturdis.apply.plan import Plan, Step
+    from sturdis.apply.run import Applied
+    from sturdis.grow.plan import GrowPlan
+    from sturdis.grow.run import Grown
+    from sturdis.kubernetes.progress import Progress
+    from sturdis.up.deployment import UpRequest
+
+
+def target_request(
+    address: str | None = None,
+    password: str | None = None,
+    password_file: str | None = None,
+    tls: Tls = NO_FILES,
+    naming: str = "sturdis verify",
+) -> TargetRequest:
+    """Return a `TargetRequest`, from the fields that it had."""
+    commands = Commands(password_file=password_file, tls=tls)
+    verb = tuple(shlex.split(naming)[1:])
+    return TargetRequest(address, password, tls=tls, commands=commands, verb=verb)
+
+
+def cluster_request(  # noqa: PLR0917  as released
+    context: str | None = None,
+    namespace: str | None = None,
+    spec_file: str | None = None,
+    environment: str | None = None,
+    password: str | None = None,
+    password_file: str | None = None,
+) -> ClusterRequest:
+    """Return a `ClusterRequest`, from the fields that it had."""
+    commands = Commands(password_file=password_file, spec_file=spec_file, environment=environment)
+    return ClusterRequest(context, namespace, password, commands)
+
+
+def up(request: "UpRequest", tell: Callable[[Any], None]) -> int:
+    """Run a deployment on this machine, as `up/run.up` does."""
+    from sturdis.up import run
+
+    return run.up(request, tell)
+
+
+def apply(
+    spec: Spec | None = None,
+    *,
+    agree: "Callable[[Plan], bool]",
+    context: str | None = None,
+    adopt: bool = False,
+    seconds: float | None = None,
+    done: "Callable[[Step], None]" = lambda _step: None,
+    waiting: "Callable[[Progress], None]" = lambda _progress: None,
+) -> "Applied":
+    """Deploy a spec to a cluster, as `apply/run.apply` does."""
+    from sturdis.apply import run
+
+    cluster = ClusterRequest(context)
+    return run.apply(
+        cluster, spec, agree=agree, adopt=adopt, seconds=seconds, done=done, waiting=waiting
+    )
+
+
+def grow(
+    spec_file: Path | None = None,
+    environment: str | None = None,
+    *,
+    agree: "Callable[[GrowPlan], bool]",
+    context: str | None = None,
+    seconds: float | None = None,
+    done: "Callable[[Step], None]" = lambda _step: None,
+    waiting: "Callable[[Progress], None]" = lambda _progress: None,
+) -> "Grown":
+    """Grow the volume of a deployment, as `grow/run.grow` does."""
+    from sturdis.grow import run
+
+    return run.grow(
+        ClusterRequest(context),
+        load_spec(spec_file, environment),
+        agree=agree,
+        seconds=run.GROW_SECONDS if seconds is None else seconds,
+        done=done,
+        waiting=waiting,
+    )
+
+
+@dataclass(frozen=True)
+class Sized:
+    """The volume claim of a deployment."""
+
+    name: str
+    namespace: str
+    claim: str
+    files: tuple[str, ...]
+    """The files of the rendered tree that contain its size."""
+
+
+def sized(spec_file: Path | None = None, environment: str | None = None) -> Sized:
+    """Return the claim of a spec's deployment, and the files that contain its size."""
+    from sturdis.grow import plan
+    from sturdis.render import metadata
+
+    file = load_spec_file(spec_file)
+    spec = file.deployment(environment).spec
+    files = tuple(plan.files(file, environment))
+    return Sized(spec.name, spec.namespace, metadata.claim_name(spec), files)
+
+
+def read_new_password(path: Path) -> str:
+    """Read the password that `up` is to require."""
+    from sturdis.local import passwords
+
+    return passwords.read_new_password(str(path))

@@ -1,0 +1,120 @@
+"""Programs that use the Python names of earlier releases run unchanged, and are warned."""
+
+import importlib
+import pkgutil
+import sys
+import warnings
+from pathlib import Path
+
+import pytest
+
+from sturdis import former, wiring
+from sturdis.errors import UsageError
+from sturdis.report import Verdict
+from sturdis.spec import Spec
+from tests.promises import releases
+from tests.promises.build import EMBEDDED, Build
+
+quiet = pytest.mark.filterwarnings(r"ignore:sturdis\.\S+ is deprecated:DeprecationWarning")
+
+
+def old(name):
+    return pkgutil.resolve_name(f"sturdis.{name}")
+
+
+def test_the_example_of_71b5e86_runs_unchanged(tmp_path):
+    example = releases.FOLDER / "71b5e86/programs/kill9.py"
+    done = Build(tmp_path).run(
+        "up", "--ephemeral", *EMBEDDED, "--drills", "--", sys.executable, example
+    )
+    assert " processed, 0 LOST\n" in done.stdout
+    assert "pass          kills 2, as expected" in done.stdout
+    assert "DeprecationWarning: sturdis.wiring.drill is deprecated" in done.stderr
+
+
+def test_each_moved_name_is_todays_object_and_warns_its_user():
+    for module, names in former.moved().items():
+        imported = importlib.import_module(module)  # without a warning: those are errors here
+        for name, (home, current) in names.items():
+            with warnings.catch_warnings(record=True, action="always") as caught:
+                value = getattr(imported, name)
+            assert value is getattr(importlib.import_module(home), current)
+            assert [(one.category, one.filename) for one in caught] == [
+                (DeprecationWarning, __file__)
+            ]
+
+
+def test_the_warning_names_the_new_place():
+    with pytest.warns(DeprecationWarning, match=r"use sturdis\.errors\.SturdisError$"):
+        old("core.errors:SturdisError")
+
+
+def test_what_never_existed_is_not_found():
+    with pytest.raises(ModuleNotFoundError):
+        importlib.import_module("sturdis.core.wings")
+    with pytest.raises(AttributeError, match="has no attribute 'fly'"):
+        old("core.errors:fly")
+
+
+@quiet
+def test_a_server_is_reached_with_the_former_request(tmp_path):
+    Path(tmp_path, "password").write_text("sample-password")
+    options = ("--ephemeral", *EMBEDDED, "--password-file", "password")
+    with Build(tmp_path).up(*options) as variables:
+        address = f"redis://{variables['REDIS_URL'].rpartition('@')[2]}"
+        request = old("core.aim:TargetRequest")(address, "sample-password", "password")
+        assert request.commands.password_file == "password"
+        wiring.call(["set", "key", "value"], request)
+        assert wiring.call(["strlen", "key"], request) == 5
+        findings = wiring.verify(request, read_only=True).findings
+        assert {one.check: one.verdict for one in findings}["ping"] is Verdict.PASS
+
+
+@quiet
+def test_a_spec_is_read_rendered_and_sized(tmp_path):
+    file = tmp_path / "app.yaml"
+    file.write_text("name: jobs\ngitops: {repoURL: 'https://git.example/app.git'}\n")
+    assert isinstance(wiring.load_spec(file), old("core.spec:Spec"))
+    wiring.render(tmp_path, spec_file=file, agree=lambda _plan: None)
+    sized = wiring.sized(file)
+    assert (sized.name, sized.claim) == ("jobs", "data-jobs-0")
+    assert sized.files
+    assert all((tmp_path / path).is_file() for path in sized.files)
+
+
+class Listener:
+    def __init__(self):
+        self.heard = []
+
+    def begins(self, drill, seed, rounds):
+        self.heard.append((drill, seed, rounds))
+
+    def part(self, part, _number):
+        self.heard.append(part.value)
+
+    def ended(self, run, folder):
+        self.heard.append((run.verdict, Path(folder).is_dir()))
+
+
+@quiet
+def test_drills_are_listed_run_and_reported_with_the_former_request():
+    choices = old("core.drill.stored:Choices")(server="embedded")
+    drill = str(Path(__file__).with_name("drill.yaml"))
+    request = old("core.drill.asking:DrillRequest")(choices, (drill,), seed=7)
+    assert [(one.scenario.name, one.lacking) for one in wiring.list_drills(request)] == [
+        ("sample", ())
+    ]
+    listener = Listener()
+    (stored,) = wiring.run_drills(request, listener)
+    assert listener.heard[0] == (drill, 7, 1)
+    assert "fault" in listener.heard
+    assert listener.heard[-1] == (Verdict.PASS, True)
+    assert wiring.report_drill().run == stored
+
+
+@quiet
+def test_a_drill_is_never_aimed_at_another_deployment_than_the_requested_one():
+    cluster = old("core.cluster_aim:ClusterRequest")("some-context")
+    request = old("core.drill.asking:DrillRequest")(cluster=cluster, spec=Spec(name="other"))
+    with pytest.raises(UsageError, match="the file of its spec"):
+        wiring.list_drills(request)
