@@ -31,10 +31,13 @@ class Build:
     def _command(self, words):
         return [sys.executable, "-m", "sturdis", *map(str, words)]
 
-    def run(self, *words, statuses=(0,)):
-        done = subprocess.run(
+    def attempt(self, *words):
+        return subprocess.run(
             self._command(words), capture_output=True, text=True, check=False, **self._place
         )
+
+    def run(self, *words, statuses=(0,)):
+        done = self.attempt(*words)
         said = f"{done.stdout}{done.stderr}"
         assert done.returncode in statuses, f"{words} exits with {done.returncode}\n{said}"
         return done
@@ -43,7 +46,7 @@ class Build:
         return json.loads(self.run(*words, "--json", statuses=statuses).stdout)
 
     def has(self, *verb):
-        return self.run(*verb, "--help", statuses=(0, 2)).returncode == 0
+        return self.attempt(*verb, "--help").returncode == 0
 
     @contextlib.contextmanager
     def up(self, *options):

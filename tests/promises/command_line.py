@@ -5,6 +5,9 @@ import click
 from sturdis.cli.main import group
 from sturdis.cli.output import Output
 
+VALUES = dict.fromkeys(("TARGET", "ADDRESS"), "redis://127.0.0.1:1")
+"""Placeholders that parse only as real values."""
+
 
 def entries(command=group, path="sturdis"):
     """Yield the entries of a command and of those below it."""
@@ -36,7 +39,7 @@ def lost(promised):
     present = set(entries())
     for entry in promised:
         if entry.startswith("parses "):
-            if refusal := _refusal(entry.split()[2:]):
+            if refusal := _refusal([VALUES.get(word, word) for word in entry.split()[2:]]):
                 yield f"{entry}: {refusal}"
         elif entry not in present:
             yield f"{entry}: gone"

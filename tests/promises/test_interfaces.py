@@ -5,7 +5,7 @@ import pytest
 from sturdis.doctor.diagnosis import FORMER_IDS
 from tests.documents import ROOT
 from tests.promises import command_line, names, python_api, releases
-from tests.promises.build import Build
+from tests.promises.today import Today
 
 each_release = pytest.mark.parametrize("release", releases.RELEASES)
 
@@ -17,7 +17,7 @@ def hold(release, lost):
 
 @pytest.fixture(scope="module")
 def present_names(tmp_path_factory):
-    present = set(names.entries(Build(tmp_path_factory.mktemp("names")), ROOT / "docs"))
+    present = set(names.entries(Today(tmp_path_factory.mktemp("names")), ROOT / "docs"))
     renamed = (
         old for new, olds in FORMER_IDS.items() if f"doctor {new}" in present for old in olds
     )

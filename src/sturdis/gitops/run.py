@@ -171,7 +171,7 @@ def _source(file: SpecFile, folder: Path) -> Source | None:
             "the Git repository for Argo CD is unknown",
             why=f"{file.source} has no gitops.repoURL, and {str(folder)!r} is not in a work tree "
             "with an origin",
-            do="add gitops: {repoURL: ADDRESS} to sturdis.yaml, or git remote add origin ADDRESS; "
+            do="add gitops: {repoURL: ADDRESS} to the spec, or git remote add origin ADDRESS; "
             "without Argo CD, gitops: {application: false}",
         )
     return Source(address, found.folder if found else "")

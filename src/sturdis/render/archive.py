@@ -197,7 +197,7 @@ def _container(spec: Spec, store: str) -> Manifest:
     given: Manifest = {"env": variables} if variables else {}
     if spec.archive.secret:
         given["envFrom"] = [{"secretRef": {"name": spec.archive.secret}}]
-    keep = ("--keep", spec.archive.keep) if spec.archive.keep else ()
+    keep = ("--keep", age) if (age := specs.archive_keep(spec)) else ()
     max_loss = specs.max_loss(spec)
     bound = () if max_loss is None else ("--max-loss", str(max_loss))
     return {
