@@ -21,7 +21,8 @@ def observed(place: tuple[str, int] = THERE, **fields: str) -> Observed:
     [
         (Survey(observed(cluster_enabled="1"), observed()), "cluster mode"),
         (Survey(observed(HERE), observed()), "would look for itself"),
-        (Survey(observed(redis_version="6.2.14"), observed()), "redis 6.2.14 is too old"),
+        (Survey(observed(redis_version="6.0.20"), observed()), "redis 6.0.20 is too old"),
+        (Survey(observed(), observed(redis_version="6.2.14")), "redis 6.2.14 is too old"),
         (Survey(observed(db20="keys=1"), observed()), "the source uses database 20"),
         (
             Survey(observed(db0="keys=1,subexpiry=1"), observed(), asked_to_copy=True),

@@ -1,5 +1,6 @@
 """What a server has: its queues, a digest of their jobs, and the counters of job ids."""
 
+import hashlib
 import importlib.util
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -11,8 +12,8 @@ from sturdis import replies
 from sturdis.bullmq.keys import STATES
 from sturdis.bullmq.queues import SPARE_IDS, Queue, QueueSnapshot
 from sturdis.redis import queues as redis_queues
-from sturdis.redis.client import Link, RefusedError, ask, info
-from sturdis.replies import Command, ErrorReply, count, texts
+from sturdis.redis.client import Link, RefusedError, ask, ask_each, info
+from sturdis.replies import Command, ErrorReply, Reply, count, texts
 
 AT_ONCE = 200
 """Queues that one script reads, since a script blocks all clients."""
@@ -90,7 +91,11 @@ def difference(one: Link, other: Link, asked: Sequence[Question]) -> str:
         with redis_queues.selected(one, question.db), redis_queues.selected(other, question.db):
             one.send(question.command)
             other.send(question.command)
-            mine, theirs = one.receive(), other.receive()
+            answers = one.receive(), other.receive()
+            mine, theirs = (
+                _digest_without_script(link, question.queues) if _is_unknown(reply) else reply
+                for link, reply in zip((one, other), answers, strict=True)
+            )
         for reply in (mine, theirs):
             if isinstance(reply, ErrorReply):
                 raise RefusedError(f"EVAL_RO is refused: {reply.text}")
@@ -98,6 +103,28 @@ def difference(one: Link, other: Link, asked: Sequence[Question]) -> str:
             return _first_difference(question.queues, texts(mine), texts(theirs))
     keys, others = (lasting_keys(_fields(link)) for link in (one, other))
     return "" if keys == others else f"there are {dict(keys)} and {dict(others)} keys"
+
+
+def _is_unknown(reply: Reply) -> bool:
+    return isinstance(reply, ErrorReply) and reply.text.startswith("ERR unknown command")
+
+
+def _digest_without_script(link: Link, queues: Sequence[Queue]) -> Reply:
+    """Return what `DIGEST` would: Redis 6.2 has no EVAL_RO, and a pause of writes holds EVAL."""
+    states = [queue.key(state.part) for queue in queues for state in STATES]
+    kinds = dict(zip(states, ask(link, (("TYPE", key) for key in states)), strict=True))
+    reads = {b"list": ("LLEN", "LRANGE"), b"zset": ("ZCARD", "ZRANGE")}
+    used = {key: reads[kind] for key, kind in kinds.items() if kind in (b"list", b"zset")}
+    batches = (
+        [(size, key), (read, key, 0, ENDS - 1), (read, key, -ENDS, -1)]
+        for key, (size, read) in used.items()
+    )
+    digests = dict.fromkeys(states, b"0:")
+    for key, (size, *ends) in zip(used, ask_each(link, batches), strict=True):
+        ids = b"\n".join(b" ".join(end) for end in ends if isinstance(end, tuple))
+        sha1 = hashlib.sha1(ids, usedforsecurity=False).hexdigest()
+        digests[key] = f"{count(size)}:{sha1}".encode()
+    return tuple(digests.values())
 
 
 def _first_difference(queues: Sequence[Queue], mine: Sequence[str], theirs: Sequence[str]) -> str:

@@ -4,10 +4,14 @@ DUMP and RESTORE only do where both servers have the same format, and then the t
 """
 
 from collections.abc import Callable, Iterator, Sequence
+from itertools import chain
+from typing import NamedTuple
 
+from sturdis import servers
 from sturdis.errors import MigrateError
+from sturdis.facts import Unseen
 from sturdis.redis import queues as redis_queues
-from sturdis.redis.client import Link, ask, steps
+from sturdis.redis.client import Link, ask, info, steps
 from sturdis.replies import Command, Reply, count, text
 from sturdis.units import printable
 
@@ -16,6 +20,31 @@ AT_ONCE = 1_000
 
 LASTS, EXPIRED = -1, -2
 """Replies to PEXPIRETIME that are no time."""
+
+
+class Dialect(NamedTuple):
+    """What decides the commands that copy a key."""
+
+    fields_expire: bool = False
+    """Whether single fields of hashes have an expiry."""
+    before_7: bool = False
+    """Whether a server is older than Redis 7.0: no PEXPIRETIME, and no counters in streams."""
+
+
+class Value(NamedTuple):
+    """A key of the source, with the commands that rebuild it; they read the source as they go."""
+
+    key: bytes
+    expires: bool
+    """Whether it may expire, whole or in part."""
+    writes: Iterator[Command]
+
+
+def is_before_7(link: Link) -> bool:
+    """Return whether a server says that it is older than Redis 7.0."""
+    fields = info(link, "server")
+    release = None if isinstance(fields, Unseen) else servers.release_of(*servers.told(fields))
+    return release is not None and release.too_old
 
 
 def copy_all(
@@ -41,51 +70,71 @@ def copy_all(
         RefusedError: A server refuses a command.
         MigrateError: `migrate.not_suited`: there is a key of a type that cannot be copied.
     """
-    copied = 0
+    copied, dialect = 0, Dialect(fields_expire, is_before_7(source) or is_before_7(target))
     for db in redis_queues.databases(source):
         with redis_queues.selected(source, db), redis_queues.selected(target, db):
             for keys in steps(source, at_once=AT_ONCE):
                 some = [key for key in keys if db or key != without]
-                passing.update(_copy(source, target, some, fields_expire=fields_expire))
+                passing.update(_copy(source, target, some, dialect))
                 copied += len(keys)
                 tell(copied)
 
 
-def _copy(
-    source: Link, target: Link, keys: Sequence[bytes], *, fields_expire: bool
-) -> Sequence[bytes]:
+def _copy(source: Link, target: Link, keys: Sequence[bytes], dialect: Dialect) -> Sequence[bytes]:
     """Copy keys, and return those that end by themselves, or in part."""
+    found = read_values(source, keys, dialect)
+    deletes = (("DEL", key) for key in keys)
+    ask(target, chain(deletes, *(value.writes for value in found)))
+    return [value.key for value in found if value.expires]
+
+
+def read_values(source: Link, keys: Sequence[bytes], dialect: Dialect) -> list[Value]:
+    """Return how to rebuild keys on a server that lacks them; expired keys are left out.
+
+    Raises:
+        RefusedError: The source refuses a command.
+        MigrateError: `migrate.not_suited`: a key has a type that cannot be copied.
+    """
     types = [text(kind) for kind in ask(source, (("TYPE", key) for key in keys))]
     kinds = {key: kind for key, kind in zip(keys, types, strict=True) if kind != "none"}  # expired
     for key, kind in kinds.items():
         if kind not in FIRST:
             raise _unknown(key, kind)
     # before the values, or a lock that ends in between would be copied as one that never does
-    expiries = ask(source, (("PEXPIRETIME", key) for key in kinds))
+    expiries = _expiries(source, list(kinds), dialect)
     first = ask(source, (FIRST[kind](key) for key, kind in kinds.items()))
-    writes: list[Command] = []
-    for (key, kind), reply, expiry in zip(kinds.items(), first, expiries, strict=True):
-        writes.append(("DEL", key))
-        if reply is None or expiry == EXPIRED:
-            continue
-        for elements in _elements(source, key, kind, reply):
-            writes += WRITES[kind](key, elements)
-            if kind == "hash" and fields_expire:
-                writes += _field_expiries(source, key, elements[::2])
-            if len(writes) >= AT_ONCE:
-                ask(target, writes)
-                writes.clear()
-        if kind == "stream":
-            writes += _end_of_stream(source, key)
-        if count(expiry) > 0:
-            writes.append(("PEXPIREAT", key, count(expiry)))
-    ask(target, writes)
-    pairs = zip(kinds.items(), expiries, strict=True)
     return [
-        key
-        for (key, kind), expiry in pairs
-        if expiry != LASTS or (kind == "hash" and fields_expire)
+        Value(
+            key,
+            expiry != LASTS or (kind == "hash" and dialect.fields_expire),
+            _writes(source, key, kind, reply, expiry, dialect),
+        )
+        for (key, kind), reply, expiry in zip(kinds.items(), first, expiries, strict=True)
+        if reply is not None and expiry != EXPIRED
     ]
+
+
+def _expiries(source: Link, keys: Sequence[bytes], dialect: Dialect) -> list[int]:
+    """Return when each key expires, in ms since 1970, or `LASTS` or `EXPIRED`."""
+    if not dialect.before_7:
+        return [count(reply) for reply in ask(source, (("PEXPIRETIME", key) for key in keys))]
+    *left, now = ask(source, [*(("PTTL", key) for key in keys), ("TIME",)])
+    seconds, micros = map(int, _words(now))
+    now_ms = seconds * 1000 + micros // 1000
+    return [ms if ms < 0 else now_ms + ms for ms in map(count, left)]
+
+
+def _writes(  # noqa: PLR0917  all of them describe the key
+    source: Link, key: bytes, kind: str, first: Reply, expiry: int, dialect: Dialect
+) -> Iterator[Command]:
+    for elements in _elements(source, key, kind, first):
+        yield from WRITES[kind](key, elements)
+        if kind == "hash" and dialect.fields_expire:
+            yield from _field_expiries(source, key, elements[::2])
+    if kind == "stream":
+        yield from _end_of_stream(source, key, dialect)
+    if expiry > 0:
+        yield ("PEXPIREAT", key, expiry)
 
 
 FIRST: dict[str, Callable[[bytes], Command]] = {
@@ -167,23 +216,49 @@ WRITES: dict[str, Callable[[bytes, Sequence[Reply]], list[Command]]] = {
 """Returns the commands that write elements, by the type of their key."""
 
 
-def _end_of_stream(source: Link, key: bytes) -> Iterator[Command]:
-    """Yield what lets a stream go on with the ids that it would have had.
-
-    Raises:
-        MigrateError: It has consumer groups, which BullMQ never makes.
-    """
+def _end_of_stream(source: Link, key: bytes, dialect: Dialect) -> Iterator[Command]:
+    """Yield what lets a stream go on with the ids that it would have had, and its groups."""
     (reply,) = ask(source, [("XINFO", "STREAM", key)])
-    words = reply if isinstance(reply, tuple) else ()
-    about = dict(zip(map(text, words[::2]), words[1::2], strict=True))
-    if count(about.get("groups")):
-        raise _unknown(key, "stream with consumer groups")
+    about = _fields(reply)
     last = text(about["last-generated-id"])
     if not count(about.get("length")):
         yield ("XADD", key, last if last != "0-0" else "0-1", "empty", "")
         yield ("XTRIM", key, "MAXLEN", 0)
     added, deleted = count(about.get("entries-added")), text(about.get("max-deleted-entry-id"))
-    yield ("XSETID", key, last, "ENTRIESADDED", added, "MAXDELETEDID", deleted)
+    counters = () if dialect.before_7 else ("ENTRIESADDED", added, "MAXDELETEDID", deleted)
+    yield ("XSETID", key, last, *counters)
+    if count(about.get("groups")):
+        (groups,) = ask(source, [("XINFO", "GROUPS", key)])
+        for group in map(_fields, _items(groups)):
+            yield from _group(source, key, group, dialect)
+
+
+def _group(
+    source: Link, key: bytes, group: dict[str, Reply], dialect: Dialect
+) -> Iterator[Command]:
+    """Yield a consumer group with its consumers and pending entries, as an AOF rewrite does."""
+    (name,) = _words((group["name"],))
+    read = group.get("entries-read")
+    counter = ("ENTRIESREAD", read) if isinstance(read, int) and not dialect.before_7 else ()
+    yield ("XGROUP", "CREATE", key, name, text(group["last-delivered-id"]), *counter)
+    (consumers,) = ask(source, [("XINFO", "CONSUMERS", key, name)])
+    for consumer in map(_fields, _items(consumers)):
+        yield ("XGROUP", "CREATECONSUMER", key, name, *_words((consumer["name"],)))
+    start = "-"
+    while pending := _items(ask(source, [("XPENDING", key, name, start, "+", AT_ONCE)])[0]):
+        for entry, owner, idle, deliveries in map(_items, pending):
+            state = ("IDLE", count(idle), "RETRYCOUNT", count(deliveries), "FORCE", "JUSTID")
+            yield ("XCLAIM", key, name, *_words((owner,)), 0, text(entry), *state)
+            start = f"({text(entry)}"
+
+
+def _items(reply: Reply) -> Sequence[Reply]:
+    return reply if isinstance(reply, tuple) else ()
+
+
+def _fields(reply: Reply) -> dict[str, Reply]:
+    words = _items(reply)
+    return dict(zip(map(text, words[::2]), words[1::2], strict=True))
 
 
 def _unknown(key: bytes, kind: str) -> MigrateError:

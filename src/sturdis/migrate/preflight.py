@@ -20,6 +20,9 @@ ROOM = 1.1
 """Memory that the target needs for each byte that the source uses: other releases store some values
 in other forms."""
 
+OLDEST_SOURCE = (6, 2, 0)
+"""First Redis that can pause writes alone (CLIENT PAUSE WRITE)."""
+
 WATCHING = ("auth", "client", "command", "config", "hello", "info", "null", "ping", "slowlog")
 """Last commands of connections that neither add jobs nor take them: exporters, probes, people."""
 
@@ -142,9 +145,10 @@ def _objections(survey: Survey) -> Iterator[tuple[str, str]]:
             f"a Sentinel watches the {name}: it would promote a replica when the roles change",
             "add --copy, which leaves its role alone" if name == "source" else remove,
         )
-    for release in (source.release, target.release):
-        if release.too_old:
-            yield f"{release} is too old for a move", "update it to Redis 7.0 first, where it is"
+    if source.release.version < OLDEST_SOURCE:
+        yield f"{source.release} is too old for a move", "update it to Redis 6.2 first, where it is"
+    if target.release.too_old:
+        yield f"{target.release} is too old to move to", "name a target with Redis 7.0 or newer"
     yield from _lesser_target(survey)
 
 
@@ -217,7 +221,8 @@ def warnings(survey: Survey) -> Iterator[str]:
             f"the target lacks {listed(survey.unknown_users, 5)}, who may log in to the source:"
             " users are not moved; create them there before clients use it"
         )
-    if survey.copies and isinstance(survey.libraries, Unseen):
+    has_functions = not survey.source.release.too_old
+    if survey.copies and has_functions and isinstance(survey.libraries, Unseen):
         yield (
             f"whether the source has functions cannot be seen: {survey.libraries.reason};"
             " if it has some, they are not copied"

@@ -163,7 +163,7 @@ class MovingServer(AbstractContextManager["MovingServer"]):
             TargetError: `target.not_allowed`.
             MigrateError: `migrate.not_suited`.
         """
-        self.order("EVAL_RO", "return 1", 0)
+        self.order("EVAL" if self.look().release.too_old else "EVAL_RO", "return 1", 0)
         if self.settings(SERVES).get(SERVES) == "no":
             raise MigrateError(
                 "migrate.not_suited",
