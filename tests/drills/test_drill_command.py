@@ -223,7 +223,7 @@ def test_a_drill_that_is_killed_itself_is_undone_by_command(tmp_path):
         ([], "usage", "no drill is named"),
         (["--all", "kill-9"], "usage", "--all is given, and drills are named"),
         (["kill-9", "--target", "up"], "target.none", ""),
-        (["kill-9", "--target", "nonsense"], "usage.address", ""),
+        (["kill-9", "--target", "http://nonsense"], "usage.address", ""),
         (["kill-9", "--target", "redis://127.0.0.1:1"], "drill.not_ours", "no `up` of yours"),
         (["redis://127.0.0.1:1", "kill-9"], "drill.not_ours", "no `up` of yours"),
         (["kill-9", "redis://127.0.0.1:1", "--target", "up"], "usage", "more than one target"),

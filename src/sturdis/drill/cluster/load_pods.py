@@ -57,6 +57,7 @@ LIBRARY_FILES = (
     "formats.py",
     "local/__init__.py",
     "local/files.py",
+    "redaction.py",
     "redis/__init__.py",
     "redis/redis_py.py",
 )

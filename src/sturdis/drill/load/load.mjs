@@ -9,6 +9,7 @@ import { createRequire } from 'node:module';
 import { join, resolve } from 'node:path';
 import { createInterface } from 'node:readline';
 import { setTimeout as pause } from 'node:timers/promises';
+import { rootCertificates } from 'node:tls';
 
 const modules = createRequire(join(resolve(process.argv[2] ?? '.'), 'package.json'));
 const { FlowProducer, Queue, Worker } = modules('bullmq');
@@ -79,7 +80,11 @@ const fileAt = (path) => (path ? readFileSync(path) : undefined);
 const directly = ({ host, port, db, username, password, path, tls }) => ({
   ...(path ? { path } : { host, port }),
   ...(tls && {
-    tls: { ca: fileAt(tls.ca), cert: fileAt(tls.cert), key: fileAt(tls.key ?? tls.cert) },
+    tls: {
+      ca: tls.ca ? [...rootCertificates, fileAt(tls.ca)] : undefined, // `ca` alone would replace them
+      cert: fileAt(tls.cert),
+      key: fileAt(tls.key ?? tls.cert),
+    },
   }),
   db,
   username: username ?? undefined,
