@@ -10,9 +10,10 @@ from pathlib import Path
 
 from sturdis import replies
 from sturdis.address import Address, Sentinels, parse
+from sturdis.local import binaries, ports
 from sturdis.redis.client import Link
 from tests.integration.running import Up, running
-from tests.integration.servers import LOOPBACK
+from tests.integration.servers import LOOPBACK, Server, answers, wait_until
 
 
 class Deployment:
@@ -62,3 +63,19 @@ def deployment(data: Path, *arguments: str) -> Iterator[Deployment]:
 
 def shell(command: str) -> "subprocess.CompletedProcess[str]":
     return subprocess.run(["sh", "-c", command], capture_output=True, text=True, check=False)
+
+
+@contextlib.contextmanager
+def sentinel(folder: Path, *lines: str, **masters: int) -> Iterator[Server]:
+    """Run one sentinel without Sturdis, for the masters at these ports; `lines` are its own."""
+    folder.mkdir()
+    port, conf = ports.free_port(), folder / "sentinel.conf"
+    watched = (f"sentinel monitor {name} {LOOPBACK} {at} 1" for name, at in masters.items())
+    conf.write_text("\n".join((f"port {port}", f"bind {LOOPBACK}", *watched, *lines, "")))
+    command = [binaries.find_embedded(), conf, "--sentinel"]
+    with subprocess.Popen(command, cwd=folder, stdout=subprocess.DEVNULL) as process:
+        try:
+            wait_until(lambda: answers(port, process, ""), "the sentinel answers")
+            yield Server(port, process)
+        finally:
+            process.kill()

@@ -76,6 +76,17 @@ verbose_option = click.option(
 )
 
 
+def _warn_of_two_specs(
+    ctx: click.Context, _parameter: click.Parameter, path: Path | None
+) -> Path | None:
+    if path is None and not ctx.resilient_parsing:
+        from sturdis.spec import load
+
+        if warning := load.duplicate_warning():
+            ctx.ensure_object(Output).warning(warning)
+    return path
+
+
 def spec_option(default: str) -> Callable[[Command], Command]:
     """Add `--spec` and `--env` to a command; `default` says what holds without `--spec`."""
     spec = click.option(
@@ -83,6 +94,7 @@ def spec_option(default: str) -> Callable[[Command], Command]:
         "spec_file",
         type=click.Path(path_type=Path),
         metavar="FILE",
+        callback=_warn_of_two_specs,
         help=f"The spec, `-`: standard input; default: {default}.",
     )
     environment = click.option(

@@ -20,12 +20,8 @@ class RedisCliCommand(TargetCommand):
         """
         if args == ["-h"]:  # with anything else it names a host, and a health check must not pass
             args = ["--help"]
-        starts = (
-            position
-            for position in self.own_words(ctx, args)
-            if not is_option(args[position]) and not addresses.has_scheme(args[position])
-        )
-        start = next(starts, None)
+        arguments = self.split(ctx, args).arguments
+        start = next((at for at in arguments if not addresses.has_scheme(args[at])), None)
         if start is None or ctx.resilient_parsing:
             return super().parse_args(ctx, args)
         names = {name for one in self.get_params(ctx) for name in one.opts if is_option(name)}

@@ -1,7 +1,8 @@
 """How every verb takes its target, as an argument or as `--target`, and says which it reached."""
 
-from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from itertools import takewhile
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
@@ -15,11 +16,20 @@ if TYPE_CHECKING:
 OPTION = "--target"
 
 
+class Positions(NamedTuple):
+    """Positions among the words of a command line."""
+
+    options: list[int]
+    arguments: list[int]
+    literal: list[int]
+    """The arguments after `--`."""
+
+
 class TargetCommand(click.Command):
     """A command with the option `--target`, whose value may also be typed as an argument.
 
-    Among other arguments, only a word with a Redis scheme is the target. A command without
-    other arguments takes any word. After `--` no word is an optional target among others.
+    Among other arguments, only a word with a Redis scheme before `--` is the target. Any word
+    serves where its place leaves no doubt: there are no other arguments, or the target is required.
     """
 
     def __init__(self, *arguments: Any, needs_target: bool = False, **options: Any) -> None:
@@ -39,40 +49,40 @@ class TargetCommand(click.Command):
         Raises:
             UsageError: `usage`: more than one target is named.
         """
-        takes_any = not any(isinstance(one, click.Argument) for one in self.params)
-        words, named = list(args), 0
-        if "--" in words[:-1] and (takes_any or self._needs_target):
-            at = words.index("--")
-            if takes_any or addresses.has_scheme(words[at + 1]):
-                words[at : at + 2] = f"{OPTION}={words[at + 1]}", "--"
-        for position in self.own_words(ctx, words):
-            word = words[position]
-            if not is_option(word):
-                if takes_any or addresses.has_scheme(word):
-                    words[position] = f"{OPTION}={word}"
-                elif not ctx.allow_interspersed_args:
-                    break
-            named += words[position].partition("=")[0] == OPTION
+        options, arguments, literal = self.split(ctx, args)
+        others = sum(isinstance(one, click.Argument) for one in self.params)
+        if not ctx.allow_interspersed_args:
+            arguments = list(takewhile(lambda at: addresses.has_scheme(args[at]), arguments))
+        targets = [at for at in arguments if addresses.has_scheme(args[at])]
+        every = [*arguments, *literal]
+        if not others:
+            targets = every
+        elif self._needs_target and not targets and len(every) > others:
+            targets = every[:1]
+        named = len(targets) + sum(args[at].partition("=")[0] == OPTION for at in options)
         if named > 1 and not ctx.resilient_parsing:
             raise several_targets(ctx)
-        rest = super().parse_args(ctx, words)
+        words = (word for at, word in enumerate(args) if at not in targets)
+        rest = super().parse_args(ctx, [*(f"{OPTION}={args[at]}" for at in targets), *words])
         if self._needs_target and not named and not ctx.resilient_parsing:
             raise click.MissingParameter(ctx=ctx, param_hint="'TARGET'", param_type="argument")
         return rest
 
-    def own_words(self, ctx: click.Context, words: Sequence[str]) -> Iterator[int]:
-        """Yield the positions of options and arguments before `--`, without the options' values."""
+    def split(self, ctx: click.Context, words: Sequence[str]) -> Positions:
+        """Return where options and arguments stand; the values of options are neither."""
         options = (one for one in self.get_params(ctx) if isinstance(one, click.Option))
         with_value = {name for one in options if not one.is_flag for name in one.opts}
-        is_value = False
+        found, is_value = Positions([], [], []), False
         for position, word in enumerate(words):
             if is_value:
                 is_value = False
             elif word == "--":
-                return
+                found.literal.extend(range(position + 1, len(words)))
+                break
             else:
                 is_value = word in with_value
-                yield position
+                (found.options if is_option(word) else found.arguments).append(position)
+        return found
 
 
 def is_option(word: str) -> bool:

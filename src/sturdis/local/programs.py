@@ -6,33 +6,57 @@ A folder may come from anybody, so that nothing in it says what is executed.
 import contextlib
 import os
 from pathlib import Path
-from urllib.parse import quote
+from urllib.parse import quote, unquote
 
-from sturdis.local import running
+import msgspec
+
+from sturdis import formats
+from sturdis.local import files, running
+
+
+class _Entry(msgspec.Struct, frozen=True):
+    program: str
+    """Its path, percent-encoded: a path need not be UTF-8."""
+    format: int = formats.FIRST
 
 
 def remember(folder: Path, program: str) -> None:
-    """Remember that `program` runs on the data in `folder`; where that fails, it is not known."""
+    """Remember that `program` runs on the data in `folder`; where that fails, it is not known.
+
+    Raises:
+        FormatError: `format.newer`: a newer entry is not overwritten.
+    """
+    recall(folder)
     with contextlib.suppress(OSError):
-        link = _link(folder)
-        beside = link.with_name(f".{os.getpid()}")
-        link.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        path = _path(folder)
+        beside = path.with_name(f".{os.getpid()}")
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         beside.unlink(missing_ok=True)
-        beside.symlink_to(program)
-        beside.replace(link)
+        entry = _Entry(quote(os.fsencode(program)))
+        files.write_durably(beside, msgspec.json.encode(entry), private=True)
+        beside.replace(path)
 
 
 def recall(folder: Path) -> str | None:
-    """Return the path of the program that ran on the data in `folder`; None: it is not known."""
-    with contextlib.suppress(OSError):
-        link = _link(folder)
-        if link.lstat().st_uid == os.geteuid():  # sudo may leave HOME as it was
-            return str(link.readlink())
+    """Return the path of the program that ran on the data in `folder`; None: it is not known.
+
+    Raises:
+        FormatError: `format.newer`.
+    """
+    with contextlib.suppress(OSError, msgspec.DecodeError):
+        path = _path(folder)
+        if path.lstat().st_uid != os.geteuid():  # sudo may leave HOME as it was
+            return None
+        if path.is_symlink():  # as earlier releases stored it
+            return str(path.readlink())
+        content = files.read_small(path, follow=False)
+        formats.require_readable(str(path), content)
+        return unquote(msgspec.json.decode(content, type=_Entry).program, errors="surrogateescape")
     return None
 
 
-def _link(folder: Path) -> Path:
-    """Return the link that names the program; its own name is the folder's path, quoted.
+def _path(folder: Path) -> Path:
+    """Return the file that names the program; its own name is the folder's path, quoted.
 
     Raises:
         OSError: There is no folder for it.

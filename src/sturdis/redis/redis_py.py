@@ -21,8 +21,12 @@ def options(address: Address) -> dict[str, Any]:
     chosen |= {"host": address.host, "port": address.port}
     if address.tls is None:
         return chosen
+    import ssl
+
     return chosen | {
         "ssl": True,
+        "ssl_exclude_verify_flags": [ssl.VERIFY_X509_STRICT],  # as in `certificates.relax`
+        "ssl_include_verify_flags": [ssl.VERIFY_X509_PARTIAL_CHAIN],
         "ssl_cert_reqs": "required",
         "ssl_check_hostname": True,
         "ssl_ca_certs": address.tls.ca,

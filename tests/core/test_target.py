@@ -3,10 +3,11 @@ import shlex
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec import structs
 
 from sturdis import address as addresses
 from sturdis import target
-from sturdis.address import Address, Tls
+from sturdis.address import Address, Sentinels, Tls
 from sturdis.commands import Commands
 from sturdis.errors import TargetError, UsageError
 from sturdis.spec import Spec
@@ -51,6 +52,37 @@ def test_what_changes_data_does_not_take_the_server_of_the_application():
             target.choose(TargetRequest(verb=(verb,)), environ, [])
         assert refusal.value.code == "target.none"
     assert target.choose(TargetRequest(verb=("queues find",)), environ, []).address.host == "app"
+
+
+def test_host_and_port_serve_verbs_that_only_read_and_get_the_password():
+    environ = {"REDIS_HOST": "app", "REDIS_PORT": "tcp://10.0.0.1:7000", "REDIS_PASSWORD": "its"}
+    reading = TargetRequest(fallbacks=target.APPLICATION_VARIABLES)
+    chosen = target.choose(reading, environ, [])
+    assert (chosen.address.host, chosen.address.port) == ("app", 7000)
+    assert (chosen.address.password, chosen.origin) == ("its", "REDIS_HOST")
+    assert target.choose(reading, environ | {"REDIS_URL": "url"}, []).address.host == "url"
+    assert target.choose(reading, environ, [up(1)]).address.password is None
+    with pytest.raises(TargetError):
+        target.choose(TargetRequest(fallbacks=("REDIS_URL",)), environ, [])
+
+
+@pytest.mark.parametrize("variable", ["STURDIS_TARGET", "REDIS_URL"])
+def test_an_invalid_address_names_its_variable(variable):
+    with pytest.raises(UsageError) as refusal:
+        target.choose(TargetRequest(), {variable: "http://h"}, [])
+    assert refusal.value.what == f"{variable} is not a valid address"
+
+
+def test_the_command_of_a_sentinel_up_follows_a_failover_unless_it_names_another_server():
+    sentinels = Sentinels("jobs", (Address("127.0.0.1", 9),))
+    at = structs.replace(up(2).at, sentinels=sentinels, first_url="redis://127.0.0.1:1")
+    found = [RunningUp(at, Spec()), up(3)]
+    environ = {"STURDIS_TARGET": at.first_url, "REDIS_SENTINELS": str(sentinels)}
+    assert target.choose(TargetRequest(), environ, found).address.port == 2
+    assert target.choose(TargetRequest(at.first_url), environ, found).address.port == 1
+    other = environ | {"STURDIS_TARGET": "redis://other"}
+    assert target.choose(TargetRequest(), other, found).address.host == "other"
+    assert target.choose(TargetRequest("redis://localhost:9"), {}, found).running == found[0]
 
 
 def test_the_up_that_serves_an_address_is_known():
