@@ -55,8 +55,8 @@ def test_every_verb_takes_its_target_as_an_argument_and_as_an_option(verb):
     [
         ("verify", "h:1", "h:1", {}),
         ("verify", "-- h:1", "h:1", {}),
-        ("probe", "bull:1", None, {"names": ("bull:1",)}),
-        ("probe", f"-- {AT}", None, {"names": (AT,)}),
+        ("probe", "bull:1", None, {"queues": ("bull:1",)}),
+        ("probe", f"-- {AT}", None, {"queues": (AT,)}),
         ("queues find", f"mails --reason {AT}", None, {"queue": "mails"}),
         ("archive run", "h:1 file:///a", "h:1", {"store": "file:///a"}),
         ("cli", f"set url {AT}", None, {"words": ("set", "url", AT)}),

@@ -115,7 +115,7 @@ def test_what_a_sentinel_answers_itself_never_reaches_its_master(server, tmp_pat
 
 
 def test_another_server_at_the_address_that_a_sentinel_names_is_refused(server, tmp_path):
-    """As through a tunnel to the sentinel; this one is frozen out by the other's ACL instead."""
+    """As through a tunnel to the sentinel: here a password keeps it out of the other server."""
     with sentinel(tmp_path / "sentinel", jobs=server.port) as watching:
         run_id = server.info("server")["run_id"].encode()
         wait_until(lambda: run_id in watching.call("SENTINEL", "MASTER", "jobs"), "its run ID")

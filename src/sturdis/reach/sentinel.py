@@ -2,6 +2,7 @@
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
+from typing import NamedTuple
 
 from sturdis import replies
 from sturdis.address import Address, Sentinels
@@ -16,13 +17,19 @@ from sturdis.target import ResolvedTarget
 Fields = Mapping[str, str]
 
 
-def follow(found: ResolvedTarget, sentinel: Address) -> tuple[Identity, Sentinels]:
-    """Log in to the master that a sentinel names; `sentinel` has the login that it accepted.
+class Watched(NamedTuple):
+    """What a sentinel knows of one master."""
+
+    group: Sentinels
+    master: Fields
+    sentinel_ids: Collection[str]
+
+
+def ask(found: ResolvedTarget, sentinel: Address) -> Watched:
+    """Return the master that a request means; `sentinel` has the login that it accepted.
 
     Raises:
-        TargetError: `target.sentinel`: it is not clear which master is meant, or another server
-            answers in its place; `target.not_allowed`; the master does not answer.
-        AccessError: The master refuses the credentials.
+        TargetError: `target.sentinel`: it is not clear which is meant; `target.not_allowed`.
     """
     name = str(sentinel.without_login())
     with Link(sentinel, life_seconds=client.LINK_SECONDS) as link:
@@ -36,6 +43,19 @@ def follow(found: ResolvedTarget, sentinel: Address) -> tuple[Identity, Sentinel
         ids = {replies.text(link.call("SENTINEL", "MYID")), *(one["runid"] for one in others)}
     peers = (Address(one.get("ip", ""), replies.number(one, "port")) for one in others)
     group = Sentinels(master["name"], (sentinel.without_login(), *peers))
+    return Watched(group, master, ids)
+
+
+def follow(found: ResolvedTarget, sentinel: Address) -> tuple[Identity, Sentinels]:
+    """Log in to the master that a sentinel names; `sentinel` has the login that it accepted.
+
+    Raises:
+        TargetError: `target.sentinel`: it is not clear which master is meant, or another server
+            answers in its place; `target.not_allowed`; the master does not answer.
+        AccessError: The master refuses the credentials.
+    """
+    name = str(sentinel.without_login())
+    group, master, ids = ask(found, sentinel)
     host, port = master.get("ip", ""), replies.number(master, "port")
     # The password may be the sentinel's alone.
     address = replace(found.address, host=host, port=port, path="", password_offered=True)
