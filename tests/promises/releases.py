@@ -4,7 +4,7 @@ from pathlib import Path
 
 FOLDER = Path(__file__).with_name("released")
 
-RELEASES = sorted(path.name for path in FOLDER.glob("*") if path.is_dir())
+RELEASES = sorted(path.name for path in FOLDER.glob("[!.]*") if path.is_dir())
 
 
 def read(release, name):
