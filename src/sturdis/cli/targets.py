@@ -50,6 +50,9 @@ class TargetCommand(click.Command):
             UsageError: `usage`: more than one target is named.
         """
         options, arguments, literal = self.split(ctx, args)
+        typed = {args[at].partition("=")[0] for at in options}
+        if "--context" in typed - {name for one in self.params for name in one.opts}:
+            raise _not_in_kubernetes(ctx)
         others = sum(isinstance(one, click.Argument) for one in self.params)
         if not ctx.allow_interspersed_args:
             arguments = list(takewhile(lambda at: addresses.has_scheme(args[at]), arguments))
@@ -97,6 +100,15 @@ def several_targets(ctx: click.Context) -> UsageError:
         "more than one target is named",
         why=f"`{ctx.command_path}` works on one server",
         do=f"name it once; {ctx.command_path} --help",
+    )
+
+
+def _not_in_kubernetes(ctx: click.Context) -> UsageError:
+    return UsageError(
+        "usage",
+        f"`{ctx.command_path}` does not take --context",
+        why="it works on a server at an address, not through a cluster's API server",
+        do=f"name the server's address; {ctx.command_path} --help",
     )
 
 
