@@ -49,7 +49,7 @@ def test_a_printed_connection_by_sentinels_names_them_and_no_server():
 
 
 def test_a_printed_address_is_a_literal_whatever_it_contains():
-    login = Login(address.parse("rediss://it's%22me%5C@h:1/2"), needs_password=True)
+    login = Login(address.parse("rediss://it's%22me%5C:pw@h:1/2"), needs_password=True)
     shown = connection.typescript(login)
     assert "  username: 'it\\'s\\\"me\\\\'," in shown
     assert "  db: 2,\n" in shown

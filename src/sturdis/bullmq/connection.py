@@ -4,6 +4,7 @@ Its settings keep jobs going while the server restarts or moves: docs/workers.md
 """
 
 import json
+import re
 from collections.abc import Callable
 
 from msgspec import Struct
@@ -11,10 +12,12 @@ from msgspec import Struct
 from sturdis.address import (
     APPLICATION_PASSWORD_VARIABLE,
     MASTER_NAME_VARIABLE,
+    NO_FILES,
     SENTINELS_VARIABLE,
     URL_VARIABLE,
     Address,
     Sentinels,
+    Tls,
 )
 from sturdis.commands import shell_command
 
@@ -33,6 +36,9 @@ COMPLETED_KEPT = 1_000
 FAILED_KEPT_DAYS = 30
 """Failed jobs are work that someone may still want: they are kept by their age."""
 
+USERNAME_VARIABLE = "REDIS_USERNAME"
+"""Variable that the code reads the user from, if the word in the address may be a password."""
+
 
 class Login(Struct, frozen=True):
     """The server that an application connects to. It never contains the password."""
@@ -44,6 +50,21 @@ class Login(Struct, frozen=True):
     secret_key: str = ""
     sentinels: Sentinels | None = None
     """Who names the server; `address` is then the one that they name now."""
+    open_sentinels: bool = False
+    """Whether the sentinels were seen to need no login, whatever the master needs."""
+    cluster: tuple[Address, ...] = ()
+    """Nodes to start from, if the server is a Redis Cluster."""
+    notes: tuple[str, ...] = ()
+    """Warnings for the user, such as what could not be seen of the server."""
+    is_assumed: bool = False
+    """Whether the server did not say what it is, and is taken for a single one."""
+
+    @property
+    def topology(self) -> str:
+        """`single`, `sentinel`, `cluster` or `unknown`."""
+        if self.is_assumed:
+            return "unknown"
+        return "sentinel" if self.sentinels else "cluster" if self.cluster else "single"
 
 
 TYPESCRIPT = """\
@@ -52,11 +73,11 @@ import {{ Queue, Worker }} from 'bullmq'; // {releases}
 const connection = {{
 {place}
   maxRetriesPerRequest: null, // workers wait for Redis instead of giving up
-  retryStrategy: (times: number) => Math.min(times * 50, {retry}), // BullMQ's waits up to 20 s
+  retryStrategy: (times = 1) => Math.min(times * 50, {retry}), // BullMQ's waits up to 20 s
   connectTimeout: {connect}, // a server that has moved may never answer at its old address
   socketTimeout: {silent}, // a lost node closes no connection; idle workers block for 10 s
   // {left}
-  reconnectOnError: (error: Error) => ({is_left} ? 2 : false),
+  reconnectOnError: (error = new Error()) => ({is_left} ? 2 : false),
 }};
 
 const queue = new Queue('myqueue', {{ connection }});
@@ -67,6 +88,38 @@ const worker = new Worker('myqueue', async (job) => job.data, {{
 }});
 worker.on('error', console.error);
 """
+"""Also JavaScript: parameters get their types from defaults, since annotations would not run."""
+
+CLUSTER_TYPESCRIPT = """\
+import {{ Queue, Worker }} from 'bullmq'; // {releases}
+import {{ Cluster }} from 'ioredis';
+
+const nodes = [
+{nodes}
+];
+const connection = new Cluster(nodes, {{
+  clusterRetryStrategy: (times) => Math.min(times * 50, {retry}),{lookup}
+  redisOptions: {{{login}
+    maxRetriesPerRequest: null, // workers wait for Redis instead of giving up
+    connectTimeout: {connect}, // a server that has moved may never answer at its old address
+    socketTimeout: {silent}, // a lost node closes no connection; idle workers block for 10 s
+  }},
+}});
+
+// The braces keep a queue's keys in one slot. A queue that exists must keep its prefix and name.
+const prefix = '{{myqueue}}';
+const queue = new Queue('myqueue', {{ connection, prefix }});
+const worker = new Worker('myqueue', async (job) => job.data, {{
+  connection,
+  prefix,
+  removeOnComplete: {{ count: {completed} }}, // otherwise all are kept, until memory is full
+  removeOnFail: {{ age: {failed} * 24 * 3600 }}, // in seconds; both remove older jobs, too
+}});
+worker.on('error', console.error);
+"""
+
+KEEP_HOST_NAMES = """
+  dnsLookup: (host, done) => done(null, host), // certificates name hosts, not IP addresses"""
 
 DIRECTLY = {
     "releases": "not 6.0.7 to 6.3.2: workers hang after an outage",
@@ -116,6 +169,41 @@ worker = Worker("myqueue", process, {{
 }})
 """
 
+CLUSTER_PYTHON = """\
+from bullmq import Queue, Worker
+from redis.asyncio.cluster import ClusterNode, RedisCluster
+from redis.asyncio.retry import Retry
+from redis.backoff import ExponentialBackoff
+
+
+def connection() -> RedisCluster:
+    return RedisCluster(
+        startup_nodes=[
+{nodes}
+        ],{login}
+        decode_responses=True,
+        socket_connect_timeout={connect},
+        socket_timeout={silent},  # an idle worker blocks for up to 10 s
+        socket_keepalive=True,
+        retry=Retry(ExponentialBackoff(cap={retry}, base=0.05), retries=120),  # outlasts a failover
+    )
+
+
+async def process(job, token):
+    return job.data
+
+
+# The braces keep a queue's keys in one slot. A queue that exists must keep its prefix and name.
+prefix = "{{myqueue}}"
+# inside your event loop; each needs its own connection
+queue = Queue("myqueue", {{"connection": connection(), "prefix": prefix}})
+worker = Worker("myqueue", process, {{
+    "connection": connection(),
+    "prefix": prefix,
+    "removeOnComplete": {{"count": {completed}}},  # otherwise all are kept, until memory is full
+    "removeOnFail": {{"age": {failed} * 24 * 3600}},  # in seconds; both remove older jobs, too
+}})
+"""
 
 OF_SENTINELS = """\
 
@@ -129,80 +217,157 @@ class MasterConnection({base}):
 
 
 def typescript(login: Login) -> str:
-    """Return the connection for BullMQ 5 and 6 with ioredis, in TypeScript."""
-    password = f"process.env.{APPLICATION_PASSWORD_VARIABLE}"
-    place = _place(login, quoted=_single, password=password, tls="{}")
+    """Return the connection for BullMQ 5 and 6 with ioredis: strict TypeScript and an ES module."""
+    figures = {
+        "retry": round(1000 * RETRY_SECONDS),
+        "connect": 1000 * CONNECT_SECONDS,
+        "silent": 1000 * SILENT_SECONDS,
+        "completed": COMPLETED_KEPT,
+        "failed": FAILED_KEPT_DAYS,
+    }
+    credentials = _node_credentials(login)
+    reads_files = login.address.tls not in (None, NO_FILES)
+    head = "import { readFileSync } from 'node:fs';\n" if reads_files else ""
+    options = _place(login, _single) | credentials
+    if login.address.family is not None:
+        options["family"] = str(login.address.family)
+    if login.address.tls:
+        options["tls"] = _node_tls(login.address.tls)
+    if login.cluster:
+        return head + CLUSTER_TYPESCRIPT.format(
+            **figures,
+            releases=DIRECTLY["releases"],
+            nodes="\n".join(f"  {_node_endpoint(at)}," for at in login.cluster),
+            lookup=KEEP_HOST_NAMES if login.address.tls else "",
+            login="".join(f"\n    {name}: {value}," for name, value in options.items()),
+        )
     if login.sentinels:
-        place = _by_sentinels(login.sentinels, login) | place
-    return TYPESCRIPT.format(
+        options = _by_sentinels(login.sentinels, login, credentials) | options
+    return head + TYPESCRIPT.format(
+        **figures,
         **BY_SENTINELS if login.sentinels else DIRECTLY,
-        place="\n".join(f"  {name}: {value}," for name, value in place.items()),
-        retry=round(1000 * RETRY_SECONDS),
-        connect=1000 * CONNECT_SECONDS,
-        silent=1000 * SILENT_SECONDS,
-        completed=COMPLETED_KEPT,
-        failed=FAILED_KEPT_DAYS,
+        place="\n".join(f"  {name}: {value}," for name, value in options.items()),
     )
 
 
-def _by_sentinels(sentinels: Sentinels, login: Login) -> dict[str, str]:
-    """Return the options of ioredis that name the sentinels, as code."""
-    places = (f"{{ host: {_single(at.host)}, port: {at.port} }}" for at in sentinels.addresses)
-    listed = "".join(f"    {place},\n" for place in places)
-    password = f"process.env.{APPLICATION_PASSWORD_VARIABLE}"
-    longest = round(1000 * RETRY_SECONDS)
-    return {
-        "sentinels": f"[\n{listed}  ]",
-        "name": _single(sentinels.master_name),
-        **({"sentinelPassword": password} if login.needs_password else {}),
-        "sentinelRetryStrategy": f"(times: number) => Math.min(times * 50, {longest})",
-    }
-
-
 def javascript(login: Login) -> str:
-    """Return the same as `typescript`, without types."""
-    return typescript(login).replace("(times: number)", "(times)").replace(": Error)", ")")
+    """Return the same as `typescript`, without the defaults that only give types."""
+    return typescript(login).replace("(times = 1)", "(times)").replace(" = new Error())", ")")
+
+
+def commonjs(login: Login) -> str:
+    """Return the same as `javascript`, with `require` for `import`."""
+    imports = re.compile(r"^import (\{.*?\}) from ('.*?');", re.MULTILINE)
+    return imports.sub(r"const \1 = require(\2);", javascript(login))
+
+
+def _node_endpoint(at: Address) -> str:
+    return f"{{ host: {_single(at.host)}, port: {at.port} }}"
+
+
+def _node_credentials(login: Login) -> dict[str, str]:
+    options = {}
+    if user := login.address.username:
+        is_secret = login.address.lone_user
+        options["username"] = f"process.env.{USERNAME_VARIABLE}" if is_secret else _single(user)
+    if login.needs_password:
+        options["password"] = f"process.env.{APPLICATION_PASSWORD_VARIABLE}"
+    return options
+
+
+def _node_tls(tls: Tls) -> str:
+    files = {"ca": tls.ca, "cert": tls.cert, "key": tls.key or tls.cert}
+    reads = (f"{name}: readFileSync({_single(file)})" for name, file in files.items() if file)
+    return f"{{ {', '.join(reads)} }}" if tls != NO_FILES else "{}"
+
+
+def _by_sentinels(
+    sentinels: Sentinels, login: Login, credentials: dict[str, str]
+) -> dict[str, str]:
+    """Return the options of ioredis that name the sentinels, as code."""
+    listed = "".join(f"    {_node_endpoint(at)},\n" for at in sentinels.addresses)
+    options = {"sentinels": f"[\n{listed}  ]", "name": _single(sentinels.master_name)}
+    if not login.open_sentinels:
+        options |= {f"sentinel{name.title()}": value for name, value in credentials.items()}
+    if login.address.tls:
+        options |= {"enableTLSForSentinelMode": "true", "sentinelTLS": _node_tls(login.address.tls)}
+    longest = round(1000 * RETRY_SECONDS)
+    return options | {"sentinelRetryStrategy": f"(times = 1) => Math.min(times * 50, {longest})"}
 
 
 ERRORS = ("BusyLoadingError", "ConnectionError", "TimeoutError")
 """After which redis-py repeats a command. With ReadOnlyError it does so at the same address, which
 is wrong after a failover by sentinels: docs/workers.md#sentinel."""
 
-OF_PYTHON = {"path": "unix_socket_path", "tls": "ssl"}
+OF_PYTHON = {"path": "unix_socket_path"}
 """Options that redis-py calls by another name than ioredis."""
 
 
 def python(login: Login) -> str:
     """Return the connection for the Python BullMQ 3."""
-    password = f'os.environ["{APPLICATION_PASSWORD_VARIABLE}"]'
-    place = _place(login, quoted=_double, password=password, tls="True")
-    sentinels = _sentinels_in_python(login.sentinels, login) if login.sentinels else ""
+    figures = {
+        "retry": RETRY_SECONDS,
+        "connect": CONNECT_SECONDS,
+        "silent": SILENT_SECONDS,
+        "completed": COMPLETED_KEPT,
+        "failed": FAILED_KEPT_DAYS,
+    }
+    options = _place(login, _double) | _python_credentials(login) | _python_tls(login.address.tls)
+    if login.sentinels:
+        options.pop("ssl", None)  # the class of the connection decides that
+    lines = [f"        {OF_PYTHON.get(name, name)}={value}," for name, value in options.items()]
+    if login.cluster:
+        nodes = (f"            ClusterNode({_double(at.host)}, {at.port})," for at in login.cluster)
+        own = "".join(f"\n{line}" for line in lines)
+        code = CLUSTER_PYTHON.format(**figures, nodes="\n".join(nodes), login=own)
+    else:
+        code = PYTHON.format(**figures, **_python_client(login), place="\n".join(lines))
+    return f"import os\n\n{code}" if "os.environ" in code else code
+
+
+def _python_client(login: Login) -> dict[str, str]:
+    """Return the parts of `PYTHON` that differ with sentinels."""
+    if login.sentinels is None:
+        return {
+            "imports": "",
+            "definitions": "",
+            "client": "    return Redis(",
+            "comment": "reconnects if the server has become read-only",
+            "errors": ", ".join(sorted((*ERRORS, "ReadOnlyError"))),
+        }
     base = f"SentinelManaged{'SSL' if login.address.tls else ''}Connection"
-    code = PYTHON.format(
-        imports=f"from redis.asyncio.sentinel import Sentinel, {base}\n" if sentinels else "",
-        definitions=OF_SENTINELS.format(base=base) if sentinels else "",
-        client=sentinels or "    return Redis(",
-        comment="asks the sentinels for the next master"
-        if sentinels
-        else "reconnects if the server has become read-only",
-        errors=", ".join(ERRORS if sentinels else sorted((*ERRORS, "ReadOnlyError"))),
-        place="\n".join(
-            f"        {OF_PYTHON.get(name, name)}={value}," for name, value in place.items()
-        ),
-        retry=RETRY_SECONDS,
-        connect=CONNECT_SECONDS,
-        silent=SILENT_SECONDS,
-        completed=COMPLETED_KEPT,
-        failed=FAILED_KEPT_DAYS,
-    )
-    return f"import os\n\n{code}" if login.needs_password else code
+    return {
+        "imports": f"from redis.asyncio.sentinel import Sentinel, {base}\n",
+        "definitions": OF_SENTINELS.format(base=base),
+        "client": _sentinels_in_python(login.sentinels, login),
+        "comment": "asks the sentinels for the next master",
+        "errors": ", ".join(ERRORS),
+    }
+
+
+def _python_credentials(login: Login) -> dict[str, str]:
+    options = {}
+    if user := login.address.username:
+        variable = f'os.environ.get("{USERNAME_VARIABLE}")'
+        options["username"] = variable if login.address.lone_user else _double(user)
+    if login.needs_password:
+        options["password"] = f'os.environ["{APPLICATION_PASSWORD_VARIABLE}"]'
+    return options
+
+
+def _python_tls(tls: Tls | None) -> dict[str, str]:
+    if tls is None:
+        return {}
+    files = {"ssl_ca_certs": tls.ca, "ssl_certfile": tls.cert, "ssl_keyfile": tls.key}
+    return {"ssl": "True"} | {name: _double(file) for name, file in files.items() if file}
 
 
 def _sentinels_in_python(sentinels: Sentinels, login: Login) -> str:
     """Return how the client is made, up to its own options."""
     listed = "".join(f"        ({_double(at.host)}, {at.port}),\n" for at in sentinels.addresses)
-    password = f'"password": os.environ["{APPLICATION_PASSWORD_VARIABLE}"], '
-    options = f'{password if login.needs_password else ""}"socket_timeout": {CONNECT_SECONDS}'
+    settings = {} if login.open_sentinels else _python_credentials(login)
+    settings |= _python_tls(login.address.tls) | {"socket_timeout": str(CONNECT_SECONDS)}
+    options = ", ".join(f'"{name}": {value}' for name, value in settings.items())
     return f"""\
     sentinels = [
 {listed}    ]
@@ -212,21 +377,16 @@ def _sentinels_in_python(sentinels: Sentinels, login: Login) -> str:
         connection_class=MasterConnection,"""
 
 
-def _place(
-    login: Login, *, quoted: Callable[[str], str], password: str, tls: str
-) -> dict[str, str]:
-    """Return the options of ioredis that name the server, as code."""
+def _place(login: Login, quoted: Callable[[str], str]) -> dict[str, str]:
+    """Return the options of ioredis that name one server and its database, as code."""
     at = login.address
-    place = {"host": quoted(at.host), "port": f"{at.port}"}
-    if at.path or login.sentinels:
-        place = {"path": quoted(at.path)} if at.path else {}
-    more = {
-        "db": f"{at.db}" if at.db else "",
-        "username": quoted(at.username) if at.username else "",
-        "password": password if login.needs_password else "",
-        "tls": tls if at.tls else "",
-    }
-    return place | {name: value for name, value in more.items() if value}
+    if login.sentinels or login.cluster:
+        place = {}
+    elif at.path:
+        place = {"path": quoted(at.path)}
+    else:
+        place = {"host": quoted(at.host), "port": str(at.port)}
+    return place | ({"db": str(at.db)} if at.db else {})
 
 
 def variables(login: Login) -> str:
@@ -236,6 +396,8 @@ def variables(login: Login) -> str:
         if login.sentinels:
             name = shell_command(login.sentinels.master_name)
             lines = [f"{SENTINELS_VARIABLE}={login.sentinels}", f"{MASTER_NAME_VARIABLE}={name}"]
+        if login.cluster:
+            lines.insert(0, "# a node of a Redis Cluster, which needs a Cluster client")
         if login.needs_password:
             lines.append(
                 f'{APPLICATION_PASSWORD_VARIABLE}="$(cat FILE)"    # FILE has the password'
