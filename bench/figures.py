@@ -10,9 +10,16 @@ PAIRS = 20
 RESAMPLES = 10_000
 
 
-def at_most(name: str, value: float, limit: float, unit: str = "ms") -> bool:
+def at_most(name: str, value: float, limit: float, unit: str) -> bool:
     """Print one figure with the most it may be; tell whether that is kept."""
     return _shown(name, f"{value:8.1f} {unit}", f"at most {limit:g} {unit}", kept=value <= limit)
+
+
+def times_baseline(name: str, pairs: Sequence[tuple[float, float]], limit: float) -> bool:
+    """Print the median ratio of pairs of (baseline, ours) in ms; return whether it is kept."""
+    baseline, ours = (statistics.median(column) for column in zip(*pairs, strict=True))
+    ratio = statistics.median(measured / base for base, measured in pairs)
+    return at_most(f"{name} ({ours:.1f} ms / {baseline:.1f} ms)", ratio, limit, "x")
 
 
 def at_least(name: str, value: float, limit: float, unit: str = "") -> bool:

@@ -2,10 +2,12 @@
 
 Searches a million small jobs, then a thousand of which every tenth has 1 MB. Prints how long the
 server's main thread ran for the heaviest step, which a busy machine does not lengthen. A step is
-one pipeline, so other clients wait that long at most. Exits 1 when the limit is exceeded.
+one pipeline, so other clients wait that long at most. The baseline is a pipeline that reads a
+thousand small jobs. Exits 1 when the limit is exceeded.
 """
 
 import contextlib
+import statistics
 import sys
 import tempfile
 import time
@@ -14,7 +16,7 @@ from pathlib import Path
 
 from tests.integration.servers import LOOPBACK, Server, start_server
 
-from bench.figures import at_most
+from bench.figures import PAIRS, times_baseline
 from sturdis.address import Address
 from sturdis.bullmq.queues import named
 from sturdis.local import binaries
@@ -23,7 +25,7 @@ from sturdis.queues.where import condition
 from sturdis.redis.client import Link
 from sturdis.replies import Command, Reply
 
-LONGEST_MS = 10
+RATIO = 2
 FILLED_AT_ONCE = 1_000
 
 FILL = """
@@ -59,6 +61,19 @@ class Measured(Link):
         return int(Path(f"/proc/{self._process}/schedstat").read_text().split()[0]) / 1e6
 
 
+def baseline_ms(server: Server) -> float:
+    """Return the server's processor time for a pipeline that reads a thousand small jobs."""
+    reads: list[Command] = [("HGETALL", f"bull:base:{job + 1}") for job in range(FILLED_AT_ONCE)]
+    times = []
+    with contextlib.closing(Measured(server)) as link:
+        link.call("EVAL", FILL, 0, "bull:base:", 1, FILLED_AT_ONCE, FILLED_AT_ONCE + 1)
+        for _ in range(PAIRS):
+            link.heaviest = 0.0
+            link.call_all(reads)
+            times.append(link.heaviest)
+    return statistics.median(times)
+
+
 def search(server: Server, queue: str, jobs: int, every: int) -> bool:
     """Fill a queue and search it; tell whether the limit is kept."""
     with Link(Address(LOOPBACK, server.port), reply_seconds=None) as link:
@@ -72,7 +87,8 @@ def search(server: Server, queue: str, jobs: int, every: int) -> bool:
         seconds = time.process_time() - began
     assert [one.job.id for one in found] == [b"7"]
     print(f"{jobs:,} jobs searched with {seconds:.1f} s of the processor")
-    return at_most("the heaviest step, in the server's processor time", link.heaviest, LONGEST_MS)
+    pair = (baseline_ms(server), link.heaviest)
+    return times_baseline("the server's CPU for the heaviest step over the baseline", [pair], RATIO)
 
 
 def run(*servers: str) -> bool:

@@ -1,18 +1,18 @@
 """How long `verify` takes on a healthy server: an empty one, and one with a large database."""
 
 import os
-import statistics
 import subprocess
 import sys
 
-from bench.figures import PAIRS, at_most, wall_ms
+from bench.figures import PAIRS, times_baseline, wall_ms
 from sturdis import address
 from sturdis.local import binaries
 from sturdis.redis.client import Link
 
-VERIFY_MS = 500
+RATIO = 2.5
 KEYS = 500_000
 STURDIS = (sys.executable, "-m", "sturdis")
+INFO = (sys.executable, "-c", "import redis, sys; redis.from_url(sys.argv[1]).info()")
 
 FILL = """
 redis.call('SET', 'bull:mails:id', ARGV[1]) redis.call('HSET', 'bull:mails:meta', 'version', 'x')
@@ -33,16 +33,16 @@ def run() -> bool:
 
 
 def _measure(target: str) -> bool:
-    print(f"look: medians of {PAIRS}")
-    empty = at_most("verify of an empty server", _verify_ms(), VERIFY_MS)
+    print(f"look: medians of {PAIRS} pairs")
+    empty = times_baseline("verify of an empty server over INFO by redis-py", _pairs(target), RATIO)
     with Link(address.parse(target), reply_seconds=None) as link:
         link.call("EVAL", FILL, 0, KEYS)
-    full = at_most(f"verify of a server with {KEYS:,} jobs", _verify_ms(), VERIFY_MS)
+    full = times_baseline(f"the same with {KEYS:,} jobs", _pairs(target), RATIO)
     return empty and full
 
 
-def _verify_ms() -> float:
-    def verify() -> None:
-        subprocess.run([*STURDIS, "verify"], check=True, stdout=subprocess.DEVNULL)
+def _pairs(target: str) -> list[tuple[float, float]]:
+    def timed(*command: str) -> float:
+        return wall_ms(lambda: subprocess.run(command, check=True, stdout=subprocess.DEVNULL))
 
-    return statistics.median(wall_ms(verify) for _ in range(PAIRS))
+    return [(timed(*INFO, target), timed(*STURDIS, "verify")) for _ in range(PAIRS)]

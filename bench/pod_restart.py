@@ -6,18 +6,17 @@ server gets its settings as arguments: no start script, no startup probe. Needs 
 
 import copy
 import json
-import statistics
 from typing import Any
 
 from tests.cluster import clusters
 from tests.cluster.clusters import Cluster
 
-from bench.figures import at_most, wall_ms
+from bench.figures import times_baseline, wall_ms
 from sturdis.render import objects, workload
 from sturdis.spec import Spec, file
 
 PAIRS = 10
-OVERHEAD_MS = 1000
+RATIO = 1.5
 KEYS = 20_000
 
 SPEC = """\
@@ -43,13 +42,8 @@ def run() -> bool:
             _fill(cluster, namespace)
         pairs = [(_restart(cluster, "bench-bare"), _restart(cluster, "bench-ours"))
                  for _ in range(PAIRS)]  # fmt: skip
-    alone, under = (statistics.median(column) for column in zip(*pairs, strict=True))
     print(f"pod delete to serving: medians of {PAIRS} pairs, {KEYS} keys")
-    return at_most(
-        f"our deployment ({under:.0f} ms) over the bare manifest ({alone:.0f} ms)",
-        statistics.median(ours - bare for bare, ours in pairs),
-        OVERHEAD_MS,
-    )
+    return times_baseline("our deployment over the bare manifest", pairs, RATIO)
 
 
 def _deploy(cluster: Cluster, manifests: list[dict[str, Any]]) -> None:

@@ -1,14 +1,14 @@
 """What rendering everything costs: base, overlays, Application, written to a new folder."""
 
-import statistics
 import sys
 import tempfile
 from pathlib import Path
 
-from bench.figures import PAIRS, at_most
+from bench.figures import PAIRS, times_baseline
 from bench.startup import cpu_ms
 
-RENDER_CPU_MS = 200
+RATIO = 2.5
+LIBRARIES = (sys.executable, "-c", "import click, msgspec, yaml")
 
 SPEC = "gitops: {repoURL: 'ssh://git.local/app.git'}\n"
 
@@ -19,6 +19,6 @@ def run() -> bool:
         spec = Path(folder, "sturdis.yaml")
         spec.write_text(SPEC)
         render = (sys.executable, "-m", "sturdis", "render", "--spec", str(spec), "-o")
-        spent = [cpu_ms(*render, str(Path(folder, str(number)))) for number in range(PAIRS)]
-    print(f"render: median of {PAIRS}")
-    return at_most("sturdis render, CPU", statistics.median(spent), RENDER_CPU_MS)
+        pairs = [(cpu_ms(*LIBRARIES), cpu_ms(*render, f"{folder}/{n}")) for n in range(PAIRS)]
+    print(f"render: median of {PAIRS} pairs")
+    return times_baseline("CPU of render over importing its libraries", pairs, RATIO)

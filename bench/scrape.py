@@ -1,7 +1,7 @@
 """`python -m bench.scrape [SERVER…]`: what a scrape of 1,000 queues costs the server.
 
 Prints medians over the scrapes of one run, and exits 1 when the limit is exceeded: the processor
-time of the server, from INFO cpu.
+time of the server, from INFO cpu, over that of only counting each queue's jobs.
 """
 
 import statistics
@@ -12,7 +12,7 @@ from contextlib import closing
 from tests.integration.servers import wait_until
 
 from bench import bare
-from bench.figures import at_most
+from bench.figures import times_baseline
 from sturdis import replies
 from sturdis.address import Address
 from sturdis.local import binaries
@@ -24,7 +24,7 @@ from sturdis.replies import Command, text
 QUEUES = 1_000
 JOBS = 25
 SCRAPES = 30
-PROCESSOR_MS = 150
+RATIO = 8
 NEVER_AGAIN = 3600.0
 
 
@@ -44,6 +44,16 @@ def queue(number: int) -> list[Command]:
     ]
 
 
+def counts(number: int) -> list[Command]:
+    """Return the commands that count one queue's jobs by state: the least that a scrape needs."""
+    key = f"bull:queue-{number:04}:"
+    sorted_sets = ("delayed", "prioritized", "waiting-children", "completed", "failed")
+    return [
+        *(("LLEN", key + state) for state in ("wait", "paused", "active")),
+        *(("ZCARD", key + state) for state in sorted_sets),
+    ]
+
+
 def queues_in(source: MetricsSource) -> int:
     """Count the queues that a scrape tells of; new ones are looked for beside it."""
     return exposition(source.read()).count(b"\nbullmq_queue_paused{")
@@ -56,25 +66,28 @@ def spent(link: Link) -> float:
     return 1000 * (float(cpu["used_cpu_sys"]) + float(cpu["used_cpu_user"]))
 
 
-def measure(path: str) -> tuple[float, float]:
-    """Scrape a server with 1,000 queues; give the medians of its cost and of the length in ms."""
+def measure(path: str) -> tuple[list[tuple[float, float]], float]:
+    """Scrape a server with 1,000 queues; return the pairs of costs and the median length in ms."""
     with bare.serving(path) as server:
         return _measure(server.address)
 
 
-def _measure(address: Address) -> tuple[float, float]:
+def _measure(address: Address) -> tuple[list[tuple[float, float]], float]:
     costs, lengths = [], []
+    counting = [command for number in range(QUEUES) for command in counts(number)]
     source = MetricsSource(address, search_seconds=NEVER_AGAIN)
     with Link(address) as link, closing(source):
         for number in range(QUEUES):
             link.call_all(queue(number))
         wait_until(lambda: queues_in(source) == QUEUES, "every queue was found", seconds=60)
         for _ in range(SCRAPES):
+            idle = spent(link)
+            link.call_all(counting)
             before, began = spent(link), time.perf_counter()
             source.read()
             lengths.append(1000 * (time.perf_counter() - began))
-            costs.append(spent(link) - before)
-    return statistics.median(costs), statistics.median(lengths)
+            costs.append((before - idle, spent(link) - before))
+    return costs, statistics.median(lengths)
 
 
 def run(*servers: str) -> bool:
@@ -84,12 +97,12 @@ def run(*servers: str) -> bool:
         print("scrape: no embedded server on this machine")
     kept = True
     for path in found:
-        cost, length = measure(path)
+        costs, length = measure(path)
         shown = binaries.inspect(path)
         print(
             f"scrape of {QUEUES} queues: medians of {SCRAPES}, on {shown}; it took {length:.0f} ms"
         )
-        kept &= at_most("the server's processor time", cost, PROCESSOR_MS)
+        kept &= times_baseline("the server's CPU over only counting the jobs", costs, RATIO)
     return kept
 
 

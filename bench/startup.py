@@ -1,18 +1,19 @@
 """What a command costs before it does anything, and `up` over the bare server."""
 
 import resource
-import statistics
 import subprocess
 import sys
 
 from bench import bare
-from bench.figures import PAIRS, at_most, wall_ms
+from bench.figures import PAIRS, times_baseline, wall_ms
 from sturdis.local import binaries
 
-HELP_CPU_MS = 80
-UP_OVERHEAD_MS = 200
+HELP_RATIO = 1.7
+UP_RATIO = 2.5
 
 STURDIS = (sys.executable, "-m", "sturdis")
+CLICK = (sys.executable, "-c", "import click")
+"""The least that any command line written with click costs."""
 
 
 def run() -> bool:
@@ -21,20 +22,15 @@ def run() -> bool:
     if embedded is None:
         print("start-up: no embedded server on this machine, nothing to compare with")
         return True
-    help_cpu = [cpu_ms(*STURDIS, "--help") for _ in range(PAIRS)]
     up = (*STURDIS, "up", "--server", embedded, "--ephemeral", "--", "true")
-    pairs = [
+    helps = [(cpu_ms(*CLICK), cpu_ms(*STURDIS, "--help")) for _ in range(PAIRS)]
+    starts = [
         (wall_ms(lambda: bare_server(embedded)), wall_ms(lambda: cpu_ms(*up))) for _ in range(PAIRS)
     ]
-    alone, ours = (statistics.median(column) for column in zip(*pairs, strict=True))
-    print(f"start-up: medians of {PAIRS}, on {binaries.inspect(embedded)}")
+    print(f"start-up: medians of {PAIRS} pairs, on {binaries.inspect(embedded)}")
     kept = (
-        at_most("sturdis --help, CPU", statistics.median(help_cpu), HELP_CPU_MS),
-        at_most(
-            f"up --ephemeral -- true ({ours:.0f} ms) over the bare server ({alone:.0f} ms)",
-            statistics.median(under_up - by_itself for by_itself, under_up in pairs),
-            UP_OVERHEAD_MS,
-        ),
+        times_baseline("CPU of --help over importing click", helps, HELP_RATIO),
+        times_baseline("up -- true over the bare server and importing click", starts, UP_RATIO),
     )
     return all(kept)
 
@@ -48,6 +44,6 @@ def cpu_ms(*argv: str) -> float:
 
 
 def bare_server(path: str) -> None:
-    """Start the server with our redis.conf, wait for PONG, run `true`, stop it."""
+    """Start the server with our redis.conf, wait for PONG, start Python with click, stop it."""
     with bare.serving(path):
-        subprocess.run(["true"], check=True)
+        subprocess.run(CLICK, check=True)
