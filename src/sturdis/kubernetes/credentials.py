@@ -173,9 +173,13 @@ class _ExecCredential(msgspec.Struct):
     status: _Status
 
 
+# Made at import: msgspec 0.22 crashes when two threads first decode a type at once.
+_DECODER = msgspec.json.Decoder(_ExecCredential)
+
+
 def _parse_output(plugin: ExecPlugin, output: bytes) -> Credentials:
     try:
-        status = msgspec.json.decode(output, type=_ExecCredential).status
+        status = _DECODER.decode(output).status
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise _failed(plugin, f"printed no ExecCredential: {error}") from None
     certificate, key = status.client_certificate_data, status.client_key_data
