@@ -6,8 +6,9 @@ A fact that could not be collected is `Unseen`, and makes the check that needs i
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from msgspec import Struct
+from msgspec import Struct, field
 
+from sturdis.bullmq.coverage import Coverage
 from sturdis.commands import Commands, shell_command
 from sturdis.manifests import Manifest, Ref
 from sturdis.slots import SlotMap
@@ -24,6 +25,11 @@ class Unseen(Struct, frozen=True):
 
 NOT_TRIED = Unseen("not tried: it would write")
 """A fact that only a write would show."""
+
+
+def not_searched(reason: Unseen) -> Coverage:
+    """Return the coverage of a server whose keys could not be searched at all."""
+    return Coverage(databases_searched=0, failures=(reason.reason,))
 
 
 class NotVisible(Struct, frozen=True):
@@ -167,6 +173,8 @@ class KeySample(Struct, frozen=True):
     stray_bytes: int
     """Size of all such keys, estimated from some that were measured."""
     examples: Sequence[str]
+    other_bytes: int = 0
+    """Size of all other keys, estimated likewise."""
 
 
 class Features(Struct, frozen=True):
@@ -195,6 +203,8 @@ class SettingChanges(Struct, frozen=True):
     """Whether CONFIG SET or REPLICAOF changed one, or may have."""
     counted: bool = True
     """Whether the statistics go back to the start."""
+    is_certain: bool = True
+    """Whether `made` is known: before Redis 7.0 the statistics count CONFIG GET as well."""
 
 
 class SentinelView(Struct, frozen=True):
@@ -234,7 +244,7 @@ class ServerFacts(Struct, frozen=True):
     """Commands that reach it again."""
     ping: Pinged | Unseen
     config: Mapping[str, str] | NotVisible | Unseen
-    """The values of `CONFIG GET` by name. Not visible: this user cannot run it."""
+    """The settings that `CONFIG GET` shows, by name. Not visible: it shows none."""
     info: Mapping[str, str] | Unseen
     """The fields of `INFO`."""
     guarded: bool
@@ -258,6 +268,12 @@ class ServerFacts(Struct, frozen=True):
     """The slots of a Redis or Valkey Cluster; None: the server is not part of one."""
     has_spec: bool = True
     """Whether a spec describes the server. Without one, nothing is compared with a spec."""
+    coverage: Coverage = Coverage()
+    """How much of this server the search for `queues` has seen."""
+    unreached: Mapping[str, str] = field(default_factory=dict)
+    """The parts of its Redis Cluster that could not be reached, each with the reason."""
+    may_be_cache: bool = True
+    """False: other masters of its Redis Cluster have queues, or may have."""
 
 
 LiveObject = Manifest | None | Unseen | NotVisible
@@ -295,3 +311,6 @@ class ClusterFacts(Struct, frozen=True):
     """For each container the last lines of its latest run that ended; likewise."""
     from_another_pod: PingFromPod | Unseen
     from_its_own_pod: PingFromPod | Unseen
+    prometheuses: Sequence[Manifest] | Unseen = Unseen("Prometheus objects were not read")
+    """The Prometheus and PrometheusAgent objects of all namespaces."""
+    namespace_labels: Mapping[str, str] | Unseen = Unseen("the namespace was not read")

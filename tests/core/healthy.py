@@ -105,6 +105,7 @@ def on_machine(**changes: Any) -> ServerFacts:
 
 def with_queue(completed: int = 0, failed: int = 0, **seen: Any) -> ServerFacts:
     counts = {"completed": completed, "failed": failed}
+    seen.setdefault("release", "6.7.0")
     return replace(HEALTHY, queues=(QueueSnapshot(Queue("bull", "mails"), counts, **seen),))
 
 

@@ -45,6 +45,12 @@ CLAIM_SEEN: Manifest = {
     "status": {"phase": "Bound", "capacity": {"storage": "10Gi"}},
 }
 
+PROMETHEUS: Manifest = {
+    "kind": "Prometheus",
+    "metadata": {"name": "main", "namespace": "monitoring"},
+    "spec": {"serviceMonitorSelector": {}, "serviceMonitorNamespaceSelector": {}},
+}
+
 CLUSTER = ClusterFacts(
     commands=COMMANDS,
     host=PLACE.host,
@@ -57,6 +63,8 @@ CLUSTER = ClusterFacts(
     logs={},
     from_another_pod=PingFromPod("PONG", "10.0.0.1"),
     from_its_own_pod=PingFromPod("PONG", "10.0.0.1"),
+    prometheuses=(PROMETHEUS,),
+    namespace_labels={"team": "mail"},
 )
 
 IN_CLUSTER = replace(HEALTHY, cluster=CLUSTER, config=CONFIG | {"bind": "* -::*"})

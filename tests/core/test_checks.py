@@ -71,7 +71,6 @@ def test_ids_are_unique_and_every_finding_says_promise_evidence_and_why():
         (replace(HEALTHY, round_trip=Refused("OOM command not allowed")), "roundtrip"),
         (replace(HEALTHY, round_trip=RoundTrip("k", "x", None, 0)), "roundtrip"),
         (replace(HEALTHY, round_trip=RoundTrip("k", "x", "y", 1)), "roundtrip"),
-        (configured(appendonly="no"), "persistence.appendonly"),
         (configured(appendfsync="no"), "persistence.appendfsync"),
         (configured(maxmemory_policy="allkeys-lru"), "memory.policy"),
         (configured(maxmemory="0"), "memory.maxmemory"),
@@ -110,7 +109,6 @@ def test_metrics_that_come_too_late_are_unknown():
 @pytest.mark.parametrize(
     ("facts", "check"),
     [
-        (informed(valkey_version="9.2.0"), "server.version"),
         (replace(informed(valkey_version="8.1.8"), guarded=False), "server.defects"),
         (configured(timeout="300"), "configuration"),
         (configured(maxmemory="1000000"), "configuration"),
@@ -220,4 +218,4 @@ def test_a_failure_outweighs_what_is_unknown():
     facts = replace(configured(appendonly="no"), job=Unseen("NOPERM"))
     report = checks.check(Spec(), facts)
     assert report.verdict is Verdict.FAIL
-    assert report.counts == "32 checks passed, 1 failed, 1 unknown"
+    assert report.counts == "31 checks passed, 1 failed, 1 unknown, 1 n/a"

@@ -2,6 +2,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from sturdis.facts import NOT_TRIED, NotVisible, PingFromPod, Unseen
 from sturdis.manifests import (
@@ -50,9 +51,14 @@ def container(**state: Any) -> Callable[[Manifest], None]:
 
 
 def test_a_healthy_deployment_passes_every_check():
-    facts = seen(live=LIVE | {Ref(NETWORK_POLICY, "redis", "redis"): {}})
+    facts = replace(IN_CLUSTER, password_required=True)
     assert not_passed(facts) == {}
     assert checks.check(Spec(), facts).counts == "41 checks passed"
+
+
+def test_a_network_policy_alone_does_not_show_that_the_port_is_closed():
+    facts = seen(live=LIVE | {Ref(NETWORK_POLICY, "redis", "redis"): {}})
+    assert not_passed(facts) == {"access": Verdict.UNKNOWN}
 
 
 def test_the_checks_of_a_cluster_are_listed_for_a_cluster_alone():

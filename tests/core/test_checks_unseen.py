@@ -3,20 +3,29 @@
 import pytest
 from msgspec.structs import replace
 
-from sturdis.facts import NotVisible, Unseen
+from sturdis.bullmq.coverage import Coverage
+from sturdis.facts import NOT_TRIED, KeySample, NotVisible, Unseen
 from sturdis.report import Verdict
 from sturdis.spec import Spec
 from sturdis.verify import checks
-from tests.core.healthy import CONFIG, HEALTHY, informed, not_passed, on_machine
+from tests.core.healthy import (
+    CONFIG,
+    HEALTHY,
+    finding,
+    informed,
+    not_passed,
+    on_machine,
+    with_queue,
+)
 
 
 def test_what_another_place_would_show_is_listed_and_changes_no_status():
     facts = replace(HEALTHY, machine=NotVisible("elsewhere"))
-    here_alone = {"persistence.disk", "memory.overcommit", "memory.hugepages"}
+    here_alone = {"persistence.disk", "memory.room", "memory.overcommit", "memory.hugepages"}
     assert not_passed(facts) == dict.fromkeys(here_alone, Verdict.NOT_APPLICABLE)
     report = checks.check(Spec(), facts)
     assert (report.verdict, report.exit_status) == (Verdict.PASS, 0)
-    assert report.counts == "31 checks passed, 3 n/a"
+    assert report.counts == "30 checks passed, 4 n/a"
 
 
 def test_without_an_append_only_file_its_disk_is_not_judged():
@@ -27,6 +36,9 @@ def test_without_an_append_only_file_its_disk_is_not_judged():
         "persistence.loaded": Verdict.NOT_APPLICABLE,
         "persistence.fsync": Verdict.NOT_APPLICABLE,
         "persistence.disk": Verdict.NOT_APPLICABLE,
+        "persistence.appendfsync": Verdict.NOT_APPLICABLE,
+        "persistence.write": Verdict.NOT_APPLICABLE,
+        "persistence.rewrite": Verdict.NOT_APPLICABLE,
     }
 
 
@@ -46,10 +58,8 @@ def test_without_a_memory_limit_what_is_measured_by_it_is_not_judged():
         (
             replace(HEALTHY, config=Unseen("CONFIG GET is refused: NOPERM")),
             {
-                "persistence.appendonly",
                 "persistence.appendfsync",
                 "memory.policy",
-                "memory.maxmemory",
                 "access",
                 "configuration",
                 "persistence.snapshots",
@@ -82,6 +92,7 @@ def test_without_a_memory_limit_what_is_measured_by_it_is_not_judged():
                 "persistence.disk",
                 "memory.overcommit",
                 "persistence.folder",
+                "memory.room",
                 "memory.hugepages",
             },
         ),
@@ -108,7 +119,72 @@ def test_what_could_not_be_seen_is_unknown_and_never_a_pass(facts, unknown):
     assert checks.check(Spec(), facts).exit_status == 3
 
 
-def test_a_setting_that_the_server_does_not_know_is_unknown():
-    facts = replace(HEALTHY, config={"bind": "127.0.0.1"})
-    assert set(not_passed(facts).values()) == {Verdict.UNKNOWN}
-    assert not_passed(facts)["persistence.appendonly"] is Verdict.UNKNOWN
+@pytest.mark.parametrize("config", [NotVisible("CONFIG GET is empty"), {"timeout": "0"}])
+def test_hidden_settings_are_read_from_info_and_the_rest_is_unknown(config):
+    facts = replace(informed(maxmemory_policy="volatile-lru"), config=config, guarded=False)
+    found = not_passed(facts)
+    assert found["memory.policy"] is Verdict.FAIL
+    assert found["persistence.appendfsync"] is found["access"] is Verdict.UNKNOWN
+    assert not {"memory.maxmemory", "persistence.appendonly"} & found.keys()
+    assert not [one for one in checks.check(Spec(), facts).findings if "config set" in one.do]
+
+
+PARTIAL = Coverage(keys=200_000, keys_searched=40_000, databases_searched=0)
+OF_QUEUES = ("bullmq.retention", "bullmq.events", "bullmq.formats", "bullmq.release")
+
+
+@pytest.mark.parametrize("facts", [HEALTHY, with_queue()])
+def test_no_check_of_queues_passes_after_a_partial_search(facts):
+    assert not_passed(replace(facts, coverage=PARTIAL)) == dict.fromkeys(OF_QUEUES, Verdict.UNKNOWN)
+
+
+def test_a_partial_search_still_reports_what_it_found():
+    facts = replace(with_queue(release="6.2.0"), coverage=PARTIAL)
+    assert not_passed(facts)["bullmq.release"] is Verdict.WARN
+
+
+@pytest.mark.parametrize("change", [{"coverage": PARTIAL}, {"may_be_cache": False}])
+def test_only_a_complete_search_shows_that_a_server_is_a_cache(change):
+    cache = replace(
+        informed(maxmemory_policy="allkeys-lru"),
+        config=CONFIG | {"maxmemory-policy": "allkeys-lru"},
+        sample=KeySample(500, 200_000, 0, 0, ()),
+        has_spec=False,
+    )
+    assert finding(cache, "memory.policy").do.startswith("leave it")
+    policy = finding(replace(cache, **change), "memory.policy")
+    assert (policy.seen, "noeviction" in policy.do) == ("maxmemory-policy allkeys-lru", True)
+    assert not policy.do.startswith("leave it")
+
+
+@pytest.mark.parametrize(
+    ("explained", "verdict"), [(290 << 20, Verdict.PASS), (1 << 20, Verdict.UNKNOWN)]
+)
+def test_a_sample_of_keys_passes_only_if_it_accounts_for_the_data(explained, verdict):
+    sample = KeySample(500, 200_000, 0, 0, (), other_bytes=explained)
+    facts = replace(informed(used_memory_dataset=300 << 20), sample=sample)
+    assert finding(facts, "keys.expiry").verdict is verdict
+
+
+def test_a_queue_that_records_no_release_is_not_free_of_defects():
+    assert not_passed(with_queue(release="")) == {"bullmq.release": Verdict.NOT_APPLICABLE}
+
+
+def test_one_replica_does_not_satisfy_a_hidden_minimum():
+    facts = replace(informed(min_slaves_good_slaves=1), config=NotVisible("refused"))
+    assert finding(facts, "replicas").verdict is Verdict.PASS, "a write was accepted"
+    assert finding(replace(facts, round_trip=NOT_TRIED), "replicas").verdict is Verdict.UNKNOWN
+
+
+def test_a_local_bind_proves_nothing_if_the_server_answers_at_another_host():
+    facts = replace(HEALTHY, address="redis://proxy.example:6379")
+    assert not_passed(facts) == {"access": Verdict.UNKNOWN}
+
+
+@pytest.mark.parametrize(
+    ("release", "verdict"), [("6.2.20", Verdict.WARN), ("7.0.0", Verdict.PASS)]
+)
+def test_before_redis_7_a_bind_turns_protected_mode_off(release, verdict):
+    config = CONFIG | {"bind": "0.0.0.0", "protected-mode": "yes"}
+    facts = replace(informed(redis_version=release), config=config)
+    assert finding(facts, "access").verdict is verdict

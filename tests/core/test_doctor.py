@@ -69,7 +69,8 @@ def test_the_status_says_wrong_before_unknown(found, unseen, status, verdict):
 
 
 def test_every_diagnosis_is_documented_and_no_other():
-    source = "".join(path.read_text() for path in (ROOT / "src/sturdis/doctor").glob("*.py"))
+    files = (ROOT / "src/sturdis/doctor").glob("*.py")
+    source = "".join(path.read_text() for path in files if path.name != "diagnosis.py")
     told = set(re.findall(r'(?:Diagnosis\(\s*|": \()"([a-z_]+(?:\.[a-z_]+)?)",', source))
     told |= {check.id for check in checks.CHECKS if check.fail is not None}
     _head, _, below = (ROOT / "docs/doctor.md").read_text().partition("## What it finds")

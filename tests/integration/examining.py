@@ -40,3 +40,16 @@ async def add(url: str, count: int, queue: str = "mails") -> None:
         await asyncio.gather(*(producer.add("job", {"n": n}) for n in range(count)))
     finally:
         await producer.close()
+
+
+COMPLETED = 200
+
+
+def fill_with_completed_jobs(server: Server, queue: str = "mails") -> None:
+    """Write completed jobs of 20 KB each, and set maxmemory just above what is then in use."""
+    base = f"bull:{queue}"
+    server.call("HSET", f"{base}:meta", "version", "bullmq:6.7.0")
+    fields = ("name", "job", "opts", "{}", "timestamp", 1, "data", "x" * 20_000)
+    server.call_all(("HSET", f"{base}:{job}", *fields) for job in range(COMPLETED))
+    server.call_all(("ZADD", f"{base}:completed", job + 1, job) for job in range(COMPLETED))
+    server.call("CONFIG", "SET", "maxmemory", int(server.info("memory")["used_memory"]) * 11 // 10)

@@ -18,6 +18,8 @@ WELL = (
 KEYS = {
     "bullmq.retention", "bullmq.events", "bullmq.formats", "bullmq.release", "keys.expiry",
 }  # fmt: skip
+OF_SETTINGS = {"access", "configuration", "persistence.appendfsync"}
+"""The checks that judge a setting which INFO does not report."""
 TRIED = {"bullmq.features", "bullmq.job"}
 
 NEEDED_BY = {
@@ -38,7 +40,7 @@ NEEDED_BY = {
     "get": KEYS | {"roundtrip", *TRIED},
     "hget": {"bullmq.job"},
     "hmget": KEYS | {"bullmq.job"},
-    "info": {
+    "info": KEYS | {
         "bullmq.job", "clients", "keys.expiry", "memory.overcommit", "memory.room", "memory.used",
         "memory.hugepages", "persistence.disk", "persistence.fsync", "persistence.lasting",
         "persistence.folder", "persistence.loaded", "persistence.rewrite", "persistence.write",
@@ -89,8 +91,10 @@ def test_a_command_that_the_acl_refuses_makes_its_checks_unknown_and_ends_nothin
     defects = found.pop("server.defects", "none open")
     if found.get("persistence.fsync") == "warn":  # the disk is busy, whatever the user may do
         del found["persistence.fsync"]
-    verdict = "n/a" if command == "config|get" else "unknown"
-    assert found == dict.fromkeys(set(NEEDED_BY[command]) - NOT_SHOWN_HERE, verdict)
+    expected = dict.fromkeys(set(NEEDED_BY[command]) - NOT_SHOWN_HERE, "unknown")
+    if command == "config|get":
+        expected |= dict.fromkeys(expected.keys() - OF_SETTINGS, "n/a")
+    assert found == expected
     assert (defects == "unknown") == (command == "info")
 
 
@@ -121,10 +125,9 @@ def test_a_command_of_another_name_makes_its_checks_unknown(tmp_path, program, c
         found = troubles(server.port, spec=SPEC)
     found.pop("server.defects", None)
     # BullMQ's scripts call GET, INFO and MEMORY by name: to them it is missing.
-    verdict = "n/a" if command == "CONFIG" else "unknown"
-    broken = {check for check, given in found.items() if given != verdict}
+    broken = {check for check, given in found.items() if given not in ("unknown", "n/a")}
     assert broken <= {"bullmq.job", "bullmq.features"}
-    assert verdict in found.values()
+    assert "unknown" in found.values()
 
 
 @pytest.mark.parametrize("program", SERVERS)

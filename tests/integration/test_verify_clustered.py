@@ -1,4 +1,4 @@
-"""`verify`, `doctor` and `advise` on a node of a Redis or Valkey Cluster."""
+"""`verify`, `doctor` and `advise` given a node of a Redis or Valkey Cluster."""
 
 import asyncio
 import json
@@ -15,7 +15,8 @@ from sturdis.replies import text
 from sturdis.slots import parse
 from sturdis.verify.own_keys import PREFIX
 from tests.integration.clusters import clustered
-from tests.integration.running import SERVERS, sturdis
+from tests.integration.examining import COMPLETED, fill_with_completed_jobs
+from tests.integration.running import SERVERS, error_code, sturdis
 from tests.integration.servers import LOOPBACK, Server, wait_until
 from tests.integration.verdicts import not_passed
 
@@ -87,7 +88,7 @@ def test_replicas_and_dead_masters_show(tmp_path):
     with clustered(tmp_path, EMBEDDED, masters=3, replicas=1) as servers:
         first, second, third, replica = servers
         _status, found = not_passed(url(replica))
-        assert found["role"] == "fail"
+        assert "role" not in found, "a replica's address stands for the cluster"
         checked = json.loads(sturdis("verify", "--json", url(first)).stdout)["checks"]
         (served,) = (one for one in checked if one["id"] == "slots.served")
         alone = served["seen"].partition("without a replica: ")[2]
@@ -99,3 +100,59 @@ def test_replicas_and_dead_masters_show(tmp_path):
         _status, found = not_passed("--write", url(first))
         assert found["slots.served"] == "fail"
         assert found["bullmq.features"] == "unknown", "the cluster refuses all, whatever it can do"
+
+
+def problems(*words: str) -> tuple[dict, set[tuple[str, str | None]]]:
+    found = json.loads(sturdis("doctor", "--json", *words).stdout)
+    return found, {(one["id"], one["node"]) for one in found["findings"]}
+
+
+@pytest.mark.tier("embedded")
+def test_a_fault_of_another_master_is_found_and_its_node_is_named(tmp_path):
+    with clustered(tmp_path, EMBEDDED) as (named, other):
+        node = f"{LOOPBACK}:{other.port}"
+        queue = next(f"bull:{{q{n}}}" for n in range(100) if is_here(other, f"{{q{n}}}"))
+        other.call("HSET", f"{queue}:meta", "version", "bullmq:6.2.0")
+        for server in (named, other):
+            server.call("CONFIG", "SET", "maxmemory-policy", "volatile-lru")
+        named.call("SET", next(f"k{n}" for n in range(100) if is_here(named, f"k{n}")), 1)
+
+        report = json.loads(sturdis("verify", "--json", url(named)).stdout)
+        checked = {one["id"]: one for one in report["checks"]}
+        assert len(checked) == len(report["checks"])
+        assert checked["bullmq.release"]["verdict"] == "warn"
+        assert checked["bullmq.release"]["seen"].startswith(f"{node}: BullMQ 6.2.0")
+        advice = checked["memory.policy"]["do"]
+        assert "leave it" not in advice, "a master without queues is not a cache of its own"
+        assert all(f"--target {url(one)} config set" in advice for one in (named, other))
+        assert (report["coverage"]["nodes_searched"], report["coverage"]["complete"]) == (2, True)
+
+        _found, ids = problems("--target", url(named))
+        assert {("bullmq.release", node), ("slots.served", None)} <= ids
+
+        other.kill()
+        _status, verdicts = not_passed(url(named))
+        assert (verdicts["slots.reached"], verdicts["ping"]) == ("fail", "unknown")
+        found, ids = problems(url(named))
+        assert ("slots.reached", None) in ids
+        assert (found["coverage"]["nodes"], found["coverage"]["nodes_searched"]) == (2, 1)
+        refused = sturdis("doctor", "--free-memory", "--yes", url(named))
+        assert error_code(refused) == "target.cluster"
+
+
+@pytest.mark.tier("embedded")
+def test_every_master_is_mended(tmp_path):
+    with clustered(tmp_path, EMBEDDED) as (named, other):
+        name = next(f"{{q{n}}}" for n in range(100) if is_here(other, f"{{q{n}}}"))
+        fill_with_completed_jobs(other, name)
+        freed = json.loads(sturdis("doctor", url(named), "--free-memory", "--yes", "--json").stdout)
+        assert [one["jobs"] > 0 for one in freed["nodes"]] == [False, True]
+        assert other.call("ZCARD", f"bull:{name}:completed") == COMPLETED - freed["jobs"]
+
+        other.call("CONFIG", "SET", "appendonly", "no")
+        on = json.loads(sturdis("doctor", url(named), "--append-only", "--yes", "--json").stdout)
+        assert [one["changed"] for one in on["nodes"]] == [False, True]
+        assert other.info("persistence")["aof_enabled"] == "1"
+
+        healed = sturdis("doctor", url(named), "--heal", "--yes")
+        assert healed.stdout.count("nothing to heal") == 2

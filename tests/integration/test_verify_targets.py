@@ -49,6 +49,9 @@ def test_an_address_is_checked_as_it_is(plain):
         "persistence.loaded": "n/a",
         "persistence.fsync": "n/a",
         "persistence.disk": "n/a",
+        "persistence.appendfsync": "n/a",
+        "persistence.write": "n/a",
+        "persistence.rewrite": "n/a",
         "memory.maxmemory": "fail",
         "memory.used": "n/a",
         "memory.room": "n/a",
@@ -93,7 +96,8 @@ def test_what_a_managed_server_refuses_is_read_from_info(tmp_path):
     managed = ("--rename-command", "CONFIG", "", "--maxmemory", "200mb")
     with start_server(tmp_path / "well", *managed, "--appendonly", "yes") as server:
         status, found = not_passed(f"redis://127.0.0.1:{server.port}")
-        assert (status, set(found.values())) == (0, {"n/a"})
+        hidden = {check for check, verdict in found.items() if verdict != "n/a"}
+        assert (status, hidden) == (3, {"access", "persistence.appendfsync"})
     evicting = ("--maxmemory-policy", "volatile-lru")
     with start_server(tmp_path / "ill", *managed, *evicting) as server:
         answer = sturdis("doctor", f"redis://127.0.0.1:{server.port}", "--json")

@@ -67,6 +67,9 @@ def test_a_server_of_its_own_that_is_well_has_no_trouble(server):
                 "persistence.loaded": "n/a",
                 "persistence.fsync": "n/a",
                 "persistence.disk": "n/a",
+                "persistence.appendfsync": "n/a",
+                "persistence.write": "n/a",
+                "persistence.rewrite": "n/a",
             },
         ),
         (
@@ -152,7 +155,7 @@ def test_connections_that_were_turned_away_are_told(server):
 
 QUEUE = """
     redis.call('SET', KEYS[1] .. 'id', 1)
-    redis.call('HSET', KEYS[1] .. 'meta', 'opts.maxLenEvents', 10000)"""
+    redis.call('HSET', KEYS[1] .. 'meta', 'opts.maxLenEvents', 10000, 'version', 'bullmq:6.7.0')"""
 """What BullMQ leaves of each queue."""
 
 

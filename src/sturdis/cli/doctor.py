@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from sturdis.cli import findings
+from sturdis.cli import doctor_mend, findings
 from sturdis.cli import output as cli_output
 from sturdis.cli.findings import Entry
 from sturdis.cli.options import (
@@ -22,22 +22,18 @@ from sturdis.cli.options import (
 )
 from sturdis.cli.output import Output
 from sturdis.cli.progress import WaitingLine, shown_meanwhile
-from sturdis.errors import CHECK_FAILED, OK, UsageError
+from sturdis.cli.targets import TargetCommand
+from sturdis.errors import OK, UsageError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from sturdis.doctor.append_only import SwitchOnPlan
-    from sturdis.doctor.cleanup import CleanupPlan
-    from sturdis.doctor.diagnosis import Diagnoses
-    from sturdis.doctor.heal import HealPlan
+    from sturdis.doctor.diagnosis import Diagnoses, Diagnosis
     from sturdis.doctor.nodes import NodeOffPlan
     from sturdis.doctor.run import MovedPod
     from sturdis.spec import Spec
     from sturdis.target import ClusterRequest, TargetRequest
 
 
-@click.command
+@click.command(cls=TargetCommand)
 @spec_option("that of the running up; with --context, as for up")
 @click.option(
     "--data",
@@ -69,7 +65,6 @@ if TYPE_CHECKING:
 @reach_options
 @verbose_option
 @json_option
-@click.argument("target", required=False)
 @click.pass_obj
 def command(
     output: Output,
@@ -109,11 +104,11 @@ def command(
     if node_returned is not None:
         return _declare_returned(output, _cluster(request), spec, node_returned)
     if append_only:
-        return _switch_on(output, request, spec, yes=yes)
+        return doctor_mend.switch_on(output, request, spec, yes=yes)
     if heal:
-        return _heal(output, request, spec, yes=yes)
+        return doctor_mend.heal(output, request, spec, yes=yes)
     if free_memory:
-        return _free_memory(output, request, spec, yes=yes)
+        return doctor_mend.free_memory(output, request, spec, yes=yes)
     with shown_meanwhile("looking; this takes a few seconds"):
         found = run.doctor(request, spec, data=asked.folder(target, where))
     output.value(_values(found)) if output.json else output.text(_text(found, verbose=verbose))
@@ -195,102 +190,6 @@ def _cluster(request: "TargetRequest | ClusterRequest") -> "ClusterRequest":
         why="a node is part of a cluster",
         do="add --context CONTEXT; kubectl config get-contexts    lists them",
     )
-
-
-def _agreement(
-    output: Output, *, yes: bool, refused: str
-) -> "Callable[[SwitchOnPlan | HealPlan | CleanupPlan], None]":
-    """Return a function that shows a plan and asks for it."""
-
-    def agree(plan: "SwitchOnPlan | HealPlan | CleanupPlan") -> None:
-        output.text(str(plan), err=True)
-        cli_output.ask("Continue?", yes=yes, refused=refused, do=plan.agreed)
-
-    return agree
-
-
-def _switch_on(
-    output: Output, request: "TargetRequest | ClusterRequest", spec: "Spec | None", *, yes: bool
-) -> int:
-    from sturdis.doctor import run
-
-    agree = _agreement(output, yes=yes, refused="nothing was changed")
-    on = run.switch_on(request, spec, agree=agree, done=output.aside)
-    if output.json:
-        output.value(
-            {
-                "target": on.facts.target,
-                "changed": on.seconds > 0,
-                "file": on.facts.place,
-                "kept": [str(path) for path in on.kept],
-                "seconds": round(on.seconds, 3),
-            }
-        )
-    elif on.seconds:
-        output.text(
-            f"on        all data is in {on.facts.place}, after {on.seconds:.1f} s\n"
-            f"next      {on.next}    says how it stays on after a restart"
-        )
-    else:
-        output.text(f"nothing to change: {on.facts.target} keeps an append-only file")
-    return OK
-
-
-def _heal(
-    output: Output, request: "TargetRequest | ClusterRequest", spec: "Spec | None", *, yes: bool
-) -> int:
-    from sturdis.doctor import run
-
-    agree = _agreement(output, yes=yes, refused="nothing was changed")
-    healed = run.heal(
-        request, spec, agree=agree, done=lambda step: output.aside(f"done      {step}")
-    )
-    if output.json:
-        output.value(
-            {
-                "target": healed.target,
-                "changed": bool(healed.steps),
-                "steps": list(healed.steps),
-                "seconds": round(healed.seconds, 3),
-            }
-        )
-    elif healed.steps:
-        output.text(
-            f"healed    {healed.target} accepts writes; its append-only file is rewritten, after "
-            f"{healed.seconds:.1f} s"
-        )
-    else:
-        output.text(f"nothing to heal: {healed.target} accepts writes")
-    return OK
-
-
-def _free_memory(
-    output: Output, request: "TargetRequest | ClusterRequest", spec: "Spec | None", *, yes: bool
-) -> int:
-    from sturdis.doctor import run
-
-    agree = _agreement(output, yes=yes, refused="nothing was deleted")
-    freed = run.free_memory(request, spec, agree=agree)
-    if output.json:
-        output.value(
-            {
-                "target": freed.target,
-                "jobs": freed.jobs,
-                "events": freed.events,
-                "used": freed.after.used,
-                "maxmemory": freed.after.limit,
-            }
-        )
-    elif freed.jobs or freed.events:
-        output.text(
-            f"deleted   {freed.jobs} completed jobs and {freed.events} events of {freed.target}; "
-            f"{freed.after} are in use, {freed.before} before"
-        )
-    elif freed.before.is_low:
-        output.text(f"nothing to delete: {freed.target} uses {freed.before}")
-    else:
-        output.text(f"nothing of {freed.target} can be deleted safely; it uses {freed.before}")
-    return OK if freed.after.is_low else CHECK_FAILED
 
 
 def _declare_off(
@@ -377,16 +276,19 @@ def _values(found: "Diagnoses") -> dict[str, object]:
         "findings": [
             {
                 "id": item.id,
+                "former_ids": list(item.former_ids),
                 "severity": item.severity.value,
                 "what": item.what,
                 "seen": item.seen,
                 "why": item.why,
                 "do": item.do,
+                "node": item.node or None,
             }
             for item in found.found
         ],
         "unseen": [item.reason for item in found.unseen],
         "notes": list(found.notes),
+        "coverage": None if found.coverage is None else found.coverage.values(),
     }
 
 
@@ -400,7 +302,15 @@ def _text(found: "Diagnoses", *, verbose: bool) -> str:
         *(f"unseen: {missing.reason}" for missing in found.unseen),
     ]
     problems = (
-        Entry(one.severity.value, one.id, one.what, one.seen, one.why, one.do)
+        Entry(one.severity.value, one.id, _headline(one), one.seen, one.why, one.do)
         for one in reversed(found.found)
     )
-    return findings.report(found.target, f"{well}{found.counts}{hint}", aside, problems)
+    summary = f"{well}{found.counts}{hint}"
+    if found.coverage is not None and found.coverage.nodes > 1:
+        masters = f"{found.coverage.nodes_searched} of {found.coverage.nodes} masters"
+        summary += f"\nRedis Cluster: {masters} were examined"
+    return findings.report(found.target, summary, aside, problems)
+
+
+def _headline(problem: "Diagnosis") -> str:
+    return f"{problem.what}, on {problem.node}" if problem.node else problem.what

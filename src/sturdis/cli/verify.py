@@ -21,14 +21,16 @@ from sturdis.cli.options import (
     verbose_option,
 )
 from sturdis.cli.output import Output
+from sturdis.cli.targets import TargetCommand
 from sturdis.errors import OutputError, SturdisError, UsageError
 
 if TYPE_CHECKING:
-    from sturdis.report import Finding, Report
+    from sturdis.report import Finding
+    from sturdis.verify.report import ServerReport
     from sturdis.verify.restart import RestartPlan
 
 
-@click.command
+@click.command(cls=TargetCommand)
 @spec_option("that of the running up; with --context, as for up")
 @click.option(
     "--metrics",
@@ -49,7 +51,6 @@ if TYPE_CHECKING:
 @reach_options
 @verbose_option
 @json_option
-@click.argument("target", required=False)
 @click.pass_obj
 def command(
     output: Output,
@@ -88,6 +89,7 @@ def command(
             read_only=read_only,
             write=write,
             agree=functools.partial(_agree, output, yes) if restart else None,
+            announce=functools.partial(_announce, output, asks=restart),
         )
     except SturdisError as error:
         _write_error(output, junit, error)
@@ -111,7 +113,7 @@ def _refuse_both(*, read_only: bool, write: bool) -> None:
         )
 
 
-def _print(output: Output, report: "Report", junit: str | None, *, verbose: bool) -> None:
+def _print(output: Output, report: "ServerReport", junit: str | None, *, verbose: bool) -> None:
     if output.json:
         output.value(_values(report))
     else:
@@ -135,6 +137,12 @@ def _write_error(output: Output, junit: str | None, error: SturdisError) -> None
         output.warning(f"{second.what}: {second.why}")
 
 
+def _announce(output: Output, server: str, *, asks: bool) -> None:
+    """Name the server before a change; JSON has it in `target` and `origin`."""
+    if asks or not output.json:
+        output.aside(f"server   {server}")
+
+
 def _agree(output: Output, yes: bool, plan: "RestartPlan") -> None:
     """Show the plan; return when it is agreed to.
 
@@ -146,10 +154,13 @@ def _agree(output: Output, yes: bool, plan: "RestartPlan") -> None:
     cli_output.ask("Restart it?", yes=yes, refused=refused, do=plan.agreed)
 
 
-def _values(report: "Report") -> dict[str, object]:
+def _values(report: "ServerReport") -> dict[str, object]:
     return {
         "target": report.target,
+        "origin": report.origin,
         "verdict": report.verdict.value,
+        "coverage": report.coverage.values(),
+        "nodes": [{"target": one.target, "verdict": one.verdict.value} for one in report.nodes],
         "checks": [
             {
                 "id": finding.check,
@@ -164,25 +175,37 @@ def _values(report: "Report") -> dict[str, object]:
     }
 
 
-def _text(report: "Report", *, verbose: bool) -> str:
+def _text(report: "ServerReport", *, verbose: bool) -> str:
     from sturdis.report import SEVERITY, Verdict
 
     well = (Verdict.PASS, Verdict.NOT_APPLICABLE)
     problems = [finding for finding in reversed(report.findings) if finding.verdict not in well]
     problems.sort(key=lambda finding: SEVERITY.index(finding.verdict))
     aside = [_entry(finding) for finding in report.findings if verbose and finding not in problems]
-    return findings.report(
-        report.target, _summary(report, verbose=verbose), aside, map(_entry, problems)
-    )
+    entries = map(_entry, problems if verbose else _without_repeats(problems, report))
+    return findings.report(report.target, _summary(report, verbose=verbose), aside, entries)
 
 
-def _summary(report: "Report", *, verbose: bool) -> str:
+def _without_repeats(problems: list["Finding"], report: "ServerReport") -> list["Finding"]:
+    """Drop the checks that are unknown only because a master is missing; one finding says that."""
+    if not report.nodes:
+        return problems
+    from sturdis.verify.masters import SEE_UNREACHED
+
+    return [finding for finding in problems if finding.do != SEE_UNREACHED]
+
+
+def _summary(report: "ServerReport", *, verbose: bool) -> str:
     from sturdis.facts import NOT_TRIED
 
     lines = [report.counts + ("" if verbose else "    (--verbose shows all)")]
     untried = sum(finding.seen == NOT_TRIED.reason for finding in report.findings)
     if untried:
         lines.append(f"{untried} of them would write, and were not tried    (--write tries them)")
+    if report.nodes:
+        lines.append(f"Redis Cluster: {len(report.nodes)} masters were checked")
+    if not report.coverage.is_complete:
+        lines.append(f"partial: {report.coverage}")
     return "\n".join(lines)
 
 

@@ -51,6 +51,11 @@ class SwitchOnPlan:
     agreed: str
     """The command that does it without asking."""
 
+    @property
+    def target(self) -> str:
+        """The server."""
+        return self.facts.target
+
     def __str__(self) -> str:
         """Return the plan as it is shown before it is confirmed."""
         steps, seen = [], self.facts

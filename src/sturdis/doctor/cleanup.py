@@ -1,20 +1,23 @@
 """`doctor --free-memory`: delete completed jobs and old events until memory is no longer full."""
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import starmap
 
 from sturdis.address import Address
 from sturdis.bullmq import queues
+from sturdis.bullmq.coverage import Coverage
 from sturdis.bullmq.queues import MemoryShare, Queue
 from sturdis.commands import Commands
-from sturdis.doctor import memory, observe_queues
+from sturdis.doctor import memory
 from sturdis.queues import clean, scripts
 from sturdis.queues.clean import CleanPlan, Part
 from sturdis.queues.export import Export
 from sturdis.queues.memory import ENOUGH_PERCENT, MemoryUse, measure, memory_use
 from sturdis.redis.client import Link
+from sturdis.redis.search import Progress, search_queues
 from sturdis.units import human_bytes
+from sturdis.verify.masters import sum_coverage
 
 ALWAYS = 1 << 53
 """A time that is after any job's, in milliseconds."""
@@ -57,10 +60,37 @@ class Freed:
     after: MemoryUse
     jobs: int = 0
     events: int = 0
+    coverage: Coverage = field(default_factory=Coverage)
+    """How much the search for queues has seen; none is made while memory is not full."""
+    nodes: "tuple[Freed, ...]" = ()
+    """Of a Redis Cluster, the result on each master; the other fields are then their sums."""
+
+
+def sum_freed(target: str, nodes: Sequence[Freed]) -> Freed:
+    """Return the result on a Redis Cluster."""
+
+    def total(uses: Sequence[MemoryUse]) -> MemoryUse:
+        return MemoryUse(sum(use.used for use in uses), sum(use.limit for use in uses))
+
+    return Freed(
+        target,
+        total([node.before for node in nodes]),
+        total([node.after for node in nodes]),
+        sum(node.jobs for node in nodes),
+        sum(node.events for node in nodes),
+        sum_coverage({node.target: node.coverage for node in nodes}, {}),
+        tuple(nodes),
+    )
 
 
 def free_memory(
-    address: Address, name: str, commands: Commands, agree: Callable[[CleanupPlan], None]
+    address: Address,
+    name: str,
+    commands: Commands,
+    agree: Callable[[CleanupPlan], None],
+    *,
+    searching: Progress | None = None,
+    deleted: Callable[[int, int], None] = lambda _jobs, _events: None,
 ) -> Freed:
     """Delete completed jobs and old events, if memory is full and there are any.
 
@@ -69,6 +99,8 @@ def free_memory(
         name: Its name for people.
         commands: Commands for that server.
         agree: Called with the plan first; if it raises, nothing is deleted.
+        searching: Is told how far the search for queues is, which reads all keys.
+        deleted: Called after each step with the jobs and events deleted so far.
 
     Raises:
         TargetError: The server does not answer.
@@ -77,10 +109,12 @@ def free_memory(
     what = f"{name} does not show what uses its memory"
     with Link(address) as link, scripts.allowed(link, what):
         before = memory_use(link)
-        measured = measure(link, observe_queues.find_queues(link))
-        parts = memory.deletable(measured)
-        if before.is_low or not parts:
+        if before.is_low:
             return Freed(name, before, before)
+        found = search_queues(link, progress=searching, one_node=True)
+        parts = memory.deletable(measure(link, found.databases))
+        if not parts:
+            return Freed(name, before, before, coverage=found.coverage)
         agreed = commands.sturdis("doctor", "--free-memory", "--yes")
         agree(CleanupPlan(name, before, [share for _queue, share in parts], agreed))
         done = clean.clean(
@@ -88,9 +122,10 @@ def free_memory(
             CleanPlan(before, tuple(starmap(_part, parts))),
             Export(None),
             is_enough=lambda: memory_use(link).is_low,
-            done=lambda _cleaned: None,
+            done=lambda cleaned: deleted(cleaned.jobs, cleaned.events),
         )
-        return Freed(name, before, memory_use(link), done.jobs, done.events)
+        deleted(done.jobs, done.events)
+        return Freed(name, before, memory_use(link), done.jobs, done.events, found.coverage)
 
 
 def _part(queue: Queue, share: MemoryShare) -> Part:

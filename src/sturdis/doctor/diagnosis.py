@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from msgspec import Struct
 
 from sturdis import errors
+from sturdis.bullmq.coverage import Coverage
 from sturdis.facts import Unseen
 from sturdis.report import Finding, Severity
 
@@ -54,6 +55,8 @@ class Diagnosis(Struct, frozen=True):
     """The cause, and the consequences."""
     do: str
     """What to type next."""
+    node: str = ""
+    """The master of a Redis Cluster that has the problem, as HOST:PORT; empty: no single one."""
 
     @property
     def former_ids(self) -> tuple[str, ...]:
@@ -69,10 +72,12 @@ class Diagnoses(Struct, frozen=True):
     unseen: Sequence[Unseen]
     """Why some facts are missing."""
     notes: Sequence[str] = ()
-    """What was read, what was left out, and what is odd but may be intended."""
+    """What was read, and what is odd but may be intended."""
 
     passed: Sequence[Finding] = ()
     """The checks of `verify` that passed."""
+    coverage: Coverage | None = None
+    """How much the search for queues has seen; None: the target is a data folder."""
 
     @property
     def exit_status(self) -> int:

@@ -8,6 +8,7 @@ import msgspec
 from msgspec import Struct
 
 from sturdis import replies
+from sturdis.bullmq.coverage import Coverage
 from sturdis.bullmq.queues import FINISHED, WORKERS_WAIT_IN, MemoryShare, Queue, QueueSnapshot
 from sturdis.commands import Commands
 from sturdis.facts import ServerFacts, Unseen
@@ -191,6 +192,8 @@ class ServerActivity(Struct, frozen=True, dict=True):
     memory: Sequence[MemoryShare] | Unseen = ()
     skipped: str = ""
     """What there was no time to sample, for people; empty: nothing."""
+    coverage: Coverage = Coverage()
+    """How much the search for `queues` has seen."""
 
     @cached_property
     def workers(self) -> Mapping[str, Sequence[Client]]:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from enum import Enum
 
-from sturdis import replies, servers
+from sturdis import replies, servers, slots
 from sturdis.address import Address
 from sturdis.commands import Commands
 from sturdis.doctor import server as doctor_server
@@ -16,6 +16,7 @@ from sturdis.redis import client
 from sturdis.redis import rewrite as redis_rewrite
 from sturdis.redis.client import Link
 from sturdis.replies import ErrorReply, Reply, text
+from sturdis.verify import own_keys
 from sturdis.verify.own_keys import PREFIX
 
 SECONDS = 10.0
@@ -100,6 +101,8 @@ class Healed:
     steps: tuple[str, ...]
     """Empty: there was nothing to heal."""
     seconds: float
+    nodes: "tuple[Healed, ...]" = ()
+    """Of a Redis Cluster, the result on each master."""
 
 
 def longest_hold(rewrite_seconds: float) -> float:
@@ -244,7 +247,7 @@ class HealTarget:
             AccessError: The server refuses the credentials.
         """
         with Link(self.address) as link:
-            reply = link.call("DEL", NOTHING)
+            reply = link.call("DEL", _own_key(link))
             info = self._info(link)
         state = WriteState.TAKES
         if isinstance(reply, ErrorReply):
@@ -272,11 +275,12 @@ class HealTarget:
     def lasts(self) -> bool:
         """Write and delete a key, and return whether writes still work after the next fsync."""
         with Link(self.address) as link:
-            link.call("SET", NOTHING, "1", "PX", round(FSYNC_SECONDS * 1000))
-            link.call("DEL", NOTHING)
+            key = _own_key(link)
+            link.call("SET", key, "1", "PX", round(FSYNC_SECONDS * 1000))
+            link.call("DEL", key)
             until = time.monotonic() + FSYNC_SECONDS
             while time.monotonic() < until:
-                if isinstance(link.call("DEL", NOTHING), ErrorReply):
+                if isinstance(link.call("DEL", key), ErrorReply):
                     return False
                 threading.Event().wait(POLL_SECONDS)
         return True
@@ -341,6 +345,15 @@ class HealTarget:
             f"{self.target} refuses a command that --heal needs",
             do="use a user who may run INFO, BGREWRITEAOF, CLIENT PAUSE and CONFIG SET",
         )
+
+
+def _own_key(link: Link) -> str:
+    """Return a key that does not exist; in a Redis Cluster, one that this node serves."""
+    is_cluster = replies.parse(text(link.call("INFO", "cluster"))).get("cluster_enabled") == "1"
+    nodes = link.call("CLUSTER", "NODES") if is_cluster else None
+    if not isinstance(nodes, bytes):
+        return NOTHING
+    return f"{own_keys.mark(own_keys.new_uuid(slots.parse(text(nodes))))}:heal"
 
 
 def _is_stubborn(info: Mapping[str, str]) -> bool:

@@ -88,9 +88,11 @@ def with_cleanup(
     return replace(diagnosis, do="\n".join(steps))
 
 
-def diagnose_memory(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
+def diagnose_memory(
+    activity: ServerActivity, commands: Commands, *, is_managed: bool = False
+) -> Iterator[Diagnosis]:
     """Yield a diagnosis for fragmentation, and one for client buffers."""
-    yield from _fragmented(activity, commands)
+    yield from _fragmented(activity, commands, is_managed=is_managed)
     yield from _buffers(activity, commands)
 
 
@@ -127,11 +129,15 @@ def _keep(share: MemoryShare, commands: Commands) -> Iterator[str]:
         )
 
 
-def _fragmented(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
+def _fragmented(
+    activity: ServerActivity, commands: Commands, *, is_managed: bool
+) -> Iterator[Diagnosis]:
     used, resident = activity.number("used_memory"), activity.number("used_memory_rss")
     if not used or resident - used < FRAGMENTED_BYTES or resident / used < FRAGMENTED:
         return
     defragment = commands.redis("config", "set", "activedefrag", "yes")
+    if is_managed:
+        defragment = "turn on activedefrag where the server is managed"
     yield Diagnosis(
         "memory.fragmented",
         Severity.MINOR,

@@ -10,6 +10,7 @@ from itertools import islice
 from msgspec.structs import asdict, replace
 
 from sturdis.bullmq import keys
+from sturdis.bullmq.coverage import Coverage
 from sturdis.bullmq.keys import STATES, Numbers, is_marker
 from sturdis.bullmq.queues import FINISHED, Queue, QueueSnapshot, unfinished
 from sturdis.doctor.facts import (
@@ -22,11 +23,11 @@ from sturdis.doctor.facts import (
 from sturdis.redis import queues
 from sturdis.redis.client import Link, ask, ask_each
 from sturdis.redis.queues import FoundQueues
+from sturdis.redis.search import QueueSearch, search_queues
 from sturdis.replies import Command, Reply, count, text, texts
-from sturdis.servers import DATABASES
 
-SEARCH_SECONDS = 2.0
-"""Longest search for queues, in all databases together: about three million keys."""
+SEARCH_SECONDS = 5.0
+"""Longest search for queues, in all databases together: about ten million keys nearby."""
 
 LOOK_SECONDS = 8.0
 """About how long to look at the queues, in all databases together; then the same once more. An
@@ -76,47 +77,38 @@ REPEATED = re.compile(r"[^:]*:[^:]*:\d*:[^:]*:(?:.* .*|\d+)", re.ASCII)
 """The key of a repeatable job before BullMQ 6: name, id, end, time zone, pattern or interval."""
 
 
-def find_queues(link: Link) -> list[FoundQueues]:
-    """Search the databases for queues.
+def search(link: Link, seconds: float = SEARCH_SECONDS) -> QueueSearch:
+    """Search the databases of one server for queues.
 
     Raises:
         RefusedError: The user may not run a command; so do the other functions here.
     """
-    end = time.monotonic() + SEARCH_SECONDS
-    found, look_until = [], end + LOOK_SECONDS
-    for db in queues.databases(link)[:DATABASES]:
-        with queues.selected(link, db):
-            left = max(0.0, end - time.monotonic())
-            found.append(
-                queues.find_queues(
-                    link,
-                    db,
-                    sample=SAMPLED,
-                    seconds=left,
-                    look_seconds=look_until - time.monotonic(),
-                    late_ms=LATE_MS,
-                )
-            )
-    return found
+    return search_queues(
+        link, sample=SAMPLED, seconds=seconds, look_seconds=LOOK_SECONDS, late_ms=LATE_MS,
+        one_node=True,
+    )  # fmt: skip
 
 
-def left_out(databases: Sequence[FoundQueues], samples: Sequence[QueueSamples]) -> str:
-    """Return for people what there was no time to sample; empty: nothing."""
-    parts = []
-    searched = sum(found.searched for found in databases)
-    total = sum(found.total for found in databases)
-    if searched < total:
-        parts.append(
-            f"only {searched} of {total} keys were searched for queues: there may be more queues"
-        )
-    queues = sum(len(found.queues) for found in databases)
-    if unseen := sum(len(found.left_out) for found in databases):
-        parts.append(f"there was no time to look at {unseen} of {queues + unseen} queues")
-    unsampled = sum(one.before.active is None for one in samples)
-    if unsampled:
-        parts.append(
-            f"jobs were sampled only in the {queues - unsampled} busiest of {queues} queues"
-        )
+def find_queues(link: Link) -> list[FoundQueues]:
+    """Return the databases of `search`, without its coverage."""
+    return list(search(link).databases)
+
+
+def left_out(
+    databases: Sequence[FoundQueues],
+    samples: Sequence[QueueSamples],
+    coverage: Coverage | None = None,
+) -> str:
+    """Return for people what there was no time or no right to sample; empty: nothing."""
+    coverage = coverage or Coverage(
+        keys=sum(found.total for found in databases),
+        keys_searched=sum(found.searched for found in databases),
+        unread=sum(len(found.left_out) for found in databases),
+    )
+    parts = [] if coverage.is_complete else [f"there may be more queues: {coverage}"]
+    if unsampled := sum(one.before.active is None for one in samples):
+        sampled = len(samples) - unsampled
+        parts.append(f"jobs were sampled only in the {sampled} busiest of {len(samples)} queues")
     return "; ".join(parts)
 
 

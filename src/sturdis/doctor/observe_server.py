@@ -6,8 +6,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from msgspec.structs import replace
-
 from sturdis import replies as infos
 from sturdis.address import Address
 from sturdis.aof import guard
@@ -23,10 +21,11 @@ from sturdis.doctor.facts import (
 )
 from sturdis.doctor.server import RunningServer
 from sturdis.errors import TargetError
-from sturdis.facts import Machine, NotVisible, ServerFacts, Unseen
+from sturdis.facts import Machine, NotVisible, ServerFacts, Unseen, not_searched
 from sturdis.local import data_folder, process
 from sturdis.queues.memory import measure
-from sturdis.redis import client, sentinels
+from sturdis.reach.server import Reached, enter
+from sturdis.redis import client
 from sturdis.redis.client import LINK_SECONDS, Link
 from sturdis.replies import ErrorReply, Reply, text
 from sturdis.target import ResolvedTarget
@@ -81,15 +80,17 @@ def _sample(link: Link, seconds: float, turns: Callable[[], int | None]) -> Serv
         until = time.monotonic() + seconds
         disk_samples.extend(_sample_disk(link, turns) for _ in _pauses(until))
 
-    found = client.seen(lambda: observe_queues.find_queues(link))
+    found = client.seen(lambda: observe_queues.search(link))
     queues: Sequence[QueueSamples] | Unseen
     memory: Sequence[MemoryShare] | Unseen
     if isinstance(found, Unseen):
         queues = memory = found
+        coverage = not_searched(found)
         wait()
     else:
-        memory = client.seen(lambda: measure(link, found))
-        queues = client.seen(lambda: observe_queues.watch_queues(link, found, wait))
+        coverage = found.coverage
+        memory = client.seen(lambda: measure(link, found.databases))
+        queues = client.seen(lambda: observe_queues.watch_queues(link, found.databases, wait))
     after = client.info(link)
     return ServerActivity(
         seconds=time.monotonic() - began,
@@ -102,7 +103,8 @@ def _sample(link: Link, seconds: float, turns: Callable[[], int | None]) -> Serv
         memory=memory,
         skipped=""
         if isinstance(found, Unseen) or isinstance(queues, Unseen)
-        else observe_queues.left_out(found, queues),
+        else observe_queues.left_out(found.databases, queues, coverage),
+        coverage=coverage,
     )
 
 
@@ -160,40 +162,35 @@ def _latencies(reply: Reply, now: int) -> dict[str, Latency]:
 
 
 def look(found: ResolvedTarget, *, has_spec: bool) -> RunningServer:
-    """Collect all facts about a server, without writing.
+    """Log in to a server that was located, and `observe` it."""
+    return observe(enter(found), has_spec=has_spec)
+
+
+def observe(server: Reached, *, has_spec: bool) -> RunningServer:
+    """Collect all facts about one server, without writing.
 
     Args:
-        found: The server.
+        server: The server; of a Redis Cluster, only the node at its address.
         has_spec: Whether a spec describes it.
 
     Raises:
         TargetError: No Redis answers at the address.
         AccessError: The server refuses the credentials.
     """
-    found, watched_by = sentinels.find(found)
-    address, up = client.admitted(found.address), found.running
+    address, up = server.address, server.running
     folder = Path(up.at.data) if up else None
     facts = RedisTarget(
         address,
-        found.commands,
+        server.commands,
         metrics_url=up.at.metrics_url if up else None,
         guarded=up is not None,
         read_only=True,
         has_spec=has_spec,
-        watched_by=watched_by,
+        watched_by=server.sentinels,
     ).observe()
     activity = NOT_SAMPLED if isinstance(facts.info, Unseen) else _watch(address, facts, folder)
     log = "" if folder is None else data_folder.end(folder)
-    files = _files(address, facts, folder)
-    return RunningServer(str(found.address), _with_queues(facts, activity), activity, files, log)
-
-
-def _with_queues(facts: ServerFacts, activity: ServerActivity | Unseen) -> ServerFacts:
-    """Return the facts with the queues of the longer search, where the short one found none."""
-    found = () if isinstance(activity, Unseen) else activity.queues
-    if facts.queues or isinstance(found, Unseen):
-        return facts
-    return replace(facts, queues=[queue.after for queue in found])
+    return RunningServer(server.name, facts, activity, _files(address, facts, folder), log)
 
 
 def _watch(address: Address, facts: ServerFacts, folder: Path | None) -> ServerActivity | Unseen:

@@ -9,6 +9,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis import replies
+from sturdis.bullmq.coverage import Coverage
 from sturdis.commands import Commands
 from sturdis.doctor import data, jobs, memory
 from sturdis.doctor.data import DataFiles
@@ -21,7 +22,7 @@ from sturdis.doctor.facts import (
     Filesystem,
     ServerActivity,
 )
-from sturdis.facts import NOT_TRIED, NotVisible, ServerFacts, Unseen
+from sturdis.facts import NOT_TRIED, NotVisible, ServerFacts, Unseen, not_searched
 from sturdis.report import Finding, Severity, Verdict
 from sturdis.spec import Spec
 from sturdis.units import human_bytes
@@ -29,6 +30,7 @@ from sturdis.verify import checks
 from sturdis.verify.checks.access import restore_replicas
 from sturdis.verify.checks.check import NO_QUEUE, Check, is_cache
 from sturdis.verify.checks.memory import raise_limit, stop_evictions
+from sturdis.verify.checks.settings import hidden_settings
 from sturdis.verify.own_keys import PREFIX
 
 FEWEST_SAMPLES = 5
@@ -93,12 +95,15 @@ def waiting(disk_samples: Sequence[DiskSample]) -> float:
     return 0.0
 
 
-def diagnose_disk(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
+def diagnose_disk(
+    activity: ServerActivity, commands: Commands, *, is_managed: bool = False
+) -> Iterator[Diagnosis]:
     """Yield a diagnosis if fsyncs take too long."""
     signs = tuple(_signs(activity))
     if not signs:
         return
     threshold = commands.redis("config", "set", "latency-monitor-threshold", "100")
+    watch = "" if is_managed else f"{threshold}, then {commands.redis('latency', 'latest')}; "
     yield Diagnosis(
         "disk.slow",
         Severity.SERIOUS,
@@ -106,8 +111,7 @@ def diagnose_disk(activity: ServerActivity, commands: Commands) -> Iterator[Diag
         "; ".join(signs),
         "During an fsync, Redis acknowledges writes that exist only in memory: a kill or power cut "
         "loses up to 2 s of them, or the longest fsync plus 1 s. After 2 s all clients wait.",
-        f"{threshold}, then {commands.redis('latency', 'latest')}; find out what else writes to "
-        "that disk, or move the data to a faster one",
+        f"{watch}find out what else writes to that disk, or move the data to a faster one",
     )
 
 
@@ -361,10 +365,11 @@ def diagnose_running(
     if isinstance(activity, ServerActivity):
         yield from diagnose_error_rates(activity, facts.commands)
         yield from jobs.diagnose_queues(activity, facts.commands)
-        yield from diagnose_disk(activity, facts.commands)
+        is_managed = bool(hidden_settings(facts))
+        yield from diagnose_disk(activity, facts.commands, is_managed=is_managed)
         config = facts.config if isinstance(facts.config, Mapping) else {}
         yield from unsynced(activity, config.get("appendfsync", ""), facts.commands)
-        yield from memory.diagnose_memory(activity, facts.commands)
+        yield from memory.diagnose_memory(activity, facts.commands, is_managed=is_managed)
         yield from jobs.diagnose_clients(activity, facts.commands)
 
 
@@ -380,8 +385,24 @@ def running_notes(activity: ServerActivity | Unseen, commands: Commands) -> tupl
     """Return for people what is no problem, but explains what a server does."""
     if isinstance(activity, Unseen):
         return ()
-    skipped = (activity.skipped,) if activity.skipped else ()
-    return (*jobs.queue_notes(activity, commands), *skipped)
+    return tuple(jobs.queue_notes(activity, commands))
+
+
+def file_notes(facts: ServerFacts, files: DataFiles | NotVisible | Unseen) -> tuple[str, ...]:
+    """Return for people that the server's append-only file could not be read from here."""
+    keeps_file = not isinstance(facts.info, Unseen) and facts.info.get("aof_enabled") == "1"
+    if not keeps_file or not isinstance(files, NotVisible):
+        return ()
+    return ("the append-only file was not read; sturdis doctor --data DIR    reads it",)
+
+
+def coverage_of(facts: ServerFacts | Unseen, activity: ServerActivity | Unseen) -> Coverage:
+    """Return the coverage of the less complete of the two searches for queues."""
+    if isinstance(facts, Unseen):
+        return not_searched(facts)
+    if isinstance(activity, Unseen) or activity.coverage.is_complete:
+        return facts.coverage
+    return activity.coverage
 
 
 def _with_advice(
@@ -413,6 +434,8 @@ def unseen_running(
     for fact in (activity.clients, activity.queues, activity.memory):
         if isinstance(fact, Unseen):
             yield fact
+    if activity.skipped:
+        yield Unseen(activity.skipped)
 
 
 def of_files(files: DataFiles | NotVisible | Unseen, commands: Commands) -> Sequence[Diagnosis]:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from sturdis import replies
+from sturdis import replies, servers
 from sturdis.address import Address
 from sturdis.commands import Commands
 from sturdis.doctor.append_only import (
@@ -42,6 +42,8 @@ class SwitchedOn:
     """0: it was on."""
     next: str
     """The command that says how it stays on."""
+    nodes: "tuple[SwitchedOn, ...]" = ()
+    """Of a Redis Cluster, the result on each node; `facts` are then those of the first."""
 
 
 def switch_on(
@@ -105,6 +107,10 @@ class _Server:
                 if isinstance(reply, tuple) and reply:
                     config[name] = text(reply[1])
             info = self._info(link)
+        if not servers.is_dragonfly(info) and not {"appendonly", "appendfilename", "dir"} <= {
+            *config
+        }:
+            self._allowed(ErrorReply("CONFIG GET does not show where the server keeps its files"))
         if "appendonly" not in config:
             raise TargetError(
                 "target.no_aof",
@@ -113,6 +119,11 @@ class _Server:
                 do=f"{self.commands.sturdis('verify')}    says what that costs",
             )
         place = Path(config["dir"], config.get("appenddirname", config["appendfilename"]))
+        if config["appendonly"] == "yes":  # nothing is replaced, so its folder need not be visible
+            return SwitchOnFacts(
+                self.target, is_on=True, place=str(place), old=None, snapshot=None, free=None,
+                data=replies.number(info, "used_memory_dataset"), keys=_keys(info),
+            )  # fmt: skip
         here = machine.of_server(info, config)
         if isinstance(here, NotVisible):
             raise self._elsewhere(place, here)
@@ -137,7 +148,7 @@ class _Server:
             ) from error
         return SwitchOnFacts(
             self.target,
-            is_on=config["appendonly"] == "yes",
+            is_on=False,
             place=str(place),
             data=replies.number(info, "used_memory_dataset"),
             old=old,
@@ -181,7 +192,11 @@ class _Server:
         """Wait until the file holds all data, or a further rewrite has failed."""
         with Link(self.address) as link:
             for info in rewrite.under_way(lambda: self._info(link)):
-                if replies.number(info, FAILURES) > failures:
+                # Redis 6.2 does not count failures; it schedules the next attempt after one.
+                is_retried = FAILURES not in info and info.get("aof_rewrite_scheduled") == "1"
+                if replies.number(info, FAILURES) > failures or (
+                    is_retried and rewrite.failure(info)
+                ):
                     break
             if why := rewrite.failure(self._info(link)):
                 raise self._not_written(why)

@@ -11,14 +11,12 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.address import LOOPBACK, Address, Sentinels
-from sturdis.bullmq.queues import QueueSnapshot
 from sturdis.commands import PLAIN, Commands
 from sturdis.errors import AccessError, SturdisError, TargetError
 from sturdis.facts import (
     NOT_TRIED,
     Features,
     JobRun,
-    KeySample,
     Machine,
     NoScrape,
     NotVisible,
@@ -35,22 +33,23 @@ from sturdis.liveness import START_SECONDS
 from sturdis.local import machine
 from sturdis.metrics import http
 from sturdis.redis import client as redis_client
-from sturdis.redis import queues as queue_reader
 from sturdis.redis import sentinels
-from sturdis.redis.client import LINK_SECONDS, REPLY_SECONDS, Link, ask
-from sturdis.redis.queues import FoundQueues
+from sturdis.redis.client import LINK_SECONDS, REPLY_SECONDS, Link
 from sturdis.replies import Command, ErrorReply, Reply, text
-from sturdis.servers import DATABASES
 from sturdis.slots import SlotMap
 from sturdis.slots import parse as parse_slots
-from sturdis.units import printable
-from sturdis.verify import own_keys
-from sturdis.verify.checks import server
+from sturdis.verify import key_sample, own_keys
 from sturdis.verify.checks.bullmq import UNDECLARED
+from sturdis.verify.key_sample import SEARCH_SECONDS, read_keys
 from sturdis.verify.neighbours import find_neighbours
 from sturdis.verify.own_keys import VerifyRun
+from sturdis.verify.read_config import read_config
 from sturdis.verify.restart import RestartPlan, restart_server, shut_down
 from sturdis.verify.setting_changes import read_changes
+
+EXAMPLES, NEVER = key_sample.EXAMPLES, key_sample.NEVER
+SAMPLE = MEASURED = key_sample.SAMPLE
+"""Released names; see `key_sample`."""
 
 KEY_SECONDS = 60
 """Expiry of every key that a test writes, in case it is interrupted."""
@@ -299,7 +298,7 @@ _WriteTests = tuple[RoundTrip | Refused | Unseen, Features | Unseen, JobRun | Re
 
 
 class RedisTarget:
-    """A Redis at an address.
+    """A Redis at an address; of a Redis Cluster, that node alone.
 
     Args:
         address: Its address.
@@ -310,6 +309,7 @@ class RedisTarget:
         has_spec: Whether a spec describes it.
         start_seconds: Longest wait for it to serve after a restart.
         watched_by: Its sentinels; None: not known.
+        search_seconds: Longest search for queues.
     """
 
     def __init__(
@@ -323,7 +323,9 @@ class RedisTarget:
         has_spec: bool = True,
         start_seconds: float = START_SECONDS,
         watched_by: Sentinels | None = None,
+        search_seconds: float = SEARCH_SECONDS,
     ) -> None:
+        self._search_seconds = search_seconds
         self._address = address
         self._watched_by = watched_by
         self._commands = commands
@@ -343,13 +345,13 @@ class RedisTarget:
         address = redis_client.admitted(self._address)
         with Link(address, life_seconds=LINK_SECONDS) as connection:
             ping, changes = _ping(connection), read_changes(connection)
-            config, info = _config(connection), redis_client.info(connection)
+            config, info = read_config(connection), redis_client.info(connection)
             if sentinels.is_sentinel(info):
                 raise redis_client.sentinel(self._address, self._commands)
             seen_machine = _machine(
                 address, info, config, changes
             )  # at once: it goes by the server's uptime
-            sample, queues = _keys(connection)  # before any key of this run exists
+            keys = read_keys(connection, self._search_seconds)  # before any key of this run exists
             slots = _slots(connection, info)
             round_trip, features, job = self._test_writes(address, connection, ping, slots)
             return ServerFacts(
@@ -365,8 +367,9 @@ class RedisTarget:
                 scrape=self._scrape(),
                 features=features,
                 job=job,
-                sample=sample,
-                queues=queues,
+                sample=keys.sample,
+                queues=keys.queues,
+                coverage=keys.coverage,
                 changes=changes,
                 has_spec=self._has_spec,
                 slots=slots,
@@ -449,19 +452,6 @@ def _ping(connection: Link) -> Pinged | Unseen:
     return Unseen(text(reply)) if _withheld(reply) else Pinged(text(reply), milliseconds)
 
 
-def _config(connection: Link) -> Mapping[str, str] | NotVisible | Unseen:
-    names = server.settings_looked_at()
-    replies = connection.call_all([("CONFIG", "GET", name) for name in names])
-    config = {}
-    for name, reply in zip(names, replies, strict=True):
-        if isinstance(reply, ErrorReply):
-            missing = NotVisible if reply.withheld else Unseen
-            return missing(f"CONFIG GET is refused: {reply.text}")
-        if isinstance(reply, tuple) and reply:
-            config[name] = text(reply[1])
-    return config
-
-
 def _slots(connection: Link, info: Mapping[str, str] | Unseen) -> SlotMap | Unseen | None:
     """Return the slots of the cluster that the server is a node of; None: it is not one."""
     if isinstance(info, Unseen) or info.get("cluster_enabled") != "1":
@@ -490,68 +480,6 @@ def _machine(
     to_rewrite = info.get("config_file", "") if changes.made else ""
     found = find_neighbours(int(info["process_id"]), config, to_rewrite, address)
     return replace(seen, neighbours=found)
-
-
-SAMPLE = 500
-"""Random keys that are sampled in each database."""
-
-SEARCH_SECONDS = 0.05
-"""Longest search for queues in a database: enough for 100,000 keys; in more it finds the queues
-with many jobs."""
-
-MEASURED = 100
-"""Stray keys of a database whose size is measured, to estimate the size of all."""
-
-EXAMPLES = 3
-
-NEVER = -1
-"""The reply of PTTL for a key that never expires."""
-
-
-def _keys(link: Link) -> tuple[KeySample | Unseen, Sequence[QueueSnapshot] | Unseen]:
-    """Return a sample of the keys, and the queues that were found."""
-    numbers = queue_reader.databases(link)[:DATABASES]
-    found = redis_client.seen(lambda: [_find_queues(link, db) for db in numbers])
-    if isinstance(found, Unseen):
-        return found, found
-    strays = redis_client.seen(lambda: [_strays(link, database) for database in found])
-    return (
-        strays if isinstance(strays, Unseen) else _sum_samples(strays),
-        [queue for database in found for queue in database.queues],
-    )
-
-
-def _find_queues(link: Link, db: int | None) -> FoundQueues:
-    with queue_reader.selected(link, db):
-        found = queue_reader.find_queues(link, db, sample=SAMPLE, seconds=SEARCH_SECONDS)
-        return replace(found, queues=queue_reader.measure_events(link, found.queues))
-
-
-def _strays(link: Link, found: FoundQueues) -> KeySample:
-    """Return the keys of a database that belong to no queue and never expire."""
-    outside = found.outside()
-    with queue_reader.selected(link, found.db):
-        expiries = ask(link, [("PTTL", key) for key in outside])
-        stray = [key for key, expiry in zip(outside, expiries, strict=True) if expiry == NEVER]
-        sizes = queue_reader.measure_keys(link, stray[:MEASURED])
-    mean = sum(sizes) / len(sizes) if sizes else 0
-    return KeySample(
-        looked_at=len(found.sample),
-        total=found.total,
-        stray=len(stray),
-        stray_bytes=round(mean * len(stray) * found.total / max(1, len(found.sample))),
-        examples=[printable(key.decode(errors="backslashreplace")) for key in stray[:EXAMPLES]],
-    )
-
-
-def _sum_samples(samples: Sequence[KeySample]) -> KeySample:
-    return KeySample(
-        looked_at=sum(sample.looked_at for sample in samples),
-        total=sum(sample.total for sample in samples),
-        stray=sum(sample.stray for sample in samples),
-        stray_bytes=sum(sample.stray_bytes for sample in samples),
-        examples=[name for sample in samples for name in sample.examples][:EXAMPLES],
-    )
 
 
 def _withheld(reply: Reply) -> bool:

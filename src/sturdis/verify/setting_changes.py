@@ -25,6 +25,7 @@ def read_changes(connection: Link) -> SettingChanges:
     return SettingChanges(
         made=ALL in stats or any(_succeeded(stats, name) for name in (SET, *PROMOTED)),
         counted=RESET not in stats,
+        is_certain=ALL not in stats,
     )
 
 

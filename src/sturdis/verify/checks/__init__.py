@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from sturdis.facts import Features, ServerFacts
-from sturdis.report import Finding, Report
+from sturdis.report import Finding
 from sturdis.spec import Spec
 from sturdis.verify.checks import (
     access,
@@ -17,6 +17,7 @@ from sturdis.verify.checks import (
     slots,
 )
 from sturdis.verify.checks.check import Check, UndecidedError
+from sturdis.verify.report import ServerReport
 
 CHECKS: Sequence[Check] = (
     *access.ANSWERING,
@@ -46,10 +47,11 @@ OF_SENTINELS = frozenset(row.id for row in sentinel.SENTINEL)
 """The checks that run, and are listed, only if sentinels are known."""
 
 
-def check(spec: Spec, facts: ServerFacts) -> Report:
+def check(spec: Spec, facts: ServerFacts) -> ServerReport:
     """Return the result of every check that applies to the server of `facts`."""
     applicable = [row for row in CHECKS if _applies(row, facts)]
-    return Report(facts.address, tuple(_finding(row, spec, facts) for row in applicable))
+    findings = tuple(_finding(row, spec, facts) for row in applicable)
+    return ServerReport(facts.address, findings, facts.coverage)
 
 
 def _applies(row: Check, facts: ServerFacts) -> bool:

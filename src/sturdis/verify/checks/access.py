@@ -1,11 +1,20 @@
 """Checks on access: whether the server answers and takes writes, who can connect, and metrics."""
 
 from collections.abc import Mapping
+from urllib.parse import urlsplit
 
 from sturdis import replies
 from sturdis.address import LOOPBACK, Address
 from sturdis.commands import PLAIN, Commands, shell_command
-from sturdis.facts import ClusterFacts, NoScrape, NotVisible, Refused, ServerFacts, Unseen
+from sturdis.facts import (
+    ClusterFacts,
+    NoScrape,
+    NotVisible,
+    Refused,
+    RoundTrip,
+    ServerFacts,
+    Unseen,
+)
 from sturdis.manifests import NETWORK_POLICY
 from sturdis.report import Severity
 from sturdis.spec import Spec
@@ -25,6 +34,9 @@ from sturdis.verify.checks.check import (
 )
 from sturdis.verify.checks.settings import SAVE_FIRST, safe_restart, setting
 
+NETWORK = ("redis://", "rediss://")
+"""Prefixes of addresses that have a host."""
+
 
 def _ping(_spec: Spec, facts: ServerFacts) -> Judgement:
     seen = known(facts.ping, facts.commands.redis("acl", "whoami"))
@@ -41,7 +53,7 @@ def _round_trip(_spec: Spec, facts: ServerFacts) -> Judgement:
     if isinstance(seen, Unseen):
         return unseen(seen, facts.commands.redis("acl", "whoami"))
     if isinstance(seen, Refused):
-        return failed(seen.reason, facts.commands.redis("info", "persistence", "memory"))
+        return failed(seen.reason, facts.commands.redis("info"))
     if seen.read == seen.written and seen.deleted == 1:
         return passed(f"{seen.key}: written, read back the same, deleted")
     evidence = f"wrote {seen.written!r}, read {seen.read!r}, deleted {seen.deleted} keys"
@@ -69,11 +81,16 @@ def _replicas(spec: Spec, facts: ServerFacts) -> Judgement:
     field = "min_slaves_good_slaves"  # INFO has it only where writes depend on replicas
     told = known(facts.info, facts.commands.redis("info", "replication"))
     if field not in told:
+        info(facts, "role")  # a proxy may leave out the whole section
         return passed("writes do not depend on replicas")
     config = facts.config if isinstance(facts.config, Mapping) else {}
     wanted = max(1, replies.number(config, "min-replicas-to-write"))
     seen = f"{number(facts, field)} of the {wanted} that a write needs are connected"
     if number(facts, field) >= wanted:
+        if "min-replicas-to-write" not in config:
+            if isinstance(facts.round_trip, RoundTrip):
+                return passed(f"{number(facts, field)} are connected, and a write was accepted")
+            setting(facts, "min-replicas-to-write")  # raises: one replica may be too few
         return passed(seen)
     if spec.archive.max_loss is not None or replies.archivers(told):
         return failed("the archive is too far behind, or its archiver is gone", AWAIT_ARCHIVE)
@@ -128,9 +145,9 @@ def _access(_spec: Spec, facts: ServerFacts) -> Judgement:
     bind = setting(facts, "bind")
     listening = [address.removeprefix("-") for address in bind.split()]
     if listening and all(address in LOOPBACK for address in listening):
-        return passed(f"no password, but only this machine can connect: bind {bind}")
-    if setting(facts, "protected-mode") == "yes":
-        return passed("no password, but protected-mode refuses other machines")
+        return _local_only(facts, f"only this machine can connect: bind {bind}")
+    if setting(facts, "protected-mode") == "yes" and not (bind and _is_before_7(facts)):
+        return _local_only(facts, "protected-mode refuses other machines")
     if facts.cluster is not None:
         return _access_in_cluster(facts.cluster)
     shown = bind or "every address"
@@ -141,21 +158,32 @@ def _access(_spec: Spec, facts: ServerFacts) -> Judgement:
     )
 
 
-def _access_in_cluster(cluster: ClusterFacts) -> Judgement:
-    policies = [
-        ref
-        for ref, live in cluster.live.items()
-        if ref.kind == NETWORK_POLICY and isinstance(live, dict)
-    ]
-    if policies:
-        return passed(
-            f"no password, but {policies[0]} admits only labelled pods, if the network enforces it"
+def _is_before_7(facts: ServerFacts) -> bool:
+    """Return whether the release is one in which any `bind` turns protected mode off."""
+    return info(facts, "redis_version").startswith(("5.", "6."))
+
+
+def _local_only(facts: ServerFacts, reason: str) -> Judgement:
+    """Judge a server that admits only its own machine, unless we came from another one."""
+    host = urlsplit(facts.address).hostname
+    if facts.cluster is None and facts.address.startswith(NETWORK) and host not in LOOPBACK:
+        return unknown(
+            f"no password; {reason}, yet it answers at {host}, perhaps through a proxy",
+            "set a password, or check who can reach that address",
         )
-    return warned(
-        "no password is required, and every pod in the cluster can reach the port",
-        "access: {passwordSecret: NAME, networkPolicy: true} in the spec, then "
-        + cluster.commands.sturdis("apply"),
-    )
+    return passed(f"no password, but {reason}")
+
+
+def _access_in_cluster(cluster: ClusterFacts) -> Judgement:
+    apply = cluster.commands.sturdis("apply")
+    do = f"access: {{passwordSecret: NAME, networkPolicy: true}} in the spec, then {apply}"
+    for ref, live in cluster.live.items():
+        if ref.kind == NETWORK_POLICY and isinstance(live, Unseen):
+            return unknown(f"no password is required; {live.reason}", do)
+        if ref.kind == NETWORK_POLICY and isinstance(live, dict):
+            seen = f"no password; {ref} exists, but not every network enforces such policies"
+            return unknown(seen, do)
+    return warned("no password is required, and every pod in the cluster can reach the port", do)
 
 
 ANSWERING = (

@@ -15,9 +15,13 @@ from sturdis.verify.checks.check import (
     is_dragonfly,
     known,
     memory_limit,
+    not_applicable,
+    number,
     passed,
     percent,
+    require_all_queues,
     require_queues,
+    unknown,
     unseen,
     warned,
 )
@@ -83,7 +87,7 @@ def _retention(_spec: Spec, facts: ServerFacts) -> Judgement:
         if queue.counts.get(state, 0) > FINISHED_KEPT
     ]
     if not large:
-        return _none(queues, f"keeps more than {FINISHED_KEPT} finished jobs")
+        return _none(facts, queues, f"keeps more than {FINISHED_KEPT} finished jobs")
     option = {"completed": "removeOnComplete", "failed": "removeOnFail"}
     name, state, _count = large[0]
     failed_too = ("--keep-failed", "1h") if state == "failed" else ()
@@ -103,7 +107,7 @@ def _events(_spec: Spec, facts: ServerFacts) -> Judgement:
         if queue.events > EVENTS_SLACK * queue.events_limit or queue.events_bytes > EVENTS_BYTES
     ]
     if not large:
-        return _none(queues, "has a large events stream")
+        return _none(facts, queues, "has a large events stream")
     first = large[0].queue
     trim = facts.commands.redis("xtrim", first.key("events"), "maxlen", "1000", db=first.db)
     return warned(
@@ -120,7 +124,7 @@ def _formats(_spec: Spec, facts: ServerFacts) -> Judgement:
     queues = known(facts.queues, facts.commands.redis("acl", "whoami"))
     older = [queue for queue in queues if queue.older]
     if not older:
-        return _none(queues, "has keys of an older BullMQ")
+        return _none(facts, queues, "has keys of an older BullMQ")
     return warned(
         joined((f"{queue.queue}: {', '.join(queue.older)}" for queue in older), QUEUES_SHOWN),
         "before BullMQ 6, resume and drain these queues with the BullMQ that wrote them",
@@ -136,7 +140,7 @@ def _releases(_spec: Spec, facts: ServerFacts) -> Judgement:
         if releases.defects(queue.release, by_sentinels=has_replicas):
             by_release.setdefault(queue.release, []).append(str(queue.queue))
     if not by_release:
-        return _none(queues, "was last opened by a BullMQ with such a defect")
+        return _no_defect(facts, queues)
     steps = (
         f"{release} to {releases.defects(release)[0].better}" for release in sorted(by_release)
     )
@@ -155,7 +159,19 @@ def _releases(_spec: Spec, facts: ServerFacts) -> Judgement:
     )
 
 
-def _none(queues: Sequence[QueueSnapshot], what: str) -> Judgement:
+def _no_defect(facts: ServerFacts, queues: Sequence[QueueSnapshot]) -> Judgement:
+    """Judge queues without a known defect: only a recorded release can show that."""
+    if any(releases.defects(queue.release) for queue in queues):
+        number(facts, "connected_slaves")  # raises if it is not known whether Sentinels matter
+    judged = _none(facts, queues, "was last opened by a BullMQ with such a defect")
+    if silent := [str(queue.queue) for queue in queues if not queue.release]:
+        seen = f"no release of BullMQ for Node is recorded for {listed(silent, QUEUES_SHOWN)}"
+        return not_applicable(seen, "compare the workers' release with docs/decisions/checks.md")
+    return judged
+
+
+def _none(facts: ServerFacts, queues: Sequence[QueueSnapshot], what: str) -> Judgement:
+    require_all_queues(facts)
     return passed(f"none of {len(queues)} queues {what}" if queues else "no queues found")
 
 
@@ -168,7 +184,18 @@ def _stray(_spec: Spec, facts: ServerFacts) -> Judgement:
         f"never expire: about {human_bytes(seen.stray_bytes)}"
     )
     if percent(seen.stray_bytes, limit) <= STRAY_SHARE:
-        return passed(strays)
+        if facts.coverage.failures:  # a database is missing from the sample
+            require_all_queues(facts)
+        if seen.looked_at >= seen.total:
+            return passed(strays)
+        # A few large keys escape any sample, but not the server's own count of bytes.
+        rest = number(facts, "used_memory_dataset") - seen.other_bytes
+        if percent(rest, limit) <= STRAY_SHARE:
+            return passed(strays)
+        return unknown(
+            f"{strays}; but the sample does not account for {human_bytes(rest)} of the data",
+            "redis-cli --memkeys    reads all keys, and names the largest",
+        )
     return warned(
         f"{strays} of {human_bytes(limit)}; for example {', '.join(seen.examples)}",
         "set an expiry on cached keys (SET … EX), or keep them on another server",

@@ -187,8 +187,11 @@ def memory_limit(facts: ServerFacts) -> int:
 def is_cache(facts: ServerFacts) -> bool:
     """Return whether the server is taken for a cache: it evicts keys, and no queue was found.
 
-    One that a spec describes, or that is empty, may be about to get its first queue.
+    One that a spec describes, or that is empty, may be about to get its first queue. Only a
+    complete search shows that there is none.
     """
+    if not (facts.may_be_cache and facts.coverage.is_complete):
+        return False
     if facts.has_spec or isinstance(facts.info, Unseen) or isinstance(facts.sample, Unseen):
         return False
     is_limited = facts.info.get("maxmemory", "0") != "0"
@@ -205,6 +208,18 @@ def require_queues(facts: ServerFacts) -> None:
     if is_cache(facts):
         look = facts.commands.redis("config", "get", "maxmemory-policy")
         raise UndecidedError(not_applicable(f"{NO_QUEUE}, and it evicts keys as a cache", look))
+
+
+def require_all_queues(facts: ServerFacts) -> None:
+    """Return if the search for queues was complete, as any pass about all queues needs.
+
+    Raises:
+        UndecidedError: There may be more queues.
+    """
+    if not facts.coverage.is_complete:
+        again = facts.commands.sturdis("verify")
+        do = f"from a machine nearer to the server, or with more rights: {again}"
+        raise UndecidedError(unknown(f"there may be more queues: {facts.coverage}", do))
 
 
 def require_append_only(facts: ServerFacts) -> None:

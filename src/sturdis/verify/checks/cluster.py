@@ -21,7 +21,7 @@ from sturdis.manifests import (
     selects,
 )
 from sturdis.render import metadata, objects
-from sturdis.report import Severity
+from sturdis.report import Severity, Verdict
 from sturdis.servers import SENTINEL_PORT
 from sturdis.spec import Spec
 from sturdis.verify.checks.check import (
@@ -36,6 +36,7 @@ from sturdis.verify.checks.check import (
     unknown,
     warned,
 )
+from sturdis.verify.checks.monitor import describe_selector, judge_selection, matches
 
 SHOWN_DIFFERENCES = 3
 """Differences that a message names; further ones are counted."""
@@ -348,24 +349,34 @@ def _monitor(spec: Spec, facts: ServerFacts) -> Judgement:
         do = "install the Prometheus operator, then " + cluster.commands.sturdis("apply")
         return warned(f"{live.reason}, so Prometheus does not find the exporter", do)
     monitor = known_object(live, ref, cluster.commands.sturdis("apply"))
+    return _follow_monitor(spec, monitor, ref, cluster)
+
+
+def _follow_monitor(spec: Spec, monitor: Manifest, ref: Ref, cluster: ClusterFacts) -> Judgement:
+    """Judge each step from a Prometheus through the monitor and a Service to the pod."""
     services = known(cluster.services, cluster.commands.kubectl("get", "services"))
     looks_in = monitor["spec"].get("namespaceSelector", {})
-    if spec.namespace not in looks_in.get("matchNames", [spec.namespace]):
+    if not looks_in.get("any") and spec.namespace not in (
+        looks_in.get("matchNames") or [spec.namespace]
+    ):
         seen = f"{ref} looks only in namespace {', '.join(looks_in['matchNames'])}"
         return failed(seen, cluster.commands.sturdis("apply"))
     selected = [service for service in services if _is_monitored(monitor, service)]
     if not selected:
-        labels = _as_text(monitor["spec"].get("selector", {}).get("matchLabels", {}))
+        labels = describe_selector(monitor["spec"].get("selector", {}))
         return failed(
             f"{ref} selects no Service: none is labelled {labels}",
             cluster.commands.sturdis("apply"),
         )
-    return _monitored_ports(monitor, selected, ref, cluster)
+    ports = _monitored_ports(monitor, selected, ref, cluster)
+    if ports.verdict is not Verdict.PASS:
+        return ports
+    selection = judge_selection(monitor, spec.namespace, cluster)
+    return Judgement(selection.verdict, f"{ports.seen}; {selection.seen}", selection.do)
 
 
 def _is_monitored(monitor: Manifest, service: Manifest) -> bool:
-    wanted = monitor["spec"].get("selector", {}).get("matchLabels", {})
-    return bool(wanted.items() <= service["metadata"].get("labels", {}).items())
+    return matches(monitor["spec"].get("selector", {}), service["metadata"].get("labels") or {})
 
 
 def _monitored_ports(

@@ -8,6 +8,7 @@ from sturdis.spec import Spec
 from sturdis.verify.checks.check import (
     Check,
     Judgement,
+    UndecidedError,
     failed,
     info,
     is_dragonfly,
@@ -16,11 +17,13 @@ from sturdis.verify.checks.check import (
     passed,
     require_append_only,
     require_queues,
+    unknown,
     warned,
 )
 from sturdis.verify.checks.settings import (
     CHARTS,
     has_our_file,
+    hidden_settings,
     how_to_keep,
     is_file_complete,
     is_on_since_start,
@@ -45,11 +48,29 @@ def _folder(_spec: Spec, facts: ServerFacts) -> Judgement:
     if has_our_file(facts) and not isinstance(facts.machine, Unseen):
         return passed("it starts in no folder that is in use")
     known(facts.machine, f"{folder}    names its folder")
-    if isinstance(facts.config, NotVisible):
-        return not_applicable(f"its folder is not known: {facts.config.reason}", folder)
+    _require_folder(facts)
     if isinstance(found, NotVisible):
         return not_applicable(found.reason, f"as root, {facts.commands.sturdis('verify')}")
     return passed("no other server writes there")
+
+
+def _require_folder(facts: ServerFacts) -> None:
+    """Raise `UndecidedError` unless the server has named its data folder."""
+    show = facts.commands.redis("config", "get", "dir")
+    reason = hidden_settings(facts)
+    if reason and not (isinstance(facts.config, Mapping) and "dir" in facts.config):
+        raise UndecidedError(not_applicable(f"its folder is not known: {reason}", show))
+    known(facts.config, show)
+
+
+def _without_start_script(facts: ServerFacts) -> Judgement | None:
+    """Judge a pod that was not seen to run the spec's start script; None: it was, or is no pod."""
+    if facts.guarded or facts.cluster is None:
+        return None
+    return unknown(
+        "the pod's start script differs from the spec's, or its ConfigMap cannot be read",
+        "cluster.drift says which",
+    )
 
 
 def _to_own_folder(facts: ServerFacts) -> str:
@@ -68,11 +89,11 @@ def _to_own_folder(facts: ServerFacts) -> str:
 def _loaded(_spec: Spec, facts: ServerFacts) -> Judgement:
     require_append_only(facts)
     if has_our_file(facts):
-        return passed("the guard refuses to start it without them")
+        guarded = passed("the guard refuses to start it without them")
+        return _without_start_script(facts) or guarded
     folder = facts.commands.redis("config", "get", "dir")
     here = known(facts.machine, f"{folder}    names its folder")
-    if isinstance(facts.config, NotVisible):
-        return not_applicable(f"its folder is not known: {facts.config.reason}", folder)
+    _require_folder(facts)
     old = known(here.old_snapshot, f"as root, {facts.commands.sturdis('verify')}")
     if old is None or not old.is_left_out:
         return passed("its append-only file did not begin empty beside a snapshot")
@@ -102,8 +123,9 @@ def _append_only(_spec: Spec, facts: ServerFacts) -> Judgement:
     if "appendonly" not in _unsaved(facts):
         file = info(facts, "config_file")
         return passed(f"{file} has `appendonly yes`, unless its start command says otherwise")
+    were = "were" if facts.changes.is_certain else "may have been"
     return warned(
-        "settings were changed since the server started, and may not be in its configuration",
+        f"settings {were} changed since the server started, and may not be in its configuration",
         _keep_all(facts),
     )
 
@@ -112,9 +134,10 @@ def _by_its_changes(facts: ServerFacts) -> Judgement | None:
     """Judge a server whose settings cannot be seen, if they were changed."""
     fields = known(facts.info, facts.commands.redis("info", "server"))
     file, changes = fields.get("config_file"), facts.changes
-    if isinstance(facts.config, NotVisible) and file and changes.counted and changes.made:
+    reason = hidden_settings(facts)
+    if reason and file and changes.counted and changes.made and changes.is_certain:
         return warned(
-            f"settings were changed since the server started; {facts.config.reason}",
+            f"settings were changed since the server started; {reason}",
             f"before the next restart, see that {file} has `appendonly yes`",
         )
     return None
@@ -129,6 +152,8 @@ def _settings(spec: Spec, facts: ServerFacts) -> Judgement:
         return not_applicable("memory.policy comes first", look)
     if info(facts, "aof_enabled") == "1" and _append_only(spec, facts).verdict is Verdict.WARN:
         return not_applicable("persistence.lasting says how to keep them", look)
+    if not facts.changes.is_certain:
+        return not_applicable("before Redis 7.0, statistics do not tell CONFIG SET from GET", look)
     changed = "some were changed" if facts.changes.counted else "some may have been changed"
     return warned(
         f"{changed}, and only a restart shows whether they last: options of the command that "
@@ -165,12 +190,13 @@ def _by_its_start(facts: ServerFacts) -> Judgement | None:
     """Judge a server whose settings are those of its start, or whose start cannot be seen."""
     look = facts.commands.redis("info", "commandstats")
     known(facts.info, look)
-    if isinstance(facts.config, NotVisible):
-        return not_applicable(f"its start cannot be seen: {facts.config.reason}", look)
+    if reason := hidden_settings(facts):
+        return not_applicable(f"its start cannot be seen: {reason}", look)
     if is_dragonfly(facts):
         return not_applicable("Dragonfly does not count changes", look)
     if has_our_file(facts):
-        return passed("the server starts with the settings of its spec")
+        as_specified = passed("the server starts with the settings of its spec")
+        return _without_start_script(facts) or as_specified
     if facts.changes.counted and not facts.changes.made:
         return passed("none was changed since the server started")
     return None

@@ -2,7 +2,7 @@
 
 from sturdis import replies
 from sturdis import spec as specs
-from sturdis.facts import Machine, NotVisible, ServerFacts, Unseen
+from sturdis.facts import Machine, ServerFacts, Unseen
 from sturdis.report import Severity, Verdict
 from sturdis.spec import Spec
 from sturdis.units import human_bytes
@@ -57,7 +57,7 @@ def _policy(spec: Spec, facts: ServerFacts) -> Judgement:
     )
     if judged.verdict is Verdict.FAIL and is_cache(facts):
         return failed(f"{judged.seen}; {NO_QUEUE}", LEAVE_CACHE)
-    if judged.verdict is not Verdict.FAIL or isinstance(facts.config, NotVisible):
+    if judged.verdict is not Verdict.FAIL:
         return judged
     return failed(judged.seen, stop_evictions(spec, facts))
 
@@ -134,6 +134,10 @@ def _room(_spec: Spec, facts: ServerFacts) -> Judgement:
         f"limit {human_bytes(limit)} ({limited_by}): {share:.0f} %"
     )
     if share <= LARGEST_SHARE:
+        # INFO has the machine's memory, which proves too little room but never enough.
+        known(
+            facts.machine, f"compare {human_bytes(peak)} with the limit of the server's container"
+        )
         return passed(seen)
     wanted = limit * specs.MAXMEMORY_PERCENT // 100
     do = limit_memory(facts, wanted)

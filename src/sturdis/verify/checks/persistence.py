@@ -26,6 +26,7 @@ from sturdis.verify.checks.settings import (
     change,
     expect,
     has_our_file,
+    hidden_settings,
     setting,
 )
 
@@ -49,7 +50,7 @@ def _appendonly(_spec: Spec, facts: ServerFacts) -> Judgement:
     if isinstance(facts.config, Mapping) and facts.config.get("save") == "":
         nothing = "and no snapshots are taken: any restart loses everything"
         return failed(f"{judged.seen}, {nothing}", judged.do)
-    if isinstance(facts.config, NotVisible):
+    if hidden_settings(facts):
         replicas = number(facts, "connected_slaves")
         if replicas:
             seen = f"{judged.seen}; {replicas} replicas have the data as well"
@@ -75,10 +76,18 @@ def _only_snapshots(facts: ServerFacts) -> Judgement:
 def _appendfsync(spec: Spec, facts: ServerFacts) -> Judgement:
     wanted = spec.persistence.fsync
     strong_enough = FSYNC_STRENGTH[FSYNC_STRENGTH.index(wanted) :]
-    return expect(facts, "appendfsync", wanted, accept=lambda value: value in strong_enough)
+    if hidden_settings(facts):
+        require_append_only(facts)
+    judged = expect(facts, "appendfsync", wanted, accept=lambda value: value in strong_enough)
+    if judged.verdict is Verdict.PASS and setting(facts, "appendonly") != "yes":
+        return not_applicable("the append-only file is off", "persistence.appendonly comes first")
+    return judged
 
 
 def _snapshots(_spec: Spec, facts: ServerFacts) -> Judgement:
+    if (reason := hidden_settings(facts)) and not has_our_file(facts):
+        look = facts.commands.redis("info", "persistence")
+        return not_applicable(f"snapshots are up to who manages the server; {reason}", look)
     rules = setting(facts, "save")
     if not rules:
         return passed("no save rules")
@@ -92,6 +101,7 @@ def _snapshots(_spec: Spec, facts: ServerFacts) -> Judgement:
 
 
 def _write(_spec: Spec, facts: ServerFacts) -> Judgement:
+    require_append_only(facts)
     status = info(facts, "aof_last_write_status")
     if status == "ok":
         return passed("aof_last_write_status ok")
@@ -107,6 +117,7 @@ def _write(_spec: Spec, facts: ServerFacts) -> Judgement:
 def _rewrite(_spec: Spec, facts: ServerFacts) -> Judgement:
     status = info(facts, "aof_last_bgrewrite_status")
     if status == "ok":
+        require_append_only(facts)
         return passed("aof_last_bgrewrite_status ok")
     return failed(
         f"aof_last_bgrewrite_status {status}: the file grows until one succeeds",
@@ -120,11 +131,11 @@ def _fsync(_spec: Spec, facts: ServerFacts) -> Judgement:
     if not delayed:
         return passed("aof_delayed_fsync 0")
     watch = facts.commands.redis("config", "set", "latency-monitor-threshold", "100")
+    watch += f", then {facts.commands.redis('latency', 'latest')}; "
     return warned(
         f"aof_delayed_fsync {delayed} since the server started: each time an fsync took 2 s or "
         "longer, and a kill or power cut could have lost the longest fsync plus 1 s of writes",
-        f"{watch}, then {facts.commands.redis('latency', 'latest')}; move the data to a faster "
-        "disk",
+        f"{'' if hidden_settings(facts) else watch}move the data to a faster disk",
     )
 
 
@@ -155,7 +166,7 @@ def _restart(_spec: Spec, facts: ServerFacts) -> Judgement:
         again = facts.commands.sturdis("verify", "--restart")
         return unknown(seen.reason, f"fix that first, then {again}")
     if isinstance(seen, Refused):
-        return failed(seen.reason, facts.commands.redis("info", "server", "persistence"))
+        return failed(seen.reason, facts.commands.redis("info"))
     if seen.read != seen.written:
         lost = f"{seen.marker}: wrote {seen.written!r}, read {seen.read!r} after the restart"
         return failed(lost, facts.commands.redis("info", "persistence"))

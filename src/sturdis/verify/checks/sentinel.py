@@ -41,13 +41,16 @@ def _ask(facts: ServerFacts, words: str) -> str:
 
 def _master(_spec: Spec, facts: ServerFacts) -> Judgement:
     found = _known(facts)
-    named = {view.master for view in found.sentinels if not view.trouble}
+    named = {view.master for view in found.sentinels if view.master}
     if not named:
-        return unknown("no sentinel answers", _ask(facts, "master"))
+        return unknown("no sentinel names a master", _ask(facts, "master"))
     if len(named) == 1:
-        return passed(f"{found.master_name} is {named.pop()}")
+        seen = f"{found.master_name} is {named.pop()}"
+        if silent := [view.address for view in found.sentinels if not view.master]:
+            return unknown(f"{seen}; no answer from {', '.join(silent)}", _ask(facts, "master"))
+        return passed(seen)
     seen = "; ".join(
-        f"{view.address} names {view.master}" for view in found.sentinels if not view.trouble
+        f"{view.address} names {view.master}" for view in found.sentinels if view.master
     )
     do = f"{_ask(facts, 'master')}    again in 10 s: after a failover they agree within seconds"
     return failed(seen, do)
@@ -75,6 +78,8 @@ def _quorum(_spec: Spec, facts: ServerFacts) -> Judgement:
 
 def _replicas(_spec: Spec, facts: ServerFacts) -> Judgement:
     found = _known(facts)
+    if not any(view.master for view in found.sentinels):
+        return unknown("no sentinel names a master", _ask(facts, "replicas"))
     troubled = [f"{view.address}: {view.trouble}" for view in found.replicas if view.trouble]
     able = len(found.replicas) - len(troubled)
     seen = "; ".join([f"{able} of {len(found.replicas)} replicas can", *troubled])

@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 from msgspec import Struct
 
-from sturdis import replies, servers
+from sturdis import replies
 from sturdis.commands import shell_command
 from sturdis.facts import Machine, Neighbour, NotVisible, ServerFacts, Unseen
 from sturdis.units import human_bytes
@@ -19,11 +19,25 @@ from sturdis.verify.checks.check import (
     unknown,
 )
 
-IN_INFO = {"maxmemory": "maxmemory", "maxmemory-policy": "maxmemory_policy"}
+IN_INFO = {
+    "maxclients": "maxclients",
+    "maxmemory": "maxmemory",
+    "maxmemory-policy": "maxmemory_policy",
+}
 """Settings that INFO reports too, by their names there."""
+
+UNIVERSAL = ("appendfsync", "appendonly", "maxmemory", "maxmemory-policy", "save")
+"""Settings of every Redis and Valkey: a server that does not show one of them hides it."""
 
 SWITCHED = {"0": "no", "1": "yes"}
 """The values of appendonly by those of `aof_enabled` in INFO."""
+
+WHERE_MANAGED = (
+    "where the server is managed: its provider's console or parameter group, or its redis.conf"
+)
+
+SETS_SEVERAL = 7
+"""The first major release whose CONFIG SET takes several settings."""
 
 FULL_PERCENT = 80
 """Share of a new maxmemory that may be in use already: above it, `memory.used` warns."""
@@ -48,27 +62,33 @@ CHARTS: Mapping[str, Chart] = {
 """By the path of the configuration file; docs/checks.md#settings-that-last."""
 
 
+def hidden_settings(facts: ServerFacts) -> str:
+    """Return how the server hides settings, as managed ones do; empty: it does not."""
+    if isinstance(facts.config, NotVisible):
+        return facts.config.reason
+    if isinstance(facts.config, Unseen) or is_dragonfly(facts):
+        return ""
+    missing = [name for name in UNIVERSAL if name not in facts.config]
+    return "CONFIG GET shows only some settings" if missing else ""
+
+
 def setting(facts: ServerFacts, name: str) -> str:
-    """Return the value of one setting, from INFO if CONFIG GET is refused.
+    """Return the value of one setting, from INFO if CONFIG GET does not show it.
 
     Raises:
         UndecidedError: It cannot be seen, or the server has no such setting.
     """
+    if isinstance(facts.config, Mapping) and name in facts.config:
+        return facts.config[name]
+    if (value := _from_info(facts, name)) is not None:
+        return value
+    if reason := hidden_settings(facts):
+        raise UndecidedError(unknown(f"{name}: {reason}", f"look up {name} {WHERE_MANAGED}"))
     do = facts.commands.redis("config", "get", name)
     if isinstance(facts.config, Unseen):
         raise UndecidedError(unknown(f"{name}: {facts.config.reason}", do))
-    if isinstance(facts.config, NotVisible):
-        value = _from_info(facts, name)
-        if value is None:
-            raise UndecidedError(not_applicable(f"{name}: {facts.config.reason}", do))
-        return value
-    if name in facts.config:
-        return facts.config[name]
-    value = _from_info(facts, name) if is_dragonfly(facts) else None
-    if value is None:
-        lacks = not_applicable if is_dragonfly(facts) else unknown
-        raise UndecidedError(lacks(f"{name}: this server has no such setting", do))
-    return value
+    lacks = not_applicable if is_dragonfly(facts) else unknown
+    raise UndecidedError(lacks(f"{name}: this server has no such setting", do))
 
 
 def _from_info(facts: ServerFacts, name: str) -> str | None:
@@ -94,12 +114,12 @@ def expect(
 
 def change(facts: ServerFacts, values: Mapping[str, str]) -> str:
     """Return how to change settings to these values, now and for the time after a restart."""
-    if isinstance(facts.config, NotVisible):
+    if hidden_settings(facts):
         return _change_elsewhere(values)
     if is_dragonfly(facts):
         return _change_flags(facts, values)
     if facts.slots is not None:
-        return f"{_change_here(facts, values)}\nthen the same on every other node of the cluster"
+        return f"{_change_here(facts, values)}\nthen the same on its replicas"
     return _change_here(facts, values)
 
 
@@ -145,7 +165,7 @@ def _set(facts: ServerFacts, values: Mapping[str, str]) -> str:
     redis = facts.commands.redis
     info = {} if isinstance(facts.info, Unseen) else facts.info
     major = info.get("redis_version", "").partition(".")[0]
-    if major.isdecimal() and int(major) >= servers.OLDEST[0]:
+    if major.isdecimal() and int(major) >= SETS_SEVERAL:
         return redis("config", "set", *(word for pair in values.items() for word in pair))
     return " && ".join(redis("config", "set", name, value) for name, value in values.items())
 
@@ -162,10 +182,7 @@ def _change_elsewhere(values: Mapping[str, str]) -> str:
             "not just add `appendonly yes` to the redis.conf of a server of your own: it would "
             "start empty. Allow CONFIG there first"
         )
-    return (
-        f"set {_lines(values)} where the server is managed: its provider's console or parameter "
-        "group, or its redis.conf"
-    )
+    return f"set {_lines(values)} {WHERE_MANAGED}"
 
 
 def _lines(values: Mapping[str, str], before: str = "") -> str:
@@ -250,7 +267,10 @@ def is_on_since_start(facts: ServerFacts) -> bool:
     changes = facts.changes
     if not is_file_complete(facts):
         return False
-    never_rewritten = info.get("aof_rewrites") == "0"
+    if "aof_rewrites" in info:
+        never_rewritten = info["aof_rewrites"] == "0"
+    else:  # before Redis 7.0
+        never_rewritten = info.get("aof_last_rewrite_time_sec") == "-1"
     return has_our_file(facts) or (changes.counted and (never_rewritten or not changes.made))
 
 

@@ -6,7 +6,15 @@ from sturdis.report import Severity
 from sturdis.slots import SLOTS
 from sturdis.spec import Spec
 from sturdis.units import joined, listed
-from sturdis.verify.checks.check import Check, Judgement, failed, known, passed, warned
+from sturdis.verify.checks.check import (
+    Check,
+    Judgement,
+    failed,
+    known,
+    passed,
+    require_all_queues,
+    warned,
+)
 
 SHOWN = 5
 """Nodes and queues that a message names; further ones are counted."""
@@ -23,10 +31,7 @@ def _served(_spec: Spec, facts: ServerFacts) -> Judgement:
             "writes then",
             f"{nodes}    shows which masters are down: start them again, on their own data",
         )
-    others = [f"redis://{node.address}" for node in found.masters if not node.is_here]
     seen = f"{len(found.masters)} masters serve all slots"
-    if others:
-        seen += f"; this looked at one: verify {listed(others, SHOWN)} too"
     if not found.alone:
         return passed(seen)
     alone = listed([node.address for node in found.alone], SHOWN)
@@ -37,10 +42,25 @@ def _served(_spec: Spec, facts: ServerFacts) -> Judgement:
     )
 
 
+def _reached(_spec: Spec, facts: ServerFacts) -> Judgement:
+    if facts.slots is None:
+        return passed("the server is not part of a cluster")
+    nodes = facts.commands.redis("cluster", "nodes")
+    masters = known(facts.slots, nodes).masters
+    if not facts.unreached:
+        return passed(f"{len(masters)} masters answer")
+    return failed(
+        joined((f"{name}: {why}" for name, why in facts.unreached.items()), SHOWN),
+        f"{nodes}    lists the addresses that clients are sent to: start the masters that are "
+        "down, or run this where the application runs",
+    )
+
+
 def _names(_spec: Spec, facts: ServerFacts) -> Judgement:
     queues = known(facts.queues, facts.commands.redis("acl", "whoami"))
     without = [queue.queue for queue in queues if not slots.tag_of(queue.queue.base)]
     if not without:
+        require_all_queues(facts)
         return passed(f"{len(queues)} queues have a hash tag" if queues else "no queues found")
     first = without[0]
     return failed(
@@ -60,6 +80,14 @@ SLOT_CHECKS = (
         problem="the cluster is incomplete, or would be without one of its nodes",
         fail=Severity.CRITICAL,
         warn=Severity.MINOR,
+    ),
+    Check(
+        "slots.reached",
+        "every master answers at the address that it announces",
+        "Clients are sent to that address for its queues, and nothing there could be checked.",
+        _reached,
+        problem="a part of the cluster cannot be reached from here",
+        fail=Severity.CRITICAL,
     ),
     Check(
         "slots.names",

@@ -1,0 +1,152 @@
+"""Applies `doctor` to every master of a Redis Cluster."""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from typing import TypeVar
+
+from msgspec import structs
+
+from sturdis.address import Address
+from sturdis.bullmq.coverage import Coverage
+from sturdis.doctor import observe_server
+from sturdis.doctor.diagnosis import Diagnoses, ranked
+from sturdis.doctor.facts import ServerActivity
+from sturdis.doctor.server import RunningServer
+from sturdis.errors import AccessError, DataError, TargetError
+from sturdis.facts import Unseen
+from sturdis.reach.reached import Reached
+from sturdis.verify.masters import (
+    OF_THE_CLUSTER,
+    commands_for,
+    node_name,
+    share_facts,
+    sum_coverage,
+)
+
+AT_ONCE = 16
+"""Masters that are sampled side by side, since each takes at least 2 s."""
+
+Result = TypeVar("Result")
+
+
+def observe(cluster: Reached, *, has_spec: bool) -> tuple[list[RunningServer], dict[str, str]]:
+    """Sample every master; return them, and why each other part of the cluster was not reached.
+
+    Raises:
+        TargetError: No master answers.
+        AccessError: None accepts the login.
+    """
+    from concurrent.futures import ThreadPoolExecutor
+
+    def sample(master: Address) -> RunningServer | AccessError | TargetError:
+        try:
+            return observe_server.observe(_as_node(cluster, master), has_spec=has_spec)
+        except (AccessError, TargetError) as error:
+            return error
+
+    masters = cluster.masters or (cluster.address,)
+    with ThreadPoolExecutor(AT_ONCE) as pool:
+        results = dict(zip(map(str, masters), pool.map(sample, masters), strict=True))
+    nodes = [one for one in results.values() if isinstance(one, RunningServer)]
+    failed = {at: one for at, one in results.items() if not isinstance(one, RunningServer)}
+    if not nodes:
+        raise next(iter(failed.values()))
+    unreached = {**cluster.unreached, **{at: error.why for at, error in failed.items()}}
+    facts = share_facts([node.server for node in nodes], unreached)
+    return [
+        structs.replace(node, server=shared, activity=_with_workers(node.activity, nodes))
+        for node, shared in zip(nodes, facts, strict=True)
+    ], unreached
+
+
+def _as_node(cluster: Reached, master: Address) -> Reached:
+    commands = commands_for(cluster.commands, master)
+    return replace(cluster, address=master, name=str(master), commands=commands)
+
+
+def _with_workers(
+    activity: ServerActivity | Unseen, nodes: Sequence[RunningServer]
+) -> ServerActivity | Unseen:
+    """Add the workers that only other nodes list: CLIENT SETNAME has no key, and goes to any."""
+    if isinstance(activity, Unseen):
+        return activity
+    if isinstance(activity.clients, Unseen) or isinstance(activity.queues, Unseen):
+        return activity
+    elsewhere = [
+        client
+        for samples in activity.queues
+        if not activity.named_for(samples.queue)
+        for node in nodes
+        if isinstance(node.activity, ServerActivity)
+        for client in node.activity.named_for(samples.queue)
+    ]
+    return structs.replace(activity, clients=(*activity.clients, *elsewhere))
+
+
+def merge(target: str, nodes: Sequence[Diagnoses], unreached: Mapping[str, str]) -> Diagnoses:
+    """Return the problems of a cluster; each names its master, unless it concerns all."""
+    named = [(node_name(node.target), node) for node in nodes]
+    shared = {one.id: one for node in nodes for one in node.found if one.id in OF_THE_CLUSTER}
+    own = [
+        structs.replace(one, node=name)
+        for name, node in named
+        for one in node.found
+        if one.id not in OF_THE_CLUSTER
+    ]
+    unseen = (
+        *(Unseen(f"{name}: {one.reason}") for name, node in named for one in node.unseen),
+        *(Unseen(f"{node_name(name)}: {why}") for name, why in unreached.items()),
+    )
+    return Diagnoses(
+        target,
+        ranked([*shared.values(), *own]),
+        unseen,
+        tuple(f"{name}: {note}" for name, node in named for note in node.notes),
+        coverage=sum_coverage(
+            {node.target: node.coverage or Coverage() for node in nodes}, unreached
+        ),
+    )
+
+
+def mend_each(
+    server: Reached, option: str, mend: Callable[[Reached], Result], *, named_too: bool = False
+) -> list[Result]:
+    """Call `mend` for every master of a Redis Cluster, or else for the server itself.
+
+    A master that fails does not keep the others from being mended.
+
+    Args:
+        server: The target.
+        option: The option of `doctor`, for messages.
+        mend: Mends one server.
+        named_too: Include the node that was named if it is a replica.
+
+    Raises:
+        TargetError: `target.cluster`, before any change: not every master can be reached.
+        SturdisError: The first error of `mend`, after all masters were tried.
+    """
+    if server.kind != "cluster":
+        return [mend(server)]
+    if server.unreached:
+        raise TargetError(
+            "target.cluster",
+            f"{option} cannot cover the Redis Cluster of {server.name}; nothing was changed",
+            why="; ".join(f"{name}: {why}" for name, why in server.unreached.items()),
+            do="start the missing masters, or run this where every address that "
+            f"{server.commands.redis('cluster', 'nodes')}    lists can be reached",
+        )
+    is_replica = server.slots is not None and not server.slots.own
+    nodes = (*server.masters, *([server.address] if named_too and is_replica else ()))
+    results: list[Result] = []
+    errors: list[DataError | TargetError] = []
+    for node in nodes:
+        try:
+            results.append(mend(_as_node(server, node)))
+        except (DataError, TargetError) as error:
+            errors.append(error)
+    if errors:
+        first = errors[0]
+        rest = "".join(f"; {error.what}" for error in errors[1:])
+        why = f"{first.why}{rest}; {len(results)} of {len(nodes)} nodes are done"
+        raise type(first)(first.code, first.what, why=why, do=first.do) from first
+    return results

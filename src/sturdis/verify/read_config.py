@@ -1,0 +1,32 @@
+"""Reads a server's settings, as far as CONFIG GET shows them."""
+
+from collections.abc import Mapping
+
+from sturdis.facts import NotVisible, Unseen
+from sturdis.redis.client import Link
+from sturdis.replies import ErrorReply, text
+from sturdis.verify.checks import server
+
+TEMPORARY = ("BUSY", "LOADING", "MASTERDOWN")
+"""Prefixes of errors that come from the server's state, not from a policy of its provider."""
+
+
+def read_config(connection: Link) -> Mapping[str, str] | NotVisible | Unseen:
+    """Return the settings that the checks need; not visible: the server shows none of them.
+
+    Each is requested separately: managed servers answer for some, and decline others with an error
+    or an empty reply.
+    """
+    names = server.settings_looked_at()
+    replies = connection.call_all([("CONFIG", "GET", name) for name in names])
+    errors = [reply.text for reply in replies if isinstance(reply, ErrorReply)]
+    if temporary := [error for error in errors if error.startswith(TEMPORARY)]:
+        return Unseen(f"CONFIG GET is refused: {temporary[0]}")
+    config = {
+        name: text(reply[1])
+        for name, reply in zip(names, replies, strict=True)
+        if isinstance(reply, tuple) and len(reply) > 1
+    }
+    if config:
+        return config
+    return NotVisible(f"CONFIG GET is refused: {errors[0]}" if errors else "CONFIG GET is empty")
