@@ -4,6 +4,7 @@ A test says `@pytest.mark.tier("node")`. Where the part is missing the test is s
 reason, and the closing summary repeats it; with STURDIS_REQUIRE_TIERS=1 it fails instead.
 """
 
+import importlib.util
 import os
 import shutil
 import socket
@@ -88,6 +89,11 @@ def _older_bullmq() -> str:
     if not (ROOT / "tests/bullmq/node_modules/bullmq").is_dir():
         return "the packages of tests/bullmq are not installed (cd tests/bullmq && npm ci)"
     return ""
+
+
+def _cel() -> str:
+    is_there = importlib.util.find_spec("cel_expr_python") is not None
+    return "" if is_there else "cel-expr-python has no wheel for this machine and Python"
 
 
 def _curl() -> str:
@@ -192,6 +198,7 @@ TIERS: dict[str, tuple[str, Callable[[], str]]] = {
     "promtool": ("Prometheus' promtool, for the alerts", _promtool),
     "node": ("Node with BullMQ and ioredis", _node),
     "older-bullmq": ("older releases of BullMQ and Bull", _older_bullmq),
+    "cel": ("CEL, for --where", _cel),
     "curl": ("curl, for the commands as documented", _curl),
     "zstd": ("zstd, which reads an archive by hand", _zstd),
     "openssl": ("openssl, for the commands as documented", _openssl),
@@ -220,6 +227,9 @@ TIERS: dict[str, tuple[str, Callable[[], str]]] = {
 REQUIRED = os.environ.get("STURDIS_REQUIRE_TIERS") == "1"
 """Whether a missing part fails the tests instead of leaving them out: CI's way."""
 
+OPTIONAL = os.environ.get("STURDIS_OPTIONAL_TIERS", "").split()
+"""Parts that may be missing even then."""
+
 LEFT_OUT = "left out"
 """The property of a test's report that names a missing part which kept it, or an example, back."""
 
@@ -239,7 +249,7 @@ def left_out(name: str, test: pytest.Item) -> str:
     """
     if reason := missing(name):
         test.user_properties.append((LEFT_OUT, name))
-        if REQUIRED:
+        if REQUIRED and name not in OPTIONAL:
             raise TierRequiredError(f"the tier {name} is required here: {reason}")
     else:
         test.user_properties.append((NEEDED, name))
