@@ -7,6 +7,7 @@ from typing import Literal, get_args
 
 from msgspec import Struct
 
+from sturdis import formats
 from sturdis.errors import DataError, ServerError
 
 HEAD_BYTES = 4096
@@ -175,6 +176,7 @@ class OfferOrigin(Enum):
 
     ASKED = "named with --server"
     RECORDED = "the one this data folder was last used with"
+    COMPATIBLE = "reads this data folder, whose own release is not installed"
     ON_PATH = "on PATH, a tested release"
     EMBEDDED = "embedded, because no tested server is on PATH"
     ADOPTED = "already running, left by an `up` that was killed"
@@ -195,6 +197,7 @@ class ServerRecord(Struct, frozen=True):
 
     server: Release
     embedded: bool
+    format: int = formats.FIRST
 
 
 def parse_version_line(text: str, path: str) -> Server | None:
@@ -238,6 +241,12 @@ def release_of(product: str, version: str) -> Release | None:
     if name is None or match is None:
         return None
     return Release(name, (int(match[1]), int(match[2]), int(match[3])))
+
+
+def parse_release(text: str) -> Release | None:
+    """Parse a release as it is printed, such as `redis 7.0.15`; None: it is something else."""
+    product, _space, version = text.partition(" ")
+    return release_of(product, version)
 
 
 def dotted(version: Version) -> str:

@@ -8,6 +8,7 @@ from sturdis.archive.layout import Chain, Place, SegmentObject
 from sturdis.errors import ArchiveError, UsageError
 from sturdis.restore import plan
 from sturdis.restore.plan import AtOffset, AtTime, BeforeFlush, Latest, UpTo
+from sturdis.servers import Server, parse_release
 
 
 def chain(name: str, begin: int, count: int, *without: int, snapshots: tuple[int, ...] = (1,)):
@@ -134,3 +135,31 @@ def test_a_merged_object_serves_all_moments_in_it():
     assert chosen((one,), AtTime(350)) == ("a", [1], False)
     assert chosen((one,), AtOffset(35)) == ("a", [1], False)
     assert chosen((one,), Latest()) == ("a", [1, 6], True)
+
+
+@pytest.mark.parametrize("text", ["1h30m", "90 min ago", "-1.5h", "1h 30m ago"])
+def test_an_age_is_counted_back_from_now(text):
+    assert plan.parse_moment(text, 10**7) == plan.AtTime(10**7 - 5_400_000)
+
+
+@pytest.mark.parametrize("text", ["14:02:11", "3 fortnights ago", "ago"])
+def test_what_is_neither_a_time_nor_an_age_is_refused(text):
+    with pytest.raises(UsageError, match="cannot read"):
+        plan.parse_moment(text, 10**7)
+
+
+@pytest.mark.parametrize(
+    ("archived", "target", "chosen"),
+    [
+        ("redis 7.0.15", None, "redis 7.0.15"),
+        ("redis 7.2.11", "redis 7.2.11", "redis 7.2.4"),
+        ("redis 6.2.6", "redis 7.0.15", "redis 7.0.15"),
+        ("redis 7.4.7", "redis 7.0.15", "redis 8.0.2"),
+        ("valkey 8.1.8", "redis 7.2.11", "valkey 9.1.2"),
+    ],
+)
+def test_the_scratch_server_knows_the_archive_and_suits_the_target(archived, target, chosen):
+    names = ("redis 8.0.2", "valkey 9.1.2", "redis 7.2.4", "redis 7.0.15")
+    able = [Server(one.product, one.version, "/server") for one in map(parse_release, names)]
+    found = plan.scratch_server(able, parse_release(archived), parse_release(target or ""))
+    assert str(found) == chosen

@@ -322,7 +322,7 @@ def test_a_restore_that_ends_half_way_leaves_nothing(store, tmp_path):
 
 
 @pytest.mark.tier("redis-server")
-def test_what_an_older_server_refuses_leaves_it_empty(store, tmp_path):
+def test_an_older_server_gets_the_keys_by_value(store, tmp_path):
     live = start_server(tmp_path / "live", *SETTINGS)
     with live as server, archiving(server, store) as archiver:
         archiver.next(Followed)
@@ -332,8 +332,8 @@ def test_what_an_older_server_refuses_leaves_it_empty(store, tmp_path):
     with start_server(tmp_path / "older", *SETTINGS, server=older) as server:
         target = f"redis://{LOOPBACK}:{server.port}"
         answer = sturdis("restore", str(store), "--into", target, "--yes", "--json")
-        assert refusal(answer) == "target.refused"
-        assert server.call("DBSIZE") == 0
+        assert answer.returncode == 0, answer.stderr
+        assert server.call("GET", "a") == b"1"
 
 
 @pytest.mark.tier("s3")

@@ -87,6 +87,7 @@ class Archiver:
         max_loss: Seconds that the archive may be behind; it is silent in time for the server to
             refuse writes. None: any.
         watch: Seconds between two looks whether the archive is whole.
+        find_server: Returns the server before each new connection, if it can change by a failover.
     """
 
     def __init__(
@@ -102,8 +103,10 @@ class Archiver:
         claimed: str = "",
         max_loss: float | None = None,
         watch: float = WATCH_SECONDS,
+        find_server: Callable[[], Address] | None = None,
     ) -> None:
         self.address = address
+        self._find_server = find_server
         self.store = store
         self.tell = tell
         self.most_behind = math.inf if max_loss is None else liveness.most_behind(max_loss)
@@ -143,6 +146,8 @@ class Archiver:
             while not stop.is_set():
                 following = _Following(self, position, uploads, merges, stop)
                 try:
+                    if self._find_server is not None and not is_first:
+                        self.address = self._find_server()
                     following.run()
                 except SturdisError as error:
                     if (is_first and not following.has_begun) or error.code in LASTING:

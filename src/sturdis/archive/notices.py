@@ -31,6 +31,14 @@ class Unguarded(Struct, frozen=True):
     store: str
 
 
+class RestoreLimited(Struct, frozen=True):
+    """A restore of this archive needs more than this machine has, or is not exact."""
+
+    what: str
+    why: str
+    do: str
+
+
 class Followed(Struct, frozen=True):
     """The server is followed; all that it writes from now on gets into the archive."""
 
@@ -120,6 +128,7 @@ class RestoreFailed(Struct, frozen=True):
 
 Notice = (
     Unguarded
+    | RestoreLimited
     | SnapshotBegun
     | Followed
     | Interrupted

@@ -55,7 +55,7 @@ class Primary(AbstractContextManager["Primary"]):
         self._stop = stop
         self._address = address
         self._link = Link(address)
-        info = client.info(self._link, "server", "keyspace", "replication")
+        info = client.info(self._link)  # Redis 6.2 takes one section at most
         self.info = info if isinstance(info, dict) else {}
         self._socket = self._link.detach()
         self._left = b""

@@ -10,7 +10,7 @@ import msgspec
 import zstandard
 from msgspec import UNSET
 
-from sturdis import units
+from sturdis import formats, units
 from sturdis.archive import layout
 from sturdis.archive import store as stores
 from sturdis.archive.layout import (
@@ -244,6 +244,13 @@ def require_readable(store: Store, owner: str = "") -> None:
         ArchiveError: `archive.foreign`, `archive.not_ours`, `archive.damaged`; `archive.store`.
     """
     content = b"".join(store.read(layout.MARKER))
+    if (version := formats.version_of(content)) > layout.VERSION:
+        raise ArchiveError(
+            "archive.foreign",
+            f"the archive at {store} was written by a newer Sturdis",
+            why=f"it has format {version}, and this release reads format {layout.VERSION}",
+            do="upgrade Sturdis, and run the command again",
+        )
     try:
         marker = msgspec.json.decode(content, type=Marker)
     except msgspec.MsgspecError as error:

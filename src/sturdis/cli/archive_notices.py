@@ -13,6 +13,7 @@ from sturdis.cli.output import Output, labelled, paint
 
 EVENTS: Mapping[type[Notice], str] = {
     notices.Unguarded: "archive-unguarded",
+    notices.RestoreLimited: "archive-restore-limited",
     notices.SnapshotBegun: "archive-snapshot",
     notices.Followed: "archive-following",
     notices.Interrupted: "archive-interrupted",
@@ -72,15 +73,21 @@ def _sentence(notice: Notice) -> str:  # noqa: PLR0911  one for each notice
         case notices.Recovered(seconds=seconds):
             again = paint("up to date", "green", sys.stderr)
             return f"{again} again, after {units.lasting(seconds)}"
-        case notices.Failed(what=what, why=why, do=do):
-            lines = (labelled("why:", why, " " * 9), labelled("do:", do, " " * 9))
-            return "\n".join((f"{paint('ended', 'red', sys.stderr)}: {what}", *lines))
+        case notices.Failed() | notices.RestoreLimited():
+            return _with_advice(notice)
         case notices.ServerRestored() | notices.Proven() | notices.RestoreFailed():
             return _of_restore(notice)
         case notices.Renewed() | notices.Removed() | notices.NotRenewed():
             return _of_renewal(notice)
         case _:
             raise TypeError(f"no sentence for {notice}")
+
+
+def _with_advice(notice: notices.Failed | notices.RestoreLimited) -> str:
+    has_ended = isinstance(notice, notices.Failed)
+    label = paint("ended", "red", sys.stderr) if has_ended else "warning"
+    lines = (labelled("why:", notice.why, " " * 9), labelled("do:", notice.do, " " * 9))
+    return "\n".join((f"{label}: {notice.what}", *lines))
 
 
 def _of_renewal(notice: notices.Renewed | notices.Removed | notices.NotRenewed) -> str:

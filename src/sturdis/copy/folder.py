@@ -19,7 +19,6 @@ from sturdis.errors import DataError, ServerError
 from sturdis.local import binaries, data_folder, programs, rights, signals
 from sturdis.local import files as local_files
 from sturdis.local.aof_guard import CHUNK, chunks, ends, verify_rdb
-from sturdis.servers import ServerRecord
 
 UNFINISHED = ".copying"
 """Where in the new folder a copy is written; `up` refuses a folder that has it."""
@@ -46,7 +45,9 @@ class CopyFolder:
 
         Raises:
             DataError: `data.not_empty`, `data.locked` or `data.not_writable`.
+            FormatError: `format.newer`, for what the state folder has on an earlier folder here.
         """
+        programs.recall(self._path)
         with self.writing():
             is_new = not os.path.lexists(self._path)
             if not is_new:
@@ -120,6 +121,7 @@ class CopyFolder:
             DataError: `data.not_writable`.
         """
         record = binaries.record(origin.server)
+        program = programs.recall(Path(origin.folder).parent)
         with self.writing():
             local_files.write_durably(
                 self.parts / guard.MANIFEST, Manifest(manifest.loaded).write()
@@ -136,16 +138,10 @@ class CopyFolder:
             names = sorted(path.name for path in (self._path / data_folder.AOF_FOLDER).iterdir())
             files = [self._path / data_folder.AOF_FOLDER / name for name in names]
         size = sum(path.stat().st_size for path in files)
-        if program := programs.recall(Path(origin.folder).parent):
+        if program:
             programs.remember(self._path, program)
-        server = self._server(record)
+        server = str(record.server)
         return Copied(origin.address, str(self._path), tuple(names), size, left_out, server)
-
-    def _server(self, record: ServerRecord) -> str | None:
-        """Return what `up` will run on the copy: never the program that the server names itself."""
-        with contextlib.suppress(ServerError):
-            return str(next(binaries.offers(None, record, self._path)).server)
-        return None
 
     def _check(self, entry: ManifestEntry, *, last: bool) -> int:
         path = self.parts / os.fsdecode(entry.name)
@@ -204,6 +200,17 @@ class CopyFolder:
             what="the copy {} cannot be made",
             do=f"make room, or name another folder: {self._again}",
         )
+
+
+def installed_server(folder: Path) -> str | None:
+    """Return the installed server of the release that wrote a copy; None: there is none.
+
+    It is never the program that the copied server names itself.
+    """
+    record = data_folder.read_record(folder)
+    with contextlib.suppress(ServerError):
+        return None if record is None else str(next(binaries.offers(None, record, folder)).server)
+    return None
 
 
 def _copied(source: Path, to: Path) -> Iterator[int]:

@@ -8,17 +8,19 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from sturdis import replies, servers
+import msgspec
+
+from sturdis import formats, replies, servers
 from sturdis.address import Address
 from sturdis.aof.copying import AofLocation, CopyProgress
 from sturdis.commands import PLAIN, Commands
-from sturdis.errors import DataError, TargetError
-from sturdis.local import running, signals
+from sturdis.errors import DataError, ServerError, TargetError
+from sturdis.local import files, running, signals
 from sturdis.redis import client
 from sturdis.redis import rewrite as redis_rewrite
 from sturdis.redis.client import LINK_SECONDS, Link, not_heard
 from sturdis.replies import ErrorReply, Reply
-from sturdis.servers import Server
+from sturdis.servers import Release, Server
 
 
 @dataclass(frozen=True)
@@ -34,6 +36,11 @@ class CopyNote:
         self.path.unlink(missing_ok=True)
 
 
+class _StoredNote(msgspec.Struct, frozen=True):
+    before: str
+    format: int = formats.FIRST
+
+
 @contextlib.contextmanager
 def hold_note(run_id: str, setting: str, *, name: str) -> Iterator[CopyNote]:
     """Hold the note of the server that runs as `run_id` while the block lasts.
@@ -47,6 +54,7 @@ def hold_note(run_id: str, setting: str, *, name: str) -> Iterator[CopyNote]:
 
     Raises:
         DataError: `data.locked` or `data.not_writable`.
+        FormatError: `format.newer`.
     """
     try:
         path = running.state_folder() / "copying" / run_id
@@ -89,10 +97,15 @@ def _opened(path: Path) -> int:
 
 
 def _read_or_written(opened: int, path: Path, setting: str) -> str:
-    if left := os.pread(opened, 16, 0).decode():
-        return left
+    left = os.pread(opened, files.LONGEST_SMALL, 0)
+    if left in (b"yes", b"no"):  # earlier releases stored the bare setting
+        return left.decode()
+    formats.require_readable(str(path), left)
+    with contextlib.suppress(msgspec.DecodeError):
+        return msgspec.json.decode(left, type=_StoredNote).before
     try:
-        os.pwrite(opened, setting.encode(), 0)
+        os.ftruncate(opened, 0)
+        os.pwrite(opened, msgspec.json.encode(_StoredNote(setting)), 0)
     except OSError as error:
         path.unlink()
         raise _not_writable(path, error) from error
@@ -130,10 +143,12 @@ class CopySource:
         Raises:
             TargetError: `target.no_aof`, `target.not_allowed`; it cannot be reached.
             AccessError: It does not let us in.
+            ServerError: `server.too_old`.
         """
         with Link(self._address, life_seconds=LINK_SECONDS) as link:
             config = {name: self._setting(link, name) for name in SETTINGS}
             info = self._info(link, "server")
+        release = self._release(info)
         if config["appendonly"] != "yes":
             raise TargetError(
                 "target.no_aof",
@@ -141,16 +156,11 @@ class CopySource:
                 why=f"its setting appendonly is {config['appendonly'] or 'not known to it'}",
                 do=f"{self._commands.sturdis('verify')}    says how to turn it on; then copy again",
             )
-        product, release = servers.told(info)
-        parts = release.split(".")[:3]
-        if len(parts) != len(servers.OLDEST) or not all(part.isdecimal() for part in parts):
-            raise not_heard(self._address, f"INFO gives {release!r} as its release")
-        major, minor, patch = map(int, parts)
         return AofLocation(
             str(self._address),
             str(Path(config["dir"]) / config["appenddirname"]),
             f"{config['appendfilename']}.manifest",
-            Server(product, (major, minor, patch), info.get("executable", "")),
+            Server(release.product, release.version, info.get("executable", "")),
         )
 
     @contextlib.contextmanager
@@ -196,6 +206,21 @@ class CopySource:
             status = self._info(link, "persistence").get("aof_last_bgrewrite_status")
             if status != "ok":
                 raise self._rewrite_failed(f"aof_last_bgrewrite_status is {status}; see its log")
+
+    def _release(self, info: dict[str, str]) -> Release:
+        product, version = servers.told(info)
+        release = servers.release_of(product, ".".join(version.split(".")[:3]))
+        if release is None:
+            raise not_heard(self._address, f"INFO gives {version!r} as its release")
+        if release.too_old:
+            archive = PLAIN.sturdis("archive", "run", str(self._address), "file:///FOLDER")
+            raise ServerError(
+                "server.too_old",
+                f"{release} at {self._address} is too old to be copied",
+                why="before Redis 7.0 a rewrite replaces the append-only file while it is read",
+                do=f"{archive}    backs it up by replication",
+            )
+        return release
 
     def _put_back(self, note: CopyNote) -> None:
         try:

@@ -12,6 +12,7 @@ from urllib.parse import quote
 import msgspec
 from msgspec import Struct
 
+from sturdis import formats
 from sturdis.errors import ArchiveError
 from sturdis.local import running
 
@@ -25,10 +26,16 @@ class KnownArchive(Struct, frozen=True):
     """Where the last server on the folder wrote; a later one is of another server."""
     is_source: bool = False
     """Whether the folder only got its data from there, and no server on it wrote there yet."""
+    format: int = formats.FIRST
 
 
 def remember(folder: Path, known: KnownArchive) -> None:
-    """Remember where the server on `folder` is archived; a failure is ignored."""
+    """Remember where the server on `folder` is archived; a failure to write is ignored.
+
+    Raises:
+        FormatError: `format.newer`: a newer record is not overwritten.
+    """
+    recall(folder)
     with contextlib.suppress(OSError):
         path = _path(folder)
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -36,9 +43,16 @@ def remember(folder: Path, known: KnownArchive) -> None:
 
 
 def recall(folder: Path) -> KnownArchive | None:
-    """Return the archive of a folder; None: it is not known to have one."""
+    """Return the archive of a folder; None: it is not known to have one.
+
+    Raises:
+        FormatError: `format.newer`.
+    """
     with contextlib.suppress(OSError, msgspec.MsgspecError):
-        return msgspec.json.decode(_path(folder).read_bytes(), type=KnownArchive)
+        path = _path(folder)
+        content = path.read_bytes()
+        formats.require_readable(str(path), content)
+        return msgspec.json.decode(content, type=KnownArchive)
     return None
 
 

@@ -25,7 +25,11 @@ VERSION_SECONDS = 30.0
 
 
 def offers(
-    asked: str | None, record: ServerRecord | None, folder: Path | None = None
+    asked: str | None,
+    record: ServerRecord | None,
+    folder: Path | None = None,
+    *,
+    or_compatible: bool = False,
 ) -> Iterator[Offer]:
     """Yield the available servers in order of preference, inspecting each only when asked for.
 
@@ -33,6 +37,8 @@ def offers(
         asked: A path, a name on PATH, or `embedded`.
         record: The server that used the data folder last.
         folder: The data folder.
+        or_compatible: Whether any installed server that reads the data may stand in for the
+            recorded release, if no program is remembered for the folder.
 
     Raises:
         ServerError: The server asked for, or the one recorded, is missing or no server at all.
@@ -41,9 +47,14 @@ def offers(
         yield Offer(OfferOrigin.ASKED, _asked(asked))
         return
     if record is not None:
-        yield Offer(OfferOrigin.RECORDED, _recorded(record, folder))
+        yield _recorded(record, folder, or_compatible=or_compatible)
         return
     yield from _at_hand()
+
+
+def installed() -> list[Server]:
+    """Return the servers on PATH and the embedded one, without those that are too old to run."""
+    return [offer.server for offer in _at_hand() if not offer.server.too_old]
 
 
 def _at_hand() -> Iterator[Offer]:
@@ -126,21 +137,23 @@ def _asked(asked: str) -> Server:
     return inspect(str(Path(path).absolute()))
 
 
-def _recorded(record: ServerRecord, folder: Path | None) -> Server:
+def _recorded(record: ServerRecord, folder: Path | None, *, or_compatible: bool) -> Offer:
     """Return the program that this user ran on the folder, else one of the recorded release."""
     program = find_embedded() if record.embedded else folder and programs.recall(folder)
     if program and shutil.which(program):
-        return inspect(program)
-    if not program:
-        release = record.server.product, record.server.version[:2]
-        for offer in _at_hand():
-            if (offer.server.product, offer.server.version[:2]) == release:
-                return offer.server
+        return Offer(OfferOrigin.RECORDED, inspect(program))
+    wrote = record.server
+    readers = [] if program else [one for one in installed() if servers.can_read(one, wrote)]
+    for server in readers:
+        if (server.product, server.version[:2]) == (wrote.product, wrote.version[:2]):
+            return Offer(OfferOrigin.RECORDED, server)
+    if readers and or_compatible:
+        # The same product first: after a change of product there is no way back.
+        nearest = min(readers, key=lambda server: (server.product != wrote.product, server.version))
+        return Offer(OfferOrigin.COMPATIBLE, nearest)
     raise ServerError(
         "server.missing",
-        f"{record.server}, last used with this data folder, is gone",
-        why=f"there is no program at {program} any more"
-        if program
-        else f"no {record.server.product} {servers.dotted(record.server.version)} is on PATH",
+        f"{wrote}, last used with this data folder, is gone",
+        why=f"there is no program at {program} any more" if program else f"no {wrote} is on PATH",
         do="sturdis up --server PATH, with that release or a newer one of the same product",
     )

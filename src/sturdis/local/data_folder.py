@@ -20,6 +20,7 @@ from typing import BinaryIO
 
 import msgspec
 
+from sturdis import formats
 from sturdis.aof import forms, guard
 from sturdis.commands import PLAIN, shell_command
 from sturdis.errors import DataError
@@ -61,6 +62,7 @@ class Holder:
     address: str = ""
     socket: str = ""
     """Where it answers to this user alone; empty: nowhere else."""
+    format: int = formats.FIRST
 
 
 @dataclass(frozen=True)
@@ -144,7 +146,7 @@ class DataFolder:
 
     def record(self) -> ServerRecord | None:
         """Read which server used the folder last; None: not known."""
-        return files.read_value(self.path / RECORD, ServerRecord)
+        return read_record(self.path)
 
     def remember(self, record: ServerRecord) -> None:
         """Write which server uses the folder; a reader sees the old record or the new one."""
@@ -178,6 +180,7 @@ def open_folder(path: Path, *, ephemeral: bool = False, adopt: bool = False) -> 
     Raises:
         DataError: `data.not_writable`: also a folder of another user; `data.foreign`,
             `data.rdb_only`, `data.single_file` or `data.locked`.
+        FormatError: `format.newer`.
     """
     if {"\n", "\r"} & set(str(path)):
         raise _no_name(path)
@@ -186,6 +189,7 @@ def open_folder(path: Path, *, ephemeral: bool = False, adopt: bool = False) -> 
             path.mkdir(mode=0o700, parents=True)
         if rights.is_exposed(path):
             raise _of_another(path, path.stat().st_uid)
+        refuse_newer(path / RECORD, path / LOCK)
         if not (path / RECORD).exists():
             _require_nothing_else(path)
     folder = DataFolder(path, _take_lock(path, UP_LOCK), ephemeral)
@@ -205,6 +209,27 @@ def open_folder(path: Path, *, ephemeral: bool = False, adopt: bool = False) -> 
         raise
     folder.hold(Holder(os.getpid()))
     return folder
+
+
+def read_record(path: Path) -> ServerRecord | None:
+    """Read which server used the data folder `path` last; None: not known.
+
+    Raises:
+        FormatError: `format.newer`.
+    """
+    refuse_newer(path / RECORD)
+    return files.read_value(path / RECORD, ServerRecord)
+
+
+def refuse_newer(*records: Path) -> None:
+    """Refuse JSON files of a newer format; missing or unreadable ones are left to their readers.
+
+    Raises:
+        FormatError: `format.newer`.
+    """
+    for record in records:
+        with contextlib.suppress(OSError):
+            formats.require_readable(str(record), files.read_small(record, follow=False))
 
 
 def _again(path: Path) -> str:

@@ -2,17 +2,22 @@
 
 from collections.abc import Callable, Iterator, Sequence
 
-from sturdis import replies
+from sturdis import replies, servers
 from sturdis.address import Address
 from sturdis.aof.copying import CopyProgress
 from sturdis.commands import PLAIN
 from sturdis.errors import TargetError
 from sturdis.facts import Unseen
 from sturdis.local import signals
-from sturdis.redis import client
-from sturdis.redis.client import Link, steps
+from sturdis.migrate import copying, functions
+from sturdis.migrate.copying import Dialect
+from sturdis.migrate.observed import FIELDS_EXPIRE
+from sturdis.redis import client, queues
+from sturdis.redis.client import Link, RefusedError, ask, steps
 from sturdis.redis.foreign import ForeignChanges
 from sturdis.replies import Command, ErrorReply, Reply, text
+from sturdis.servers import Release
+from sturdis.units import printable
 
 AT_ONCE = 200
 """Keys that are on their way together: a large job has a megabyte."""
@@ -61,6 +66,49 @@ def count_libraries(link: Link) -> int:
     return len(found) if isinstance(found, tuple) else 0
 
 
+def release_at(link: Link) -> Release | None:
+    """Return the release of a server; None: it does not say, or only calls itself Redis."""
+    fields = client.info(link, "server")
+    if isinstance(fields, Unseen) or servers.other_product(fields):
+        return None
+    return servers.release_of(*servers.told(fields))
+
+
+def dialect_for(source: Link, target: Release | None, address: Address) -> Dialect | None:
+    """Return how keys are copied by value; None: the target accepts the source's DUMP.
+
+    Raises:
+        TargetError: `target.refused`: the target cannot hold something that the source has.
+    """
+    release = release_at(source)
+    if target is None or release is None or servers.accepts_dump(target, release):
+        return None
+    keyspace = client.info(source, "keyspace")
+    fields_expire = not isinstance(keyspace, Unseen) and replies.fields_expire(keyspace)
+    if fields_expire and target.version[:2] < FIELDS_EXPIRE[target.product]:
+        raise _cannot_hold(address, f"hash fields have an expiry, which {target} does not know")
+    if target.too_old and count_libraries(source):
+        raise _cannot_hold(address, f"there are functions, which {target} does not know")
+    for db in queues.databases(source):
+        with queues.selected(source, db):
+            for keys in steps(source):
+                kinds = map(text, ask(source, (("TYPE", key) for key in keys)))
+                for key, kind in zip(keys, kinds, strict=True):
+                    if kind not in copying.FIRST and kind != "none":
+                        what = f"{printable(text(key))} has the type {kind}"
+                        raise _cannot_hold(address, f"{what}, which only DUMP can copy")
+    return Dialect(fields_expire, before_7=target.too_old)
+
+
+def _cannot_hold(address: Address, why: str) -> TargetError:
+    return TargetError(
+        "target.refused",
+        f"{address} cannot hold what the archive has; nothing was written",
+        why=why,
+        do="restore into a server of the archived release, or into a folder: --into DIR",
+    )
+
+
 def _in_use(address: Address, why: str, wanted: str) -> TargetError:
     return TargetError(
         "target.in_use",
@@ -78,11 +126,18 @@ class Copying:
         target: One that was empty. Its address names it in errors.
         address: That of the target.
         tell: Called with how many keys were copied.
+        dialect: How to copy by value; None: with DUMP and RESTORE.
     """
 
     def __init__(
-        self, source: Link, target: Link, address: Address, tell: Callable[[CopyProgress], None]
+        self,
+        source: Link,
+        target: Link,
+        address: Address,
+        tell: Callable[[CopyProgress], None],
+        dialect: Dialect | None = None,
     ) -> None:
+        self._dialect = dialect
         self._source = source
         self._target = target
         self._address = address
@@ -141,6 +196,8 @@ class Copying:
 
     def _copy(self, db: int, keys: Sequence[bytes]) -> Sequence[bytes]:
         """Copy keys, and return those that have an expiry."""
+        if self._dialect is not None:
+            return self._copy_values(db, keys, self._dialect)
         # in this order, or a key that ends in between would last for ever
         asked = [command for key in keys for command in (("PEXPIRETIME", key), ("DUMP", key))]
         answers = iter(self._source.call_all(asked))
@@ -163,12 +220,43 @@ class Copying:
             self._require(reply, text(key))
         return passing
 
+    def _copy_values(self, db: int, keys: Sequence[bytes], dialect: Dialect) -> Sequence[bytes]:
+        """Copy keys with ordinary commands, and return those that have an expiry."""
+        values = copying.read_values(self._source, keys, dialect)
+        if not values:
+            return ()
+        names = [value.key for value in values]
+        existing = self._target.call("EXISTS", *names)
+        self._require(existing, "the keys")
+        if existing:  # unlike RESTORE, these commands would write over another client's key
+            why = f"others have created {replies.count(existing)} of its keys meanwhile"
+            raise _in_use(self._address, why, "stopped workers and producers")
+        self._written += ((db, key) for key in names)
+        try:
+            ask(self._target, (command for value in values for command in value.writes))
+        except RefusedError as error:
+            self._require(ErrorReply(str(error)), "a key")
+        return [value.key for value in values if value.expires]
+
     def _copy_functions(self) -> None:
-        if count_libraries(self._source):
-            payload = self._source.call("FUNCTION", "DUMP")
-            if isinstance(payload, bytes):
-                restored = self._target.call("FUNCTION", "RESTORE", payload, "APPEND")
-                self._require(restored, "the functions")
+        if not count_libraries(self._source):
+            return
+        if self._dialect is not None:
+            self._load_functions()
+        elif isinstance(payload := self._source.call("FUNCTION", "DUMP"), bytes):
+            restored = self._target.call("FUNCTION", "RESTORE", payload, "APPEND")
+            self._require(restored, "the functions")
+
+    def _load_functions(self) -> None:
+        """Load the libraries from their source code: all of them, or none."""
+        found = functions.libraries(self._source)
+        loaded: list[bytes] = []
+        for name, code in () if isinstance(found, Unseen) else found.items():
+            reply = self._target.call("FUNCTION", "LOAD", code)
+            if isinstance(reply, ErrorReply):
+                ask(self._target, (("FUNCTION", "DELETE", own) for own in loaded))
+            self._require(reply, "the functions")
+            loaded.append(name)
 
     def _require(self, reply: Reply, what: str) -> None:
         if isinstance(reply, ErrorReply):
@@ -176,8 +264,7 @@ class Copying:
                 "target.refused",
                 f"{self._address} refuses {what}",
                 why=reply.text,
-                do=f"restore into a folder, and {PLAIN.sturdis('up', '--data', 'DIR')}; a server "
-                "older than the one that was archived cannot read its keys",
+                do=f"restore into a folder, and {PLAIN.sturdis('up', '--data', 'DIR')}",
             )
 
     def _undo(self, foreign: ForeignChanges) -> str:

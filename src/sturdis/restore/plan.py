@@ -7,11 +7,17 @@ from datetime import UTC, datetime
 from msgspec import Struct
 from msgspec.structs import replace
 
+from sturdis import servers
 from sturdis.archive import layout
 from sturdis.archive.layout import Chain, Place, SegmentObject, shown_time
 from sturdis.errors import ArchiveError, UsageError
+from sturdis.servers import Release, Server
+from sturdis.units import parse_duration
 
-FORMS = "latest, a time such as 2026-12-17T14:02:11Z, before:flushall, or a position"
+FORMS = (
+    "latest, a time such as 2026-12-17T14:02:11Z, an age such as '90 min ago', before:flushall, "
+    "or a position"
+)
 """The forms of a moment, for help."""
 
 
@@ -51,11 +57,14 @@ class BeforeFlush(Struct, frozen=True):
 Wanted = Latest | AtTime | AtOffset | UpTo | BeforeFlush
 
 
+_AGE = re.compile(r"-?\s*(?P<duration>(?:[0-9.]+\s*[a-z]+\s*)+?)(?:\s+ago)?")
+"""Numbers with units in lower case, which no date and no time of day has."""
+
 _POSITION = re.compile(r"(?:(?P<history>[0-9a-f]{4,40}):)?(?P<offset>[0-9]{1,18})")
 
 
-def parse_moment(text: str) -> Wanted:
-    """Return the moment that a text names; a time without a zone is local.
+def parse_moment(text: str, now_ms: int | None = None) -> Wanted:
+    """Return the moment that a text names; a time without a zone is local, an age needs `now_ms`.
 
     Raises:
         UsageError: `usage.moment`.
@@ -67,11 +76,16 @@ def parse_moment(text: str) -> Wanted:
     if position := _POSITION.fullmatch(text):
         return AtOffset(int(position["offset"]), position["history"] or "")
     try:
+        if now_ms is not None and (age := _AGE.fullmatch(text.strip())):
+            return AtTime(now_ms - round(parse_duration(age["duration"]) * 1000))
         moment = datetime.fromisoformat(text)
         return AtTime(round(moment.astimezone(UTC).timestamp() * 1000))
     except (ValueError, OverflowError) as error:
         raise UsageError(
-            "usage.moment", f"{text!r} is no moment", why=str(error), do=f"--to takes {FORMS}"
+            "usage.moment",
+            f"cannot read {text!r} as a time",
+            why=str(error),
+            do=f"--to takes {FORMS}",
         ) from error
 
 
@@ -256,3 +270,21 @@ def before_damage(error: ArchiveError, time_ms: int) -> ArchiveError:
     """Return the error that a moment is behind damage; `time_ms` is the last one before it."""
     nearest = f"--to {shown_time(time_ms)} is the last moment before it"
     return no_moment(f"{error.what}: {error.why}", nearest)
+
+
+def scratch_server(
+    able: Sequence[Server], archived: Release | None, target: Release | None
+) -> Server:
+    """Return the best of the servers that read a snapshot; of equals, the first.
+
+    It should know every command of the archived release, then have a DUMP format that the target
+    accepts, then be of the archived release line.
+    """
+
+    def rank(server: Server) -> tuple[bool, bool, bool]:
+        knows = archived is not None and servers.can_read(server, archived)
+        is_accepted = target is None or servers.accepts_dump(target, server)
+        is_same = archived is not None and knows and servers.can_read(archived, server)
+        return knows, is_accepted, is_same
+
+    return max(able, key=rank)

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
+from sturdis import servers
 from sturdis.archive import segments
 from sturdis.archive.layout import Chain, Place, Segment, SnapshotRecord
 from sturdis.archive.primary import Primary
@@ -62,8 +63,7 @@ def make(address: str, server: str | None, tell: Tell = lambda _step: None) -> M
         files = CopyFolder(Path(folder, "data"))
         with files.unfinished():
             coming, program = restoring.fetch(files)
-            archived = coming.record.server
-            _require_release(program, archived)
+            archived = _snapshot_release(program, coming.record.server)
             with loaded(files, coming, program, *KEEPS_EXPIRED) as (fetched, life):
                 keys, manifest = sum(life.keys().values()), life.rewrite()
             if manifest is None or manifest.base is None:
@@ -125,16 +125,19 @@ def _store(
     return upload.size
 
 
-def _require_release(program: Server, wanted: str) -> None:
-    """Refuse to write a snapshot that the archived server may not read."""
-    release = str(program.release)
+def _snapshot_release(program: Server, wanted: str) -> str:
+    """Return the release to record for a new snapshot; refuse one that `wanted` may not read."""
+    release, archived = str(program.release), servers.parse_release(wanted)
+    if archived is not None and archived.too_old:  # it gets its data by value in any case
+        return release
     if not is_release(program, wanted):
         raise ServerError(
             "server.missing",
-            f"no {wanted} is at hand to write the snapshot",
+            f"no {wanted or 'server of the archived release'} is at hand to write the snapshot",
             why=f"{release} may write one that it cannot read",
             do="sturdis archive snapshot --server PATH STORE, with that release",
         )
+    return wanted
 
 
 def _not_made(server: str) -> DataError:

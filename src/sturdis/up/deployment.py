@@ -184,9 +184,11 @@ class Deployment:
         remember(self.folder, self.offer)
         if self.archived is not None:
             from sturdis.archive.archiver import Archiver, beside
+            from sturdis.archive.limits import with_limits
 
             store, address = self.archived
 
+            @with_limits
             def note(notice: Notice) -> None:
                 if isinstance(notice, Followed):
                     known = archives.KnownArchive(str(store), notice.chain)
@@ -271,6 +273,7 @@ def _archive(request: UpRequest, folder: DataFolder) -> "Store | None":
     from sturdis.archive.store import open_store
 
     store = open_store(request.archive)
+    archives.recall(folder.path)  # refuses a newer record before the server starts
     if folder.fresh:
         segments.begin_archive(store)
     return store
@@ -362,12 +365,15 @@ def choose_server(request: UpRequest, folder: DataFolder) -> Offer:
     Raises:
         DataError: `data.unknown_server` or `data.newer_server`.
         ServerError: There is none, or not the one that wrote the data.
+        FormatError: `format.newer`.
     """
+    programs.recall(folder.path)  # refuses a newer record before anything is written
     if folder.left_behind is not None:
         return adopted_offer(folder)
     data_folder.require_named_server(folder, request.server)
     record = None if folder.fresh else folder.record()  # without data, any server will do
-    offer = servers.choose(binaries.offers(request.server, record, folder.path))
+    offers = binaries.offers(request.server, record, folder.path, or_compatible=True)
+    offer = servers.choose(offers)
     if folder.fresh:
         remember(folder, offer)
     else:

@@ -14,7 +14,7 @@ from typing import Literal
 import msgspec
 from msgspec import Struct
 
-from sturdis import servers
+from sturdis import formats, servers
 from sturdis.aof import guard, manifest
 from sturdis.commands import PLAIN, shell_command
 from sturdis.errors import AccessError, DataError, SpecError
@@ -47,6 +47,7 @@ class Parts(Struct, frozen=True):
     servers: tuple[int, ...]
     """Their ports."""
     sentinels: tuple[Peer, ...]
+    format: int = formats.FIRST
 
 
 def server_folder(path: Path, number: int) -> Path:
@@ -71,7 +72,10 @@ def open_parts(path: Path, name: str, port: int) -> Parts:
         SpecError: `spec.topology`: the data of a single server is there.
         DataError: `data.foreign` or `data.not_writable`.
         PortError: A port is taken.
+        FormatError: `format.newer`.
     """
+    members = (server_folder(path, number) / data_folder.RECORD for number in range(SERVERS))
+    data_folder.refuse_newer(path / RECORD, *members)
     parts = files.read_value(path / RECORD, Parts)
     if parts is not None:
         return parts
