@@ -2,15 +2,23 @@ import json
 import shutil
 import signal
 import sys
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
+from sturdis.archive import run as archive
+from sturdis.archive.notices import Followed
 from sturdis.drill import ledger
 from sturdis.drill.events import Acknowledged, Done
 from sturdis.local import binaries
 from sturdis.render.redis_conf import MOST_LAG
+from sturdis.restore import run as restore
+from sturdis.restore.plan import Latest
+from sturdis.restore.run import RestoreRequest
+from sturdis.up import background
 from tests.integration import damaged, loads
 from tests.integration.running import SERVERS, STURDIS, error_code, program, running, sturdis
 from tests.integration.sentinels import deployment, shell
@@ -237,3 +245,37 @@ def test_what_knows_one_server_in_a_cluster_refuses_several(verb, tmp_path):
     refused = sturdis(*verb, cwd=tmp_path)
     assert error_code(refused) == "spec.topology"
     assert [path.name for path in tmp_path.iterdir()] == ["sturdis.yaml"]
+
+
+@embedded
+def test_archive_status_and_down_follow_a_failover(tmp_path):
+    store, stop, notices = f"file://{tmp_path}/store", threading.Event(), []
+
+    def times_followed():
+        return sum(isinstance(notice, Followed) for notice in notices)
+
+    with (
+        deployment(tmp_path / "data", "--server", "embedded") as deployed,
+        ThreadPoolExecutor() as pool,
+    ):
+        (first,) = background.look()
+        archiver = pool.submit(archive.run, None, store, notices.append, stop)
+        try:
+            wait_until(lambda: times_followed() == 1 or archiver.done(), "the master is archived")
+            deployed.signal(signal.SIGKILL)
+            deployed.wait_for_promotion()
+            wait_until(lambda: deployed.call("SET", "k", "new") == "OK", "a replica follows")
+            wait_until(lambda: _is_archived_at(deployed) or archiver.done(), "the write is stored")
+        finally:
+            stop.set()
+        archiver.result()
+        (status,) = background.look()
+        assert (status.trouble, status.at.first_url) == ("", first.at.url)
+        assert status.at.port != first.at.port
+        assert background.stop(first.at.url).port == status.at.port
+    assert restore.look(RestoreRequest(store, Latest())).keys == 1
+
+
+def _is_archived_at(deployed) -> bool:
+    info = deployed.info("replication")
+    return (archive.stored_offset(info) or 0) >= int(info["master_repl_offset"])

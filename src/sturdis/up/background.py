@@ -10,12 +10,14 @@ from pathlib import Path
 
 from msgspec import Struct
 
+from sturdis import address as addresses
 from sturdis import replies
 from sturdis import target as aims
 from sturdis.errors import OutputError, SturdisError, UsageError
 from sturdis.local import running
 from sturdis.local.process import RUN_MODULE
 from sturdis.local.running import UpProcess
+from sturdis.reach.server import at_address
 from sturdis.redis import client
 from sturdis.target import TargetRequest, UpServer
 
@@ -102,21 +104,30 @@ def stop(address: str | None = None) -> UpServer | None:
     found = running.processes()
     if not found and address is None:
         return None
-    request = TargetRequest(address, verb=("down",))
-    chosen = aims.choose(request, {}, [process.up for process in found])
-    process = next((process for process in found if process.up == chosen.running), None)
-    if process is None:
-        raise UsageError(
-            "usage",
-            f"no `up` runs at {chosen.address}",
-            why="only a server that `sturdis up` runs on this machine can be ended",
-            do="sturdis status    lists them",
-        )
+    process = _process_at(address, found)
     os.kill(process.pid, signal.SIGTERM)
-    while process in running.processes():
+    while any(other.pid == process.pid for other in running.processes()):
         threading.Event().wait(EVERY)
     _wait_for(process)
     return process.up.at
+
+
+def _process_at(address: str | None, found: Sequence[UpProcess]) -> UpProcess:
+    """Return the `up` with this master, sentinel or first master; variables choose none."""
+    chosen = aims.choose(TargetRequest(address, verb=("down",)), {}, [one.up for one in found])
+    for process in found:
+        if process.up == chosen.running:
+            return process
+    for process in found:
+        first = process.up.at.first_url and addresses.parse(process.up.at.first_url)
+        if first and chosen.address.reaches(first.host, first.port):
+            return process
+    raise UsageError(
+        "usage",
+        f"no `up` runs at {chosen.address}",
+        why="only a server that `sturdis up` runs on this machine can be ended",
+        do="sturdis status    lists them",
+    )
 
 
 def _wait_for(process: UpProcess) -> None:
@@ -151,8 +162,7 @@ def look() -> list[Status]:
 
 def _status(at: UpServer) -> Status:
     try:
-        chosen = aims.choose(TargetRequest(at.url), os.environ, ())
-        with client.Link(client.admitted(chosen.address)) as link:
+        with at_address(at.url).link() as link:
             info = client.info(link)
     except SturdisError as error:
         return Status(at, f"{error.what}: {error.why}")

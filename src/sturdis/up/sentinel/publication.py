@@ -24,6 +24,7 @@ class Publication:
         self._request = request
         self._metrics = deployment.listen_for_metrics(request)
         self._entry = ExitStack()
+        self._last: UpServer | None = None
 
     def publish(self, group: Group, master: Member) -> UpServer:
         """Let others find `master` instead of the last one; return how it is reached."""
@@ -33,10 +34,15 @@ class Publication:
             ephemeral=self._request.ephemeral,
             sentinels=group.addresses,
             note=f"the password is in {group.password_file}",
+            first_url=master.at.url if self._last is None else self._last.first_url,
+            password_file=str(group.password_file),
         )
-        self._entry.close()
-        with suppress(OSError):  # other commands then need the address
+        # The old entry goes last, so that no command finds none; one of the same port is its file.
+        if self._last is not None and self._last.port == at.port:
+            self._entry.close()
+        with self._entry.pop_all(), suppress(OSError):  # other commands then need the address
             self._entry.enter_context(running.announced(RunningUp(at, self._request.spec)))
+        self._last = at
         self._metrics.serve(group.address(master))
         return at
 
