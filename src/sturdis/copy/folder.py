@@ -7,6 +7,7 @@ import shutil
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from pathlib import Path
+from typing import Protocol
 
 import msgspec
 
@@ -24,13 +25,42 @@ UNFINISHED = ".copying"
 """Where in the new folder a copy is written; `up` refuses a folder that has it."""
 
 
+class Files(Protocol):
+    """The files of the server that is copied."""
+
+    def size(self, path: Path) -> int:
+        """Return a file's size in bytes."""
+
+    def read(self, path: Path) -> Iterator[bytes]:
+        """Yield as many bytes as the file has now."""
+
+
+class LocalFiles:
+    """The `Files` of a server on this machine; its methods raise `OSError`."""
+
+    def size(self, path: Path) -> int:
+        """Return a file's size in bytes."""
+        return path.stat().st_size
+
+    def read(self, path: Path) -> Iterator[bytes]:
+        """Yield as many bytes as the file has now."""
+        with path.open("rb") as reader:
+            left = os.fstat(reader.fileno()).st_size
+            while left and (chunk := reader.read(min(CHUNK, left))):
+                left -= len(chunk)
+                yield chunk
+
+
 class CopyFolder:
     """A folder that gets its append-only file when that is whole, and not before.
 
     All is written inside it, as it may be the top of a volume: there is nothing beside that.
     """
 
-    def __init__(self, path: Path, again: str = "sturdis copy DIR") -> None:
+    def __init__(
+        self, path: Path, again: str = "sturdis copy DIR", source: Files | None = None
+    ) -> None:
+        self._source = source or LocalFiles()
         self._path = path.absolute()
         self._again = again
         """What to type, with another folder for DIR."""
@@ -85,7 +115,8 @@ class CopyFolder:
         """
         path = Path(origin.folder) / origin.manifest
         try:
-            text = local_files.read_small(path)
+            is_here = isinstance(self._source, LocalFiles)
+            text = local_files.read_small(path) if is_here else b"".join(self._source.read(path))
         except OSError as error:
             raise copying.files_elsewhere(origin, f"{path}: {error.strerror}") from error
         return guard.read_manifest(str(path), text)
@@ -103,10 +134,10 @@ class CopyFolder:
         """
         with self.writing():
             sources = [Path(origin.folder) / os.fsdecode(item.name) for item in manifest.loaded]
-            total = sum(path.stat().st_size for path in sources)
+            total = sum(map(self._source.size, sources))
             done = 0
             for path in sources:
-                for size in _copied(path, self.parts / path.name):
+                for size in _written(self._source.read(path), self.parts / path.name):
                     done += size
                     tell(CopyProgress("copying", done, max(done, total)))
             checked = [
@@ -213,13 +244,11 @@ def installed_server(folder: Path) -> str | None:
     return None
 
 
-def _copied(source: Path, to: Path) -> Iterator[int]:
-    """Copy as many bytes as there are now, to the disk; yield how many, chunk by chunk."""
-    with source.open("rb") as reader, to.open("xb") as writer:
-        left = os.fstat(reader.fileno()).st_size
-        while left and (chunk := reader.read(min(CHUNK, left))):
+def _written(content: Iterator[bytes], to: Path) -> Iterator[int]:
+    """Write a new file to the disk; yield the size of each chunk."""
+    with to.open("xb") as writer:
+        for chunk in content:
             writer.write(chunk)
-            left -= len(chunk)
             yield len(chunk)
         writer.flush()
         os.fsync(writer.fileno())
