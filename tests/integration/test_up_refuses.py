@@ -256,7 +256,7 @@ def test_a_misspelt_key_of_the_spec_is_refused_with_a_suggestion(tmp_path):
     assert 'line 1: unknown key "persistance"; did you mean "persistence"?' in answer.stderr
 
 
-@pytest.mark.parametrize("content", [None, b"\xff\xfe", b"#" * (1 << 20) + b"##"])
+@pytest.mark.parametrize("content", [None, b"name: \xff", b"#" * (1 << 20) + b"##"])
 def test_a_spec_that_cannot_be_read_is_refused(content, tmp_path):
     spec = tmp_path / "x.yaml"
     if content is not None:
