@@ -9,7 +9,6 @@ import json
 import os
 import re
 import signal
-import urllib.request
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,7 +20,8 @@ from sturdis.redis.client import Link
 from sturdis.replies import text
 from tests.integration import preloaded
 from tests.integration.running import sturdis
-from tests.integration.servers import LOOPBACK, start_server
+from tests.integration.servers import LOOPBACK, start_server, wait_until
+from tests.integration.test_queue_board import asked
 from tests.tiers import ROOT
 
 QUEUES = ("{a}", "{b}")
@@ -193,10 +193,8 @@ def copy(site):
 
 def board(site):
     with site.started("queues board", "--port", 0, "--modules", ROOT / "tests/bullmq") as lines:
-        url = next(lines)["url"].rstrip("/")
-        with urllib.request.urlopen(f"{url}/api/queues") as answer:
-            shown = answer.read().decode()
-    assert all(queue in shown for queue in QUEUES), shown
+        url = f"{next(lines)['url']}api/queues"
+        wait_until(lambda: all(queue in asked(url)[1] for queue in QUEUES), "both queues")
 
 
 @contextlib.contextmanager

@@ -24,6 +24,7 @@ WITH_CONTEXT = (
     "apply",
     "cli",
     "connect",
+    "copy",
     "doctor",
     "grow",
     "migrate",

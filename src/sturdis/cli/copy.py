@@ -5,9 +5,10 @@ from typing import TYPE_CHECKING
 
 import click
 
-from sturdis.cli.options import ReachOptions, json_option, reach_options
+from sturdis.cli.options import json_option
 from sturdis.cli.output import Output
 from sturdis.cli.progress import show_copying
+from sturdis.cli.queue_options import Place, place_options
 from sturdis.cli.targets import TargetCommand
 from sturdis.commands import PLAIN
 
@@ -16,20 +17,20 @@ if TYPE_CHECKING:
 
 
 @click.command(cls=TargetCommand)
-@reach_options
+@place_options
 @json_option
 @click.argument("folder", type=click.Path(path_type=Path), metavar="DIR")
 @click.pass_obj
-def command(output: Output, target: str | None, folder: Path, reach: ReachOptions) -> None:
+def command(output: Output, target: str | None, folder: Path, place: Place) -> None:
     """Back up the running server to a new folder.
 
-    Without a TARGET the running `sturdis up` is found. The server must run on this machine, and its
-    files must be readable. It goes on serving; `sturdis up --data DIR` runs on the copy at once.
+    The server runs on this machine, with files that you can read, or in the pod of --context. It
+    goes on serving; `sturdis up --data DIR` runs on the copy at once.
     """
     from sturdis.copy import run
 
-    request = reach.server(output, target, "copy", str(folder))
-    copied = run.copy(folder, request, tell=show_copying)
+    request, spec = place.request(output, target, "copy", str(folder))
+    copied = run.copy(folder, request, show_copying, spec)
     if output.json:
         output.value(_values(copied))
     else:

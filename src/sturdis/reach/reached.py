@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from sturdis.address import Address, Sentinels
 from sturdis.commands import Commands
@@ -11,6 +11,9 @@ from sturdis.redis.client import REPLY_SECONDS, Link
 from sturdis.redis.cluster import ClusterLink
 from sturdis.slots import SlotMap
 from sturdis.target import RunningUp
+
+if TYPE_CHECKING:
+    from sturdis.reach.pod import Container
 
 Kind = Literal["single", "replica", "sentinel", "cluster", "pod", "sentinel itself"]
 """`sentinel` is the master of a Sentinel group, and only `cli` gets a `sentinel itself`. `cluster`
@@ -41,6 +44,8 @@ class Reached:
     sentinels: Sentinels | None = None
     running: RunningUp | None = None
     """The `up` that runs it, if there is one."""
+    container: "Container | None" = None
+    """Its container, if it is in a pod."""
 
     def __iter__(self) -> Iterator[Any]:
         """Unpack as the tuple that `verify.run.reach` has always yielded."""
