@@ -1,4 +1,4 @@
-# What `doctor` and `apply` also read, outside the namespace. Without it they say what they could not see.
+# What `verify`, `doctor` and `apply` also read, outside the namespace. Without it they say what they could not see.
 #   kubectl apply -f nodes.yaml
 #   kubectl create clusterrolebinding sturdis-nodes --clusterrole=sturdis-nodes --user=NAME
 apiVersion: rbac.authorization.k8s.io/v1
@@ -12,3 +12,6 @@ rules:
   - apiGroups: [storage.k8s.io]
     resources: [storageclasses]
     verbs: [get]
+  - apiGroups: [monitoring.coreos.com]
+    resources: [prometheuses, prometheusagents]
+    verbs: [list]

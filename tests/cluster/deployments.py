@@ -86,11 +86,13 @@ class Verified:
 
     @property
     def not_passed(self) -> dict[str, str]:
-        """What did not pass, except that the Redis of these images has known vulnerabilities."""
+        """What did not pass, except known vulnerabilities, and that no Prometheus runs here."""
         return {
             check: one["verdict"]
             for check, one in self.checks.items()
-            if one["verdict"] != "pass" and check != "server.defects"
+            if one["verdict"] != "pass"
+            and check != "server.defects"
+            and "has no Prometheus object" not in one["seen"]
         }
 
     def verdict(self, check: str) -> str:

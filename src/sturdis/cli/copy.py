@@ -50,9 +50,10 @@ def _values(copied: "Copied") -> dict[str, object]:
 
 def _text(copied: "Copied") -> str:
     from sturdis import units
+    from sturdis.copy.folder import installed_server
 
     size = units.human_bytes(copied.size)
-    named = () if copied.server else ("--server", "PATH")
+    named = () if installed_server(Path(copied.folder)) else ("--server", "PATH")
     return "\n".join(
         (
             f"copied   {copied.address}, {len(copied.files)} files, {size}",

@@ -1,5 +1,6 @@
 """`sturdis restore`: a moment of an archive, back in a folder."""
 
+import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -78,7 +79,8 @@ def command(
     if target is not None and place is not None:
         raise several_targets(click.get_current_context())
     place = place if target is None else target
-    request = run.RestoreRequest(store, plan.parse_moment(moment), server, pause)
+    wanted = plan.parse_moment(moment, time.time_ns() // 1_000_000)
+    request = run.RestoreRequest(store, wanted, server, pause)
     if dry_run:
         restored = run.look(request, show_copying)
     elif place is None:
@@ -132,7 +134,7 @@ def _text(restored: "Restored") -> str:
     if restored.place and restored.paused and restored.jobs:
         lines.append("paused   all queues; `sturdis queues resume QUEUE` lets workers go on")
     if restored.place:
-        lines.append(f"to       {restored.place}")
+        lines.append(f"to       {restored.described or restored.place}")
     if "://" in restored.place:
         lines.append("without  users and settings: an archive has none")
     elif restored.place:

@@ -16,6 +16,7 @@ import msgspec
 import platformdirs
 from msgspec import Struct
 
+from sturdis import formats
 from sturdis import target as aims
 from sturdis.local import files
 from sturdis.target import ResolvedTarget, RunningUp, TargetRequest
@@ -81,17 +82,27 @@ def find() -> tuple[RunningUp, ...]:
 
 
 def processes() -> tuple[UpProcess, ...]:
-    """Return the same as `find`, with their processes."""
+    """Return the same as `find`, with their processes.
+
+    Raises:
+        FormatError: A newer Sturdis runs one. To ignore it would let REDIS_URL stand in for it.
+    """
     try:
         if folder().lstat().st_uid != os.geteuid():  # sudo may leave HOME as it was
             return ()
         paths = sorted(folder().glob("*.json"))
     except OSError:  # not ours to read: an `up` of this user would have been
         return ()
-    found = (_read(path) for path in paths)
-    return tuple(
-        sorted((item for item in found if item is not None), key=lambda item: item.up.at.port)
-    )
+    # During a failover an `up` has two entries for a moment: the newer one counts.
+    found = {one.pid: one for one in map(_read, sorted(paths, key=_written)) if one is not None}
+    return tuple(sorted(found.values(), key=lambda item: item.up.at.port))
+
+
+def _written(path: Path) -> int:
+    try:
+        return path.stat().st_mtime_ns
+    except OSError:  # it has just been withdrawn
+        return 0
 
 
 def _read(path: Path) -> UpProcess | None:
@@ -99,7 +110,9 @@ def _read(path: Path) -> UpProcess | None:
         try:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except BlockingIOError:
-            up = msgspec.json.decode(file.read(), type=RunningUp)
+            content = file.read()
+            formats.require_readable(str(path), content)
+            up = msgspec.json.decode(content, type=RunningUp)
             return UpProcess(int(path.stem.rpartition("-")[2]), up)
         path.unlink()
     return None

@@ -3,6 +3,7 @@
 Prometheus itself is Debian's. The operator also lists the kubelets for Prometheus, in a Service.
 """
 
+import json
 import urllib.request
 from urllib.error import URLError
 
@@ -13,6 +14,14 @@ MEMBER = "monitoring"
 ADDRESS = "127.0.0.1:23814"
 KUBELETS = ("kube-system", "kubelet")
 """Namespace and name of the Service that lists the kubelets."""
+
+CATCH_ALL = {
+    "apiVersion": "monitoring.coreos.com/v1",
+    "kind": "Prometheus",
+    "metadata": {"name": "all", "namespace": "default"},
+    "spec": {"replicas": 0, "serviceMonitorSelector": {}, "serviceMonitorNamespaceSelector": {}},
+}
+"""Without it, a Prometheus of one test would fail `cluster.monitor` in the namespaces of others."""
 
 
 def start() -> None:
@@ -27,6 +36,7 @@ def start() -> None:
     files = [f"--filename={file}" for file in definitions]
     cluster.kubectl("apply", "--server-side", *files)
     cluster.kubectl("wait", "--for=condition=Established", *files, "--timeout=60s")
+    cluster.kubectl("apply", "--server-side", "--filename=-", given=json.dumps(CATCH_ALL))
     processes.spawn(
         "prometheus-operator", MEMBER, built / "prometheus-operator",
         f"--web.listen-address={ADDRESS}", f"--kubelet-service={'/'.join(KUBELETS)}",
