@@ -15,6 +15,7 @@ from sturdis.kubernetes.progress import is_current
 from sturdis.kubernetes.rights import Right
 from sturdis.manifests import NAMESPACE, POD, SERVICE, STATEFUL_SET, Change, Manifest, Ref, ref_of
 from sturdis.render import metadata
+from sturdis.render.narrowing import narrowing_warnings
 from sturdis.spec import Spec
 
 IMMUTABLE = ("selector", "serviceName", "podManagementPolicy", "volumeClaimTemplates")
@@ -254,6 +255,13 @@ def _admitted(spec: Spec, facts: Facts) -> Iterator[Step]:
         note = f"adds {keys} of secret/{spec.access.password_secret}; the old ones stay valid"
         ref = Ref(POD, metadata.pod_name(spec), spec.namespace)
         yield Step(Action.ADMIT, ref, note=f"{note} until the next start", logins=facts.logins)
+
+
+def policy_warnings(spec: Spec, facts: Facts) -> Iterator[str]:
+    """Yield who loses access when the deployment's NetworkPolicy is replaced."""
+    for ref, live in facts.live.items():
+        if (ref.kind.kind, ref.name) == ("NetworkPolicy", spec.name):
+            yield from narrowing_warnings(spec, live)
 
 
 def rights(steps: Sequence[Step]) -> list[Right]:

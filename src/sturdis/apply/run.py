@@ -101,6 +101,7 @@ def _prepare(live: Deployment, *, adopt: bool) -> Plan:
     missing = live.missing(apply_facts.optional_rights(spec))
     warnings = (
         *access_warnings(spec),
+        *plan.policy_warnings(spec, facts),
         *takeover.takeover_warnings(spec, facts),
         *takeover.persistence_warnings(spec, facts),
         *takeover.server_warnings(spec, facts),

@@ -8,6 +8,7 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
+from sturdis import formats
 from sturdis.commands import shell_command
 from sturdis.errors import OutputError, SpecError
 from sturdis.gitops import chart, tree
@@ -70,6 +71,7 @@ def render(
             cannot describe the work tree.
         UsageError: `usage`: there is no such environment.
         OutputError: `output.file`.
+        FormatError: `format.newer`: a newer release rendered the tree; nothing is written.
     """
     file = load_spec_file(spec_file)
     if environment is not None:
@@ -79,9 +81,12 @@ def render(
     else:
         rendered, sums_path = tree.tree(file, _source(file, folder)), tree.sums_path(file)
     sums = _read(folder, [sums_path]).get(sums_path, "")
+    formats.require_known(str(folder / sums_path), tree.format_version(sums))
     found = _read(folder, tree.paths(rendered, sums_path, sums))
     plan = tree.plan(str(folder), rendered, sums_path, found)
-    plan = replace(plan, warnings=tuple(access_warnings(file.base.spec)))
+    # A chart may succeed a Kustomize tree in the same folder.
+    narrowed = tree.narrowed_policies(file, _read(folder, tree.policy_paths(file)))
+    plan = replace(plan, warnings=(*access_warnings(file.base.spec), *narrowed))
     if agree is None:
         return plan
     if plan.edited or plan.problems:

@@ -13,10 +13,11 @@ from typing import Any
 import yaml
 from msgspec import Struct
 
-from sturdis import manifests, servers
+from sturdis import formats, manifests, servers
 from sturdis import spec as specs
 from sturdis.manifests import Manifest
 from sturdis.render import objects, yamltext
+from sturdis.render.narrowing import narrowing_warnings
 from sturdis.render.objects import Source
 from sturdis.servers import MoveVerdict, ServerMove
 from sturdis.spec.file import SpecFile
@@ -36,6 +37,12 @@ KUSTOMIZATION = "kustomization.yaml"
 
 SUMS = "rendered.sha256"
 """Names every rendered file with its SHA-256, as sha256sum writes it: edits are found by it."""
+
+FORMAT_LINE = f"# format: {formats.FIRST}\n"
+"""First line of the file of sums, with the format version of the whole tree. To sha256sum it is a
+comment."""
+
+POLICY = "networkpolicy.yaml"
 
 Tree = Mapping[str, str]
 """Path in the tree to a file's text."""
@@ -75,7 +82,13 @@ def sums_text(rendered: Tree) -> str:
     What other deployments share is left out: none of them removes it.
     """
     own = {path: text for path, text in rendered.items() if not path.startswith(SHARED)}
-    return "".join(f"{file_digest(text)}  {path}\n" for path, text in own.items())
+    return FORMAT_LINE + "".join(f"{file_digest(text)}  {path}\n" for path, text in own.items())
+
+
+def format_version(sums: str) -> int:
+    """Return the format version of a tree, from the text of its file of sums."""
+    match = re.search(r"(?m)^# format: ([0-9]{1,18})", sums)
+    return int(match[1]) if match else formats.FIRST
 
 
 def file_digest(text: str) -> str:
@@ -229,6 +242,27 @@ def _read(text: str) -> Any:
         return None
 
 
+def policy_paths(file: SpecFile) -> list[str]:
+    """Return the paths of the files that `narrowed_policies` needs."""
+    root = f"{APPS}/{file.base.spec.name}"
+    overlays = (f"{root}/overlays/{name}" for name in file.environments)
+    below = (f"{overlay}/{name}" for overlay in overlays for name in (KUSTOMIZATION, POLICY))
+    return [f"{root}/base/{POLICY}", *below]
+
+
+def narrowed_policies(file: SpecFile, found: Mapping[str, str]) -> tuple[str, ...]:
+    """Return warnings for NetworkPolicies that admit less than those of the Kustomize tree."""
+    root = f"{APPS}/{file.base.spec.name}"
+    base = found.get(f"{root}/base/{POLICY}", "")
+    existing = [(file.base.spec, base)]
+    for name, deployment in file.environments.items():
+        overlay = f"{root}/overlays/{name}"
+        if f"{overlay}/{KUSTOMIZATION}" in found:
+            existing.append((deployment.spec, found.get(f"{overlay}/{POLICY}", base)))
+    warnings = (one for spec, text in existing for one in narrowing_warnings(spec, _read(text)))
+    return tuple(dict.fromkeys(warnings))
+
+
 class FileChangeKind(Enum):
     """What happens to a file."""
 
@@ -261,7 +295,7 @@ class RenderPlan(Struct, frozen=True):
     notes: tuple[str, ...] = ()
     """New servers whose upgrade cannot be reverted, or may fail."""
     warnings: tuple[str, ...] = ()
-    """What is unsafe about the deployment itself, changed or not."""
+    """What is unsafe about the deployment itself, and who would lose access to it."""
 
     @property
     def edited(self) -> tuple[str, ...]:
@@ -299,6 +333,8 @@ def plan(folder: str, rendered: Tree, sums_path: str, found: Mapping[str, str]) 
         for path in sorted(wanted.keys() | before.keys())
         if found.get(path) != wanted.get(path)
     ]
+    if len(changes) == 1 and FORMAT_LINE + found.get(sums_path, "") == text == changes[0].new:
+        changes = []  # a tree from before format versions is up to date without the line
     problems, notes = _moves(sums_path, found, wanted)
     return RenderPlan(folder, tuple(changes), sums_path, text, problems, notes)
 

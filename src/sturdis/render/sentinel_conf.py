@@ -145,3 +145,9 @@ def known_master(text: str, name: str) -> KnownMaster | None:
     if monitor is None:
         return None
     return KnownMaster(int(epoch[1]) if epoch else 0, int(monitor[1]))
+
+
+def relocated(text: str, folder: str) -> str:
+    """Return a sentinel.conf whose `dir` is `folder`: it may have been moved or copied there."""
+    line = _directive("dir", folder, "", "").line
+    return re.sub(r"(?m)^dir .*$", lambda _old: line, text)

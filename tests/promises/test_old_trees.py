@@ -1,0 +1,112 @@
+"""Rendering and applying over what an earlier or a later release rendered."""
+
+import shutil
+from dataclasses import replace
+
+import pytest
+import yaml
+
+from sturdis.apply import plan
+from sturdis.errors import FormatError
+from sturdis.gitops import tree
+from sturdis.manifests import ref_of
+from sturdis.render.narrowing import narrowing_warnings
+from sturdis.spec import Access, Spec
+from tests.core.cluster_objects import running
+from tests.promises import releases
+from tests.promises.today import Today
+
+ROOT = "apps/infrastructure/jobs"
+OLD = releases.FOLDER / "71b5e86/samples"
+RENDER = ("render", "--spec", "spec.yaml", "-o", "tree")
+SPEC = Spec(name="jobs", namespace="queues", access=Access(network_policy=True))
+
+
+@pytest.fixture
+def build(tmp_path):
+    shutil.copytree(OLD / "tree", tmp_path / "tree")
+    shutil.copy(OLD / "spec.yaml", tmp_path)
+    return Today(tmp_path)
+
+
+def old_policy():
+    return yaml.safe_load((OLD / "tree" / ROOT / "base/networkpolicy.yaml").read_text())
+
+
+def append(path, text):
+    path.write_text(path.read_text() + text)
+
+
+@pytest.mark.parametrize("options", [(), ("--check",), ("--helm",), ("--env", "stage")])
+def test_render_warns_that_the_policy_gets_narrower(build, options):
+    warnings = build.run(*RENDER, *options, statuses=(0, 1)).stderr.splitlines()
+    clients, metrics = (line for line in warnings if "gets narrower" in line)
+    assert "from every namespace, and will admit them only from queues;" in clients
+    assert "access.clientNamespaces" in clients
+    assert "only pods labelled app.kubernetes.io/name=prometheus" in metrics
+
+
+def test_the_warnings_are_in_the_json_until_the_policy_is_replaced(build):
+    assert len(build.json(*RENDER)["warnings"]) == 2
+    assert build.json(*RENDER)["warnings"] == []
+
+
+def test_a_policy_of_one_environment_is_noticed(build):
+    root = build.folder / "tree" / ROOT
+    (root / "base/networkpolicy.yaml").rename(root / "overlays/prod/networkpolicy.yaml")
+    spec = build.folder / "spec.yaml"
+    spec.write_text(spec.read_text().replace(", networkPolicy: true", ""))
+    append(spec, "environments: {prod: {access: {networkPolicy: true, clientNamespaces: [shop]}}}")
+    clients, _metrics = build.json(*RENDER, "--check", statuses=(1,))["warnings"]
+    assert "only from queues, shop;" in clients
+
+
+def test_apply_warns_of_an_old_policy_only():
+    facts, policy = running(SPEC), old_policy()
+    assert list(plan.policy_warnings(SPEC, facts)) == []
+    clients, metrics = plan.policy_warnings(
+        SPEC, replace(facts, live={**facts.live, ref_of(policy): policy})
+    )
+    assert "access.clientNamespaces" in clients
+    assert "metrics" in metrics
+
+
+def test_a_policy_that_is_removed_shuts_nobody_out():
+    assert list(narrowing_warnings(Spec(), old_policy())) == []
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["", "[]", "spec: 1", "spec: {ingress: [1, {ports: [1]}, {from: 1, ports: [{port: redis}]}]}"],
+)
+def test_a_file_that_is_no_policy_gives_no_warning(text):
+    assert list(narrowing_warnings(SPEC, yaml.safe_load(text))) == []
+
+
+@pytest.mark.parametrize("options", [("--yes",), ("--check",), ("--helm", "--yes")])
+def test_a_newer_tree_is_refused_and_left_alone(build, options):
+    build.run(*RENDER, *(["--helm"] if "--helm" in options else []))
+    sums = build.folder / "tree" / ("charts/jobs" if "--helm" in options else ROOT) / tree.SUMS
+    assert sums.read_text().startswith("# format: 1\n")
+    sums.write_text(sums.read_text().replace("format: 1", "format: 2"))
+    append(build.folder / "spec.yaml", "labels: {team: mail}\n")
+
+    def contents():
+        return {one: one.read_bytes() for one in build.folder.glob("tree/**/*") if one.is_file()}
+
+    before = contents()
+    assert (
+        build.json(*RENDER, *options, statuses=(FormatError.exit_status,))["error"]["code"]
+        == "format.newer"
+    )
+    assert contents() == before
+
+
+def test_a_tree_without_a_version_is_up_to_date_and_gets_it_with_its_next_change(build):
+    build.run(*RENDER)
+    sums = build.folder / "tree" / ROOT / tree.SUMS
+    sums.write_text(sums.read_text().removeprefix(tree.FORMAT_LINE))
+    assert build.json(*RENDER, "--check")["changes"] == []
+    append(build.folder / "spec.yaml", "labels: {team: mail}\n")
+    build.run(*RENDER)
+    assert sums.read_text().startswith(tree.FORMAT_LINE)
