@@ -1,6 +1,7 @@
 """The Sturdis that is installed in this Python, run in a folder and a home of its own."""
 
 import contextlib
+import itertools
 import json
 import os
 import re
@@ -31,6 +32,9 @@ class Build:
     def _command(self, words):
         return [sys.executable, "-m", "sturdis", *map(str, words)]
 
+    def fail(self, *problems):
+        raise AssertionError(*problems)
+
     def attempt(self, *words):
         return subprocess.run(
             self._command(words), capture_output=True, text=True, check=False, **self._place
@@ -38,8 +42,8 @@ class Build:
 
     def run(self, *words, statuses=(0,)):
         done = self.attempt(*words)
-        said = f"{done.stdout}{done.stderr}"
-        assert done.returncode in statuses, f"{words} exits with {done.returncode}\n{said}"
+        if done.returncode not in statuses:
+            self.fail(f"{words} exits with {done.returncode}: {done.stdout}{done.stderr}")
         return done
 
     def json(self, *words, statuses=(0,)):
@@ -52,18 +56,19 @@ class Build:
     def up(self, *options):
         """Run `up` while the block runs, and yield the variables that it gives to a command."""
         waiting = ("--", "sh", "-c", "env; echo; exec sleep 3600")
-        command = self._command(("up", *FREE_PORTS, *options, *waiting))
+        command = self._command(("up", "--json", *FREE_PORTS, *options, *waiting))
+        log_file = self.folder / "up.log"
         with (
-            (self.folder / "up.log").open("w+") as log,
+            log_file.open("w") as log,
             subprocess.Popen(
                 command, stdout=subprocess.PIPE, stderr=log, text=True, **self._place
             ) as process,
         ):
             try:
-                variables = {}
-                while line := process.stdout.readline().strip():
-                    variables.update(re.findall(r"^((?:REDIS|STURDIS)\w*)=(.*)", line))
-                assert variables, f"up {options} does not serve\n{Path(log.name).read_text()}"
+                printed = "".join(itertools.takewhile(str.strip, process.stdout))
+                variables = dict(re.findall(r"(?m)^((?:REDIS|STURDIS)\w*)=(.*)", printed))
+                if not variables:
+                    self.fail(f"up {options} does not serve: {printed}{log_file.read_text()}")
                 yield variables
             finally:
                 process.send_signal(signal.SIGTERM)

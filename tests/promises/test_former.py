@@ -13,7 +13,8 @@ from sturdis.errors import UsageError
 from sturdis.report import Verdict
 from sturdis.spec import Spec
 from tests.promises import releases
-from tests.promises.build import EMBEDDED, Build
+from tests.promises.build import EMBEDDED
+from tests.promises.today import Today
 
 quiet = pytest.mark.filterwarnings(r"ignore:sturdis\.\S+ is deprecated:DeprecationWarning")
 
@@ -24,7 +25,7 @@ def old(name):
 
 def test_the_example_of_71b5e86_runs_unchanged(tmp_path):
     example = releases.FOLDER / "71b5e86/programs/kill9.py"
-    done = Build(tmp_path).run(
+    done = Today(tmp_path).run(
         "up", "--ephemeral", *EMBEDDED, "--drills", "--", sys.executable, example
     )
     assert " processed, 0 LOST\n" in done.stdout
@@ -60,7 +61,7 @@ def test_what_never_existed_is_not_found():
 def test_a_server_is_reached_with_the_former_request(tmp_path):
     Path(tmp_path, "password").write_text("sample-password")
     options = ("--ephemeral", *EMBEDDED, "--password-file", "password")
-    with Build(tmp_path).up(*options) as variables:
+    with Today(tmp_path).up(*options) as variables:
         address = f"redis://{variables['REDIS_URL'].rpartition('@')[2]}"
         request = old("core.aim:TargetRequest")(address, "sample-password", "password")
         assert request.commands.password_file == "password"

@@ -4,7 +4,7 @@ import pytest
 
 from sturdis.doctor.diagnosis import FORMER_IDS
 from tests.documents import ROOT
-from tests.promises import command_line, names, python_api, releases
+from tests.promises import command_line, names, python_api, releases, tour
 from tests.promises.today import Today
 
 each_release = pytest.mark.parametrize("release", releases.RELEASES)
@@ -24,6 +24,11 @@ def present_names(tmp_path_factory):
     return present | {f"doctor {old}" for old in renamed}
 
 
+@pytest.fixture(scope="module")
+def present_fields(tmp_path_factory):
+    return set(tour.entries(Today(tmp_path_factory.mktemp("tour"))))
+
+
 def test_both_early_releases_are_recorded():
     assert {"71b5e86", "109b777"} <= set(releases.RELEASES)
 
@@ -37,6 +42,16 @@ def test_every_command_line_still_parses(release):
 def test_every_name_is_still_there(release, present_names):
     promised = releases.read(release, "names")
     hold(release, (f"{entry}: gone" for entry in promised if entry not in present_names))
+
+
+@each_release
+def test_every_json_field_is_still_there(release, present_fields):
+    hold(release, tour.lost(releases.read(release, "json"), present_fields))
+
+
+def test_doctor_names_the_former_ids_of_a_finding(present_fields):
+    assert "doctor .findings[].former_ids[] string" in present_fields
+    assert FORMER_IDS["memory.policy"] == ("policy.changed",)
 
 
 @each_release
@@ -55,6 +70,15 @@ def test_a_lost_verb_option_or_argument_is_noticed():
     ]
     lost = command_line.lost([*gone, "option sturdis up --ephemeral", "parses sturdis repair DATA"])
     assert [line.partition(":")[0] for line in lost] == gone
+
+
+def test_a_lost_json_field_is_noticed():
+    before = tour.fields("verb", {"a": 1, "b": [{"c": 1}], "d": None, "e": [1], "f": 1})
+    now = tour.fields("verb", {"a": "1", "b": [{}], "d": 1, "e": [], "f": None, "g": 1})
+    assert list(tour.lost(before, now)) == [
+        "verb .a number: now string",
+        "verb .b[].c number: gone",
+    ]
 
 
 def test_a_lost_python_name_is_noticed():

@@ -1,0 +1,125 @@
+"""Has a build store one of each thing that it can, and notes in `expected/` what each holds."""
+
+import json
+import shutil
+from pathlib import Path
+
+import redis
+
+from tests.promises import jobs
+from tests.promises.build import EMBEDDED
+
+HERE = Path(__file__).parent
+
+SENTINEL = ("--spec", "sentinel.yaml", "--password-file", "password")
+
+
+def write(build):
+    """Fill the folder of `build` with the samples."""
+    (build.folder / "expected").mkdir()
+    _spec_and_tree(build)
+    _folder_and_copy(build)
+    _repair(build)
+    _drill(build)
+    if build.has("queues"):
+        _export(build)
+    if build.has("archive"):
+        _archive(build)
+    if build.has("migrate"):
+        _marker(build)
+    if "\ntopology:" in build.run("spec", "show").stdout:
+        _sentinel(build)
+    (build.folder / "up.log").unlink()
+    for programs in (".cache", "state/sturdis/servers"):  # of this machine, or links to them
+        shutil.rmtree(build.folder / programs, ignore_errors=True)
+
+
+def _expect(build, name, value):
+    text = json.dumps(value, indent=1, ensure_ascii=False)
+    (build.folder / f"expected/{name}.json").write_text(f"{text}\n")
+
+
+def _spec_and_tree(build):
+    shutil.copy(HERE / "spec.yaml", build.folder)
+    shown = build.run("spec", "show", "--spec", "spec.yaml").stdout
+    (build.folder / "shown.yaml").write_text(shown)
+    _expect(build, "spec", build.json("spec", "show", "--spec", "spec.yaml"))
+    build.run("render", "--spec", "spec.yaml", "-o", "tree")
+    if "--helm" in build.run("render", "--help").stdout:
+        build.run("render", "--spec", "spec.yaml", "-o", "chart", "--helm")
+
+
+def _folder_and_copy(build):
+    with build.up("--data", "single", *EMBEDDED) as variables:
+        jobs.add(variables["REDIS_URL"])
+        if build.has("queues"):
+            build.run("queues", "pause", jobs.QUEUE, "--why", "mail is down", "--release", "6")
+    shutil.copytree(build.folder / "single", build.folder / "repaired")
+    with build.up("--data", "single", *EMBEDDED) as variables:
+        build.run("copy", "copy")
+        _expect(build, "copy", jobs.contents(variables["REDIS_URL"]))
+        build.run("cli", "set", "after-the-rewrite", "1")
+        _expect(build, "single", jobs.contents(variables["REDIS_URL"]))
+
+
+def damage(folder):
+    """Overwrite the length of one key in the append-only file."""
+    files = folder.glob("appendonlydir/*.incr.aof")
+    (file,) = (one for one in files if b"$6\r\nmiddle" in one.read_bytes())
+    file.write_bytes(file.read_bytes().replace(b"$6\r\nmiddle", b"\0\0\0\0middle"))
+
+
+def _repair(build):
+    damage(build.folder / "repaired")
+    build.run("repair", "repaired", "--yes", *EMBEDDED)
+    with build.up("--data", "repaired", *EMBEDDED) as variables:
+        _expect(build, "repaired", jobs.contents(variables["REDIS_URL"]))
+
+
+def _drill(build):
+    shutil.copy(HERE / "drill.yaml", build.folder)
+    build.run("drill", "run", "drill.yaml", "--seed", "1", *EMBEDDED)
+    _expect(build, "drill", build.json("drill", "report"))
+
+
+def _export(build):
+    with build.up("--ephemeral", *EMBEDDED) as variables:
+        jobs.add(variables["REDIS_URL"])
+        _expect(build, "export", jobs.contents(variables["REDIS_URL"]))
+        for state in ("completed", "failed", "delayed", "prioritized", "waiting"):
+            export = ("--export", f"export-{state}.jsonl")
+            build.run("queues", "remove", jobs.QUEUE, "--state", state, "--yes", *export)
+
+
+def _archive(build):
+    store = (build.folder / "archive").as_uri()
+    with build.up("--data", "archived", *EMBEDDED, "--archive", store) as variables:
+        wait_for_archive(variables["REDIS_URL"])
+        jobs.add(variables["REDIS_URL"])
+        _expect(build, "archive", jobs.contents(variables["REDIS_URL"]))
+    shutil.rmtree(build.folder / "archived")
+
+
+def wait_for_archive(url):
+    """Wait until the archiver has stored all writes: it acknowledges nothing earlier."""
+    with redis.Redis.from_url(url, socket_timeout=None) as client:
+        client.incr("archived")
+        client.wait(1, 0)
+
+
+def _marker(build):
+    with build.up("--ephemeral", *EMBEDDED) as old, build.up("--ephemeral", *EMBEDDED) as new:
+        jobs.add(old["REDIS_URL"])
+        build.run("migrate", "--from", old["REDIS_URL"], "--to", new["REDIS_URL"], "--yes")
+        marker = jobs.contents(new["REDIS_URL"])["sturdis:migrate"]
+    (build.folder / "migrate-marker.json").write_text(marker)
+
+
+def _sentinel(build):
+    (build.folder / "sentinel.yaml").write_text("topology: sentinel\n")
+    (build.folder / "password").write_text(f"{jobs.PASSWORD}\n")
+    (build.folder / "password").chmod(0o600)
+    with build.up("--data", "sentinel", *EMBEDDED, *SENTINEL) as variables:
+        url = jobs.master_url(variables)
+        jobs.add(url)
+        _expect(build, "sentinel", jobs.contents(url))

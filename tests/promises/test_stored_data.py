@@ -1,0 +1,199 @@
+"""Promise 2: the samples that each release stored open whole in this build."""
+
+import json
+import socket
+
+import msgspec
+import pytest
+import redis
+
+from sturdis.migrate.plan import Note
+from tests.integration.servers import LOOPBACK
+from tests.promises import frozen, jobs, releases
+from tests.promises.build import EMBEDDED
+from tests.promises.today import Today
+
+
+class Samples(Today):
+    """Today's build, in a copy of the samples of a release."""
+
+    def __init__(self, release, folder):
+        super().__init__(folder)
+        self.release = release
+        frozen.thaw(
+            releases.FOLDER / release / "samples", releases.read(release, "samples"), folder
+        )
+
+    def expected(self, name):
+        return json.loads((self.folder / f"expected/{name}.json").read_text())
+
+    def hold(self, problems):
+        if problems := list(problems):
+            self.fail(*problems)
+
+    def fail(self, *problems):
+        pytest.fail(releases.broken(releases.STORED_DATA, self.release, problems), pytrace=False)
+
+    def hold_contents(self, name, *options):
+        """Start a server, and compare all that it holds with `expected/NAME.json`."""
+        with self.up(*options) as variables:
+            found = jobs.contents(jobs.master_url(variables))
+        self.hold(missing(self.expected(name), found, name))
+        self.hold(f"{name} has gained {key}" for key in found.keys() - self.expected(name).keys())
+
+
+def missing(expected, found, path):
+    """Yield the values that differ; an object may have gained fields."""
+    if isinstance(expected, dict) and isinstance(found, dict):
+        for key, value in expected.items():
+            if key in found:
+                yield from missing(value, found[key], f"{path}.{key}")
+            else:
+                yield f"{path}.{key} is gone"
+    elif isinstance(expected, list) and isinstance(found, list) and len(expected) == len(found):
+        for index, pair in enumerate(zip(expected, found, strict=True)):
+            yield from missing(*pair, f"{path}[{index}]")
+    elif expected != found:
+        yield f"{path} was {expected!r}, and is {found!r}"
+
+
+def having(path):
+    """Run a test for each release whose list of samples has `path`."""
+    listed = {one: releases.read(one, "samples") for one in releases.RELEASES}
+    found = [one for one in listed if any(entry.startswith(f"{path} ") for entry in listed[one])]
+    assert found, f"no release has the sample {path}"
+    return pytest.mark.parametrize("stored", found, indirect=True)
+
+
+@pytest.fixture
+def stored(request, tmp_path):
+    return Samples(request.param, tmp_path)
+
+
+def is_free(port):
+    try:
+        socket.create_server((LOOPBACK, port)).close()
+    except OSError:
+        return False
+    return True
+
+
+def files(folder):
+    return {path.name: path.read_bytes() for path in folder.iterdir()}
+
+
+@pytest.mark.parametrize("release", releases.RELEASES)
+def test_the_samples_are_what_the_release_wrote(release):
+    listed = releases.read(release, "samples")
+    if changed := list(frozen.differences(releases.FOLDER / release / "samples", listed)):
+        pytest.fail(releases.broken(releases.STORED_DATA, release, changed), pytrace=False)
+
+
+@having("migrate-marker.json")
+def test_a_sample_that_lost_a_field_is_noticed(stored):
+    (stored.folder / "migrate-marker.json").write_text("{}")
+    (stored.folder / "single/server.json").unlink()
+    assert list(frozen.differences(stored.folder, releases.read(stored.release, "samples"))) == [
+        "migrate-marker.json is not what the release wrote",
+        "single/server.json is missing",
+    ]
+
+
+@having("single")
+def test_a_data_folder_is_healthy_and_serves_all_its_keys(stored):
+    stored.run("doctor", "--data", "single")
+    stored.hold_contents("single", "--data", "single")
+
+
+@having("copy")
+def test_a_copy_serves_all_its_keys(stored):
+    stored.hold_contents("copy", "--data", "copy")
+
+
+@having("state/sturdis/queues.log")
+def test_a_paused_queue_keeps_its_note(stored):
+    with stored.up("--data", "single", *EMBEDDED):
+        shown = stored.json("queues", "show", jobs.QUEUE)
+    if not (shown["paused"] and str(shown["pause"]).endswith(": mail is down")):
+        stored.fail(f"the note of the pause is lost: {shown}")
+
+
+@having("repaired")
+def test_a_repaired_folder_serves_all_its_keys(stored):
+    stored.hold_contents("repaired", "--data", "repaired", *EMBEDDED)
+
+
+@having("state/sturdis/drills")
+def test_a_drill_run_is_reported_as_before(stored):
+    expected = stored.expected("drill")
+    del expected["folder"]
+    stored.hold(missing(expected, stored.json("drill", "report"), "report"))
+    stored.run("drill", "report", "--html", "report.html")
+    assert "A killed server comes back" in (stored.folder / "report.html").read_text()
+    assert stored.json("drill", "undo")["undone"] == []
+
+
+@having("export-failed.jsonl")
+def test_exported_jobs_are_restored_field_for_field(stored):
+    expected = stored.expected("export")
+    queue = f"bull:{jobs.QUEUE}:"
+    for bookkeeping in ("events", "marker", "meta", "pc", "id"):
+        expected.pop(queue + bookkeeping, None)
+    with stored.up("--ephemeral", *EMBEDDED) as variables:
+        for export in sorted(stored.folder.glob("export-*.jsonl")):
+            stored.run("queues", "restore", export, "--yes", "--release", "6")
+        found = jobs.contents(variables["REDIS_URL"])
+    of_jobs = {key: value for key, value in expected.items() if key.startswith(queue)}
+    stored.hold(missing(of_jobs, found, "export"))
+
+
+@having("archive")
+def test_an_archive_restores_all_its_keys(stored):
+    store = (stored.folder / "archive").as_uri()
+    stored.run("archive", "verify", store)
+    stored.run("restore", store, "--into", "restored", *EMBEDDED)
+    with stored.up("--data", "restored", *EMBEDDED) as variables:
+        found = jobs.contents(variables["REDIS_URL"])
+    expected, counter = stored.expected("archive"), f"bull:{jobs.QUEUE}:id"
+    assert int(found[counter]) >= int(expected.pop(counter))  # raised, so that no id is reused
+    stored.hold(missing(expected, found, "archive"))
+
+
+@having("migrate-marker.json")
+def test_the_marker_of_a_migration_is_respected(stored):
+    marker = (stored.folder / "migrate-marker.json").read_text()
+    decoded = msgspec.to_builtins(msgspec.json.decode(marker, type=Note))
+    stored.hold(missing(json.loads(marker), decoded, "marker"))
+    with stored.up("--ephemeral", *EMBEDDED) as old, stored.up("--ephemeral", *EMBEDDED) as new:
+        with redis.Redis.from_url(old["REDIS_URL"]) as client:
+            client.set("sturdis:migrate", marker)
+        servers = ("--from", old["REDIS_URL"], "--to", new["REDIS_URL"])
+        refusal = stored.attempt("migrate", *servers, "--dry-run").stderr
+    if f"is being moved to {json.loads(marker)['target']}" not in refusal:
+        stored.fail(f"migrate overlooks the unfinished migration: {refusal}")
+
+
+@having("spec.yaml")
+def test_a_spec_means_what_it_did(stored):
+    expected = stored.expected("spec")
+    stored.hold(missing(expected, stored.json("spec", "show", "--spec", "shown.yaml"), "shown"))
+    del expected["monitoring"]["exporter"]["image"]  # a default that follows security fixes
+    stored.hold(missing(expected, stored.json("spec", "show", "--spec", "spec.yaml"), "spec"))
+
+
+def render_over(stored, *options):
+    command = ("render", "--spec", "spec.yaml", *options)
+    changes = stored.json(*command)["changes"]
+    stored.hold(f"{one['path']} counts as edited" for one in changes if one["edited"])
+    stored.hold(f"{one['path']} is removed" for one in changes if one["change"] == "removed")
+    stored.run(*command, "--check")
+
+
+@having("tree")
+def test_a_rendered_tree_is_rendered_over(stored):
+    render_over(stored, "-o", "tree")
+
+
+@having("chart")
+def test_a_helm_chart_is_rendered_over(stored):
+    render_over(stored, "-o", "chart", "--helm")

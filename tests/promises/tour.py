@@ -1,0 +1,148 @@
+"""Calls each verb with --json on a real server; the fields are the lines of `json.txt`.
+
+    verify .findings[].check string
+
+A build that lacks a verb or an option answers with an error, and has no fields for that call.
+"""
+
+import json
+import re
+import shutil
+import urllib.request
+from pathlib import Path
+
+import redis
+
+from tests.promises import jobs, samples
+from tests.promises.build import EMBEDDED
+
+WITHOUT_SERVER = (
+    "spec show --spec spec.yaml",
+    "render --spec spec.yaml -o tree",
+    "drill list",
+    "drill run drill.yaml --seed 1 --server embedded",
+    "drill report",
+    "drill undo",
+    "up --ephemeral --server embedded -- true",
+)
+
+ON_A_SERVER = (
+    "status",
+    "verify",
+    "connect",
+    "advise --seconds 1",
+    "probe mails --seconds 1",
+    "cli lrange bull:mails:wait 0 -1",
+    "queues list",
+    "queues show mails",
+    "queues find mails --state failed",
+    "queues memory",
+    "queues pause mails --why test --release 6",
+    "queues resume mails",
+    "queues promote mails --yes --release 6",
+    "queues remove mails --state failed --yes --export jobs.jsonl",
+    "queues restore jobs.jsonl --yes --release 6",
+    "queues retry mails --yes --release 6",
+    "queues clean mails --keep 1s --yes --no-export",
+    "doctor --heal --yes",
+    "doctor --append-only --yes",
+    "doctor --free-memory --yes",
+)
+
+ON_AN_ARCHIVE = (
+    "archive list",
+    "archive status",
+    "archive log --queue mails",
+    "archive verify",
+    "archive missing --since 1h --server embedded",
+    "archive prove {url} {store} --server embedded",
+    "archive snapshot --server embedded",
+    "archive prune --days 1 --yes",
+    "restore --into restored --server embedded",
+)
+
+ON_A_DAMAGED_FOLDER = (
+    "repair damaged --yes --server embedded",
+    "repair damaged --undo --yes",
+)
+
+TYPES = {dict: "object", list: "array", str: "string", bool: "boolean", type(None): "null"}
+
+
+def entries(build):
+    """Yield the fields of all answers, and the routes of `up` that answer."""
+    for name in ("spec.yaml", "drill.yaml"):
+        shutil.copy(Path(__file__).with_name(name), build.folder)
+    yield from fields("error", build.json("spec", "show", "--spec", "missing.yaml", statuses=(2,)))
+    yield from _calls(build, WITHOUT_SERVER)
+    store = (build.folder / "archive").as_uri()
+    archive = ("--archive", store) if build.has("archive") else ()
+    with build.up("--data", "data", *EMBEDDED, *archive) as variables:
+        url = variables["REDIS_URL"]
+        if archive:
+            samples.wait_for_archive(url)
+        jobs.add(url)
+        shutil.copytree(build.folder / "data/appendonlydir", build.folder / "damaged/appendonlydir")
+        yield from _routes(build)
+        yield from _calls(build, ON_A_SERVER)
+        if archive:
+            samples.wait_for_archive(url)
+        yield from _calls(build, (line.format(url=url, store=store) for line in ON_AN_ARCHIVE))
+        with redis.Redis.from_url(url) as client:
+            client.config_set("maxmemory-policy", "allkeys-lru")  # a finding for doctor
+        yield from _calls(build, ("doctor", "copy copy", "down"))
+    samples.damage(build.folder / "damaged")
+    yield from _calls(build, ON_A_DAMAGED_FOLDER)
+
+
+def _routes(build):
+    url = re.search(r'"(http://127.0.0.1:.*?)"', (build.folder / "up.log").read_text())[1]
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url) as reply:
+        if b"\nredis_up 1" in reply.read():
+            yield f"up GET /{url.rpartition('/')[2]} metrics"
+
+
+def _calls(build, lines):
+    for line in lines:
+        own, dashes, command = line.partition(" -- ")
+        words = own.split()
+        done = build.attempt(*words, "--json", *f"{dashes}{command}".split())
+        is_group = words[0] in {"archive", "drill", "queues", "spec"}
+        modes = {"--heal", "--append-only", "--free-memory", "--undo"}.intersection(words)
+        label = " ".join((*words[: 1 + is_group], *modes))
+        for text in (done.stderr if command else done.stdout).splitlines():
+            value = json.loads(text) if text.startswith(("{", "[")) else None
+            if value is not None and not (isinstance(value, dict) and value.keys() == {"error"}):
+                yield from fields(label, value)
+
+
+def fields(label, value, path=""):
+    """Yield the path and type of a JSON value, and of all that is in it."""
+    yield f"{label} {path or '.'} {TYPES.get(type(value), 'number')}"
+    if isinstance(value, dict):
+        for key, inner in value.items():
+            yield from fields(label, inner, f"{path}.{key}")
+    elif isinstance(value, list):
+        for inner in value:
+            yield from fields(label, inner, f"{path or '.'}[]")
+
+
+def lost(promised, present):
+    """Yield the promised fields that are gone or have another type.
+
+    Null fits every type, and an empty array says nothing about its items.
+    """
+    types = {}
+    for entry in present:
+        field, _blank, kind = entry.rpartition(" ")
+        types.setdefault(field, set()).add(kind)
+    arrays = (f"{field}[]" for field, kinds in types.items() if "array" in kinds)
+    empty = tuple(items for items in arrays if items not in types)
+    for entry in promised:
+        field, _blank, kind = entry.rpartition(" ")
+        if field.startswith(empty):
+            continue
+        if field not in types:
+            yield f"{entry}: gone"
+        elif kind != "null" and not types[field] & {kind, "null"}:
+            yield f"{entry}: now {' or '.join(sorted(types[field]))}"
