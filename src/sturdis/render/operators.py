@@ -3,7 +3,7 @@
 docs/decisions/kubernetes.md#resources-for-operators.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 
 from msgspec import Struct
 
@@ -11,7 +11,7 @@ from sturdis import liveness, units
 from sturdis import spec as specs
 from sturdis.errors import UsageError
 from sturdis.manifests import Manifest
-from sturdis.render import metadata
+from sturdis.render import metadata, workload
 from sturdis.servers import REDIS_PORT
 from sturdis.spec import Spec
 
@@ -48,14 +48,51 @@ def _refuse_unsupported(spec: Spec, form: str) -> None:
         )
 
 
-def _metadata(spec: Spec, name: str) -> Manifest:
+OPERATOR_LABELS = (
+    "app",
+    "role",
+    "redis-role",
+    "redis_setup_type",
+    "app.kubernetes.io/instance",
+    "app.kubernetes.io/part-of",
+    "app.kubernetes.io/version",
+)
+"""Labels that the operators set. Given another value, redis-operator's selectors take it over, and
+dragonfly-operator creates nothing."""
+
+
+def _labels(spec: Spec) -> dict[str, str]:
+    """Return the spec's labels, without those that the operators set."""
+    return {key: value for key, value in spec.labels.items() if key not in OPERATOR_LABELS}
+
+
+def _omissions(spec: Spec) -> Iterator[str]:
+    """Yield what a spec asks for and does not get from an operator."""
+    absent = {
+        "archive": spec.archive.store,
+        "ServiceMonitor": spec.monitoring.service_monitor,
+        "alerts": spec.monitoring.rules,
+        "dashboard": spec.monitoring.dashboard,
+        "board": spec.monitoring.board.image,
+    }
+    if found := [name for name, is_wanted in absent.items() if is_wanted]:
+        yield f"not rendered for these servers: {', '.join(found)}"
+    if dropped := [key for key in spec.labels if key in OPERATOR_LABELS]:
+        yield f"labels that belong to the operator are left out: {', '.join(dropped)}"
+    if spec.access.open:
+        yield "access.open is ignored: these servers always have a password"
+
+
+def _metadata(spec: Spec, name: str, annotations: Mapping[str, str] | None = None) -> Manifest:
     """Return the metadata of an object.
 
-    Operators copy its labels to their pods. With `metadata.selector` among them, the Service of a
-    deployment in the same namespace would send its clients there.
+    redis-operator copies its labels to the pods. With `metadata.selector` among them, the Service
+    of a deployment in the same namespace would send its clients there.
     """
     labels = {"app.kubernetes.io/part-of": spec.name, metadata.MANAGED_BY: metadata.MANAGER}
-    return {"name": name, "namespace": spec.namespace, "labels": labels}
+    given = {"name": name, "namespace": spec.namespace, "labels": labels | _labels(spec)}
+    notes = {**spec.annotations, **(annotations or {})}
+    return given | ({"annotations": notes} if notes else {})
 
 
 def _secret(spec: Spec) -> str:
@@ -75,7 +112,13 @@ def _claim(spec: Spec) -> Manifest:
 def _resources(spec: Spec) -> Manifest:
     memory = units.canonical_bytes(specs.memory_limit(spec))
     cpu = f"{specs.millicores(spec.pod.cpu)}m"
-    return {"requests": {"cpu": cpu, "memory": memory}, "limits": {"memory": memory}}
+    limits = {**workload.cpu_limit(spec, spec.pod.cpu_limit), "memory": memory}
+    return {"requests": {"cpu": cpu, "memory": memory}, "limits": limits}
+
+
+def _unprivileged() -> Manifest:
+    """Return a container's security context; writable, since the images edit their files."""
+    return {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}
 
 
 def _apart(app: str) -> Manifest:
@@ -103,15 +146,62 @@ LAG_SECONDS = 10
 CONFIG_KEY = "redis-additional.conf"
 """Where the operator reads further settings."""
 
-ALIVE = '[ -n "$(redis-cli -h 127.0.0.1 ping)" ]'
-"""Succeeds for every reply, also LOADING: the operator's own probe kills a server that loads for
-longer than 30 s, again and again."""
+OPERATOR_USER = 1000
+"""The user of the operator's images, who owns their configuration files."""
 
-READY = (
-    '[ "$(redis-cli -h 127.0.0.1 ping)" = PONG ] && '
-    "redis-cli -h 127.0.0.1 info replication | grep -qE '^(role:master|master_link_status:up)'"
+DOWN_SECONDS = 5
+FAILOVER_SECONDS = 10
+"""How long Sentinels wait for a silent master, and for a failover."""
+
+JOIN_SECONDS = 60
+"""How long a new pod must be ready before an update replaces the next.
+
+It starts as a master of its own. The operator links it within 30 s; within 15 s more it has its
+data or is unready again, which restarts this time; Sentinels learn of it within 10 s more.
+"""
+
+_LOGIN = 'export REDISCLI_AUTH="$REDIS_PASSWORD"; '
+"""The only variable with the password that redis-operator 0.25 and 0.26 set."""
+
+ALIVE = '[ -n "$(redis-cli -h 127.0.0.1 ping)" ]'
+"""Succeeds for every reply, also LOADING and NOAUTH: the operator's own probe kills a server that
+loads for longer than 30 s, again and again."""
+
+READY = _LOGIN + (
+    '[ "$(redis-cli -h 127.0.0.1 ping)" = PONG ] || exit 1; '
+    "set -- $(redis-cli -h 127.0.0.1 role); "
+    'case "$1 $4" in master*|"slave connected") exit 0;; slave*) ;; *) exit 1;; esac; '
+    '[ "$(timeout 2 redis-cli -h "$2" -p "$3" role | head -n 1)" != master ]'
 )
-"""A replica that has no data yet is not ready: an update goes on to the next pod when one is."""
+"""A replica is unready while it waits for the data of a live master, which holds an update back.
+
+One whose master is gone is ready: redis-operator 0.26 relinks nothing while a pod is unready, and
+the StatefulSet does not recreate a pod while one before it is.
+"""
+
+SENTINEL_READY = _LOGIN + (
+    'set -- $(redis-cli -h 127.0.0.1 -p "$SENTINEL_PORT" '
+    'sentinel get-master-addr-by-name "$MASTER_GROUP_NAME"); '
+    '[ "$2" = "$PORT" ] && [ "$1" != 0.0.0.0 ]'
+)
+"""A new Sentinel names 0.0.0.0 as the master until the operator configures it, which it does only
+while all servers are ready. Until then no client may ask it, and no update replace the next."""
+
+SENTINEL_ALIVE = '[ -n "$(redis-cli -h 127.0.0.1 -p "$SENTINEL_PORT" ping)" ]'
+"""The operator's own probe waits for only 1 s, and has the password on its command line."""
+
+RESUME_KEY = "resume-sentinel.sh"
+RESUME = """\
+# The image's entry script appends to sentinel.conf, which outlives the container. With its master
+# listed twice a Sentinel never starts again, so a restarted one skips that script.
+if [ $$ = 1 ] && grep -qs '^sentinel monitor ' /etc/redis/sentinel.conf; then
+  exec redis-sentinel /etc/redis/sentinel.conf
+fi
+"""
+"""Read by bash before the entry script, as BASH_ENV: the resource cannot set a command."""
+
+CONFIG_FOLDER = "/etc/redis/external.conf.d"
+"""Where the operator mounts the ConfigMap."""
 
 
 def additional_config(spec: Spec) -> str:
@@ -137,7 +227,13 @@ def redis_operator(spec: Spec) -> OperatorResources:
         UsageError: `usage`: the spec has something that the operator does not support.
     """
     _refuse_unsupported(spec, "operator")
-    name, config = f"{spec.name}-replication", f"{spec.name}-replication-config"
+    name = f"{spec.name}-replication"
+    config = {
+        "apiVersion": "v1",
+        "kind": "ConfigMap",
+        "metadata": _metadata(spec, f"{name}-config"),
+        "data": {CONFIG_KEY: additional_config(spec), RESUME_KEY: RESUME},
+    }
     sentinels = f"{spec.name}-sentinel.{spec.namespace}.svc.cluster.local"
     return OperatorResources(
         costs=(
@@ -148,115 +244,140 @@ def redis_operator(spec: Spec) -> OperatorResources:
                 "master was cut off. Without any replica, all writes are refused"
             ),
             (
-                "a change restarts no pod: delete them one by one, the master last, each when the "
-                "one before it is a replica again"
+                f"pods start one by one, over {JOIN_SECONDS} s apart: the first start, and one "
+                "after all three were deleted, take about 4 minutes. A change ends in a fail-over"
             ),
-            "if all Sentinels restart while the master is down, they find no master any more",
+            (
+                "without a fail-over by Sentinel, the operator picks the master whatever data it "
+                "has, and the other two copy it: after an empty one, all jobs are lost"
+            ),
             (
                 f"clients must ask Sentinel: sentinels: [{{host: '{sentinels}', port: 26379}}], "
                 f"name: '{spec.name}', and sentinelPassword as the password"
             ),
-            f"the Secret {_secret(spec)} with the key {metadata.PASSWORD_KEY} must exist first",
+            *_omissions(spec),
+            (
+                f"the Secret {_secret(spec)} with the key {metadata.PASSWORD_KEY} must exist "
+                "first, without spaces or quotes in the password"
+            ),
         ),
-        objects=(
-            {
-                "apiVersion": "v1",
-                "kind": "ConfigMap",
-                "metadata": _metadata(spec, config),
-                "data": {CONFIG_KEY: additional_config(spec)},
-            },
-            _replication(spec, name, config),
-            _sentinel(spec, name),
-        ),
+        objects=(config, _replication(spec, name, config), _sentinel(spec, name, config)),
     )
 
 
-def _replication(spec: Spec, name: str, config: str) -> Manifest:
+def _replication(spec: Spec, name: str, config: Manifest) -> Manifest:
+    # The operator copies annotations to the pods, so changed settings replace them.
+    digest = {workload.CONFIG_DIGEST: workload.config_digest(config)}
     return {
         "apiVersion": REDIS_OPERATOR,
         "kind": "RedisReplication",
-        "metadata": _metadata(spec, name),
+        "metadata": _metadata(spec, name, digest),
         "spec": {
             "clusterSize": MEMBERS,
-            "kubernetesConfig": _of_kubernetes(spec, SERVER_IMAGE, _resources(spec))
+            "kubernetesConfig": _kubernetes_config(spec, SERVER_IMAGE, _resources(spec))
             | {
                 "persistentVolumeClaimRetentionPolicy": {
                     "whenDeleted": "Retain",
                     "whenScaled": "Retain",
                 },
-                # a pod that was replaced calls itself a master until the operator comes by: an
-                # update would go on, and replace the only one with data
-                "updateStrategy": {"type": "OnDelete"},
+                # With OnDelete, currentRevision never advances, and the operator waits for that.
+                # Pods are left OrderedReady: Parallel updates ignore minReadySeconds.
+                "updateStrategy": {"type": "RollingUpdate"},
+                "minReadySeconds": JOIN_SECONDS,
             },
-            "redisConfig": {"additionalRedisConfig": config},
+            "redisConfig": {"additionalRedisConfig": config["metadata"]["name"]},
             "storage": {
                 "keepAfterDelete": True,
                 "volumeClaimTemplate": {"spec": _claim(spec)},
             },
-            "redisExporter": {"enabled": True, "image": spec.monitoring.exporter.image},
+            "redisExporter": _exporter(spec),
             "livenessProbe": _probe(ALIVE, liveness.SILENT_PROBES),
-            "readinessProbe": _probe(READY, 3),
+            # Sentinel goes first: redis-operator 0.26 makes the replicas of a lost master copy its
+            # successor pod as soon as that is ready, even if its volume is empty.
+            "readinessProbe": _probe(READY, 3)
+            | {"initialDelaySeconds": DOWN_SECONDS + FAILOVER_SECONDS},
             "terminationGracePeriodSeconds": round(liveness.STOP_SECONDS),
-            **_around(name),
+            **_pod_settings(spec, name),
         },
     }
 
 
-def _sentinel(spec: Spec, replication: str) -> Manifest:
-    small = {"cpu": "50m", "memory": "64Mi"}
+def _exporter(spec: Spec) -> Manifest:
+    """Return the exporter. It keeps port 9121: the operator changes only that of its Services."""
+    limits = workload.cpu_limit(spec, workload.EXPORTER_CPU_LIMIT)
+    return {
+        "enabled": True,
+        "image": spec.monitoring.exporter.image,
+        # /scrape?target= would send the password to whoever asks
+        "env": [
+            {"name": "REDIS_EXPORTER_DISABLE_SCRAPE_ENDPOINT", "value": "true"},
+            {"name": "REDIS_EXPORTER_DISABLE_EXPORTING_KEY_VALUES", "value": "true"},
+        ],
+        "resources": {
+            "requests": {"cpu": workload.EXPORTER_CPU, "memory": workload.EXPORTER_MEMORY},
+            "limits": {**limits, "memory": workload.EXPORTER_LIMIT},
+        },
+        "securityContext": workload.confined(),
+    }
+
+
+def _sentinel(spec: Spec, replication: str, config: Manifest) -> Manifest:
+    resources = {
+        "requests": {"cpu": "50m", "memory": "64Mi"},
+        "limits": {**workload.cpu_limit(spec, "500m"), "memory": "128Mi"},
+    }
     return {
         "apiVersion": REDIS_OPERATOR,
         "kind": "RedisSentinel",
         "metadata": _metadata(spec, spec.name),
         "spec": {
             "clusterSize": MEMBERS,
-            "kubernetesConfig": _of_kubernetes(
-                spec, SENTINEL_IMAGE, {"requests": small, "limits": {"memory": "128Mi"}}
-            ),
+            "kubernetesConfig": _kubernetes_config(spec, SENTINEL_IMAGE, resources),
             "redisSentinelConfig": {
                 "redisReplicationName": replication,
                 "redisReplicationPassword": {
                     "secretKeyRef": {"name": _secret(spec), "key": metadata.PASSWORD_KEY}
                 },
+                "additionalSentinelConfig": config["metadata"]["name"],
                 # `myMaster`, the default, would be that of every other deployment too
                 "masterGroupName": spec.name,
                 "redisPort": str(REDIS_PORT),
                 "quorum": str(MEMBERS // 2 + 1),
                 "parallelSyncs": "1",
-                "downAfterMilliseconds": "5000",
-                "failoverTimeout": "10000",
+                "downAfterMilliseconds": str(DOWN_SECONDS * 1000),
+                "failoverTimeout": str(FAILOVER_SECONDS * 1000),
                 # with names, Sentinels announce 0.0.0.0
                 "resolveHostnames": "no",
                 "announceHostnames": "no",
             },
-            **_around(f"{spec.name}-sentinel"),
+            "env": [{"name": "BASH_ENV", "value": f"{CONFIG_FOLDER}/{RESUME_KEY}"}],
+            "livenessProbe": _probe(SENTINEL_ALIVE, liveness.SILENT_PROBES),
+            "readinessProbe": _probe(SENTINEL_READY, 3),
+            **_pod_settings(spec, f"{spec.name}-sentinel"),
         },
     }
 
 
-def _of_kubernetes(spec: Spec, image: str, resources: Manifest) -> Manifest:
+def _kubernetes_config(spec: Spec, image: str, resources: Manifest) -> Manifest:
+    secrets = workload.placement(spec.pod).get("imagePullSecrets")
     return {
         "image": image,
         "imagePullPolicy": "IfNotPresent",
+        **({"imagePullSecrets": secrets} if secrets else {}),
         "redisSecret": {"name": _secret(spec), "key": metadata.PASSWORD_KEY},
         "resources": resources,
     }
 
 
-def _around(app: str) -> Manifest:
-    return {
+def _pod_settings(spec: Spec, app: str) -> Manifest:
+    """Return the scheduling and security settings of the pods with the label `app`."""
+    placement = workload.placement(spec.pod)
+    placement.pop("imagePullSecrets", None)  # part of kubernetesConfig
+    return placement | {
         "pdb": {"enabled": True, "maxUnavailable": 1},
-        "affinity": _apart(app),
-        "podSecurityContext": {
-            "runAsNonRoot": True,
-            "runAsUser": 1000,  # as in the operator's examples
-            "fsGroup": 1000,
-            "seccompProfile": {"type": "RuntimeDefault"},
-        },
-        "securityContext": {
-            "allowPrivilegeEscalation": False,
-            "capabilities": {"drop": ["ALL"]},
-        },
+        "affinity": _apart(app) | spec.pod.affinity,
+        "podSecurityContext": workload.run_as(OPERATOR_USER, owns_volume=True),
+        "securityContext": _unprivileged(),
     }
 
 
@@ -275,6 +396,9 @@ DRAGONFLY_IMAGE = "docker.dragonflydb.io/dragonflydb/dragonfly:v1.40.1"
 
 LEAST_MEMORY = 256 * 2**20
 """Smallest maxmemory with which a thread of Dragonfly starts."""
+
+DRAGONFLY_USER = 999
+"""The user `dfly` of its image, which starts as root unless the pod names a user."""
 
 ANSWERS = """\
 #!/bin/sh
@@ -298,6 +422,13 @@ def dragonfly(spec: Spec) -> OperatorResources:
             do="memory: {limit: 512Mi} in the spec, or more",
         )
     name = f"{spec.name}-dragonfly"
+    if name.startswith("dfly-"):
+        raise UsageError(
+            "usage",
+            f"Dragonfly cannot run under the name {spec.name}",
+            why="Kubernetes sets variables DFLY_* for such a Service, and Dragonfly exits on them",
+            do="name: NAME in the spec, with another first word than dfly",
+        )
     probes = {"name": f"{name}-answers"}
     return OperatorResources(
         costs=(
@@ -309,6 +440,12 @@ def dragonfly(spec: Spec) -> OperatorResources:
             "with ioredis 6, QueueEvents need `protocol: 2` in their connection",
             "Redis cannot follow it: the way back is a snapshot, with all writes paused",
             "rules on redis_up or other metrics of redis_exporter stay silent",
+            (
+                "its admin port, 9999, has no password: where NetworkPolicies are not enforced, "
+                "every pod may read and delete all jobs"
+            ),
+            f"clients connect to {name}.{spec.namespace}.svc.cluster.local:{REDIS_PORT}",
+            *_omissions(spec),
             f"the Secret {_secret(spec)} with the key {metadata.PASSWORD_KEY} must exist first",
         ),
         objects=(
@@ -318,12 +455,33 @@ def dragonfly(spec: Spec) -> OperatorResources:
                 "metadata": _metadata(spec, probes["name"]),
                 "data": {"liveness-check.sh": ANSWERS},
             },
+            _client_policy(spec, name),
             _dragonfly(spec, name, probes),
         ),
     )
 
 
+def _client_policy(spec: Spec, name: str) -> Manifest:
+    """Return the NetworkPolicy that admits clients of all namespaces.
+
+    The operator's own admits only its namespace, and must stay: it guards the admin port.
+    """
+    pods = {"app": name, "app.kubernetes.io/name": "dragonfly"}
+    return {
+        "apiVersion": "networking.k8s.io/v1",
+        "kind": "NetworkPolicy",
+        "metadata": _metadata(spec, f"{name}-clients"),
+        "spec": {
+            "podSelector": {"matchLabels": pods},
+            "policyTypes": ["Ingress"],
+            "ingress": [{"ports": [{"protocol": "TCP", "port": REDIS_PORT}]}],
+        },
+    }
+
+
 def _dragonfly(spec: Spec, name: str, probes: Mapping[str, str]) -> Manifest:
+    inherited = {"labels": _labels(spec), "annotations": spec.annotations}
+    inherited = {key: value for key, value in inherited.items() if value}
     return {
         "apiVersion": "dragonflydb.io/v1alpha1",
         "kind": "Dragonfly",
@@ -349,6 +507,10 @@ def _dragonfly(spec: Spec, name: str, probes: Mapping[str, str]) -> Manifest:
             "snapshot": {"cron": "* * * * *", "persistentVolumeClaimSpec": _claim(spec)},
             # with one of its own, the operator's probe of the start takes LOADING for an answer too
             "customLivenessProbeConfigMap": dict(probes),
+            "podSecurityContext": workload.run_as(DRAGONFLY_USER, owns_volume=True),
+            "containerSecurityContext": _unprivileged(),
+            **workload.placement(spec.pod),
+            **({"podMetadata": inherited, "ownedObjectsMetadata": inherited} if inherited else {}),
         },
     }
 
