@@ -2,6 +2,7 @@
 
 import importlib
 import pkgutil
+import subprocess
 import sys
 import warnings
 from pathlib import Path
@@ -31,6 +32,15 @@ def test_the_example_of_71b5e86_runs_unchanged(tmp_path):
     assert " processed, 0 LOST\n" in done.stdout
     assert "pass          kills 2, as expected" in done.stdout
     assert "DeprecationWarning: sturdis.wiring.drill is deprecated" in done.stderr
+
+
+def test_a_user_of_the_library_of_71b5e86_gets_what_it_got_then():
+    program = Path(__file__).with_name("library_user.py")
+    done = subprocess.run([sys.executable, program], capture_output=True, text=True, check=False)
+    assert done.stdout.splitlines() == [
+        "call 1", "resolve False", "heal []", "copy 3", "sample-password", "sample-password",
+        "up 0 True 62914560", "repair False", "doctor 0", "spec.unreadable",
+    ], done.stderr  # fmt: skip
 
 
 def test_each_moved_name_is_todays_object_and_warns_its_user():
