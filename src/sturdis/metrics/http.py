@@ -12,6 +12,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from queue import Empty, SimpleQueue
 from urllib.error import HTTPError
 
+from sturdis import certificates
 from sturdis.facts import NoScrape, Scrape
 from sturdis.metrics.samples import CONTENT_TYPE, Sample, exposition
 
@@ -90,7 +91,13 @@ _OWN_NAMES = ("localhost", "host.docker.internal")
 _ADDRESS = re.compile(r"[0-9.]+|\[[0-9A-Fa-f:.]+\]")
 """No name of DNS is written so."""
 
-_DIRECTLY = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+
+def _opener(url: str) -> urllib.request.OpenerDirector:
+    """Return an opener that uses no proxy."""
+    # Loading the system's authorities takes some 20 ms, which plain HTTP can spare.
+    context = certificates.client_context() if url.lower().startswith("https:") else None
+    handlers = (urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context))
+    return urllib.request.build_opener(*handlers)
 
 
 def _read(reply: http.client.HTTPResponse) -> bytes:
@@ -154,7 +161,7 @@ def _fetch_within(url: str, seconds: float) -> Scrape | NoScrape:
 
 def _fetch(url: str, seconds: float) -> Scrape | NoScrape:
     try:
-        with _DIRECTLY.open(url, timeout=seconds) as reply:
+        with _opener(url).open(url, timeout=seconds) as reply:
             text = _read(reply)
     except HTTPError as error:
         return NoScrape(url, f"{url} answered {error.code} {error.reason}")
