@@ -74,6 +74,7 @@ def test_a_queue_is_told_of_with_its_jobs_by_state():
         ("bullmq_recent_jobs", "bull", "mails", "completed"): 1,
         ("bullmq_recent_jobs", "bull", "mails", "failed"): 3,
         ("bullmq_queues_left_out",): 7,
+        ("bullmq_keys_not_searched",): 0,
         ("bullmq_queues_searched",): 1,
     }
 

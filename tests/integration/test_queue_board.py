@@ -19,6 +19,7 @@ import pytest
 from sturdis.queues import board
 from tests import tiers
 from tests.integration import preloaded
+from tests.integration.failovers import watched
 from tests.integration.running import error_code, running, sturdis
 from tests.integration.servers import LOOPBACK, Server, start_server, wait_until
 
@@ -65,6 +66,16 @@ def server(tmp_path_factory):
         server.call("HSET", "bull:mails:meta", "version", "bullmq:5.1.0")
         server.call("HSET", "{b}:reports:meta", "version", "bullmq:6.7.0")
         yield server
+
+
+def test_at_a_sentinel_it_follows_a_failover(tmp_path):
+    with watched(tmp_path) as group:
+        group.master.call("HSET", "bull:mails:meta", "version", "bullmq:6.7.0")
+        with page_of(group.url) as url:
+            wait_until(lambda: "mails" in asked(f"{url}api/queues")[1], "the queue")
+            group.fail_over()
+            group.replica.call("LPUSH", "bull:mails:wait", *range(1, 8))
+            wait_until(lambda: '"waiting":7' in asked(f"{url}api/queues")[1], "the new master")
 
 
 def test_it_shows_the_queues_and_changes_nothing(server):

@@ -58,7 +58,7 @@ def test_jobs_that_nobody_takes_fail_the_probe_which_writes_nothing(server):
     assert probed.returncode == 1
     assert probed.stdout == (
         "stuck    bull:left: 1 job waiting, and none was taken in 1 s: restart its workers\n"
-        "ok       bull:none: no job waits\n"
+        "unknown  bull:none: there is no such queue\n"
     )
     assert server.info("persistence")["rdb_changes_since_last_save"] == before
 

@@ -7,6 +7,7 @@ from msgspec import Struct
 from sturdis.advise import room
 from sturdis.advise.room import Room
 from sturdis.advise.workload import Workload
+from sturdis.bullmq.coverage import WHOLE, Coverage
 
 COMFORTABLE = 3.0
 """How many times today's load must fit for a server to be left alone: a busy day may need twice
@@ -78,26 +79,43 @@ class Verdict(Struct, frozen=True):
     text: str
 
 
-def helping(found: Sequence[Room]) -> tuple[Move, ...]:
+MORE_MASTERS = Move(
+    "more masters",
+    frozenset({"memory", "disk", "connections", "processor", "benchmark", "restart", "fork"}),
+    "one core, and a share of the data, for each; one queue always stays on one master",
+    "none, but a queue's scripts are refused while its slot moves",
+    "add a node, and move the slots of busy queues to it",
+)
+"""The way to spread the load of a Redis Cluster."""
+
+
+def helping(found: Sequence[Room], *, is_cluster: bool = False) -> tuple[Move, ...]:
     """Return the moves that help with what ends first."""
     ends = room.first(found)
-    return tuple(move for move in MOVES if ends is not None and ends.name in move.helps)
+    moves = (MOVES[0], MORE_MASTERS) if is_cluster else MOVES
+    return tuple(move for move in moves if ends is not None and ends.name in move.helps)
 
 
-def judge(found: Sequence[Room], load: Workload, *, is_replica: bool) -> Verdict:
+def judge(
+    found: Sequence[Room], load: Workload, *, is_replica: bool, coverage: Coverage = WHOLE
+) -> Verdict:
     """Return whether the server can be left alone, and else what to do first."""
     ends = room.first(found)
     if is_replica:
         return Verdict(None, "this is a replica: the load of its master is what counts")
     if ends is None or ends.times is None:
         return Verdict(None, "nothing can be said: the server shows none of its figures")
+    if coverage.lacks_nodes and ends.times >= COMFORTABLE:
+        return Verdict(None, "the masters that answered have room, but one of the others may not")
     if not load.added and not load.finished:
+        among = "" if coverage.is_complete else " in the queues that were found"
         return Verdict(
             None,
-            f"no job was added or finished in {load.seconds:.0f} s, so this says nothing of a busy "
-            "hour: run it in one, or for longer with --seconds",
+            f"no job was added or finished in {load.seconds:.0f} s{among}, so this says nothing of "
+            "a busy hour: run it in one, or for longer with --seconds",
         )
-    times, names = shown(ends.times), ", or ".join(move.to for move in helping(found))
+    ways = helping(found, is_cluster=coverage.nodes > 1)
+    times, names = shown(ends.times), ", or ".join(move.to for move in ways)
     if ends.times >= COMFORTABLE:
         return Verdict(
             stay=True,

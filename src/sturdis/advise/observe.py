@@ -9,14 +9,16 @@ from typing import NamedTuple
 from sturdis.address import Address
 from sturdis.advise.workload import QueueSize, Sample
 from sturdis.bullmq import queues
+from sturdis.bullmq.coverage import Coverage
 from sturdis.bullmq.queues import FINISHED, Queue, QueueSnapshot
 from sturdis.errors import TargetError
 from sturdis.redis import queues as queue_reader
 from sturdis.redis.client import Link, ask, ask_each
+from sturdis.redis.search import search_queues
 from sturdis.replies import count, parse, text, texts
 
 SEARCH_SECONDS = 5.0
-"""Longest search for queues in a database: enough for about ten million keys."""
+"""Longest search for queues: enough for about ten million keys."""
 
 LOOK_SECONDS = 15.0
 """About how long its queues are looked at."""
@@ -36,18 +38,22 @@ class Observed(NamedTuple):
     data_bytes: int
     """Data that a job has: the median of one from each queue."""
     complete: bool
-    """Whether there was time to find all queues."""
+    """Whether all queues were found."""
+    coverage: Coverage = Coverage()
 
 
 def observe(address: Address, pause: Callable[[], object]) -> Observed:
-    """Sample a server twice, before and after `pause`.
+    """Sample a server, or one node of a cluster, twice: before and after `pause`.
 
     Raises:
         TargetError: `target.lost`: it was restarted meanwhile; or it does not answer.
         RefusedError: The user may not read its queues.
     """
     with Link(address) as link:
-        found, complete = _find(link)
+        search = search_queues(
+            link, seconds=SEARCH_SECONDS, look_seconds=LOOK_SECONDS, one_node=True
+        )
+        found = search.queues
         data_bytes = _data_bytes(link, found)
         sizes = _sizes(link, found)
         first = Sample(time.monotonic(), _statistics(link), sizes)
@@ -62,20 +68,7 @@ def observe(address: Address, pause: Callable[[], object]) -> Observed:
             why="another process answers now",
             do="run this again when it is stable",
         )
-    return Observed(first, last, data_bytes, complete)
-
-
-def _find(link: Link) -> tuple[Sequence[QueueSnapshot], bool]:
-    names: list[QueueSnapshot] = []
-    complete = True
-    for db in queue_reader.databases(link):
-        with queue_reader.selected(link, db):
-            found = queue_reader.find_queues(
-                link, db, sample=1, seconds=SEARCH_SECONDS, look_seconds=LOOK_SECONDS
-            )
-        names += found.queues
-        complete = complete and found.searched >= found.total and not found.left_out
-    return names, complete
+    return Observed(first, last, data_bytes, search.coverage.is_complete, search.coverage)
 
 
 def _statistics(link: Link) -> Mapping[str, str]:

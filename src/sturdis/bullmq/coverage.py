@@ -1,6 +1,10 @@
 """How much of a server a search for queues has seen."""
 
+from collections.abc import Sequence
+
 from msgspec import Struct
+
+NO_ANSWER = "the server could not be read"
 
 
 class Coverage(Struct, frozen=True):
@@ -32,6 +36,11 @@ class Coverage(Struct, frozen=True):
         return not self.gaps
 
     @property
+    def lacks_nodes(self) -> bool:
+        """Whether a server did not answer, which more time would not have changed."""
+        return self.nodes_searched < self.nodes
+
+    @property
     def gaps(self) -> tuple[str, ...]:
         """What was left out, for people."""
         masters = f"only {self.nodes_searched} of {self.nodes} masters were searched"
@@ -40,7 +49,7 @@ class Coverage(Struct, frozen=True):
             "1 possible queue was" if self.unread == 1 else f"{self.unread:,} possible queues were"
         )
         gaps = (
-            (self.nodes_searched < self.nodes, masters),
+            (self.lacks_nodes, masters if self.nodes > 1 else NO_ANSWER),
             (self.keys_searched < self.keys, keys),
             (self.unread > 0, f"{names} not read"),
         )
@@ -67,3 +76,23 @@ class Coverage(Struct, frozen=True):
             "unread": self.unread,
             "gaps": list(self.gaps),
         }
+
+
+WHOLE = Coverage()
+"""The coverage of a result that leaves nothing out."""
+
+
+def of_nodes(searched: Sequence[Coverage], failures: Sequence[str] = ()) -> Coverage:
+    """Return the sum of the searches of single nodes; each failure stands for one more node."""
+    databases = max(one.databases for one in searched)
+    unfinished = max(one.databases - one.databases_searched for one in searched)
+    return Coverage(
+        keys=sum(one.keys for one in searched),
+        keys_searched=sum(one.keys_searched for one in searched),
+        databases=databases,
+        databases_searched=databases - unfinished,
+        nodes=len(searched) + len(failures),
+        nodes_searched=len(searched),
+        unread=sum(one.unread for one in searched),
+        failures=(*(failure for one in searched for failure in one.failures), *failures),
+    )

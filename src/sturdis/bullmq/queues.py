@@ -12,6 +12,8 @@ from typing import NamedTuple, overload
 
 from msgspec import DecodeError, Struct, json
 
+from sturdis import formats
+from sturdis.address import has_scheme
 from sturdis.bullmq.keys import STATES, is_marker
 from sturdis.errors import UsageError
 from sturdis.replies import Command, Reply, count, text, texts
@@ -193,6 +195,8 @@ class Pause(Struct, frozen=True):
 
 def paused_by(field: Reply) -> str:
     """Return for people what `PAUSE_FIELD` says; empty: nothing."""
+    if isinstance(field, bytes) and formats.version_of(field) > formats.FIRST:
+        return "by a newer Sturdis; upgrade to read its note"
     try:
         return str(json.decode(field, type=Pause)) if isinstance(field, bytes) else ""
     except DecodeError:
@@ -205,8 +209,15 @@ def named(name: str) -> Queue:
     BullMQ allows no colon in the name itself.
 
     Raises:
-        UsageError: `usage`: the name is empty.
+        UsageError: `usage`: the name is empty, or is the address of a server.
     """
+    if has_scheme(name):
+        raise UsageError(
+            "usage",
+            "the address of a server stands in the place of a queue",
+            why="it begins with a Redis scheme",
+            do="name it as the target: --target ADDRESS",
+        )
     prefix, colon, rest = name.rpartition(":")
     if not rest:
         raise UsageError(

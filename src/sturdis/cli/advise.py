@@ -19,6 +19,8 @@ from sturdis.cli.options import (
 )
 from sturdis.cli.output import Output, columns
 from sturdis.cli.progress import Seconds, shown_meanwhile
+from sturdis.cli.queue_coverage import reading_status
+from sturdis.cli.targets import TargetCommand
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -27,20 +29,20 @@ if TYPE_CHECKING:
     from sturdis.advise.run import Advice
 
 
-@click.command
+@click.command(cls=TargetCommand)
 @click.option(
     "--seconds",
     type=Seconds(min=1),
     default=10,
     metavar="SECONDS",
-    help="How long to measure; default: 10.",
+    help="How long to measure; default: 10s.",
 )
 @click.option(
     "--downtime",
     type=Seconds(min=1),
     default=60,
     metavar="SECONDS",
-    help="How long a restart may take; default: 60.",
+    help="How long a restart may take; default: 60s.",
 )
 @click.option(
     "--measure",
@@ -55,7 +57,6 @@ if TYPE_CHECKING:
 @spec_option("that of the running up; with --context, as for up")
 @reach_options
 @json_option
-@click.argument("target", required=False)
 @click.pass_obj
 def command(
     output: Output,
@@ -69,7 +70,7 @@ def command(
     environment: str | None,
     target: str | None,
     reach: ReachOptions,
-) -> None:
+) -> int:
     """Say how many times today's load fits on a server, and where to go then.
 
     TARGET is an address as for verify; without it the running `sturdis up` is found. It is only
@@ -92,9 +93,10 @@ def command(
     if output.json:
         import msgspec
 
-        output.value(msgspec.to_builtins(advice))
+        output.value(msgspec.to_builtins(advice) | {"coverage": advice.coverage.values()})
     else:
         output.text(_text(advice, verbose=verbose))
+    return reading_status(advice.coverage)
 
 
 def _text(advice: "Advice", *, verbose: bool) -> str:
@@ -102,7 +104,10 @@ def _text(advice: "Advice", *, verbose: bool) -> str:
 
     width = columns(sys.stdout)
     tips = (Entry("tune", tip.about, tip.seen, "", do=tip.do) for tip in advice.tips)
-    ways = moves.helping(advice.rooms) if advice.verdict.stay is False else ()
+    is_cluster = advice.coverage.nodes > 1
+    ways = (
+        moves.helping(advice.rooms, is_cluster=is_cluster) if advice.verdict.stay is False else ()
+    )
     parts = (
         report(advice.target, _summary(advice), [], tips),
         "\n".join(_rooms(advice, width)),
@@ -122,8 +127,11 @@ def _summary(advice: "Advice") -> str:
         shares = ((one.name, one.microseconds / load.seconds / 10_000) for one in load.mix[:3])
         longest = ", ".join(f"{name} {share:.1f} %" for name, share in shares)
         summary += f", which took of that time: {longest}"
+    if advice.coverage.nodes > 1:
+        summary += f"\n{advice.coverage.nodes_searched} masters together; each limit is that of the"
+        summary += " master that reaches it first"
     if not advice.complete:
-        summary += "\nthere was no time to find all queues: there are more jobs than these"
+        summary += f"\nthere may be more queues and jobs: {advice.coverage}"
     return summary
 
 

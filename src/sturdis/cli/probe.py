@@ -1,27 +1,34 @@
 """`sturdis probe`: does anybody take the jobs of a queue?"""
 
+from typing import TYPE_CHECKING
+
 import click
 
-from sturdis.address import FORMS
 from sturdis.cli import completion
-from sturdis.cli.options import ReachOptions, json_option, reach_options
+from sturdis.cli.options import json_option, named_spec, typed_spec
 from sturdis.cli.output import Output, paint
 from sturdis.cli.progress import Seconds
+from sturdis.cli.queue_options import Place, place_options
+from sturdis.cli.targets import TargetCommand
+
+if TYPE_CHECKING:
+    from sturdis.probe.judge import Verdict
 
 COLOURS = {"ok": "green", "stuck": "red", "unknown": "yellow"}
 
 
-@click.command
-@click.option("--target", metavar="ADDRESS", help=FORMS)
+@click.command(cls=TargetCommand)
 @click.option(
     "--seconds",
     type=Seconds(min=1),
     default=30,
     metavar="SECONDS",
-    help="How long jobs must wait untaken; default: 30.",
+    help="How long jobs must wait untaken; default: 30s.",
 )
-@click.option("--strict", is_flag=True, help="Exit with 3 if it could not be determined.")
-@reach_options
+@click.option(
+    "--strict", is_flag=True, help="Exit with 3 if a queue does not exist, or is unknown."
+)
+@place_options
 @json_option
 @click.argument(
     "queues",
@@ -37,7 +44,7 @@ def command(
     seconds: float,
     strict: bool,
     queues: tuple[str, ...],
-    reach: ReachOptions,
+    place: Place,
 ) -> int:
     """Fail if jobs wait and no worker takes them.
 
@@ -48,15 +55,32 @@ def command(
     """
     from sturdis.probe import run
 
-    request = reach.server(output, target, "probe", *queues)
-    found = run.probe(queues, request, seconds=seconds)
+    typed = typed_spec(place.spec_file, place.environment)
+    request = place.reach.anywhere(output, target, place.where, "probe", *queues, typed=typed)
+    spec = named_spec(place.spec_file, place.environment)
+    found = run.probe(queues, request, seconds=seconds, spec=spec)
+    if found.replica_of:
+        output.warning(f"{found.target} is a replica of {found.replica_of}: its data may lag")
     if output.json:
-        verdicts = [
-            {"queue": one.queue, "state": one.state.value, "why": one.why} for one in found.queues
-        ]
-        output.value({"target": found.target, "queues": verdicts})
+        verdicts = [_values(one) for one in found.queues]
+        coverage = found.coverage.values()
+        output.value({"target": found.target, "queues": verdicts, "coverage": coverage})
     else:
         for one in found.queues:
             state = paint(f"{one.state.value:<9}", COLOURS[one.state.value])
             output.text(f"{state}{one.queue}: {one.why}")
+        lacks_hint = any(one.exists is False and not one.nearest for one in found.queues)
+        if lacks_hint and not found.coverage.is_complete:
+            output.text(f"a queue with a similar name may exist: {found.coverage}")
     return found.exit_status(strict=strict)
+
+
+def _values(verdict: "Verdict") -> dict[str, object]:
+    nearest = verdict.nearest
+    return {
+        "queue": verdict.queue,
+        "state": verdict.state.value,
+        "why": verdict.why,
+        "exists": verdict.exists,
+        "nearest": nearest and {"queue": nearest.base, "db": nearest.db},
+    }

@@ -11,13 +11,14 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from sturdis.address import FORMS
 from sturdis.cli import completion
 from sturdis.cli import output as cli_output
 from sturdis.cli.options import AGE, Command, json_option
 from sturdis.cli.output import Output, is_terminal
-from sturdis.cli.progress import LiveLine, shown_meanwhile
+from sturdis.cli.progress import LiveLine
+from sturdis.cli.queue_coverage import changing_status, search_progress
 from sturdis.cli.queue_options import Place, place_options
+from sturdis.cli.targets import TargetCommand
 from sturdis.commands import Commands
 from sturdis.units import human_bytes, printable
 
@@ -113,7 +114,7 @@ def logged(
             output.warning(f"the change is not in the log of changes: {error.strerror}")
 
 
-@click.command("clean")
+@click.command("clean", cls=TargetCommand)
 @click.option(
     "--keep",
     type=AGE,
@@ -128,7 +129,6 @@ def logged(
     help="Also delete failed jobs, but keep those of this time; default: keep all.",
 )
 @click.option("--until-free", is_flag=True, help="Stop as soon as 70 % of memory are in use.")
-@click.option("--target", metavar="ADDRESS", help=FORMS)
 @place_options
 @change_options
 @json_option
@@ -143,7 +143,7 @@ def clean(
     queues: tuple[str, ...],
     place: Place,
     how: ChangeOptions,
-) -> None:
+) -> int:
     """Delete old completed jobs and events, also when memory is full.
 
     Without a QUEUE it cleans all queues. Jobs that wait, run or are delayed are never deleted, nor
@@ -154,16 +154,18 @@ def clean(
 
     names = [named(queue) for queue in queues]
     with place.opened(output, target, "queues clean", *queues) as (link, name, commands):
-        with shown_meanwhile("looking for what can be deleted"):
-            wanted = cleaning.plan(link, names, cleaning.Retention(keep, keep_failed))
+        with search_progress(output, "looking for what can be deleted") as progress:
+            retention = cleaning.Retention(keep, keep_failed)
+            wanted = cleaning.plan(link, names, retention, progress=progress)
         if how.dry_run or not wanted.parts:
             _show_plan(output, name, wanted)
-            return
+            return changing_status(wanted.coverage)
         file = how.file("clean")
         output.text(_plan_text(name, wanted, file), err=True)
         ask(how, "nothing was deleted")
         undoing = undo(commands, file)
         _clean(output, link, name, wanted, file, undoing, until_free=until_free)
+    return changing_status(wanted.coverage)
 
 
 def _clean(
@@ -180,6 +182,7 @@ def _clean(
     from sturdis.queues import clean as cleaning
     from sturdis.queues import memory
     from sturdis.queues.export import Export
+    from sturdis.redis.masters import Masters
 
     done: dict[str, object] = {"jobs": 0, "events": 0, "export": file and str(file.absolute())}
     line = LiveLine()
@@ -189,26 +192,30 @@ def _clean(
         if is_terminal(sys.stderr):
             line.show(f"deleted {now.jobs:,} jobs; Ctrl-C ends it safely")
 
-    def is_enough() -> bool:
-        return until_free and memory.memory_use(link).is_low
-
     with logged(output, "clean", target, done, undoing), Export(file) as export:
         try:
-            cleaned = cleaning.clean(link, wanted, export, is_enough=is_enough, done=tell)
+            cleaned = cleaning.clean(link, wanted, export, done=tell, until_free=until_free)
             tell(cleaned)
         finally:
             line.end()
-    after = memory.memory_use(link)
+    with Masters(link) as masters:
+        after = memory.total_use(masters)
     if output.json:
         memory_now = {"used": after.used, "maxmemory": after.limit}
-        output.value({"target": target, **done, "others": cleaned.others, **memory_now})
+        more = {"others": cleaned.others, **memory_now, "coverage": wanted.coverage.values()}
+        output.value({"target": target, **done, **more})
         return
     if cleaned.others:
         shown = ", ".join(map(printable, cleaned.others[:SHOWN]))
         output.warning(f"left {len(cleaned.others):,} entries alone that are not jobs: {shown}")
     what = f"deleted {done['jobs']:,} jobs and {done['events']:,} events of {target}"
     used = f"memory in use: {after}, before {human_bytes(wanted.use.used)}"
-    output.text(f"{what}{undoing if done['jobs'] else ''}\n{used}")
+    output.text(f"{what}{undoing if done['jobs'] else ''}\n{used}{_gaps(wanted)}")
+
+
+def _gaps(wanted: "CleanPlan") -> str:
+    """Return what the plan does not cover, as a line of its own; empty: nothing."""
+    return "" if wanted.coverage.is_complete else f"\nnot all queues are covered: {wanted.coverage}"
 
 
 def _show_plan(output: Output, target: str, wanted: "CleanPlan") -> None:
@@ -224,7 +231,8 @@ def _show_plan(output: Output, target: str, wanted: "CleanPlan") -> None:
             }
             for part in wanted.parts
         ]
-        output.value({"target": target, "bytes": wanted.size, "parts": parts})
+        coverage = wanted.coverage.values()
+        output.value({"target": target, "bytes": wanted.size, "parts": parts, "coverage": coverage})
     else:
         output.text(_plan_text(target, wanted, None))
 
@@ -232,7 +240,8 @@ def _show_plan(output: Output, target: str, wanted: "CleanPlan") -> None:
 def _plan_text(target: str, wanted: "CleanPlan", file: Path | None) -> str:
     if not wanted.parts:
         why = "no completed jobs are older than --keep, and events are few"
-        return f"nothing to clean in {target}: {why}"
+        where = target if wanted.coverage.is_complete else f"the searched part of {target}"
+        return f"nothing to clean in {where}: {why}{_gaps(wanted)}"
     lines = [f"frees about {human_bytes(wanted.size)} of {target}, which uses {wanted.use}:"]
     lines += [f"  {_part(part)}" for part in wanted.parts[:SHOWN]]
     if more := wanted.parts[SHOWN:]:
@@ -241,7 +250,7 @@ def _plan_text(target: str, wanted: "CleanPlan", file: Path | None) -> str:
     lines.append("The jobId of a deleted job can be added again.")
     if file:
         lines.append(f"The jobs are saved in {file} first, about as many bytes.")
-    return "\n".join(lines)
+    return "\n".join(lines) + _gaps(wanted)
 
 
 def _part(part: "Part") -> str:

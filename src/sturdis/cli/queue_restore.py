@@ -6,13 +6,13 @@ from typing import TYPE_CHECKING
 
 import click
 
-from sturdis.address import FORMS
 from sturdis.cli import output as cli_output
 from sturdis.cli.options import json_option
 from sturdis.cli.output import Output, is_terminal
 from sturdis.cli.progress import LiveLine, shown_meanwhile
 from sturdis.cli.queue_changes import logged
 from sturdis.cli.queue_options import Place, place_options, release_option
+from sturdis.cli.targets import TargetCommand
 from sturdis.errors import UsageError
 
 if TYPE_CHECKING:
@@ -27,12 +27,11 @@ OFTEN = 100
 """Jobs after which the progress is shown again."""
 
 
-@click.command("restore")
+@click.command("restore", cls=TargetCommand)
 @click.option("--skip-damaged", is_flag=True, help="Leave out lines that cannot be read.")
 @click.option("--again", is_flag=True, help="Put back also jobs that were back before.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @release_option
-@click.option("--target", metavar="ADDRESS", help=FORMS)
 @place_options
 @json_option
 @click.argument("file", type=click.Path(path_type=Path), metavar="FILE")

@@ -2,7 +2,7 @@
 -- Looks at queues of BullMQ and Bull, for `queues.py`, which names the fields of a line.
 -- ARGV: Unix time in ms, a time from which finished jobs are recent, then the beginnings of keys.
 -- Returns a line for each queue: empty if the keys are not those of a queue, ? if the user may not
--- read them, ! if a cluster has them in another slot than those before.
+-- read them, ! if a cluster has them in another slot than those before, or cannot serve them now.
 local now, recent = tonumber(ARGV[1]), ARGV[2]
 local lists = {"active", "wait", "paused"}
 local sorted = {"completed", "delayed", "failed", "prioritized", "waiting-children"}
@@ -12,7 +12,9 @@ local function ask(...)
   local reply = redis.pcall(...)
   if type(reply) == "table" and reply.err then  -- a key of another type, or the ACL forbids it
     refused = refused or reply.err:find("permission")
-    is_elsewhere = is_elsewhere or reply.err:find("same slot")
+    for _, sign in ipairs({"same slot", "non local key", "rehashing", "cluster is down", "not served"}) do
+      is_elsewhere = is_elsewhere or reply.err:find(sign)
+    end
     return nil
   end
   return reply

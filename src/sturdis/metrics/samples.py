@@ -111,8 +111,13 @@ SEARCHED = Metric(
     "gauge",
     "1 when all keys have been searched for queues, 0 while the first search goes on.",
 )
+UNSEARCHED = Metric(
+    "bullmq_keys_not_searched",
+    "gauge",
+    "Keys of this server that were not searched for queues, those of other databases included.",
+)
 
-QUEUE_METRICS = (JOBS, PAUSED, EVENTS, OVERDUE, OLDEST, RECENT, LEFT_OUT, SEARCHED)
+QUEUE_METRICS = (JOBS, PAUSED, EVENTS, OVERDUE, OLDEST, RECENT, LEFT_OUT, SEARCHED, UNSEARCHED)
 """All that are served of queues, in the order of docs/metrics.md."""
 
 MOST_QUEUES = 1_000
@@ -129,7 +134,12 @@ def chosen(found: Sequence[QueueFigures]) -> list[QueueFigures]:
 
 
 def queue_samples(
-    found: Sequence[QueueFigures], now_ms: int, *, left_out: int, is_searched: bool
+    found: Sequence[QueueFigures],
+    now_ms: int,
+    *,
+    left_out: int,
+    is_searched: bool,
+    unsearched: int = 0,
 ) -> Iterator[Sample]:
     """Yield the samples of queues.
 
@@ -138,6 +148,7 @@ def queue_samples(
         now_ms: Unix time in ms.
         left_out: How many others there are.
         is_searched: Whether all keys have been searched for queues.
+        unsearched: Keys of all databases that have not.
     """
     for one in found:
         labels = one.queue.prefix, one.queue.name
@@ -151,3 +162,4 @@ def queue_samples(
         yield RECENT(one.failed, *labels, "failed")
     yield LEFT_OUT(left_out)
     yield SEARCHED(int(is_searched))
+    yield UNSEARCHED(unsearched)

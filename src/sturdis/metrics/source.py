@@ -14,8 +14,8 @@ from sturdis.metrics import samples as metrics_samples
 from sturdis.metrics import server
 from sturdis.metrics.queues import look
 from sturdis.metrics.samples import Sample
-from sturdis.redis import queues
-from sturdis.redis.client import RefusedError
+from sturdis.redis import queues, search
+from sturdis.redis.client import KEYS_A_STEP, RefusedError
 from sturdis.redis.reconnecting import ReconnectingLink
 from sturdis.replies import Reply
 from sturdis.servers import DATABASES
@@ -54,6 +54,8 @@ class QueueSearch:
         self._thread: threading.Thread | None = None
         self.is_complete = False
         """Whether all keys have been searched."""
+        self.examined = 0
+        """About how many keys the current search has examined."""
 
     def start(self) -> None:
         """Start searching, unless that was done before."""
@@ -79,7 +81,7 @@ class QueueSearch:
             try:
                 self._search()
             except RefusedError:  # the user may not look
-                self._found = {}
+                self._found, self.is_complete, self.examined = {}, False, 0
             except SturdisError:  # the scrape meets it too, and reports it
                 pass
             self._tried.set()
@@ -88,11 +90,12 @@ class QueueSearch:
     def _search(self) -> None:
         """Walk over all keys once. New queues show at once, those that are gone until the end."""
         found: dict[Queue, QueueFigures] = {}
-        began = time.monotonic()
+        began, self.examined = time.monotonic(), 0
         for named in queues.named_queues(self._link):
             new = tuple(named - found.keys())
             found |= {one.queue: one for one in look(self._link, new, _now_ms())}
             self._found = {**self._found, **found}
+            self.examined += KEYS_A_STEP
             now = time.monotonic()
             rest = 0.0 if now < self._wait_until else (now - began) * (1 / SHARE - 1)
             if self._closing.wait(rest):
@@ -115,6 +118,7 @@ class MetricsSource:
     """
 
     def __init__(self, address: Address, *, search_seconds: float = EVERY_SECONDS) -> None:
+        self._db = address.db
         self._link = ReconnectingLink(address)
         self._search = QueueSearch(self._link, every_seconds=search_seconds)
         self._scrapes = itertools.count(1)
@@ -150,20 +154,26 @@ class MetricsSource:
         info = infos.parse(answer.decode(errors="replace"))
         samples = list(server.samples(info, _number(databases)))
         if info.get("loading") == "0":
-            samples += self._of_queues()
+            samples += self._of_queues(info)
         return samples, ""
 
-    def _of_queues(self) -> list[Sample]:
+    def _of_queues(self, info: Mapping[str, str]) -> list[Sample]:
         self._search.start()
         found, now_ms = self._search.found(), _now_ms()
         names = [one.queue for one in metrics_samples.chosen(found)]
+        is_searched, examined = self._search.is_complete, self._search.examined
         try:
             seen = list(look(self._link, names, now_ms))
         except RefusedError:  # the user may not look
-            seen = []
-        left_out, is_searched = len(found) - len(names), self._search.is_complete
+            seen, is_searched, examined = [], False, 0
+        sizes = search.database_sizes(info)
+        own = sizes.pop(self._db, 0)
+        unsearched = sum(sizes.values()) + (0 if is_searched else max(0, own - examined))
+        left_out = len(found) - len(names)
         return list(
-            metrics_samples.queue_samples(seen, now_ms, left_out=left_out, is_searched=is_searched)
+            metrics_samples.queue_samples(
+                seen, now_ms, left_out=left_out, is_searched=is_searched, unsearched=unsearched
+            )
         )
 
 

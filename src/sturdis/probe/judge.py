@@ -8,8 +8,8 @@ from enum import Enum
 
 from msgspec import Struct
 
-from sturdis.bullmq import releases
-from sturdis.bullmq.queues import FINISHED, QueueSnapshot
+from sturdis.bullmq import releases, suggest
+from sturdis.bullmq.queues import FINISHED, Queue, QueueSnapshot
 
 REFUSALS = ("MISCONF", "NOREPLICAS", "OOM", "READONLY")
 """Errors by which a server refuses writes, and with them every worker that wants a job."""
@@ -29,6 +29,10 @@ class Verdict(Struct, frozen=True):
     queue: str
     state: State
     why: str
+    exists: bool | None = None
+    """None: the queue could not be read."""
+    nearest: Queue | None = None
+    """The queue that may have been meant, if this one does not exist."""
 
 
 class Sample(Struct, frozen=True):
@@ -40,6 +44,7 @@ class Sample(Struct, frozen=True):
     is_busy: bool = False
     """Whether active jobs have no lock, but a worker of the queue is connected: one that computes
     for long renews none."""
+    exists: bool = True
 
     @property
     def position(self) -> object:
@@ -61,7 +66,19 @@ def reason(first: Sample, now: Sample) -> str:
     return next((why for applies, why in reasons if applies), "")
 
 
-def conclude(name: str, last: Sample, refused: Mapping[str, int], seconds: float) -> Verdict:
+def missing(queue: Queue, nearest: Queue | None = None) -> Verdict:
+    """Return the verdict on a queue without keys or workers; it may just not be in use yet."""
+    why = "there is no such queue"
+    if nearest:
+        why += f"; {suggest.question(nearest)}"
+    elif queue.name.isdecimal() and queue.prefix != "bull":
+        why += f"; to name a server, write redis://{queue.base}"
+    return Verdict(queue.base, State.UNKNOWN, why, exists=False, nearest=nearest)
+
+
+def conclude(
+    name: str, last: Sample, refused: Mapping[str, int], seconds: float, *, is_stale: bool = False
+) -> Verdict:
     """Return the verdict on a queue whose jobs waited all the time.
 
     Args:
@@ -69,16 +86,20 @@ def conclude(name: str, last: Sample, refused: Mapping[str, int], seconds: float
         last: The last sample.
         refused: How often the server refused writes meanwhile, by error.
         seconds: For how long the queue was watched.
+        is_stale: Whether the samples are from a replica that has lost its master.
     """
+    if is_stale:
+        why = "this replica has lost its master, so it does not see whether jobs are taken"
+        return Verdict(name, State.UNKNOWN, why, exists=True)
     if refused:
         errors = ", ".join(sorted(refused))
         why = f"the server refuses writes ({errors}), and a restart of workers changes nothing"
-        return Verdict(name, State.UNKNOWN, why)
+        return Verdict(name, State.UNKNOWN, why, exists=True)
     why = f"{_jobs(last.snapshot.waiting)} waiting, and none was taken in {seconds:.0f} s"
     release = last.snapshot.release
     known = releases.defects(release, by_sentinels=False)
     upgrade = f", and upgrade BullMQ {release} to {known[0].better}" if known else ""
-    return Verdict(name, State.STUCK, f"{why}: restart its workers{upgrade}")
+    return Verdict(name, State.STUCK, f"{why}: restart its workers{upgrade}", exists=True)
 
 
 def _jobs(count: int) -> str:

@@ -3,6 +3,7 @@
 It is Node's own package, found where the user has it, and never part of Sturdis.
 """
 
+import os
 import secrets
 import shutil
 import subprocess
@@ -59,13 +60,22 @@ class Board(AbstractContextManager["Board"]):
         address: The server.
         port: Where it listens; 0: a free port.
         writes: Whether it may change jobs.
+        master_name: The name by which `sentinels` know the server.
+        sentinels: With their login. The page asks them for the master, also after a failover.
 
     Raises:
         MachineError: `machine.no_board`: it did not start.
     """
 
     def __init__(
-        self, command: Sequence[str], address: Address, *, port: int = 0, writes: bool = False
+        self,
+        command: Sequence[str],
+        address: Address,
+        *,
+        port: int = 0,
+        writes: bool = False,
+        master_name: str = "",
+        sentinels: Sequence[Address] = (),
     ) -> None:
         path = f"/{secrets.token_urlsafe(16)}"
         with tempfile.TemporaryFile() as errors:
@@ -74,12 +84,14 @@ class Board(AbstractContextManager["Board"]):
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=errors,
+                env=_environment(address),
                 start_new_session=True,  # Ctrl-C is for this program, which then ends it
             )
             assert self._process.stdin is not None  # noqa: S101  a pipe, as asked for
             assert self._process.stdout is not None  # noqa: S101  as well
             where = {"host": LOOPBACK, "port": port, "path": path}
-            wanted = {"redis": _connection(address), **where, "writes": writes}
+            redis = _connection(address) | _by_sentinels(master_name, sentinels)
+            wanted = {"redis": redis, **where, "writes": writes}
             with suppress(OSError):  # it has ended, which its output shows
                 self._process.stdin.write(json.encode(wanted) + b"\n")
                 self._process.stdin.flush()
@@ -103,6 +115,12 @@ class Board(AbstractContextManager["Board"]):
                     pipe.close()
 
 
+def _environment(address: Address) -> dict[str, str]:
+    """Return Node's environment. Its option `ca` would replace the system's authorities."""
+    ca = address.tls and address.tls.ca
+    return {**os.environ, **({"NODE_EXTRA_CA_CERTS": str(Path(ca).absolute())} if ca else {})}
+
+
 def _connection(address: Address) -> dict[str, object]:
     """Return the options of ioredis for a server."""
     options: dict[str, object] = {"db": address.db}
@@ -115,9 +133,24 @@ def _connection(address: Address) -> dict[str, object]:
     if address.password is not None:
         options["password"] = address.password
     if address.tls is not None:
-        files = {"ca": address.tls.ca, "cert": address.tls.cert, "key": address.tls.key}
+        files = {"cert": address.tls.cert, "key": address.tls.key}
         options["tls"] = {name: Path(file).read_text() for name, file in files.items() if file}
     return options
+
+
+def _by_sentinels(master_name: str, sentinels: Sequence[Address]) -> dict[str, object]:
+    """Return the options with which ioredis asks sentinels, and ignores host and port."""
+    if not sentinels:
+        return {}
+    own = _connection(sentinels[0])
+    names = {"username": "sentinelUsername", "password": "sentinelPassword", "tls": "sentinelTLS"}
+    return {
+        "sentinels": [{"host": at.host, "port": at.port} for at in sentinels],
+        "name": master_name,
+        "failoverDetector": True,
+        "enableTLSForSentinelMode": "tls" in own,
+        **{option: own[name] for name, option in names.items() if name in own},
+    }
 
 
 def _not_started(errors: str) -> MachineError:

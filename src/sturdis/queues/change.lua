@@ -157,7 +157,7 @@ end
 -- Also before the first job is removed. Refused while memory is full, but not behind a removal.
 local function remember_file()
   if file == "" then return end
-  redis.pcall("HSET", history, file, "")
+  redis.pcall("HSET", history, file, "", "format", 1)
   redis.pcall("EXPIRE", history, REMEMBERED_SECONDS)
 end
 

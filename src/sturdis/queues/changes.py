@@ -6,7 +6,7 @@ from typing import Literal
 from msgspec import Struct
 
 from sturdis.bullmq.queues import FINISHED, Queue
-from sturdis.queues import jobs, scripts
+from sturdis.queues import history, jobs, scripts
 from sturdis.queues.export import Export
 from sturdis.redis.client import Link, ask
 from sturdis.replies import count, strings
@@ -52,19 +52,18 @@ def change(
         release: The major release of the queue's BullMQ; 0: not known.
 
     Raises:
+        FormatError: `format.newer`: a newer Sturdis keeps the queue's record of removed jobs.
         OutputError: The jobs could not be saved; none was changed.
         TargetError: `target.not_allowed`: the server refused it.
     """
-    saved: set[bytes] = set()
     part, file = jobs.BY_NAME[state].part, ""
-    if export.path is not None:
-        if action == "remove" and state not in FINISHED:
-            file = export.name
-            scripts.run(link, "change", queue, release, action, part, file)
-        for read in jobs.read(link, queue, places):
-            export.save(queue, state, read, release)
-            saved |= {job.id for job in read}
-        export.sync()
+    if export.path is not None and action == "remove" and state not in FINISHED:
+        history.require_readable(link, queue)
+        file = export.name
+        scripts.run(link, "change", queue, release, action, part, file)
+    saved = (
+        set() if export.path is None else _save(link, queue, state, places, export, release=release)
+    )
     at_once = _at_once(link, queue, state)
     unsent = [*places]
     try:
@@ -79,6 +78,23 @@ def change(
                 raise scripts.refused(link, f"{action} jobs of {queue}", queue, error[0])
     finally:
         export.keep(queue, state, saved.intersection(unsent))
+
+
+def _save(
+    link: Link,
+    queue: Queue,
+    state: str,
+    places: Mapping[bytes, bytes],
+    export: Export,
+    release: int,
+) -> set[bytes]:
+    """Write jobs to the export, durably; return the ids of those that still existed."""
+    saved: set[bytes] = set()
+    for read in jobs.read(link, queue, places):
+        export.save(queue, state, read, release)
+        saved |= {job.id for job in read}
+    export.sync()
+    return saved
 
 
 def _at_once(link: Link, queue: Queue, state: str) -> int:

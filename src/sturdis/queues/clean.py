@@ -2,20 +2,24 @@
 
 import time
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 
 from msgspec import Struct, field
 
-from sturdis.bullmq.queues import EVENTS_KEPT, Queue
+from sturdis.bullmq.coverage import Coverage
+from sturdis.bullmq.queues import EVENTS_KEPT, Queue, QueueFigures
 from sturdis.queues import changes, jobs, memory, reading
 from sturdis.queues.changes import Step
 from sturdis.queues.export import Export
 from sturdis.queues.memory import MemoryUse
-from sturdis.redis import queues
+from sturdis.redis import queues, search
 from sturdis.redis.client import Link, ask
+from sturdis.redis.masters import Masters
+from sturdis.redis.search import Progress
 from sturdis.replies import Reply, count, text
 
 SEARCH_SECONDS = 10.0
-"""Longest search for queues."""
+"""No longer used: a plan searches to the end."""
 
 MEASURED = 100
 """Queues whose memory is estimated, those with the most jobs to delete first."""
@@ -62,6 +66,7 @@ class CleanPlan(Struct, frozen=True):
     use: MemoryUse
     parts: tuple[Part, ...]
     """The largest first."""
+    coverage: Coverage = Coverage()
 
     @property
     def size(self) -> int:
@@ -69,13 +74,16 @@ class CleanPlan(Struct, frozen=True):
         return sum(part.size or 0 for part in self.parts)
 
 
-def plan(link: Link, names: Sequence[Queue], retention: Retention) -> CleanPlan:
-    """Return what can be deleted.
+def plan(
+    link: Link, names: Sequence[Queue], retention: Retention, *, progress: Progress | None = None
+) -> CleanPlan:
+    """Return what can be deleted, on all masters of a cluster. All keys are searched.
 
     Args:
         link: The connection.
         names: The queues; none: all of the server, or of the database that the address names.
         retention: What is kept.
+        progress: Is told how far the search is.
 
     Raises:
         UsageError: `usage`: there is no such queue.
@@ -83,23 +91,33 @@ def plan(link: Link, names: Sequence[Queue], retention: Retention) -> CleanPlan:
     """
     for name in names:
         jobs.existing(link, name)
-    use = memory.memory_use(link)
-    found = (
-        reading.Names(((None, tuple(names)),), 0, 0)
-        if names
-        else reading.find(link, SEARCH_SECONDS)
-    )
     now_ms = _now_ms(link)
-    sight = reading.look(link, found)
     parts: list[Part] = []
-    for db, _names in found.by_db[:1] if link.is_of_db else found.by_db:  # its own comes first
-        some = [one for queue, one in sight.figures.items() if queue.db == db]
-        with queues.selected(link, db):
-            for state, seconds in retention.ages():
-                counts = {one.queue: one.counts.get(state, 0) for one in some}
-                parts += _finished(link, state, counts, now_ms - round(1000 * seconds))
-            parts += _events(link, [one.queue for one in some if one.events > EVENTS_KEPT])
-    return CleanPlan(use, tuple(sorted(parts, key=lambda part: -(part.size or 0))))
+    with Masters(link) as masters:
+        use = memory.total_use(masters)
+        if names:
+            found = reading.Names(((None, tuple(names)),), 0, 0)
+        else:
+            found = reading.find_on(masters, own_db_only=link.is_of_db, progress=progress)
+        sight = reading.look_on(masters, found)
+        for db, _names in found.by_db:
+            of_db = (queue for queue in sight.figures if queue.db == db)
+            for master, own, some in masters.with_queues(of_db):
+                with masters.using(master), queues.selected(own, db):
+                    parts += _parts(own, [sight.figures[one] for one in some], retention, now_ms)
+        coverage = search.updated(sight.coverage, masters)
+        if names and sum(map(len, masters.split(names).values())) == len(names):
+            coverage = Coverage(unread=coverage.unread)  # other masters do not matter
+    return CleanPlan(use, tuple(sorted(parts, key=lambda part: -(part.size or 0))), coverage)
+
+
+def _parts(
+    link: Link, found: Sequence[QueueFigures], retention: Retention, now_ms: int
+) -> Iterator[Part]:
+    for state, seconds in retention.ages():
+        counts = {one.queue: one.counts.get(state, 0) for one in found}
+        yield from _finished(link, state, counts, now_ms - round(1000 * seconds))
+    yield from _events(link, [one.queue for one in found if one.events > EVENTS_KEPT])
 
 
 def _now_ms(link: Link) -> int:
@@ -152,8 +170,9 @@ def clean(
     wanted: CleanPlan,
     export: Export,
     *,
-    is_enough: Callable[[], bool],
+    is_enough: Callable[[], bool] = lambda: False,
     done: Callable[[Cleaned], None],
+    until_free: bool = False,
 ) -> Cleaned:
     """Delete what a plan names, in small steps. Jobs are saved before they are deleted.
 
@@ -163,23 +182,30 @@ def clean(
         export: Where jobs are saved.
         is_enough: Called before each step; True ends it.
         done: Called after each step.
+        until_free: Leave the queues of a server, or of a master of a cluster, once it has room.
 
     Raises:
         OutputError: Jobs could not be saved; those were not deleted.
         TargetError: The server refused a step, or the connection broke.
     """
     cleaned = Cleaned()
-    for part in wanted.parts:
-        with queues.selected(link, part.queue.db):
-            if part.kind == "events":
-                if not is_enough():
-                    trim = ("XTRIM", part.queue.key("events"), "MAXLEN", EVENTS_KEPT)
-                    cleaned.events += count(ask(link, [trim])[0])
-                continue
-            for step in _delete(link, part, export, is_enough):
-                cleaned.jobs += len(step.changed)
-                cleaned.others += [text(part.queue.key(one)) for one in step.others]
-                done(cleaned)
+
+    def may_stop(own: Link) -> bool:
+        return is_enough() or (until_free and memory.memory_use(own).is_low)
+
+    with Masters(link) as masters:
+        for part in wanted.parts:
+            own = masters.link_of(part.queue)
+            with queues.selected(own, part.queue.db):
+                if part.kind == "events":
+                    if not may_stop(own):
+                        trim = ("XTRIM", part.queue.key("events"), "MAXLEN", EVENTS_KEPT)
+                        cleaned.events += count(ask(own, [trim])[0])
+                    continue
+                for step in _delete(own, part, export, partial(may_stop, own)):
+                    cleaned.jobs += len(step.changed)
+                    cleaned.others += [text(part.queue.key(one)) for one in step.others]
+                    done(cleaned)
     return cleaned
 
 

@@ -8,8 +8,9 @@ from msgspec import Struct
 
 from sturdis.bullmq.queues import Queue, QueueSnapshot
 from sturdis.queues import jobs
-from sturdis.redis import queues
-from sturdis.redis.client import Link, RefusedError, ask
+from sturdis.redis import search
+from sturdis.redis.client import Link, ask
+from sturdis.redis.masters import Masters
 from sturdis.redis.queues import WorkerConnection
 from sturdis.replies import Reply, count, text, texts
 
@@ -129,9 +130,9 @@ def slowest(jobs: Mapping[str, Sequence[Reply]]) -> tuple[SlowJob, ...]:
 
 
 def _workers(link: Link, queue: Queue) -> tuple[WorkerConnection, ...] | None:
-    try:
-        found = queues.workers(link)
-    except RefusedError:
+    with Masters(link) as masters:
+        found = search.workers(masters)
+    if found is None:
         return None
     return tuple(one for one in found if one.name in queue.worker_names and one.db == link.db)
 

@@ -6,11 +6,12 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
+from sturdis.bullmq import suggest
 from sturdis.bullmq.keys import STATES, is_marker
 from sturdis.bullmq.queues import Queue, QueueSnapshot
 from sturdis.errors import UsageError
-from sturdis.redis import queues
-from sturdis.redis.client import Link, ask, ask_each
+from sturdis.redis import queues, search
+from sturdis.redis.client import Link, RefusedError, ask, ask_each
 from sturdis.replies import Command, Reply, count, strings
 
 
@@ -176,10 +177,19 @@ def existing(link: Link, queue: Queue) -> QueueSnapshot:
             "usage",
             f"there is no queue {queue}",
             why="none of its keys exists, or they are not those of a queue",
-            do="`sturdis queues` with the same options lists all; name the prefix if it is "
-            "not bull: PREFIX:QUEUE",
+            do=f"{_suggestion(link, queue)}`sturdis queues` with the same options lists all; "
+            "name the prefix if it is not bull: PREFIX:QUEUE",
         )
     return found[0]
+
+
+def _suggestion(link: Link, queue: Queue) -> str:
+    try:
+        others = search.search_briefly(link).queues
+    except RefusedError:
+        return ""
+    nearest = suggest.nearest(queue, (one.queue for one in others))
+    return f"{suggest.question(nearest)} " if nearest else ""
 
 
 def release_of(link: Link, queue: Queue, asked: int | None = None) -> int:

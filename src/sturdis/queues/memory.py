@@ -13,6 +13,7 @@ from sturdis.bullmq.queues import MemoryShare, Queue, QueueSnapshot
 from sturdis.facts import Unseen
 from sturdis.redis import queues
 from sturdis.redis.client import Link, RefusedError, ask, ask_each, info
+from sturdis.redis.masters import Masters
 from sturdis.redis.queues import FoundQueues
 from sturdis.replies import count, counted_memory, number, text, texts
 from sturdis.units import human_bytes, printable
@@ -48,6 +49,16 @@ def memory_use(link: Link) -> MemoryUse:
     if isinstance(fields, Unseen):
         raise RefusedError(fields.reason)
     return MemoryUse(counted_memory(fields), number(fields, "maxmemory"))
+
+
+def total_use(masters: Masters) -> MemoryUse:
+    """Return the memory of all masters that answer; without a limit if one of them has none."""
+    uses = []
+    for name in tuple(masters.links):
+        with masters.using(name) as link:
+            uses.append(memory_use(link))
+    limits = [use.limit for use in uses]
+    return MemoryUse(sum(use.used for use in uses), sum(limits) if all(limits) else 0)
 
 
 SAMPLE = 200

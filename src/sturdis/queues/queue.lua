@@ -57,9 +57,10 @@ end
 
 -- What became of jobs that `remove` took out before they ran, so that `restore` puts each back once: by
 -- their marks, `removed` or `restored`. It also has the names of the files that they were saved in.
+-- Its field `format` has the version: history.py.
 local history, REMEMBERED_SECONDS = base .. "sturdis:removed", 30 * 24 * 3600
 local function remember(mark, what)
-  write("HSET", history, mark, what)
+  write("HSET", history, mark, what, "format", 1)
   write("EXPIRE", history, REMEMBERED_SECONDS)
 end
 

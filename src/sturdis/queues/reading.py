@@ -1,16 +1,20 @@
 """Reads all queues of a server: first their names, then again and again their figures."""
 
+import math
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec import Struct
 
+from sturdis.bullmq.coverage import Coverage
 from sturdis.bullmq.queues import PAUSE_FIELD, Queue, QueueFigures, QueueSnapshot, paused_by
 from sturdis.metrics import queues as figures
 from sturdis.queues.table import Sight
-from sturdis.redis import queues
+from sturdis.redis import queues, search
 from sturdis.redis.client import Link, RefusedError, ask
+from sturdis.redis.masters import Masters
+from sturdis.replies import ErrorReply
 
 SAMPLE = 500
 """Keys of a database that are looked at first, and show queues with many jobs."""
@@ -25,47 +29,61 @@ class Names(Struct, frozen=True):
     """Keys of the server."""
     searched: int
     """Keys that there was time to search."""
+    coverage: Coverage = Coverage()
 
 
 def find(link: Link, seconds: float) -> Names:
-    """Search all databases for the names of queues, for so long.
+    """Search all databases and masters for the names of queues, for so long.
 
     Raises:
         RefusedError: The user may not list keys.
     """
-    end, found = time.monotonic() + seconds, []
-    for db in queues.databases(link):
-        with queues.selected(link, db):
-            left = max(0.0, end - time.monotonic())
-            found.append((db, queues.find_names(link, db, sample=SAMPLE, seconds=left)))
-    return Names(
-        tuple((db, one.names) for db, one in found),
-        total=sum(one.total for _db, one in found),
-        searched=sum(one.searched for _db, one in found),
+    with Masters(link) as masters:
+        return find_on(masters, seconds)
+
+
+def find_on(
+    masters: Masters,
+    seconds: float = math.inf,
+    *,
+    own_db_only: bool = False,
+    progress: search.Progress | None = None,
+) -> Names:
+    """Search as `find` does, over open connections; options as for `search.search_names`."""
+    found = search.search_names(
+        masters, sample=SAMPLE, seconds=seconds, own_db_only=own_db_only, progress=progress
     )
+    by_db = tuple((db, one.names) for db, one in found.databases.items())
+    return Names(by_db, found.coverage.keys, found.coverage.keys_searched, found.coverage)
 
 
 def look(link: Link, names: Names) -> Sight:
     """Return the figures of all queues now."""
+    with Masters(link) as masters:
+        return look_on(masters, names)
+
+
+def look_on(masters: Masters, names: Names) -> Sight:
+    """Return the figures of all queues now, over open connections."""
     now_ms = time.time_ns() // 1_000_000
     found: dict[Queue, QueueFigures] = {}
     pauses: dict[Queue, str] = {}
     unreadable = 0
-    for db, some in names.by_db:
-        with queues.selected(link, db):
-            for one in _figures(link, some, now_ms):
-                if isinstance(one, Queue):
-                    unreadable += 1
-                else:
-                    found[one.queue] = one
-            held = [queue for queue in some if queue in found and found[queue].is_paused]
-            pauses |= _pauses(link, held)
-    try:
-        workers = Counter((one.name, one.db) for one in queues.workers(link))
-    except RefusedError:
-        workers = None
+    for db, of_db in names.by_db:
+        for name, link, some in masters.with_queues(of_db):
+            with masters.using(name), queues.selected(link, db):
+                for one in _figures(link, some, now_ms, is_cluster=masters.is_cluster):
+                    if isinstance(one, Queue):
+                        unreadable += 1
+                    else:
+                        found[one.queue] = one
+                held = [queue for queue in some if queue in found and found[queue].is_paused]
+                pauses |= _pauses(link, held)
+    connected = search.workers(masters)
+    workers = None if connected is None else Counter((one.name, one.db) for one in connected)
+    coverage = search.updated(names.coverage, masters, unread=unreadable)
     at = time.monotonic()
-    return Sight(at, now_ms, found, workers, link.db, pauses, unreadable)
+    return Sight(at, now_ms, found, workers, masters.entry.db, pauses, unreadable, coverage)
 
 
 def _pauses(link: Link, held: Sequence[Queue]) -> dict[Queue, str]:
@@ -74,18 +92,27 @@ def _pauses(link: Link, held: Sequence[Queue]) -> dict[Queue, str]:
     return {queue: note for queue, note in pairs if note}
 
 
-def _figures(link: Link, names: Sequence[Queue], now_ms: int) -> Iterable[QueueFigures | Queue]:
+def _figures(
+    link: Link, names: Sequence[Queue], now_ms: int, *, is_cluster: bool
+) -> Iterable[QueueFigures | Queue]:
     try:
-        return list(figures.look_at_all(link, names, now_ms))
+        found = list(figures.look_at_all(link, names, now_ms))
     except RefusedError:  # the user may not run scripts: plain commands tell almost as much
         return _plainly(link, names)
+    if not is_cluster:
+        return found
+    # A script cannot follow keys to another master, as plain commands do.
+    unread = [one for one in found if isinstance(one, Queue)]
+    return [*(one for one in found if not isinstance(one, Queue)), *_plainly(link, unread)]
 
 
 def _plainly(link: Link, names: Sequence[Queue]) -> Iterator[QueueFigures | Queue]:
     try:
         yield from map(_without_history, queues.look(link, names))
-    except RefusedError:  # because of one of them
-        for name in names:
+    except RefusedError as error:
+        if not ErrorReply(str(error)).withheld:
+            raise
+        for name in names:  # the user may still read the others
             try:
                 yield from map(_without_history, queues.look(link, [name]))
             except RefusedError:

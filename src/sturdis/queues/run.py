@@ -2,20 +2,34 @@
 
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 
 from msgspec import Struct
 
 from sturdis.address import Address
+from sturdis.bullmq.coverage import Coverage
+from sturdis.commands import PLAIN
+from sturdis.errors import TargetError
 from sturdis.queues import reading, scripts, table
 from sturdis.queues.table import Row, Sight
+from sturdis.reach import failover
+from sturdis.reach.server import Reached, enter
 from sturdis.redis.client import Link
+from sturdis.redis.masters import Masters
+from sturdis.redis.search import Progress
+from sturdis.target import ResolvedTarget
 
 SEARCH_SECONDS = 10.0
 """Longest search for queues: about ten million keys."""
 
 SEARCH_EVERY = 30.0
 """Seconds between two searches for new queues."""
+
+RETRY_SECONDS = 5.0
+"""The same while a master of a cluster does not answer."""
+
+REFUSAL = "the server refuses to show its queues"
 
 SHARE = 50
 """Shortest pause, in the processor time that was used before it: so it uses 2 % of a core."""
@@ -33,6 +47,9 @@ class Table(Struct, frozen=True):
     total: int
     searched: int
     """Keys that there was time to search for queues, of how many."""
+    coverage: Coverage = Coverage()
+    server: str = ""
+    """The server that was read, which changes in a failover."""
 
 
 def watch(address: Address, *, every: float) -> Iterator[Table]:
@@ -45,32 +62,79 @@ def watch(address: Address, *, every: float) -> Iterator[Table]:
     Raises:
         TargetError: The server does not answer, or refuses to list its keys.
     """
-    what = "the server refuses to show its queues"
-    with Link(address) as link, scripts.allowed(link, what):
-        yield from _watch(link, every)
+    yield from watch_server(enter(ResolvedTarget(address, None, PLAIN)), every=every)
 
 
-def _watch(link: Link, every: float) -> Iterator[Table]:
-    pause, before = threading.Event(), None
-    search_at = 0.0
+def watch_server(
+    server: Reached,
+    *,
+    every: float,
+    search_seconds: float = SEARCH_SECONDS,
+    progress: Progress | None = None,
+    interrupted: Callable[[TargetError], None] | None = None,
+) -> Iterator[Table]:
+    """Yield the table again and again; in a Sentinel group or a Cluster, also after a failover.
+
+    Args:
+        server: The server.
+        every: Shortest pause between two looks, in seconds.
+        search_seconds: Longest search for queues.
+        progress: Is told how far a search is.
+        interrupted: Is told of each failed attempt during a failover.
+
+    Raises:
+        TargetError: As for `watch`; after the first table, only where nothing can take over.
+    """
+    watcher, address = _Watcher(every, search_seconds, progress), server.address
     while True:
-        if (now := time.monotonic()) >= search_at:
-            names = reading.find(link, SEARCH_SECONDS)
-            search_at = now + max(SEARCH_EVERY, SHARE * (time.monotonic() - now))
-        used = time.process_time()
-        sight = reading.look(link, names)
-        if before is not None:
-            yield _table(sight, before, names)
-        costs_little = SHARE * (time.process_time() - used) if before else 0.0
-        pause.wait(max(every, costs_little))
-        before = sight
+        try:
+            with server.link(address) as link, scripts.allowed(link, REFUSAL):
+                yield from watcher.tables(link)
+        except TargetError as error:
+            if not (watcher.has_shown and failover.can_fail_over(server)):
+                raise
+            if interrupted:
+                interrupted(error)
+            watcher.before = None
+            threading.Event().wait(every)
+        address = failover.current_address(server)
 
 
-def _table(sight: Sight, before: Sight, names: reading.Names) -> Table:
+@dataclass
+class _Watcher:
+    every: float
+    search_seconds: float
+    progress: Progress | None
+    before: Sight | None = None
+    has_shown: bool = False
+
+    def tables(self, link: Link) -> Iterator[Table]:
+        """Search once, and yield tables until it is time to connect and search again."""
+        with Masters(link) as masters:
+            began = time.monotonic()
+            names = reading.find_on(masters, self.search_seconds, progress=self.progress)
+            search_at = began + max(SEARCH_EVERY, SHARE * (time.monotonic() - began))
+            while True:
+                used, before = time.process_time(), self.before
+                sight = self.before = reading.look_on(masters, names)
+                if before is not None:
+                    self.has_shown = True
+                    yield _table(sight, before, str(link.address))
+                costs_little = SHARE * (time.process_time() - used) if before else 0.0
+                threading.Event().wait(max(self.every, costs_little))
+                if masters.failures:  # its replica may have taken over
+                    search_at = min(search_at, began + RETRY_SECONDS)
+                if before is not None and time.monotonic() >= search_at:
+                    return
+
+
+def _table(sight: Sight, before: Sight, server: str) -> Table:
     return Table(
         tuple(table.rows(sight, before)),
         seconds=sight.at - before.at,
         unreadable=sight.unreadable,
-        total=names.total,
-        searched=names.searched,
+        total=sight.coverage.keys,
+        searched=sight.coverage.keys_searched,
+        coverage=sight.coverage,
+        server=server,
     )

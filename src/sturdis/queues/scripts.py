@@ -10,7 +10,9 @@ from typing import Literal
 from sturdis.bullmq.queues import Queue
 from sturdis.errors import TargetError
 from sturdis.redis.client import Link, RefusedError
+from sturdis.redis.cluster import ClusterLink
 from sturdis.replies import ErrorReply, Reply, text
+from sturdis.slots import tag_of
 
 Name = Literal["change", "pause", "restore"]
 
@@ -29,6 +31,7 @@ SCRIPTS: Mapping[Name, bytes] = {
 REMEDIES = {
     "BOTH": "`sturdis queues resume` joins them; then pause the queue again",
     "BUSY": "wait until the script of another client has ended",
+    "CLUSTERDOWN": "`sturdis doctor` with the same target says which master is missing",
     "LOADING": "wait until the server has read its data",
     "MASTERDOWN": "name the master: this is a replica that has lost it",
     "MISCONF": "`sturdis doctor` with the same target says why the server cannot write its files",
@@ -36,6 +39,7 @@ REMEDIES = {
     "OOM": "`sturdis queues clean` with the same target makes room; then run this again",
     "PAUSED": "resume the queue first",
     "READONLY": "name the master: this is a replica, and INFO replication says of which",
+    "TRYAGAIN": "run this again when the queue's slot has moved to its new master",
     "WRONGTYPE": "TYPE shows which of the queue's keys another program has written",
 }
 """What to do about an error reply, by its first word."""
@@ -52,11 +56,25 @@ def run(link: Link, name: Name, queue: Queue, release: int, *arguments: str | by
         arguments: What it takes behind these.
     """
     script = SCRIPTS[name]
-    rest = (0, queue.key(""), release, *arguments)
+    # In a cluster, declared keys lead the script to the queue's master. The second never exists, so
+    # the server refuses to run it while the slot migrates, where it could stop halfway.
+    keys = (queue.key("meta"), queue.key("sturdis")) if isinstance(link, ClusterLink) else ()
+    if keys and not tag_of(queue.base):
+        raise _without_hash_tag(queue)
+    rest = (len(keys), *keys, queue.key(""), release, *arguments)
     reply = link.call("EVALSHA", hashlib.sha1(script, usedforsecurity=False).hexdigest(), *rest)
     if isinstance(reply, ErrorReply) and (reply.withheld or reply.text.startswith("NOSCRIPT")):
         reply = link.call("EVAL", script, *rest)
     return reply
+
+
+def _without_hash_tag(queue: Queue) -> TargetError:
+    return TargetError(
+        "target.cluster",
+        f"{queue} cannot be changed in a Redis Cluster",
+        why="its name has no hash tag, so its keys are spread over the masters",
+        do="name a server that is not a cluster; in one, BullMQ needs names such as {mails}",
+    )
 
 
 def refused(link: Link, what: str, queue: Queue, error: Reply) -> TargetError:

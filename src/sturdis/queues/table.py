@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 
 from msgspec import Struct
 
+from sturdis.bullmq.coverage import Coverage
 from sturdis.bullmq.queues import Queue, QueueFigures, unfinished
 
 SLOW_SECONDS = 60
@@ -66,6 +67,7 @@ class Sight(Struct, frozen=True):
     """Who paused queues, and why, as far as Sturdis did it."""
     unreadable: int = 0
     """Names that may be those of queues, whose keys the user may not read."""
+    coverage: Coverage = Coverage()
 
 
 def rows(sight: Sight, before: Sight | None = None) -> list[Row]:

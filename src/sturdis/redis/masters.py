@@ -1,21 +1,16 @@
 """Connections to every master of a Redis Cluster; any other server is its own only master."""
 
 from collections.abc import Iterable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager
-from dataclasses import replace
+from functools import cached_property
 
 from sturdis import slots
-from sturdis.address import Address
 from sturdis.bullmq.queues import Queue
 from sturdis.errors import AccessError, TargetError
 from sturdis.facts import Unseen
 from sturdis.redis.client import Link, RefusedError, info
-from sturdis.replies import ErrorReply, text
-from sturdis.slots import Node, SlotMap
-
-CONNECTING = 16
-"""Masters that are connected to at once, so that dead ones cost one timeout together."""
+from sturdis.redis.cluster import ClusterLink
+from sturdis.redis.topology import address_of, find_masters
 
 
 class Masters(AbstractContextManager["Masters"]):
@@ -35,16 +30,11 @@ class Masters(AbstractContextManager["Masters"]):
         """The masters that answer, by HOST:PORT; a server outside a cluster has the empty name."""
         self.failures: dict[str, str] = {}
         """Why each other master cannot be used, for people."""
-        self._slots: SlotMap | None = None
-        is_cluster = not one_node and _may_be_cluster(link)
-        reply = link.call("CLUSTER", "NODES") if is_cluster else None
-        if isinstance(reply, bytes) and (found := slots.parse(text(reply))).masters:
-            self._slots = found
-            self._connect(found.masters)
-            return
-        self.links[""] = link
-        if isinstance(reply, ErrorReply) and "cluster support disabled" not in reply.text:
-            self.failures["others"] = f"other masters are not known: {reply.text}"
+        self._slots: slots.SlotMap | None = None
+        if one_node or not _is_in_cluster(link):
+            self.links[""] = link
+        else:
+            self._connect()
 
     def __exit__(self, *_error: object) -> None:
         for link in self.links.values():
@@ -55,6 +45,12 @@ class Masters(AbstractContextManager["Masters"]):
     def is_cluster(self) -> bool:
         """Whether the server is a node of a Redis Cluster that has told its masters."""
         return self._slots is not None
+
+    @cached_property
+    def is_replica(self) -> bool:
+        """Whether the only server is a replica, so that its clients are not the queues' workers."""
+        fields = {} if self.is_cluster else info(self.entry, "replication")
+        return not isinstance(fields, Unseen) and fields.get("role") == "slave"
 
     @property
     def count(self) -> int:
@@ -70,6 +66,10 @@ class Masters(AbstractContextManager["Masters"]):
         """Return whether the master of this name has a queue's keys."""
         return self.name_of(queue) == name
 
+    def failure_of(self, queue: Queue) -> str:
+        """Return why a queue was left out by `split`."""
+        return self.failures.get(self.name_of(queue)) or "; ".join(self.failures.values())
+
     def link_of(self, queue: Queue) -> Link:
         """Return the connection to the master that has a queue's keys.
 
@@ -81,7 +81,7 @@ class Masters(AbstractContextManager["Masters"]):
             raise TargetError(
                 "target.unreachable",
                 f"{queue} is on a master of the cluster that cannot be used",
-                why=self.failures.get(name, "no master answers"),
+                why=self.failure_of(queue),
                 do="run this where the addresses that CLUSTER NODES lists can be reached",
             )
         return self.links[name]
@@ -96,6 +96,12 @@ class Masters(AbstractContextManager["Masters"]):
             if not (self.is_cluster and self.failures) or slots.tag_of(queue.base):
                 found.get(self.name_of(queue), []).append(queue)
         return found
+
+    def with_queues(self, queues: Iterable[Queue]) -> Iterator[tuple[str, Link, list[Queue]]]:
+        """Yield name, connection and queues of each master that has some of these queues."""
+        for name, some in self.split(queues).items():
+            if some and name in self.links:
+                yield name, self.links[name], some
 
     @contextmanager
     def using(self, name: str) -> Iterator[Link]:
@@ -116,44 +122,33 @@ class Masters(AbstractContextManager["Masters"]):
             if link is not self.entry:
                 link.close()
 
-    def _connect(self, nodes: Iterable[Node]) -> None:
-        ordered = sorted(nodes, key=lambda node: node.slots[0].start)
-        with ThreadPoolExecutor(CONNECTING) as pool:
-            for node, opened in zip(ordered, pool.map(self._open, ordered), strict=True):
-                if isinstance(opened, Link):
-                    self.links[node.address] = opened
-                else:
-                    self.failures[node.address] = opened
-
-    def _open(self, node: Node) -> Link | str:
-        """Return a connection to a master, or why there is none."""
-        if node.is_here:
-            return self.entry
-        try:
-            link = type(self.entry)(_address_of(node, self.entry._address))  # noqa: SLF001
-            found = link.call("CLUSTER", "MYID")
-        except (AccessError, TargetError) as error:
-            return _describe(node.address, error)
-        if found == node.id.encode() or (isinstance(found, ErrorReply) and found.withheld):
-            return link
-        link.close()  # through a tunnel, the address that a node announces can be anybody's
-        return f"master {node.address} cannot be reached (another server answers there)"
+    def _connect(self) -> None:
+        named = self.entry.address
+        reached, unreached, self._slots = find_masters(named)
+        for node in self._slots.masters if self._slots else ():
+            at = address_of(named, node)
+            if why := unreached.pop(str(at.without_login()), ""):
+                self.failures[node.address] = f"master {node.address} cannot be reached ({why})"
+            elif at == named or at not in reached:
+                self.links[node.address] = self.entry
+            else:
+                try:
+                    self.links[node.address] = ClusterLink(at)
+                except (AccessError, TargetError) as error:
+                    self.failures[node.address] = _describe(node.address, error)
+        self.failures |= {part: f"{part}: {why}" for part, why in unreached.items()}
+        if self._slots is None:
+            self.links[""] = self.entry
 
 
-def _may_be_cluster(link: Link) -> bool:
+def _is_in_cluster(link: Link) -> bool:
+    if isinstance(link, ClusterLink):
+        return True
     fields = info(link, "cluster")
     return not isinstance(fields, Unseen) and fields.get("cluster_enabled") == "1"
-
-
-def _address_of(node: Node, entry: Address) -> Address:
-    """Return a node's address with the login of `entry`. Certificates name hosts, not their IPs."""
-    host, _colon, port = node.address.rpartition(":")
-    host = (node.hostname if entry.tls else "") or host or entry.host or "127.0.0.1"
-    return replace(entry, host=host, port=int(port), path="")
 
 
 def _describe(name: str, error: AccessError | RefusedError | TargetError) -> str:
     if isinstance(error, RefusedError):
         return f"master {name}: {error}"
-    problem = "refuses the login" if isinstance(error, AccessError) else "cannot be reached"
-    return f"master {name} {problem} ({error.why})"
+    return f"master {name} cannot be reached ({error.why})"

@@ -1,7 +1,7 @@
-"""Finds BullMQ's queues among a server's keys, and reads them.
+"""Reads BullMQ's queues on one server. A snapshot of a queue takes about 20 short commands.
 
-A search walks over all keys, for a limited time. A snapshot of a queue takes about 20 short
-commands.
+`find_queues` and `find_names` see one database of one node, and remain for programs that call them.
+Sturdis itself uses `search`, whose results say how much they cover.
 """
 
 import math
@@ -20,7 +20,16 @@ from sturdis.bullmq import queues
 from sturdis.bullmq.keys import JOB_FIELDS, QUEUE_PARTS, STATES
 from sturdis.bullmq.queues import WORKERS_WAIT_IN, Queue, QueueSnapshot
 from sturdis.facts import Unseen
-from sturdis.redis.client import KEYS_A_STEP, Connection, Link, ask, ask_each, info, steps
+from sturdis.redis.client import (
+    KEYS_A_STEP,
+    Connection,
+    Link,
+    RefusedError,
+    ask,
+    ask_each,
+    info,
+    steps,
+)
 from sturdis.replies import Command, Reply, count, number, parts, text
 
 LOOKED_AT = 500
@@ -212,7 +221,12 @@ def look(
         jobs: Known ids of jobs; otherwise the first entry of each state shows whether it has jobs.
     """
     parts = ("meta", *(state.part for state in STATES))
-    existing = ask(link, (("EXISTS", *map(name.key, parts)) for name in names))
+    try:
+        existing = ask(link, (("EXISTS", *map(name.key, parts)) for name in names))
+    except RefusedError as error:
+        if "TRYAGAIN" not in str(error):
+            raise
+        existing = [1] * len(names)  # a slot is migrating, and answers only for single keys
     names = [name for name, keys in zip(names, existing, strict=True) if keys or jobs.get(name)]
     due_ms = time.time_ns() // 1_000_000 - late_ms
     replies = ask_each(link, (queues.questions(name, due_ms) for name in names))

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import chain
+from itertools import chain, groupby
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -17,11 +17,12 @@ from msgspec.structs import replace
 from sturdis.bullmq import queues as bullmq
 from sturdis.bullmq.coverage import Coverage
 from sturdis.bullmq.queues import Queue, QueueSnapshot
+from sturdis.errors import TargetError
 from sturdis.facts import Unseen
 from sturdis.redis import queues
 from sturdis.redis.client import KEYS_A_STEP, Link, RefusedError, info
 from sturdis.redis.masters import Masters
-from sturdis.redis.queues import LOOKED_AT, FoundNames, FoundQueues
+from sturdis.redis.queues import LOOKED_AT, FoundNames, FoundQueues, WorkerConnection
 from sturdis.replies import Command, ErrorReply, Reply, count, number, parts, strings
 
 MOST_KEYS_A_STEP = 10_000
@@ -32,6 +33,9 @@ KEYS_A_SECOND = 2_000_000
 
 DATABASES_AT_ONCE = 16
 """Databases that share one round trip."""
+
+BRIEF_SECONDS = 1.5
+"""Longest walk, and longest reading, of a search that only serves a suggestion."""
 
 Progress = Callable[[Coverage], None]
 """Is told after each step how far a search is."""
@@ -91,6 +95,30 @@ def search_queues(
         )
         unread = sum(len(one.left_out) for one in databases)
         return QueueSearch(databases, updated(found.coverage, masters, unread=unread))
+
+
+def search_briefly(link: Link) -> QueueSearch:
+    """Search for as long as a suggestion is worth; errors as for `search_queues`."""
+    return search_queues(link, sample=100, seconds=BRIEF_SECONDS, look_seconds=BRIEF_SECONDS)
+
+
+def workers(masters: Masters) -> list[WorkerConnection] | None:
+    """Return the connections of workers; None: they are not visible, as on a replica.
+
+    A cluster client may have a connection to each master, so each name counts on the master that
+    has the most.
+    """
+    found: dict[str, list[WorkerConnection]] = {}
+    if masters.is_replica:
+        return None
+    for link in masters.links.values():
+        try:
+            listed = sorted(queues.workers(link), key=lambda one: one.name)
+        except (RefusedError, TargetError):
+            return None
+        for name, same in groupby(listed, key=lambda one: one.name):
+            found[name] = max(found.get(name, []), list(same), key=len)
+    return [*chain(*found.values())]
 
 
 def updated(coverage: Coverage, masters: Masters, *, unread: int = 0) -> Coverage:
@@ -173,7 +201,7 @@ class _NodeSearch:
         self._round_trip = time.monotonic() - began
         if isinstance(keyspace, Unseen) and not own_db_only:
             self.failures.append(f"other databases are not known: {keyspace.reason}")
-        sizes = {} if isinstance(keyspace, Unseen) else _sizes(keyspace)
+        sizes = {} if isinstance(keyspace, Unseen) else database_sizes(keyspace)
         self.scans = {link.db: _Scan(None, max(1, sizes.pop(link.db, 0)))}
         if not own_db_only:
             self.scans |= {db: _Scan(db, max(1, size)) for db, size in sizes.items()}
@@ -181,12 +209,12 @@ class _NodeSearch:
     def add_queues_of_workers(self, is_here: Callable[[Queue], bool]) -> None:
         """Add the queues that connections are named for, where SCAN may have missed them."""
         try:
-            workers = queues.workers(self._link)
+            connected = queues.workers(self._link)
         except RefusedError:
             return
         for scan in self.pending:
             db = self._link.db if scan.db is None else scan.db
-            named = (bullmq.of_connection(one.name, scan.db) for one in workers if one.db == db)
+            named = (bullmq.of_connection(one.name, scan.db) for one in connected if one.db == db)
             names = [*filter(is_here, set(chain(*named)) - scan.names)]
             # Any client may have such a name, and this user no right to the keys that it suggests.
             asked: list[Command] = [("EXISTS", one.key("meta"), one.key("id")) for one in names]
@@ -230,8 +258,8 @@ def keys_a_step(round_trip: float) -> int:
     return min(max(KEYS_A_STEP, round(round_trip * KEYS_A_SECOND)), MOST_KEYS_A_STEP)
 
 
-def _sizes(keyspace: Mapping[str, str]) -> dict[int, int]:
-    """Return the number of keys by database, from INFO keyspace."""
+def database_sizes(keyspace: Mapping[str, str]) -> dict[int, int]:
+    """Return the number of keys by database, from the fields of INFO."""
     lines = ((name.removeprefix("db"), parts(line)) for name, line in keyspace.items())
     return {int(db): number(fields, "keys") for db, fields in lines if db.isdecimal()}
 

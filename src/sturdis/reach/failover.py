@@ -1,0 +1,48 @@
+"""Where a server that was reached answers after a failover, for commands that keep running."""
+
+from collections import Counter
+from dataclasses import replace
+
+from sturdis.address import Address
+from sturdis.errors import AccessError, TargetError
+from sturdis.reach import login
+from sturdis.reach.reached import Reached
+from sturdis.redis import sentinels
+
+
+def can_fail_over(server: Reached) -> bool:
+    """Return whether another server takes over when this one fails."""
+    return server.kind in ("sentinel", "cluster")
+
+
+def sentinel_addresses(server: Reached) -> list[Address]:
+    """Return the sentinels that answer, each with the login that it accepts."""
+    listed = server.sentinels.addresses if server.sentinels else ()
+    own = replace(server.address, db=0, path="", password_offered=True)
+    found = (_log_in(replace(own, host=at.host, port=at.port)) for at in listed)
+    return [at for at in found if at]
+
+
+def current_address(server: Reached) -> Address:
+    """Return the master that most sentinels name, or a node of a Cluster that answers.
+
+    If nobody knows better, it is the address that was reached.
+    """
+    if server.kind == "cluster":
+        nodes = map(_log_in, (server.address, *server.masters))
+        return next(filter(None, nodes), server.address)
+    if server.kind != "sentinel" or server.sentinels is None:
+        return server.address
+    name = server.sentinels.master_name
+    views = (sentinels.ask(str(at), at, name)[0] for at in sentinel_addresses(server))
+    for master, _votes in Counter(view.master for view in views if view.master).most_common(1):
+        host, _colon, port = master.rpartition(":")
+        return replace(server.address, host=host, port=int(port))
+    return server.address
+
+
+def _log_in(address: Address) -> Address | None:
+    try:
+        return login.identify(address).address
+    except (AccessError, TargetError):
+        return None
