@@ -2,7 +2,6 @@
 
 import hashlib
 import importlib.util
-import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import groupby, islice
 from pathlib import Path
@@ -13,6 +12,7 @@ from sturdis.bullmq.keys import STATES
 from sturdis.bullmq.queues import SPARE_IDS, Queue, QueueSnapshot
 from sturdis.redis import queues as redis_queues
 from sturdis.redis.client import Link, RefusedError, ask, ask_each, info
+from sturdis.redis.search import search_queues
 from sturdis.replies import Command, ErrorReply, Reply, count, texts
 
 AT_ONCE = 200
@@ -53,11 +53,10 @@ def find_queues(link: Link) -> tuple[QueueSnapshot, ...]:
     Raises:
         RefusedError: The user may not run a command; so do the other functions here.
     """
-    found: list[QueueSnapshot] = []
-    for db in redis_queues.databases(link):
-        with redis_queues.selected(link, db):
-            found += redis_queues.find_queues(link, db, sample=1, seconds=math.inf).queues
-    return tuple(found)
+    found = search_queues(link, one_node=True)
+    if not found.coverage.is_complete:
+        raise RefusedError(str(found.coverage))
+    return found.queues
 
 
 def names(link: Link) -> tuple[Queue, ...]:
