@@ -86,6 +86,7 @@ def _save(
     state: str,
     places: Mapping[bytes, bytes],
     export: Export,
+    *,
     release: int,
 ) -> set[bytes]:
     """Write jobs to the export, durably; return the ids of those that still existed."""
