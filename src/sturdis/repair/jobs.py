@@ -175,6 +175,9 @@ PENDING = frozenset(
 """States of jobs that a worker is still to be given, or to finish."""
 
 
+FINISHED = frozenset((b"completed", b"failed"))
+
+
 HASH_FIELDS = (
     b"timestamp", b"delay", b"priority", b"processedOn", b"finishedOn", b"returnvalue",
 )  # fmt: skip
@@ -393,6 +396,8 @@ class _Deciding:
         told = self._told.get(Job(queue.db, queue.base, job_id))
         if told is not None and told.state == REMOVED:
             yield from self._taken(job_id, places, None, "it was removed")
+        elif told is not None and told.state in PENDING and places.keys() & FINISHED:
+            yield from self._finished(job_id, places, told)
         elif told is not None and places and not _agrees(told.state, places):
             yield from self._moved(job_id, places, told)
         elif len(places) > 1 or sum(places.values()) > 1:
@@ -403,6 +408,19 @@ class _Deciding:
             )
             why = "the last kept unit about it" if told else "the later one in a job's life"
             yield from self._taken(job_id, places, kept, f"it stays in {kept.decode()}: {why}")
+
+    def _finished(
+        self, job_id: bytes, places: Mapping[bytes, int], told: JobLastSeen
+    ) -> Iterator[Resolution]:
+        """Leave a finished job finished: the later unit may be a stale or repeated one."""
+        kept = next(state for state in LATEST if state in places)
+        yield from self._taken(
+            job_id, places, kept, f"it stays in {kept.decode()}: it has finished"
+        )
+        self.undecided.append(
+            f"{self._shown(job_id)}: it stays in {kept.decode()}, though a later unit puts it into "
+            f"{told.state.decode()}; if it was retried, retry it again"
+        )
 
     def _moved(
         self, job_id: bytes, places: Mapping[bytes, int], told: JobLastSeen

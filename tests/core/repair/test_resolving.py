@@ -85,6 +85,16 @@ def test_a_job_in_two_states_that_no_unit_names_stays_in_the_later_one():
     assert commands(resolved(queue(wait="a", completed="a")))[:-1] == ["LREM wait 1 a"]
 
 
+@pytest.mark.parametrize("finished", ["completed", "failed"])
+@pytest.mark.parametrize("pending", ["wait", "active", "delayed"])
+@pytest.mark.parametrize("told", [b"wait", b"active", b"delayed"])
+def test_a_finished_job_stays_finished_whatever_a_later_unit_says(finished, pending, told):
+    found = resolved(queue(**{finished: "a", pending: "a"}), {"a": JobLastSeen(told, b"7")})
+    removal = "ZREM delayed a" if pending == "delayed" else f"LREM {pending} 1 a"
+    assert commands(found)[:-1] == [removal]
+    assert found.undecided[0].startswith(f"bull:mails:a: it stays in {finished}")
+
+
 def test_a_job_that_is_twice_in_a_list_is_left_there_once():
     assert commands(resolved(queue(wait="aba")))[:-1] == ["LREM wait 1 a"]
 
