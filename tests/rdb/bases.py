@@ -8,16 +8,39 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
+import pytest
 import redis
 
-from sturdis.aof.guard import FOLDER, MANIFEST
+from sturdis.aof.guard import FOLDER, MANIFEST, SINGLE_FILE, SNAPSHOT
+from tests import matrix
 from tests.integration.servers import wait_until
 from tests.repair import obeying, orders, serving
 from tests.repair.serving import Serving
 
+RELEASES = [
+    pytest.param(row.server, id=str(row), marks=pytest.mark.tier(row.tier))
+    for row in matrix.ALL_ROWS
+]
+"""The server of every release."""
+
 BASE = "appendonly.aof.1.base.rdb"
 DAY = 86_400_000
 DATABASES = (0, 1, 3)
+
+NEWER_COMMANDS = (
+    ("XADD", "log", "1-1", "a", 1), ("XADD", "log", "2-1", "a", 2), ("XADD", "log", "3-1", "a", 3),
+    ("XADD", "log", "4-1", "a", 4), ("XGROUP", "CREATE", "log", "group", 0),
+    ("XREADGROUP", "GROUP", "group", "consumer", "STREAMS", "log", ">"),
+    ("XNACK", "log", "group", "FAIL", "IDS", 1, "1-1"), ("XDELEX", "log", "IDS", 1, "3-1"),
+    ("XACKDEL", "log", "group", "IDS", 1, "4-1"), ("XCFGSET", "log", "IDMP-DURATION", 86_400),
+    ("XIDMPRECORD", "log", "producer", b"\xfe\0digest", "2-1"),
+    ("ARSET", "array", 0, "short", -5, 3.5, "longer than a pointer"),
+    ("ARSET", "array", 70_000, "far"), ("ARDEL", "array", 1), ("ARINSERT", "inserted", 1, 2),
+    ("ARRING", "ring", 2, "a", "b", "c"), ("INCREX", "counter", "BYINT", 2),
+    ("SET", "third", 1), ("DEL", "third"), ("MSETEX", 3, "first", 1, "second", 2, "third", 3),
+    ("HSETEX", "expiring", "PX", 10 * DAY, "FIELDS", 1, "a", 1), ("DELEX", "first"),
+)  # fmt: skip
+"""What writes the types and commands of recent releases; each server gets those that it knows."""
 
 Key = tuple[int, bytes]
 """The database, and the name."""
@@ -69,9 +92,13 @@ def _serve(server: str, files: Mapping[str, bytes]) -> Iterator[tuple[Serving, P
     with tempfile.TemporaryDirectory(prefix="rdb-", dir="/tmp") as home:
         folder = Path(home) / FOLDER
         folder.mkdir()
+        settings = ("--enable-debug-command", "yes")
+        if serving.is_before_7(server):
+            (Path(home) / SINGLE_FILE).write_bytes(files.get(BASE, b""))
+            settings = ()
         for name, content in files.items():
             (folder / name).write_bytes(content)
-        with serving.serving(server, Path(home), "--enable-debug-command", "yes") as life:
+        with serving.serving(server, Path(home), *settings) as life:
             assert isinstance(life, Serving), life
             yield life, folder
 
@@ -81,6 +108,9 @@ def _client(life: Serving, database: int) -> Any:
 
 
 def _rewrite(life: Serving, folder: Path) -> bytes:
+    if (folder.parent / SINGLE_FILE).exists():
+        life.link.save()
+        return (folder.parent / SNAPSHOT).read_bytes()
     before = set(folder.glob("*.rdb"))
     life.link.bgrewriteaof()
     wait_until(lambda: bool(set(folder.glob("*.rdb")) - before), "a new base")
@@ -113,7 +143,10 @@ def _fill(client: Any, database: int) -> None:
             client.execute_command("HPEXPIRE", name, 10 * DAY, "FIELDS", 1, f"{name[5:]}-1")
     if "VADD" in commands:
         client.execute_command("VADD", "vectors", "VALUES", 2, 0.5, 1.5, "element")
-    if database == 0:
+    for words in NEWER_COMMANDS:
+        if words[0] in commands:
+            client.execute_command(*words)
+    if database == 0 and "FUNCTION" in commands:
         code = "#!lua name=lib\nredis.register_function('one', function() return 1 end)"
         client.execute_command("FUNCTION", "LOAD", code)
 

@@ -18,7 +18,7 @@ def test_the_checksum_is_that_of_redis():
     assert checksum.crc64(b"6789", checksum.crc64(b"12345")) == 0xE9C6D914C4B8D9CA
 
 
-@pytest.mark.parametrize("server", SERVERS)
+@pytest.mark.parametrize("server", bases.RELEASES)
 def test_what_a_server_writes_is_intact(server):
     data = bases.write(server).data
     verdict = verify(data)
@@ -63,7 +63,7 @@ def test_an_unknown_type_is_not_called_damaged(server):
     unknown = data[:-9] + b"\x40\x03key" + data[-9:-8] + bytes(8)
     verdict = verify(unknown)
     assert verdict.intact
-    assert verdict.unchecked == f"byte {len(data) - 9}: unknown type 64"
+    assert verdict.unchecked == f"it holds a record of the unknown type 64 at byte {len(data) - 9}"
 
 
 @pytest.mark.parametrize("server", ONE)

@@ -4,7 +4,7 @@ import pytest
 
 from sturdis.rdb import databases, values
 from sturdis.rdb.salvage import salvage
-from tests.integration.running import SERVERS
+from tests import matrix
 from tests.rdb import bases
 
 
@@ -17,7 +17,7 @@ def elements(data: bytes):
     return found
 
 
-@pytest.mark.parametrize("server", SERVERS)
+@pytest.mark.parametrize("server", bases.RELEASES)
 def test_each_value_has_the_elements_that_the_server_returns(server):
     base = bases.write(server)
     read = elements(base.data)
@@ -25,9 +25,18 @@ def test_each_value_has_the_elements_that_the_server_returns(server):
     assert base.digests.keys() <= read.keys()
 
 
-@pytest.mark.parametrize("server", SERVERS)
+@pytest.mark.parametrize("server", bases.RELEASES)
 def test_frequencies_and_idle_times_are_skipped(server):
     base = bases.write(server)
     keys = elements(base.data).keys()
     assert elements(base.with_frequencies).keys() == keys
     assert elements(base.with_idle_times).keys() == keys
+
+
+@pytest.mark.tier("redis-8.8")
+def test_redis_8_8_writes_its_new_types():
+    data = bases.write(matrix.BY_NAME["redis-8.8"].server).data
+    read = elements(data)
+    assert read[0, b"array"] == [b"far", b"longer than a pointer", b"short"]
+    assert {b"group", b"consumer"} <= {*read[0, b"log"]}
+    assert b"producer" in data

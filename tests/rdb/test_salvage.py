@@ -17,6 +17,8 @@ from tests.rdb.test_checksum import COMMANDS, ONE
 
 CASES = 12
 
+NEWEST = [server for server in bases.RELEASES if server.id == "redis-8.8"]
+
 EXPIRY_BYTES = 9
 """With its opcode, before the type of a key."""
 
@@ -30,7 +32,7 @@ def _moved(data: bytes, by: int) -> bytes:
     return data[:9] + name + (1 << 14 | size).to_bytes(2) + bytes(size) + data[9:]
 
 
-@pytest.mark.parametrize("server", SERVERS)
+@pytest.mark.parametrize("server", bases.RELEASES)
 def test_all_of_an_intact_rdb_is_kept(server):
     base = bases.write(server)
     found = salvage(base.data)
@@ -40,7 +42,7 @@ def test_all_of_an_intact_rdb_is_kept(server):
     assert bases.load(server, b"".join(writer.write(base.data, found))) == base.digests
 
 
-@pytest.mark.parametrize("server", SERVERS)
+@pytest.mark.parametrize("server", [*SERVERS, *NEWEST])
 @pytest.mark.parametrize("kind", KINDS)
 def test_undamaged_records_are_kept_as_they_were(server, kind, tell):
     data = bases.write(server).jobs
@@ -63,7 +65,7 @@ def _hashes_with_expiring_fields(data: bytes) -> list[tuple[int, int]]:
     return [(at, at + len(text)) for at, text in found if text[0] == HASH_WITH_EXPIRIES]
 
 
-@pytest.mark.parametrize("server", SERVERS)
+@pytest.mark.parametrize("server", bases.RELEASES)
 def test_a_server_loads_what_is_kept(server):
     base = bases.write(server)
     # If the page in which a database begins is lost, its keys are taken for the one before.

@@ -6,6 +6,7 @@ the judged.
 
 import asyncio
 import contextlib
+import functools
 import hashlib
 import json
 import subprocess
@@ -21,6 +22,7 @@ from bullmq import Queue
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
+from sturdis.local import binaries
 from tests.integration.servers import wait_until
 from tests.repair.obeying import connect
 from tests.repair.orders import QUEUES
@@ -180,13 +182,20 @@ class Refused:
     """The last line that it logged."""
 
 
+@functools.cache
+def is_before_7(server: str) -> bool:
+    """Return whether a server has one append-only file, without annotations."""
+    return binaries.inspect(server).too_old
+
+
 @contextlib.contextmanager
 def serving(server: str, data: Path, *settings: str) -> Iterator[Serving | Refused]:
     """Start a server on a folder as it is, and kill it at the end."""
     with tempfile.TemporaryDirectory(prefix="rep-", dir="/tmp") as home:
         socket = f"{home}/s"
         command = [server, "--port", "0", "--unixsocket", socket, "--dir", str(data)]
-        options = ["--save", "", "--appendonly", "yes", "--aof-timestamp-enabled", "yes"]
+        options = ["--save", "", "--appendonly", "yes"]
+        options += [] if is_before_7(server) else ["--aof-timestamp-enabled", "yes"]
         # without an fsync no write waits for one that is under way: all is written before its reply
         options += ["--appendfsync", "no"]
         with (

@@ -1,7 +1,8 @@
 """The checksum at the end of an RDB, and whether the file is intact.
 
-It is a CRC-64 of everything before it, or zero if the server had `rdbchecksum no`. Redis before 7.0
-appended its commands to the RDB, in the same file; newer servers still load such a base.
+It is a CRC-64 of everything before it, or zero if the server had `rdbchecksum no`; formats below 5
+have none. Redis before 7.0 appended its commands to the RDB, in the same file; newer servers still
+load such a base.
 """
 
 import re
@@ -12,11 +13,14 @@ from functools import cache
 from typing import Any
 
 from sturdis import servers
-from sturdis.rdb import records
-from sturdis.rdb.records import CHECKSUM_BYTES, Data, RecordError, UnknownTypeError
+from sturdis.rdb import layouts, newer, records
+from sturdis.rdb.records import CHECKSUM_BYTES, Data, Record, RecordError, UnknownTypeError
 
 _COMMANDS = re.compile(rb"\*2\r\n\$6\r\nSELECT\r\n")
 """The beginning of commands behind an RDB: Redis selects a database before the first."""
+
+_MISMATCH = "the checksum does not match"
+_NO_CHECKSUM = bytes((records.EOF, *bytes(CHECKSUM_BYTES)))
 
 
 class Checksum(Enum):
@@ -39,7 +43,7 @@ class Verdict:
     problem: str = ""
     """What is wrong, in one line."""
     unchecked: str = ""
-    """Why an RDB without a checksum could not be read to its end, in one line."""
+    """Why neither its checksum nor its records show that it is intact, in one line."""
 
     @property
     def intact(self) -> bool:
@@ -68,6 +72,9 @@ def residue(data: Data, end: int) -> int:
 
 def fits(data: Data) -> bool:
     """Return whether an RDB without commands has the right checksum or none, as servers do."""
+    format_ = servers.format_of(data[: records.HEADER_BYTES])
+    if not layouts.has_checksum(format_) or layouts.is_newer(format_):
+        return True
     return not any(data[-CHECKSUM_BYTES:]) or residue(data, len(data)) == 0
 
 
@@ -90,8 +97,23 @@ def possible_ends(data: Data) -> Iterator[int]:
         yield first
 
 
+def is_stored(data: Data) -> bool:
+    """Return whether an RDB has a checksum, or had one before its end was damaged."""
+    format_ = servers.format_of(data[: records.HEADER_BYTES])
+    return layouts.has_checksum(format_) and _end_without_checksum(data) is None
+
+
+def _end_without_checksum(data: Data) -> int | None:
+    """Return where an RDB ends that was written with `rdbchecksum no`; None: it was not."""
+    ends = possible_ends(data)
+    return next((end for end in ends if data[end - len(_NO_CHECKSUM) : end] == _NO_CHECKSUM), None)
+
+
 def verify(data: Data, *, by_records: bool = False) -> Verdict:
     """Check an RDB: 0.5 s for 1 GB, and 10 s if its checksum is absent or wrong.
+
+    A format that is newer than all known ones is never called damaged: it may have another
+    checksum and other encodings.
 
     Args:
         data: The RDB, perhaps with commands behind it.
@@ -101,38 +123,67 @@ def verify(data: Data, *, by_records: bool = False) -> Verdict:
     format_ = servers.format_of(data[: records.HEADER_BYTES])
     if format_ is None:
         return Verdict(None, Checksum.WRONG, len(data), "the file does not begin as an RDB does")
-    for end in possible_ends(data):
+    for end in possible_ends(data) if layouts.has_checksum(format_) else ():
         if data[end - CHECKSUM_BYTES - 1] == records.EOF and residue(data, end) == 0:
-            problem = _hidden(data, end) if by_records else ""
+            problem = _hidden(data, end, format_) if by_records else ""
             return Verdict(format_, Checksum.RIGHT, end, problem)
     return _verify_records(data, format_)
 
 
-def _hidden(data: Data, end: int) -> str:
+def _hidden(data: Data, end: int, format_: servers.Format) -> str:
     """Return what is wrong if an RDB ends before `end`, by its records; empty: nothing."""
     try:
-        found = find_end(data)
-    except UnknownTypeError:  # of a newer server
-        return ""
+        found = _read_to_end(data).end
     except RecordError as error:
-        return str(error)
+        is_unknown = isinstance(error, UnknownTypeError) or layouts.is_newer(format_)
+        return "" if is_unknown else str(error)
     return "" if found == end else f"byte {found}: commands follow the end of the RDB"
+
+
+def hides_commands(data: Data, verdict: Verdict) -> bool:
+    """Return whether the records of an RDB end before the checksum that fits it. 10 s for 1 GB."""
+    try:
+        return verdict.checksum is Checksum.RIGHT and _read_to_end(data).end < verdict.end
+    except RecordError:
+        return False
 
 
 def _verify_records(data: Data, format_: servers.Format) -> Verdict:
     """Check an RDB whose checksum is absent or wrong."""
-    checksum = Checksum.WRONG if any(data[-CHECKSUM_BYTES:]) else Checksum.ABSENT
+    checksum = Checksum.WRONG if is_stored(data) else Checksum.ABSENT
+    presumed_end = _end_without_checksum(data) or len(data)
+    unchecked = newer.by_format(format_)
     try:
         end = find_end(data)
-    except UnknownTypeError as error:
-        if checksum is Checksum.ABSENT:
-            return Verdict(format_, checksum, len(data), unchecked=str(error))
-        return Verdict(format_, checksum, len(data), "the checksum does not match")
     except RecordError as error:
-        return Verdict(format_, Checksum.WRONG, len(data), str(error))
-    if any(data[end - CHECKSUM_BYTES : end]):
-        return Verdict(format_, Checksum.WRONG, end, "the checksum does not match")
-    return Verdict(format_, Checksum.ABSENT, end)
+        if unchecked:
+            return Verdict(format_, checksum, presumed_end, unchecked=unchecked)
+        if not isinstance(error, UnknownTypeError):
+            return Verdict(format_, Checksum.WRONG, len(data), str(error))
+        if checksum is Checksum.WRONG:
+            return Verdict(format_, checksum, len(data), _MISMATCH)
+        unchecked = newer.by_records(data, [error], has_checksum=False) or str(error)
+        return Verdict(format_, checksum, presumed_end, unchecked=unchecked)
+    if not layouts.has_checksum(format_) or not any(data[end - CHECKSUM_BYTES : end]):
+        return Verdict(format_, Checksum.ABSENT, end)
+    return Verdict(format_, Checksum.WRONG, end, "" if unchecked else _MISMATCH, unchecked)
+
+
+def find_newer(data: Data, verdict: Verdict) -> str:
+    """Return which part of an intact RDB a newer server wrote; empty: none. 10 s for 1 GB."""
+    if not verdict.intact:
+        return ""
+    if found := newer.by_format(verdict.format):
+        return found
+    try:
+        _read_to_end(data)
+    except UnknownTypeError as error:
+        if verdict.checksum is Checksum.RIGHT:
+            return newer.describe(error)
+        return newer.by_records(data, [error], has_checksum=False)
+    except RecordError:
+        pass
+    return ""
 
 
 def find_end(data: Data) -> int:
@@ -141,11 +192,16 @@ def find_end(data: Data) -> int:
     Raises:
         RecordError: One of them cannot be read.
     """
-    at = records.HEADER_BYTES
-    while True:
-        record = records.read(data, at)
-        at = record.end
-        if record.kind == records.EOF:
-            if not is_end(data, at):
-                raise RecordError(record.start, "data follows the end of the RDB")
-            return at
+    last = _read_to_end(data)
+    if not is_end(data, last.end):
+        raise RecordError(last.start, "data follows the end of the RDB")
+    return last.end
+
+
+def _read_to_end(data: Data) -> Record:
+    """Return the EOF opcode that the records lead to."""
+    reader = records.Reader(data)
+    record = reader.read(records.HEADER_BYTES)
+    while record.kind != records.EOF:
+        record = reader.read(record.end)
+    return record

@@ -27,9 +27,9 @@ class Run:
 
 def keys(data: Data, run: Run) -> Iterator[Record]:
     """Yield the records of a run that hold keys."""
-    at = run.start
+    reader, at = records.Reader(data), run.start
     while at < run.end:
-        record = records.read(data, at)
+        record = reader.read(at)
         at = record.end
         if record.key is not None:
             yield record

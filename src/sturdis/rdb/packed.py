@@ -1,4 +1,4 @@
-"""Listpacks, ziplists and intsets: small collections that an RDB stores as one string.
+"""Listpacks, ziplists, zipmaps and intsets: small collections that an RDB stores as one string.
 
 They are validated entry by entry. A server that loads a damaged one exits, or crashes later.
 """
@@ -134,6 +134,32 @@ def _ziplist_entry(data: bytes, at: int) -> tuple[bytes, int]:
     else:
         raise ValueError("damaged ziplist: unknown encoding")
     return data[at : at + size], at + size
+
+
+def zipmap(data: bytes) -> list[bytes]:
+    """Return the fields and values of a zipmap, the small hash of servers before Redis 2.6.
+
+    Raises:
+        ValueError: It is damaged.
+    """
+    entries: list[bytes] = []
+    at = 1
+    while data[at] != _END:
+        size, at = data[at], at + 1
+        if size == _ZIPMAP_LONG:
+            size, at = int.from_bytes(data[at : at + 4], "little"), at + 4
+        unused = 0
+        if len(entries) % 2:  # a value states how many unused bytes follow it
+            unused, at = data[at], at + 1
+        entries.append(data[at : at + size])
+        at += size + unused
+    if at != len(data) - 1 or (data[0] < _ZIPMAP_LONG and len(entries) != 2 * data[0]):
+        raise ValueError("damaged zipmap: another number of entries than stated")
+    return entries
+
+
+_ZIPMAP_LONG = 254
+"""As a size: it follows in four bytes. As the number of fields: they are not counted."""
 
 
 def _require_frame(data: bytes, header: int, name: str) -> None:

@@ -5,10 +5,10 @@ from dataclasses import dataclass
 from itertools import islice, pairwise
 
 from sturdis import servers
-from sturdis.rdb import databases, records
+from sturdis.rdb import checksum, databases, layouts, newer, records
 from sturdis.rdb.databases import Database, Run, keys
 from sturdis.rdb.duplicates import drop_duplicates
-from sturdis.rdb.records import Data, Record
+from sturdis.rdb.records import Data, Record, UnknownTypeError
 from sturdis.rdb.scan import Gap, scan
 
 Span = tuple[int, int]
@@ -33,17 +33,19 @@ class Salvage:
     """What a damaged RDB still holds."""
 
     format: servers.Format
-    """The file's own; if that is unreadable, the oldest with all types that are kept."""
+    """The file's own; if that is unreadable or has no checksum, the oldest for the kept types."""
     runs: tuple[Run, ...]
     losses: tuple[Loss, ...]
     announced: Counter[int]
     """Keys by database that the server wrote; without databases whose number of keys is damaged."""
     head: tuple[Span, ...]
-    """Records before the first database: facts about the file, functions, data of modules."""
+    """Records before the first database: facts about the file, functions, hash templates."""
     tail: tuple[Span, ...]
     """Data of modules behind the last database."""
     end: int
     """Offset behind the RDB, where commands may follow."""
+    newer: str = ""
+    """Which part of it a newer server wrote; empty: none. Else the losses may be healthy data."""
 
     @property
     def kept(self) -> Counter[int]:
@@ -66,14 +68,17 @@ def salvage(data: Data) -> Salvage:
         *(_loss(data, run, "its keys occur twice in the file") for run in duplicates),
         *(_loss(data, run, "its text contains binary data") for run in suspects),
     ]
+    own = servers.format_of(data[: records.HEADER_BYTES])
     return Salvage(
-        format=servers.format_of(data[: records.HEADER_BYTES]) or _oldest_format(parts.kinds),
+        format=own if own and layouts.has_checksum(own) else _oldest_format(parts.kinds),
         runs=tuple(runs),
         losses=tuple(sorted(losses, key=lambda loss: loss.start)),
         announced=parts.announced(),
         head=tuple(parts.head),
         tail=tuple(parts.tail),
         end=parts.end,
+        newer=newer.by_format(own)
+        or newer.by_records(data, parts.unknown, has_checksum=checksum.is_stored(data)),
     )
 
 
@@ -94,6 +99,11 @@ _RARE = 3
 """Suspect records that count as damaged however few keys there are."""
 
 
+_OUTSIDE_DATABASES = frozenset(
+    (records.AUX, records.FUNCTION, records.MODULE_AUX, layouts.HASH_TEMPLATE, layouts.SLOT_IMPORT)
+)
+
+
 class _Parts:
     """Sorts the records and gaps of an RDB."""
 
@@ -102,6 +112,7 @@ class _Parts:
         self.tail: list[Span] = []
         self.losses: list[Loss] = []
         self.kinds: set[int] = set()
+        self.unknown: list[UnknownTypeError] = []
         self._suspects: list[int] = []
         self.end = records.HEADER_BYTES
         self._databases = [Database(0, self.end, certain=False)]
@@ -112,13 +123,14 @@ class _Parts:
         if isinstance(item, Gap):
             self.losses.append(Loss(item.start, item.end, database.number, item.keys, item.why))
             database.add_gap(item.end - item.start)
+            self.unknown += item.unknown
             return
         self.kinds.add(item.kind)
         if item.suspect and len(self._suspects) <= _MOST_SUSPECTS:
             self._suspects.append(item.start)
         if item.kind == records.SELECTDB:
             self._databases.append(Database(item.numbers[0], item.end, certain=True))
-        elif item.kind in {records.AUX, records.FUNCTION, records.MODULE_AUX}:
+        elif item.kind in _OUTSIDE_DATABASES:
             is_head = len(self._databases) == 1 and not database.keys
             (self.head if is_head else self.tail).append((item.start, item.end))
         elif item.kind != records.EOF:
@@ -147,13 +159,8 @@ class _Parts:
         )
 
 
-_INTRODUCED = {
-    records.FUNCTION: 10, 16: 10, 17: 10, 18: 10, 19: 10, 20: 11, 21: 11, 24: 12, 25: 12,
-}  # fmt: skip
-"""Types that are newer than Redis 5, with the version of the format that introduced them."""
-
-
 def _oldest_format(kinds: set[int]) -> servers.Format:
     if records.VALKEY_HASH_WITH_TTLS in kinds:
         return servers.Format("VALKEY", 80)
-    return servers.Format("REDIS", max((_INTRODUCED.get(kind, 9) for kind in kinds), default=9))
+    since = (layouts.REDIS_SINCE.get(kind, 9) for kind in kinds)
+    return servers.Format("REDIS", max(since, default=9))

@@ -8,9 +8,10 @@ import re
 from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import islice
 
-from sturdis.rdb import checksum, damage, records, values
-from sturdis.rdb.records import Data, Record, RecordError
+from sturdis.rdb import checksum, damage, newer, records, values
+from sturdis.rdb.records import Data, Reader, Record, RecordError, UnknownTypeError
 
 
 @dataclass(frozen=True)
@@ -22,6 +23,8 @@ class Gap:
     keys: tuple[bytes, ...]
     """Keys in it whose names are readable; there may be more."""
     why: str
+    unknown: tuple[UnknownTypeError, ...] = ()
+    """Places in it where an unknown type follows intact records."""
 
 
 _RECENT = 3
@@ -30,17 +33,17 @@ _RECENT = 3
 
 def scan(data: Data) -> Iterator[Record | Gap]:
     """Yield the records of an RDB and the gaps between them, in order."""
-    at = records.HEADER_BYTES
+    reader, at = Reader(data), records.HEADER_BYTES
     recent: deque[Record] = deque()
     suspects = 0
     while at < len(data):
         try:
-            record = _read_valid(data, at)
+            record = _read_valid(reader, at)
             suspects += record.suspect
             if record.suspect and suspects <= _SEARCHED:
-                _require_no_records(data, record)
+                _require_no_records(reader, record)
         except RecordError as error:
-            gap = _find_gap(data, list(recent), error)
+            gap = _find_gap(reader, list(recent), error)
             yield from (record for record in recent if record.start < gap.start)
             yield gap
             recent.clear()
@@ -61,59 +64,91 @@ _SEARCHED = 100
 """Suspect records that are searched for others. If there are more, they are what is stored."""
 
 
-def _require_no_records(data: Data, suspect: Record) -> None:
-    if _holds_records(data, suspect):
+def _require_no_records(reader: Reader, suspect: Record) -> None:
+    if _holds_records(reader, suspect):
         raise RecordError(suspect.start, "other keys stand in its value", suspect.key)
 
 
-def _holds_records(data: Data, record: Record) -> bool:
+def _holds_records(reader: Reader, record: Record) -> bool:
     """Return whether other records stand in a key or value, made part of it by a damaged length."""
-    starts = (one.start() for one in _BEGINNING.finditer(data, record.start + 1, record.end))
+    if record.kind == records.REDIS_HASH_WITH_TTLS:  # each field without a TTL looks like a string
+        return False
+    starts = (one.start() for one in _BEGINNING.finditer(reader.data, record.start + 1, record.end))
     return any(
-        _records_follow(data, start)
+        _records_follow(reader, start)
         # the last field of a hash can look like a string, and has real records behind it
-        and records.read(data, start).end < record.end
+        and reader.read(start).end < record.end
         for start in starts
     )
 
 
-def _read_valid(data: Data, at: int) -> Record:
+def _read_valid(reader: Reader, at: int) -> Record:
     """Return the record at an offset after validating its value.
 
     Raises:
         RecordError: There is none, or it is damaged.
     """
-    record = records.read(data, at)
+    record = reader.read(at)
     if record.key is not None:
-        elements = values.validate(data, record)
-        if damage.holds_zeros(data, record):
+        elements = values.validate(reader.data, record)
+        if damage.holds_zeros(reader.data, record):
             end = record.end if record.kind == records.STRING else None
             raise RecordError(at, "the value holds a sector of zeros", record.key, end)
         if damage.is_suspect(record.key, elements):
             return record._replace(suspect=True)
-    elif record.kind == records.EOF and not checksum.is_end(data, record.end):
+    elif record.kind == records.EOF and not checksum.is_end(reader.data, record.end):
         raise RecordError(at, "data follows the end of the RDB")
     return record
 
 
-def _find_gap(data: Data, recent: list[Record], error: RecordError) -> Gap:
+def _find_gap(reader: Reader, recent: list[Record], error: RecordError) -> Gap:
     """Return the gap around damage, which may begin in one of the recent records."""
+    if error.end is not None and _records_follow(reader, error.end):
+        # Only the value is damaged. It is not searched, as it may hold an RDB itself.
+        return Gap(error.start, error.end, _readable([error.key]), error.why)
     suspects = (index for index, record in enumerate(recent) if record.suspect)
     intact = next(suspects, len(recent))
-    while intact and damage.may_reach_into(data, recent[intact - 1], error):
+    while intact and damage.may_reach_into(reader.data, recent[intact - 1], error):
         intact -= 1
     start = recent[intact].start if intact < len(recent) else error.start
-    keys = (*(record.key for record in recent[intact:]), error.key)
-    readable = tuple(key for key in keys if key and damage.first_binary(key) is None)
-    if error.end is not None and _records_follow(data, error.end):
-        return Gap(start, error.end, readable, error.why)  # the value may hold an RDB itself
-    return Gap(start, _resume(data, start + 1), readable, error.why)
+    keys = _readable([*(record.key for record in recent[intact:]), error.key])
+    end = _resume(reader, start + 1)
+    follows_intact = not recent[-1].suspect if recent else reader.format is not None
+    first = (error,) if isinstance(error, UnknownTypeError) and follows_intact else ()
+    unknown = (*first, *islice(_unknown_records(reader, error.start + 1, end), 1))
+    return Gap(start, end, keys, error.why, unknown)
+
+
+def _readable(keys: list[bytes | None]) -> tuple[bytes, ...]:
+    return tuple(key for key in keys if key and damage.first_binary(key) is None)
+
+
+def _unknown_records(reader: Reader, start: int, end: int) -> Iterator[UnknownTypeError]:
+    """Yield records of unknown types in a gap: where they are many, reading does not resume.
+
+    One counts if it follows a packed collection, which damage does not produce by chance.
+    """
+    for beginning in _BEGINNING.finditer(reader.data, start, end):
+        if reader.data[beginning.start()] not in values.PACKED:
+            continue
+        try:
+            at = _read_valid(reader, beginning.start()).end
+        except RecordError:
+            continue
+        try:
+            while at < end:
+                at = _read_valid(reader, at).end
+        except UnknownTypeError as error:
+            if newer.has_text_key(reader.data, error.type_at):
+                yield error
+        except RecordError:
+            pass
 
 
 _BEGINNING = re.compile(
-    rb"(?=[\x00\x02\x04\x05\x07\x0a-\x19]"
+    rb"(?=[\x00\x02\x04\x05\x07\x0a-\x1c\x1e\x20]"
     rb"(?:(?:[\x01-\x3f]|[\x40-\x43].)[ -~\x80-\xff]|[\xc0-\xc2]|\xc3[\x01-\x43])"
-    rb"|\xfc.{5}\x01\x00\x00[\x00-\x19\xf8\xf9]"
+    rb"|\xfc.{5}\x01\x00\x00[\x00-\x21\xf3\xf8\xf9]"
     rb"|\xfe.{1,5}\xfb)",
     re.DOTALL,
 )
@@ -133,36 +168,37 @@ _IN_A_ROW = 5
 """Keys that must be readable in a row before reading resumes."""
 
 
-def _resume(data: Data, at: int) -> int:
+def _resume(reader: Reader, at: int) -> int:
     """Return the next offset where records follow; the end of the RDB if there is none."""
-    for beginning in _BEGINNING.finditer(data, at):
+    for beginning in _BEGINNING.finditer(reader.data, at):
         start = beginning.start()
-        if _records_follow(data, start):
-            doubtful = _doubtful(data, start)
+        if _records_follow(reader, start):
+            doubtful = _doubtful(reader, start)
             resumed = doubtful[-1].end if doubtful else start
-            passed = (*doubtful, records.read(data, resumed))
-            still_follow = not doubtful or _records_follow(data, resumed)
-            if still_follow and not any(_holds_records(data, one) for one in passed):
+            passed = (*doubtful, reader.read(resumed))
+            still_follow = not doubtful or _records_follow(reader, resumed)
+            if still_follow and not any(_holds_records(reader, one) for one in passed):
                 return resumed
-    return next((end for end in checksum.possible_ends(data) if at <= end < len(data)), len(data))
+    size = len(reader.data)
+    return next((end for end in checksum.possible_ends(reader.data) if at <= end < size), size)
 
 
-def _doubtful(data: Data, start: int) -> list[Record]:
+def _doubtful(reader: Reader, start: int) -> list[Record]:
     """Return the first records behind damage that may be made of its bytes."""
     found = []
-    if _may_be_torn(data, start):
-        found.append(records.read(data, start))
+    if _may_be_torn(reader, start):
+        found.append(reader.read(start))
         start = found[-1].end
     for _field in range(_FIELDS_LIKE_KEYS):
-        if data[start] == records.STRING:
-            found.append(records.read(data, start))
+        if reader.data[start] == records.STRING:
+            found.append(reader.read(start))
             start = found[-1].end
-    return [*found, records.read(data, start)] if _lacks_expiry(data, start) else found
+    return [*found, reader.read(start)] if _lacks_expiry(reader.data, start) else found
 
 
-def _may_be_torn(data: Data, at: int) -> bool:
+def _may_be_torn(reader: Reader, at: int) -> bool:
     """Return whether a record's type and expiry may belong to a damaged sector that ends there."""
-    record = records.read(data, at)
+    record = reader.read(at)
     sector_end = at - at % damage.SECTOR + damage.SECTOR
     return record.key is not None and sector_end <= record.value - len(record.key)
 
@@ -171,14 +207,14 @@ def _lacks_expiry(data: Data, at: int) -> bool:
     return data[at - len(_TORN_EXPIRY) : at] == _TORN_EXPIRY
 
 
-def _records_follow(data: Data, at: int) -> bool:
+def _records_follow(reader: Reader, at: int) -> bool:
     """Return whether several keys are readable from an offset on, or all up to the end."""
-    if _lacks_expiry(data, at):
+    if _lacks_expiry(reader.data, at):
         return False
     found = 0
     try:
         while found < _IN_A_ROW:
-            record = _read_valid(data, at)
+            record = _read_valid(reader, at)
             at = record.end
             if record.kind == records.EOF:
                 return True

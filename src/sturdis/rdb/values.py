@@ -3,29 +3,30 @@
 from collections.abc import Callable, Iterator, Mapping
 from itertools import islice
 
-from sturdis.rdb import packed, records
+from sturdis.rdb import layouts, packed, records, templates
 from sturdis.rdb.records import Data, Record, RecordError
 
 _UNPACK: Mapping[int, Callable[[bytes], list[bytes]]] = {
+    layouts.ZIPMAP: packed.zipmap,
     11: packed.intset,
     **dict.fromkeys((10, 12, 13, 14), packed.ziplist),
-    **dict.fromkeys((16, 17, 18, 20, 25), packed.listpack),
+    **dict.fromkeys((16, 17, 18, 20, 23, 25), packed.listpack),
 }
 """Types whose strings are packed collections."""
 
+PACKED = frozenset(_UNPACK)
+
 _PACKED_SORTED_SETS = (12, 17)
-_PACKED_HASH_WITH_TTLS = 25
+_PACKED_HASHES_WITH_TTLS = (23, 25)
 _QUICKLIST, _PLAIN_NODE = 18, 1
-_STREAMS = (15, 19, 21)
 
 _MODULES = (6, 7)
-_MAY_BE_EMPTY = (*_STREAMS, *_MODULES)
-"""Types that a server keeps without an element; others are deleted when they are empty."""
+_MAY_BE_EMPTY = (*layouts.STREAMS, *_MODULES, layouts.ARRAY, layouts.GCRA)
+"""Types that may have no element in the sense of `elements`; others are deleted when empty."""
 
 _UNIQUE = {
     **dict.fromkeys((records.SET, 3, records.SORTED_SET, 11, 12, 17, 20), 1),
-    **dict.fromkeys((records.HASH, 13, 16, 25), 2),
-    **dict.fromkeys((records.VALKEY_HASH_WITH_TTLS, records.REDIS_HASH_WITH_TTLS), 2),
+    **dict.fromkeys((records.HASH, layouts.ZIPMAP, 13, 16, *layouts.HASHES_WITH_TTLS), 2),
 }
 """Types in which every element, or every second one, must be unique."""
 
@@ -37,14 +38,17 @@ def elements(data: Data, record: Record) -> Iterator[bytes]:
     """Yield the elements of a value, numbers as text.
 
     For a hash these are its fields and values in turn, for a sorted set the members without their
-    scores, for a stream the entries of its listpacks and the names in its groups. The data of a
-    module has none.
+    scores, for a stream the entries of its listpacks and the names in its groups, for an array its
+    strings. The data of a module has none.
 
     Raises:
         ValueError: The value is damaged.
     """
-    if record.kind in _STREAMS:
+    if record.kind in layouts.STREAMS:
         yield from _stream_elements(data, record)
+        return
+    if record.kind in templates.TYPES:
+        yield from templates.elements(data, record.kind, record.fields, record.strings)
         return
     unpack = _UNPACK.get(record.kind)
     for at in record.strings:
@@ -53,7 +57,7 @@ def elements(data: Data, record: Record) -> Iterator[bytes]:
             yield text
         elif record.kind in _PACKED_SORTED_SETS:
             yield from _members(unpack(text))
-        elif record.kind == _PACKED_HASH_WITH_TTLS:
+        elif record.kind in _PACKED_HASHES_WITH_TTLS:
             triples = unpack(text)
             for field, value in zip(triples[::3], triples[1::3], strict=True):
                 yield from (field, value)
