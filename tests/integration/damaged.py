@@ -9,6 +9,7 @@ from sturdis.repair.plan import Repaired
 from tests.core.repair.mails import SELECT, add, complete, fetch
 from tests.integration.running import sturdis
 from tests.integration.servers import start_server
+from tests.repair import guarding
 
 PARTS = "appendonlydir"
 INCREMENT = f"{PARTS}/appendonly.aof.1.incr.aof"
@@ -48,7 +49,10 @@ def contents(path: Path) -> dict[str, bytes]:
 
 
 def repair(path: Path, server: str) -> Repaired:
-    return run.repair(path, agree=lambda _plan: True, server=server)
+    """Repair a folder, which must pass the guard of `up` afterwards."""
+    repaired = run.repair(path, agree=lambda _plan: True, server=server)
+    assert not guarding.objection(path, server)
+    return repaired
 
 
 def told(path: Path, *options: str) -> dict[str, Any]:

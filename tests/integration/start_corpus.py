@@ -29,6 +29,7 @@ WITH_TEXT = b"REDIS0010\xfe\x00\x00\x01k\x19*2\r\n$6\r\nconfig\r\n$3\r\nget\r\n\
 EMPTY_BASE = (
     b"REDIS0010\xfa\x05ctime\xc2\x01\x02\x03\x04\xfa\x01a\xc0\x01\xfa\x01b\x01c\xff" + bytes(8)
 )
+OF_FORMAT_4 = b"REDIS0004\xfe\x00\x00\x03key\x05value\xff"
 OF_2038 = EMPTY_BASE.replace(b"\x01\x02\x03\x04", b"\xff\xff\xff\x7f")
 SET = command(b"SET", b"k", b"v")
 STAMP = b"#TS:1795458415\r\n"
@@ -325,6 +326,11 @@ BASES = [
         "base-of-commands-damaged", "data.corrupt",
         {MANIFEST: OTHER_BASE, OF_REDIS_6: SET[1:] + SET},
     ),
+    fine("base-without-a-checksum", with_base(OF_FORMAT_4)),
+    fine("text-in-a-base-without-a-checksum", with_base(b"REDIS0003" + WITH_TEXT[9:-8])),
+    fine("commands-behind-format-4", with_base(OF_FORMAT_4 + SELECT + SET, OF_REDIS_6)),
+    refused("settings-behind-format-4", "data.corrupt", with_base(OF_FORMAT_4 + SELECT + CONFIG)),
+    refused("commands-named-as-an-rdb", "data.corrupt", with_base(SET)),
     refused("base-emptied", "data.corrupt", folder() | {BASE: b""}),
     refused("base-of-nuls", "data.corrupt", folder() | {BASE: bytes(99)}),
     refused("base-of-the-future", "data.newer_server", folder() | {BASE: b"REDIS0099\xff"}),
@@ -385,6 +391,7 @@ INTERRUPTED = [
 INCREMENTS = [
     fine("whole", folder()),
     fine("empty-increment", folder(b"")),
+    fine("commands-of-newer-servers", folder(WHOLE + command(b"XNACK", b"s", b"g") + TRANSACTION)),
     fine("wrong-cr", folder(WHOLE + SET.replace(b"\r", b"X") + TRANSACTION)),
     fine("lost-cr-of-a-length", folder(WHOLE + SET.replace(b"$1\r", b"$1") + TRANSACTION)),
     fine("wrong-lf", folder(WHOLE + SET.replace(b"k\r\n", b"k\rX") + SET)),

@@ -140,6 +140,16 @@ def test_a_base_is_read_by_those_servers_that_core_names(head, server, shell, da
     assert code(run(shell, data)) == code_of_core(server, data)
 
 
+@every_image
+@pytest.mark.parametrize("name", [start_corpus.BASE, start_corpus.OF_REDIS_6])
+def test_an_unknown_type_in_the_base_is_not_called_damage(name, shell, data):
+    base = start_corpus.WITH_TEXT[:-9] + b"\x28\x03new\x01\xff" + bytes(8)
+    write(data, start_corpus.with_base(base, name))
+    answer = run(shell, data)
+    assert code(answer) == "data.newer_server"
+    assert "written by a newer server" in answer.stderr
+
+
 @one_server
 @every_shell
 def test_a_newer_snapshot_is_told_of_and_keeps_no_pod_from_starting(shell, data):

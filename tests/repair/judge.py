@@ -14,7 +14,7 @@ from pathlib import Path
 
 from sturdis.aof.guard import FOLDER
 from sturdis.errors import SturdisError
-from tests.repair import damage, fixing, serving
+from tests.repair import damage, fixing, guarding, serving
 from tests.repair.damage import PAGE, Damaged
 from tests.repair.serving import Held, Refused
 from tests.repair.source import Source
@@ -91,7 +91,9 @@ def judge(case: Case, source: Source, folder: Path, mend: Mend) -> Outcome:
     except SturdisError as error:
         refused = error.code
     else:
+        objection = guarding.objection(data["repaired"], source.server)
         held, broken = _lived(source, data["repaired"])
+        broken += [f"the guard of up objects: {objection}"] if objection else []
     harms = {"bare": harm(truth, bare), "fix": harm(truth, fixed), "repair": harm(truth, held)}
     outcome = Outcome(
         case, len(truth.jobs), frozenset(kept(truth, fixed)), frozenset(kept(truth, held)),

@@ -59,3 +59,18 @@ def test_repair_keeps_all_that_fix_keeps_and_what_follows_the_damage(row, tell):
     assert {line.kind for line in lines} >= {*damage.KINDS} - damage.SPECIAL.keys()
     assert all(line.more >= line.due for line in lines)
     assert sum(line.due for line in lines) >= len(damage.KINDS) / 4
+
+
+BY_RELEASE = ("base-bit", "base-garbage", "base-nuls", "base-cut", "garbage", "copied-between")
+"""Kinds of damage whose repair depends on what a release writes."""
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("row", matrix.params(row for row in matrix.EXTRA_ROWS if row.can_run_up))
+def test_repair_keeps_its_rules_on_the_other_releases(row):
+    cases = running.cases(SEED, ONCE, BY_RELEASE)
+    sources = running.sources(row.server, SEED, {case.shape for case in cases})
+    outcomes = [running.outcome(case, sources) for case in cases]
+    assert [(str(each.case), each.refused, each.broken) for each in outcomes] == [
+        (str(case), "", ()) for case in cases
+    ]

@@ -147,10 +147,11 @@ def save_first(found: FolderSurvey) -> str:
     )
 
 
-def refuse_other_forms(found: FolderSurvey) -> None:
+def refuse_other_forms(found: FolderSurvey, then: str = "") -> None:
     """Stop where the data is in a form that a server would start empty on, or convert.
 
     Only for a folder without a manifest at `USUAL`: data in other forms is not used beside one.
+    `then` is what to type after the conversion; by default, `up`.
 
     Raises:
         DataError: `data.single_file`, `data.rdb_only`, or `data.manifest` where a server has given
@@ -161,8 +162,9 @@ def refuse_other_forms(found: FolderSurvey) -> None:
         return
     if newest.is_led:
         raise _named_otherwise(found, newest)
-    up = PLAIN.sturdis("up", "--data", found.folder, "--server", "PATH")
-    do = f"{look_first(found)}\n{conversion(found.folder, newest)} && {up}    with Redis 7 or newer"
+    then = then or PLAIN.sturdis("up", "--data", found.folder, "--server", "PATH")
+    steps = f"{conversion(found.folder, newest)} && {then}"
+    do = f"{look_first(found)}\n{steps}    with Redis 7 or newer"
     if newest.name == SNAPSHOT and SINGLE_FILE not in found.names:
         raise DataError(
             "data.rdb_only",

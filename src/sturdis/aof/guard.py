@@ -161,6 +161,17 @@ def lost_base(path: str, why: str = NO_RDB) -> DataError:
     )
 
 
+def newer_base(folder: str, why: str) -> DataError:
+    """Say that the base in a data folder holds what is not known here; it may well be intact."""
+    return DataError(
+        "data.newer_server",
+        f"the base in {folder} was written by a newer server",
+        why=f"{why}; nothing was changed",
+        do="run the command again with --server PATH, naming the release that wrote it; if that "
+        "does not load it either, upgrade Sturdis, or put the base back from a copy of the folder",
+    )
+
+
 def decide(path: str, scan: Scan, *, last: bool, torn: int = 0) -> CutTail | None:
     """Decide what is cut off the file at `path`; None: nothing, it is whole.
 

@@ -33,8 +33,7 @@ def result_text(repaired: "Repaired", *, dry_run: bool) -> str:
     if not plan.is_needed:
         done = "an earlier repair was cut short behind its last change; it is finished now"
         head = done if repaired.finished else f"nothing to repair in {plan.folder}"
-        newer = f"\n{_line('beside', plan.newer)}" if plan.newer else ""
-        return f"{head}: {plan.server} loads it, {_jobs_in_all(plan)}{newer}"
+        return "\n".join((f"{head}: {plan.server} loads it, {_jobs_in_all(plan)}", *_notes(plan)))
     if dry_run or not repaired.done:
         return plan_text(plan)
     return "\n".join((
@@ -92,8 +91,7 @@ def _lines(plan: "Plan") -> Iterator[str]:
         yield _line("manifest", f"{plan.manifest}; it is written anew from the files")
     if not plan.base.is_whole:
         yield _line("base", plan.base.value)
-    if plan.newer:
-        yield _line("beside", plan.newer)
+    yield from _notes(plan)
     yield from _loss_lines(plan)
     changed = [file for file in plan.files if file.gaps or file.units or file.corrected]
     for file in changed[:SHOWN]:
@@ -103,6 +101,13 @@ def _lines(plan: "Plan") -> Iterator[str]:
     yield from _meaning_lines(plan)
     yield from _job_lines(plan)
     yield _line("copy", f"{plan.folder} whole, to {plan.keep}, before anything is changed")
+
+
+def _notes(plan: "Plan") -> Iterator[str]:
+    if plan.unread:
+        yield _line("base", f"written by a newer server, and left as it is: {plan.unread}")
+    if plan.newer:
+        yield _line("beside", plan.newer)
 
 
 def _loss_lines(plan: "Plan") -> Iterator[str]:
@@ -216,6 +221,7 @@ def result_values(repaired: "Repaired") -> dict[str, object]:
         "copy": plan.keep,
         "manifest": plan.manifest,
         "base": plan.base.name.lower().replace("_", "-"),
+        "base_unread": plan.unread,
         "files": [_file_values(file) for file in plan.files],
         "appended": [
             {"db": resolution.db, "command": str(resolution), "why": resolution.why}

@@ -60,7 +60,9 @@ FRAMES_READ = (
     "value is not seen"
 )
 BASE_READ = "the base is whole by its checksum"
-BASE_WITHOUT_CHECKSUM = "the base has no checksum (rdbchecksum no); its records follow one another"
+BASE_WITHOUT_CHECKSUM = (
+    "the base has no checksum (rdbchecksum no, or a format below 5); its records follow one another"
+)
 
 
 def other_form(name: str, steps: str) -> str:

@@ -10,6 +10,7 @@ import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -27,11 +28,17 @@ from sturdis.local import aof_guard, data_folder, files
 from sturdis.local.data_folder import AOF_FOLDER, is_of_the_system
 from sturdis.local.survey import survey
 
+if TYPE_CHECKING:
+    from sturdis.rdb.checksum import Verdict
+
 SECONDS = 8.0
 """Longest reading: 300 to 600 MB of increments."""
 
 BYTES_PER_SECOND = 200 << 20
 """How fast a base is read at least: what a plain disk gives; its checksum takes a fifth of that."""
+
+RECORD_BYTES_PER_SECOND = 10 << 20
+"""A tenth of how fast the records of a base are read: the increments need most of the time."""
 
 STALE_SECONDS = 300
 """Since when nobody may have written to a file that is called left behind."""
@@ -195,14 +202,24 @@ def _read_base(path: Path, reading: _Reading, *, is_live: bool, is_last: bool) -
             reading.add(guard.lost_base(str(path), verdict.problem))
             return
         start = verdict.end
-        has_checksum = verdict.checksum is not verdict.checksum.ABSENT
-        reading.notes.append(data.BASE_READ if has_checksum else data.BASE_WITHOUT_CHECKSUM)
-        if verdict.unchecked:
-            reading.notes.append(f"{path}: {verdict.unchecked}")
+        reading.notes.extend(_base_notes(path, verdict, reading))
     elif path.suffix == ".rdb":
         reading.add(guard.lost_base(str(path)))
         return
     _judge(path, _scan(path, reading, start), reading, is_live=is_live, is_last=is_last)
+
+
+def _base_notes(path: Path, verdict: "Verdict", reading: _Reading) -> Iterator[str]:
+    """Yield what was checked of an RDB in which nothing is known to be wrong."""
+    if verdict.checksum is verdict.checksum.RIGHT:
+        yield data.BASE_READ
+    elif not verdict.unchecked:
+        yield data.BASE_WITHOUT_CHECKSUM
+    has_time = verdict.end < (reading.until - time.monotonic()) * RECORD_BYTES_PER_SECOND
+    if (verdict.unchecked or has_time) and (why := aof_guard.find_newer(path, verdict)):
+        yield f"{path} was written by a newer server, and its records were not checked: {why}"
+    elif verdict.unchecked:
+        yield f"{path} has no checksum, and was not checked after {verdict.unchecked}"
 
 
 def _judge(

@@ -5,6 +5,7 @@ temporary files of ended servers are removed; all else that is wrong is refused.
 docs/decisions/persistence.md#guard.
 """
 
+import contextlib
 import mmap
 import os
 from collections.abc import Iterator
@@ -182,6 +183,26 @@ def verify_rdb(path: Path, *, by_records: bool = False) -> "Verdict":
 
     with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
         return checksum.verify(data, by_records=by_records)
+
+
+def find_newer(path: Path, verdict: "Verdict") -> str:
+    """Return which part of an RDB a newer server wrote, as `checksum.find_newer` does."""
+    from sturdis.rdb import checksum
+
+    with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
+        return checksum.find_newer(data, verdict)
+
+
+def newer_base_error(folder: Path) -> DataError | None:
+    """Return `data.newer_server` if that explains why a server did not load a data folder."""
+    parts = folder / AOF_FOLDER
+    with contextlib.suppress(OSError, DataError):
+        manifest = read_manifest(folder, parts)
+        if manifest is not None and manifest.base is not None:
+            path = parts / os.fsdecode(manifest.base.name)
+            if servers.format_of(_head(path)) and (why := find_newer(path, verify_rdb(path))):
+                return guard.newer_base(str(folder), why)
+    return None
 
 
 def chunks(path: Path, start: int = 0) -> Iterator[bytes]:

@@ -106,6 +106,12 @@ def is_part(name: str) -> bool:
     return _entry_of(name) is not None
 
 
+def increment_number(name: str) -> int:
+    """Return the number in the name of an increment; 0 for any other file."""
+    entry = _entry_of(name)
+    return entry.sequence if entry and entry.kind is FileKind.INCREMENT else 0
+
+
 def _entry_of(name: str) -> ManifestEntry | None:
     """Return a file's entry by its name; None: no server gives such a name."""
     encoded = name.encode(errors="surrogateescape")

@@ -26,10 +26,10 @@ from sturdis.local import data_folder, rights
 from sturdis.local import files as local_files
 from sturdis.local.aof_guard import names_in
 from sturdis.local.survey import survey
-from sturdis.rdb import checksum
 from sturdis.rdb.checksum import Verdict
-from sturdis.repair import copies, filesets, snapshots
+from sturdis.repair import copies, filesets, markers, snapshots
 from sturdis.repair.filesets import FileSet, StoredFile
+from sturdis.repair.markers import MARKER, REPAIRED, Marker
 from sturdis.servers import ServerRecord
 
 
@@ -50,7 +50,7 @@ def require_folder(path: Path) -> FolderSurvey:
     found = survey(path)
     forms.refuse_running(found, PLAIN.sturdis("repair", str(path)))
     if not (path / guard.FOLDER).is_dir():
-        forms.refuse_other_forms(found)
+        forms.refuse_other_forms(found, PLAIN.sturdis("repair", str(path)))
         raise no_append_only_file(path)
     return found
 
@@ -157,28 +157,10 @@ def files_changed(path: Path) -> DataError:
     )
 
 
-MARKER = "repair.json"
-REPAIRED = "repaired.json"
-"""The marker of a repair that is done, beside the files that it wrote: what `--undo` goes by."""
-
 BESIDE = "temp-repair.manifest"
 """How a server, too, names what it has not renamed yet: the guard removes it."""
 
 Tell = Callable[[CopyProgress], None]
-
-
-class Marker(msgspec.Struct, frozen=True):
-    """A change of the folder that has begun."""
-
-    keep: str
-    """Where the whole folder was copied to."""
-    manifest: str | None
-    """What leads the new set; None: nothing does."""
-    new: list[str]
-    old: list[str]
-    """Names of files that only the one or the other set has."""
-    undoes: bool = False
-    """Whether it takes back an earlier repair."""
 
 
 @dataclass(frozen=True)
@@ -234,8 +216,10 @@ class RepairFolder:
 
         Raises:
             DataError: It is no folder with an append-only file, in use, or not to be read.
+            FormatError: `format.newer`.
         """
         with unreadable(self.path):
+            markers.require_readable(self.path)
             self.newer = forms.newer_beside(require_folder(self.path))
             refuse_used_folder(self.path)
             self._seen = self._sizes()
@@ -265,7 +249,7 @@ class RepairFolder:
 
     def _contents(self, manifest: bytes | None, texts: Mapping[bytes, bytes]) -> FolderContents:
         verdicts = {
-            name: checksum.verify(text)
+            name: snapshots.verify(text)
             for name, text in texts.items()
             if snapshots.is_snapshot(os.fsdecode(name), text[: servers.HEAD_BYTES])
         }
@@ -273,7 +257,7 @@ class RepairFolder:
         readings = filesets.find(manifest, stored)
         if not readings:
             raise no_append_only_file(self.path)
-        record = local_files.read_value(self.path / data_folder.RECORD, ServerRecord)
+        record = data_folder.read_record(self.path)
         return FolderContents(readings, texts, verdicts, record)
 
     def _stored(self, name: bytes, text: bytes, verdict: Verdict | None) -> StoredFile:
@@ -310,12 +294,12 @@ class RepairFolder:
 
     def marker(self) -> Marker | None:
         """Read what an earlier repair that was cut short has left."""
-        return local_files.read_value(self.path / MARKER, Marker)
+        return markers.read(self.path / MARKER)
 
     def repaired(self) -> Marker | None:
         """Read what the last repair has left; None: there was none, or it was undone."""
         record = self.parts / REPAIRED
-        return local_files.read_value(record, Marker) if _is_of_a_repair(record) else None
+        return markers.read(record) if markers.is_trusted(record) else None
 
     def require_writable(self) -> None:
         """Make sure that it may be changed, before a plan is made.
@@ -368,7 +352,7 @@ class RepairFolder:
         marker = self.marker()
         if marker is None:
             return False
-        is_ours = _is_of_a_repair(self.path / MARKER)
+        is_ours = markers.is_trusted(self.path / MARKER)
         with unwritable(self.path):
             with rights.of_owner(self.path):
                 text = self.manifest()
@@ -471,13 +455,6 @@ class RepairFolder:
         local_files.write_durably(beside, msgspec.json.encode(marker))
         beside.rename(self.path / MARKER)
         local_files.sync_folder(self.path)
-
-
-def _is_of_a_repair(record: Path) -> bool:
-    """Return whether this user or root wrote a marker; others could name any folder as the copy."""
-    with contextlib.suppress(OSError):
-        return record.lstat().st_uid in (0, os.geteuid())
-    return False
 
 
 def _is_read_only(path: Path) -> bool:

@@ -87,6 +87,8 @@ class Plan:
     losses: Losses = Losses()
     newer: str = ""
     """Which data beside the append-only file is newer; empty: none."""
+    unread: str = ""
+    """Why the base, which a newer server wrote, was not read to its end; empty: it was."""
 
     @property
     def is_needed(self) -> bool:
@@ -200,6 +202,8 @@ def make_draft(parts: FolderParts, arities: Mapping[bytes, int], *, deep: bool =
         snapshot = snapshots.settled(parts.texts[files.base.name], snapshot, mended.databases.seen)
         if snapshot.state is not BaseState.WHOLE:
             changed.add(files.base.name)
+    elif _is_misnamed(files.base):
+        changed.add(_encoded(mended.files[0].name))
     taken = {*parts.texts, *(entry.name for entry in files.loaded)}
     entries = filesets.renamed(files, changed | {files.increments[-1].name}, taken, rdbs)
     contents: dict[bytes, Chunks | bytes] = {}
@@ -241,7 +245,13 @@ def _base(files: FileSet, snapshot: Snapshot | None, mended: MendedFiles) -> Bas
         return BaseState.LOST if files.base_lost else BaseState.NONE
     if snapshot is not None and snapshot.state is not BaseState.WHOLE:
         return snapshot.state
-    return BaseState.MENDED if mended.files[0].changed else BaseState.WHOLE
+    is_mended = mended.files[0].changed or (snapshot is None and _is_misnamed(files.base))
+    return BaseState.MENDED if is_mended else BaseState.WHOLE
+
+
+def _is_misnamed(base: ManifestEntry | None) -> bool:
+    """Return whether a base of commands is named as an RDB, which the guard refuses."""
+    return base is not None and base.name.endswith(b".rdb")
 
 
 def _with_one(files: FileSet) -> FileSet:

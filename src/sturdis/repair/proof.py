@@ -7,10 +7,12 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import NamedTuple
 
+from sturdis.aof import guard
 from sturdis.aof.copying import CopyProgress
 from sturdis.aof.manifest import Manifest
 from sturdis.bullmq.keys import Numbers
 from sturdis.errors import DataError
+from sturdis.rdb import checksum
 from sturdis.rdb.checksum import Checksum
 from sturdis.repair import filesets, frames, jobs, readable, regions, snapshots, units
 from sturdis.repair import plan as repair_plan
@@ -29,6 +31,8 @@ ALIKE = 3
 
 _LINE_HEAD = re.compile(r"[0-9]+:[A-Z] [0-9]{1,2} [A-Z][a-z]{2} [0-9]{4} [0-9:.]{12} [#*.-] ")
 """What stands before each line of a server's log."""
+
+_UNKNOWN_COMMAND = "Unknown command"
 
 
 @dataclass(frozen=True)
@@ -70,6 +74,8 @@ class Planner:
         self._snapshots: dict[bytes, snapshots.Snapshot] = {}
         self._corrections: dict[bytes, tuple[frames.Correction, ...]] = {}
         """Name of each file to its bytes that were put right."""
+        self._newer: dict[bytes, str] = {}
+        """Name of each base to what `checksum.find_newer` said."""
         self._refused: tuple[str, ...] = ()
         """What a server said, when it loaded the last draft, of commands that it did not take."""
 
@@ -77,7 +83,7 @@ class Planner:
         """Return the first draft that proves well.
 
         Raises:
-            DataError: `data.not_proven` or `data.no_room`.
+            DataError: `data.not_proven`, `data.newer_server` or `data.no_room`.
         """
         self._step("reading the files")
         refusals: list[DataError] = []
@@ -167,6 +173,8 @@ class Planner:
                     self._contents.texts[name], self._contents.verdicts[name]
                 )
             snapshot = self._snapshots[name]
+            if snapshot.found is not None and snapshot.found.newer:
+                raise guard.newer_base(str(self._folder.path), snapshot.found.newer)
         self._put(files, right=False)  # another draft may have read them, too
         parts = FolderParts(files, self._contents.texts, snapshot, correcting)
         draft = repair_plan.make_draft(parts, self._arities, deep=deep)
@@ -274,7 +282,20 @@ class Planner:
                 return scratch, server.survey()
         except EndedError as error:
             scratch.remove()
+            if (unread := self._unread(draft)) and _UNKNOWN_COMMAND not in str(error):
+                why = f"{unread}, and {self._scratch.server} does not load it"
+                raise guard.newer_base(str(self._folder.path), why) from error
             raise self._not_loaded(str(error)) from error
+
+    def _unread(self, draft: Draft) -> str:
+        """Return which part of an intact base a newer server wrote; empty: none."""
+        base = draft.parts.files.base
+        if base is None or base.name not in self._contents.verdicts:
+            return ""
+        if base.name not in self._newer:
+            text, verdict = self._contents.texts[base.name], self._contents.verdicts[base.name]
+            self._newer[base.name] = checksum.find_newer(text, verdict)
+        return self._newer[base.name]
 
     def _folder_of(
         self, manifest: Manifest, contents: Mapping[bytes, Chunks | bytes]
@@ -398,16 +419,20 @@ class Planner:
             keys_after=after.keys,
             losses=losses,
             newer=self._folder.newer,
+            unread=self._unread(draft),
         )
 
     def _step(self, doing: str) -> None:
         self._tell(CopyProgress(doing, 0, 0))
 
     def _not_loaded(self, why: str) -> DataError:
+        why = _last_words(why) or "it ended without a message"
+        if _UNKNOWN_COMMAND in why:
+            why += "; it may have been written by a newer server, or by a module"
         return DataError(
             "data.not_proven",
             f"{self._scratch.server} does not load what would be kept of {self._folder.path}",
-            why=_last_words(why) or "it ended without a message",
+            why=why,
             do="sturdis repair DATA --server PATH, with the release that wrote the folder, and "
             "with its modules; the folder is as it was",
         )

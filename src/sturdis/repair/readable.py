@@ -10,12 +10,12 @@ from dataclasses import dataclass, field
 from enum import Enum
 
 from sturdis.aof.resp import Span
-from sturdis.rdb import databases, records
+from sturdis.rdb import databases, layouts, records
 from sturdis.rdb.records import Data, Record, RecordError
 from sturdis.repair import jobs
 from sturdis.repair.jobs import PENDING, REMOVED, Job, JobLastSeen, QueueSurvey
 from sturdis.repair.snapshots import Snapshot
-from sturdis.repair.units import Words, units
+from sturdis.repair.units import KNOWN, Words, units
 
 
 class Last(Enum):
@@ -36,7 +36,12 @@ _WRITING = frozenset(
 _EXPIRING = frozenset(b"EXPIRE EXPIREAT GETEX PEXPIRE PEXPIREAT PSETEX SETEX".split())
 _EXPIRY = frozenset((b"EX", b"EXAT", b"KEEPTTL", b"PX", b"PXAT"))
 """Options of SET."""
-_FINISHED = frozenset((b"completed", b"failed", REMOVED))
+_FINISHED = frozenset((*jobs.FINISHED, REMOVED))
+
+_SWEEPING = frozenset((b"SFLUSH", b"SWAPDB", b"TRIMSLOTS"))
+"""Commands that move or remove keys without naming them."""
+
+_MANY_KEYS = frozenset((b"MSETEX", b"MSETNX"))
 
 AT_ONCE = 1_000
 """Keys that a server is asked for at once."""
@@ -57,7 +62,7 @@ class Readable:
     flushed: set[int] = field(default_factory=set)
     """Databases that were emptied: what the base had there does not count."""
     is_certain: bool = True
-    """Whether nothing moved whole databases."""
+    """Whether nothing moved or removed whole databases or slots."""
 
     def read(self, text: bytes, kept: Iterable[Span]) -> None:
         """Read the whole parts of an increment, which follows those that were read before."""
@@ -82,7 +87,7 @@ class Readable:
             for number in emptied:
                 self.keys.pop(number, None)
             return
-        self.is_certain = self.is_certain and name != b"SWAPDB"
+        self.is_certain = self.is_certain and name not in _SWEEPING
         if db is None:
             self.unplaced.update(words[1:])
             return
@@ -95,6 +100,8 @@ class Readable:
                 known[key] = Last.THERE if is_new else Last.EXPIRING
         elif name in _EXPIRING or name == b"SET":
             known[words[1]] = Last.EXPIRING
+        elif name in _MANY_KEYS or name not in KNOWN:
+            known.update(dict.fromkeys(words[1:], Last.OPEN))
         else:
             # a command may write to its first key, its second, or one behind STORE
             known.update(dict.fromkeys((*words[1:3], words[-1]), Last.OPEN))
@@ -157,7 +164,7 @@ def _of_the_base(
     for db, record in base:
         if db in flushed or record.key is None:
             continue
-        if record.expires:
+        if record.expires or record.kind in layouts.HASHES_WITH_TTLS:
             wrong.discard((db, record.key))
             continue
         batch = batches.setdefault(db, [])
@@ -177,10 +184,10 @@ def in_snapshot(text: Data, snapshot: Snapshot) -> Iterator[tuple[int, Record]]:
             for record in databases.keys(text, run):
                 yield run.database, record
         return
-    at, db = records.HEADER_BYTES, 0
+    reader, at, db = records.Reader(text), records.HEADER_BYTES, 0
     while at < snapshot.end:
         try:
-            record = records.read(text, at)
+            record = reader.read(at)
         except RecordError:
             return
         at = record.end

@@ -5,9 +5,11 @@ from collections.abc import Callable
 from pathlib import Path
 
 from sturdis import servers
+from sturdis.aof import guard
 from sturdis.aof.copying import CopyProgress
 from sturdis.errors import ServerError
 from sturdis.local import binaries, signals
+from sturdis.rdb import newer
 from sturdis.repair.folder import FolderContents, RepairFolder
 from sturdis.repair.plan import Plan, Repaired
 from sturdis.repair.proof import Planner
@@ -37,7 +39,8 @@ def repair(
 
     Raises:
         DataError: The folder cannot be repaired or changed; nothing was. `data.not_proven`: no
-            server loads the result.
+            server loads the result. `data.newer_server`: a newer server wrote its base.
+        FormatError: `format.newer`.
         ServerError: There is no server to prove it with.
     """
     with signals.unwinding(), RepairFolder(data, keep) as folder:
@@ -77,7 +80,7 @@ def _server(asked: str | None, found: FolderContents, data: Path) -> Server:
         ServerError: There is none, or not the one asked for.
         DataError: `data.newer_server`.
     """
-    offers = binaries.offers(asked, found.record, data)
+    offers = binaries.offers(asked, found.record, data, or_compatible=True)
     if asked is None and found.record is None:
         offers = (
             offer
@@ -87,6 +90,10 @@ def _server(asked: str | None, found: FolderContents, data: Path) -> Server:
     try:
         server = servers.choose(offers).server
     except ServerError as error:
+        if asked is None and found.record is None and (untested := _any_reader(found.format)):
+            return untested
+        if written := newer.by_format(found.format):
+            raise guard.newer_base(str(data), written) from error
         raise ServerError(
             error.code,
             error.what,
@@ -95,3 +102,9 @@ def _server(asked: str | None, found: FolderContents, data: Path) -> Server:
         ) from error
     servers.refuse_unreadable_base(server, found.format, "the folder")
     return server
+
+
+def _any_reader(base: servers.Format | None) -> Server | None:
+    """Return an installed server that reads a base, tested or not: the proof tests it anyway."""
+    readers = (server for server in binaries.installed() if base and servers.reads(server, base))
+    return next(readers, None)

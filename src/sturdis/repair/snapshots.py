@@ -5,6 +5,7 @@ databases is not given to one of them: docs/decisions/repair.md#snapshots.
 """
 
 import mmap
+import re
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -67,14 +68,24 @@ class Snapshot:
 _PRODUCTS = (b"redis-ver", b"valkey-ver")
 """The first field of an RDB."""
 
+_COMMANDS = re.compile(rb"\*[0-9]+\r\n|#TS:")
+
 
 def is_snapshot(name: str, head: bytes) -> bool:
     """Return whether a file begins with an RDB, be it damaged."""
     if servers.format_of(head) is not None:
         return True
-    if head[:1] in (b"*", b"#", b""):
+    if _COMMANDS.match(head):
         return False
-    return name.endswith(".rdb") or any(product in head[:64] for product in _PRODUCTS)
+    return name.endswith(".rdb") or (any(product in head[:64] for product in _PRODUCTS))
+
+
+def verify(text: bytes) -> Verdict:
+    """Verify an RDB. A checksum that fits is overruled only if it covers hidden commands."""
+    verdict = checksum.verify(text)
+    if checksum.hides_commands(text, verdict):
+        return replace(verdict, problem="commands follow the end of the RDB")
+    return verdict
 
 
 def examine(text: bytes, verdict: Verdict) -> Snapshot:
@@ -90,6 +101,8 @@ def examine(text: bytes, verdict: Verdict) -> Snapshot:
 def take_apart(text: bytes) -> Snapshot:
     """Return the records of an RDB that no server loads."""
     found = salvage.salvage(text)
+    if not len(text):
+        return Snapshot(BaseState.LOST, 0, found)
     state = BaseState.SALVAGED if found.runs else BaseState.DAMAGED
     return Snapshot(state, found.end, found)
 

@@ -14,8 +14,9 @@ from sturdis.aof.copying import CopyProgress
 from sturdis.commands import PLAIN, shell_command
 from sturdis.errors import DataError
 from sturdis.local import signals
-from sturdis.repair import copies
-from sturdis.repair.folder import REPAIRED, Marker, RepairFolder
+from sturdis.repair import copies, markers
+from sturdis.repair.folder import RepairFolder
+from sturdis.repair.markers import REPAIRED
 
 
 @dataclass(frozen=True)
@@ -47,6 +48,7 @@ def undo(
 
     Raises:
         DataError: The folder cannot be changed, or the copy is not there; nothing was changed.
+        FormatError: `format.newer`.
     """
     keep = keep or copies.free_copy_path(data.absolute(), "undo")
     with signals.unwinding(), RepairFolder(data, keep) as folder:
@@ -55,10 +57,10 @@ def undo(
         if folder.is_unsettled():
             folder.hold()
             folder.settle()
-        repaired = folder.repaired()
-        if repaired is None:
+        kept = _last_copy(folder)
+        if kept is None:
             return Undone(str(folder.path), "", str(keep))
-        source = _source(folder, repaired)
+        source = _source(folder, kept)
         files = {path.name: path for path in sorted(source.iterdir()) if path.is_file()}
         files.pop(REPAIRED, None)
         manifest = files.pop(guard.MANIFEST, None)
@@ -79,9 +81,16 @@ def undo(
         return Undone(plan.folder, plan.source, plan.keep, done=True)
 
 
-def _source(folder: RepairFolder, repaired: Marker) -> Path:
+def _last_copy(folder: RepairFolder) -> Path | None:
+    """Return where the last repair copied the folder to; None: there is none to take back."""
+    if not os.path.lexists(folder.parts / REPAIRED):
+        return markers.unrecorded_copy(folder.path)
+    repaired = folder.repaired()
+    return None if repaired is None else Path(repaired.keep)
+
+
+def _source(folder: RepairFolder, kept: Path) -> Path:
     """Return the append-only file in the copy, which may have moved with the folder."""
-    kept = Path(repaired.keep)
     for copy in (kept, folder.path.with_name(kept.name)):
         if (copy / guard.FOLDER).is_dir():
             return copy / guard.FOLDER

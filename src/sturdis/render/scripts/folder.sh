@@ -136,7 +136,7 @@ refuse_base() {
   esac
   reads "$writer" "$number" ||
     refuse data.newer_server "$product $version cannot read the append-only file in $parts" \
-      "its base is of the format $format, which a newer or other server wrote" \
+      "its base was written by a newer server, or by another product: its format is $format" \
       "set engine.image to the $writer that wrote it or a newer one, then sturdis apply"
 }
 

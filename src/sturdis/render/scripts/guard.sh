@@ -135,11 +135,26 @@ may_hold_commands() {
 
 find_end_of_rdb() {
   rdb_checker=$(program check-rdb)
-  said=$("$rdb_checker" "$file" 2>&1) ||
+  if ! said=$("$rdb_checker" "$file" 2>&1); then
+    refuse_unknown_type
     refuse data.corrupt "the base $file is damaged" "$(echo "$said" | tail -n 3 | tr '\n' ' ')" \
       "put it back from a copy of the folder, or $repair: $offline"
+  fi
   good=${said##*'[offset '}
   good=${good%%']'*}
+}
+
+# Refuses where the checker has `said` that a type is unknown. It stops there, before the checksum.
+refuse_unknown_type() {
+  case $said in
+    *'Invalid object type'* | *'Unknown object type'* | *'foreign object type'*)
+      refuse data.newer_server "$product $version cannot read the base $file" \
+        "it holds a type that this server does not know: it was written by a newer server, unless \
+its checksum is wrong" \
+        "set engine.image to the release that wrote it, then sturdis apply; if that is this one, \
+$repair: $offline"
+      ;;
+  esac
 }
 
 # judge_rest REMAINING: what follows the byte `good` of the file.
@@ -174,6 +189,7 @@ ask_checker() {
       return
       ;;
   esac
+  refuse_unknown_type
   good=${said##*ok_up_to=}
   good=${good%%,*}
   case $good in
