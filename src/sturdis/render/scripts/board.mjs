@@ -19,11 +19,11 @@ const { BullMQAdapter } = ofBoard('@bull-board/api/bullMQAdapter');
 const { ExpressAdapter } = ofBoard('@bull-board/express');
 const express = ofBoard('express');
 const { Queue } = modules('bullmq');
-const { Redis } = createRequire(modules.resolve('bullmq'))('ioredis');
+const { Cluster, Redis } = createRequire(modules.resolve('bullmq'))('ioredis');
 
 process.on('SIGTERM', () => process.exit());
 const settings = process.env.STURDIS_BOARD ?? (await firstLine());
-const { redis, host, port, path, writes, passwords } = JSON.parse(settings);
+const { redis, nodes, host, port, path, writes, passwords } = JSON.parse(settings);
 
 async function firstLine() {
   const input = createInterface({ input: process.stdin });
@@ -69,11 +69,12 @@ const server = app.listen(port, host, (error) => {
 });
 
 // One connection for all queues, since a server may have thousands.
-const connection = new Redis({
+const options = {
   ...redis,
   ...(redis.hasPassword && { password: password('redis') }),
   maxRetriesPerRequest: 1,
-});
+};
+const connection = nodes ? new Cluster(nodes, { redisOptions: options }) : new Redis(options);
 connection.on('error', ({ message }) => {
   if (!passwords || !message.startsWith('WRONGPASS')) return;
   console.error(message); // not the whole error, which has the password
@@ -92,13 +93,12 @@ function adapter(base) {
 }
 
 // BullMQ writes its settings into the `meta` of each queue; other programs have keys of that name too.
-async function findQueues() {
-  const found = new Set();
+async function scanQueues(node, found) {
   let cursor = '0';
   do {
-    const [next, keys] = await connection.scan(cursor, 'MATCH', '*:*:meta', 'COUNT', 1000);
+    const [next, keys] = await node.scan(cursor, 'MATCH', '*:*:meta', 'COUNT', 1000);
     const asked = keys.map((key) => ['hmget', key, 'version', 'opts.maxLenEvents']);
-    const replies = asked.length ? await connection.pipeline(asked).exec() : [];
+    const replies = asked.length ? await node.pipeline(asked).exec() : [];
     replies.forEach(([error, fields], index) => {
       const base = keys[index].slice(0, -':meta'.length);
       const isQueue = !error && (fields[0]?.startsWith('bullmq') || fields[1]);
@@ -106,6 +106,12 @@ async function findQueues() {
     });
     cursor = next;
   } while (cursor !== '0');
+}
+
+async function findQueues() {
+  const found = new Set();
+  if (nodes) await connection.ping(); // a Redis Cluster knows its masters once it answers
+  for (const node of nodes ? connection.nodes('master') : [connection]) await scanQueues(node, found);
   for (const base of adapters.keys()) if (!found.has(base)) adapters.delete(base);
   for (const base of found) if (!adapters.has(base)) adapters.set(base, adapter(base));
   board.replaceQueues([...adapters.values()]);
