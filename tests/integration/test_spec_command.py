@@ -126,7 +126,7 @@ def test_two_equal_default_specs_are_read_with_a_warning_unless_one_is_a_link():
     for name in ("sturdis.yaml", "sturdis.yml"):
         Path(name).write_text("name: same\n")
     assert load.load_spec().name == "same"
-    assert "are both here" in load.duplicate_warning()
+    assert "are both here" in sturdis("spec", "show").stderr
     Path("sturdis.yaml").unlink()
     Path("sturdis.yaml").symlink_to("sturdis.yml")
     assert (load.load_spec().name, load.duplicate_warning()) == ("same", "")
