@@ -123,6 +123,15 @@ def test_a_repaired_folder_serves_all_its_keys(stored):
     stored.hold_contents("repaired", "--data", "repaired", *EMBEDDED)
 
 
+@having("repaired")
+def test_a_repair_is_undone(stored):
+    (copy,) = stored.folder.glob("repaired.before-repair-*")
+    damaged = files(copy / "appendonlydir")
+    undone = stored.json("repair", "repaired", "--undo", "--yes")
+    stored.hold(missing({"done": True}, undone, "undo"))
+    stored.hold(missing(damaged, files(stored.folder / "repaired/appendonlydir"), "appendonlydir"))
+
+
 @having("state/sturdis/drills")
 def test_a_drill_run_is_reported_as_before(stored):
     expected = stored.expected("drill")
