@@ -224,6 +224,8 @@ def _parse(text: str) -> Address:
     _, login, place, query = _split_url(text)
     options = _options(query)
     endpoint, _, db = place.partition("/")
+    if login.startswith("/"):
+        raise _InvalidError("it has three slashes after the scheme; a socket is unix:///PATH")
     if "#" in place:
         raise _InvalidError("it has a # after the host")
     if options.get("path"):

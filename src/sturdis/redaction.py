@@ -1,6 +1,7 @@
 """Removes passwords from messages that may repeat an address, also a mistyped one."""
 
 import re
+from collections.abc import Iterable
 
 MASK = "…"
 
@@ -20,22 +21,30 @@ _PASSWORD_OPTION = re.compile(
     r"([?&,;]\w*(?:password|pass|pwd|auth)=)[^\n]*?(?=$|\n|\s--)", re.IGNORECASE
 )
 _SCHEMELESS_LOGIN = re.compile(
-    r"""(?<![^\s'(=])(?!arn:)([\w./-]*:)(?![/\\]{2})\S*@(?!sha256:)(?=[\w\[])"""
-    r"""|(?<=['(])([\w./-]*:)(?![/\\]{2})[^\n]*@(?!sha256:)(?=[\w\[])"""
+    r"""(?:(?<=['(])|(?<=")(?<![Uu]ser "))(?!arn:)([\w./-]*:)(?!//)[^\n]*@(?!sha256:)(?=[\w\[/])"""
+    r"""|(?<![^\s=])(?!arn:)([\w./-]*:)(?!//)\S*@(?!sha256:)(?=[\w\[/])"""
 )
+"""USER:PASSWORD@, with spaces if in quotes; not an image, an ARN or a user of Kubernetes."""
 _SCHEMELESS_WORD = re.compile(
     r"""(?<![^\s'"(=])(?!\S*:[/\\]|\S*…@)[^\s'"(]\S*@(?=[\w.-]+:[0-9]+\b|localhost|\[|[0-9.]{7})"""
 )
 
 
-def without_passwords(text: str, *, keep_users: bool = False) -> str:
+def without_passwords(text: str, *, keep_users: bool = False, typed: Iterable[str] = ()) -> str:
     """Return a text that may repeat what was typed, without the passwords in its addresses.
 
     Args:
         text: A message.
         keep_users: Keep a lone word before an @. It may be a password, so this is only for
             text that Sturdis made from parsed addresses, such as a suggested command.
+        typed: Words that the text may repeat. All before their last @ is masked, since no pattern
+            can tell where a password with spaces and quotes begins in free text.
     """
+    for word in sorted(_with_option_values(typed), key=len, reverse=True):
+        if "@" in word[1:]:
+            masked = _PASSWORD_OPTION.sub(rf"\1{MASK}", word)
+            masked = f"{MASK}@{masked.rpartition('@')[2]}" if "@" in masked else masked
+            text = text.replace(repr(word), repr(masked)).replace(word, masked)
     text = _PASSWORD_OPTION.sub(rf"\1{MASK}", text)
     parts, position = [], 0
     while start := _URL_START.search(text, position):
@@ -53,6 +62,10 @@ def without_passwords(text: str, *, keep_users: bool = False) -> str:
         position = end
     parts.append(_mask_schemeless(text[position:]))
     return "".join(parts)
+
+
+def _with_option_values(words: Iterable[str]) -> list[str]:
+    return [word.partition("=")[2] if re.match(r"--[\w-]+=", word) else word for word in words]
 
 
 def _is_redis(scheme: str) -> bool:
@@ -85,7 +98,8 @@ def _mask_url(rest: str, *, keep_users: bool = False, is_redis: bool = True) -> 
             return rest
         return f"{bare.partition(':')[0]}:{MASK}{rest[len(bare) :]}"
     user, colon, _ = login.partition(":")
-    if login in ("USER", "[USER") or (not colon and (keep_users or login.startswith("/"))):
+    is_path = login.startswith("/") and ".sock" in place
+    if login in ("USER", "[USER") or (not colon and (keep_users or is_path)):
         return rest
     if re.fullmatch(r"(?:localhost|[0-9.]{7,}):[0-9]+|[^:]+:2?63(?:79|80)", login):
         return MASK  # HOST:PORT@PASSWORD

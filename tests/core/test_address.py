@@ -221,7 +221,8 @@ def test_no_message_shows_the_password_of_a_mistyped_address(scheme, form, passw
         "redis://s3cr3t@h", "redis://s3cr3t:@h", "s3cr3t@h:6379", "redis://app:s3cr3t",
         "redis://:s3cr3th:6379", "redis://h:6379:s3cr3t", "redis://h:6379@s3cr3t",
         "redis://app;s3cr3t@h", "h:6380,password=s3cr3t,ssl=True", "redis://:a s3cr3t@h",
-        "/work/redis:/:s3cr3t@h", "--target=app:s3cr3t@h",
+        "/work/redis:/:s3cr3t@h", "--target=app:s3cr3t@h", "redis:///s3cr3t@h",
+        "app:s3cr3t@/r.sock",
     ],
 )  # fmt: skip
 def test_a_password_in_the_wrong_place_is_masked(typed):
@@ -246,3 +247,12 @@ def test_text_without_a_password_is_kept(text):
 def test_a_suggested_command_keeps_its_user():
     command = "sturdis migrate redis://app@h:6379 redis://app:pw@i:6379"
     assert addresses.without_passwords(command, keep_users=True) == command.replace("pw", "…")
+
+
+@seed(1)
+@given(st.text(max_size=8), PASSWORDS, st.sampled_from(["@h", "@h:6379/0", "@/r.sock"]))
+def test_a_typed_word_is_masked_whatever_precedes_its_password(before, password, place):
+    word = before + password + place
+    shown = addresses.without_passwords(f"argument ({word}), command {word!r}", typed=[word])
+    assert "Zq" not in shown
+    assert "Xj" not in shown
