@@ -253,3 +253,13 @@ def test_queues_beyond_the_limit_are_counted_and_not_hidden(tmp_path):
         ours = scraped(reader)
     assert ours.value("bullmq_queues_left_out") == 2
     assert len(ours.labelled("bullmq_queue_paused")) == samples.MOST_QUEUES
+
+
+def test_keys_that_the_search_does_not_cover_are_counted(tmp_path):
+    with (
+        start_server(tmp_path / "data") as server,
+        closing(MetricsSource(Address(LOOPBACK, server.port))) as source,
+    ):
+        server.call_all([("SET", "here", 1), ("SELECT", 4), ("MSET", "a", 1, "b", 2)])
+        wait_until(lambda: samples.SEARCHED(1) in source.read(), "the search")
+        assert samples.UNSEARCHED(2) in source.read()

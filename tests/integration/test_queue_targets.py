@@ -1,6 +1,7 @@
 """`queues`, `probe` and `advise` cover the whole target, whatever kind it is."""
 
 import json
+import os
 import threading
 from collections.abc import Iterator
 
@@ -108,6 +109,15 @@ def test_probe_and_advise_cover_all_masters(cluster):
     assert (advice["complete"], advice["coverage"]["nodes_searched"]) == (True, 2)
 
 
+def test_a_user_who_may_not_list_the_nodes_is_told_that_others_are_missing(cluster):
+    for node in cluster:
+        node.call("ACL", "SETUSER", "app", "on", "nopass", "+@all", "-cluster", "~*")
+    table = told("queues", url(cluster[0]).replace("//", "//app@"), status=3)
+    assert ([row["queue"] for row in table["queues"]], table["unreadable"]) == (["{b}"], 0)
+    (gap,) = table["coverage"]["gaps"]
+    assert gap.startswith("the other masters: CLUSTER NODES is refused")
+
+
 def test_a_queue_whose_slot_migrates_is_read_but_not_changed(cluster):
     target, source = cluster[:2]
     slot, ids = slot_of("{a}"), [text(one.call("CLUSTER", "MYID")) for one in cluster[:2]]
@@ -197,6 +207,11 @@ def test_the_table_follows_a_failover(tmp_path):
         tables.close()
     assert (after.server, after.rows[0].queue) == (url(group.replica), Queue("bull", "mails"))
     assert (after.rows[0].waiting, failures[0].code) == (2, "target.lost")
+
+
+def test_probe_takes_a_context_and_fails_if_there_is_none(tmp_path):
+    env = {**os.environ, "KUBECONFIG": str(tmp_path / "missing")}
+    assert error_code(sturdis("probe", "mails", "--context", "prod", env=env)) == "cluster.none"
 
 
 def test_probe_says_that_a_queue_does_not_exist_and_where_it_may_be(tmp_path):

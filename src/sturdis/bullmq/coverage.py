@@ -29,6 +29,8 @@ class Coverage(Struct, frozen=True):
     """Possible queues that were found but not read, for lack of time or of rights."""
     failures: tuple[str, ...] = ()
     """Why a node or database could not be searched, for people."""
+    has_unlisted_nodes: bool = False
+    """Whether a part of a cluster is missing that `nodes` cannot count; `failures` says which."""
 
     @property
     def is_complete(self) -> bool:
@@ -38,7 +40,7 @@ class Coverage(Struct, frozen=True):
     @property
     def lacks_nodes(self) -> bool:
         """Whether a server did not answer, which more time would not have changed."""
-        return self.nodes_searched < self.nodes
+        return self.nodes_searched < self.nodes or self.has_unlisted_nodes
 
     @property
     def gaps(self) -> tuple[str, ...]:
@@ -49,7 +51,7 @@ class Coverage(Struct, frozen=True):
             "1 possible queue was" if self.unread == 1 else f"{self.unread:,} possible queues were"
         )
         gaps = (
-            (self.lacks_nodes, masters if self.nodes > 1 else NO_ANSWER),
+            (self.nodes_searched < self.nodes, masters if self.nodes > 1 else NO_ANSWER),
             (self.keys_searched < self.keys, keys),
             (self.unread > 0, f"{names} not read"),
         )
@@ -82,8 +84,13 @@ WHOLE = Coverage()
 """The coverage of a result that leaves nothing out."""
 
 
-def of_nodes(searched: Sequence[Coverage], failures: Sequence[str] = ()) -> Coverage:
-    """Return the sum of the searches of single nodes; each failure stands for one more node."""
+def of_nodes(
+    searched: Sequence[Coverage], failures: Sequence[str] = (), *, unlisted: int = 0
+) -> Coverage:
+    """Return the sum of the searches of single nodes.
+
+    Each failure stands for one more node, except for `unlisted` of them.
+    """
     databases = max(one.databases for one in searched)
     unfinished = max(one.databases - one.databases_searched for one in searched)
     return Coverage(
@@ -91,8 +98,9 @@ def of_nodes(searched: Sequence[Coverage], failures: Sequence[str] = ()) -> Cove
         keys_searched=sum(one.keys_searched for one in searched),
         databases=databases,
         databases_searched=databases - unfinished,
-        nodes=len(searched) + len(failures),
+        nodes=len(searched) + len(failures) - unlisted,
         nodes_searched=len(searched),
         unread=sum(one.unread for one in searched),
         failures=(*(failure for one in searched for failure in one.failures), *failures),
+        has_unlisted_nodes=unlisted > 0,
     )

@@ -106,7 +106,8 @@ def plan(
                 with masters.using(master), queues.selected(own, db):
                     parts += _parts(own, [sight.figures[one] for one in some], retention, now_ms)
         coverage = search.updated(sight.coverage, masters)
-        if names and sum(map(len, masters.split(names).values())) == len(names):
+        planned = {queue for queue in sight.figures if masters.name_of(queue) in masters.links}
+        if names and planned >= set(names):
             coverage = Coverage(unread=coverage.unread)  # other masters do not matter
     return CleanPlan(use, tuple(sorted(parts, key=lambda part: -(part.size or 0))), coverage)
 

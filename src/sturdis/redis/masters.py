@@ -31,20 +31,18 @@ class Masters(AbstractContextManager["Masters"]):
         self.failures: dict[str, str] = {}
         """Why each other master cannot be used, for people."""
         self._slots: slots.SlotMap | None = None
-        if one_node or not _is_in_cluster(link):
-            self.links[""] = link
-        else:
+        self.unlisted = 0
+        """Failures that are not one master: slots without any, or a refused list of nodes."""
+        self.is_cluster = not one_node and _is_in_cluster(link)
+        if self.is_cluster:
             self._connect()
+        else:
+            self.links[""] = link
 
     def __exit__(self, *_error: object) -> None:
         for link in self.links.values():
             if link is not self.entry:
                 link.close()
-
-    @property
-    def is_cluster(self) -> bool:
-        """Whether the server is a node of a Redis Cluster that has told its masters."""
-        return self._slots is not None
 
     @cached_property
     def is_replica(self) -> bool:
@@ -55,7 +53,7 @@ class Masters(AbstractContextManager["Masters"]):
     @property
     def count(self) -> int:
         """How many masters there are, with those that failed."""
-        return len(self.links) + len(self.failures)
+        return len(self.links) + len(self.failures) - self.unlisted
 
     def name_of(self, queue: Queue) -> str:
         """Return the name of the master that has a queue's keys."""
@@ -116,6 +114,8 @@ class Masters(AbstractContextManager["Masters"]):
             yield link
         except (AccessError, RefusedError, TargetError) as error:
             if len(self.links) == 1:
+                if isinstance(error, RefusedError) and self.failures:  # the cause of CLUSTERDOWN
+                    raise RefusedError("; ".join((str(error), *self.failures.values()))) from error
                 raise
             self.failures[name] = _describe(name, error)
             del self.links[name]
@@ -136,6 +136,7 @@ class Masters(AbstractContextManager["Masters"]):
                     self.links[node.address] = ClusterLink(at)
                 except (AccessError, TargetError) as error:
                     self.failures[node.address] = _describe(node.address, error)
+        self.unlisted = len(unreached)
         self.failures |= {part: f"{part}: {why}" for part, why in unreached.items()}
         if self._slots is None:
             self.links[""] = self.entry

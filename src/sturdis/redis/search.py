@@ -127,6 +127,7 @@ def updated(coverage: Coverage, masters: Masters, *, unread: int = 0) -> Coverag
         coverage,
         nodes=masters.count,
         nodes_searched=len(masters.links),
+        has_unlisted_nodes=masters.unlisted > 0,
         unread=coverage.unread + unread,
         failures=tuple(dict.fromkeys((*coverage.failures, *masters.failures.values()))),
     )
