@@ -16,9 +16,11 @@ from typing import Any
 
 import pytest
 
+from sturdis.local import binaries
 from sturdis.queues import board
 from tests import tiers
 from tests.integration import preloaded
+from tests.integration.clusters import clustered, owner
 from tests.integration.failovers import watched
 from tests.integration.running import error_code, running, sturdis
 from tests.integration.servers import LOOPBACK, Server, start_server, wait_until
@@ -76,6 +78,18 @@ def test_at_a_sentinel_it_follows_a_failover(tmp_path):
             group.fail_over()
             group.replica.call("LPUSH", "bull:mails:wait", *range(1, 8))
             wait_until(lambda: '"waiting":7' in asked(f"{url}api/queues")[1], "the new master")
+
+
+def test_in_a_cluster_it_shows_the_queues_of_all_masters_or_refuses(tmp_path):
+    with clustered(tmp_path, binaries.find_embedded()) as servers:
+        at, names = f"redis://{LOOPBACK}:{servers[0].port}", ("{a}", "{b}")
+        for name in names:
+            owner(servers, name).call("HSET", f"bull:{name}:meta", "version", "bullmq:6.7.0")
+        with page_of(at) as url:
+            wait_until(lambda: all(name in asked(f"{url}api/queues")[1] for name in names), "both")
+        servers[1].kill()
+        refused = sturdis("queues", "board", "--modules", str(MODULES), at)
+        assert error_code(refused) == "target.cluster"
 
 
 def test_it_shows_the_queues_and_changes_nothing(server):

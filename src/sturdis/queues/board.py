@@ -62,6 +62,7 @@ class Board(AbstractContextManager["Board"]):
         writes: Whether it may change jobs.
         master_name: The name by which `sentinels` know the server.
         sentinels: With their login. The page asks them for the master, also after a failover.
+        nodes: The masters of a Redis Cluster; the page then shows the queues of all.
 
     Raises:
         MachineError: `machine.no_board`: it did not start.
@@ -76,6 +77,7 @@ class Board(AbstractContextManager["Board"]):
         writes: bool = False,
         master_name: str = "",
         sentinels: Sequence[Address] = (),
+        nodes: Sequence[Address] = (),
     ) -> None:
         path = f"/{secrets.token_urlsafe(16)}"
         with tempfile.TemporaryFile() as errors:
@@ -91,7 +93,7 @@ class Board(AbstractContextManager["Board"]):
             assert self._process.stdout is not None  # noqa: S101  as well
             where = {"host": LOOPBACK, "port": port, "path": path}
             redis = _connection(address) | _by_sentinels(master_name, sentinels)
-            wanted = {"redis": redis, **where, "writes": writes}
+            wanted = {"redis": redis, "nodes": _places(nodes) or None, **where, "writes": writes}
             with suppress(OSError):  # it has ended, which its output shows
                 self._process.stdin.write(json.encode(wanted) + b"\n")
                 self._process.stdin.flush()
@@ -138,6 +140,10 @@ def _connection(address: Address) -> dict[str, object]:
     return options
 
 
+def _places(addresses: Sequence[Address]) -> list[dict[str, object]]:
+    return [{"host": at.host, "port": at.port} for at in addresses]
+
+
 def _by_sentinels(master_name: str, sentinels: Sequence[Address]) -> dict[str, object]:
     """Return the options with which ioredis asks sentinels, and ignores host and port."""
     if not sentinels:
@@ -145,7 +151,7 @@ def _by_sentinels(master_name: str, sentinels: Sequence[Address]) -> dict[str, o
     own = _connection(sentinels[0])
     names = {"username": "sentinelUsername", "password": "sentinelPassword", "tls": "sentinelTLS"}
     return {
-        "sentinels": [{"host": at.host, "port": at.port} for at in sentinels],
+        "sentinels": _places(sentinels),
         "name": master_name,
         "failoverDetector": True,
         "enableTLSForSentinelMode": "tls" in own,
