@@ -46,7 +46,7 @@ LONG = tuple(
         "integration/test_manifest_damage.py", "integration/test_up_sentinel.py",
         "integration/test_verify.py", "integration/test_verify_sentinel.py",
         "integration/test_verify_targets.py", "drills/test_kill9.py", "repair/test_corpus.py",
-        "test_docs.py",
+        "test_accounting.py", "test_docs.py", "promises/",
         "cluster/drills/", "cluster/test_archive.py", "cluster/test_doctor.py",
         "cluster/test_migrate.py", "cluster/test_node_failure.py", "cluster/test_rights.py",
         "cluster/test_sentinel.py", "cluster/test_verify.py",

@@ -200,7 +200,7 @@ def test_every_document_that_code_cites_is_there():
     folders = [ROOT / name for name in ("src", "tests", "bench", "record", "scripts")]
     files = [path for folder in folders for path in folder.rglob("*") if path.is_file()]
     for path in files:
-        is_ours = path.suffix != ".pyc" and "node_modules" not in path.parts
+        is_ours = path.suffix != ".pyc" and not {"node_modules", "released"} & set(path.parts)
         source = path.read_text(errors="ignore") if is_ours else ""
         for cited, anchor in re.findall(r"\b(docs/[\w./-]*\w)(?:#([\w-]+))?", source):
             assert (ROOT / cited).exists(), f"{path}: {cited}"

@@ -12,6 +12,7 @@ import click
 from sturdis import __version__, errors
 from sturdis.cli.output import Output, lost
 from sturdis.errors import MachineError, OutputError, SturdisError, UsageError
+from sturdis.redaction import without_passwords
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
@@ -100,7 +101,7 @@ def run(arguments: list[str]) -> int:
         return errors.USAGE
     except click.UsageError as error:
         output.json |= "--json" in arguments  # click may have failed before it reached the option
-        output.error(_usage(error))
+        output.error(_usage(error, arguments))
         return errors.USAGE
     except (KeyboardInterrupt, click.Abort):
         output.aside("interrupted")
@@ -157,9 +158,9 @@ def _exhausted(why: str) -> MachineError:
     )
 
 
-def _usage(error: click.UsageError) -> UsageError:
+def _usage(error: click.UsageError, arguments: list[str]) -> UsageError:
     path = error.ctx.command_path if error.ctx else "sturdis"
-    lines = error.format_message().splitlines()
+    lines = without_passwords(error.format_message(), typed=arguments).splitlines()
     why = "" if error.ctx is None else error.ctx.command.get_usage(error.ctx)
     return UsageError("usage", lines[0], why=why.removeprefix("Usage: "), do=f"{path} --help")
 
