@@ -209,8 +209,9 @@ def test_a_rotated_token_file_is_read_again(api, configure, tmp_path):
     get_pod()
     (tmp_path / "token").write_text("stale\n")
     with Cluster() as cluster:
-        with pytest.raises(ClusterError):
-            cluster.get(A_POD)
+        with pytest.raises(ClusterError) as refusal:
+            next(cluster.watch(POD, "default", seconds=60))
+        assert refusal.value.code == "cluster.denied"
         (tmp_path / "token").write_text("new\n")
         cluster.get(A_POD)
     assert tokens(api) == ["Bearer fallback", "Bearer stale", "Bearer stale", "Bearer new"]

@@ -51,15 +51,9 @@ class Transport(httpx2.BaseTransport):
         response = self._send(request, used)
         if response.status_code != HTTPStatus.UNAUTHORIZED:
             return response
-        try:
-            fresh = self._credentials.get(refused=used)
-        except BaseException:
-            response.close()
-            raise
-        if fresh == used:
-            return response
-        response.close()
-        return self._send(request, fresh)
+        response.read()  # frees the connection: a plugin may prompt for long, or fail
+        fresh = self._credentials.get(refused=used)
+        return response if fresh == used else self._send(request, fresh)
 
     def close(self) -> None:
         """Close all connections."""
