@@ -149,5 +149,7 @@ def known_master(text: str, name: str) -> KnownMaster | None:
 
 def relocated(text: str, folder: str) -> str:
     """Return a sentinel.conf whose `dir` is `folder`: it may have been moved or copied there."""
+    if f'dir "{folder}"' in text.splitlines():  # as the sentinel rewrites it
+        return text
     line = _directive("dir", folder, "", "").line
     return re.sub(r"(?m)^dir .*$", lambda _old: line, text)
