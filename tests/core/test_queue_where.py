@@ -12,6 +12,8 @@ from sturdis.errors import UsageError
 from sturdis.queues import where
 from sturdis.queues.jobs import Job
 
+pytestmark = pytest.mark.tier("cel")
+
 JOB = Job(
     b"7",
     {

@@ -166,6 +166,7 @@ def test_nothing_is_deleted_that_cannot_be_saved(server, tmp_path):
     assert server.call("ZCARD", "bull:mails:completed") == 10
 
 
+@pytest.mark.tier("cel")
 def test_jobs_are_found_by_their_data_and_retried_or_removed(server, tmp_path):
     finish(server, "mails", 100, state="failed")
     where = ("--where", 'data.of == 4 && failedReason.contains("no 0")')
