@@ -3,7 +3,7 @@
 import re
 
 from sturdis import servers
-from sturdis.facts import ServerFacts
+from sturdis.facts import NotVisible, ServerFacts
 from sturdis.render import redis_conf
 from sturdis.render.redis_conf import ServerSetup
 from sturdis.report import Severity
@@ -24,7 +24,7 @@ from sturdis.verify.checks.check import (
     unknown,
     warned,
 )
-from sturdis.verify.checks.settings import change, limit_memory
+from sturdis.verify.checks.settings import WHERE_MANAGED, change, hidden_settings, limit_memory
 
 CLIENTS_WARN = 80
 """Per cent of maxclients: docs/decisions/checks.md#thresholds."""
@@ -137,6 +137,9 @@ def _configuration(spec: Spec, facts: ServerFacts) -> Judgement:
         return not_applicable(
             "Dragonfly's settings are others", facts.commands.redis("config", "get", "*")
         )
+    hidden, by_hand = hidden_settings(facts), f"compare the spec with the settings {WHERE_MANAGED}"
+    if isinstance(facts.config, NotVisible):
+        return unknown(hidden, by_hand)
     config = known(facts.config, facts.commands.redis("config", "get", "*"))
     wanted = {name: value for name, value in _promised(spec) if name in config}
     if not wanted:
@@ -147,7 +150,8 @@ def _configuration(spec: Spec, facts: ServerFacts) -> Judgement:
         wanted.pop("maxmemory", None)
     drift = {name: value for name, value in wanted.items() if config[name] != value}
     if not drift:
-        return passed(f"{len(wanted)} settings match sturdis.yaml")
+        seen = f"{len(wanted)} settings match the spec"
+        return unknown(f"{seen}, but {hidden}", by_hand) if hidden else passed(seen)
     seen = "; ".join(f"{name} {config[name]}, not {value}" for name, value in drift.items())
     limit = drift.pop("maxmemory", None)
     steps = [change(facts, drift)] if drift else []
@@ -201,10 +205,10 @@ SERVER = (
     ),
     Check(
         "configuration",
-        "all other settings match sturdis.yaml",
+        "all other settings match the spec",
         "A setting that was changed at run time may change back at the next restart.",
         _configuration,
-        problem="settings differ from sturdis.yaml",
+        problem="settings differ from the spec",
         fail=Severity.MINOR,
         warn=Severity.MINOR,
     ),
