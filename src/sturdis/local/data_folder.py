@@ -101,6 +101,13 @@ class DataFolder:
             with os.fdopen(opened, "wb") as file:
                 file.write(text.encode(errors="surrogateescape"))
 
+    def replace_conf(self, text: str) -> None:
+        """Replace a configuration that is also state, as a sentinel's is: atomically."""
+        beside = self.path / f"{self.conf_name}.new"
+        with refusing(self.path):
+            files.write_durably(beside, text.encode(errors="surrogateescape"), private=True)
+            beside.replace(self.conf)
+
     def open_log(self, *, again: bool = False) -> BinaryIO:
         """Open a log for the server, and keep the last run's as the previous one.
 

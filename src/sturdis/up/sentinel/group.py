@@ -207,6 +207,11 @@ class _Making:
                 password=self.password,
             )
             folder.write_conf(sentinel_conf.sentinel_conf(setup))
+        else:  # the folder may have been moved or copied
+            with data_folder.refusing(folder.path):
+                text = folder.conf.read_text(errors="surrogateescape")
+            if (moved := sentinel_conf.relocated(text, str(folder.path))) != text:
+                folder.replace_conf(moved)
         place = ProbeAddress(LOOPBACK, me.port, folder.conf, self.password)
         host = LocalHost(
             offer.server, folder, place, arguments=("--sentinel",), before_start=lambda _life: None
