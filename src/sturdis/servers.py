@@ -370,7 +370,7 @@ def refuse_unreadable_base(server: Server, base: Format | None, folder: str) -> 
     raise DataError(
         "data.newer_server",
         f"{server} cannot read the append-only file in {folder}",
-        why=f"its base has the format {base}, which a newer or different server wrote",
+        why=f"its base was written by a newer server, or by another product: its format is {base}",
         do=f"sturdis up --server PATH, with the {product} that wrote it or a newer one",
     )
 

@@ -2,12 +2,14 @@
 
 import re
 from collections.abc import Callable, Iterable
+from pathlib import Path
 
 from sturdis import liveness, servers, spec
 from sturdis.archive.notices import Notice as ArchiveNotice
 from sturdis.commands import PLAIN
 from sturdis.errors import DataError, PortError, ServerError, SturdisError
 from sturdis.liveness import Limits
+from sturdis.local import aof_guard
 from sturdis.up import deployment, supervisor
 from sturdis.up.deployment import UpRequest
 from sturdis.up.host import LocalHost
@@ -136,7 +138,8 @@ def _failure(state: RunState, limits: Limits, last_words: str, data: str) -> Stu
             do="sturdis up again, or choose another port with --port",
         )
     if state.reason is EndReason.SERVER_EXITED and re.search(servers.LOADING_FAILED, last_words):
-        return DataError(  # the guard reads no base: the server verifies its checksum
+        # The guard reads no base: the server verifies its checksum.
+        return aof_guard.newer_base_error(Path(data)) or DataError(
             "data.corrupt",
             f"the server cannot load the append-only file in {data}",
             why=last_words,
