@@ -8,8 +8,8 @@ import pytest
 import redis
 
 from sturdis.migrate.plan import Note
-from tests.integration.servers import LOOPBACK
-from tests.promises import frozen, jobs, releases
+from tests.integration.servers import LOOPBACK, wait_until
+from tests.promises import frozen, jobs, releases, samples
 from tests.promises.build import EMBEDDED
 from tests.promises.today import Today
 
@@ -103,6 +103,14 @@ def test_a_sample_that_lost_a_field_is_noticed(stored):
 def test_a_data_folder_is_healthy_and_serves_all_its_keys(stored):
     stored.run("doctor", "--data", "single")
     stored.hold_contents("single", "--data", "single")
+
+
+@having("sentinel")
+def test_a_sentinel_folder_serves_all_its_keys(stored):
+    parts = json.loads((stored.folder / "sentinel/sentinel.json").read_text())
+    ports = [*parts["servers"], *(sentinel["port"] for sentinel in parts["sentinels"])]
+    wait_until(lambda: all(map(is_free, ports)), "the ports that the folder names are free")
+    stored.hold_contents("sentinel", "--data", "sentinel", *samples.SENTINEL)
 
 
 @having("copy")
