@@ -9,26 +9,46 @@ from io import FileIO
 from pathlib import Path
 from typing import Self
 
+import msgspec
+
 from sturdis import formats
 from sturdis.bullmq.queues import Queue
 from sturdis.errors import OutputError
 from sturdis.queues.jobs import Job
 
+WHOLE_FORMAT = 2
+"""Version of the lines that a reader of version 1 would restore wrongly. They lack the field
+`release`, so Sturdis 109b777, which ignores versions, refuses them too."""
+
+STAYS_IN_QUEUE = ("promote", "retry")
+"""Reasons for an export after which the jobs are still in their queue, and will run."""
+
 
 class Export(contextlib.AbstractContextManager["Export"]):
     """A new file, readable by its user alone, with one line for each job.
 
-    Every line has the format version, so that it survives `grep` and `cat`.
+    Every line has the format version, source and reason, so that they survive `grep` and `cat`.
 
     Args:
         path: The file; None: nothing is saved.
+        server: The name of the server that the jobs are read from, without credentials.
+        db: The database of the connection, where queues without their own `db` are; None: unknown.
+        reason: The task that writes the file: `clean`, `remove`, `retry`, `promote`, `missing`.
 
     Raises:
         OutputError: `output.file`: it exists, or cannot be written.
     """
 
-    def __init__(self, path: Path | None) -> None:
+    def __init__(
+        self, path: Path | None, *, server: str = "", db: int | None = None, reason: str = ""
+    ) -> None:
         self.path = path
+        self._is_undoable = reason not in STAYS_IN_QUEUE
+        self._origin: dict[str, object] = {
+            "format": formats.FIRST if self._is_undoable else WHOLE_FORMAT,
+            "source": {"server": server, "db": db},
+            "reason": reason,
+        }
         self.name = secrets.token_hex(6)
         """By which a server knows the file, wherever it is moved."""
         self._file: FileIO | None = None
@@ -53,10 +73,9 @@ class Export(contextlib.AbstractContextManager["Export"]):
         Raises:
             OutputError: `output.file`.
         """
+        shared = {"release" if self._is_undoable else "major": release, "file": self.name}
         self._write(
-            values(queue, state, job)
-            | {"place": _text(job.place), "release": release, "file": self.name}
-            for job in jobs
+            values(queue, state, job) | {"place": _text(job.place)} | shared for job in jobs
         )
 
     def keep(self, queue: Queue, state: str, ids: Collection[bytes]) -> None:
@@ -73,8 +92,7 @@ class Export(contextlib.AbstractContextManager["Export"]):
         if self._file is None or self.path is None:
             return
         with _reported(self.path):
-            lines = (json.dumps({"format": formats.FIRST} | value) for value in values)
-            left = b"".join(line.encode() + b"\n" for line in lines)
+            left = memoryview(b"".join(encode_line(self._origin | value) for value in values))
             while left:
                 left = left[self._file.write(left) :]
 
@@ -89,7 +107,7 @@ class Export(contextlib.AbstractContextManager["Export"]):
         with _reported(self.path):
             os.fsync(self._file.fileno())
             if not self._is_named:
-                _sync_folder(self.path.absolute().parent)
+                sync_folder(self.path.absolute().parent)
                 self._is_named = True
             self._keep_all()
 
@@ -109,7 +127,16 @@ class Export(contextlib.AbstractContextManager["Export"]):
             self.path.unlink(missing_ok=True)
 
 
-def _sync_folder(folder: Path) -> None:
+def encode_line(value: object) -> bytes:
+    """Return a line of JSON."""
+    try:
+        return msgspec.json.encode(value) + b"\n"
+    except UnicodeEncodeError:  # lone surrogates, which only the slower encoder escapes
+        return json.dumps(value, separators=(",", ":")).encode() + b"\n"
+
+
+def sync_folder(folder: Path) -> None:
+    """Make the names in a folder durable."""
     descriptor = os.open(folder, os.O_RDONLY)
     try:
         os.fsync(descriptor)
