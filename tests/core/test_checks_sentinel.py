@@ -29,6 +29,11 @@ AWAY = ReplicaView("redis://r:1", "it is down")
             replace(WELL, sentinels=(SILENT, *VIEWS[1:])),
             "sentinel.quorum", Verdict.WARN, "redis://sa:1: no reply in time",
         ),
+        (
+            replace(WELL, sentinels=(SILENT, *VIEWS[1:])),
+            "sentinel.master", Verdict.UNKNOWN, "no answer from redis://sa:1",
+        ),
+        (SentinelFacts("q", (SILENT,), ()), "sentinel.replicas", Verdict.UNKNOWN, "no sentinel"),
         (replace(WELL, sentinels=(ALONE,)), "sentinel.quorum", Verdict.FAIL, "0 of 1"),
         (replace(WELL, sentinels=VIEWS[:2]), "sentinel.quorum", Verdict.WARN, "2 of 2"),
         (replace(WELL, replicas=(AWAY,)), "sentinel.replicas", Verdict.FAIL, "0 of 1"),

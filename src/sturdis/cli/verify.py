@@ -204,6 +204,8 @@ def _summary(report: "ServerReport", *, verbose: bool) -> str:
         lines.append(f"{untried} of them would write, and were not tried    (--write tries them)")
     if report.nodes:
         lines.append(f"Redis Cluster: {len(report.nodes)} masters were checked")
+        if len(report.nodes) < report.coverage.nodes:
+            lines[-1] += "; what passed on them is unknown for the cluster"
     if not report.coverage.is_complete:
         lines.append(f"partial: {report.coverage}")
     return "\n".join(lines)
