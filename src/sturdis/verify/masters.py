@@ -6,7 +6,7 @@ from dataclasses import replace
 from msgspec import structs
 
 from sturdis.address import Address
-from sturdis.bullmq.coverage import Coverage
+from sturdis.bullmq.coverage import Coverage, of_nodes
 from sturdis.commands import Commands
 from sturdis.facts import ServerFacts
 from sturdis.report import Finding, Verdict
@@ -47,25 +47,13 @@ def share_facts(nodes: Sequence[ServerFacts], unreached: Mapping[str, str]) -> l
 
 def sum_coverage(nodes: Mapping[str, Coverage], unreached: Mapping[str, str]) -> Coverage:
     """Return the coverage of a cluster from that of each master, by its address."""
-    parts = nodes.values()
-    return Coverage(
-        keys=sum(part.keys for part in parts),
-        keys_searched=sum(part.keys_searched for part in parts),
-        databases=max(part.databases for part in parts),
-        databases_searched=min(part.databases_searched for part in parts),
-        nodes=len(nodes) + sum(map(is_address, unreached)),
-        nodes_searched=len(nodes),
-        unread=sum(part.unread for part in parts),
-        failures=(
-            *(f"{node_name(at)}: {why}" for at, part in nodes.items() for why in part.failures),
-            *(f"{node_name(name)}: {why}" for name, why in unreached.items()),
-        ),
-    )
-
-
-def is_address(name: str) -> bool:
-    """Return whether an unreached part of a cluster is one master, not slots or unlisted nodes."""
-    return "://" in name
+    searched = [
+        structs.replace(part, failures=tuple(f"{node_name(at)}: {why}" for why in part.failures))
+        for at, part in nodes.items()
+    ]
+    failures = [f"{node_name(name)}: {why}" for name, why in unreached.items()]
+    # Slots without a master, and masters that may not be listed, have no address.
+    return of_nodes(searched, failures, unlisted=sum("://" not in name for name in unreached))
 
 
 def merge_reports(
