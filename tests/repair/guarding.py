@@ -21,7 +21,8 @@ def objection(data: Path, server: str) -> str:
     The guard gets a copy, which it reads as thoroughly as any folder that is new to it.
     """
     with tempfile.TemporaryDirectory(prefix="rep-", dir="/tmp") as copy:
-        shutil.copytree(data / FOLDER, Path(copy) / FOLDER)
+        if (data / FOLDER).exists():
+            shutil.copytree(data / FOLDER, Path(copy) / FOLDER)
         with closing(DataFolder(Path(copy), os.open(os.devnull, os.O_RDONLY))) as folder:
             try:
                 result = aof_guard.make_safe(folder, _inspect(server))
