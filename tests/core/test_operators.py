@@ -222,7 +222,7 @@ def test_an_update_waits_until_the_operator_has_linked_each_new_pod():
     _config, replication, _sentinel = operators.redis_operator(Spec()).objects
     settings, probe = replication["spec"]["kubernetesConfig"], replication["spec"]["readinessProbe"]
     assert settings["updateStrategy"] == {"type": "RollingUpdate"}, "OnDelete never completes"
-    assert "podManagementPolicy" not in replication["spec"], "Parallel ignores minReadySeconds"
+    assert "podManagementPolicy" not in replication["spec"], "Parallel may not wait"
     operator_period, sentinel_period = 30, 10
     unready_after = probe["periodSeconds"] * probe["failureThreshold"]
     assert settings["minReadySeconds"] > operator_period + unready_after + sentinel_period

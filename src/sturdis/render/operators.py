@@ -244,8 +244,8 @@ def redis_operator(spec: Spec) -> OperatorResources:
                 "master was cut off. Without any replica, all writes are refused"
             ),
             (
-                f"pods start one by one, over {JOIN_SECONDS} s apart: the first start, and one "
-                "after all three were deleted, take about 4 minutes. A change ends in a fail-over"
+                "pods start one by one: the first start, and one after all three were deleted, "
+                "take about 5 minutes without service. A change restarts the master too"
             ),
             (
                 "without a fail-over by Sentinel, the operator picks the master whatever data it "
@@ -281,7 +281,7 @@ def _replication(spec: Spec, name: str, config: Manifest) -> Manifest:
                     "whenScaled": "Retain",
                 },
                 # With OnDelete, currentRevision never advances, and the operator waits for that.
-                # Pods are left OrderedReady: Parallel updates ignore minReadySeconds.
+                # Pods stay OrderedReady: older Kubernetes ignores minReadySeconds with Parallel.
                 "updateStrategy": {"type": "RollingUpdate"},
                 "minReadySeconds": JOIN_SECONDS,
             },
@@ -407,13 +407,12 @@ ANSWERS = """\
 """
 
 
-def dragonfly(spec: Spec) -> OperatorResources:
-    """Return a Dragonfly for the operator of its makers.
+def _refuse_unstartable(spec: Spec, name: str) -> None:
+    """Refuse a Dragonfly that would exit at its start.
 
     Raises:
-        UsageError: `usage`: the spec has something that Dragonfly does not support.
+        UsageError: `usage`.
     """
-    _refuse_unsupported(spec, "dragonfly")
     if specs.maxmemory(spec) < LEAST_MEMORY:
         raise UsageError(
             "usage",
@@ -421,7 +420,6 @@ def dragonfly(spec: Spec) -> OperatorResources:
             why=f"it does not start with a maxmemory below {units.human_bytes(LEAST_MEMORY)}",
             do="memory: {limit: 512Mi} in the spec, or more",
         )
-    name = f"{spec.name}-dragonfly"
     if name.startswith("dfly-"):
         raise UsageError(
             "usage",
@@ -429,6 +427,17 @@ def dragonfly(spec: Spec) -> OperatorResources:
             why="Kubernetes sets variables DFLY_* for such a Service, and Dragonfly exits on them",
             do="name: NAME in the spec, with another first word than dfly",
         )
+
+
+def dragonfly(spec: Spec) -> OperatorResources:
+    """Return a Dragonfly for the operator of its makers.
+
+    Raises:
+        UsageError: `usage`: the spec has something that Dragonfly does not support.
+    """
+    _refuse_unsupported(spec, "dragonfly")
+    name = f"{spec.name}-dragonfly"
+    _refuse_unstartable(spec, name)
     probes = {"name": f"{name}-answers"}
     return OperatorResources(
         costs=(
