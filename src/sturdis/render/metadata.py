@@ -78,6 +78,21 @@ def is_replicated(spec: Spec) -> bool:
     return spec.topology == "sentinel"
 
 
+def has_proxy(spec: Spec) -> bool:
+    """Return whether clients reach the master through a proxy."""
+    return is_replicated(spec) and spec.proxy.image is not None
+
+
+def proxy_name(spec: Spec) -> str:
+    """Return the name of the proxy's objects."""
+    return f"{spec.name}-proxy"
+
+
+def proxy_selector(spec: Spec) -> dict[str, str]:
+    """Return the labels of the proxy's pods, which no selector of the servers matches."""
+    return selector(spec) | {"app.kubernetes.io/name": proxy_name(spec)}
+
+
 RESTORING = "restore"
 """Container that gives an empty volume back what its archive has, before the server starts."""
 

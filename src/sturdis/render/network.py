@@ -31,19 +31,21 @@ def namespace(spec: Spec) -> Manifest:
 def service(spec: Spec) -> Manifest:
     """Return the Service for clients; its address does not change when the pod is replaced.
 
-    Where there are sentinels, it leads to them: only they know who is master.
+    With several servers it leads to the proxy; without a proxy, to the sentinels only.
     """
-    more = {"publishNotReadyAddresses": True} if metadata.is_replicated(spec) else {}
+    routing: Manifest = {"selector": metadata.selector(spec), "ports": client_ports(spec)}
+    if metadata.has_proxy(spec):
+        routing["selector"] = metadata.proxy_selector(spec)
+        if spec.proxy.same_node:
+            routing["trafficDistribution"] = "PreferSameNode"
+    elif metadata.is_replicated(spec):
+        routing["ports"] = [port("sentinel", SENTINEL_PORT)]
+        routing = {"publishNotReadyAddresses": True} | routing
     return {
         "apiVersion": "v1",
         "kind": "Service",
         "metadata": metadata.meta(spec, spec.name),
-        "spec": {
-            "type": "ClusterIP",
-            **more,
-            "selector": metadata.selector(spec),
-            "ports": [port("sentinel", SENTINEL_PORT)] if more else _client_ports(spec),
-        },
+        "spec": {"type": "ClusterIP", **routing},
     }
 
 
@@ -63,7 +65,7 @@ def pod_service(spec: Spec, number: int) -> Manifest:
             "type": "ClusterIP",
             "publishNotReadyAddresses": True,
             "selector": metadata.selector(spec) | {"statefulset.kubernetes.io/pod-name": name},
-            "ports": _client_ports(spec),
+            "ports": client_ports(spec),
         },
     }
 
@@ -121,7 +123,7 @@ def network_policy(spec: Spec) -> Manifest:
                 {
                     "from": admitted,
                     "ports": [
-                        {"protocol": "TCP", "port": one["name"]} for one in _client_ports(spec)
+                        {"protocol": "TCP", "port": one["name"]} for one in client_ports(spec)
                     ],
                 },
                 {"from": [prometheus], "ports": [{"protocol": "TCP", "port": "metrics"}]},
@@ -155,11 +157,14 @@ def access_warnings(spec: Spec) -> Iterator[str]:
         )
 
 
-def _client_ports(spec: Spec) -> list[Manifest]:
+def client_ports(spec: Spec) -> list[Manifest]:
+    """Return the ports that clients connect to."""
+    ports = [port("redis", REDIS_PORT)]
+    if spec.access.tls_secret:
+        ports.append(port("redis-tls", TLS_PORT))
     if metadata.is_replicated(spec):
-        return [port("redis", REDIS_PORT), port("sentinel", SENTINEL_PORT)]
-    with_tls = [port("redis-tls", TLS_PORT)] if spec.access.tls_secret else []
-    return [port("redis", REDIS_PORT), *with_tls]
+        ports.append(port("sentinel", SENTINEL_PORT))
+    return ports
 
 
 def port(name: str, number: int) -> Manifest:

@@ -16,7 +16,7 @@ from sturdis.manifests import (
     Ref,
     ref_of,
 )
-from sturdis.render import archive, board, metadata, network, replication, workload
+from sturdis.render import archive, board, metadata, network, proxy, replication, workload
 from sturdis.render.dashboard import dashboard
 from sturdis.render.monitoring import prometheus_rule, service_monitor
 from sturdis.servers import REDIS_PORT, SENTINEL_PORT
@@ -68,15 +68,11 @@ def deployment(spec: Spec) -> dict[str, Manifest]:
     found = {}
     if spec.namespace != NOT_OURS:
         found["namespace.yaml"] = network.namespace(spec)
-    found |= {
-        "configmap.yaml": config,
-        "service.yaml": network.service(spec),
-        "service-headless.yaml": network.headless_service(spec),
-    }
+    found["configmap.yaml"] = config
     if metadata.is_replicated(spec):
-        for number in metadata.pod_numbers(spec):
-            found[f"service-{number}.yaml"] = network.pod_service(spec, number)
-        found["poddisruptionbudget.yaml"] = replication.disruption_budget(spec)
+        found |= _of_several(spec)
+    found["service.yaml"] = network.service(spec)
+    found["service-headless.yaml"] = network.headless_service(spec)
     if spec.access.network_policy:
         found["networkpolicy.yaml"] = network.network_policy(spec)
     found["statefulset.yaml"] = workload.stateful_set(spec, config)
@@ -91,6 +87,16 @@ def deployment(spec: Spec) -> dict[str, Manifest]:
     if spec.monitoring.board.image:
         found |= board.objects(spec, spec.monitoring.board.image)
     return found
+
+
+def _of_several(spec: Spec) -> dict[str, Manifest]:
+    """Return what only several servers have; the proxy needs the pods' Services to start."""
+    found = {
+        f"service-{number}.yaml": network.pod_service(spec, number)
+        for number in metadata.pod_numbers(spec)
+    }
+    found["poddisruptionbudget.yaml"] = replication.disruption_budget(spec)
+    return found | (proxy.objects(spec) if metadata.has_proxy(spec) else {})
 
 
 def for_helm(manifest: Manifest) -> Manifest:
@@ -210,6 +216,19 @@ def pod_hosts(spec: Spec) -> tuple[str, ...]:
 def client_port(spec: Spec) -> int:
     """Return the port at that address: the server's, or that of the sentinels."""
     return SENTINEL_PORT if metadata.is_replicated(spec) else REDIS_PORT
+
+
+def served_port(spec: Spec, service: "LiveObject" = None) -> int:
+    """Return the port at that address that leads to the master, or else to the sentinels.
+
+    Args:
+        spec: The deployment's spec.
+        service: The Service in the cluster, if known: earlier releases rendered no proxy.
+    """
+    is_direct = isinstance(service, dict) and service["spec"].get("selector") == metadata.selector(
+        spec
+    )
+    return REDIS_PORT if metadata.has_proxy(spec) and not is_direct else client_port(spec)
 
 
 def place(spec: Spec, number: int = 0) -> ClusterDeployment:

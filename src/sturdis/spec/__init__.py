@@ -29,11 +29,8 @@ from sturdis.spec.forms import (
     Labels,
     Subdomain,
 )
-
-
-class Section(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
-    """A mapping of the spec. Unknown keys are rejected."""
-
+from sturdis.spec.forms import Section as Section
+from sturdis.spec.proxy import Proxy
 
 IMAGES = {"redis": "redis:8.2.10", "valkey": "valkey/valkey:9.1.2"}
 """An image of a maintained release without known vulnerabilities, by kind of engine:
@@ -264,7 +261,7 @@ class Pod(Section, frozen=True):
     ] = None
     node_selector: Annotated[
         Labels, Meta(description="Labels that the pod's node must have. Default none.")
-    ] = {}
+    ] = msgspec.field(default_factory=dict)
     tolerations: Annotated[
         tuple[Toleration, ...],
         Meta(
@@ -279,7 +276,7 @@ class Pod(Section, frozen=True):
             description="Affinity of the pod, as in Kubernetes: nodeAffinity, podAffinity, "
             "podAntiAffinity. Default none."
         ),
-    ] = {}
+    ] = msgspec.field(default_factory=dict)
     priority_class: Annotated[
         Subdomain | None,
         Meta(description="PriorityClass of the pod. Default: the cluster's default."),
@@ -359,9 +356,10 @@ class Exporter(Section, frozen=True):
         Image,
         Meta(
             description="Container image of the exporter in the server's pod, with a fixed tag or "
-            "a digest. Default: a release that sends its password to nobody (docs/security.md)."
+            "a digest. Default: a release that sends its password to nobody (docs/security.md), on "
+            "Alpine, which has wget."
         ),
-    ] = "oliver006/redis_exporter:v1.92.1"
+    ] = "oliver006/redis_exporter:v1.92.1-alpine"
     port: Annotated[
         int,
         Meta(
@@ -523,13 +521,16 @@ class Spec(Section, frozen=True):
             description="More labels of every object and of the pod. Default none; "
             "kube-prometheus-stack finds alerts and monitors only with release: ITS-NAME."
         ),
-    ] = {}
+    ] = msgspec.field(default_factory=dict)
     annotations: Annotated[
         dict[Key, str],
         Meta(description="More annotations of every object and of the pod. Default none."),
-    ] = {}
+    ] = msgspec.field(default_factory=dict)
     gitops: Annotated[GitOps, Meta(description="How Argo CD finds the deployment.")] = GitOps()
     tools: Annotated[Tools, Meta(description="Sturdis itself, in a cluster.")] = Tools()
+    proxy: Annotated[
+        Proxy, Meta(description="With topology: sentinel, what leads port 6379 to the master.")
+    ] = Proxy()
 
 
 def memory_limit(spec: Spec) -> int:

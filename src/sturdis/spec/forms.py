@@ -2,9 +2,14 @@
 
 from typing import Annotated
 
-from msgspec import Meta
+from msgspec import Meta, Struct
 
 from sturdis import units
+
+
+class Section(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
+    """A mapping of the spec. Unknown keys are rejected."""
+
 
 DNS_LABEL = "^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$"
 """RFC 1123, as Kubernetes accepts a Namespace's name."""

@@ -150,6 +150,7 @@ def _images(spec: Spec) -> Iterator[Broken]:
         ("monitoring", "exporter", "image"): spec.monitoring.exporter.image,
         ("monitoring", "board", "image"): spec.monitoring.board.image,
         ("tools", "image"): spec.tools.image,
+        ("proxy", "image"): spec.proxy.image,
     }
     for path, image in images.items():
         if image is None or "@" in image:

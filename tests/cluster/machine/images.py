@@ -30,8 +30,12 @@ STURDIS = "cluster.test/sturdis:1"
 REDIS = "docker.io/library/redis:8.0.2"
 OLD_REDIS = "docker.io/library/redis:7.0.15"
 VALKEY = "docker.io/valkey/valkey:9.1.2"
-EXPORTER = "docker.io/oliver006/redis_exporter:v1.92.1"
-"""The spec's default; Debian's 1.69 stands in for it."""
+EXPORTER = "docker.io/oliver006/redis_exporter:v1.92.1-alpine"
+"""The spec's default; Debian's 1.69 and busybox stand in for it."""
+RELEASED_EXPORTER = "docker.io/oliver006/redis_exporter:v1.92.1"
+"""The default of earlier releases, without a shell."""
+PROXY = "docker.io/library/haproxy:3.2.19-alpine"
+"""The spec's default; Debian's HAProxy stands in for it."""
 
 DEBIAN = (
     "coreutils", "dash", "diffutils", "findutils", "grep", "gzip", "mawk", "sed", "tar",
@@ -118,6 +122,10 @@ def _of_the_cluster(binaries: Path) -> list[Image]:
 def _of_the_tests() -> list[Image]:
     exporter = TRIXIE / "root/usr/bin/prometheus-redis-exporter"
     valkey = Path(servers.find_embedded() or "/missing/valkey-server")
+    bare_exporter = Image(
+        RELEASED_EXPORTER, Config(["/redis_exporter"], user="59000:59000"),
+        lambda layer: layer.program("redis_exporter", exporter), [exporter],
+    )  # fmt: skip
     python = Image(
         PYTHON, Config(command=["python3"], user="1000:1000"), _python,
         [_found("busybox"), *python_image.inputs()],
@@ -126,8 +134,11 @@ def _of_the_tests() -> list[Image]:
         Image(REDIS, _server("redis-server"), _trixie_redis, [TRIXIE / "packages"]),
         Image(OLD_REDIS, _server("redis-server"), _own_redis, [_found("redis-server")]),
         Image(VALKEY, _server("valkey-server"), lambda layer: _valkey(layer, valkey), [valkey]),
-        Image(EXPORTER, Config(["/redis_exporter"], user="59000:59000"),
-              lambda layer: layer.program("redis_exporter", exporter), [exporter]),
+        bare_exporter,
+        Image(EXPORTER, bare_exporter.config, _busybox, [_found("busybox")], base=bare_exporter),
+        Image(PROXY, Config(command=["haproxy"], user="99:99"),
+              lambda layer: layer.program("usr/local/bin/haproxy", _found("haproxy")),
+              [_found("haproxy")]),
         Image(NODE, Config(command=["node"], user="1000:1000", folder="/app"), _bullmq,
               [_found("node"), ROOT / "examples/bullmq/package-lock.json"]),
         python, Image(STURDIS, AS_SHIPPED, _sturdis, python_image.source(), base=python),

@@ -15,6 +15,7 @@ PACKAGES = {
     "containerd": "containerd",
     "crun": "crun",
     "curl": "curl",
+    "haproxy": "haproxy",
     "ip": "iproute2",
     "iptables": "iptables",
     "nft": "nftables",
@@ -23,7 +24,7 @@ PACKAGES = {
     "sysctl": "procps",
 }
 """Command to the Debian package that has it."""
-CONTENTS = ("busybox", "curl", "redis-server")
+CONTENTS = ("busybox", "curl", "haproxy", "redis-server")
 """Those of them that go into an image."""
 
 

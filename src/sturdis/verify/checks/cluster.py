@@ -10,6 +10,7 @@ from sturdis.kubernetes import owners, troubles
 from sturdis.kubernetes.troubles import DeploymentState
 from sturdis.manifests import (
     CLAIM,
+    DEPLOYMENT,
     NAMESPACE,
     SERVICE,
     SERVICE_MONITOR,
@@ -22,7 +23,7 @@ from sturdis.manifests import (
 )
 from sturdis.render import metadata, objects
 from sturdis.report import Severity, Verdict
-from sturdis.servers import SENTINEL_PORT
+from sturdis.servers import REDIS_PORT
 from sturdis.spec import Spec
 from sturdis.verify.checks.check import (
     Check,
@@ -274,29 +275,48 @@ def _bytes(quantity: str) -> int:
 
 
 def _service(spec: Spec, facts: ServerFacts) -> Judgement:
-    cluster, wanted = in_cluster(facts), objects.client_port(spec)
-    do = cluster.commands.kubectl("describe", "service", spec.name)
-    ref = Ref(SERVICE, spec.name, spec.namespace)
-    service = known_object(cluster.live.get(ref), ref, cluster.commands.sturdis("apply"))
-    if not selects(service, cluster.pod):
+    cluster = in_cluster(facts)
+    ref, apply = Ref(SERVICE, spec.name, spec.namespace), cluster.commands.sturdis("apply")
+    service = known_object(cluster.live.get(ref), ref, apply)
+    wanted = objects.served_port(spec, service)
+    is_proxied = metadata.has_proxy(spec) and wanted == REDIS_PORT
+    proxy = Ref(DEPLOYMENT, metadata.proxy_name(spec), spec.namespace)
+    behind = known_object(cluster.live.get(proxy), proxy, apply) if is_proxied else cluster.pod
+    if wrong := _misrouting(service, behind["spec"].get("template", behind), wanted):
+        return failed(f"service {spec.name}{wrong}", apply)
+    if service["spec"].get("clusterIP") == "None":
+        seen = "is headless: clients keep the address of a deleted pod"
+        do = cluster.commands.kubectl("describe", "service", spec.name)
+        return warned(f"service {spec.name} {seen}", do)
+    if is_proxied:
+        return _proxy(spec, behind, cluster.commands.kubectl("describe", str(proxy)))
+    name = cluster.pod["metadata"]["name"]
+    seen = f"service {spec.name} leads to port {wanted} of {name}"
+    if metadata.has_proxy(spec):
+        return warned(f"{seen}, and not to the master: clients must speak Sentinel", apply)
+    return passed(seen)
+
+
+def _misrouting(service: Manifest, pod: Manifest, wanted: int) -> str:
+    """Return why a Service's port does not lead to that of a pod, to follow its name; or empty."""
+    if not selects(service, pod):
         selector = service["spec"].get("selector") or {}
-        seen = f"its selector {_as_text(selector)} does not match the pod's labels"
-        return failed(f"service {spec.name}: {seen}", cluster.commands.sturdis("apply"))
+        return f": its selector {_as_text(selector)} does not match the pod's labels"
     ports = service["spec"].get("ports", ())
     port = next((port for port in ports if port["port"] == wanted), None)
     if port is None:
-        return failed(
-            f"service {spec.name} has no port {wanted}", cluster.commands.sturdis("apply")
-        )
-    target = _pod_port(cluster.pod, port.get("targetPort", wanted))
-    if target != wanted:
-        seen = f"port {wanted} leads to port {port.get('targetPort')} of the pod"
-        return failed(f"service {spec.name}: {seen}", cluster.commands.sturdis("apply"))
-    if service["spec"].get("clusterIP") == "None":
-        seen = "is headless: clients keep the address of a deleted pod"
-        return warned(f"service {spec.name} {seen}", do)
-    name = cluster.pod["metadata"]["name"]
-    return passed(f"service {spec.name} leads to port {wanted} of {name}")
+        return f" has no port {wanted}"
+    if _pod_port(pod, port.get("targetPort", wanted)) != wanted:
+        return f": port {wanted} leads to port {port.get('targetPort')} of the pod"
+    return ""
+
+
+def _proxy(spec: Spec, deployment: Manifest, do: str) -> Judgement:
+    ready = (deployment.get("status") or {}).get("readyReplicas", 0)
+    seen = f"service {spec.name} leads to the proxy: {ready} of {spec.proxy.replicas} pods ready"
+    if ready == 0:
+        return failed(seen, do)
+    return warned(seen, do) if ready < spec.proxy.replicas else passed(seen)
 
 
 def _pod_port(pod: Manifest, port: int | str) -> int | None:
@@ -317,7 +337,8 @@ def _as_text(labels: Mapping[str, str]) -> str:
 def _address(spec: Spec, facts: ServerFacts) -> Judgement:
     cluster = in_cluster(facts)
     host, pod = cluster.host, cluster.pod["metadata"]["name"]
-    port = ("-p", str(SENTINEL_PORT)) if metadata.is_replicated(spec) else ()
+    number = objects.served_port(spec, cluster.live.get(Ref(SERVICE, spec.name, spec.namespace)))
+    port = () if number == REDIS_PORT else ("-p", str(number))
     ping = cluster.commands.kubectl(
         "exec", pod, "-c", "redis", "--", "redis-cli", "-h", host, *port, "ping"
     )

@@ -1,0 +1,211 @@
+"""haproxy.cfg: port 6379 leads to the one server that is master: docs/decisions/proxy.md."""
+
+from collections.abc import Iterator
+
+from sturdis.render import metadata
+from sturdis.render.redis_conf import STURDIS
+from sturdis.render.sentinel_conf import QUORUM
+from sturdis.servers import REDIS_PORT, SENTINEL_PORT, TLS_PORT
+from sturdis.spec import Spec
+
+HEALTH_PORT = 8404
+READY_PATH, ALIVE_PATH = "/ready", "/alive"
+
+INTERVAL = 1000
+"""Milliseconds between two checks, and the longest wait for a check's connection."""
+
+REPLY_TIMEOUT = 1500
+"""Milliseconds of silence after which a server's connections are closed. Less than the sentinels
+wait, so that a frozen master acknowledges nothing when it wakes after a failover."""
+
+HANDOVER = 2 * INTERVAL + 500
+"""Milliseconds for which a new master must have passed its check before it gets clients. Every
+other proxy has let go of the former one by then: an interval to see the votes, and one to act."""
+
+WARM_UP = 4
+"""Seconds after its start in which HAProxy serves nobody: it takes unchecked servers to be up."""
+
+OWN_ADDRESS = "POD_IP"
+"""Environment variable with the address to listen on."""
+
+
+def address_variable(number: int) -> str:
+    """Return the name of the environment variable with the address of a pod's Service."""
+    return f"ADDRESS_{number}"
+
+
+def haproxy_conf(spec: Spec) -> str:
+    """Return the text of haproxy.cfg, which takes addresses and password from the environment."""
+    sections = (
+        _PREAMBLE,
+        *_frontends(spec),
+        _master(spec),
+        *(_votes(spec, number) for number in metadata.pod_numbers(spec)),
+        _sentinels(spec),
+        _refusing(spec),
+    )
+    return "\n".join(sections)
+
+
+_PREAMBLE = f"""\
+# Written by sturdis from the spec; edit the spec, not this file.
+global
+  log stdout format raw daemon notice
+  nbthread 1
+  # As many as a server accepts by default, or as the limit of open files allows.
+  maxconn 10000
+  no strict-limits
+  # A process that is stopping no longer checks who is master.
+  hard-stop-after 1s
+  set-var proc.started date
+
+defaults
+  mode tcp
+  log global
+  timeout connect 2s
+  timeout check {REPLY_TIMEOUT}
+  # Idle connections are normal with BullMQ; keepalives find those whose client is gone.
+  timeout client 24d
+  timeout server 24d
+  timeout client-fin 10s
+  timeout server-fin 10s
+  option clitcpka
+  clitcpka-idle 60s
+  default-server inter {INTERVAL} fall 1 rise 1
+"""
+
+_WARMING_UP = f"acl warming_up date,sub(proc.started) 0:{WARM_UP - 1}"
+
+
+def _frontends(spec: Spec) -> Iterator[str]:
+    yield f"""\
+frontend clients
+  {_bind(REDIS_PORT)}
+{_ADMISSION}
+  default_backend master
+"""
+    if spec.access.tls_secret:
+        tracked = (
+            f"  server {metadata.pod_name(spec, number)} {_at(number, TLS_PORT)} "
+            f"track master/{metadata.pod_name(spec, number)} on-marked-down shutdown-sessions\n"
+            for number in metadata.pod_numbers(spec)
+        )
+        yield f"""\
+# TLS ends at the server.
+listen clients-tls
+  {_bind(TLS_PORT)}
+{_ADMISSION}
+{"".join(tracked)}"""
+    yield f"""\
+frontend sentinel-clients
+  {_bind(SENTINEL_PORT)}
+  default_backend sentinels
+
+# Ready without a master too: sentinels must be reachable during a failover.
+# Not alive if it has no master and its password is refused: a restart reads the Secret again.
+frontend health
+  mode http
+  {_bind(HEALTH_PORT)}
+  timeout client 10s
+  {_WARMING_UP}
+  http-request return status 200 if warming_up {{ path {ALIVE_PATH} }}
+  http-request return status 503 if warming_up
+  acl locked_out nbsrv(refusing) gt 0
+  http-request return status 503 if {{ path {ALIVE_PATH} }} locked_out {{ nbsrv(master) eq 0 }}
+  http-request return status 200
+"""
+
+
+_ADMISSION = f"""\
+  # Without exactly one master a connection is held briefly, which slows the client's backoff.
+  {_WARMING_UP}
+  tcp-request inspect-delay 2s
+  tcp-request content accept if !warming_up {{ nbsrv(master) eq 1 }}
+  tcp-request content reject if WAIT_END"""
+
+
+def _bind(port: int) -> str:
+    return f'bind "${{{OWN_ADDRESS}}}:{port}"'
+
+
+def _at(number: int, port: int) -> str:
+    return f'"${{{address_variable(number)}}}:{port}"'
+
+
+def _servers(spec: Spec, port: int, options: str = "", suffix: str = "") -> str:
+    return "".join(
+        f"  server {metadata.pod_name(spec, number)}{suffix} {_at(number, port)} check{options}\n"
+        for number in metadata.pod_numbers(spec)
+    )
+
+
+_PASSWORD = f"env({STURDIS.variable})"
+
+# As a RESP array, which takes any password.
+_AUTH = (
+    rf"tcp-check send-lf *3\r\n$4\r\nAUTH\r\n${len(STURDIS.name)}\r\n{STURDIS.name}\r\n"
+    rf"$%[{_PASSWORD},length]\r\n%[{_PASSWORD}]\r\n"
+)
+
+_LOGIN = f"""\
+  option tcp-check
+  {_AUTH}
+  tcp-check expect min-recv 1 string +OK"""
+
+
+def _master(spec: Spec) -> str:
+    options = f" rise 2 fastinter {HANDOVER} on-marked-down shutdown-sessions"
+    first, *others = (metadata.pod_name(spec, number) for number in metadata.pod_numbers(spec))
+    rivals = "".join(f",%[nbsrv({other})]" for other in others)
+    no_rival = f",[0-{QUORUM - 1}]" * len(others)
+    return rf"""# Up: a server that says that it is master, and that most sentinels name; or a
+# single server that they have not replaced. A check can only judge a reply, so the server echoes
+# the counts; the backend with a server's name counts its votes.
+backend master
+{_LOGIN}
+  tcp-check send ROLE\r\n
+  tcp-check expect min-recv 1 string $6\r\nmaster\r\n
+  tcp-check send-lf ECHO\ votes=%[srv_name,nbsrv];%[srv_name]=%[nbsrv(single)]{rivals}\r\n
+  tcp-check expect min-recv 1 rstring votes=[{QUORUM}-9]|;{first}=1{no_rival}
+{_servers(spec, REDIS_PORT, options)}
+# Up: the first pod runs a single server, as it does while the topology is being changed.
+backend single
+  no log
+{_LOGIN}
+  tcp-check send CONFIG\ GET\ replica-announce-ip\r\n
+  tcp-check expect min-recv 1 string \r\n$0\r\n
+  server {first} {_at(0, REDIS_PORT)} check
+"""
+
+
+def _votes(spec: Spec, number: int) -> str:
+    pod = metadata.pod_name(spec, number)
+    return rf"""# Up: the sentinels that name {pod} as master.
+backend {pod}
+  no log
+{_LOGIN}
+  tcp-check send SENTINEL\ GET-MASTER-ADDR-BY-NAME\ {metadata.master_name(spec)}\r\n
+  tcp-check expect min-recv 1 string "\r\n${{{address_variable(number)}}}\r\n"
+{_servers(spec, SENTINEL_PORT)}"""
+
+
+def _sentinels(spec: Spec) -> str:
+    return rf"""# Up: the sentinels that answer, if only with NOAUTH.
+backend sentinels
+  option redispatch
+  option tcp-check
+  tcp-check send PING\r\n
+  tcp-check expect rstring ^[-+]
+{_servers(spec, SENTINEL_PORT, " on-marked-down shutdown-sessions")}"""
+
+
+def _refusing(spec: Spec) -> str:
+    slowly = f" inter {2 * INTERVAL}"
+    return f"""\
+# Up: the servers and sentinels that refuse the proxy's password.
+backend refusing
+  no log
+  option tcp-check
+  {_AUTH}
+  tcp-check expect min-recv 1 string -WRONGPASS
+{_servers(spec, REDIS_PORT, slowly)}{_servers(spec, SENTINEL_PORT, slowly, "-sentinel")}"""

@@ -1,0 +1,170 @@
+"""HAProxy as a Deployment in front of several servers: docs/decisions/proxy.md."""
+
+from collections.abc import Iterator
+
+from msgspec.structs import replace
+
+from sturdis import manifests
+from sturdis.manifests import Manifest
+from sturdis.render import haproxy_conf, metadata, network, workload
+from sturdis.render.redis_conf import STURDIS
+from sturdis.spec import Spec
+
+CONTAINER = "haproxy"
+FOLDER, CONF = "/etc/haproxy", "haproxy.cfg"
+
+USER = 65532
+"""Above the users of any node; the proxy owns no files."""
+
+CPU, CPU_LIMIT, MEMORY, MEMORY_LIMIT = "50m", "1", "32Mi", "256Mi"
+
+EVICTION_SECONDS = 10
+"""Seconds that a pod stays on a lost node, instead of 300: it has no state to wait for."""
+
+KUBE_SCORE = (
+    "container-ephemeral-storage-request-and-limit",
+    "container-image-pull-policy",
+    "container-resources",
+    "pod-networkpolicy",
+)
+"""Ignored rules of kube-score, for the same reasons as with the server."""
+
+name = metadata.proxy_name
+selector = metadata.proxy_selector
+is_wanted = metadata.has_proxy
+
+
+def objects(spec: Spec) -> dict[str, Manifest]:
+    """Return the proxy's objects by file name, in the order in which they are applied."""
+    config = _object(spec, manifests.CONFIG_MAP, data={CONF: haproxy_conf.haproxy_conf(spec)})
+    budget = {"maxUnavailable": 1, "selector": {"matchLabels": selector(spec)}}
+    found = {
+        "proxy-configmap.yaml": config,
+        "proxy-poddisruptionbudget.yaml": _object(spec, manifests.DISRUPTION_BUDGET, spec=budget),
+    }
+    if spec.access.network_policy:
+        found["proxy-networkpolicy.yaml"] = _network_policy(spec)
+    return found | {"proxy-deployment.yaml": _deployment(spec, config)}
+
+
+def _object(spec: Spec, kind: manifests.Kind, /, **fields: Manifest) -> Manifest:
+    head = {"apiVersion": kind.api_version, "kind": kind.kind}
+    return head | {"metadata": metadata.meta(spec, name(spec))} | fields
+
+
+def _network_policy(spec: Spec) -> Manifest:
+    """Return the NetworkPolicy: who may connect to the servers may connect to the proxy."""
+    servers = {"podSelector": {"matchLabels": metadata.selector(spec)}}
+    ports = [{"protocol": "TCP", "port": port["name"]} for port in network.client_ports(spec)]
+    policy = {
+        "podSelector": {"matchLabels": selector(spec)},
+        "policyTypes": ["Ingress"],
+        "ingress": [{"from": [*network.clients(spec), servers], "ports": ports}],
+    }
+    return _object(spec, manifests.NETWORK_POLICY, spec=policy)
+
+
+def _deployment(spec: Spec, config: Manifest) -> Manifest:
+    digest = {workload.CONFIG_DIGEST: workload.config_digest(config)}
+    return _object(
+        spec,
+        manifests.DEPLOYMENT,
+        metadata=metadata.meta(spec, name(spec), annotations=_scanner_annotations(spec)),
+        spec={
+            "replicas": spec.proxy.replicas,
+            "selector": {"matchLabels": selector(spec)},
+            "template": {
+                "metadata": {
+                    "labels": selector(spec) | metadata.client_label(spec) | spec.labels,
+                    "annotations": digest | spec.annotations,
+                },
+                "spec": _pod(spec),
+            },
+        },
+    )
+
+
+def _pod(spec: Spec) -> Manifest:
+    placement = workload.placement(replace(spec.pod, affinity={}))  # that is the servers'
+    lost_node = (
+        {"key": key, "operator": "Exists", "effect": "NoExecute"}
+        | {"tolerationSeconds": EVICTION_SECONDS}
+        for key in ("node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable")
+    )
+    return {
+        "automountServiceAccountToken": False,
+        "enableServiceLinks": True,
+        "securityContext": workload.run_as(USER),
+        "containers": [_container(spec)],
+        "volumes": [{"name": "config", "configMap": {"name": name(spec)}}],
+        "affinity": _affinity(spec),
+        **placement,
+        "tolerations": [*placement.get("tolerations", ()), *lost_node],
+    }
+
+
+def _affinity(spec: Spec) -> Manifest:
+    """Return the affinity that keeps proxies apart, and if possible away from the servers."""
+    preferred = [
+        {
+            "weight": weight,
+            "podAffinityTerm": {
+                "labelSelector": {"matchLabels": labels},
+                "topologyKey": "kubernetes.io/hostname",
+            },
+        }
+        for weight, labels in ((100, selector(spec)), (20, metadata.selector(spec)))
+    ]
+    return {"podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": preferred}}
+
+
+def _container(spec: Spec) -> Manifest:
+    ports = [
+        {"name": port["name"], "containerPort": port["port"]} for port in network.client_ports(spec)
+    ]
+    return {
+        "name": CONTAINER,
+        "image": spec.proxy.image,
+        "command": ["haproxy", "-db", "-f", f"{FOLDER}/{CONF}"],
+        "env": list(_variables(spec)),
+        "ports": [*ports, {"name": "health", "containerPort": haproxy_conf.HEALTH_PORT}],
+        "resources": {
+            "requests": {"cpu": CPU, "memory": MEMORY},
+            "limits": {**workload.cpu_limit(spec, CPU_LIMIT), "memory": MEMORY_LIMIT},
+        },
+        "securityContext": workload.confined(),
+        "readinessProbe": _probe(haproxy_conf.READY_PATH, period=1),
+        "livenessProbe": _probe(haproxy_conf.ALIVE_PATH, period=2) | {"initialDelaySeconds": 10},
+        "volumeMounts": [{"name": "config", "mountPath": FOLDER, "readOnly": True}],
+        "terminationMessagePolicy": "FallbackToLogsOnError",
+    }
+
+
+def _probe(path: str, *, period: int) -> Manifest:
+    request = {"path": path, "port": "health"}
+    return {"httpGet": request, "periodSeconds": period, "timeoutSeconds": 5}
+
+
+def _variables(spec: Spec) -> Iterator[Manifest]:
+    """Yield the addresses, which the kubelet fills in so that no DNS is needed, and a password."""
+    own = {"fieldRef": {"apiVersion": "v1", "fieldPath": "status.podIP"}}
+    yield {"name": haproxy_conf.OWN_ADDRESS, "valueFrom": own}
+    for number in metadata.pod_numbers(spec):
+        service = metadata.pod_name(spec, number).upper().replace("-", "_")
+        yield {"name": haproxy_conf.address_variable(number), "value": f"$({service}_SERVICE_HOST)"}
+    secret = spec.access.password_secret or metadata.secret_name(spec)
+    yield workload.from_secret(STURDIS.variable, secret, metadata.STURDIS_KEY)
+
+
+def _scanner_annotations(spec: Spec) -> dict[str, str]:
+    broken = [
+        workload.PULLED_ONCE,
+        ("CKV_K8S_35", "HAProxy's checks can take a password only from the environment."),
+    ]
+    if spec.pod.cpu_limit is None:
+        broken.append(("CKV_K8S_11", "A CPU limit would throttle every client."))
+    if "@" not in (spec.proxy.image or ""):
+        broken.append(("CKV_K8S_43", "Each tag is one release; proxy.image accepts a digest."))
+    if not spec.access.network_policy:
+        broken.append(("CKV2_K8S_6", "Set access.networkPolicy to restrict access."))
+    return workload.scanner_annotations(broken) | {"kube-score/ignore": ",".join(KUBE_SCORE)}

@@ -1,0 +1,36 @@
+"""The section `proxy` of a spec."""
+
+from typing import Annotated
+
+from msgspec import Meta
+
+from sturdis.spec.forms import Image, Section
+
+
+class Proxy(Section, frozen=True):
+    """HAProxy, which leads clients that do not speak Sentinel to the master."""
+
+    image: Annotated[
+        Image | None,
+        Meta(
+            description="Container image of HAProxy 2.6 or newer, with a fixed tag or a digest. "
+            "Default: a long-term release. null: no proxy, and clients must speak Sentinel "
+            "(docs/decisions/proxy.md)."
+        ),
+    ] = "haproxy:3.2.19-alpine"
+    replicas: Annotated[
+        int,
+        Meta(
+            ge=1,
+            le=20,
+            description="Pods of the proxy. Default 2, so that one is left when a node fails.",
+        ),
+    ] = 2
+    same_node: Annotated[
+        bool,
+        Meta(
+            description="Whether clients prefer the proxy on their own node, so that another "
+            "node's crash does not leave their connections hanging. Default false: it needs "
+            "Kubernetes 1.34 (docs/decisions/proxy.md)."
+        ),
+    ] = False

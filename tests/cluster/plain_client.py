@@ -1,0 +1,96 @@
+"""A BullMQ application that knows nothing but a host and a port, in a pod."""
+
+import json
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import Any
+
+from tests.cluster import pods
+from tests.cluster.clusters import Cluster
+from tests.integration.servers import wait_until
+
+IMAGE = "cluster.test/bullmq-node:1"
+POD = "application"
+
+PRODUCER = """
+import { Queue, Worker } from 'bullmq';
+
+const { HOST: host, PASSWORD: password } = process.env;
+const connection = { host, port: 6379, password, maxRetriesPerRequest: null };
+const queue = new Queue('plain', { connection }).on('error', () => {});
+new Worker('plain', async job => console.log('done', job.data.n, Date.now()), { connection })
+  .on('error', () => {});
+for (let n = 0; ; n++) {
+  try {
+    await queue.add('job', { n }, { jobId: `job-${n}` });
+    console.log('added', n, Date.now());
+  } catch (error) {
+    console.log('refused', n, Date.now());
+  }
+  await new Promise(resolve => setTimeout(resolve, 50));
+}
+"""
+
+
+def node_pod(program: str, variables: list[dict[str, Any]] = (), **placement: Any):
+    """Return a pod that runs an ES module with BullMQ."""
+    command = ("node", "--input-type=module", "-e", program)
+    resources = {"requests": {"cpu": "100m"}}
+    container = pods.container("node", IMAGE, *command, env=list(variables), resources=resources)
+    pod = pods.pod(POD, container, restartPolicy="Never", **placement)
+    pod["metadata"]["labels"]["redis-client"] = "true"
+    return pod
+
+
+@dataclass(frozen=True)
+class PlainClient:
+    """Adds 20 jobs a second at the deployment's address, and processes them."""
+
+    cluster: Cluster
+    namespace: str
+
+    def start(self, secret: str, **placement: Any) -> None:
+        password = {"secretKeyRef": {"name": secret, "key": "password"}}
+        variables = [
+            {"name": "HOST", "value": f"redis.{self.namespace}.svc.cluster.local"},
+            {"name": "PASSWORD", "valueFrom": password},
+        ]
+        self.cluster.apply(node_pod(PRODUCER, variables, **placement), namespace=self.namespace)
+        self.cluster.wait_ready(self.namespace, POD)
+        self.wait_flowing(0)
+
+    def events(self, kind: str) -> dict[int, float]:
+        """Return the time of each job's event, in seconds since the epoch."""
+        lines = map(str.split, self.cluster.kubectl("logs", "-n", self.namespace, POD).splitlines())
+        return {int(line[1]): int(line[2]) / 1000 for line in lines if line[:1] == [kind]}
+
+    def wait_flowing(self, since: float) -> None:
+        """Return when jobs have been added and processed after `since`."""
+        for kind in ("added", "done"):
+            wait_until(
+                lambda kind=kind: sum(at > since for at in self.events(kind).values()) > 20,
+                f"jobs to be {kind}", seconds=120, every=1,
+            )  # fmt: skip
+
+    def longest_pause(self, since: float) -> float:
+        """Return the longest time without an acknowledged job, in seconds."""
+        times = [since, *(at for at in self.events("added").values() if at > since)]
+        return max(later - earlier for earlier, later in pairwise(times))
+
+    def lost(self, pod: str) -> set[int]:
+        """Return the acknowledged jobs that the server of `pod` does not have."""
+        added = set(self.events("added"))
+        scan = ("redis-cli", "--json", "eval_ro", _MISSING, "0", str(max(added)))
+        missing = self.cluster.kubectl(
+            "exec", "-n", self.namespace, pod, "-c", "redis", "--", *scan
+        )
+        return added & set(json.loads(missing))
+
+
+_MISSING = """
+local missing = {}
+for n = 0, tonumber(ARGV[1]) do
+  if redis.call('EXISTS', 'bull:plain:job-' .. n) == 0 then missing[#missing + 1] = n end
+end
+return missing
+"""
