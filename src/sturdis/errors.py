@@ -41,6 +41,7 @@ CODES: Mapping[str, str] = {
     "data.corrupt": "the append-only file is damaged, and not just by an interrupted write",
     "data.torn_earlier": "a file other than the last one is incomplete, and no server loads it",
     "data.long_tail": "more than 1 MiB follows the last complete command, and is not cut unasked",
+    "data.undecided": "it is not known which of several servers has the newest data",
     "data.changed": "the append-only file was replaced or changed while it was copied or repaired",
     "data.not_empty": "the destination folder is not empty",
     "data.no_folder": "the folder to repair does not exist, or is a file",

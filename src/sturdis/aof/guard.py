@@ -27,6 +27,16 @@ FOLDER = "appendonlydir"
 CUT_FOLDER = "cut"
 """In the data folder: where the servers keep the append-only file, and the guard what it cut."""
 
+KEPT_FOLDER = "kept"
+"""In the data folder of one of several servers: copies of data that a master has replaced."""
+
+MOST_KEPT = 3
+KEPT_SHARE = 4
+"""Older copies are removed beyond this number, or beyond one part in so many of the disk."""
+
+REPAIRED = "repaired.json"
+"""The record of a repair, beside the files that it wrote."""
+
 MANIFEST = "appendonly.aof.manifest"
 SINGLE_FILE = "appendonly.aof"
 SNAPSHOT = "dump.rdb"

@@ -15,7 +15,7 @@ from sturdis.cli import output as cli_output
 from sturdis.cli.options import json_option
 from sturdis.cli.output import Output, is_terminal, paint
 from sturdis.cli.progress import show_copying
-from sturdis.commands import PLAIN, shell_command
+from sturdis.commands import PLAIN
 
 if TYPE_CHECKING:
     from sturdis.repair.jobs import Resolution
@@ -54,10 +54,8 @@ def _next(plan: "Plan") -> str:
     group = data_folder.group_of(folder)
     if group is None:
         return PLAIN.sturdis("up", "--data", plan.folder)
-    kept, servers = f"{plan.keep}.servers", map(str, sorted(group.glob("server-?")))
-    copy = f"{shell_command('mkdir', kept)} && {shell_command('cp', '-aH', *servers, kept)}"
-    why = "the others may have what this one lost, and will copy their master"
-    return f"{copy}    ({why})\n         {data_folder.group_start(group)}"
+    why = "a server with whole data is preferred to this one, whose files are then kept"
+    return f"{data_folder.group_start(group)}\n         ({why})"
 
 
 def undone_text(undone: "Undone") -> str:

@@ -29,7 +29,20 @@ def command(output: Output) -> int:
         output.text("\n\n".join(map(_text, found)))
     else:
         output.text("nothing is running; sturdis up -d    starts it")
-    return OK if found and not any(one.trouble for one in found) else CHECK_FAILED
+    is_well = not any(one.trouble or _members(one)["stopped"] for one in found)
+    return OK if found and is_well else CHECK_FAILED
+
+
+def _members(one: "Status") -> dict[str, list[str]]:
+    """Return the members of a Sentinel deployment that do not run, and its kept copies."""
+    from pathlib import Path
+
+    from sturdis.local import data_folder, members
+
+    group = data_folder.group_of(Path(one.at.data))
+    if group is None:
+        return {"stopped": [], "kept": []}
+    return {"stopped": members.stopped(group), "kept": members.copies(group)}
 
 
 def _values(one: "Status") -> dict[str, object]:
@@ -42,6 +55,7 @@ def _values(one: "Status") -> dict[str, object]:
         "seconds": one.seconds,
         "used_memory": one.memory,
         "maxmemory": one.limit,
+        **_members(one),
     }
 
 
@@ -60,4 +74,6 @@ def _text(one: "Status") -> str:
     }
     if one.trouble:
         del facts["memory"]
-    return "\n".join(f"{label:<9}{text}" for label, text in facts.items())
+    lines = [*facts.items()]
+    lines += [(label, text) for label, texts in _members(one).items() for text in texts]
+    return "\n".join(f"{label:<9}{text}" for label, text in lines)

@@ -63,6 +63,12 @@ PORT = click.IntRange(0, 65535)
 )
 @click.option("-d", "--detach", is_flag=True, help="Run on in the background, until sturdis down.")
 @click.option("--adopt", is_flag=True, help="Take over the server that a killed `up` left running.")
+@click.option(
+    "--promote",
+    type=click.Choice(["server-1", "server-2", "server-3"]),
+    metavar="SERVER",
+    help="With sentinels: make this one master, and keep the others' data.",
+)
 @click.option("--drills", is_flag=True, help="Allow fault injection; data may be lost.")
 @click.option(
     "--board", is_flag=True, help="Also serve bull-board, with the packages in ./node_modules."
@@ -87,6 +93,7 @@ def command(
     drills: bool,
     board: bool,
     command_line: tuple[str, ...],
+    promote: str | None = None,
 ) -> int:
     """Run the deployment on this machine, on a real server.
 
@@ -103,8 +110,9 @@ def command(
         _refuse_input(command_line, password_file, spec_file)
         _refuse_board(board)
         return _detached(output)
+    spec = load.load_spec(spec_file, environment)
     request = UpRequest(
-        spec=load.load_spec(spec_file, environment),
+        spec=spec,
         data=data,
         ephemeral=ephemeral,
         server=server,
@@ -116,6 +124,7 @@ def command(
         command=command_line,
         drills=drills,
         archive=archive,
+        promote=promote,
     )
     return _run(output, request, board=board)
 

@@ -114,6 +114,15 @@ def _lines(notice: Notice) -> Iterator[str]:
         case supervisor.Promoted(url=url, seconds=seconds):
             after = f", {seconds:.1f} s after the last one ended" if seconds else ""
             yield f"{url} is {paint('the master', 'green', sys.stderr)} now{after}"
+        case supervisor.Elected(master=master, why=why, holdings=holdings):
+            yield f"{master} starts as master: {why}"
+            yield from (f"  {line}" for line in holdings)
+        case supervisor.Kept(path=path, holds=holds, removed=removed):
+            yield f"the master may lack some of its data ({holds}); a copy is kept in {path}"
+            yield from (f"removed the older copy {name} to make room" for name in removed)
+        case supervisor.Failed(what=what, why=why):
+            yield f"{paint('cannot run', 'red', sys.stderr)}, the others go on: {what}"
+            yield from why.splitlines()
         case GuardResult():
             yield from _repaired(notice)
         case _:
@@ -153,6 +162,9 @@ def _repaired(result: GuardResult) -> Iterator[str]:
 
 EVENTS: Mapping[type[Notice], str] = {
     supervisor.Promoted: "promoted",
+    supervisor.Elected: "elected",
+    supervisor.Kept: "kept",
+    supervisor.Failed: "failed",
     supervisor.Loading: "loading",
     supervisor.Answers: "reply",
     supervisor.Silent: "silent",

@@ -56,7 +56,7 @@ def make_safe(folder: DataFolder, server: Server) -> GuardResult | None:
             _require_base(parts, manifest, server)
             if not folder.ephemeral and programs.recall(folder.path) is None:
                 _refuse_foreign_commands(parts, manifest)
-            cut = _find_cut(parts, manifest)
+            cut = find_cut(parts, manifest)
         kept = "" if cut is None else str(_keep_and_cut(cut, folder.path / CUT_FOLDER))
         removed = (*_remove_stale(folder.path), *_remove_stale(parts))
     return GuardResult(cut, kept, removed) if cut or removed else None
@@ -141,7 +141,7 @@ def _refuse_foreign_commands(parts: Path, manifest: Manifest) -> None:
     decide_cut(path, found, last=not manifest.increments)
 
 
-def _find_cut(parts: Path, manifest: Manifest) -> CutTail | None:
+def find_cut(parts: Path, manifest: Manifest) -> CutTail | None:
     """Scan the increments; those before the last are there only when a rewrite broke off."""
     cut = None
     if manifest.base is not None and not manifest.increments:  # as the first start finds it

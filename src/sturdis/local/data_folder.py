@@ -129,6 +129,20 @@ class DataFolder:
             self.locks.append(_take_lock(self.path, LOCK))
         return self.locks[0]
 
+    def recreate(self) -> bool:
+        """Create and lock the folder again if it was removed or emptied; return whether it was."""
+        if (self.path / UP_LOCK).exists():
+            return False
+        with refusing(self.path):
+            self.path.mkdir(mode=0o700, exist_ok=True)
+        lock = _take_lock(self.path, UP_LOCK)
+        os.dup2(lock, self.up_lock, inheritable=False)
+        for stale in (lock, *self.locks):
+            os.close(stale)
+        self.locks.clear()
+        self.lock_for_server()
+        return True
+
     @property
     def holder_address(self) -> str:
         """Address of the server that was started last; empty: not known."""
@@ -262,6 +276,12 @@ def group_start(group: Path) -> str:
     return f"{command}    with topology: sentinel in FILE"
 
 
+def is_served(path: Path) -> bool:
+    """Return whether the process that was started last on a folder still exists."""
+    holder = _holder(path)
+    return holder is not None and holder.server is not None and alive(holder.server)
+
+
 def is_held(path: Path) -> bool:
     """Return whether another process holds the lock at `path`; nothing is changed."""
     try:
@@ -354,7 +374,7 @@ def _require_nothing_else(path: Path) -> None:
         forms.refuse_running(found, _again(path))
     names = {item.name for item in path.iterdir() if not is_of_the_system(item.name)}
     of_redis = {AOF_FOLDER, guard.SNAPSHOT, guard.SINGLE_FILE, *guard.stale(names)}
-    of_ours = {LOCK, UP_LOCK, CUT_FOLDER, UNFINISHED_RECORD}
+    of_ours = {LOCK, UP_LOCK, CUT_FOLDER, guard.KEPT_FOLDER, UNFINISHED_RECORD}
     if CONF in names and files.read_small(path / CONF).startswith(redis_conf.HEAD.encode()):
         of_ours.add(CONF)  # of a start that was refused
     if strange := sorted(names - of_redis - of_ours):

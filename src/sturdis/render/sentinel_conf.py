@@ -1,7 +1,7 @@
 """sentinel.conf, with the reason and source of every line.
 
-It is written once. From then on it is the sentinel's own record of who is master, which nobody else
-may write: docs/decisions/sentinel.md#who-is-master.
+While a sentinel runs, the file is its own record of who is master, which nobody else may
+write: docs/decisions/sentinel.md#who-is-master.
 """
 
 import re
@@ -145,6 +145,15 @@ def known_master(text: str, name: str) -> KnownMaster | None:
     if monitor is None:
         return None
     return KnownMaster(int(epoch[1]) if epoch else 0, int(monitor[1]))
+
+
+INTACT = ("^bind ", "^port ", "^sentinel monitor ", "^sentinel current-epoch ")
+"""Lines of a sentinel.conf that a sentinel has rewritten; the last one follows all logins."""
+
+
+def is_intact(text: str) -> bool:
+    """Return whether a sentinel.conf is neither empty nor cut off."""
+    return "\0" not in text and all(re.search(line, text, re.MULTILINE) for line in INTACT)
 
 
 def relocated(text: str, folder: str) -> str:

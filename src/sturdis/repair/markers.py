@@ -15,7 +15,7 @@ from sturdis.repair import filesets
 MARKER = "repair.json"
 """In the data folder, from before the first change of a repair until after its last."""
 
-REPAIRED = "repaired.json"
+REPAIRED = guard.REPAIRED
 """The marker of a repair that is done, beside the files that it wrote: what `--undo` goes by."""
 
 

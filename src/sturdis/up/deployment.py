@@ -59,6 +59,8 @@ class UpRequest:
     """Whether `sturdis drill` may break it; data may be lost."""
     archive: str | None = None
     """Address of the store that gets every write; None: there is no archive."""
+    promote: str | None = None
+    """With sentinels: the server that becomes master, such as `server-2`; None: it is elected."""
 
 
 def refuse_open(request: UpRequest) -> None:
@@ -87,6 +89,13 @@ def refuse_for_several(request: UpRequest, *, board: bool = False) -> None:
     Raises:
         UsageError: `usage`.
     """
+    if request.promote is not None and request.spec.topology != "sentinel":
+        raise UsageError(
+            "usage",
+            "--promote applies to several servers",
+            why="the spec does not have topology: sentinel",
+            do="add --spec FILE with the deployment's spec, or leave out --promote",
+        )
     reasons = {
         "--adopt": (request.adopt, "its processes end with the `up` that started them"),
         "--archive": (request.archive is not None, "an archive follows one server"),

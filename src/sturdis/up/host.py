@@ -4,6 +4,7 @@ import contextlib
 import math
 import os
 import signal
+import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -179,6 +180,11 @@ class LocalHost:
         """Kill the server, unless it has ended already."""
         if self._process is not None:
             self._process.kill()
+
+    def send(self, number: signal.Signals) -> None:
+        """Send a signal to a server that this program started, unless it has ended already."""
+        if isinstance(self._process, subprocess.Popen):
+            self._process.send_signal(number)
 
     def signals(self) -> AbstractContextManager[None]:
         """Turn SIGINT, SIGTERM and SIGHUP into requests to stop while the context lasts."""

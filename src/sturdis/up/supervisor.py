@@ -66,7 +66,35 @@ class Promoted(Struct, frozen=True):
     """Time since the last master ended; 0: it did not end by itself."""
 
 
-OfServerNotice = GuardResult | Ready | Loading | Answers | Silent | Overdue | Ended | ServesAgain
+class Elected(Struct, frozen=True):
+    """All servers were stopped, and the one that is furthest along starts as master."""
+
+    master: str
+    why: str
+    holdings: tuple[str, ...]
+    """A line for each server."""
+
+
+class Kept(Struct, frozen=True):
+    """A server's data was copied, since the master is not known to have all of it."""
+
+    path: str
+    holds: str
+    removed: tuple[str, ...] = ()
+    """Older copies that were removed to stay within the bounds."""
+
+
+class Failed(Struct, frozen=True):
+    """One of several servers, or a sentinel, cannot run; the others go on."""
+
+    code: str
+    what: str
+    why: str
+
+
+OfServerNotice = (
+    GuardResult | Ready | Loading | Answers | Silent | Overdue | Ended | ServesAgain | Kept | Failed
+)
 
 
 class OfMember(Struct, frozen=True):
@@ -76,7 +104,7 @@ class OfMember(Struct, frozen=True):
     notice: OfServerNotice
 
 
-Notice = OfServerNotice | Promoted | OfMember
+Notice = OfServerNotice | Promoted | Elected | OfMember
 
 
 class Replied(Struct, frozen=True):

@@ -1,12 +1,12 @@
-"""Prepares a Sentinel deployment on this machine: folders, ports, first master, configurations."""
+"""Prepares a Sentinel deployment on this machine: folders, ports, election, configurations."""
 
 import subprocess
 import tempfile
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from queue import SimpleQueue
 
@@ -15,23 +15,27 @@ from msgspec import structs
 from sturdis import liveness
 from sturdis import spec as specs
 from sturdis.address import Address, Sentinels
+from sturdis.errors import DataError, PortError, SturdisError
 from sturdis.liveness import Limits
-from sturdis.local import data_folder, ports
+from sturdis.local import data_folder, kept, members, ports
 from sturdis.local.data_folder import DataFolder
 from sturdis.local.ports import LOOPBACK, ProbeAddress
 from sturdis.local.process import Adopted
 from sturdis.redis.sentinels import SentinelLinks
 from sturdis.render import sentinel_conf
 from sturdis.render.redis_conf import ServerSetup
-from sturdis.render.sentinel_conf import SentinelSetup
+from sturdis.render.sentinel_conf import Peer, SentinelSetup
 from sturdis.servers import REDIS_PORT, Offer
 from sturdis.up import deployment
 from sturdis.up.deployment import UpRequest
 from sturdis.up.host import LocalHost
-from sturdis.up.sentinel import first_master, layout
+from sturdis.up.sentinel import cold_start, layout
+from sturdis.up.sentinel.cold_start import Outcome
 from sturdis.up.sentinel.layout import Parts
 from sturdis.up.sentinel.member import GroupEvent, Member
 from sturdis.up.sentinel.server import ReplicatedServer
+from sturdis.up.sentinel.watch import MasterWatch
+from sturdis.up.supervisor import Elected, Failed, Notice, OfMember
 
 ASKED_EVERY = 1.0
 """Seconds between two SIGTERMs to what a killed `up` left running."""
@@ -52,38 +56,50 @@ class Group:
     events: "SimpleQueue[GroupEvent]"
     stopping: threading.Event
     """Set when the deployment ends: a server that ended needs no new master then."""
+    watch: MasterWatch = field(default_factory=lambda: MasterWatch(Address(LOOPBACK)))
 
     def address(self, member: Member) -> Address:
         """Return where a member answers, with the password."""
         return Address(member.at.host, member.at.port, password=self.password)
 
 
-def prepare(request: UpRequest, stack: ExitStack) -> Group:
-    """Prepare what `request` asks for; `stack` releases it.
+@dataclass(frozen=True)
+class Site:
+    """The parts of a run that outlast an election."""
+
+    path: Path
+    events: "SimpleQueue[GroupEvent]" = field(default_factory=SimpleQueue)
+    notify: Callable[[Notice], None] = lambda _notice: None
+    unloadable: dict[str, str] = field(default_factory=dict)
+    """Why a server that was elected could not load its data, by its name."""
+
+
+def prepare(request: UpRequest, stack: ExitStack, site: Site | None = None, why: str = "") -> Group:
+    """Elect a master and prepare all members; `stack` releases them.
+
+    Args:
+        request: What to run.
+        stack: Gets the locks and connections.
+        site: Of a run that has begun; None: a new one.
+        why: The reason for an election in the middle of a run.
 
     Raises:
-        SturdisError: As `deployment.prepare`, and `spec.topology`: the folder has the data of a
-            single server.
+        SturdisError: As `deployment.prepare`; `data.undecided`; `spec.topology`: the folder has the
+            data of a single server.
     """
-    path = _folder(request, stack)
+    site = site or Site(folder_of(request, stack))
     usual = 0 if request.ephemeral else REDIS_PORT
     wanted = usual if request.port is None else request.port
-    parts = layout.open_parts(path, request.spec.name, wanted)
-    password = layout.open_password(path, request.password)
-    watching = [
-        _opened(layout.sentinel_folder(path, number), stack)
-        for number in range(len(parts.sentinels))
-    ]
-    folders = [
-        _opened(layout.server_folder(path, number), stack) for number in range(len(parts.servers))
-    ]
-    for port in (*parts.servers, *(peer.port for peer in parts.sentinels)):
-        ports.claim(port, option="--port and a new --data")
-    first = _first_master(path, parts)
-    offer = deployment.choose_server(request, folders[first])
-    same = replace(request, server=offer.server.path)
-    for folder in folders:  # which may have data that this server cannot read
-        deployment.choose_server(same, folder)
+    parts = layout.open_parts(site.path, request.spec.name, wanted)
+    password = layout.open_password(site.path, request.password)
+    folders, troubles = _open_members(site.path, parts, stack)
+    for name, error in troubles.items():
+        site.notify(OfMember(name, Failed(error.code, error.what, error.why)))
+    outcome = cold_start.elect(site.path, parts, troubles, site.unloadable, request.promote)
+    if why or outcome.surprise:
+        lines = tuple(members.describe(outcome.holdings).splitlines())
+        site.notify(Elected(members.SERVERS[outcome.master], why or outcome.surprise, lines))
+    offer = _choose_server(request, folders, members.SERVERS[outcome.source])
     addresses = Sentinels(
         parts.master_name, tuple(Address(LOOPBACK, peer.port) for peer in parts.sentinels)
     )
@@ -91,29 +107,58 @@ def prepare(request: UpRequest, stack: ExitStack) -> Group:
         parts.master_name, [replace(at, password=password) for at in addresses.addresses]
     )
     stack.callback(links.close)
-    making = _Making(request, parts, password, SimpleQueue(), threading.Event(), links)
-    servers = [making.server(folder, offer, number, first) for number, folder in enumerate(folders)]
-    sentinels = [
-        making.sentinel(folder, offer, number, first) for number, folder in enumerate(watching)
-    ]
+    watch = MasterWatch(Address(LOOPBACK, parts.servers[outcome.master], password=password))
+    making = _Making(request, site, parts, password, links, watch, offer, troubles)
+    servers = making.servers(folders, outcome)
+    sentinels = [making.sentinel(folders[name]) for name in members.SENTINELS if name in folders]
+    master = next(member for member in servers if member.at.port == watch.master.port)
     return Group(
-        servers,
-        sentinels,
-        servers[first],
-        addresses,
-        links,
-        password,
-        path / layout.PASSWORD,
-        making.events,
-        making.stopping,
-    )
+        servers, sentinels, master, addresses, links, password, site.path / layout.PASSWORD,
+        site.events, making.stopping, watch,
+    )  # fmt: skip
 
 
-def _folder(request: UpRequest, stack: ExitStack) -> Path:
+def folder_of(request: UpRequest, stack: ExitStack) -> Path:
+    """Return the folder of the deployment; `stack` removes an ephemeral one."""
     if request.ephemeral:
         with data_folder.refusing(Path(tempfile.gettempdir())):
             return Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="sturdis-")))
     return deployment.folder_of(request)
+
+
+def _open_members(
+    path: Path, parts: Parts, stack: ExitStack
+) -> tuple[dict[str, DataFolder], dict[str, SturdisError]]:
+    """Return the folders that can be opened, and why members cannot run, both by name.
+
+    Raises:
+        SturdisError: Another `up` runs there, or too few members could run to accept a write.
+    """
+    folders: dict[str, DataFolder] = {}
+    troubles: dict[str, SturdisError] = {}
+    all_ports = (*(peer.port for peer in parts.sentinels), *parts.servers)
+    for name, port in zip((*members.SENTINELS, *members.SERVERS), all_ports, strict=True):
+        try:
+            folders[name] = _opened(path / name, stack)
+            ports.claim(port, option="--port and a new --data")
+        except (DataError, PortError) as error:
+            if error.code == "data.locked":
+                raise
+            troubles[name] = error
+    for names in (members.SERVERS, members.SENTINELS):
+        if len(failed := [troubles[name] for name in names if name in troubles]) > 1:
+            raise failed[0]
+    return folders, troubles
+
+
+def _choose_server(request: UpRequest, folders: Mapping[str, DataFolder], source: str) -> Offer:
+    """Return the program that wrote the data of `source`, or else that of another server."""
+    opened = [folders[name] for name in (source, *members.SERVERS) if name in folders]
+    known = (folder for folder in opened if not folder.fresh and folder.record() is not None)
+    offer = deployment.choose_server(request, next(known, opened[0]))
+    for folder in opened:  # which may have data that this server cannot read
+        deployment.choose_server(replace(request, server=offer.server.path), folder)
+    return offer
 
 
 def _opened(path: Path, stack: ExitStack) -> DataFolder:
@@ -141,86 +186,103 @@ def _end(process: Adopted) -> None:
     process.wait()
 
 
-def _first_master(path: Path, parts: Parts) -> int:
-    """Return the first master, having given it the newest data."""
-    known = _known_master(path, parts)
-    folders = [layout.server_folder(path, number) for number in range(len(parts.servers))]
-    newest = first_master.choose([layout.evidence(folder) for folder in folders], known)
-    first = newest if known is None else known
-    if newest != first:
-        layout.hand_over(folders[newest], folders[first])
-    for number, folder in enumerate(folders):
-        # One that may never have copied this master can have writes that no other has.
-        if number != first and (known is None or layout.last_role(folder) == "master"):
-            layout.set_aside(folder)
-    return first
-
-
-def _known_master(path: Path, parts: Parts) -> int | None:
-    """Return the master after the latest failover that a sentinel wrote down."""
-    files = [
-        layout.sentinel_folder(path, number) / layout.CONF for number in range(len(parts.sentinels))
-    ]
-    texts = [file.read_text(errors="replace") for file in files if file.exists()]
-    known = [sentinel_conf.known_master(text, parts.master_name) for text in texts]
-    latest = max((master for master in known if master is not None), default=None)
-    return None if latest is None else parts.servers.index(latest.port)
-
-
 @dataclass(frozen=True)
 class _Making:
     """Makes the members of a deployment."""
 
     request: UpRequest
+    site: Site
     parts: Parts
     password: str
-    events: "SimpleQueue[GroupEvent]"
-    stopping: threading.Event
     links: SentinelLinks
+    watch: MasterWatch
+    offer: Offer
+    troubles: Mapping[str, SturdisError]
+    stopping: threading.Event = field(default_factory=threading.Event)
 
-    def server(self, folder: DataFolder, offer: Offer, number: int, first: int) -> Member:
-        port = self.parts.servers[number]
+    def servers(self, folders: Mapping[str, DataFolder], outcome: Outcome) -> list[Member]:
+        """Return the servers, after keeping all data that the master is not known to have."""
+        made = []
+        for number, name in enumerate(members.SERVERS):
+            if name not in folders:
+                continue
+            server = self._replicated(folders[name], self.parts.servers[number])
+            made.append(self._server(server))
+            try:
+                if name not in self.troubles:  # else it rejoins when it can
+                    self._configure(server, number, outcome)
+            except DataError:  # a replica fails the same way at its start, which is reported
+                if number == outcome.master:
+                    raise
+        return made
+
+    def _configure(self, server: ReplicatedServer, number: int, outcome: Outcome) -> None:
+        is_master = number == outcome.master
+        if not outcome.covers(number):
+            server.keep(outcome.holdings[number])
+        if is_master and number != outcome.source:
+            with data_folder.refusing(server.folder.path):
+                source = layout.server_folder(self.site.path, outcome.source)
+                kept.copy_data(source, server.folder.path)
+        server.copy_from(None if is_master else (LOOPBACK, self.watch.master.port))
+        deployment.remember(server.folder, self.offer)
+        server.elected.set()
+
+    def _replicated(self, folder: DataFolder, port: int) -> ReplicatedServer:
         setup = ServerSetup(str(folder.path), LOOPBACK, port, self.password)
-        spec = self.request.spec
-        replicated = ReplicatedServer(spec, offer.server, folder, setup, self.links, self.stopping)
-        replicated.copy_from(None if number == first else (LOOPBACK, self.parts.servers[first]))
-        deployment.remember(folder, offer)
-        place = ProbeAddress(LOOPBACK, port, folder.conf, self.password)
-        host = LocalHost(offer.server, folder, place, before_start=replicated.before_start)
-        limits = Limits(start=liveness.start_budget(specs.maxmemory(spec)))
-        return self._member(folder, offer, port, host, limits)
+        return ReplicatedServer(
+            self.request.spec, self.offer.server, folder, setup, self.links, self.stopping,
+            self.watch, lambda copy: self.site.notify(OfMember(folder.path.name, copy)),
+        )  # fmt: skip
 
-    def sentinel(self, folder: DataFolder, offer: Offer, number: int, first: int) -> Member:
-        deployment.remember(folder, offer)
+    def _server(self, server: ReplicatedServer) -> Member:
+        folder = server.folder
+        place = ProbeAddress(LOOPBACK, server.setup.port, folder.conf, self.password)
+        host = LocalHost(self.offer.server, folder, place, before_start=server.before_start)
+        limits = Limits(start=liveness.start_budget(specs.maxmemory(self.request.spec)))
+        return self._member(folder, host, limits)
+
+    def sentinel(self, folder: DataFolder) -> Member:
         folder = replace(folder, conf_name=layout.CONF)
-        me = self.parts.sentinels[number]
-        if not folder.conf.exists():
-            master = self.parts.servers[first]
-            setup = SentinelSetup(
-                folder=str(folder.path),
-                bind=LOOPBACK,
-                me=me,
-                peers=[(LOOPBACK, peer) for peer in self.parts.sentinels if peer != me],
-                master_name=self.parts.master_name,
-                master=(LOOPBACK, master),
-                replicas=[(LOOPBACK, port) for port in self.parts.servers if port != master],
-                password=self.password,
-            )
-            folder.write_conf(sentinel_conf.sentinel_conf(setup))
-        else:  # the folder may have been moved or copied
-            with data_folder.refusing(folder.path):
-                text = folder.conf.read_text(errors="surrogateescape")
-            if (moved := sentinel_conf.relocated(text, str(folder.path))) != text:
-                folder.replace_conf(moved)
+        me = self.parts.sentinels[members.SENTINELS.index(folder.path.name)]
+
+        def write_conf(life: int) -> None:
+            # Without its settings a sentinel would listen everywhere, and ask for no password.
+            if folder.recreate() or life == 1 or not self._is_intact(folder.conf):
+                deployment.remember(folder, self.offer)
+                folder.write_conf(sentinel_conf.sentinel_conf(self._setup(folder, me)))
+
         place = ProbeAddress(LOOPBACK, me.port, folder.conf, self.password)
         host = LocalHost(
-            offer.server, folder, place, arguments=("--sentinel",), before_start=lambda _life: None
+            self.offer.server, folder, place, arguments=("--sentinel",), before_start=write_conf
         )
-        return self._member(folder, offer, me.port, host, Limits())
+        return self._member(folder, host, Limits())
 
-    def _member(
-        self, folder: DataFolder, offer: Offer, port: int, host: LocalHost, limits: Limits
-    ) -> Member:
-        at = deployment.describe(self.request, folder, offer, port, 0)
+    def _is_intact(self, conf: Path) -> bool:
+        with suppress(OSError):
+            return sentinel_conf.is_intact(conf.read_text(errors="replace"))
+        return False
+
+    def _setup(self, folder: DataFolder, me: Peer) -> SentinelSetup:
+        master = self.watch.master.port
+        # A stranger on a member's port must not be known: it would be made a replica, or master.
+        ours = zip(members.SERVERS, self.parts.servers, strict=True)
+        replicas = [port for name, port in ours if port != master and name not in self.troubles]
+        return SentinelSetup(
+            folder=str(folder.path),
+            bind=LOOPBACK,
+            me=me,
+            peers=[(LOOPBACK, peer) for peer in self.parts.sentinels if peer != me],
+            master_name=self.parts.master_name,
+            master=(LOOPBACK, master),
+            replicas=[(LOOPBACK, port) for port in replicas],
+            password=self.password,
+        )
+
+    def _member(self, folder: DataFolder, host: LocalHost, limits: Limits) -> Member:
+        at = deployment.describe(self.request, folder, self.offer, host.place.port, 0)
         at = structs.replace(at, password_required=True)
-        return Member(folder.path.name, at, host, limits, self.events)
+        member = Member(folder.path.name, at, host, limits, self.site.events)
+        if error := self.troubles.get(member.name):
+            member.trouble = error.code
+        return member

@@ -5,7 +5,6 @@ a data folder as that of a single one, and each sentinel a folder with its own s
 """
 
 import os
-import re
 import secrets
 import shutil
 from pathlib import Path
@@ -18,7 +17,7 @@ from sturdis import formats, servers
 from sturdis.aof import guard, manifest
 from sturdis.commands import PLAIN, shell_command
 from sturdis.errors import AccessError, DataError, SpecError
-from sturdis.local import data_folder, files, passwords, ports
+from sturdis.local import data_folder, files, holdings, passwords, ports
 from sturdis.local.data_folder import AOF_FOLDER
 from sturdis.render.sentinel_conf import Peer
 from sturdis.up.sentinel.first_master import Evidence
@@ -33,11 +32,10 @@ SENTINELS = 3
 SENTINEL_PORTS = 20_000
 """Distance from a server's port to its sentinel's: 6379 and 26379 are the usual ones."""
 
-IS_REPLICA = re.compile(r"^replicaof \S+ \d+", re.MULTILINE)
-"""A line of redis.conf; sentinels have the server rewrite it when they change its role."""
+IS_REPLICA = holdings.IS_REPLICA
 
 FORMER_MASTER = "former-master"
-"""Folder in a server's own, with its data from when it was master last."""
+"""Folder in a server's own, where earlier releases kept its data as a former master."""
 
 
 class Parts(Struct, frozen=True):
@@ -111,7 +109,7 @@ def _require_new(path: Path) -> None:
             f"{path / RECORD} is missing or damaged",
             why="it says how the servers and sentinels find each other; their data is still there",
             do=f"mkdir -m 700 {shell_command(str(new))} && {copied}\n"
-            f"{data_folder.group_start(new)}; it begins with the data that was written last",
+            f"{data_folder.group_start(new)}; it begins with the newest data",
         )
     expected = {RECORD, f"{RECORD}.new", PASSWORD}
     expected |= {server_folder(path, number).name for number in range(SERVERS)}

@@ -17,6 +17,10 @@ if TYPE_CHECKING:
     from queue import SimpleQueue
 
 
+class StartCancelledError(Exception):
+    """The deployment ended while a member waited to start."""
+
+
 class Reported(Struct, frozen=True):
     """Something happened to a member."""
 
@@ -62,6 +66,8 @@ class Member:
         """Whether it was ever ready."""
         self.is_over = True
         """Whether it has ended for good, or was never started."""
+        self.trouble = ""
+        """Why it could not run when that was tried last; empty once it is ready."""
 
     def start(self) -> None:
         """Start it. Only this thread may start it again: the kernel ends it with its thread."""
@@ -76,12 +82,22 @@ class Member:
         """Kill its process, which is then started again."""
         self._host.act(KillServer())
 
+    def fence(self) -> None:
+        """Make sure that its process never executes another instruction.
+
+        Servers do not handle this signal. It ends a running process at once, and a stopped one at
+        the moment that it is continued.
+        """
+        self._host.send(signal.SIGVTALRM)
+
     def _run(self) -> None:
         error = None
         try:
             run.run_server(self._host, self._limits, lambda: Ready(self.at), self._notify)
         except SturdisError as ended:
             error = ended
+        except StartCancelledError:
+            pass
         finally:
             self._events.put(Over(self, error))
 

@@ -4,7 +4,7 @@ from contextlib import ExitStack, suppress
 
 from msgspec import structs
 
-from sturdis.local import running
+from sturdis.local import members, running
 from sturdis.local.ports import LOOPBACK
 from sturdis.target import RunningUp, UpServer
 from sturdis.up import deployment
@@ -28,12 +28,13 @@ class Publication:
 
     def publish(self, group: Group, master: Member) -> UpServer:
         """Let others find `master` instead of the last one; return how it is reached."""
+        copies = ", ".join(members.copies(group.password_file.parent))
         at = structs.replace(
             master.at,
             metrics_url=f"http://{LOOPBACK}:{self._metrics.port}/metrics",
             ephemeral=self._request.ephemeral,
             sentinels=group.addresses,
-            note=f"the password is in {group.password_file}",
+            note=f"the password is in {group.password_file}" + (copies and f"; kept: {copies}"),
             first_url=master.at.url if self._last is None else self._last.first_url,
             password_file=str(group.password_file),
         )

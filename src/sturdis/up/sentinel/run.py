@@ -1,33 +1,39 @@
 """`up` with topology: sentinel: runs three servers and three sentinels until it is stopped."""
 
+import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
+from dataclasses import replace
 from queue import Empty
 
-from sturdis import replies
 from sturdis.address import MASTER_NAME_VARIABLE, SENTINELS_VARIABLE
 from sturdis.errors import SturdisError
 from sturdis.local import signals
-from sturdis.redis.reconnecting import ReconnectingLink
-from sturdis.render.redis_conf import PROMOTABLE
 from sturdis.up import deployment, host
 from sturdis.up.command import CommandBeside
 from sturdis.up.deployment import UpRequest
 from sturdis.up.sentinel import group as groups
-from sturdis.up.sentinel.group import Group
+from sturdis.up.sentinel.group import Group, Site
 from sturdis.up.sentinel.member import GroupEvent, Member, Over, Reported
+from sturdis.up.sentinel.monitor import Monitor, is_port_free
 from sturdis.up.sentinel.publication import Publication
 from sturdis.up.supervisor import (
     CommandExited,
+    Elected,
     Ended,
+    Failed,
     Loading,
     Notice,
     OfMember,
     Promoted,
     Ready,
+    ServesAgain,
     StopRequested,
 )
+
+RETRY_SECONDS = 5.0
+"""Time until a member that could not run is tried again."""
 
 STARTING_EVERY = 0.1
 """Seconds between two looks at the servers until all have the same data."""
@@ -44,81 +50,128 @@ def up(request: UpRequest, notify: Callable[[Notice], None]) -> int:
 
     Raises:
         UsageError: An option does not apply to several servers.
-        SturdisError: As `up/run.up`, and `spec.topology`.
+        SturdisError: As `up/run.up`, `spec.topology` and `data.undecided`.
     """
     deployment.refuse_for_several(request)
     deployment.require_command(request)
     with signals.unwinding(), ExitStack() as stack:
-        group = groups.prepare(request, stack)
+        site = Site(groups.folder_of(request, stack), notify=_one_at_a_time(notify))
+        held = stack.enter_context(ExitStack())
+        group = groups.prepare(request, held, site)
         publication = stack.enter_context(closing(Publication(request)))
         stack.callback(signals.ignore)
-        with host.emitted(group.events.put):
-            return _Run(group, publication, request.command, notify).run()
+
+        def elect(why: str) -> Group:
+            held.close()
+            return groups.prepare(replace(request, promote=None), held, site, why)
+
+        with host.emitted(site.events.put):
+            return _Run(group, publication, request.command, site, elect).run()
+
+
+def _one_at_a_time(notify: Callable[[Notice], None]) -> Callable[[Notice], None]:
+    turn = threading.Lock()
+
+    def locked(notice: Notice) -> None:
+        with turn:
+            notify(notice)
+
+    return locked
 
 
 class _Run:
-    """One run of a deployment."""
+    """One run of a deployment; `elect` prepares all members anew after they were stopped."""
 
     def __init__(
         self,
         group: Group,
         publication: Publication,
         command: Sequence[str],
-        notify: Callable[[Notice], None],
+        site: Site,
+        elect: Callable[[str], Group],
     ) -> None:
         self._group = group
+        self._monitor = Monitor(group)
         self._publication = publication
-        self._notify = notify
-        self._links = {member: ReconnectingLink(group.address(member)) for member in group.servers}
-        self._master = group.master
-        self._master_ended = 0.0
-        """When the last master ended, by the monotonic clock; 0: it did not."""
+        self._site = site
+        self._notify = site.notify
+        self._elect = elect
         self._command = CommandBeside(command, {})
+        self._has_served = False
         self._is_beside = False
         """Whether the command runs."""
         self._status: int | None = None
         """The exit status, once the end has begun."""
         self._error: SturdisError | None = None
+        self._election = ""
+        """Why all members must stop for an election; empty: they go on."""
+        self._retries: dict[Member, float] = {}
+        """When members that could not run are tried again, by the monotonic clock."""
 
     def run(self) -> int:
         """Run it, and return the exit status.
 
         Raises:
-            SturdisError: A server or sentinel cannot run.
+            SturdisError: No server can be master.
         """
         try:
-            self._begin()
-            self._until(lambda: False, EVERY)
+            self._serve()
+            while self._status is None:
+                self._stop_all()
+                if self._status is None:
+                    self._group = self._elect(self._election)
+                    self._monitor, self._election = Monitor(self._group), ""
+                    self._error, self._retries = None, {}
+                    self._serve()
         finally:
-            self._end()
+            self._command.close()
+            self._stop_all()
         if self._error is not None:
             raise self._error
         status = self._status or 0
         return 128 - status if status < 0 else status
 
-    def _begin(self) -> None:
-        """Start all members; the command starts as soon as a failover is possible."""
-        group = self._group
+    def _serve(self) -> None:
+        """Start all members, and go on until the end or an election.
+
+        The command starts as soon as a failover is possible.
+        """
+        group, monitor = self._group, self._monitor
         self._start(group.servers)
-        self._until(self._have_all_data)
+        if self._goes_on:
+            monitor.start()
+        self._until(monitor.is_replicated)
         self._start(group.sentinels)
-        self._until(group.links.agree)
-        if self._status is None:
-            serving = self._publication.publish(group, self._master)
+        self._until(monitor.sentinels_agree)
+        if not self._goes_on:
+            return
+        self._site.unloadable.clear()
+        serving = self._publication.publish(group, monitor.master)
+        if self._has_served:
+            self._notify(Promoted(serving.url, 0.0))
+        else:
+            self._has_served = True
             self._notify(Ready(serving))
             self._begin_command()
+        self._until(lambda: False, EVERY)
+
+    @property
+    def _goes_on(self) -> bool:
+        return self._status is None and not self._election
 
     def _start(self, members: Sequence[Member]) -> None:
-        if self._status is None:
-            for member in members:
+        for member in members if self._goes_on else ():
+            if member.trouble:
+                self._retries[member] = time.monotonic() + RETRY_SECONDS
+            else:
                 member.start()
-        self._until(lambda: all(member.is_ready for member in members))
+        self._until(lambda: all(member.is_ready or member.trouble for member in members))
 
     def _begin_command(self) -> None:
         if not self._command.words:
             return
         group = self._group
-        environ = deployment.environment(self._master.at, group.password) | {
+        environ = deployment.environment(self._monitor.master.at, group.password) | {
             SENTINELS_VARIABLE: str(group.addresses),
             MASTER_NAME_VARIABLE: group.addresses.master_name,
         }
@@ -126,30 +179,37 @@ class _Run:
         self._command.start(lambda status: group.events.put(CommandExited(status)))
         self._is_beside = True
 
-    def _end(self) -> None:
+    def _stop_all(self) -> None:
         """Stop the sentinels before they promote anybody, and the master before its replicas."""
-        self._command.close()
-        self._group.stopping.set()
-        replicas = [member for member in self._group.servers if member is not self._master]
-        for members in (self._group.sentinels, [self._master], replicas):
-            self._stop(members)
-        for link in self._links.values():
-            link.close()
+        group, master = self._group, self._monitor.master
+        group.stopping.set()
+        if self._election:
+            for member in group.sentinels:
+                member.ask_to_stop()
+            self._monitor.kill_silent()
+        self._stop(group.sentinels)
+        self._monitor.close()
+        self._stop([master])
+        self._stop([member for member in group.servers if member is not master])
 
     def _stop(self, members: Sequence[Member]) -> None:
         for member in members:
             member.ask_to_stop()
         while not all(member.is_over for member in members):
-            match self._group.events.get():
+            match event := self._group.events.get():
                 case Over(member=over, error=error):
-                    over.is_over, self._error = True, self._error or error
-                case StopRequested():  # again: what has not ended by now is killed
-                    for member in members:
+                    over.is_over = True
+                    if not self._election and not over.trouble:
+                        self._error = self._error or error
+                case StopRequested() if self._status is not None or not self._election:
+                    for member in members:  # asked again, they are killed
                         member.ask_to_stop()
+                case StopRequested() | CommandExited():
+                    self._handle(event)
 
     def _until(self, holds: Callable[[], bool], every: float = STARTING_EVERY) -> None:
-        """Handle events until `holds()`, which is asked now and then, or until the end begins."""
-        while self._status is None and not holds():
+        """Handle events until `holds()`, which is asked now and then, an election, or the end."""
+        while self._goes_on and not holds():
             try:
                 self._handle(self._group.events.get(timeout=every))
             except Empty:
@@ -165,61 +225,50 @@ class _Run:
                 self._is_beside, self._status = False, status
             case Over(member=member, error=error):
                 member.is_over = True
-                self._status, self._error = 0, error
+                self._failed(member, error)
             case Reported(member=member, notice=Ready()):
-                member.is_ready = True
+                if member.trouble:
+                    self._notify(OfMember(member.name, ServesAgain()))
+                member.is_ready, member.trouble = True, ""
             case Reported(member=member, notice=notice):
                 self._report(member, notice)
 
+    def _failed(self, member: Member, error: SturdisError | None) -> None:
+        """Go on without a member that cannot run, unless it was elected and never started."""
+        if error is None:
+            self._status = 0
+            return
+        if member is self._monitor.master and not member.is_ready:
+            if error.code == "data.corrupt" and member.name not in self._site.unloadable:
+                self._site.unloadable[member.name] = error.why
+                self._election = f"{member.name} cannot load its data"
+            else:
+                self._status, self._error = 0, error
+            return
+        if member.trouble != error.code:
+            self._notify(OfMember(member.name, Failed(error.code, error.what, error.why)))
+        member.trouble = error.code
+        self._retries[member] = time.monotonic() + RETRY_SECONDS
+
     def _report(self, member: Member, notice: Notice) -> None:
-        if member is self._master and isinstance(notice, Ended):
-            self._master_ended = time.monotonic()
+        is_master = member is self._monitor.master
+        if is_master and isinstance(notice, Ended):
+            self._monitor.lose_master()
         if isinstance(notice, Loading):
-            if member is self._master:  # the others load the same
+            if is_master:  # the others load the same
                 self._notify(notice)
-        elif not isinstance(notice, Promoted | OfMember):
+        elif not isinstance(notice, Promoted | Elected | OfMember):
             self._notify(OfMember(member.name, notice))
 
     def _look(self) -> None:
-        """Allow replicas that have all data to be promoted, and see who is master."""
-        for member in self._group.servers:
-            info = self._replication(member)
-            if _has_all_data(info) and info.get("slave_priority") == "0":
-                self._call(member, "CONFIG", "SET", "replica-priority", PROMOTABLE)
-        _host, port = self._group.links.master() or ("", 0)
-        master = next((member for member in self._group.servers if member.at.port == port), None)
-        if master is None or master is self._master:
-            return
-        if not self._master_ended and not self._replication(self._master):
-            # frozen: going on, it would acknowledge what clients have sent it meanwhile
-            self._master.kill()
-        self._master = master
-        self._publication.publish(self._group, master)
-        seconds = time.monotonic() - self._master_ended if self._master_ended else 0.0
-        self._master_ended = 0.0
-        self._notify(Promoted(master.at.url, seconds))
-
-    def _have_all_data(self) -> bool:
-        """Return whether each replica has all data, and may be promoted."""
-        replicas = (member for member in self._group.servers if member is not self._master)
-        infos = [self._replication(member) for member in replicas]
-        return all(_has_all_data(info) and info.get("slave_priority") != "0" for info in infos)
-
-    def _replication(self, member: Member) -> Mapping[str, str]:
-        return replies.parse(self._call(member, "INFO", "replication"))
-
-    def _call(self, member: Member, *words: str | int) -> str:
-        """Return a server's reply as text; empty: it does not answer."""
-        try:
-            (reply,) = self._links[member].call_all([words])
-        except SturdisError:
-            return ""
-        return replies.text(reply)
-
-
-def _has_all_data(info: Mapping[str, str]) -> bool:
-    """Return whether a replica has copied its master, and follows it.
-
-    While a copy is still to begin, no copy is in progress either: only the link tells.
-    """
-    return info.get("role") == "slave" and info.get("master_link_status") == "up"
+        """Follow a failover, call an election where none is safe, and retry failed members."""
+        monitor = self._monitor
+        monitor.allow_promotion()
+        if (seconds := monitor.follow_failover()) is not None and self._has_served:
+            self._publication.publish(self._group, monitor.master)
+            self._notify(Promoted(monitor.master.at.url, seconds))
+        self._election = monitor.why_elect()
+        for member, due in list(self._retries.items()):
+            if time.monotonic() >= due and is_port_free(member):
+                del self._retries[member]
+                member.start()

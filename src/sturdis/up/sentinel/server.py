@@ -1,31 +1,43 @@
-"""What a server of a Sentinel deployment does before each start: it finds out whom to copy."""
+"""Prepares each start of a server in a Sentinel deployment: whom it copies, and what is kept."""
 
+import re
 import threading
 import time
-from dataclasses import dataclass, replace
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
 
+from sturdis.address import Address
+from sturdis.aof import election
+from sturdis.aof import stamp as stamps
+from sturdis.aof.election import Holding
 from sturdis.aof.guard import GuardResult
-from sturdis.errors import DataError
-from sturdis.local import aof_guard
+from sturdis.errors import SturdisError
+from sturdis.local import aof_guard, binaries, data_folder, holdings, kept
 from sturdis.local.data_folder import DataFolder
+from sturdis.redis.client import Link
 from sturdis.redis.sentinels import SentinelLinks
 from sturdis.render import redis_conf
 from sturdis.render.redis_conf import Replication, ServerSetup
-from sturdis.render.sentinel_conf import PATIENCE
-from sturdis.servers import Server
+from sturdis.servers import LOADING_FAILED, Server
 from sturdis.spec import Spec
-from sturdis.up.sentinel import layout
+from sturdis.up.host import LOG_LINES
+from sturdis.up.sentinel.member import StartCancelledError
+from sturdis.up.sentinel.watch import MasterWatch, find_stamp
+from sturdis.up.supervisor import Kept
 
 EVERY = 0.1
 """Seconds between two questions to the sentinels."""
+
+PROOF_SECONDS = 1.0
+"""Longest wait for a stamp which shows that the master has all of this server's data."""
 
 
 @dataclass(frozen=True)
 class ReplicatedServer:
     """One of several servers.
 
-    A master that ended does not return as master: the sentinels promote another, which it then
-    copies. docs/decisions/sentinel.md#who-is-master.
+    Only an election makes it start as master. After any other end it waits for a master that
+    answers, and copies that one: docs/decisions/sentinel.md#who-is-master.
     """
 
     spec: Spec
@@ -35,7 +47,11 @@ class ReplicatedServer:
     """Its settings, but for its part in the replication."""
     sentinels: SentinelLinks
     stopping: threading.Event
-    """Ends the wait for the sentinels."""
+    """Ends the wait for a master."""
+    watch: MasterWatch | None = None
+    on_kept: Callable[[Kept], None] = lambda _kept: None
+    elected: threading.Event = field(default_factory=threading.Event)
+    """Set while its next start is prepared by an election."""
 
     def copy_from(self, master: tuple[str, int] | None) -> None:
         """Write its redis.conf: it will copy `master`, or be master.
@@ -46,42 +62,64 @@ class ReplicatedServer:
         setup = replace(self.setup, replication=Replication(master))
         self.folder.write_conf(redis_conf.redis_conf(self.spec, setup))
 
-    def before_start(self, life: int) -> GuardResult | None:
-        """Prepare its `life`th start; return what was repaired in its data.
+    def keep(self, holding: Holding) -> None:
+        """Keep a copy of its data, and report it.
 
         Raises:
-            DataError: It is master, and the guard refuses its data.
+            DataError: `data.not_writable`.
         """
-        if life > 1:
+        if done := kept.keep(self.folder.path, holding):
+            path, removed = done
+            self.on_kept(Kept(path, str(holding), removed))
+
+    def before_start(self, life: int) -> GuardResult | None:  # noqa: ARG002  the host passes it
+        """Prepare a start; return what was repaired in its data.
+
+        Raises:
+            DataError: The guard refuses its data, or no copy of it can be kept.
+            StartCancelledError: The deployment ends before there is a master.
+        """
+        if not self.elected.is_set():
             self._rejoin()
-        try:
-            return aof_guard.make_safe(self.folder, self.server)
-        except DataError:
-            if layout.last_role(self.folder.path) != "replica":
-                raise
-            layout.set_aside(self.folder.path)  # it gets the master's
-            return None
+        self.elected.clear()
+        return aof_guard.make_safe(self.folder, self.server)
 
     def _rejoin(self) -> None:
-        was_master = layout.last_role(self.folder.path) != "replica"
-        master = self._wait_for_other_master(was_master=was_master)
-        if master is None:
-            return
-        if was_master:  # its last writes may have reached no replica
-            layout.set_aside(self.folder.path)
-        self.copy_from(master)
+        if self.folder.recreate():
+            self.folder.remember(binaries.record(self.server))
+        holding = holdings.read(self.folder.path)
+        if self._cannot_load():
+            holding = election.as_damaged(holding, "the server cannot load it")
+        master, is_covered = self._wait_for_master(holding)
+        if not is_covered:
+            self.keep(holding)
+        self.copy_from((master.host, master.port))
 
-    def _wait_for_other_master(self, *, was_master: bool) -> tuple[str, int] | None:
-        """Return whom the sentinels name instead of this server; None: it starts as it was.
+    def _cannot_load(self) -> bool:
+        last_lines = data_folder.end(self.folder.path).splitlines()[-LOG_LINES:]
+        return any(re.search(LOADING_FAILED, line) for line in last_lines)
 
-        Without its data, a former master waits for as long as it takes: the others would copy
-        nothing from it, and lose theirs.
-        """
-        until = time.monotonic() + PATIENCE
+    def _wait_for_master(self, holding: Holding) -> tuple[Address, bool]:
+        """Return another server that is master, and whether it has all of `holding`."""
+        until = None
         while not self.stopping.wait(EVERY):
-            master = self.sentinels.master()
-            if master is not None and master[1] != self.setup.port:
-                return master
-            if not was_master or (time.monotonic() > until and not self.folder.fresh):
-                return None
-        return None
+            master = self._master()
+            if master is None or master.port == self.setup.port:
+                continue
+            try:
+                with Link(master, reply_seconds=PROOF_SECONDS) as link:
+                    is_covered = election.covers(find_stamp(link.call(*stamps.READ)), holding)
+            except SturdisError:
+                continue
+            until = until or time.monotonic() + PROOF_SECONDS
+            if is_covered or holding.was_master or time.monotonic() > until:
+                return master, is_covered
+            if self.watch is not None:
+                self.watch.wanted.set()
+        raise StartCancelledError
+
+    def _master(self) -> Address | None:
+        if self.watch is not None:
+            return self.watch.master
+        named = self.sentinels.master()
+        return named and Address(*named, password=self.setup.password)

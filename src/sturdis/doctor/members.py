@@ -1,0 +1,77 @@
+"""Diagnoses a Sentinel deployment on this machine as a whole, never one member alone."""
+
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from msgspec import structs
+
+from sturdis.aof import election
+from sturdis.aof.election import Holding
+from sturdis.doctor.diagnosis import Diagnoses, Diagnosis, ranked
+from sturdis.facts import Unseen
+from sturdis.local import data_folder, holdings, members
+from sturdis.report import Severity
+
+PUT_BACK = "docs/repair.md#jobs-that-only-a-copy-has"
+
+
+def examine(group: Path) -> Diagnoses:
+    """Return what each server of the deployment in `group` holds, and what is wrong."""
+    held = [holdings.read(group / name) for name in members.SERVERS]
+    notes = members.describe(held).splitlines()
+    unseen = [Unseen(one.problem) for one in held if one.state == "unseen"]
+    found = Diagnoses(str(group), (), unseen, notes)
+    if _runs(group):  # files that are being replaced may look damaged, and no election is due
+        return with_running(found, group)
+    problems = ranked(tuple(_of_stopped(group, held)))
+    return structs.replace(found, found=problems, notes=(*notes, *_copies(group)))
+
+
+def with_running(found: Diagnoses, group: Path) -> Diagnoses:
+    """Add the members of a running deployment that have no process, and the kept copies."""
+    stopped = [
+        Diagnosis(
+            "member.stopped",
+            Severity.SERIOUS,
+            f"{name} does not run",
+            f"no process runs on {group / name}",
+            "the others go on, but one more failure stops the deployment",
+            "remove the cause that `up` printed; it tries again by itself",
+        )
+        for name in members.stopped(group)
+    ]
+    notes = (*found.notes, *_copies(group))
+    return structs.replace(found, found=ranked((*found.found, *stopped)), notes=notes)
+
+
+def _runs(group: Path) -> bool:
+    return any(data_folder.is_held(group / name / data_folder.UP_LOCK) for name in members.SERVERS)
+
+
+def _of_stopped(group: Path, held: Sequence[Holding]) -> Iterator[Diagnosis]:
+    seen = "; ".join(members.describe(held).splitlines())
+    if election.elect(held, None) is None:
+        yield Diagnosis(
+            "member.undecided",
+            Severity.CRITICAL,
+            "it is not known which server has the newest data",
+            seen,
+            "a server whose files cannot be trusted may have been further than the others",
+            members.undecided(group, held).do,
+        )
+        return
+    for name, one in zip(members.SERVERS, held, strict=True):
+        if one.state == "damaged":
+            yield Diagnosis(
+                "member.damaged",
+                Severity.SERIOUS,
+                f"the files of {name} are damaged",
+                seen,
+                "they need no repair: another server becomes master, and these files are kept",
+                data_folder.group_start(group),
+            )
+
+
+def _copies(group: Path) -> Iterator[str]:
+    for path in members.copies(group):
+        yield f"{path} is a kept copy, and may have jobs that the master lacks: {PUT_BACK}"

@@ -1,0 +1,108 @@
+"""Copies of a server's data, made before a master that may lack some of it replaces it.
+
+Each is a data folder below `kept/` in the server's own; render/scripts/kept.sh is for pods.
+"""
+
+import contextlib
+import os
+import shutil
+import time
+from pathlib import Path
+
+from sturdis.aof import guard
+from sturdis.aof.election import Holding
+from sturdis.local import data_folder, files
+from sturdis.local.data_folder import AOF_FOLDER
+from sturdis.local.survey import free_copy
+
+POSITION = "position"
+"""File in a copy with its term, sequence, and bytes after the stamp."""
+
+EARLIER = ("former-master",)
+"""Where earlier releases kept a copy. It is listed, and never removed."""
+
+
+def copies(folder: Path) -> list[Path]:
+    """Return the copies in a server's folder, the oldest first."""
+    found = [folder / name for name in EARLIER] + sorted(
+        (folder / guard.KEPT_FOLDER).glob("[0-9]*")
+    )
+    return [path for path in found if os.path.isdir(path / AOF_FOLDER)]  # noqa: PTH112  never raises
+
+
+def keep(folder: Path, holding: Holding) -> tuple[str, tuple[str, ...]] | None:
+    """Keep a copy of the data of a stopped server.
+
+    Whole data also stays in place, so that the server can still be elected. Any other is moved.
+
+    Returns:
+        The copy, and the older ones that were removed for it. None: the same copy exists.
+
+    Raises:
+        DataError: `data.not_writable`.
+    """
+    parts, position = folder / AOF_FOLDER, " ".join(map(str, holding.position))
+    stays = holding.state == "whole"
+    with data_folder.refusing(folder):
+        if not parts.exists() or (stays and any(_is_same(parts, one) for one in copies(folder))):
+            return None
+        top = folder / guard.KEPT_FOLDER
+        top.mkdir(mode=0o700, exist_ok=True)
+        name = top / time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
+        path = Path(free_copy(str(name))) if name.exists() else name
+        unfinished = top / "unfinished"
+        shutil.rmtree(unfinished, ignore_errors=True)
+        unfinished.mkdir(mode=0o700)
+        files.write_durably(unfinished / POSITION, f"{position}\n".encode(), private=True)
+        if (folder / data_folder.RECORD).exists():
+            shutil.copy2(folder / data_folder.RECORD, unfinished)
+        if stays:
+            copy_data(folder, unfinished)
+        unfinished.rename(path)
+        if not stays:
+            parts.rename(path / AOF_FOLDER)
+        for changed in (path, top, folder):
+            files.sync_folder(changed)
+        return str(path), _prune(top, path)
+
+
+def copy_data(source: Path, target: Path) -> None:
+    """Copy the append-only file of one data folder to another, durably and all at once."""
+    unfinished = target / f"{AOF_FOLDER}.new"
+    shutil.rmtree(unfinished, ignore_errors=True)
+    shutil.copytree(source / AOF_FOLDER, unfinished)
+    for path in unfinished.iterdir():
+        with path.open("rb") as file:
+            os.fsync(file.fileno())
+    files.sync_folder(unfinished)
+    shutil.rmtree(target / AOF_FOLDER, ignore_errors=True)
+    unfinished.rename(target / AOF_FOLDER)
+
+
+def _is_same(parts: Path, copy: Path) -> bool:
+    def listing(folder: Path) -> set[tuple[str, int, int]]:
+        stats = ((path.name, path.stat()) for path in folder.iterdir())
+        return {(name, stat.st_size, stat.st_mtime_ns) for name, stat in stats}
+
+    return listing(parts) == listing(copy / AOF_FOLDER)
+
+
+def _prune(top: Path, newest: Path) -> tuple[str, ...]:
+    """Remove the older copies that reach least far, until the rest is within the bounds."""
+    older = sorted((path for path in top.glob("[0-9]*") if path != newest), key=_position)
+    room = shutil.disk_usage(top).total // guard.KEPT_SHARE
+    removed = []
+    while older and (len(older) >= guard.MOST_KEPT or _size(top) > room):
+        shutil.rmtree(older[0])
+        removed.append(str(older.pop(0)))
+    return tuple(removed)
+
+
+def _position(copy: Path) -> tuple[list[int], str]:
+    with contextlib.suppress(OSError, ValueError):
+        return [int(word) for word in (copy / POSITION).read_text().split()], copy.name
+    return [], copy.name
+
+
+def _size(folder: Path) -> int:
+    return sum(path.lstat().st_size for path in folder.rglob("*"))

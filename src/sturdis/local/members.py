@@ -1,0 +1,49 @@
+"""The members of a Sentinel deployment on this machine, as their folders show them."""
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from sturdis.aof.election import Holding
+from sturdis.commands import PLAIN
+from sturdis.errors import DataError
+from sturdis.local import data_folder, kept
+
+COUNT = 3
+
+SERVERS = tuple(f"server-{number + 1}" for number in range(COUNT))
+SENTINELS = tuple(f"sentinel-{number + 1}" for number in range(COUNT))
+
+
+def copies(group: Path) -> list[str]:
+    """Return the kept copies of all servers."""
+    return [str(path) for name in SERVERS for path in kept.copies(group / name)]
+
+
+def stopped(group: Path) -> list[str]:
+    """Return the members without a process."""
+    return [name for name in (*SERVERS, *SENTINELS) if not data_folder.is_served(group / name)]
+
+
+def describe(holdings: Sequence[Holding]) -> str:
+    """Return a line for each server."""
+    return "\n".join(f"{name}: {one}" for name, one in zip(SERVERS, holdings, strict=True))
+
+
+def undecided(group: Path, holdings: Sequence[Holding]) -> DataError:
+    """Return the error for a deployment whose furthest member is not known."""
+    loadable = [n for n, one in enumerate(holdings) if one.state in ("whole", "repaired")]
+    steps = [
+        f"{PLAIN.sturdis('repair', str(group / name))}    shows what of its data can be kept"
+        for name, one in zip(SERVERS, holdings, strict=True)
+        if one.state == "damaged"
+    ]
+    if loadable:
+        name = SERVERS[max(loadable, key=lambda number: holdings[number].position)]
+        promote = PLAIN.sturdis("up", "--data", str(group), "--promote", name)
+        steps.insert(0, f"{promote}    or another server; the others' data is kept")
+    return DataError(
+        "data.undecided",
+        f"it is not known which server in {group} has the newest data; nothing was overwritten",
+        why=describe(holdings),
+        do="\n".join(steps) or "make the folders readable, then sturdis up",
+    )

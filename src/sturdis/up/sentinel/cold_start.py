@@ -1,0 +1,96 @@
+"""Elects the master of a stopped deployment on this machine, by the files of its servers."""
+
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from sturdis.aof import election
+from sturdis.aof.election import Holding
+from sturdis.errors import UsageError
+from sturdis.local import holdings as stored
+from sturdis.local import members
+from sturdis.render import sentinel_conf
+from sturdis.up.sentinel import layout
+from sturdis.up.sentinel.layout import Parts
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """The result of an election; servers are counted from 0."""
+
+    holdings: Sequence[Holding]
+    source: int
+    """The server whose data all get."""
+    master: int
+    """The same, unless that cannot run: another one then starts with a copy of its data."""
+    surprise: str
+    """Why the last master does not simply go on; empty: it does."""
+
+    def covers(self, number: int) -> bool:
+        """Return whether the elected data is known to have all of a server's."""
+        source = self.holdings[self.source]
+        stamp = source.stamp if source.state == "whole" else None
+        return number == self.source or election.covers(stamp, self.holdings[number])
+
+
+def elect(
+    path: Path,
+    parts: Parts,
+    absent: Collection[str],
+    unloadable: Mapping[str, str],
+    promote: str | None,
+) -> Outcome:
+    """Decide which server starts as master; nothing is changed.
+
+    Args:
+        path: The deployment's folder.
+        parts: Its record.
+        absent: Members that cannot run now.
+        unloadable: Why a server could not load its data, by its name.
+        promote: The user's choice, if any.
+
+    Raises:
+        DataError: `data.undecided`.
+        UsageError: The chosen server has nothing to start with.
+    """
+    holdings = [stored.read(path / name) for name in members.SERVERS]
+    for name, problem in unloadable.items():
+        number = members.SERVERS.index(name)
+        holdings[number] = election.as_damaged(holdings[number], problem)
+    named = _named_master(path, parts)
+    source = election.elect(holdings, named) if promote is None else _chosen(promote, holdings)
+    if source is None:
+        raise members.undecided(path, holdings)
+    able = [number for number, name in enumerate(members.SERVERS) if name not in absent]
+    master = source if source in able else able[0]
+    reasons = {
+        "it was chosen with --promote": promote is not None,
+        f"{members.SERVERS[source]} cannot run, and its data was copied": master != source,
+        "it is further along than the last master": named not in (None, source),
+    }
+    surprise = next((reason for reason, applies in reasons.items() if applies), "")
+    return Outcome(holdings, source, master, surprise)
+
+
+def _chosen(name: str, holdings: Sequence[Holding]) -> int:
+    found = dict(zip(members.SERVERS, holdings, strict=True)).get(name)
+    if found is None or found.state not in ("whole", "repaired"):
+        raise UsageError(
+            "usage",
+            f"{name} has no data that a server can start with",
+            why=members.describe(holdings),
+            do="choose another server for --promote, or repair this one first",
+        )
+    return members.SERVERS.index(name)
+
+
+def _named_master(path: Path, parts: Parts) -> int | None:
+    """Return the master after the latest failover that a sentinel wrote down."""
+    known = []
+    for name in members.SENTINELS:
+        with suppress(OSError):
+            text = (path / name / layout.CONF).read_text(errors="replace")
+            known.append(sentinel_conf.known_master(text, parts.master_name))
+    latest = max((one for one in known if one and one.port in parts.servers), default=None)
+    return None if latest is None else parts.servers.index(latest.port)

@@ -1,0 +1,168 @@
+"""Follows the servers and sentinels of a running deployment: who is master, and who could be."""
+
+import time
+from collections.abc import Mapping
+
+from sturdis import replies
+from sturdis.address import Address
+from sturdis.aof import stamp as stamps
+from sturdis.errors import PortError, SturdisError
+from sturdis.local import ports
+from sturdis.redis import sentinels
+from sturdis.redis.reconnecting import ReconnectingLink
+from sturdis.render.redis_conf import PROMOTABLE
+from sturdis.render.sentinel_conf import PATIENCE, QUORUM
+from sturdis.replies import Reply
+from sturdis.up.sentinel.group import Group
+from sturdis.up.sentinel.member import Member
+from sturdis.up.sentinel.watch import find_stamp
+
+
+class Monitor:
+    """The replication of a deployment, from one election to the next."""
+
+    def __init__(self, group: Group) -> None:
+        self._group = group
+        self._links = {
+            member: ReconnectingLink(group.address(member))
+            for member in (*group.servers, *group.sentinels)
+        }
+        self.master = group.master
+        self._lost: dict[Member, float] = {}
+        """When the master ended or was fenced, by the monotonic clock."""
+        self._has_ended = False
+
+    def start(self) -> None:
+        """Begin to stamp and watch the master."""
+        self._group.watch.start(self._fence)
+
+    def close(self) -> None:
+        """Write the last stamp, and close the connections."""
+        if self.master in self._lost:
+            self.master.kill()
+        self._group.watch.close()
+        for link in self._links.values():
+            link.close()
+
+    def lose_master(self) -> None:
+        """Note that the master's process has ended."""
+        self._has_ended = True
+        self._lost.setdefault(self.master, time.monotonic())
+
+    def _fence(self, silent: Address) -> None:
+        """Keep a frozen master from acknowledging writes that its successor will not have."""
+        master = self.master
+        if master.at.port == silent.port:
+            master.fence()
+            self._lost.setdefault(master, time.monotonic())
+
+    def is_replicated(self) -> bool:
+        """Return whether each replica that can run has all data, and may be promoted."""
+        infos = [self._replication(member) for member in self._replicas() if not member.trouble]
+        return all(_has_all_data(info) and info.get("slave_priority") != "0" for info in infos)
+
+    def sentinels_agree(self) -> bool:
+        """Return whether the sentinels that can run have found each other."""
+        able = [member for member in self._group.sentinels if not member.trouble]
+        question = ("SENTINEL", "CKQUORUM", self._group.addresses.master_name)
+        answers = (replies.text(self._call(member, *question)) for member in able)
+        return len(able) < QUORUM or all(answer.startswith("OK") for answer in answers)
+
+    def allow_promotion(self) -> None:
+        """Let the sentinels promote replicas that have all data."""
+        for member in self._replicas():
+            info = self._replication(member)
+            if _has_all_data(info) and info.get("slave_priority") == "0":
+                self._call(member, "CONFIG", "SET", "replica-priority", PROMOTABLE)
+
+    def follow_failover(self) -> float | None:
+        """Adopt the master that the sentinels name.
+
+        Returns:
+            Seconds since the last master was lost, or 0; None: the master is the same.
+        """
+        master = self._named()
+        if master is None or master is self.master:
+            return None
+        former, lost = self.master, self._lost.get(self.master)
+        # A server that is or may be ahead of the new master is restarted, which keeps its data.
+        silent = [
+            one for one in self._replicas() if one is not master and not self._replication(one)
+        ]
+        for member in (former, *silent):
+            member.kill()
+        self.master, self._lost, self._has_ended = master, {}, False
+        self._group.watch.master = self._group.address(master)
+        return 0.0 if lost is None else time.monotonic() - lost
+
+    def why_elect(self) -> str:
+        """Return why a lost master's successor cannot be left to the sentinels; empty: it can."""
+        lost = self._lost.get(self.master)
+        if lost is None:
+            return ""
+        if not any(map(self._can_take_over, self._replicas())):
+            return "the master was lost, and no running replica had its last position"
+        if self._has_ended and not is_port_free(self.master):
+            return "the master was lost, and another program took its port"
+        if time.monotonic() - lost > PATIENCE:
+            return f"the master was lost, and the sentinels promoted none within {PATIENCE:.0f} s"
+        return ""
+
+    def kill_silent(self) -> None:
+        """Kill the servers that would not react to a request to stop."""
+        for member in self._group.servers:
+            if not self._replication(member):
+                member.kill()
+
+    def _can_take_over(self, member: Member) -> bool:
+        info = self._replication(member)
+        if not info or info.get("slave_priority") == "0":
+            return False
+        last, own = self._group.watch.stamp, find_stamp(self._call(member, *stamps.READ))
+        return last is None or (own is not None and own >= last)
+
+    def _named(self) -> Member | None:
+        """Return the master after the latest failover that a sentinel knows of."""
+        question = ("SENTINEL", "MASTER", self._group.addresses.master_name)
+        asked = (self._call(member, *question) for member in self._group.sentinels)
+        views = [view for view in map(sentinels.fields, asked) if "port" in view]
+        if not views:
+            return None
+        down_after = min(replies.number(view, "down-after-milliseconds") for view in views)
+        self._group.watch.down_after = down_after / 1000
+        latest = max(views, key=lambda view: replies.number(view, "config-epoch"))
+        port = replies.number(latest, "port")
+        return next((member for member in self._group.servers if member.at.port == port), None)
+
+    def _replicas(self) -> list[Member]:
+        return [member for member in self._group.servers if member is not self.master]
+
+    def _replication(self, member: Member) -> Mapping[str, str]:
+        return replies.parse(replies.text(self._call(member, "INFO", "replication") or b""))
+
+    def _call(self, member: Member, *words: str | int) -> Reply:
+        """Return a member's reply; None: it does not run or answer."""
+        if member.is_over:  # a stranger may have its port
+            return None
+        try:
+            (reply,) = self._links[member].call_all([words])
+        except SturdisError:
+            return None
+        return reply
+
+
+def is_port_free(member: Member) -> bool:
+    """Return whether a member that does not run could listen on its port."""
+    try:
+        ports.claim(member.at.port, option="--port")
+    except PortError:
+        return False
+    return True
+
+
+def _has_all_data(info: Mapping[str, str]) -> bool:
+    """Return whether a replica has copied its master, and follows it.
+
+    While a copy is still to begin, no copy is in progress either: only the link tells.
+    """
+    return info.get("role") == "slave" and info.get("master_link_status") == "up"

@@ -1,0 +1,99 @@
+"""Stamps the master's data with its position, and fences a master that has gone silent."""
+
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+
+from sturdis import replies
+from sturdis.address import Address
+from sturdis.aof import stamp as stamps
+from sturdis.aof.stamp import Stamp
+from sturdis.errors import SturdisError
+from sturdis.redis.client import Link
+from sturdis.render.sentinel_conf import DOWN_AFTER
+from sturdis.replies import Reply
+
+EVERY = 0.1
+"""Seconds between two questions to the master."""
+
+STAMP_EVERY = 0.5
+"""Seconds between two stamps while there are writes."""
+
+HEAD_START = 0.2
+"""Seconds by which a silent master is fenced before a sentinel can take it for down."""
+
+LAST_PAUSE = 10_000
+"""Milliseconds for which writes are held back after the last stamp."""
+
+
+def find_stamp(reply: Reply) -> Stamp | None:
+    """Return the stamp in a reply to `stamp.READ`."""
+    if isinstance(reply, tuple):
+        return next(filter(None, map(find_stamp, reply)), None)
+    return stamps.parse(reply) if isinstance(reply, bytes) else None
+
+
+class MasterWatch:
+    """A thread with a connection to the master; only this thread writes stamps."""
+
+    def __init__(self, master: Address) -> None:
+        self.master = master
+        """Set anew after a failover."""
+        self.stamp: Stamp | None = None
+        """The last stamp that a master has acknowledged."""
+        self.down_after = DOWN_AFTER / 1000
+        """The sentinels' setting, in seconds."""
+        self.wanted = threading.Event()
+        """Asks for a stamp even without writes."""
+        self._closing = threading.Event()
+        self._thread: threading.Thread | None = None
+        self._seen: tuple[str, int] | None = None
+        """Replication ID and count of changes at the last stamp."""
+        self._due = 0.0
+
+    def start(self, fence: Callable[[Address], None]) -> None:
+        """Begin to watch; `fence` is called with a master that has been silent for too long."""
+        self._thread = threading.Thread(target=self._run, args=(fence,), daemon=True)
+        self._thread.start()
+
+    def close(self) -> None:
+        """End with a stamp that no write follows, which shows that the replicas have no more."""
+        self._closing.set()
+        if self._thread is not None:
+            self._thread.join()
+
+    def _run(self, fence: Callable[[Address], None]) -> None:
+        watched, asked = self.master, time.monotonic()
+        while not self._closing.wait(EVERY):
+            if watched != self.master:
+                watched, asked = self.master, time.monotonic()
+            with (
+                suppress(SturdisError),
+                Link(watched, reply_seconds=DOWN_AFTER / 1000 - HEAD_START) as link,
+            ):
+                while watched == self.master:
+                    is_last = self._closing.wait(EVERY)
+                    asked = time.monotonic()
+                    self._stamp(link, is_last=is_last)
+                    if is_last:
+                        return
+            if time.monotonic() - asked >= self.down_after - HEAD_START:
+                fence(watched)
+
+    def _stamp(self, link: Link, *, is_last: bool) -> None:
+        info = replies.parse(replies.text(link.call("INFO", "replication", "persistence")))
+        if info.get("role") != "master":
+            return
+        history = info["master_replid"]
+        changes = replies.number(info, "rdb_changes_since_last_save")
+        is_due = (history, changes) != self._seen and time.monotonic() >= self._due
+        if not (is_due or is_last or self.wanted.is_set()):
+            return
+        stamp = stamps.advance(find_stamp(link.call(*stamps.READ)), history, int(time.time()))
+        pause = [("CLIENT", "PAUSE", LAST_PAUSE, "WRITE")] if is_last else []
+        loaded, *_ = link.call_all([("FUNCTION", "LOAD", "REPLACE", stamp.code), *pause])
+        if replies.text(loaded) == stamps.LIBRARY:  # else it refuses all writes
+            self.stamp, self._seen = stamp, (history, changes + 1)
+        self._due = time.monotonic() + STAMP_EVERY
+        self.wanted.clear()
