@@ -8,7 +8,18 @@ import os
 import sys
 from collections.abc import Callable, Mapping
 
-from bench import aof_scan, archive, look, pod_restart, render, scan, scrape, startup, throughput
+from bench import (
+    aof_scan,
+    archive,
+    look,
+    pod_restart,
+    queues,
+    render,
+    scan,
+    scrape,
+    startup,
+    throughput,
+)
 
 BENCHES: Mapping[str, Callable[[], bool]] = {
     "startup": startup.run,
@@ -20,6 +31,7 @@ BENCHES: Mapping[str, Callable[[], bool]] = {
     "render": render.run,
     "pod_restart": pod_restart.run,
     "archive": archive.run,
+    "queues": queues.run,
 }
 
 

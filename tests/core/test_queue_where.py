@@ -74,7 +74,7 @@ JSON = st.recursive(
 @given(data=st.binary() | JSON.map(lambda value: repr(value).replace("'", '"').encode()))
 def test_whatever_a_job_holds_it_can_be_judged(data):
     job = Job(b"\xff", {b"data": data, b"timestamp": data, b"failedReason": data})
-    assert where.condition('data.x == "y" || timestamp < 0')(job, "failed") is False
+    assert where.condition('data.x == "y" || timestamp != timestamp')(job, "failed") is False
 
 
 HOSTILE = (

@@ -2,22 +2,25 @@
 
 No key lists the queues. Each has a `meta` or an `id`, but `cart:42:id` may belong to another
 program. So a name is that of a queue only if its `meta` has BullMQ's settings, or a state of it has
-a job.
+a job. Bull writes no settings. Without jobs, its queues are known by `meta-paused`, by the
+`stalled-check` of a worker, or by a counter under the prefix `bull`.
 """
 
 from base64 import b64decode, b64encode
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from datetime import UTC, datetime
 from typing import NamedTuple, overload
 
 from msgspec import DecodeError, Struct, json
 
 from sturdis import formats
 from sturdis.address import has_scheme
+from sturdis.bullmq import dialects
 from sturdis.bullmq.keys import STATES, is_marker
+from sturdis.bullmq.text import escaped
 from sturdis.errors import UsageError
 from sturdis.replies import Command, Reply, count, text, texts
-from sturdis.units import printable
 
 PATTERN = "*:[im][de]*"
 """Pattern for SCAN that finds `:id` and `:meta` in one pass."""
@@ -54,7 +57,7 @@ class Queue(Struct, frozen=True):
         return f"{self.prefix}:{self.name}"
 
     def __str__(self) -> str:
-        name = printable(self.base)
+        name = escaped(self.base)
         return name if self.db is None else f"{name} (database {self.db})"
 
     @property
@@ -123,16 +126,19 @@ class QueueSnapshot(Struct, frozen=True):
     """Entries that BullMQ trims the stream to, approximately."""
     older: tuple[str, ...] = ()
     """What older versions of BullMQ left, for people."""
+    is_idle_bull: bool = False
+    """Whether it has what Bull keeps without any job: a pause, or a counter under its prefix."""
+    pause_note: bytes = b""
+    """What `paused_by` was made of."""
 
     @property
     def major(self) -> int:
-        """The major release of BullMQ; 0: not known, as where only Python adds jobs."""
-        major = self.release.partition(".")[0]
-        return int(major) if major.isdecimal() else 0
+        """The major release of BullMQ; 0: not known, as where a port of it adds the jobs."""
+        return dialects.major_of(self.release)
 
     @property
     def is_of_bull(self) -> bool:
-        """Whether Bull 3 made it, which has no events stream."""
+        """Whether Bull 3 or 4 made it, which has no events stream."""
         return not (self.has_settings or self.events)
 
     @property
@@ -186,21 +192,40 @@ class Pause(Struct, frozen=True):
     why: str
     at: str
     """Date and time in UTC."""
+    after: str = ""
+    """The id of the queue's last event before the pause; empty: not known."""
+
+    @property
+    def first_event(self) -> str:
+        """Where events after the pause begin, as XRANGE takes it; empty: not known."""
+        if self.after:
+            return f"({self.after}"
+        try:  # earlier releases noted only the minute
+            minute = datetime.fromisoformat(self.at).replace(tzinfo=UTC)
+        except ValueError:
+            return ""
+        return str(1000 * (int(minute.timestamp()) + 60))
 
     def __str__(self) -> str:
-        return (
-            f"by {self.by} at {self.at}: {self.why}" if self.why else f"by {self.by} at {self.at}"
-        )
+        who = f"by {self.by} at {self.at}"
+        return escaped(f"{who}: {self.why}" if self.why else who)
+
+
+def pause_of(field: Reply) -> Pause | None:
+    """Return the note in `PAUSE_FIELD`; None: there is none that this release can read."""
+    if not isinstance(field, bytes) or formats.version_of(field) > formats.FIRST:
+        return None
+    try:
+        return json.decode(field, type=Pause)
+    except (DecodeError, UnicodeDecodeError):
+        return None
 
 
 def paused_by(field: Reply) -> str:
-    """Return for people what `PAUSE_FIELD` says; empty: nothing."""
+    """Return for people what `PAUSE_FIELD` says, as one line; empty: nothing."""
     if isinstance(field, bytes) and formats.version_of(field) > formats.FIRST:
         return "by a newer Sturdis; upgrade to read its note"
-    try:
-        return str(json.decode(field, type=Pause)) if isinstance(field, bytes) else ""
-    except DecodeError:
-        return ""
+    return str(pause_of(field) or "")
 
 
 def named(name: str) -> Queue:
@@ -291,6 +316,8 @@ def snapshot(queue: Queue, replies: Sequence[Reply]) -> QueueSnapshot:
     meta, paused_by_bull, limited, due, first, counter, events, *rest = replies
     version, limit, paused, pause = meta if isinstance(meta, tuple) else (None,) * 4
     counts, lines = counted(rest)
+    is_paused = paused is not None or paused_by_bull == 1
+    note = pause if is_paused and isinstance(pause, bytes) else b""
     older: tuple[tuple[Reply, str], ...] = (
         (counts.get("paused"), "{} jobs in the list of a paused queue (before BullMQ 6)"),
         (paused_by_bull, "paused by Bull 3"),
@@ -299,9 +326,9 @@ def snapshot(queue: Queue, replies: Sequence[Reply]) -> QueueSnapshot:
         queue,
         counts,
         has_settings=limit is not None or text(version).startswith("bullmq"),
-        release=text(version).partition("bullmq:")[2],
-        is_paused=paused is not None or paused_by_bull == 1,
-        paused_by=paused_by(pause),
+        release=escaped(text(version).partition("bullmq:")[2]),
+        is_paused=is_paused,
+        paused_by=paused_by(note),
         is_limited=limited == 1,
         due=count(due),
         next_jobs=(*lines, *texts(first)),
@@ -309,6 +336,8 @@ def snapshot(queue: Queue, replies: Sequence[Reply]) -> QueueSnapshot:
         events=count(events),
         events_limit=count(limit) or EVENTS_LIMIT,
         older=tuple(text.format(number) for number, text in older if count(number)),
+        is_idle_bull=paused_by_bull == 1 or (queue.prefix == "bull" and count(counter) > 0),
+        pause_note=note,
     )
 
 

@@ -192,7 +192,10 @@ def _clean(
         if is_terminal(sys.stderr):
             line.show(f"deleted {now.jobs:,} jobs; Ctrl-C ends it safely")
 
-    with logged(output, "clean", target, done, undoing), Export(file) as export:
+    with (
+        logged(output, "clean", target, done, undoing),
+        Export(file, server=target, db=link.db, reason="clean") as export,
+    ):
         try:
             cleaned = cleaning.clean(link, wanted, export, done=tell, until_free=until_free)
             tell(cleaned)

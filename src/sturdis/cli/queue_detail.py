@@ -44,7 +44,7 @@ def _of_workers(found: Detail) -> Iterator[str]:
         return
     yield f"\nworkers: {len(found.workers) or 'none connected'}"
     for worker in found.workers[:SHOWN]:
-        about = (worker.address, printable(worker.own_name), printable(worker.library))
+        about = (printable(worker.address), printable(worker.own_name), printable(worker.library))
         yield f"  {'  '.join(filter(None, about))}, connected for {lasting(worker.age)}"
 
 

@@ -1,26 +1,31 @@
-"""`doctor --free-memory`: delete completed jobs and old events until memory is no longer full."""
+"""`doctor --free-memory`: delete completed jobs and old events until memory is no longer full.
+
+It is `queues clean --keep 0s --until-free --no-export` on one server.
+"""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from itertools import starmap
 
 from sturdis.address import Address
 from sturdis.bullmq import queues
 from sturdis.bullmq.coverage import Coverage
-from sturdis.bullmq.queues import MemoryShare, Queue
+from sturdis.bullmq.queues import MemoryShare
 from sturdis.commands import Commands
 from sturdis.doctor import memory
 from sturdis.queues import clean, scripts
-from sturdis.queues.clean import CleanPlan, Part
+from sturdis.queues.clean import Part, Retention
 from sturdis.queues.export import Export
-from sturdis.queues.memory import ENOUGH_PERCENT, MemoryUse, measure, memory_use
+from sturdis.queues.memory import ENOUGH_PERCENT, MemoryUse, memory_use
 from sturdis.redis.client import Link
-from sturdis.redis.search import Progress, search_queues
+from sturdis.redis.search import Progress
 from sturdis.units import human_bytes
 from sturdis.verify.masters import sum_coverage
 
 ALWAYS = 1 << 53
 """A time that is after any job's, in milliseconds."""
+
+SHOWN = 12
+"""Parts of a plan that are listed, the largest first."""
 
 
 @dataclass(frozen=True)
@@ -35,7 +40,9 @@ class CleanupPlan:
 
     def __str__(self) -> str:
         """Return the plan as it is shown before it is confirmed."""
-        lines = "\n".join(f"  {_deleted(share)}" for share in self.shares)
+        lines = "\n".join(f"  {_deleted(share)}" for share in self.shares[:SHOWN])
+        if more := len(self.shares[SHOWN:]):
+            lines += f"\n  and {more:,} smaller parts"
         return (
             f"doctor --free-memory deletes from {self.target}, until {ENOUGH_PERCENT} % of "
             f"maxmemory are in use (now {self.use}):\n{lines}\n"
@@ -45,7 +52,7 @@ class CleanupPlan:
 
 
 def _deleted(share: MemoryShare) -> str:
-    size = human_bytes(share.size)
+    size = human_bytes(share.size) if share.size else "not measured"
     if share.kind == "events":
         return f"{share.what}, all but the newest {queues.EVENTS_KEPT} of {share.count} ({size})"
     return f"{share.what}, the oldest of {share.count} first ({size})"
@@ -111,22 +118,26 @@ def free_memory(
         before = memory_use(link)
         if before.is_low:
             return Freed(name, before, before)
-        found = search_queues(link, progress=searching, one_node=True)
-        parts = memory.deletable(measure(link, found.databases))
-        if not parts:
-            return Freed(name, before, before, coverage=found.coverage)
+        everything = Retention(completed=-ALWAYS / 1000)  # also where a worker's clock is ahead
+        wanted = clean.plan(link, (), everything, progress=searching, whole_node=True)
+        if wanted.size < memory.WORTH_CLEANING:
+            return Freed(name, before, before, coverage=wanted.coverage)
         agreed = commands.sturdis("doctor", "--free-memory", "--yes")
-        agree(CleanupPlan(name, before, [share for _queue, share in parts], agreed))
+        agree(CleanupPlan(name, before, [*map(_share, wanted.parts)], agreed))
         done = clean.clean(
             link,
-            CleanPlan(before, tuple(starmap(_part, parts))),
+            wanted,
             Export(None),
-            is_enough=lambda: memory_use(link).is_low,
             done=lambda cleaned: deleted(cleaned.jobs, cleaned.events),
+            until_free=True,
         )
         deleted(done.jobs, done.events)
-        return Freed(name, before, memory_use(link), done.jobs, done.events, found.coverage)
+        return Freed(name, before, memory_use(link), done.jobs, done.events, wanted.coverage)
 
 
-def _part(queue: Queue, share: MemoryShare) -> Part:
-    return Part(queue, share.kind, share.count, share.size, before_ms=ALWAYS)
+def _share(part: Part) -> MemoryShare:
+    if part.kind == "events":
+        what, count = f"events of {part.queue}", part.count + queues.EVENTS_KEPT
+    else:
+        what, count = f"{part.kind} jobs of {part.queue}", part.count
+    return MemoryShare(what, part.queue, part.kind, count, part.size or 0, part.error)

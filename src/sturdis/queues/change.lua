@@ -1,45 +1,48 @@
 -- Changes jobs that are still in the state where they were found, and leaves what BullMQ's own calls
 -- leave: Queue.clean, Job.remove, Job.retry and Job.promote; docs/decisions/queues.md#changes.
--- ARGV, behind what queue.lua takes: the call, the key of the state, the name of the file that jobs were
--- saved in if they would run again once they are back, then ids. Returns the ids of the jobs that were
--- changed, those in the state that are of no job, and the error that ended it early, if any.
+-- ARGV, after what queue.lua takes: the call; the key of the state; the name of the file that jobs were
+-- saved in if they would run again once they are back; of a list, the first and the last offset from its
+-- tail between which the jobs are; then ids.
+-- Returns the ids of the jobs that were changed, those in the state that are of no job, those that were
+-- not found, and the error that ended it early, if any.
 local action, part, file = ARGV[3], ARGV[4], ARGV[5]
+local first, last, FIRST_ID = tonumber(ARGV[6]), tonumber(ARGV[7]), 8
 local state = base .. part
 local is_list = part == "wait" or part == "paused"
+local ids = {unpack(ARGV, FIRST_ID)}
 
--- A list is searched from its end, where the next job is, since the next ones are changed first.
-local function is_in_state(id)
-  if is_list then return call("LPOS", state, id, "RANK", -1) end
-  return call("ZSCORE", state, id)
+-- Returns for each id its offset from the tail of a list, or its score; false: it is not there.
+local function locate()
+  if #ids == 0 then return {} end
+  if not is_list then return call("ZMSCORE", state, unpack(ids)) end
+  local window, offsets, places = call("LRANGE", state, -last - 1, -first - 1), {}, {}
+  local length = #window
+  for index = 1, length do offsets[window[index]] = first + length - index end
+  for index, id in ipairs(ids) do places[index] = offsets[id] or false end
+  return places
 end
 
-local function leave_state(id)
-  if is_list then write("LREM", state, -1, id) else write("ZREM", state, id) end
-end
-
--- Whoever adds `meta` to a state must not have the queue's settings deleted.
-local function is_of_another(id, job)
-  local kind = call("TYPE", job).ok
-  return id == "meta" or kind ~= "none" and (kind ~= "hash" or call("HEXISTS", job, "timestamp") == 0)
-end
-
--- Returns the key of the job that waits for this one in a flow, often in another queue.
-local function parent_of(job)
-  local parent = call("HGET", job, "parentKey")
-  if parent and not may("EXISTS", parent) then
-    error("NOPERM this user lacks ~" .. parent:match("^.*:") .. "*", 0)
+-- Returns the fields of a job that decide how it is changed, or nothing if the key is not a job's:
+-- whoever adds `meta` to a state must not have the queue's settings deleted.
+local function read(id, job)
+  local fields = redis.pcall("HMGET", job, "timestamp", "parentKey", "deid")
+  if fields.err and not fields.err:find("WRONGTYPE", 1, true) then error(fields.err, 0) end
+  if fields.err or id == "meta" or not fields[1] and call("EXISTS", job) == 1 then return end
+  if fields[2] and not may("EXISTS", fields[2]) then
+    error("NOPERM this user lacks ~" .. fields[2]:match("^.*:") .. "*", 0)
   end
-  return parent
+  return fields
 end
+local TIMESTAMP, PARENT, DEDUPLICATION = 1, 2, 3
 
 -- The parent of a flow would go on without a child that it waits for.
-local function is_awaited(job)
-  local parent = parent_of(job)
+local function is_awaited(job, parent)
   return parent and call("SISMEMBER", parent .. ":dependencies", job) == 1
 end
 
 -- A scheduler ends if its next job is removed, and skips a time if that runs early.
 local function is_scheduled(id, job)
+  if id:sub(1, 7) ~= "repeat:" then return false end
   local scheduler = call("HGET", job, "rjk")
   if scheduler and id:sub(1, #scheduler + 8) == "repeat:" .. scheduler .. ":" then
     local at = call("ZSCORE", base .. "repeat", scheduler)
@@ -56,26 +59,68 @@ local parts = {
   [":unsuccessful"] = "zset",
 }
 
-local function remove(id, job)
-  if is_awaited(job) or is_scheduled(id, job) then return false end
-  leave_state(id)
-  local deduplicated = call("HGET", job, "deid")
+local function delete_parts(jobs)
+  local keys, count = {}, 0
+  for name in pairs(parts) do
+    for index = 1, #jobs do keys[count + index] = jobs[index] .. name end
+    count = count + #jobs
+  end
+  if call("EXISTS", unpack(keys)) == 0 then return end  -- as for most jobs
+  local own = {}
+  for _, key in ipairs(keys) do
+    local kind = call("TYPE", key).ok
+    if kind ~= "none" and kind == parts[key:match(":%a+$")]
+      and not (kind == "hash" and call("HEXISTS", key, "opts") == 1) then
+      own[#own + 1] = key
+    end
+  end
+  if #own > 0 then write("DEL", unpack(own)) end
+end
+
+-- Redis cannot delete by index, and LREM searches from an end. So all entries get one value that is no
+-- id, and a single LREM from the nearer end takes them out.
+local function leave_list(leaving, offsets)
+  local TOMBSTONE, nearest, farthest = "\0", math.huge, 0
+  for _, offset in ipairs(offsets) do
+    nearest, farthest = math.min(nearest, offset), math.max(farthest, offset)
+  end
+  local direction = farthest < call("LLEN", state) - nearest and -1 or 1
+  if #leaving == 1 then return write("LREM", state, direction, leaving[1]) end
+  for _, offset in ipairs(offsets) do write("LSET", state, -offset - 1, TOMBSTONE) end
+  write("LREM", state, direction * #leaving, TOMBSTONE)
+end
+
+-- Removal collects its jobs, since one command for all costs far less than one for each.
+local removed = {jobs = {}, places = {}, marks = {}}
+
+local function remove(id, job, fields, place)
+  if is_awaited(job, fields[PARENT]) or is_scheduled(id, job) then return false end
+  local deduplicated = fields[DEDUPLICATION]
   if deduplicated and call("GET", base .. "de:" .. deduplicated) == id then
     write("DEL", base .. "de:" .. deduplicated, base .. "dn:" .. deduplicated)
   end
-  if file ~= "" then remember(id .. "@" .. call("HGET", job, "timestamp"), "removed") end
-  write("DEL", job)
-  for name, kind in pairs(parts) do
-    local key = job .. name
-    if call("TYPE", key).ok == kind and not (kind == "hash" and call("HEXISTS", key, "opts") == 1) then
-      write("DEL", key)
-    end
+  local count = #removed.jobs + 1
+  removed.jobs[count], removed.places[count] = job, place
+  if file ~= "" and fields[TIMESTAMP] then
+    table.insert(removed.marks, id .. "@" .. fields[TIMESTAMP])
+    table.insert(removed.marks, "removed")
   end
-  if call("TYPE", base .. "priority").ok == "zset" then  -- of BullMQ 3 and Bull
-    write("ZREM", base .. "priority", id)
-  end
-  if action == "remove" then tell("removed", "jobId", id, "prev", part) end
   return true
+end
+
+local function finish_removal(leaving)
+  write("DEL", unpack(removed.jobs))  -- a write that passes when memory is full, and lets all others pass
+  delete_parts(removed.jobs)
+  if is_list then leave_list(leaving, removed.places) else write("ZREM", state, unpack(leaving)) end
+  if call("TYPE", base .. "priority").ok == "zset" then  -- of BullMQ 3 and Bull
+    write("ZREM", base .. "priority", unpack(leaving))
+  end
+  if #removed.marks > 0 then
+    write("HSET", history, "format", 1, unpack(removed.marks))
+    write("EXPIRE", history, REMEMBERED_SECONDS)
+  end
+  if action == "clean" then return tell("cleaned", "count", #leaving) end
+  for _, id in ipairs(leaving) do tell("removed", "jobId", id, "prev", part) end
 end
 
 -- BullMQ 3 keeps jobs with a priority in `wait`, in their order.
@@ -108,8 +153,7 @@ local function enqueue(id, job, push)
 end
 
 -- A parent that still waits for other children waits for this one again.
-local function return_to_parent(job)
-  local parent = parent_of(job)
+local function return_to_parent(job, parent)
   if not parent or call("EXISTS", parent) == 0 then return end
   local ended = parent .. (part == "failed" and ":failed" or ":processed")
   local ignored = parent .. ":unsuccessful"
@@ -125,23 +169,23 @@ local function is_lifo(job)
   return is_json and type(options) == "table" and options.lifo == true
 end
 
-local function retry(id, job)
-  if call("EXISTS", job) == 0 then return false end
-  leave_state(id)
+local function retry(id, job, fields)
+  if not fields[TIMESTAMP] then return false end
+  write("ZREM", state, id)
   write("HDEL", job, "finishedOn", "processedOn", part == "failed" and "failedReason" or "returnvalue")
   if is_bull then
     local seconds, microseconds = unpack(call("TIME"))
     write("HSET", job, "retriedOn", string.format("%d%03d", seconds, microseconds / 1000))
   end
   enqueue(id, job, is_lifo(job) and "RPUSH" or "LPUSH")
-  if release == 0 or release > 4 then return_to_parent(job) end
+  if release == 0 or release > 4 then return_to_parent(job, fields[PARENT]) end
   tell("waiting", "jobId", id, "prev", part)
   return true
 end
 
-local function promote(id, job)
-  if call("EXISTS", job) == 0 or is_scheduled(id, job) then return false end
-  leave_state(id)
+local function promote(id, job, fields)
+  if not fields[TIMESTAMP] or is_scheduled(id, job) then return false end
+  write("ZREM", state, id)
   enqueue(id, job, "LPUSH")
   tell("waiting", "jobId", id, "prev", "delayed")
   write("HSET", job, "delay", 0)
@@ -161,28 +205,35 @@ local function remember_file()
   redis.pcall("EXPIRE", history, REMEMBERED_SECONDS)
 end
 
-if action == "clean" then  -- its event comes last, when jobs are gone
-  tell("cleaned", "count", 0)
-  local failure = missing_rights(writes)
-  writes = {}
-  if failure then return {{}, {}, failure} end
-end
-remember_file()
 local change = ({clean = remove, remove = remove, retry = retry, promote = promote})[action]
-local changed, others = {}, {}
-for index = 6, #ARGV do
-  local id = ARGV[index]
-  local job = base .. id
-  local is_there = is_in_state(id)  -- else a worker or another person was faster
-  if is_there and is_of_another(id, job) then
-    others[#others + 1] = id
-  elseif is_there then
-    local is_read, is_wanted = pcall(change, id, job)
-    local failure = not is_read and is_wanted or is_wanted and commit()
-    if failure then return {changed, others, failure} end
-    if is_wanted then changed[#changed + 1] = id end
+local changed, others, absent = {}, {}, {}
+
+-- Returns the error that ends it early. A retried or promoted job is written before the next is read,
+-- since it changes where that belongs.
+local function change_all()
+  local places = locate()
+  for index, id in ipairs(ids) do
+    local job = base .. id
+    local fields = places[index] and read(id, job)
+    if not places[index] then
+      absent[#absent + 1] = id  -- a worker or another person was faster
+    elseif not fields then
+      others[#others + 1] = id
+    elseif change(id, job, fields, places[index]) then
+      local failure = change ~= remove and commit()
+      if failure then return failure end
+      changed[#changed + 1] = id
+    end
   end
 end
+
 remember_file()
-if action == "clean" and #changed > 0 then tell("cleaned", "count", #changed) end
-return {changed, others, commit()}
+local _, failure = pcall(change_all)
+if type(failure) == "table" then failure = failure.err end
+if change == remove and #changed > 0 then
+  finish_removal(changed)
+  local refusal = commit()
+  if refusal then return {{}, others, absent, refusal} end
+end
+remember_file()
+return {changed, others, absent, failure}

@@ -1,6 +1,8 @@
 """Changes jobs by the script `change.lua`, in small steps, and saves them first."""
 
-from collections.abc import Generator, Mapping, Sequence
+from collections.abc import Generator, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import islice
 from typing import Literal
 
 from msgspec import Struct
@@ -8,14 +10,21 @@ from msgspec import Struct
 from sturdis.bullmq.queues import FINISHED, Queue
 from sturdis.queues import history, jobs, scripts
 from sturdis.queues.export import Export
+from sturdis.queues.lists import WINDOW, ListCursor
 from sturdis.redis.client import Link, ask
-from sturdis.replies import count, strings
+from sturdis.replies import Reply, count, strings
 
 AT_ONCE = 100
 """Jobs that one run of the script changes, since other clients wait for it: about 1 ms."""
 
+CLEANED_AT_ONCE = 250
+"""The same for `clean`, which writes no event for each job."""
+
 COMPARISONS = 100_000
-"""Entries of lists that one run of the script compares twice: about 2 ms."""
+"""Length from which a list loses twice as many jobs in a step, since each step searches it once."""
+
+SLACK = 64
+"""Jobs that workers may take between our look at a list and the step that changes it, at first."""
 
 Action = Literal["clean", "remove", "retry", "promote"]
 """Calls of BullMQ: Queue.clean, Job.remove, Job.retry, Job.promote."""
@@ -28,6 +37,8 @@ class Step(Struct, frozen=True):
     """Ids of jobs."""
     others: Sequence[bytes]
     """Entries of the state whose keys are not those of a job."""
+    absent: Sequence[bytes] = ()
+    """Ids that were not found in the state."""
 
 
 def change(
@@ -60,47 +71,94 @@ def change(
     if export.path is not None and action == "remove" and state not in FINISHED:
         history.require_readable(link, queue)
         file = export.name
-        scripts.run(link, "change", queue, release, action, part, file)
-    saved = (
-        set() if export.path is None else _save(link, queue, state, places, export, release=release)
-    )
-    at_once = _at_once(link, queue, state)
-    unsent = [*places]
+        scripts.run(link, "change", queue, release, action, part, file, 0, 0)
+    task = _Change(link, action, queue, state, export, release, file)
     try:
-        while unsent:
-            some, unsent = unsent[:at_once], unsent[at_once:]
-            reply = scripts.run(link, "change", queue, release, action, part, file, *some)
-            changed, others, *error = reply if isinstance(reply, tuple) else ((), (), reply)
-            step = Step(strings(changed), strings(others))
-            export.keep(queue, state, saved.intersection(some).difference(step.changed))
-            yield step
-            if error:
-                raise scripts.refused(link, f"{action} jobs of {queue}", queue, error[0])
+        if jobs.BY_NAME[state].count == "LLEN":
+            yield from task.in_list(places)
+        else:
+            yield from task.in_sorted_set(places)
     finally:
-        export.keep(queue, state, saved.intersection(unsent))
+        task.keep([*task.saved])
 
 
-def _save(
-    link: Link,
-    queue: Queue,
-    state: str,
-    places: Mapping[bytes, bytes],
-    export: Export,
-    *,
-    release: int,
-) -> set[bytes]:
-    """Write jobs to the export, durably; return the ids of those that still existed."""
-    saved: set[bytes] = set()
-    for read in jobs.read(link, queue, places):
-        export.save(queue, state, read, release)
-        saved |= {job.id for job in read}
-    export.sync()
-    return saved
+@dataclass
+class _Change:
+    """One change to the jobs of a state."""
 
+    link: Link
+    action: Action
+    queue: Queue
+    state: str
+    export: Export
+    release: int
+    file: str
+    saved: set[bytes] = field(default_factory=set)
+    """Jobs that are in the export, and certainly not changed so far."""
 
-def _at_once(link: Link, queue: Queue, state: str) -> int:
-    one = jobs.BY_NAME[state]
-    if one.count == "ZCARD":
-        return AT_ONCE
-    (length,) = ask(link, [("LLEN", queue.key(one.part))])  # which is searched for each job
-    return max(1, min(AT_ONCE, COMPARISONS // max(1, count(length))))
+    def in_sorted_set(self, places: Mapping[bytes, bytes]) -> Generator[Step, None, None]:
+        self._save(places)
+        ids, at_once = iter(places), CLEANED_AT_ONCE if self.action == "clean" else AT_ONCE
+        while some := [*islice(ids, at_once)]:
+            step, error = self._run(some)
+            self.keep(some)
+            yield step
+            self._raise(error)
+
+    def in_list(self, places: Mapping[bytes, bytes]) -> Generator[Step, None, None]:
+        """Walk the list once, the next job first: so a restore finds the job ahead of each."""
+        key = self.queue.key(jobs.BY_NAME[self.state].part)
+        (length,) = ask(self.link, [("LLEN", key)])
+        at_once = 2 * AT_ONCE if count(length) >= COMPARISONS else AT_ONCE
+        cursor, pending, slack = ListCursor(self.link, key), set(places), SLACK
+        while pending:
+            if not (found := cursor.read(pending, at_once)):
+                step = Step((), ())
+            else:
+                self._save({job: places[job] for job in found if job not in self.saved})
+                first, last = min(found.values()), max(found.values())
+                step, error = self._run([*found], max(0, first - slack), last + slack)
+                settled = found.keys() - set(step.absent)
+                pending -= settled
+                self.keep(settled)
+                yield step
+                self._raise(error)
+            if step.absent:  # taken by workers, or moved further than expected: look again
+                slack = min(4 * slack, WINDOW)
+            elif cursor.is_at_end:
+                return
+            else:
+                cursor.advance(set(step.changed))
+
+    def keep(self, ids: Iterable[bytes]) -> None:
+        """Note in the export which of these jobs were saved, but stay unchanged."""
+        kept = self.saved.intersection(ids)
+        self.saved -= kept
+        self.export.keep(self.queue, self.state, kept)
+
+    def _save(self, places: Mapping[bytes, bytes]) -> None:
+        """Write the jobs that still exist to the export, durably."""
+        if self.export.path is None or not places:
+            return
+        written: list[bytes] = []
+        for read in jobs.read(self.link, self.queue, places):
+            self.export.save(self.queue, self.state, read, self.release)
+            written += (job.id for job in read)
+        self.export.sync()
+        self.saved.update(written)
+
+    def _run(self, ids: Sequence[bytes], first: int = 0, last: int = 0) -> tuple[Step, list[Reply]]:
+        """Return what the script did, and the error that ended it, if any."""
+        sent = self.saved.intersection(ids)
+        self.saved -= sent  # without a reply, nobody knows whether they were changed
+        task = (self.action, jobs.BY_NAME[self.state].part, self.file)
+        reply = scripts.run(self.link, "change", self.queue, self.release, *task, first, last, *ids)
+        changed, others, absent, *error = reply if isinstance(reply, tuple) else ((), (), (), reply)
+        step = Step(strings(changed), strings(others), strings(absent))
+        self.saved |= sent.difference(step.changed)
+        return step, error
+
+    def _raise(self, error: Sequence[Reply]) -> None:
+        if error:
+            what = f"{self.action} jobs of {self.queue}"
+            raise scripts.refused(self.link, what, self.queue, error[0])

@@ -16,7 +16,7 @@ from sturdis.redis import queues, search
 from sturdis.redis.client import Link, ask
 from sturdis.redis.masters import Masters
 from sturdis.redis.search import Progress
-from sturdis.replies import Reply, count, text
+from sturdis.replies import Reply, count, strings, text
 
 SEARCH_SECONDS = 10.0
 """No longer used: a plan searches to the end."""
@@ -75,7 +75,12 @@ class CleanPlan(Struct, frozen=True):
 
 
 def plan(
-    link: Link, names: Sequence[Queue], retention: Retention, *, progress: Progress | None = None
+    link: Link,
+    names: Sequence[Queue],
+    retention: Retention,
+    *,
+    progress: Progress | None = None,
+    whole_node: bool = False,
 ) -> CleanPlan:
     """Return what can be deleted, on all masters of a cluster. All keys are searched.
 
@@ -84,6 +89,8 @@ def plan(
         names: The queues; none: all of the server, or of the database that the address names.
         retention: What is kept.
         progress: Is told how far the search is.
+        whole_node: Plan for what shares the memory of this server: all its databases, and no
+            other master.
 
     Raises:
         UsageError: `usage`: there is no such queue.
@@ -93,12 +100,13 @@ def plan(
         jobs.existing(link, name)
     now_ms = _now_ms(link)
     parts: list[Part] = []
-    with Masters(link) as masters:
+    with Masters(link, one_node=whole_node) as masters:
         use = memory.total_use(masters)
         if names:
             found = reading.Names(((None, tuple(names)),), 0, 0)
         else:
-            found = reading.find_on(masters, own_db_only=link.is_of_db, progress=progress)
+            own_db_only = link.is_of_db and not whole_node
+            found = reading.find_on(masters, own_db_only=own_db_only, progress=progress)
         sight = reading.look_on(masters, found)
         for db, _names in found.by_db:
             of_db = (queue for queue in sight.figures if queue.db == db)
@@ -124,8 +132,8 @@ def _parts(
 def _now_ms(link: Link) -> int:
     """Return the server's time, which is closer to that of its workers than this machine's."""
     match link.call("TIME"):
-        case (bytes(seconds), bytes(_microseconds)):
-            return 1000 * int(seconds)
+        case (bytes(seconds), bytes(microseconds)):
+            return 1000 * int(seconds) + int(microseconds) // 1000
     return time.time_ns() // 1_000_000
 
 
@@ -216,9 +224,12 @@ def _delete(
     """Delete finished jobs, the oldest first, and yield each step."""
     key, kept = part.queue.key(part.kind), 0
     while not is_enough():
-        limit = ("WITHSCORES", "LIMIT", kept, BATCH_JOBS)
-        (reply,) = ask(link, [("ZRANGEBYSCORE", key, "-inf", f"({part.before_ms}", *limit)])
-        if not (places := jobs.scores(reply)):
+        asked = ("ZRANGEBYSCORE", key, "-inf", f"({part.before_ms}", "LIMIT", kept, BATCH_JOBS)
+        if export.path is None:  # only the export needs scores
+            places = dict.fromkeys(strings(ask(link, [asked])[0]), b"")
+        else:
+            places = jobs.scores(ask(link, [(*asked, "WITHSCORES")])[0])
+        if not places:
             return
         left = set(places)
         for step in changes.change(link, "clean", part.queue, part.kind, places, export=export):

@@ -2,15 +2,16 @@
 
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice
 
-from msgspec import Struct
+from msgspec import Struct, field
 from msgspec.structs import replace
 
 from sturdis.bullmq.queues import Queue
-from sturdis.queues import changes, jobs
+from sturdis.queues import changes, data, jobs, lookup
 from sturdis.queues.changes import Action
+from sturdis.queues.data import DataFilter, UnevaluableError
 from sturdis.queues.export import Export
 from sturdis.queues.jobs import BY_NAME, Job
 from sturdis.queues.where import Condition
@@ -37,6 +38,17 @@ class Search(Struct, frozen=True):
     name: str = ""
     since: float | None = None
     """Seconds since the job finished, or was added if it has not, at most."""
+    data: Sequence[DataFilter] = ()
+    contains: Sequence[str] = ()
+    """Texts in the keys or values of the job's data."""
+    ids: Sequence[bytes] = ()
+    """The job is one of these; none: any."""
+
+    @property
+    def is_narrow(self) -> bool:
+        """Whether anything is asked for but a state."""
+        filters = (self.where, self.reason, self.name, self.data, self.contains, self.ids)
+        return any(filters) or self.since is not None
 
     @property
     def parts(self) -> Sequence[str]:
@@ -47,22 +59,48 @@ class Search(Struct, frozen=True):
     @property
     def fields(self) -> tuple[bytes, ...]:
         """Fields of a job that the search needs."""
-        return (*ALWAYS, *(() if self.where is None else self.where.fields - {*ALWAYS}))
+        needed = {b"data"} if self.data or self.contains else set()
+        return (*ALWAYS, *needed.union(self.where.fields if self.where else ()) - {*ALWAYS})
 
     def holds(self, job: Job, state: str, now_ms: int) -> bool:
-        """Return whether a job is searched for."""
+        """Return whether a job is searched for; False if that cannot be told."""
+        try:
+            return self.evaluate(job, state, now_ms)
+        except UnevaluableError:
+            return False
+
+    def evaluate(self, job: Job, state: str, now_ms: int) -> bool:
+        """Return whether a job is searched for.
+
+        Raises:
+            UnevaluableError: That cannot be told.
+        """
         get = job.fields.get
         if self.reason:
             reason = get(b"failedReason", b"").decode(errors="replace")
             if self.reason.casefold() not in reason.casefold():
                 return False
-        if self.name and get(b"name", b"") != self.name.encode():
+        if self.name and get(b"name", b"") != self.name.encode(errors="surrogateescape"):
             return False
         if self.since is not None:
             at = get(b"finishedOn") or get(b"timestamp") or b""
             if not at.isdigit() or now_ms - int(at) > 1000 * self.since:
                 return False
-        return self.where is None or self.where(job, state)
+        stored = get(b"data") or b"{}"
+        if self.data:
+            decoded = data.loads("data", stored)
+            if not all(one.holds(decoded) for one in self.data):
+                return False
+        if not all(data.contains(stored, text) for text in self.contains):
+            return False
+        return self.where is None or (self.where.evaluate or self.where)(job, state)
+
+
+class Unevaluated(Struct):
+    """Jobs of which it could not be told whether they are searched for. They are never changed."""
+
+    reasons: dict[bytes, str] = field(default_factory=dict)
+    """Why, by id."""
 
 
 class Found(Struct, frozen=True):
@@ -73,7 +111,11 @@ class Found(Struct, frozen=True):
 
 
 def find(
-    link: Link, queue: Queue, search: Search, searched: Callable[[int], None]
+    link: Link,
+    queue: Queue,
+    search: Search,
+    searched: Callable[[int], None],
+    unevaluated: Unevaluated | None = None,
 ) -> Iterator[Found]:
     """Yield each job that is searched for, once.
 
@@ -82,6 +124,7 @@ def find(
         queue: The queue.
         search: What is searched for.
         searched: Called at each step with the number of jobs that are read by then.
+        unevaluated: Collects the jobs that the filters cannot be applied to.
 
     Raises:
         RefusedError: The user may not read the queue.
@@ -91,13 +134,27 @@ def find(
     now_ms, total, seen = time.time_ns() // 1_000_000, 0, set()
     fields = search.fields
     for state in search.parts:
-        for places in jobs.places(link, queue, state, SEARCHED_AT_ONCE):
+        for places in _candidates(link, queue, state, search.ids):
             total += len(places)
             searched(total)
             for job in chain.from_iterable(jobs.read_fields(link, queue, [*places], fields)):
-                if job.id not in seen and job.is_genuine and search.holds(job, state, now_ms):
-                    seen.add(job.id)
-                    yield Found(state, replace(job, place=places[job.id]))
+                if job.id in seen or not job.is_genuine:
+                    continue
+                try:
+                    if search.evaluate(job, state, now_ms):
+                        seen.add(job.id)
+                        yield Found(state, replace(job, place=places[job.id]))
+                except UnevaluableError as error:
+                    if unevaluated is not None:
+                        unevaluated.reasons[job.id] = str(error)
+
+
+def _candidates(
+    link: Link, queue: Queue, state: str, ids: Sequence[bytes]
+) -> Iterable[Mapping[bytes, bytes]]:
+    if ids:
+        return [lookup.places_of(link, queue, state, ids)]
+    return jobs.places(link, queue, state, SEARCHED_AT_ONCE)
 
 
 def complete(link: Link, queue: Queue, found: Sequence[Found]) -> list[Found]:
@@ -157,6 +214,16 @@ def _score(job: tuple[bytes, bytes]) -> tuple[float, bytes]:
     return float(job[1]), job[0]
 
 
+def _batches(state: str, places: Mapping[bytes, bytes]) -> Iterator[Mapping[bytes, bytes]]:
+    """Yield the jobs of a state in their order, which they keep when they are retried."""
+    if BY_NAME[state].count == "LLEN":
+        yield places  # a list is walked once, in its own order
+        return
+    remaining = iter(sorted(places.items(), key=_score))
+    while some := dict(islice(remaining, CHANGED_AT_ONCE)):
+        yield some
+
+
 def change(
     link: Link,
     queue: Queue,
@@ -184,12 +251,7 @@ def change(
     """
     changed = 0
     for state, places in selected.places.items():
-        # the next job first: so they are retried, and come back, in their order
-        is_list = BY_NAME[state].count == "LLEN"
-        remaining = iter(
-            reversed(places.items()) if is_list else sorted(places.items(), key=_score)
-        )
-        while some := dict(islice(remaining, CHANGED_AT_ONCE)):
+        for some in _batches(state, places):
             for step in changes.change(
                 link, action, queue, state, some, export=export, release=release
             ):

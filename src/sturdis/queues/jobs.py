@@ -2,17 +2,19 @@
 
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from itertools import chain
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from sturdis.bullmq import suggest
+from sturdis.bullmq import dialects, suggest
 from sturdis.bullmq.keys import STATES, is_marker
-from sturdis.bullmq.queues import Queue, QueueSnapshot
+from sturdis.bullmq.queues import FINISHED, Queue, QueueSnapshot
 from sturdis.errors import UsageError
 from sturdis.redis import queues, search
 from sturdis.redis.client import Link, RefusedError, ask, ask_each
-from sturdis.replies import Command, Reply, count, strings
+from sturdis.replies import Reply, count, strings
 
 
 class Job(Struct, frozen=True):
@@ -98,11 +100,9 @@ def _portions(
     link: Link, queue: Queue, ids: Sequence[bytes], names: Sequence[bytes]
 ) -> Iterator[list[bytes]]:
     """Yield the ids in portions of `READ_BYTES`, by the lengths of the fields that are read."""
-    long = [name for name in LONG if name in (names or LONG)]
-    lengths = ask_each(link, ([("HSTRLEN", queue.key(job), name) for name in long] for job in ids))
     portion: list[bytes] = []
     total = 0
-    for job, size in zip(ids, (sum(map(count, one)) for one in lengths), strict=True):
+    for job, size in zip(ids, _sizes(link, queue, ids, names), strict=True):
         if portion and total + size > READ_BYTES:
             yield portion
             portion, total = [], 0
@@ -111,12 +111,24 @@ def _portions(
     yield portion
 
 
-def _with_more(link: Link, queue: Queue, ids: Iterable[bytes]) -> set[bytes]:
+def _sizes(link: Link, queue: Queue, ids: Sequence[bytes], names: Sequence[bytes]) -> Iterable[int]:
+    """Return about how many bytes reading each job takes."""
+    if not names:  # one command in place of one for each field, but some servers withhold it
+        with suppress(RefusedError):
+            usage = (("MEMORY", "USAGE", queue.key(job), "SAMPLES", 0) for job in ids)
+            return map(count, ask(link, usage))
+    long = [name for name in LONG if name in (names or LONG)]
+    lengths = ask_each(link, ([("HSTRLEN", queue.key(job), name) for name in long] for job in ids))
+    return (sum(map(count, one)) for one in lengths)
+
+
+def _with_more(link: Link, queue: Queue, ids: Sequence[bytes]) -> set[bytes]:
     """Return the jobs that have any of the keys in `MORE`."""
-    asked: Iterator[Command] = (
-        ("EXISTS", *(queue.key(job + part) for part in MORE.values())) for job in ids
-    )
-    return {job for job, exists in zip(ids, ask(link, asked), strict=True) if exists}
+    keys = [[queue.key(job + part) for part in MORE.values()] for job in ids]
+    if not ids or ask(link, [("EXISTS", *chain(*keys))]) == [0]:  # as for most jobs
+        return set()
+    found = ask(link, (("EXISTS", *own) for own in keys))
+    return {job for job, exists in zip(ids, found, strict=True) if exists}
 
 
 MORE = {
@@ -195,12 +207,25 @@ def _suggestion(link: Link, queue: Queue) -> str:
 def release_of(link: Link, queue: Queue, asked: int | None = None) -> int:
     """Return the major release of BullMQ that works on a queue, or `BULL`; 0: not known.
 
-    The queue tells which one last opened it. `asked` is what the user says, who may have several.
+    The queue tells which one last opened it, and its keys which ones have worked on it. Of 5 and 6
+    the result is 6 where both can work with what that writes. `asked` is what the user says.
 
     Raises:
         UsageError: `usage`: there is no such queue, or its jobs are changed in another way.
         RefusedError: The user may not read it.
     """
+    found, possible = _releases(link, queue)
+    return asked or dialects.for_jobs(possible, is_paused=found.is_paused)
+
+
+def release_for_pausing(link: Link, queue: Queue, asked: int | None = None) -> int:
+    """Return the release as `release_of` does, but 0 unless it is certain how that pauses."""
+    _found, possible = _releases(link, queue)
+    return asked or dialects.for_pausing(possible)
+
+
+def _releases(link: Link, queue: Queue) -> tuple[QueueSnapshot, tuple[int, ...]]:
+    """Return a queue with the major releases whose scripts may be working on it."""
     found = existing(link, queue)
     if found.major > NEWEST:
         raise UsageError(
@@ -209,7 +234,32 @@ def release_of(link: Link, queue: Queue, asked: int | None = None) -> int:
             why=f"this is known for Bull 3 and BullMQ 3 to {NEWEST}",
             do="call the method of the same name in your application",
         )
-    return asked or (BULL if found.is_of_bull else found.major)
+    if found.is_of_bull:
+        return found, (BULL,)
+    return found, dialects.possible_releases(found.release, _traces(link, found))
+
+
+def _traces(link: Link, found: QueueSnapshot) -> dialects.Traces:
+    key = found.queue.key
+    marker, priority, counter, *newest = ask(
+        link,
+        [
+            *(("TYPE", key(part)) for part in ("marker", "priority", "pc")),
+            *(("ZRANGE", key(state), -1, -1) for state in FINISHED),
+        ],
+    )
+    ids = chain(*map(strings, newest))
+    attempts = ask(link, (("HMGET", key(job), "atm", "attemptsMade") for job in ids))
+    counted = [one for one in attempts if isinstance(one, tuple)]
+    return dialects.Traces(
+        has_marker=marker == b"zset",
+        has_priority=priority == b"zset",
+        has_priority_counter=counter == b"string",
+        has_short_fields=any(short for short, _long in counted),
+        has_long_fields=any(long and not short for short, long in counted),
+        has_paused_list=bool(found.counts.get("paused")),
+        waits_while_paused=found.is_paused and bool(found.counts.get("waiting")),
+    )
 
 
 def unknown_release(queue: Queue, why: str) -> UsageError:
@@ -217,8 +267,9 @@ def unknown_release(queue: Queue, why: str) -> UsageError:
     return UsageError(
         "usage",
         f"it is not known which release of BullMQ works on {queue}",
-        why=f"the Python BullMQ and older ones for Node do not say, and {why}",
-        do="add --release with the major release of your BullMQ; for the Python BullMQ 3, 6",
+        why=f"neither its version nor its keys tell, and {why}",
+        do="add --release with the major release of your BullMQ; for a port, that of its scripts: "
+        "6 for the Python BullMQ 3 and for .NET",
     )
 
 

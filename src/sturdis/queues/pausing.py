@@ -16,6 +16,11 @@ def pause(link: Link, queue: Queue, release: int, note: Pause) -> bool:
         TargetError: `target.not_allowed`: the server refused it.
         FormatError: `format.newer`: the queue has the pause note of a newer Sturdis.
     """
+    match link.call("XREVRANGE", queue.key("events"), "+", "-", "COUNT", 1):
+        case ((bytes(event), _fields),):
+            note = structs.replace(note, after=event.decode())
+        case ():
+            note = structs.replace(note, after="0-0")
     return _run(link, queue, release, json.encode(structs.asdict(note) | {"format": formats.FIRST}))
 
 

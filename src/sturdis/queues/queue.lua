@@ -22,6 +22,7 @@ local function try(command, key, ...)
     return type(reply) == "table" and reply.err and reply.err:find("The user executing", 1, true)
   end
   if is_refused("DEL", spare) then error("NOPERM this user lacks +del ~" .. base .. "*") end
+  if command == "DEL" then return not is_refused("EXISTS", key, ...) end  -- all are keys
   local may_not = is_refused("EXISTS", key) or is_refused(command, spare, ...)
   call("DEL", spare)
   return not may_not

@@ -88,8 +88,12 @@ def look_on(masters: Masters, names: Names) -> Sight:
 
 def _pauses(link: Link, held: Sequence[Queue]) -> dict[Queue, str]:
     notes = ask(link, (("HGET", queue.key("meta"), PAUSE_FIELD) for queue in held))
-    pairs = zip(held, map(paused_by, notes), strict=True)
-    return {queue: note for queue, note in pairs if note}
+    pairs = zip(held, notes, strict=True)
+    return {
+        queue: shown
+        for queue, note in pairs
+        if (shown := paused_by(note)) and not queues.has_pause_ended(link, queue, note)
+    }
 
 
 def _figures(

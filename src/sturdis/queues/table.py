@@ -125,6 +125,14 @@ def _workers(sight: Sight, queue: Queue) -> int | None:
     return found or (None if sight.workers.get(("", db)) else 0)
 
 
+def abbreviated(names: Sequence[str], most: int) -> list[str]:
+    """Return names cut in the middle to `most` characters; whole, if two would then look alike."""
+    head = (most - 1) // 2
+    tail = most - 1 - head
+    short = [name if len(name) <= most else f"{name[:head]}…{name[-tail:]}" for name in names]
+    return short if len(set(short)) == len(set(names)) else [*names]
+
+
 def total(found: Sequence[Row]) -> dict[str, int]:
     """Return the jobs of all queues together, by column."""
     return {

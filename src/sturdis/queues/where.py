@@ -5,14 +5,21 @@ and memory in proportion to its length and to the job: docs/decisions/queues.md#
 """
 
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING
 
-import msgspec
 from msgspec import Struct
 
 from sturdis.errors import UsageError
+from sturdis.queues import cel_values
+from sturdis.queues.cel_values import DISTINCT, NEAREST, Substitution
+from sturdis.queues.data import UnevaluableError
 from sturdis.queues.jobs import Job
 from sturdis.units import shortened
+
+if TYPE_CHECKING:
+    from cel_expr_python import cel
 
 LONGEST = 1_000
 """Characters of an expression."""
@@ -23,13 +30,11 @@ stdlib:
   include_macros: [has]
 """
 
-TEXTS = ("id", "name", "state", "failedReason")
-NUMBERS = ("attempts", "timestamp", "processedOn", "finishedOn", "delay", "priority")
-VALUES = ("data", "opts", "returnvalue", "progress")
-"""What an expression can name: texts, whole numbers (times are Unix times in ms), and JSON."""
+TEXTS, NUMBERS, VALUES = cel_values.TEXTS, cel_values.NUMBERS, cel_values.VALUES
+ATTEMPTS = cel_values.ATTEMPTS
 
-ATTEMPTS = (b"atm", b"attemptsMade")
-"""Fields that count a job's attempts: of BullMQ since 5, and of older ones and Bull."""
+ABSENT = ("Key not found", "Applying SELECT", "Index error")
+"""CEL's errors for a job that lacks what the expression names, and so does not fulfil it."""
 
 
 class Condition(Struct, frozen=True):
@@ -38,6 +43,8 @@ class Condition(Struct, frozen=True):
     holds: Callable[[Job, str], bool]
     names: tuple[str, ...]
     """What the expression may name."""
+    evaluate: Callable[[Job, str], bool] | None = None
+    """As `holds`, but raises `UnevaluableError` where that cannot tell and returns False."""
 
     @property
     def fields(self) -> frozenset[bytes]:
@@ -65,38 +72,98 @@ def condition(expression: str) -> Condition:
             "--where needs CEL, which is not installed",
             why=str(error),
             do="install the package cel-expr-python where sturdis is installed (docs/queues.md); "
-            "--reason, --name and --since work without it",
+            "--data, --contains, --reason, --name and --since work without it",
         ) from error
     if len(expression) > LONGEST:
         raise _invalid(expression, f"it has more than {LONGEST} characters")
     kinds = dict.fromkeys(TEXTS, cel.Type.STRING) | dict.fromkeys(NUMBERS, cel.Type.INT)
     kinds |= dict.fromkeys(VALUES, cel.Type.DYN)
     environment = cel.NewEnv(config=cel.NewEnvConfigFromYaml(ENVIRONMENT), variables=kinds)
-    try:
-        compiled = environment.compile(expression)
-    except RuntimeError as error:
-        try:
-            compiled = environment.compile(in_cel(expression))
-        except RuntimeError:
-            raise _invalid(expression, str(error)) from error
-
-    names = tuple(name for name in kinds if name in expression)  # or in a text: that costs little
+    names = tuple(name for name in kinds if re.search(rf"(?<!\w){name}\b", expression))
+    evaluator = _Evaluator(environment, expression, names)
 
     def holds(job: Job, state: str) -> bool:
-        try:
-            found = compiled.eval(data=_values(job, state, names))
-        except RuntimeError as error:
-            raise _invalid(expression, str(error)) from error
-        if found.type() == cel.Type.BOOL:
-            return bool(found.value())
-        if found.type() != cel.Type.ERROR:
-            raise _invalid(expression, f"it is not true or false, but {found.type().name()}")
-        if "regular expression" in (why := str(found.value())):
-            raise _invalid(expression, why)
+        with suppress(UnevaluableError):
+            return evaluator.evaluate(job, state)
         return False
 
-    return Condition(holds, names)
+    return Condition(holds, names, evaluator.evaluate)
 
+
+class _Evaluator:
+    """A compiled expression, which sees the stand-ins of `cel_values`."""
+
+    def __init__(self, environment: "cel.Env", expression: str, names: tuple[str, ...]) -> None:
+        self._environment, self._expression, self._names = environment, expression, names
+        self._literals = Substitution(DISTINCT)
+        substituted = self._literals.in_expression(expression)
+        self._program = self._compile(substituted)
+        # Stand-ins can change order and patterns: such a result must hold with others, too.
+        self._control = None
+        if re.search(r"[<>]|matches|bytes", expression):
+            self._control = self._compile(Substitution(NEAREST).in_expression(expression))
+        self._has_code_in_pattern = "matches" in expression and bool(_CODE.search(substituted))
+
+    def _compile(self, expression: str) -> "cel.Expression":
+        try:
+            return self._environment.compile(expression)
+        except RuntimeError as error:
+            try:
+                return self._environment.compile(in_cel(expression))
+            except RuntimeError:
+                raise _invalid(self._expression, str(error)) from error
+
+    def evaluate(self, job: Job, state: str) -> bool:
+        values, unreadable = self._read(job, state)
+        used = Substitution(DISTINCT)
+        substituted = {name: used.in_value(value) for name, value in values.items()}
+        result = self._run(self._program, substituted, unreadable)
+        if not (used.has_replaced or self._literals.has_replaced):
+            return result
+        is_ambiguous = used.has_met_stand_in or self._literals.has_met_stand_in
+        if is_ambiguous or self._has_code_in_pattern:
+            raise UnevaluableError(_UNCERTAIN)
+        if self._control is not None:
+            other = Substitution(NEAREST)
+            substituted = {name: other.in_value(value) for name, value in values.items()}
+            if self._run(self._control, substituted, unreadable) != result:
+                raise UnevaluableError(_UNCERTAIN)
+        return result
+
+    def _read(self, job: Job, state: str) -> tuple[dict[str, object], str]:
+        """Return the values that can be read, and why another cannot, which may not matter."""
+        values, unreadable = {}, ""
+        for name in self._names:
+            try:
+                values[name] = cel_values.value_of(job, state, name)
+            except UnevaluableError as error:
+                unreadable = str(error)
+        return values, unreadable
+
+    def _run(
+        self, program: "cel.Expression", values: Mapping[str, object], unreadable: str
+    ) -> bool:
+        try:
+            found = program.eval(data=values)
+        except RuntimeError as error:
+            raise _invalid(self._expression, str(error)) from error
+        kind, value = found.type().name(), found.value()
+        if kind == "BOOL":
+            return bool(value)
+        if kind != "ERROR":
+            raise _invalid(self._expression, f"it is not true or false, but {kind}")
+        why = str(value)
+        if "regular expression" in why:
+            raise _invalid(self._expression, why)
+        if not unreadable and any(sign in why for sign in ABSENT):
+            return False
+        raise UnevaluableError(unreadable or why.partition(": ")[2] or why)
+
+
+_CODE = re.compile(r"\\(?:x|0|[pP]\{?\^?C)")
+"""Names a character in a pattern by its code or its class, which its stand-in does not have."""
+
+_UNCERTAIN = "the result depends on a NUL or half a surrogate pair, which CEL cannot take"
 
 _TEXT = r"""(?:"(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*')"""
 _ELSEWHERE = re.compile(
@@ -129,35 +196,3 @@ def _invalid(expression: str, why: str) -> UsageError:
         why=why.removeprefix("INVALID_ARGUMENT: ").removesuffix(" [INVALID_ARGUMENT]"),
         do=f"write it in CEL: {EXAMPLE}",
     )
-
-
-def _values(job: Job, state: str, names: Iterable[str]) -> Mapping[str, object]:
-    """Return what an expression names."""
-    return {name: _value(job, state, name) for name in names}
-
-
-def _value(job: Job, state: str, name: str) -> object:
-    get = job.fields.get
-    match name:
-        case "id":
-            return job.id.decode(errors="replace")
-        case "state":
-            return state
-        case "attempts":
-            return _number(next(filter(None, map(get, ATTEMPTS)), b""))
-    value = get(name.encode(), b"")
-    if name in NUMBERS:
-        return _number(value)
-    return _decoded(value or b"null") if name in VALUES else value.decode(errors="replace")
-
-
-def _number(value: bytes) -> int:
-    return int(value) if value.isdigit() and len(value) < len(str(2**63)) else 0
-
-
-def _decoded(value: bytes) -> object:
-    """Return a JSON value, or text that is none as it is."""
-    try:
-        return msgspec.json.decode(value)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        return value.decode(errors="replace")

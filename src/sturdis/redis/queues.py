@@ -220,7 +220,7 @@ def look(
         late_ms: How long a delayed job must be overdue to count as due.
         jobs: Known ids of jobs; otherwise the first entry of each state shows whether it has jobs.
     """
-    parts = ("meta", *(state.part for state in STATES))
+    parts = ("meta", "id", "meta-paused", "stalled-check", *(state.part for state in STATES))
     try:
         existing = ask(link, (("EXISTS", *map(name.key, parts)) for name in names))
     except RefusedError as error:
@@ -231,17 +231,49 @@ def look(
     due_ms = time.time_ns() // 1_000_000 - late_ms
     replies = ask_each(link, (queues.questions(name, due_ms) for name in names))
     snapshots = list(map(queues.snapshot, names, replies))
-    others = [snapshot.queue for snapshot in snapshots if not snapshot.has_settings]
-    with_jobs = _with_jobs(link, others, jobs)
-    found = [
-        snapshot for snapshot in snapshots if snapshot.has_settings or snapshot.queue in with_jobs
-    ]
+    unsure = [one.queue for one in snapshots if not (one.has_settings or one.is_idle_bull)]
+    checked = ask(link, (("EXISTS", name.key("stalled-check")) for name in unsure))
+    unsure = [name for name, has_worker in zip(unsure, checked, strict=True) if has_worker != 1]
+    others = set(unsure) - _with_jobs(link, unsure, jobs)
+    found = [_with_current_note(link, one) for one in snapshots if one.queue not in others]
     first = (snapshot.queue.key(job) for snapshot in found for job in snapshot.next_jobs[:1])
     added = iter(ask(link, (("HGET", job, "timestamp") for job in first)))
     return [
         replace(snapshot, added_ms=count(next(added)) or None) if snapshot.next_jobs else snapshot
         for snapshot in found
     ]
+
+
+def _with_current_note(link: Connection, found: QueueSnapshot) -> QueueSnapshot:
+    if found.pause_note and has_pause_ended(link, found.queue, found.pause_note):
+        return replace(found, paused_by="", pause_note=b"")
+    return found
+
+
+EVENTS_A_STEP, EVENT_STEPS = 500, 40
+"""How many events are searched for the end of a pause: twice as many as BullMQ keeps by default."""
+
+
+def has_pause_ended(link: Connection, queue: Queue, note: Reply) -> bool:
+    """Return whether a queue was resumed after a pause note was written, as far as events tell.
+
+    BullMQ's own `resume` leaves the note, which would then seem to explain a later pause.
+    """
+    pause = queues.pause_of(note)
+    if pause is None or not (start := pause.first_event):
+        return False
+    for _step in range(EVENT_STEPS):
+        asked = ("XRANGE", queue.key("events"), start, "+", "COUNT", EVENTS_A_STEP)
+        (reply,) = link.call_all([asked])  # a refusal leaves the note as it is
+        events = (
+            [one for one in reply if isinstance(one, tuple)] if isinstance(reply, tuple) else []
+        )
+        if any(_ids(fields)[:2] == (b"event", b"resumed") for _id, fields in events):
+            return True
+        if len(events) < EVENTS_A_STEP:
+            break
+        start = f"({text(events[-1][0])}"
+    return False
 
 
 def _with_jobs(

@@ -1,0 +1,173 @@
+"""`make bench ARGS=queues`: `queues remove` and `clean` beside BullMQ's own API, on the same jobs.
+
+The cost is the processor time of the server's main thread, which a busy machine does not lengthen
+much. A step is one round trip, so other clients wait that long at most.
+`python -m bench.queues 3000 30000` measures other sizes.
+"""
+
+import contextlib
+import statistics
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from pathlib import Path
+
+from tests.integration.servers import LOOPBACK, Server, start_server
+
+from bench.figures import at_most
+from sturdis.address import Address
+from sturdis.bullmq.queues import Queue
+from sturdis.queues import clean, tasks
+from sturdis.queues.export import Export
+from sturdis.queues.find import Search
+from sturdis.redis.client import Link
+from sturdis.replies import Command, Reply
+
+SIZES = (30_000, 300_000)
+QUEUE = Queue("bull", "bench")
+STEP_MS = 10
+FILLED_AT_ONCE = 5_000
+
+SAMPLED = 100
+"""Jobs that BullMQ removes: it searches the list for each, so all would take minutes."""
+
+FILL = """
+local base, state, first, last = ARGV[1], ARGV[2], tonumber(ARGV[3]), tonumber(ARGV[4])
+redis.call("HSET", base .. "meta", "version", "bullmq:6.3.2", "opts.maxLenEvents", 10000)
+for job = first, last do
+  local at = string.format("%d", 1700000000000 + job)
+  redis.call("HSET", base .. job, "name", job % 10 == 0 and "tenth" or "mail",
+             "data", '{"customer":' .. job .. ',"to":"someone@example.org"}',
+             "opts", '{"attempts":0}', "timestamp", at, "delay", 0, "priority", 0)
+  if state == "wait" then
+    redis.call("LPUSH", base .. state, job)
+  else
+    redis.call("HSET", base .. job, "processedOn", at, "ats", 1, "atm", 1, "returnvalue", "null",
+               "finishedOn", at)
+    redis.call("ZADD", base .. state, at, job)
+  end
+end
+"""
+"""Adds jobs with the fields that BullMQ 6 gives them."""
+
+
+def server_ms(server: Server) -> float:
+    """Return how long the server's main thread has run."""
+    return int(Path(f"/proc/{server.process.pid}/schedstat").read_text().split()[0]) / 1e6
+
+
+class Measured(Link):
+    """A connection that keeps how long the server ran for each round trip, in ms."""
+
+    def __init__(self, server: Server) -> None:
+        self._server = server
+        self.steps: list[float] = []
+        super().__init__(Address(LOOPBACK, server.port))
+
+    def call_all(self, commands: Sequence[Command]) -> tuple[Reply, ...]:
+        before = server_ms(self._server)
+        replies = super().call_all(commands)
+        self.steps.append(server_ms(self._server) - before)
+        return replies
+
+
+def cost_ms(server: Server, state: str, size: int, work: Callable[[], object]) -> float:
+    """Fill the queue anew, and return the server's time for some work on it."""
+    with Link(Address(LOOPBACK, server.port), reply_seconds=None) as link:
+        link.call("FLUSHALL", "SYNC")
+        for first in range(1, size + 1, FILLED_AT_ONCE):
+            last = min(size, first + FILLED_AT_ONCE - 1)
+            link.call("EVAL", FILL, 0, QUEUE.key(""), state, first, last)
+    before = server_ms(server)
+    work()
+    return server_ms(server) - before
+
+
+def bullmq(server: Server, *arguments: object) -> None:
+    """Let BullMQ do a task of queues.mjs."""
+    script = Path(__file__).with_suffix(".mjs")
+    subprocess.run(["node", script, *map(str, (server.port, *arguments))], check=True)
+
+
+@contextlib.contextmanager
+def export(*, saves: bool) -> Iterator[Export]:
+    """Yield an export to a temporary file, or one that saves nothing."""
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        Export(Path(folder, "jobs") if saves else None) as opened,
+    ):
+        yield opened
+
+
+def remove_tenth(link: Link) -> None:
+    """Do what `queues remove --state waiting --name tenth` does."""
+    plan = tasks.plan(link, QUEUE, "remove", Search(["waiting"], name="tenth"))
+    with export(saves=True) as file:
+        list(tasks.carry_out(link, plan, file))
+
+
+def clean_all(link: Link, *, saves: bool) -> None:
+    """Do what `queues clean QUEUE --keep 0s` does."""
+    with export(saves=saves) as file:
+        clean.clean(link, clean.plan(link, [QUEUE], clean.Retention(0)), file, done=lambda _: None)
+
+
+def longest_step(name: str, link: Measured) -> bool:
+    """Print the longest step since the last call; tell whether the limit is kept."""
+    steps, link.steps = link.steps, []
+    usual = statistics.quantiles(steps, n=100, method="inclusive")[-1]
+    return at_most(f"{name}: longest step (99 %: {usual:.1f} ms)", max(steps), STEP_MS, "ms")
+
+
+def removing(server: Server, link: Measured, sizes: Sequence[int]) -> Iterator[bool]:
+    """Measure `remove`, and yield for each figure whether its limit is kept."""
+    each = []
+    for size in sizes:
+        name = f"remove every tenth of {size:,} waiting jobs"
+        ours = 1000 * cost_ms(server, "wait", size, partial(remove_tenth, link)) / (size // 10)
+        left = server.call("LRANGE", QUEUE.key("wait"), 0, -1)
+        assert left == tuple(b"%d" % job for job in range(size, 0, -1) if job % 10)
+        sample = range(10, size + 1, size // SAMPLED)
+        work = partial(bullmq, server, "remove", *sample)
+        theirs = 1000 * cost_ms(server, "wait", size, work) / len(sample)
+        yield at_most(f"{name} ({ours:.0f} / {theirs:.0f} µs a job)", ours / theirs, 1, "x")
+        yield longest_step(name, link)
+        each.append(ours)
+    growth = f"remove: CPU a job at {sizes[-1]:,} over {sizes[0]:,} ({each[-1] / each[0]:.2f})"
+    yield at_most(growth, each[-1] / each[0], 1.5, "x")
+
+
+def cleaning(server: Server, link: Measured, size: int) -> Iterator[bool]:
+    """Measure `clean`, and yield for each figure whether its limit is kept."""
+    theirs = cost_ms(server, "completed", size, partial(bullmq, server, "clean"))
+    assert server.call("EXISTS", QUEUE.key("completed")) == 0
+    for saves, limit in ((False, 1.0), (True, 1.5)):
+        name = f"clean {size:,} jobs {'with its export' if saves else '--no-export'}"
+        ours = cost_ms(server, "completed", size, partial(clean_all, link, saves=saves))
+        assert server.call("EXISTS", QUEUE.key("completed"), QUEUE.key(str(size))) == 0
+        yield at_most(f"{name} ({ours:.0f} / {theirs:.0f} ms of CPU)", ours / theirs, limit, "x")
+        yield longest_step(name, link)
+
+
+def run_changes(sizes: Sequence[int] = SIZES) -> bool:
+    """Measure `remove` and `clean`; tell whether all limits are kept."""
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        start_server(Path(folder), "--save", "", "--appendonly", "no") as server,
+        contextlib.closing(Measured(server)) as link,
+    ):
+        kept = [*removing(server, link, sizes)]
+        for size in sizes:
+            kept += cleaning(server, link, size)
+    return all(kept)
+
+
+def run() -> bool:
+    """Measure and print; tell whether all limits are kept."""
+    return run_changes()
+
+
+if __name__ == "__main__":
+    sys.exit(0 if run_changes([*map(int, sys.argv[1:])] or SIZES) else 1)

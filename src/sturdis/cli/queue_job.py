@@ -1,0 +1,123 @@
+"""How `sturdis queues show QUEUE ID` prints a job."""
+
+import json
+import math
+from collections import Counter
+from collections.abc import Iterator
+from datetime import UTC, datetime
+
+from sturdis.bullmq.queues import DELAY_UNIT
+from sturdis.bullmq.text import escaped
+from sturdis.queues import export
+from sturdis.queues.data import UnevaluableError, loads
+from sturdis.queues.lookup import JobDetail
+from sturdis.units import printable
+
+SHOWN = 20
+"""Log lines, children and lines of a stack trace that are printed; JSON has all."""
+
+LONGEST = 4_000
+"""Characters of a value that are printed."""
+
+LABEL = 10
+"""Columns before a value. Nothing from the server starts a line."""
+
+TIMES = {"added": b"timestamp", "started": b"processedOn", "finished": b"finishedOn"}
+VALUES = {"data": b"data", "options": b"opts", "progress": b"progress", "result": b"returnvalue"}
+
+
+def text(found: JobDetail) -> str:
+    """Return a job for people."""
+    head = f"job {escaped(_text(found.job.id))} of {found.queue}: {found.state or 'in no state'}"
+    rows = (f"{label:<{LABEL}}{_cut(escaped(value))}" for label, value in _rows(found) if value)
+    return "\n".join((head, *rows))
+
+
+def _cut(value: str) -> str:
+    more = len(value) - LONGEST
+    return value if more <= 0 else f"{value[:LONGEST]}… and {more:,} characters: --json"
+
+
+def _rows(found: JobDetail) -> Iterator[tuple[str, str]]:
+    fields = found.job.fields
+    yield "name", _text(fields.get(b"name", b""))
+    yield from ((label, _time(fields.get(name, b""))) for label, name in TIMES.items())
+    if (due := _due_ms(found)) is not None:
+        yield "due", _time(b"%d" % due)
+    options = _decoded(found, b"opts")
+    allowed = options.get("attempts") if isinstance(options, dict) else None
+    yield "attempts", f"{_attempts(found)} of {allowed or 1}"
+    yield from ((label, _text(fields.get(name, b""))) for label, name in VALUES.items())
+    yield "error", _text(fields.get(b"failedReason", b""))
+    traces = _decoded(found, b"stacktrace")
+    if isinstance(traces, list) and traces:
+        yield from _listed("stack", [line.strip() for line in str(traces[-1]).split("\n")])
+    logs = [*map(_text, found.job.more.get("logs", ()))]
+    earlier = [f"({len(logs) - SHOWN:,} earlier lines: --json)"] if len(logs) > SHOWN else []
+    yield from _listed("logs", earlier + logs[-SHOWN:], most=SHOWN + 1)
+    yield "parent", _text(fields.get(b"parentKey", b""))
+    if children := found.children:
+        counts = Counter(child.status for child in children)
+        yield "children", ", ".join(f"{count:,} {status}" for status, count in counts.items())
+        lines = (
+            f"{one.status:<10}{_text(one.key)}  {printable(_text(one.result))}" for one in children
+        )
+        yield from _listed("", [line.rstrip() for line in lines])
+
+
+def _listed(label: str, lines: list[str], most: int = SHOWN) -> Iterator[tuple[str, str]]:
+    for number, line in enumerate(lines[:most]):
+        yield "" if number else label, f"| {line}"
+    if len(lines) > most:
+        yield "", f"and {len(lines) - most:,} more: --json"
+
+
+def _text(value: bytes) -> str:
+    return value.decode(errors="surrogateescape")
+
+
+def _time(stored: bytes) -> str:
+    try:
+        return f"{datetime.fromtimestamp(int(stored) / 1000, UTC):%Y-%m-%d %H:%M:%S} UTC"
+    except (ValueError, OverflowError, OSError):
+        return _text(stored)
+
+
+def _due_ms(found: JobDetail) -> int | None:
+    score = float(found.job.place) if found.state == "delayed" else math.inf
+    return int(score) // DELAY_UNIT if math.isfinite(score) else None
+
+
+def _attempts(found: JobDetail) -> int:
+    stored = found.job.fields.get(b"atm") or found.job.fields.get(b"attemptsMade", b"")
+    return int(stored) if stored.isdigit() else 0
+
+
+def _decoded(found: JobDetail, name: bytes) -> object:
+    """Return a field as a JSON value; as text if strict JSON could not hold it."""
+    stored = found.job.fields.get(name) or b"null"
+    try:
+        value = loads(name.decode(), stored, int, float)
+        json.dumps(value, allow_nan=False)
+    except (UnevaluableError, ValueError, RecursionError):
+        return _text(stored)
+    return value
+
+
+def values(found: JobDetail) -> dict[str, object]:
+    """Return a job for JSON: as `queues find` gives it, and with its fields decoded."""
+    fields = found.job.fields
+    texts = {"name": b"name", "error": b"failedReason", "parent": b"parentKey"}
+    return {
+        **export.values(found.queue, found.state or "unknown", found.job),
+        **{key: _text(fields[name]) if name in fields else None for key, name in texts.items()},
+        **{key: _decoded(found, name) for key, name in VALUES.items()},
+        "attempts": _attempts(found),
+        "due": _due_ms(found),
+        "stacktrace": _decoded(found, b"stacktrace") or [],
+        "logs": [*map(_text, found.job.more.get("logs", ()))],
+        "children": [
+            {"key": _text(one.key), "status": one.status, "result": _text(one.result) or None}
+            for one in found.children
+        ],
+    }

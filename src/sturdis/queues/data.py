@@ -1,0 +1,145 @@
+"""`--data` and `--contains`: filters on a job's data that need no expression language."""
+
+import json
+import re
+from collections.abc import Callable, Iterator
+from decimal import Decimal
+from typing import NamedTuple
+
+from msgspec import Struct
+
+from sturdis.errors import UsageError
+from sturdis.units import printable
+
+
+class UnevaluableError(Exception):
+    """It cannot be told whether a job passes a filter; the message says why."""
+
+
+class Number(NamedTuple):
+    """A number as it is written, since no type of Python holds every JSON number exactly."""
+
+    written: str
+
+
+def loads(
+    name: str,
+    stored: bytes,
+    integer: Callable[[str], object] = Number,
+    fraction: Callable[[str], object] = Number,
+) -> object:
+    """Return what `JSON.stringify` or Python's `json` wrote: also lone surrogates, and NaN.
+
+    Args:
+        name: The field, for the error.
+        stored: Its content.
+        integer: Makes a value of a number without fraction and exponent.
+        fraction: Makes one of any other number.
+
+    Raises:
+        UnevaluableError: It is not JSON, or is nested too deeply.
+    """
+    try:
+        return json.loads(
+            stored.decode(), parse_int=integer, parse_float=fraction, parse_constant=fraction
+        )
+    except ValueError as error:
+        raise UnevaluableError(f"{name} is not JSON") from error
+    except RecursionError as error:
+        raise UnevaluableError(f"{name} is nested too deeply") from error
+
+
+class DataFilter(Struct, frozen=True):
+    """A value at a path in a job's data."""
+
+    path: tuple[str, ...]
+    values: tuple[object, ...]
+    """It must equal one of them."""
+
+    def holds(self, data: object) -> bool:
+        """Return whether data from `loads` has the value."""
+        for step in self.path:
+            if isinstance(data, dict) and step in data:
+                data = data[step]
+            elif isinstance(data, list) and _INDEX.fullmatch(step) and int(step) < len(data):
+                data = data[int(step)]
+            else:
+                return False
+        return any(_equals(data, value) for value in self.values)
+
+
+_INDEX = re.compile(r"0|[1-9][0-9]{0,9}")
+_DOT = re.compile(r"(?<!\\)\.")
+
+
+def data_filter(typed: str) -> DataFilter:
+    """Return the filter `PATH=VALUE`. `42` is the number or the string, `"42"` only the string.
+
+    Raises:
+        UsageError: `usage`: it has not that form.
+    """
+    path, equals, text = typed.partition("=")
+    steps = tuple(step.replace("\\.", ".") for step in _DOT.split(path))
+    if not (equals and all(steps) and text) or text.startswith("=") or path[-1] in "!<> ":
+        raise UsageError(
+            "usage",
+            f"--data {printable(typed)} is not PATH=VALUE",
+            why="it takes keys joined by dots, one =, and the value that they must lead to",
+            do="""write --data customer.id=42, or --data 'note=""' for an empty string""",
+        )
+    try:
+        value = loads("the value", text.encode(errors="surrogateescape"))
+    except UnevaluableError:
+        return DataFilter(steps, (text,))
+    if isinstance(value, str):
+        return DataFilter(steps, (value,))
+    return DataFilter(steps, (text, value) if text == text.strip() else (text,))
+
+
+def _equals(one: object, other: object) -> bool:
+    match one, other:
+        case Number(), Number():
+            try:
+                return one == other or Decimal(one.written) == Decimal(other.written)
+            except ArithmeticError:  # an exponent of more than 18 digits
+                return False
+        case list(), list():
+            return len(one) == len(other) and all(map(_equals, one, other))
+        case dict(), dict():
+            return one.keys() == other.keys() and all(_equals(one[key], other[key]) for key in one)
+    return one == other
+
+
+def contains(stored: bytes, text: str) -> bool:
+    """Return whether a key or value of some data contains a text, however JSON has escaped it.
+
+    A text with a double quote may also be a piece of the JSON as it is stored: `"id":42`.
+
+    Raises:
+        UnevaluableError: The text was not found in data that is not JSON.
+    """
+    is_stored = text.encode(errors="surrogateescape") in stored
+    if is_stored and '"' in text:
+        return True
+    try:
+        return any(text in one for one in _texts(loads("data", stored)))
+    except UnevaluableError:
+        if is_stored:
+            return True
+        raise
+
+
+def _texts(data: object) -> Iterator[str]:
+    left = [data]
+    while left:
+        match value := left.pop():
+            case str():
+                yield value
+            case Number():
+                yield value.written
+            case dict():
+                left += (*value, *value.values())
+            case list():
+                left += value
+            case _:
+                yield json.dumps(value)

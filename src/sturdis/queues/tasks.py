@@ -1,0 +1,155 @@
+"""The rules of `queues retry`, `remove`, `promote` and `pause`: which jobs, and when to refuse."""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+
+from msgspec import Struct
+
+from sturdis.bullmq.queues import Pause, Queue
+from sturdis.errors import UsageError
+from sturdis.queues import find, jobs, log, lookup, pausing
+from sturdis.queues.changes import Action
+from sturdis.queues.export import Export
+from sturdis.queues.find import Search, Selection, Unevaluated
+from sturdis.redis.client import Link
+from sturdis.replies import text
+from sturdis.units import joined, printable
+
+DEFAULT_STATES: Mapping[Action, Sequence[str]] = {
+    "retry": ("failed",),
+    "promote": ("delayed",),
+    "remove": ("failed",),
+}
+"""Where jobs are searched if no state is named."""
+
+REMOVABLE = ("waiting", "prioritized", "delayed", "failed", "completed")
+"""States whose jobs can be removed: no worker and no child depends on them."""
+
+NAMED = 10
+"""Jobs that a message names."""
+
+
+def states_for(action: Action, wanted: Search) -> Sequence[str]:
+    """Return the states in which a task looks for its jobs.
+
+    Raises:
+        UsageError: `usage`: `remove` has neither a state nor a filter.
+    """
+    if wanted.states:
+        return wanted.states
+    if action == "remove" and not wanted.is_narrow:
+        raise UsageError(
+            "usage",
+            "no filter says which jobs to remove",
+            why="without one it would be all failed jobs",
+            do="name ids; or add --data, --contains, --where, --reason, --name or --since; "
+            "or --state failed for all of them",
+        )
+    return REMOVABLE if action == "remove" and wanted.ids else DEFAULT_STATES[action]
+
+
+class Plan(Struct, frozen=True):
+    """The jobs that a task changes once that is agreed."""
+
+    action: Action
+    queue: Queue
+    selected: Selection
+    release: int
+    unevaluated: Unevaluated
+    skipped: Mapping[bytes, str]
+    """Jobs that were named by id but are not selected, and why."""
+
+
+def plan(
+    link: Link,
+    queue: Queue,
+    action: Action,
+    search: Search,
+    *,
+    release: int | None = None,
+    searched: Callable[[int], None] = lambda _total: None,
+) -> Plan:
+    """Find the jobs of a task, and change nothing.
+
+    Args:
+        link: The connection.
+        queue: The queue.
+        action: What to do.
+        search: Which jobs, in the states of `states_for`.
+        release: The major release of the queue's BullMQ, if the user names it.
+        searched: Is told how many jobs were read so far.
+
+    Raises:
+        UsageError: `usage`: there is no such queue, or none of the named jobs can be changed.
+        RefusedError: The user may not read the queue.
+    """
+    known, unevaluated = jobs.release_of(link, queue, release), Unevaluated()
+    selected = find.select(find.find(link, queue, search, searched, unevaluated))
+    skipped = _skipped(link, queue, search, selected)
+    if skipped and not selected.count:
+        raise UsageError(
+            "usage",
+            f"nothing to {action} in {queue}",
+            why=described(skipped),
+            do="`sturdis queues show QUEUE ID` shows a job; --state names other states",
+        )
+    return Plan(action, queue, selected, known, unevaluated, skipped)
+
+
+def _skipped(link: Link, queue: Queue, search: Search, selected: Selection) -> dict[bytes, str]:
+    missing = [job for job in search.ids if not any(job in one for one in selected.places.values())]
+    if not missing:
+        return {}
+    existing = lookup.existing_ids(link, queue, missing)
+    states = {job: state for job, (state, _) in lookup.states_of(link, queue, existing).items()}
+
+    def why(job: bytes) -> str:
+        if job not in existing:
+            return "does not exist"
+        if states.get(job) in search.parts:
+            return "does not pass the filters"
+        return f"is {states.get(job, 'in no state')}"
+
+    return {job: why(job) for job in missing}
+
+
+def described(skipped: Mapping[bytes, str]) -> str:
+    """Return for people why jobs were skipped."""
+    return joined((f"job {printable(text(job))} {why}" for job, why in skipped.items()), NAMED)
+
+
+def require_release(link: Link, wanted: Plan) -> None:
+    """Refuse a plan that releases of BullMQ would carry out differently, if none is known.
+
+    Raises:
+        UsageError: `usage`.
+    """
+    if wanted.action == "remove" or wanted.release:
+        return
+    if find.depend_on_release(link, wanted.queue, wanted.selected):
+        why = "each keeps jobs with a priority or a parent, or of a paused queue, elsewhere"
+        raise jobs.unknown_release(wanted.queue, why)
+
+
+def carry_out(link: Link, wanted: Plan, export: Export) -> Iterator[int]:
+    """Change the jobs of a plan, as `find.change` does."""
+    return find.change(
+        link, wanted.queue, wanted.action, wanted.selected, export, release=wanted.release
+    )
+
+
+def pause(link: Link, queue: Queue, why: str, release: int | None = None) -> bool:
+    """Pause a queue in this user's name; return False if it was paused already.
+
+    Raises:
+        UsageError: `usage`: there is no such queue, or it is not known how its BullMQ pauses.
+        SturdisError: As for `pausing.pause`.
+    """
+    known = jobs.release_for_pausing(link, queue, release)
+    if not known:
+        raise jobs.unknown_release(queue, "releases pause in two ways")
+    return pausing.pause(link, queue, known, Pause(log.who(), why, log.now()))
+
+
+def resume(link: Link, queue: Queue) -> bool:
+    """Resume a queue; return False if it was not paused. Errors as for `pause`."""
+    return pausing.resume(link, queue, jobs.release_of(link, queue))
