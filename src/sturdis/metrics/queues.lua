@@ -35,6 +35,12 @@ local function has_job(key, counts)
   return false
 end
 
+-- Bull writes no settings: bullmq/queues.py.
+local function is_idle_bull(key)
+  return (ask("EXISTS", key .. "meta-paused", key .. "stalled-check") or 0) > 0
+    or key:find("^bull:[^:]+:$") and (ask("GET", key .. "id") or ""):find("^[1-9]%d*$")
+end
+
 -- Returns the next job of a list. BullMQ 3 to 5 wake workers by an entry 0:…, which is none.
 local function next_job(key, part, counts)
   if not counts[part] or counts[part] == 0 then return nil end
@@ -53,7 +59,8 @@ local function look(key)
   local meta = ask("HMGET", key .. "meta", "version", "opts.maxLenEvents", "paused") or {}
   if is_elsewhere then return "!" end
   if refused then return "?" end
-  if not meta[2] and not (meta[1] and meta[1]:sub(1, 6) == "bullmq") and not has_job(key, counts) then
+  if not meta[2] and not (meta[1] and meta[1]:sub(1, 6) == "bullmq") and not has_job(key, counts)
+    and not is_idle_bull(key) then
     return ""
   end
   local function since(part, score)
@@ -70,7 +77,7 @@ local function look(key)
   if counts.delayed and counts.delayed > 0 then
     due = ask("ZCOUNT", key .. "delayed", "-inf", string.format("%.0f", now * 4096 - 1)) or 0
   end
-  local paused = meta[3] or (counts.paused ~= 0 and ask("EXISTS", key .. "meta-paused") == 1)
+  local paused = meta[3] or ((counts.paused ~= 0 or not meta[2]) and ask("EXISTS", key .. "meta-paused") == 1)
   local line = {
     paused and 1 or 0, ask("XLEN", key .. "events") or 0, due, added or 0,
     since("failed", recent), since("completed", recent), ask("GET", key .. "id") or 0,
