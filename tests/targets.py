@@ -202,7 +202,7 @@ def archived(site):
     """Yield the store that the site is being archived to."""
     store = f"file://{site.folder}/store"
     with site.started("archive run", store) as lines:
-        next(line for line in lines if line["event"] == "followed")
+        next(line for line in lines if line["event"] == "archive-following")
         yield store
 
 

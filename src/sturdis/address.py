@@ -174,6 +174,16 @@ def has_scheme(word: str) -> bool:
     return found is not None and found[0].lower() != "tcp://"
 
 
+def resembles_address(word: str) -> bool:
+    """Return whether a word without a Redis scheme was most likely meant as an address.
+
+    It has a mistyped scheme, or ends in a port after a login, an IP address or a dotted host.
+    """
+    place = r"(?:.*@[\w.-]+|localhost|[\w-]+(?:\.[\w-]+)+|\[[0-9a-f:]+\]):[0-9]{2,5}(?:/[0-9]+)?"
+    mistyped = rf"(?:{_ANY_SCHEME})(?:[:;]+[/\\]|//).*"
+    return re.fullmatch(rf"{place}|{mistyped}", _clean(word), re.IGNORECASE) is not None
+
+
 def from_host_and_port(host: str | None, port: str | None) -> str:
     """Return the address that REDIS_HOST and REDIS_PORT name; either may be unset.
 

@@ -75,6 +75,8 @@ class Commands:
     environment: str | None = None
     master_name: str | None = None
     """The value of --master-name."""
+    master_of: tuple[str, str] | None = None
+    """A sentinel's address and its master's. `cli` names the latter: both answer INFO."""
 
     def sturdis(self, verb: str, *words: str) -> str:
         """Return a command of Sturdis; a verb with several tasks is `queues clean`.
@@ -84,6 +86,8 @@ class Commands:
         """
         name, _space, task = verb.partition(" ")
         place = [self.address] if self.address and name in WITH_ADDRESS else []
+        if verb == "cli" and self.master_of and place == [self.master_of[0]]:
+            place = [self.master_of[1]]
         if place and (task or verb in ("cli", "copy", "probe")):
             place = ["--target", *place]
         options = option_words(self._options(name))

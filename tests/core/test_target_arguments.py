@@ -77,3 +77,19 @@ def test_only_what_can_be_nothing_else_is_the_target(verb, line, target, others)
 def test_our_options_after_a_redis_command_are_refused(option):
     with pytest.raises(UsageError, match="after the Redis command"):
         parsed("cli", f"del key {option}")
+
+
+@pytest.mark.parametrize(
+    "word", ["127.0.0.1:6380", ":s3cr3t@h:6379", "redis:/:s3cr3t@h", "db.example:6379/2"]
+)
+@pytest.mark.parametrize(("verb", "rest"), [("probe", "mails"), ("copy", ""), ("cli", "ping")])
+def test_a_mistyped_address_is_no_name_for_the_default_server(verb, rest, word):
+    with pytest.raises(UsageError, match="looks like an address") as refusal:
+        parsed(verb, f"{word} {rest}")
+    assert "s3cr3t" not in str(vars(refusal.value))
+    assert parsed(verb, f"-- {word} {rest}")["target"] is None
+
+
+def test_an_address_is_not_one_more_key_to_delete():
+    with pytest.raises(UsageError, match="after the Redis command"):
+        parsed("cli", f"del key {AT}")

@@ -206,7 +206,7 @@ def replicated(folder: Path) -> Iterator[tuple[Server, Server]]:
 
 @pytest.mark.tier("node")
 def test_the_typescript_connection_compiles_under_strict():
-    assert "reconnectOnError: (error) =>" in compiled()
+    assert "reconnectOnError: (error = new Error()) =>" in compiled()
 
 
 @languages

@@ -18,7 +18,7 @@ def test_no_file_is_no_hooks():
     assert hooks.read(None) == hooks.NONE
 
 
-@pytest.mark.parametrize("content", [None, b"\xff\xfe"], ids=["missing", "not text"])
+@pytest.mark.parametrize("content", [None, b"\xc3\x28"], ids=["missing", "not text"])
 def test_a_file_that_cannot_be_read_is_told(content, tmp_path):
     file = tmp_path / "hooks.yaml"
     if content is not None:

@@ -14,6 +14,7 @@ from tests.integration.clusters import clustered
 from tests.integration.running import error_code, sturdis
 from tests.integration.sentinels import sentinel
 from tests.integration.servers import LOOPBACK, start_server, wait_until
+from tests.targets import Site
 
 pytestmark = pytest.mark.tier("embedded")
 
@@ -153,3 +154,24 @@ def test_a_link_follows_a_slot_that_moves_and_a_lost_master_is_named(tmp_path):
         assert url(third) in sturdis("cli", url(second), "dbsize").stderr
         third.kill()
         assert list(at_address(url(second)).unreached) == [url(third)]
+
+
+def test_advice_names_the_sentinel_and_the_archiver_follows_a_master_that_stays_up(
+    server, other, tmp_path
+):
+    for one in (server, other):
+        one.call("CONFIG", "SET", "repl-diskless-sync-delay", 0)
+    other.call("REPLICAOF", LOOPBACK, server.port)
+    wait_until(lambda: other.info("replication")["master_link_status"] == "up", "a replica")
+    with sentinel(tmp_path / "sentinel", jobs=server.port) as watching:
+        commands = at_address(url(watching)).commands
+        assert url(watching) in commands.sturdis("queues resume")
+        assert url(server) in commands.redis("info")
+        site = Site([url(watching)], {}, os.environ, tmp_path)
+        with site.started("archive run", f"file://{tmp_path}/store") as events:
+            followed = (event for event in events if event["event"] == "archive-following")
+            next(followed)
+            server.call("ACL", "SETUSER", "default", "-replicaof", "-slaveof")  # it stays a master
+            wait_until(lambda: watching.call("SENTINEL", "FAILOVER", "jobs") == b"OK", "a failover")
+            next(followed)
+            assert "port=0," in str(other.info("replication"))

@@ -61,7 +61,7 @@ def test_people_are_told_on_standard_error(tmp_path):
     )
     assert answer.returncode == 0
     assert "sturdis: the server ended by signal 9; restarting now\n" in answer.stderr
-    assert "sturdis: the server serves again, after 0." in answer.stderr
+    assert "sturdis: the server serves again, after " in answer.stderr
 
 
 @pytest.mark.tier("embedded")

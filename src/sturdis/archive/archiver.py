@@ -15,6 +15,7 @@ from sturdis import liveness
 from sturdis.address import Address
 from sturdis.archive import layout, segments, stream, succession
 from sturdis.archive.layout import Chain, Place, SegmentHead, SegmentObject, SnapshotRecord
+from sturdis.archive.master_watch import MasterWatch
 from sturdis.archive.merging import Merging
 from sturdis.archive.notices import (
     Failed,
@@ -87,7 +88,7 @@ class Archiver:
         max_loss: Seconds that the archive may be behind; it is silent in time for the server to
             refuse writes. None: any.
         watch: Seconds between two looks whether the archive is whole.
-        find_server: Returns the server before each new connection, if it can change by a failover.
+        find_server: Returns the present master, if that can change by a failover.
     """
 
     def __init__(
@@ -106,7 +107,7 @@ class Archiver:
         find_server: Callable[[], Address] | None = None,
     ) -> None:
         self.address = address
-        self._find_server = find_server
+        self.find_server = find_server
         self.store = store
         self.tell = tell
         self.most_behind = math.inf if max_loss is None else liveness.most_behind(max_loss)
@@ -146,8 +147,8 @@ class Archiver:
             while not stop.is_set():
                 following = _Following(self, position, uploads, merges, stop)
                 try:
-                    if self._find_server is not None and not is_first:
-                        self.address = self._find_server()
+                    if self.find_server is not None and not is_first:
+                        self.address = self.find_server()
                     following.run()
                 except SturdisError as error:
                     if (is_first and not following.has_begun) or error.code in LASTING:
@@ -349,9 +350,10 @@ class _Following:
 
     def _follow(self, server: Primary, pending: Pending) -> None:
         acknowledged, told = -1, 0.0
+        master = MasterWatch(self._archiver.address, self._archiver.find_server)
         is_bounded = self._archiver.most_behind < math.inf
         ack_seconds = LOOK_SECONDS if is_bounded else ACK_SECONDS
-        while not self._stop.is_set():
+        while not self._stop.is_set() and not master.has_changed():
             if len(pending) < MOST_PENDING or not pending.has_data:  # one command may be larger
                 wait = LOOK_SECONDS if self._upload is None else UPLOAD_LOOK_SECONDS
                 if received := server.receive(wait):

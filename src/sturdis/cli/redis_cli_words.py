@@ -5,8 +5,11 @@ from collections.abc import Sequence
 import click
 
 from sturdis import address as addresses
-from sturdis.cli.targets import OPTION, TargetCommand, is_option, several_targets
+from sturdis.cli.targets import OPTION, TargetCommand, is_option, refuse_addresses, several_targets
 from sturdis.errors import UsageError
+
+DELETING = {"del", "hdel", "srem", "unlink", "zrem"}
+"""Commands that delete any number of things, so that one more argument is no error."""
 
 
 class RedisCliCommand(TargetCommand):
@@ -24,8 +27,21 @@ class RedisCliCommand(TargetCommand):
         start = next((at for at in arguments if not addresses.has_scheme(args[at])), None)
         if start is None or ctx.resilient_parsing:
             return super().parse_args(ctx, args)
+        refuse_addresses(args[start : start + 1])
+        _refuse_late_target(args[start:])
         names = {name for one in self.get_params(ctx) for name in one.opts if is_option(name)}
         return super().parse_args(ctx, [*args[:start], "--", *_literal(args[start:], names)])
+
+
+def _refuse_late_target(words: Sequence[str]) -> None:
+    """Refuse `del KEY redis://…`: it would delete KEY on the default server."""
+    if words[0].lower() in DELETING and words[2:] and addresses.has_scheme(words[-1]):
+        raise UsageError(
+            "usage",
+            "an address stands after the Redis command; nothing was sent",
+            why="there it would be one more thing to delete, on the default server",
+            do="sturdis cli ADDRESS COMMAND, or if it is a key: sturdis cli -- COMMAND",
+        )
 
 
 def _literal(words: Sequence[str], options: set[str]) -> list[str]:

@@ -11,7 +11,7 @@ from sturdis.cli import output as cli_output
 from sturdis.cli.options import ReachOptions, json_option, reach_options, store_argument
 from sturdis.cli.output import Output
 from sturdis.cli.progress import show_copying
-from sturdis.cli.targets import TargetCommand, several_targets
+from sturdis.cli.targets import TargetCommand, refuse_addresses, several_targets
 from sturdis.commands import PLAIN
 from sturdis.errors import UsageError
 
@@ -91,6 +91,7 @@ def command(
             do="sturdis restore … --into DIR, or --dry-run to see what the moment holds",
         )
     elif target is None and "://" not in place:
+        refuse_addresses([place])
         restored = run.restore(request, Path(place), show_copying)
     else:
 

@@ -1,6 +1,6 @@
 """How every verb takes its target, as an argument or as `--target`, and says which it reached."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -65,6 +65,8 @@ class TargetCommand(click.Command):
         named = len(targets) + sum(args[at].partition("=")[0] == OPTION for at in options)
         if named > 1 and not ctx.resilient_parsing:
             raise several_targets(ctx)
+        if not named and not ctx.resilient_parsing:
+            refuse_addresses(args[at] for at in arguments)
         words = (word for at, word in enumerate(args) if at not in targets)
         rest = super().parse_args(ctx, [*(f"{OPTION}={args[at]}" for at in targets), *words])
         if self._needs_target and not named and not ctx.resilient_parsing:
@@ -101,6 +103,21 @@ def several_targets(ctx: click.Context) -> UsageError:
         why=f"`{ctx.command_path}` works on one server",
         do=f"name it once; {ctx.command_path} --help",
     )
+
+
+def refuse_addresses(words: Iterable[str]) -> None:
+    """Refuse an address in the place of a name, which would send a command to the default server.
+
+    Raises:
+        UsageError: `usage.address`. The message omits the word, which may contain a password.
+    """
+    if any(map(addresses.resembles_address, words)):
+        raise UsageError(
+            "usage.address",
+            "an argument looks like an address, but does not begin with a Redis scheme",
+            why="it would be taken for the name of a queue, a folder or a command",
+            do="write redis://HOST:PORT; for such a name put -- before it, for a folder ./",
+        )
 
 
 def _not_in_kubernetes(ctx: click.Context) -> UsageError:

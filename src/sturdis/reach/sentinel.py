@@ -39,6 +39,9 @@ def ask(found: ResolvedTarget, sentinel: Address) -> Watched:
             "name the master itself, or allow this user +sentinel|masters",
         )
         master = _choose(name, _entries(listed), found.master_name)
+        # Until a failover has ended, only this names the promoted replica, as it does to clients.
+        now = replies.texts(link.call("SENTINEL", "GET-MASTER-ADDR-BY-NAME", master["name"]))
+        master = {**master, **dict(zip(("ip", "port"), now, strict=False))}
         others = _entries(link.call("SENTINEL", "SENTINELS", master["name"]))
         ids = {replies.text(link.call("SENTINEL", "MYID")), *(one["runid"] for one in others)}
     peers = (Address(one.get("ip", ""), replies.number(one, "port")) for one in others)

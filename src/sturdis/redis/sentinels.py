@@ -117,7 +117,9 @@ def ask(
     except SturdisError as error:
         return SentinelView(name, trouble=error.why), ()
     place = f"{named['ip']}:{named['port']}" if "ip" in named else ""
-    replicas = tuple(map(_replica, listed if isinstance(listed, tuple) else ()))
+    entries = listed if isinstance(listed, tuple) else ()
+    # An archiver follows the master with port 0. It is no server, and sentinels never forget it.
+    replicas = tuple(_replica(one) for one in entries if fields(one).get("port") != "0")
     return SentinelView(name, master=place, agreement=agreement), replicas
 
 
