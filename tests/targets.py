@@ -229,7 +229,8 @@ def with_archive(verb, check):
 @contextlib.contextmanager
 def elsewhere(site):
     """Yield a site on a server of its own, with the same queues."""
-    with start_server(site.folder / "elsewhere", "--repl-diskless-sync-delay", "0") as server:
+    settings = ("--appendonly", "yes", "--repl-diskless-sync-delay", "0")
+    with start_server(site.folder / "elsewhere", *settings) as server:
         homes = dict.fromkeys(QUEUES, Address(LOOPBACK, server.port))
         other = Site([str(homes["{a}"])], homes, site.environ, site.folder)
         other.fill()

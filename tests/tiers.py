@@ -100,6 +100,10 @@ def _curl() -> str:
     return "" if shutil.which("curl") else "no curl on PATH"
 
 
+def _haproxy() -> str:
+    return "" if shutil.which("haproxy") else "no haproxy on PATH (Debian: apt install haproxy)"
+
+
 def _zstd() -> str:
     return "" if shutil.which("zstd") else "no zstd on PATH"
 
@@ -200,6 +204,7 @@ TIERS: dict[str, tuple[str, Callable[[], str]]] = {
     "older-bullmq": ("older releases of BullMQ and Bull", _older_bullmq),
     "cel": ("CEL, for --where", _cel),
     "curl": ("curl, for the commands as documented", _curl),
+    "haproxy": ("HAProxy, which leads to the master", _haproxy),
     "zstd": ("zstd, which reads an archive by hand", _zstd),
     "openssl": ("openssl, for the commands as documented", _openssl),
     "kubectl": ("kubectl, which composes what is rendered", _kubectl),

@@ -50,7 +50,7 @@ def require_unused(link: Link, address: Address) -> None:
             do="set maxmemory-policy noeviction there, or restore into a folder: --into DIR",
         )
     databases = [] if isinstance(found, Unseen) else [name for name in found if name[:2] == "db"]
-    others = len(text(clients).splitlines()) - 1
+    others = sum(" name=sentinel-" not in line for line in text(clients).splitlines()) - 1
     if databases:
         raise _in_use(address, f"it has keys in {', '.join(databases)}", "an empty server")
     if count_libraries(link):
