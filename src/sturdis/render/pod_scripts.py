@@ -69,12 +69,12 @@ def start_script(spec: Spec, paths: ScriptPaths = IN_A_POD) -> str:
     values = _values(spec, paths)
     users = f"{_script('access.sh')}{_write_acl()}" if spec.access.password_secret else ""
     parts = [*map(_script, ("refuse.sh", "server.sh")), users]
-    parts += map(_script, ("folder.sh", "guard.sh"))
+    parts += map(_script, ("folder.sh", "guard.sh", "topology.sh"))
     if metadata.is_replicated(spec):
         values = chain(values, _values_of_several(spec, paths))
-        parts += [_script("addresses.sh"), _script("master.sh")]
+        parts += map(_script, ("addresses.sh", "left_over.sh", "master.sh"))
     else:
-        parts.append(_script("start.sh"))
+        parts += map(_script, ("alone.sh", "start.sh"))
     return f"{head}{_assigned(values)}{''.join(parts)}"
 
 
@@ -84,14 +84,18 @@ def sentinel_script(spec: Spec, paths: ScriptPaths = IN_A_POD) -> str:
         _values_of_errors(),
         (
             ("master_name", metadata.master_name(spec)),
+            ("server_port", str(REDIS_PORT)),
+            ("sentinel_port", str(SENTINEL_PORT)),
             ("data", paths.data),
+            ("parts", f"{paths.data}/{guard.FOLDER}"),
             ("conf", paths.conf),
             ("acl_file", paths.sentinel_users),
             ("secret", spec.access.password_secret or ""),
         ),
     )
     users = f"{_script('access.sh')}{_write_acl(redis_conf.SENTINEL_USERS)}"
-    parts = _script("refuse.sh"), users, _script("addresses.sh"), _script("sentinel.sh")
+    rest = map(_script, ("addresses.sh", "topology.sh", "left_over.sh", "sentinel.sh"))
+    parts = _script("refuse.sh"), users, *rest
     head = "# Written by sturdis; edit the spec, not this file.\nset -eu\n\n"
     return f"{head}{_assigned(values)}{''.join(parts)}"
 

@@ -132,6 +132,7 @@ checker=$(program check-aof)
 cli=$(program cli)
 (write_acl)
 own=$(printf %s "$ADDRESSES" | cut -d ' ' -f $((${POD##*-} + 1)))
+retire_earlier_data
 choose_master
 write_conf
 unset REDISCLI_AUTH STURDIS_PASSWORD EXPORTER_PASSWORD PREVIOUS_PASSWORD

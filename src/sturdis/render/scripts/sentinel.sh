@@ -20,6 +20,7 @@ trap 'exit 143' TERM INT
 server=$(program server)
 umask 077
 (write_acl)
+retire_earlier_sentinel
 mkdir -p "$data/sentinel"
 known=$data/sentinel/sentinel.conf
 first=${conf%/*}/sentinel-${POD##*-}.conf

@@ -8,11 +8,7 @@ server=$(program server)
 checker=$(program check-aof)
 if [ -n "$acl_file" ]; then (write_acl); fi
 unset REDISCLI_AUTH STURDIS_PASSWORD EXPORTER_PASSWORD PREVIOUS_PASSWORD
-[ ! -e "$data/sentinel" ] ||
-  refuse data.foreign "the volume at $data is that of one of several servers" \
-    "another of them may have been master last, and have newer jobs" \
-    "set topology: sentinel in the spec again; or, if this one was master last, remove \
-$data/sentinel: $offline"
+leave_sentinels
 (guard)
 if [ -n "$acl_file" ]; then set -- --aclfile "$acl_file"; fi
 exec "$server" "$conf" "$@"
