@@ -9,7 +9,7 @@ import pytest
 
 from sturdis.apply import objections, takeover
 from sturdis.apply.facts import Facts, optional_rights, required_rights
-from sturdis.errors import ClusterError, SpecError
+from sturdis.errors import ClusterError
 from sturdis.facts import Unseen
 from sturdis.kubernetes import rights
 from sturdis.kubernetes.rights import Right
@@ -79,21 +79,6 @@ def test_rights_are_asked_only_for_what_is_done():
     assert not any(one.startswith("create") for one in again)
     assert "patch statefulsets.apps in namespace redis" in again
     assert Right("get", STORAGE_CLASS, "") in optional_rights(SPEC)
-
-
-SEVERAL = Spec(topology="sentinel")
-
-
-@pytest.mark.parametrize(
-    ("has", "wanted", "why"), [(SPEC, SEVERAL, "workers know"), (SEVERAL, SPEC, "newer jobs")]
-)
-@pytest.mark.parametrize("adopt", [True, False])
-def test_one_server_never_becomes_several_nor_several_one(has, wanted, why, adopt):
-    objections.refuse(has, running(has), adopt=adopt)
-    with pytest.raises(SpecError, match="cannot become") as refused:
-        objections.refuse(wanted, running(has), adopt=adopt)
-    assert why in refused.value.why
-    assert "migrate" in refused.value.do
 
 
 def test_what_others_made_is_refused_and_they_are_named():

@@ -1,12 +1,14 @@
 """One deployment in a cluster: its state, dry runs, and changes."""
 
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 
 from sturdis import servers
 from sturdis import spec as specs
-from sturdis.apply import facts, takeover
+from sturdis.apply import facts, takeover, topology
 from sturdis.apply.facts import Facts, Persistence
+from sturdis.apply.hand_over import Group
 from sturdis.apply.passwords import NewSecret
 from sturdis.apply.plan import Action, Step
 from sturdis.apply.takeover import OURS, SETTING
@@ -20,6 +22,7 @@ from sturdis.kubernetes.troubles import DeploymentState
 from sturdis.kubernetes.watch import DeploymentWatch
 from sturdis.manifests import (
     CLAIM,
+    DEPLOYMENT,
     NAMESPACE,
     POD,
     REVISION,
@@ -33,7 +36,7 @@ from sturdis.manifests import (
     is_ready,
     ref_of,
 )
-from sturdis.render import metadata, objects, workload
+from sturdis.render import hand_over, metadata, objects, pod_scripts, workload
 from sturdis.render.redis_conf import STURDIS
 from sturdis.servers import REDIS_PORT, SENTINEL_PORT, Server
 from sturdis.spec import Spec
@@ -116,6 +119,9 @@ VERSION = ("sh", "-c", "valkey-server --version 2>/dev/null || redis-server --ve
 VERSION_SECONDS = 10.0
 """Longest wait for that answer."""
 
+AVAILABLE_SECONDS = 180.0
+"""Longest wait for the first pod of a Deployment, whose image may have to be pulled."""
+
 ANYWHERE = "default"
 """A namespace that every cluster has, for dry runs before the deployment's own exists."""
 
@@ -127,6 +133,7 @@ class Deployment:
         self.cluster = cluster
         self.spec = spec
         self._secret = secret
+        self._group = Group(cluster, spec)
         made = [secret.manifest(spec)] if secret else []
         found = list(objects.deployment(spec).values())
         housing = [item for item in found if item["kind"] == NAMESPACE.kind]
@@ -175,6 +182,34 @@ class Deployment:
             service_pods=pods_of_services(cluster, spec, live),
             logins=self._unknown_logins(pod),
         )
+
+    def with_topology(self, found: Facts) -> Facts:
+        """Return the facts with those that a change of topology is decided from.
+
+        Raises:
+            ClusterError: The cluster does not answer.
+        """
+        spec = self.spec
+        live = found.live.get(Ref(STATEFUL_SET, spec.name, spec.namespace))
+        if live is None:
+            return found
+        unwanted = (ref for ref in topology.group_refs(spec) if ref not in found.live)
+        found = replace(found, leftovers=self._existing(unwanted))
+        if hand_over.has_sentinels(live):
+            found = replace(found, members=self._group.look())
+        if not topology.is_changed(spec, found):
+            return found
+        names = (metadata.claim_name(spec, number) for number in range(1, metadata.SERVERS))
+        archiver = Ref(DEPLOYMENT, pod_scripts.archive_name(spec), spec.namespace)
+        return replace(
+            found,
+            earlier_claims=tuple(self._existing(Ref(CLAIM, one, spec.namespace) for one in names)),
+            has_archiver=bool(self._existing([archiver])),
+        )
+
+    def _existing(self, refs: Iterable[Ref]) -> dict[Ref, Manifest]:
+        """Return those of the objects that exist and may be read."""
+        return {ref: found for ref in refs if isinstance(found := self._allowed(ref), dict)}
 
     def _pod(self) -> Manifest | None:
         """Return the pod; of several the first that is not ready, as only that is in the way."""
@@ -276,6 +311,39 @@ class Deployment:
         if own is not None and metadata.is_replicated(self.spec):
             for pod in self._pods():
                 logins.renew(self.cluster, pod, workload.SENTINEL, own)
+
+    def hand_over(self) -> None:
+        """Make the first of several servers master, and suspend failover.
+
+        Raises:
+            ClusterError: `cluster.not_serving`: that did not succeed in time.
+        """
+        self._group.hand_over()
+
+    def resume_failover(self) -> None:
+        """Let the sentinels fail over again, if a hand-over has suspended that.
+
+        Raises:
+            ClusterError: A pod refuses.
+        """
+        self._group.resume_failover()
+
+    def wait_available(self, ref: Ref) -> None:
+        """Wait until a Deployment has a pod that is ready.
+
+        Raises:
+            ClusterError: `cluster.not_serving`: it has none in time.
+        """
+        end = time.monotonic() + AVAILABLE_SECONDS
+        while not ((self.cluster.get(ref) or {}).get("status") or {}).get("availableReplicas"):
+            if time.monotonic() > end:
+                raise ClusterError(
+                    "cluster.not_serving",
+                    f"{ref} has no pod that is ready after {AVAILABLE_SECONDS:.0f} s",
+                    why="its pods are not scheduled, cannot pull their image, or do not start",
+                    do=f"{self.cluster.commands.kubectl('get', 'pods,events')}    says which",
+                )
+            time.sleep(SLICE_SECONDS / 2)
 
     def merge(self, ref: Ref, changes: Manifest) -> None:
         """Merge changes into an object.

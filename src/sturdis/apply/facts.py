@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from sturdis import manifests
+from sturdis.apply.members import Member
 from sturdis.commands import Commands
 from sturdis.facts import Login, Unseen
 from sturdis.kubernetes.rights import Right
@@ -49,6 +50,14 @@ class Facts:
     """Passwords in the Secret that the running server does not know."""
     service_pods: Mapping[Ref, Sequence[str] | Unseen] = field(default_factory=dict)
     """Each Service that others made, to the pods it selects beside the deployment's."""
+    members: Sequence[Member] = ()
+    """What each pod reports, if the StatefulSet has sentinels."""
+    leftovers: Mapping[Ref, Manifest] = field(default_factory=dict)
+    """Objects that only a deployment with sentinels has, and that the spec does not."""
+    earlier_claims: Sequence[Ref] = ()
+    """The claims of other pods than the first, if the topology changes."""
+    has_archiver: bool = False
+    """Whether an archiver is deployed, if the topology changes."""
 
     @property
     def adopt_command(self) -> str:

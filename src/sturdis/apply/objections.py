@@ -4,14 +4,14 @@ from collections.abc import Iterator
 
 from sturdis import spec as specs
 from sturdis import units
-from sturdis.apply import takeover
+from sturdis.apply import takeover, topology
 from sturdis.apply.facts import Facts
-from sturdis.errors import ClusterError, SpecError, SturdisError
+from sturdis.errors import ClusterError, SturdisError
 from sturdis.facts import Unseen
 from sturdis.kubernetes import owners
 from sturdis.kubernetes.troubles import is_restoring
 from sturdis.manifests import NAMESPACE, SERVICE, STATEFUL_SET, Manifest, Ref, class_of, is_ready
-from sturdis.render import metadata, objects, workload
+from sturdis.render import metadata, objects
 from sturdis.render.redis_conf import OWNERS, STURDIS
 from sturdis.spec import Spec
 
@@ -82,13 +82,14 @@ def refuse(spec: Spec, facts: Facts, *, adopt: bool) -> None:
 def _objections(spec: Spec, facts: Facts, *, adopt: bool) -> Iterator[SturdisError]:
     there = {ref: one for ref, one in facts.live.items() if one and ref.kind != NAMESPACE}
     yield from _terminating_namespace(spec, facts)
-    yield from _managed_in_git(there, facts)
+    yield from _managed_in_git(spec, there, facts)
     yield from _managed_by_controller(there, facts)
     yield from _owned_pod(spec, facts)
     yield from _leaving_claim(spec, facts)
     yield from _awaited_archive(spec, facts)
     yield from takeover.bare_pod(spec, facts)
-    yield from _other_topology(spec, facts)
+    yield from topology.foreign_objections(spec, facts)
+    yield from topology.objections(spec, facts)
     if not adopt:
         yield from _foreign(there, facts)
         yield from foreign_pod(spec, facts)
@@ -99,28 +100,6 @@ def _objections(spec: Spec, facts: Facts, *, adopt: bool) -> Iterator[SturdisErr
     yield from takeover.server_objections(spec, facts)
     yield from _incomplete_secret(spec, facts)
     yield from _page_without_password(spec, facts)
-
-
-def _other_topology(spec: Spec, facts: Facts) -> Iterator[SpecError]:
-    """Yield the error that one server would become several, or several one."""
-    live = facts.live.get(Ref(STATEFUL_SET, spec.name, spec.namespace))
-    if live is None:
-        return
-    containers = live["spec"]["template"]["spec"]["containers"]
-    has_sentinels = any(container["name"] == workload.SENTINEL for container in containers)
-    if has_sentinels == metadata.is_replicated(spec) and (
-        owners.is_ours(live) or not has_sentinels
-    ):
-        return
-    why = "workers know the address of the one server, and would find none there"
-    if has_sentinels:
-        why = "another server than the one that stays may be master, and have newer jobs"
-    yield SpecError(
-        "spec.topology",
-        f"statefulset/{spec.name} cannot become one with topology: {spec.topology}",
-        why=why,
-        do="use another name in the spec, apply it, and move the jobs: docs/commands.md#migrate",
-    )
 
 
 def _terminating_namespace(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
@@ -134,8 +113,10 @@ def _terminating_namespace(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
         )
 
 
-def _managed_in_git(there: dict[Ref, Manifest], facts: Facts) -> Iterator[ClusterError]:
+def _managed_in_git(spec: Spec, there: dict[Ref, Manifest], facts: Facts) -> Iterator[ClusterError]:
     render = facts.commands.sturdis("render", "-o", "DIR")
+    if topology.is_changed(spec, facts):
+        render = f"{facts.commands.sturdis('apply', '--prepare')}, then {render}"
     for ref, one in there.items():
         if keeper := owners.git_keeper(one, facts.applications):
             yield ClusterError(

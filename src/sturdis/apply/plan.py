@@ -36,6 +36,10 @@ class Action(Enum):
     GROW = "grow"
     REPLACE = "replace"
     ADMIT = "admit"
+    HAND_OVER = "hand over"
+    RESUME = "resume"
+    AWAIT = "wait for"
+    REMOVE = "remove"
     UNCHANGED = "unchanged"
     KEEP = "keep"
     SKIP = "skip"
@@ -43,11 +47,14 @@ class Action(Enum):
 
 CHANGING = (
     Action.CREATE, Action.CHANGE, Action.RECREATE, Action.LABEL, Action.GROW, Action.REPLACE,
-    Action.ADMIT,
+    Action.ADMIT, Action.HAND_OVER, Action.RESUME, Action.AWAIT, Action.REMOVE,
 )  # fmt: skip
 
 MERGED = (Action.LABEL, Action.GROW)
 """Actions that change a part of an object that a controller owns: a pod, a claim."""
+
+DELETING = (Action.RECREATE, Action.REPLACE, Action.REMOVE)
+"""Actions that begin by deleting their object."""
 
 TRIED = (Action.CREATE, Action.CHANGE, Action.RECREATE)
 """Actions that a dry run can show in detail."""
@@ -85,6 +92,8 @@ class Plan:
     steps: Sequence[Step]
     warnings: Sequence[str] = ()
     """Warnings of admission, and what could not be read."""
+    downtime: str = ""
+    """How long writes will wait, in words; empty: nothing that serves is restarted."""
 
     @property
     def changing(self) -> Sequence[Step]:
@@ -268,7 +277,7 @@ def rights(steps: Sequence[Step]) -> list[Right]:
     """Return the rights that steps need beyond those for applying."""
     found = []
     for step in steps:
-        if step.action in {Action.RECREATE, Action.REPLACE}:
+        if step.action in DELETING:
             found.append(Right("delete", step.ref.kind, step.ref.namespace))
         if step.action is Action.RECREATE:
             found += [
@@ -324,6 +333,15 @@ class Writer(Protocol):
     def delete(self, ref: Ref, uid: str, *, orphan: bool) -> None:
         """Delete the object with that uid, and wait until it is gone."""
 
+    def hand_over(self) -> None:
+        """Make the first of several servers master, and suspend failover."""
+
+    def resume_failover(self) -> None:
+        """Let the sentinels fail over again."""
+
+    def wait_available(self, ref: Ref) -> None:
+        """Wait until a Deployment has a pod that is ready."""
+
 
 def execute(plan: Plan, writer: Writer, done: Callable[[Step], None]) -> None:
     """Carry out the steps of a plan that change something.
@@ -337,7 +355,7 @@ def execute(plan: Plan, writer: Writer, done: Callable[[Step], None]) -> None:
         ClusterError: A step was refused. The next plan continues from there.
     """
     for step in plan.changing:
-        if step.uid is not None and step.action in {Action.RECREATE, Action.REPLACE}:
+        if step.uid is not None and step.action in DELETING:
             writer.delete(step.ref, step.uid, orphan=step.ref.kind == STATEFUL_SET)
         if step.manifest is not None and step.action in MERGED:
             writer.merge(step.ref, step.manifest)
@@ -345,4 +363,10 @@ def execute(plan: Plan, writer: Writer, done: Callable[[Step], None]) -> None:
             writer.apply(step.manifest, force=step.force)
         elif step.logins:
             writer.admit(step.logins)
+        elif step.action is Action.HAND_OVER:
+            writer.hand_over()
+        elif step.action is Action.RESUME:
+            writer.resume_failover()
+        elif step.action is Action.AWAIT:
+            writer.wait_available(step.ref)
         done(step)

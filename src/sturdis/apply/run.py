@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from sturdis import liveness
 from sturdis import spec as specs
-from sturdis.apply import archiver, objections, passwords, plan, takeover
+from sturdis.apply import archiver, objections, passwords, plan, takeover, topology
 from sturdis.apply import facts as apply_facts
 from sturdis.apply.deployment import Deployment
 from sturdis.apply.facts import Facts
@@ -17,6 +17,7 @@ from sturdis.kubernetes import progress, rights, watch
 from sturdis.kubernetes.api import connect
 from sturdis.kubernetes.progress import Progress
 from sturdis.kubernetes.troubles import DeploymentState, Trouble, troubles
+from sturdis.manifests import DEPLOYMENT, Ref
 from sturdis.render import metadata
 from sturdis.render.network import access_warnings
 from sturdis.spec import Spec
@@ -70,7 +71,7 @@ def apply(
     with connect(target or ClusterRequest(), spec or load_spec()) as (cluster, said):
         wanted, secret = passwords.close(cluster, said)
         live = Deployment(cluster, wanted, secret)
-        planned = _prepare(live, adopt=adopt)
+        planned = _plan(live, adopt=adopt)
         if not agree(planned):
             return Applied(planned, done=False, serves=False, seconds=0.0)
         start = time.monotonic()
@@ -80,6 +81,7 @@ def apply(
             seconds *= len(metadata.pod_numbers(wanted))  # one after another
         if seconds:
             _wait(live, seconds, waiting)
+            _wait_for_group(live)
         lasted = time.monotonic() - start
         trouble = archiver.wait(cluster, wanted) if seconds and wanted.archive.store else None
         return Applied(
@@ -88,19 +90,52 @@ def apply(
         )  # fmt: skip
 
 
-def _prepare(live: Deployment, *, adopt: bool) -> Plan:
+def prepare(
+    target: ClusterRequest | None = None,
+    spec: Spec | None = None,
+    *,
+    agree: Callable[[Plan], bool],
+    done: Callable[[Step], None] = lambda _step: None,
+) -> Applied:
+    """Get the running servers ready for the spec's topology; change no object.
+
+    This is for a deployment whose objects Argo CD, Flux or Helm applies afterwards. The arguments
+    are those of `apply`.
+
+    Raises:
+        ClusterError: There is no such deployment, or its servers are not fit for the change.
+        SpecError: `spec.topology`: something else must be changed first.
+    """
+    with connect(target or ClusterRequest(), spec or load_spec()) as (cluster, wanted):
+        live = Deployment(cluster, wanted)
+        facts = live.with_topology(live.look())
+        topology.refuse_to_prepare(wanted, facts)
+        steps = tuple(topology.server_steps(wanted, facts))
+        warnings = tuple(topology.warnings(wanted, facts))
+        downtime = topology.downtime_notice(wanted, facts, steps)
+        planned = Plan(cluster.commands, steps, warnings, downtime)
+        if not agree(planned):
+            return Applied(planned, done=False, serves=False, seconds=0.0)
+        start = time.monotonic()
+        plan.execute(planned, live, done)
+        return Applied(planned, done=True, serves=False, seconds=time.monotonic() - start)
+
+
+def _plan(live: Deployment, *, adopt: bool) -> Plan:
     """Return the plan, or raise the reason not to apply it, before anything is changed."""
     spec, commands = live.spec, live.cluster.commands
     rights.refuse_old(live.version())
-    facts = live.look()
+    facts = live.with_topology(live.look())
     rights.refuse_unallowed(live.missing(apply_facts.required_rights(spec, facts)), commands)
     objections.refuse(spec, facts, adopt=adopt)
     intended = plan.intend(spec, live.objects, facts, adopt=adopt)
     steps = plan.complete(spec, facts, [_tried(step, facts, live) for step in intended])
+    steps = topology.arrange(spec, facts, steps)
     rights.refuse_unallowed(live.missing(plan.rights(steps)), commands)
     missing = live.missing(apply_facts.optional_rights(spec))
     warnings = (
         *access_warnings(spec),
+        *topology.warnings(spec, facts),
         *plan.policy_warnings(spec, facts),
         *takeover.takeover_warnings(spec, facts),
         *takeover.persistence_warnings(spec, facts),
@@ -108,7 +143,7 @@ def _prepare(live: Deployment, *, adopt: bool) -> Plan:
         *live.warnings(),
         *(f"reports may be incomplete without the right to {right}" for right in missing),
     )
-    return Plan(commands, steps, warnings)
+    return Plan(commands, steps, warnings, topology.downtime_notice(spec, facts, steps))
 
 
 def _tried(step: Step, facts: Facts, live: Deployment) -> Step:
@@ -124,6 +159,15 @@ def _tried(step: Step, facts: Facts, live: Deployment) -> Step:
             raise
         return untried
     return plan.tried(step, found, result)
+
+
+def _wait_for_group(live: Deployment) -> None:
+    """Return when several servers that are ready also fail over, and clients reach the master."""
+    spec = live.spec
+    if metadata.is_replicated(spec):
+        live.resume_failover()  # a pod that was down at the time of the plan may still need it
+    if metadata.has_proxy(spec):
+        live.wait_available(Ref(DEPLOYMENT, metadata.proxy_name(spec), spec.namespace))
 
 
 def _wait(live: Deployment, seconds: float, waiting: Callable[[Progress], None]) -> None:

@@ -1,5 +1,6 @@
 """`sturdis apply`: deploy the spec to a cluster, and wait until it serves."""
 
+import functools
 import sys
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -19,7 +20,9 @@ if TYPE_CHECKING:
     from sturdis.spec import Spec
 
 
-COLOURS = {"create": "green", "change": "yellow", "re-create": "yellow", "replace": "yellow"}
+COLOURS = {"create": "green"} | dict.fromkeys(
+    ("change", "re-create", "replace", "hand over", "remove"), "yellow"
+)
 
 
 @click.command
@@ -32,6 +35,11 @@ COLOURS = {"create": "green", "change": "yellow", "re-create": "yellow", "replac
 )
 @click.option(
     "--adopt", is_flag=True, help="Take over objects that others created, and their volume claim."
+)
+@click.option(
+    "--prepare",
+    is_flag=True,
+    help="Before a change of topology is pushed to Git: get the servers ready, change no object.",
 )
 @click.option("--dry-run", is_flag=True, help="Show the plan; change nothing.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
@@ -50,6 +58,7 @@ def command(
     environment: str | None,
     context: str | None,
     adopt: bool,
+    prepare: bool,
     dry_run: bool,
     yes: bool,
     seconds: float | None,
@@ -64,16 +73,12 @@ def command(
     from sturdis.target import ClusterRequest
 
     spec = load.load_spec(spec_file, environment)
-    progress, line = _ApplyProgress(output, spec, adopt, dry_run, yes), WaitingLine(output)
+    target = ClusterRequest(context, commands=typed_spec(spec_file, environment))
+    progress, line = _ApplyProgress(output, spec, adopt, dry_run, yes, prepare), WaitingLine(output)
+    act = functools.partial(run.apply, adopt=adopt, seconds=seconds, waiting=line.show)
     try:
-        applied = run.apply(
-            ClusterRequest(context, commands=typed_spec(spec_file, environment)),
-            spec,
-            adopt=adopt,
-            seconds=seconds,
-            agree=progress.agree,
-            done=progress.done,
-            waiting=line.show,
+        applied = (run.prepare if prepare else act)(
+            target, spec, agree=progress.agree, done=progress.done
         )
     except KeyboardInterrupt:
         line.end()
@@ -83,8 +88,8 @@ def command(
         line.end()
     if output.json:
         output.value(_values(spec, applied))
-    elif text := _text(spec, applied, dry_run=dry_run):
-        output.text(text)
+    elif not dry_run:
+        output.text(_prepared_text(spec) if prepare else _text(spec, applied))
     return CHECK_FAILED if applied.not_archived else OK
 
 
@@ -97,6 +102,7 @@ class _ApplyProgress:
     adopt: bool
     dry_run: bool
     yes: bool
+    prepare: bool = False
     plan: "Plan | None" = None
     agreed: bool = False
     applied: "list[Step]" = field(default_factory=list)
@@ -122,7 +128,8 @@ class _ApplyProgress:
         return True
 
     def _again(self, plan: "Plan", *more: str) -> str:
-        return plan.commands.sturdis("apply", *(["--adopt"] if self.adopt else []), *more)
+        flags = {"--adopt": self.adopt, "--prepare": self.prepare}
+        return plan.commands.sturdis("apply", *(flag for flag in flags if flags[flag]), *more)
 
     def done(self, step: "Step") -> None:
         """Print a step that is done."""
@@ -148,10 +155,12 @@ class _ApplyProgress:
 
 
 def _plan_text(spec: "Spec", plan: "Plan") -> str:
+    if not plan.steps:
+        return "nothing to prepare"
     if not plan.changing:
         return f"nothing to change: {len(plan.steps)} objects are as in the spec" + _kept(plan)
     head = f"plan for namespace {spec.namespace} ({plan.commands.kubectl()}):"
-    return "\n".join((head, *map(_step_text, plan.steps)))
+    return "\n".join(filter(None, (head, *map(_step_text, plan.steps), plan.downtime)))
 
 
 def _kept(plan: "Plan") -> str:
@@ -170,18 +179,23 @@ def _step_text(step: "Step") -> str:
     return "\n".join(lines)
 
 
-def _text(spec: "Spec", applied: "Applied", *, dry_run: bool) -> str:
+def _prepared_text(spec: "Spec") -> str:
+    text = f"ready    for topology: {spec.topology}\nnext     commit and push what render wrote"
+    if spec.topology == "single":
+        text += "; to keep three servers instead, run this again with topology: sentinel"
+    return text
+
+
+def _text(spec: "Spec", applied: "Applied") -> str:
     from sturdis.render import objects
 
-    if dry_run:
-        return ""
     commands = applied.plan.commands
     login = _login(spec, applied)
     changed = len(applied.plan.changing)
     what = f"{changed} objects changed" if changed else "nothing changed"
     if not applied.serves:
         return f"applied  {what}; did not wait\nnext     {commands.kubectl('get', 'pods')}{login}"
-    where = f"{spec.name}.{spec.namespace}.svc:{objects.client_port(spec)}"
+    where = f"{spec.name}.{spec.namespace}.svc:{objects.served_port(spec)}"
     return (
         f"serves   {where}, after {applied.seconds:.1f} s; "
         f"{what}{login}\nworkers  {commands.sturdis('connect')}    prints their connection"
@@ -209,7 +223,7 @@ def _login(spec: "Spec", applied: "Applied") -> str:
 
     if cli_output.is_terminal(sys.stdout):
         password = applied.secret.passwords[metadata.PASSWORD_KEY]
-        if metadata.is_replicated(spec):
+        if metadata.is_replicated(spec) and not metadata.has_proxy(spec):
             return f"\npassword {password}    (shown this once)"
         return f"\naddress  redis://:{password}@{objects.client_host(spec)}    (shown this once)"
     path = f"jsonpath={{.data.{metadata.PASSWORD_KEY}}}"
@@ -242,5 +256,6 @@ def _values(spec: "Spec", applied: "Applied") -> dict[str, object]:
             }
             for step in applied.plan.steps
         ],
+        "downtime": applied.plan.downtime or None,
         "warnings": list(applied.plan.warnings),
     }

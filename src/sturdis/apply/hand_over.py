@@ -1,0 +1,175 @@
+"""Makes the first of several servers master for good, and takes that back.
+
+Servers and sentinels are asked from inside their pods, which have the password:
+docs/topology.md#how-it-works.
+"""
+
+import threading
+import time
+from dataclasses import replace
+
+from sturdis.apply import members
+from sturdis.apply.members import PREFERRED, SECTION, Member, Verb
+from sturdis.errors import ClusterError
+from sturdis.kubernetes import streams
+from sturdis.kubernetes.api import Cluster
+from sturdis.manifests import POD, SERVICE, Ref
+from sturdis.render import metadata, objects
+from sturdis.render.hand_over import MARKER, SUSPENDED_DOWN_AFTER
+from sturdis.render.redis_conf import PROMOTABLE, STURDIS
+from sturdis.render.sentinel_conf import DOWN_AFTER
+from sturdis.servers import REDIS_PORT, SENTINEL_PORT
+from sturdis.spec import Spec
+
+SCRIPT_SECONDS = 40.0
+"""Longest run of a script in a pod."""
+
+HAND_OVER_SECONDS = 120.0
+"""Longest hand-over: it takes about 15 s, most of it until sentinels see a new priority."""
+
+POLL_SECONDS = 0.5
+
+CATCH_UP_MS = 5000
+"""Longest time for which the master holds writes back until the first pod has all of them."""
+
+PRELUDE = f"""\
+cli=$(command -v redis-cli || command -v valkey-cli)
+export REDISCLI_AUTH="${STURDIS.variable}"
+master_name=$1 first=$2
+ask() {{ timeout 5 "$cli" --user {STURDIS.name} -p "$@" 2>&1 | tr -d '\\r'; }}
+server() {{ ask {REDIS_PORT} "$@"; }}
+sentinel() {{ ask {SENTINEL_PORT} sentinel "$@"; }}
+must() {{ reply=$("$@"); [ "$reply" = OK ] || {{ echo "$*: $reply" >&2; exit 1; }}; }}
+"""
+
+REPORT = f"""\
+echo '{SECTION}info'; server info replication
+echo '{SECTION}config'; server config get replica-announce-ip replica-priority
+echo '{SECTION}master'; sentinel master "$master_name"
+echo '{SECTION}replicas'; sentinel replicas "$master_name"
+[ ! -e {MARKER} ] || echo '{SECTION}marked'
+"""
+
+SWITCH = f"""\
+trap '' HUP INT PIPE
+trap 'server client unpause > /dev/null' EXIT
+port=$(server info replication | sed -n "s/^slave[0-9]*:ip=$first,port=\\([0-9]*\\),.*/\\1/p")
+must server client pause {2 * CATCH_UP_MS} write
+must server failover to "$first" "$port" timeout {CATCH_UP_MS}
+while server info replication | grep -qE '^master_failover_state:(waiting|failover)'; do
+  sleep 0.05
+done
+if ! server info replication | grep -q '^role:slave'; then
+  echo 'the first pod did not catch up with the master' >&2
+  exit 1
+fi
+server client kill type normal > /dev/null
+server client unpause > /dev/null
+server config rewrite > /dev/null
+must sentinel failover "$master_name"
+"""
+"""Runs in the master's pod, as one script, so that Ctrl-C cannot split it.
+
+SENTINEL FAILOVER alone would leave the old master acknowledging writes for seconds. FAILOVER swaps
+the roles without losing one, and the sentinels are told afterwards. The pause outlasts it, so that
+waiting clients are disconnected and send again, instead of getting READONLY.
+"""
+
+SCRIPTS = {
+    Verb.PREFER: f"must server config set replica-priority {PREFERRED}",
+    Verb.SWITCH: SWITCH,
+    Verb.ANNOUNCE: 'must sentinel failover "$master_name"',
+    Verb.SUSPEND: (
+        f'must sentinel set "$master_name" down-after-milliseconds {SUSPENDED_DOWN_AFTER}'
+    ),
+    Verb.MARK: f"touch {MARKER} && sync {metadata.DATA_FOLDER}",
+}
+
+RESUME = f"""\
+rm -f {MARKER} && sync {metadata.DATA_FOLDER} || exit
+if [ "$(server config get replica-priority | tail -n 1)" = {PREFERRED} ]; then
+  must server config set replica-priority {PROMOTABLE}
+fi
+must sentinel set "$master_name" down-after-milliseconds {DOWN_AFTER}
+"""
+
+
+class Group:
+    """The pods that a deployment has with sentinels, whichever topology its spec has now."""
+
+    def __init__(self, cluster: Cluster, spec: Spec) -> None:
+        self._cluster = cluster
+        self._spec = spec
+
+    def look(self) -> tuple[Member, ...]:
+        """Return all members, in the order of the pods.
+
+        Raises:
+            ClusterError: The cluster does not answer.
+        """
+        names = (metadata.pod_name(self._spec, number) for number in range(metadata.SERVERS))
+        first, *others = map(self._member, names)
+        if first.is_alone:  # it does not know the address by which the others reach it
+            service = self._cluster.get(Ref(SERVICE, first.name, self._spec.namespace))
+            first = replace(first, address=service["spec"]["clusterIP"] if service else "")
+        return (first, *others)
+
+    def hand_over(self) -> None:
+        """Make the first pod master, suspend failover, and mark the volumes.
+
+        Raises:
+            ClusterError: `cluster.not_serving`: that did not succeed in time.
+        """
+        end, pause, failure = time.monotonic() + HAND_OVER_SECONDS, threading.Event(), ""
+        while (move := members.next_move(found := self.look())).verb is not Verb.DONE:
+            if time.monotonic() > end:
+                raise self._not_handed_over(move.why or failure)
+            try:
+                for pod in move.pods:
+                    self._run(pod, SCRIPTS[move.verb], found[0].address)
+            except ClusterError as error:  # the next look shows what came of it
+                failure = error.why
+            pause.wait(POLL_SECONDS)
+
+    def resume_failover(self) -> None:
+        """Take a hand-over back on each pod that has a trace of one.
+
+        Raises:
+            ClusterError: A pod refuses, or cannot be reached any more.
+        """
+        # The first pod comes first: its marker is what lets a single server start.
+        for member in self.look():
+            if member.is_suspended or (member.sentinel and member.is_marked):
+                self._run(member.name, RESUME)
+
+    def _member(self, name: str) -> Member:
+        try:
+            return members.parse(name, self._run(name, REPORT))
+        except ClusterError as error:
+            return Member(name, trouble=error.why)
+
+    def _run(self, name: str, script: str, first: str = "") -> str:
+        pod = Ref(POD, name, self._spec.namespace)
+        command = ("sh", "-c", PRELUDE + script, "sh", metadata.master_name(self._spec), first)
+        ran = streams.run_program(
+            self._cluster, pod, objects.CONTAINER, command, seconds=SCRIPT_SECONDS
+        )
+        if ran.status:
+            raise ClusterError(
+                "cluster.refused",
+                f"the server or the sentinel of {pod} refused a command",
+                why=ran.err.decode(errors="replace").strip() or f"status {ran.status}",
+                do=self._cluster.commands.kubectl("logs", name, "--all-containers", "--tail=20"),
+            )
+        return ran.out.decode(errors="replace")
+
+    def _not_handed_over(self, why: str) -> ClusterError:
+        commands = self._cluster.commands
+        return ClusterError(
+            "cluster.not_serving",
+            f"{metadata.pod_name(self._spec)} was not made master in {HAND_OVER_SECONDS:.0f} s; "
+            "no object was changed",
+            why=why,
+            do=f"{commands.kubectl('get', 'pods')}    when all are ready, run this again; to keep "
+            "three servers, run it with topology: sentinel, which resumes failover",
+        )

@@ -1,0 +1,244 @@
+"""A change of `topology`: what forbids it, and what it adds to a plan. See docs/topology.md."""
+
+from collections.abc import Iterator, Sequence
+
+from sturdis import manifests
+from sturdis.apply import members
+from sturdis.apply.facts import Facts
+from sturdis.apply.members import Verb
+from sturdis.apply.plan import Action, Step
+from sturdis.errors import ClusterError, SpecError, SturdisError
+from sturdis.kubernetes import owners
+from sturdis.kubernetes.troubles import container_statuses
+from sturdis.manifests import CONFIG_MAP, DEPLOYMENT, POD, SERVICE, STATEFUL_SET, Manifest, Ref
+from sturdis.render import downtime, hand_over, metadata, objects, pod_scripts, workload
+from sturdis.spec import Access, Spec
+
+
+def group_refs(spec: Spec) -> list[Ref]:
+    """Return the objects that a deployment can have only with sentinels."""
+    access = Access(network_policy=True)
+    single, group = (
+        objects.deployment(
+            Spec(name=spec.name, namespace=spec.namespace, topology=topology, access=access)
+        ).values()
+        for topology in ("single", "sentinel")
+    )
+    shared = set(map(manifests.ref_of, single))
+    return [ref for ref in map(manifests.ref_of, group) if ref not in shared]
+
+
+def _live_set(spec: Spec, facts: Facts) -> Manifest | None:
+    return facts.live.get(Ref(STATEFUL_SET, spec.name, spec.namespace))
+
+
+def scales_out(spec: Spec, facts: Facts) -> bool:
+    """Return whether the spec makes three servers of one."""
+    live = _live_set(spec, facts)
+    return live is not None and metadata.is_replicated(spec) and not hand_over.has_sentinels(live)
+
+
+def scales_in(spec: Spec, facts: Facts) -> bool:
+    """Return whether the spec makes one server of three."""
+    live = _live_set(spec, facts)
+    return live is not None and not metadata.is_replicated(spec) and hand_over.has_sentinels(live)
+
+
+def is_changed(spec: Spec, facts: Facts) -> bool:
+    """Return whether the spec has another topology than the StatefulSet."""
+    return scales_out(spec, facts) or scales_in(spec, facts)
+
+
+def foreign_objections(spec: Spec, facts: Facts) -> Iterator[SpecError]:
+    """Yield that a StatefulSet of others cannot be adopted with sentinels, its own or ours."""
+    live = _live_set(spec, facts)
+    if live is None or owners.is_ours(live):
+        return
+    if hand_over.has_sentinels(live):
+        yield _refusal(
+            spec,
+            "it has sentinels of its own, and any of its servers may have the newest jobs",
+            "use another name in the spec, apply it, and move the jobs: docs/commands.md#migrate",
+        )
+    elif metadata.is_replicated(spec):
+        yield _refusal(
+            spec,
+            "it was not applied by sturdis apply",
+            f"take it over with topology: single first ({facts.adopt_command}), then change that",
+        )
+
+
+def objections(spec: Spec, facts: Facts) -> Iterator[SturdisError]:
+    """Yield why the topology cannot be changed now."""
+    live = _live_set(spec, facts)
+    if live is None or not is_changed(spec, facts):
+        return
+    if spec.storage.existing_claim or not live["spec"].get("volumeClaimTemplates"):
+        yield _refusal(
+            spec,
+            f"with storage.existingClaim {metadata.pod_name(spec)} would get another volume",
+            "use another name in the spec, apply it, and move the jobs: docs/commands.md#migrate",
+        )
+    if scales_in(spec, facts):
+        yield from _scale_in_objections(spec, facts)
+    elif not _refuses_its_volume(facts.pod):  # then three servers again are the repair
+        yield from _scale_out_objections(spec, facts, live)
+
+
+def refuse_to_prepare(spec: Spec, facts: Facts) -> None:
+    """Refuse if the running servers cannot be prepared for the spec's topology.
+
+    Raises:
+        ClusterError: There are none, or they are not fit for it.
+        SpecError: `spec.topology`.
+    """
+    if _live_set(spec, facts) is None:
+        raise ClusterError(
+            "cluster.not_found",
+            f"namespace {spec.namespace} has no statefulset/{spec.name}",
+            why="--prepare works on the servers that run",
+            do="name their cluster with --context, and their environment with --env",
+        )
+    if found := next(objections(spec, facts), None):
+        raise found
+
+
+def _scale_in_objections(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
+    move = members.next_move(facts.members)
+    if move.verb is Verb.BLOCKED:
+        yield ClusterError(
+            "cluster.not_serving",
+            f"{metadata.pod_name(spec)} cannot be made the only server now",
+            why=move.why,
+            do=f"{facts.commands.kubectl('get', 'pods')}    when they are ready, run this again; "
+            "sturdis doctor with topology: sentinel in the spec says why one is not",
+        )
+
+
+def _scale_out_objections(spec: Spec, facts: Facts, live: Manifest) -> Iterator[SturdisError]:
+    commands, first = facts.commands, metadata.pod_name(spec)
+    secret = objects.closed(spec).access.password_secret
+    if hand_over.secret_of(live) != secret or facts.logins:
+        yield _refusal(
+            spec,
+            f"the new servers log in with secret/{secret}, whose passwords {first} does not have",
+            f"{commands.sturdis('apply')}    first with topology: single and access: "
+            f"{{passwordSecret: {secret}}}; when clients have the password, change topology",
+        )
+    if facts.has_archiver and not spec.archive.store:
+        archiver = f"deployment/{pod_scripts.archive_name(spec)}"
+        yield _refusal(
+            spec,
+            f"{archiver} still follows the server, and sentinels would take it for a replica",
+            f"{commands.kubectl('delete', archiver)}    ends the archiving; the archive stays",
+        )
+    if facts.earlier_claims and not (facts.pod and manifests.is_ready(facts.pod)):
+        yield ClusterError(
+            "cluster.not_serving",
+            f"pod/{first} does not serve, and {facts.earlier_claims[0].name} has older data",
+            why="only a running server can show the new ones that their volumes are out of date",
+            do=f"{commands.sturdis('doctor')}    with topology: single says why; repair that first",
+        )
+
+
+def _refuses_its_volume(pod: Manifest | None) -> bool:
+    """Return whether a single server does not start because no hand-over came before it."""
+    if pod is None or manifests.is_ready(pod):
+        return False
+    ends = (
+        (status.get(state) or {}).get("terminated") or {}
+        for status in container_statuses(pod)
+        for state in ("state", "lastState")
+    )
+    return any(hand_over.MEMBER_VOLUME in end.get("message", "") for end in ends)
+
+
+def _refusal(spec: Spec, why: str, do: str) -> SpecError:
+    what = f"statefulset/{spec.name} cannot become one with topology: {spec.topology}"
+    return SpecError("spec.topology", what, why=why, do=do)
+
+
+def server_steps(spec: Spec, facts: Facts) -> Iterator[Step]:
+    """Yield what the running servers need before any object changes."""
+    first = Ref(POD, metadata.pod_name(spec), spec.namespace)
+    if scales_in(spec, facts) and members.next_move(facts.members).verb is not Verb.DONE:
+        master = next((one.name for one in facts.members if one.role == "master"), first.name)
+        role = "stays master" if master == first.name else f"takes over from {master} as master"
+        yield Step(Action.HAND_OVER, first, note=f"it {role}, and failover is suspended")
+    elif metadata.is_replicated(spec) and any(one.is_suspended for one in facts.members):
+        yield Step(Action.RESUME, first, note="failover was suspended for topology: single")
+
+
+def arrange(spec: Spec, facts: Facts, steps: Sequence[Step]) -> tuple[Step, ...]:
+    """Return the steps with those that a change of topology needs, in an order that is safe.
+
+    Wherever it is interrupted, the clients' Service leads to no replica.
+    """
+    ordered = list(steps)
+    clients = Ref(SERVICE, spec.name, spec.namespace)
+    stateful_set = Ref(STATEFUL_SET, spec.name, spec.namespace)
+    if is_changed(spec, facts):
+        # A container that restarts reads the new scripts, which need the new pod.
+        _move(ordered, Ref(CONFIG_MAP, workload.name(spec), spec.namespace), stateful_set)
+    if scales_in(spec, facts):
+        _move(ordered, clients, stateful_set, after=True)
+    for index, step in enumerate(tuple(ordered)):
+        if step.ref == clients and metadata.has_proxy(spec) and _changes(step, "spec.selector"):
+            proxy = Ref(DEPLOYMENT, metadata.proxy_name(spec), spec.namespace)
+            ordered.insert(index, Step(Action.AWAIT, proxy, note="before clients are sent to it"))
+    return (*server_steps(spec, facts), *ordered, *_leftovers(facts), *_claims(spec, facts))
+
+
+def _move(steps: list[Step], ref: Ref, beside: Ref, *, after: bool = False) -> None:
+    moved = steps.pop([step.ref for step in steps].index(ref))
+    steps.insert([step.ref for step in steps].index(beside) + after, moved)
+
+
+def _changes(step: Step, path: str) -> bool:
+    return step.is_change and any(change.path.startswith(path) for change in step.changes)
+
+
+def _leftovers(facts: Facts) -> Iterator[Step]:
+    for ref, live in reversed(list(facts.leftovers.items())):
+        if owners.is_ours(live):
+            uid = live["metadata"]["uid"]
+            yield Step(Action.REMOVE, ref, uid=uid, note="the spec no longer has it")
+
+
+def _claims(spec: Spec, facts: Facts) -> Iterator[Step]:
+    note = "its data is out of date: it is set aside, and the server copies the master"
+    if scales_in(spec, facts):
+        note = "no longer used, and yours to delete"
+    if is_changed(spec, facts):
+        yield from (Step(Action.KEEP, ref, note=note) for ref in facts.earlier_claims)
+
+
+def warnings(spec: Spec, facts: Facts) -> Iterator[str]:
+    """Yield what clients must know of a change of topology."""
+    if scales_in(spec, facts):
+        yield hand_over.sentinel_clients_warning(spec)
+    elif scales_out(spec, facts) and not metadata.has_proxy(spec):
+        yield hand_over.plain_clients_warning(spec)
+
+
+def downtime_notice(spec: Spec, facts: Facts, steps: Sequence[Step]) -> str:
+    """Return how long the steps make writes wait; empty: they restart nothing that serves."""
+    notices = []
+    if any(step.action is Action.HAND_OVER for step in steps) and facts.members[0].role != "master":
+        notices.append(downtime.switch_notice(spec))
+    rolled = {step.ref for step in steps if _changes(step, "spec.template")}
+    is_replaced = Ref(STATEFUL_SET, spec.name, spec.namespace) in rolled or any(
+        step.action is Action.REPLACE or (step.action is Action.CREATE and _adopts_pod(step, facts))
+        for step in steps
+    )
+    if is_replaced:
+        notice = downtime.scale_out_notice if scales_out(spec, facts) else downtime.restart_notice
+        notices.append(notice(spec))
+    elif Ref(DEPLOYMENT, metadata.proxy_name(spec), spec.namespace) in rolled:
+        notices.append(downtime.PROXY_NOTICE)
+    return "; then ".join(notices)
+
+
+def _adopts_pod(step: Step, facts: Facts) -> bool:
+    """Return whether a step is that of a StatefulSet which finds a pod to adopt and replace."""
+    return step.ref.kind == STATEFUL_SET and facts.pod is not None

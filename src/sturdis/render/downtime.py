@@ -1,0 +1,49 @@
+"""How long writes wait when pods are replaced, in the words of a plan: docs/topology.md#waiting."""
+
+import math
+
+from sturdis import liveness, units
+from sturdis import spec as specs
+from sturdis.render import metadata
+from sturdis.spec import Spec
+
+RESTART_SECONDS = 10
+"""From the end of a pod until its successor serves without data, if the node has the image."""
+
+FAILOVER_SECONDS = 10
+"""From the end of the master until clients write to the next one."""
+
+SWITCH_SECONDS = 5
+"""From a planned change of master until clients write to the next one."""
+
+PROXY_NOTICE = "writes wait about 1 s: clients reconnect as the proxy's pods are replaced"
+
+
+def restart_notice(spec: Spec) -> str:
+    """Return how long writes wait when each pod of a deployment is replaced."""
+    if metadata.is_replicated(spec):
+        return (
+            f"writes wait about {FAILOVER_SECONDS} s each time that the master's pod is replaced, "
+            f"up to {metadata.SERVERS} times"
+        )
+    return f"writes wait {_restart(spec)} while {metadata.pod_name(spec)} restarts"
+
+
+def scale_out_notice(spec: Spec) -> str:
+    """Return how long writes wait when one server becomes three."""
+    return (
+        f"writes wait about {FAILOVER_SECONDS} s, once: {metadata.pod_name(spec)} serves until "
+        "both new servers have copied it, and one of them takes over when it restarts"
+    )
+
+
+def switch_notice(spec: Spec) -> str:
+    """Return how long writes wait when the first pod is made master."""
+    return f"writes wait about {SWITCH_SECONDS} s while {metadata.pod_name(spec)} becomes master"
+
+
+def _restart(spec: Spec) -> str:
+    rate = liveness.LOAD_BYTES_PER_SECOND
+    longest = RESTART_SECONDS + math.ceil(specs.maxmemory(spec) / rate)
+    per_second = units.human_bytes(rate)
+    return f"about {RESTART_SECONDS} s, plus 1 s per {per_second} of data ({longest} s if full),"
