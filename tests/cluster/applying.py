@@ -4,12 +4,14 @@ import json
 import os
 import signal
 import subprocess
+import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from sturdis.spec import Spec, load
+from tests.cluster import clusters
 from tests.cluster.clusters import Cluster
 from tests.integration.running import STURDIS, sturdis
 from tests.integration.servers import wait_until
@@ -106,3 +108,17 @@ def changed(told: dict[str, Any]) -> dict[str, str]:
     """Give what was done to each object that is not the same."""
     same = {"unchanged", "keep", "skip"}
     return {one["object"]: one["action"] for one in told["steps"] if one["action"] not in same}
+
+
+def typed(command: str, folder: Path) -> subprocess.CompletedProcess[str]:
+    """Run a command line in a shell, as someone does who copies it."""
+    found = clusters.find()
+    assert isinstance(found, Cluster), found
+    path = [str(Path(sys.executable).parent), str(Path(found.program).parent), os.environ["PATH"]]
+    names = {f"GIT_{who}_NAME": "Team" for who in ("AUTHOR", "COMMITTER")}
+    mails = {f"GIT_{who}_EMAIL": "team@example.org" for who in ("AUTHOR", "COMMITTER")}
+    env = os.environ | names | mails | {"PATH": os.pathsep.join(path)}
+    env.pop("STURDIS_SPEC", None)
+    return subprocess.run(
+        ["sh", "-ec", command], cwd=folder, env=env, capture_output=True, text=True, check=False
+    )

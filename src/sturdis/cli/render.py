@@ -10,7 +10,7 @@ import click
 from sturdis import errors
 from sturdis.cli import output as cli_output
 from sturdis.cli.findings import wrapped
-from sturdis.cli.options import json_option, spec_option
+from sturdis.cli.options import json_option, spec_option, typed_spec
 from sturdis.cli.output import Output
 from sturdis.errors import UsageError
 
@@ -84,8 +84,10 @@ def command(
         _print(output, run.rendered_objects(spec_file, environment))
         return errors.OK
     agree = None if check else functools.partial(_agree, output, yes)
-    place = folder or Path()
-    plan = run.render(place, spec_file=spec_file, environment=environment, agree=agree, helm=helm)
+    plan = run.render(
+        folder or Path(), spec_file=spec_file, environment=environment, agree=agree, helm=helm,
+        commands=typed_spec(spec_file, None),
+    )  # fmt: skip
     if output.json:
         output.value(_values(plan))
         return errors.CHECK_FAILED if check and plan.changes else errors.OK

@@ -9,9 +9,9 @@ import msgspec
 from msgspec.structs import replace
 
 from sturdis import formats
-from sturdis.commands import shell_command
+from sturdis.commands import Commands, shell_command
 from sturdis.errors import OutputError, SpecError
-from sturdis.gitops import chart, tree
+from sturdis.gitops import chart, topology, tree
 from sturdis.gitops.tree import FileChange, RenderPlan
 from sturdis.local import files
 from sturdis.manifests import Manifest
@@ -55,6 +55,7 @@ def render(
     environment: str | None = None,
     agree: Callable[[RenderPlan], None] | None = None,
     helm: bool = False,
+    commands: Commands | None = None,
 ) -> RenderPlan:
     """Render the tree of a spec into `folder`, and return what that changes.
 
@@ -65,6 +66,7 @@ def render(
         agree: Called before an edited file is overwritten, or a server is replaced by one that
             cannot read its data; may raise to stop. None: nothing is written.
         helm: Whether to render a Helm chart instead.
+        commands: How warnings spell commands for this spec; None: without options.
 
     Raises:
         SpecError: The spec cannot be read, has problems, or no repository is known; or Git
@@ -86,7 +88,8 @@ def render(
     plan = tree.plan(str(folder), rendered, sums_path, found)
     # A chart may succeed a Kustomize tree in the same folder.
     narrowed = tree.narrowed_policies(file, _read(folder, tree.policy_paths(file)))
-    plan = replace(plan, warnings=(*access_warnings(file.base.spec), *narrowed))
+    changed = topology.warnings(file, found, commands or Commands()) if plan.changes else ()
+    plan = replace(plan, warnings=(*access_warnings(file.base.spec), *narrowed, *changed))
     if agree is None:
         return plan
     if plan.edited or plan.problems:

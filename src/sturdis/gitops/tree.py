@@ -173,7 +173,7 @@ BASE = "base/statefulset.yaml"
 PATCH = "statefulset.patch.yaml"
 OVERLAY = re.compile(r"overlays/(?P<name>[^/]+)/kustomization\.yaml")
 
-_LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
+LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 
 
 def server_moves(
@@ -237,7 +237,7 @@ def _patched(text: str, index: int) -> str | None:
 
 def _read(text: str) -> Any:
     try:
-        return yaml.load(text, Loader=_LOADER)  # noqa: S506  a safe loader, in C
+        return yaml.load(text, Loader=LOADER)  # noqa: S506  a safe loader, in C
     except yaml.YAMLError:
         return None
 

@@ -1,0 +1,95 @@
+"""What must happen before a rendered change of `topology` is pushed: docs/topology.md."""
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import yaml
+
+from sturdis.commands import Commands
+from sturdis.gitops import chart, tree
+from sturdis.manifests import STATEFUL_SET, Manifest
+from sturdis.render import downtime, hand_over, metadata, objects
+from sturdis.spec import Spec
+from sturdis.spec.file import SpecFile
+
+RUNBOOK = "docs/topology.md#with-git-and-argo-cd"
+
+
+def warnings(file: SpecFile, found: Mapping[str, str], commands: Commands) -> Iterator[str]:
+    """Yield a warning for each deployment that has another topology in the existing files.
+
+    Args:
+        file: The spec.
+        found: The existing files of the tree or the chart: path to text.
+        commands: Commands for the spec.
+    """
+    for name, deployment in (dict(file.environments) or {chart.BASE: file.base}).items():
+        before = _rendered_before(file.base.spec.name, name, found)
+        spec = objects.closed(deployment.spec)
+        if before is None or before[0] == metadata.is_replicated(spec):
+            continue
+        chosen = ("--env", name) if file.environments else ()
+        prepare = commands.sturdis("apply", "--prepare", *chosen)
+        for warning in _of_one(spec, before[1], prepare):
+            yield f"{name}: {warning}"
+
+
+def _of_one(spec: Spec, secret_before: str | None, prepare: str) -> Iterator[str]:
+    first, secret = metadata.pod_name(spec), spec.access.password_secret
+    if metadata.is_replicated(spec):
+        yield (
+            f"one server becomes three, and {downtime.scale_out_notice(spec)}. Before you push, "
+            f"check the running server: {prepare}    ({RUNBOOK})"
+        )
+        if secret != secret_before:
+            yield (
+                f"do not push this: the new servers could not log in to {first}. First deploy "
+                f"topology: single with access: {{passwordSecret: {secret}}}"
+            )
+        if not metadata.has_proxy(spec):
+            yield hand_over.plain_clients_warning(spec)
+        return
+    yield (
+        f"three servers become one. A plain sync stops the master, whose last jobs {first} may "
+        f"lack, so {first} would refuse to start. Before you push: {prepare}    ({RUNBOOK})"
+    )
+    yield hand_over.sentinel_clients_warning(spec)
+    if secret is None and not spec.access.open:
+        kept = f"access: {{passwordSecret: {secret_before}}}"
+        yield f"the server loses its password; to keep it, add {kept} to the spec"
+
+
+def _rendered_before(
+    name: str, environment: str, found: Mapping[str, str]
+) -> tuple[bool, str | None] | None:
+    """Return whether an environment had sentinels, and its Secret; None: the files do not say."""
+    root = f"{tree.APPS}/{name}"
+    overlay = f"{root}/overlays/{environment}"
+    try:
+        if text := found.get(f"{tree.CHARTS}/{name}/environments/{environment}.yaml"):
+            documents = yaml.load_all(text, Loader=tree.LOADER)
+            before = next(one for one in documents if one["kind"] == STATEFUL_SET.kind)
+        elif environment == chart.BASE or f"{overlay}/{tree.KUSTOMIZATION}" in found:
+            before = yaml.load(found[f"{root}/{tree.BASE}"], Loader=tree.LOADER)  # noqa: S506
+            for operation in yaml.safe_load(found.get(f"{overlay}/{tree.PATCH}", "[]")):
+                _patch(before, operation)
+        else:
+            return None
+        return hand_over.has_sentinels(before), hand_over.secret_of(before)
+    except (yaml.YAMLError, LookupError, TypeError, ValueError, AttributeError, StopIteration):
+        return None  # edited by hand, which the plan says
+
+
+def _patch(manifest: Manifest, operation: Manifest) -> None:
+    """Apply one operation of a JSON patch, of those that an overlay has."""
+    *parents, last = (
+        part.replace("~1", "/").replace("~0", "~") for part in operation["path"].split("/")[1:]
+    )
+    place: Any = manifest
+    for part in parents:
+        place = place[int(part) if isinstance(place, list) else part]
+    key = int(last) if isinstance(place, list) else last
+    if operation["op"] == "remove":
+        del place[key]
+    else:
+        place[key] = operation["value"]

@@ -1,0 +1,158 @@
+"""One server becomes three and one again, under load: by apply, and by the runbook for Git."""
+
+import itertools
+import json
+import re
+import secrets
+import subprocess
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from sturdis.apply.hand_over import Group
+from sturdis.apply.members import Member
+from sturdis.drill.events import Acknowledged, Done
+from sturdis.drill.load import log as load_log
+from sturdis.kubernetes.api import connect
+from sturdis.target import ClusterRequest
+from tests.cluster import gitops
+from tests.cluster.applying import Applying, changed, typed
+from tests.cluster.deployments import Deployed
+from tests.cluster.machine import argocd
+from tests.cluster.test_sentinel import under_load
+from tests.documents import ROOT
+from tests.integration import loads
+
+pytestmark = pytest.mark.timeout(1200)
+
+CLOSED = {"networkPolicy": True}
+WAIT = "400"
+
+
+def members(deployed: Deployed) -> tuple[Member, ...]:
+    with connect(ClusterRequest(deployed.cluster.context), deployed.spec) as (cluster, spec):
+        return Group(cluster, spec).look()
+
+
+def fails_over(deployed: Deployed) -> bool:
+    """Whether all three sentinels answer, and no trace of a hand-over is left."""
+    return all(
+        one.sentinel and not (one.is_suspended or one.is_marked) for one in members(deployed)
+    )
+
+
+def flowing(log: Path, tell: Callable[[str], None]) -> Callable[[str], None]:
+    """Give a function that waits for more jobs, and tells the longest wait since its last call."""
+    since = [0, time.monotonic()]
+
+    def flows(what: str) -> None:
+        for kind in (Acknowledged, Done):
+            loads.wait_for_events(log, kind, loads.events_in(log, kind) + 20)
+        times = sorted(event.at for event in load_log.read(log) if isinstance(event, Acknowledged))
+        recent = times[int(since[0]) :]
+        longest = max(later - sooner for sooner, later in itertools.pairwise(recent))
+        took = time.monotonic() - since[1]
+        tell(f"topology, {what}: {took:.0f} s, writes waited {longest / 1000:.1f} s at most")
+        since[:] = len(times) - 1, time.monotonic()
+
+    return flows
+
+
+def follow_advice(applying: Applying, printed: str) -> None:
+    """Type each command with which apply ends."""
+    advised = re.findall(
+        r"(?m)^(?:password|workers|next) +((?:sturdis|kubectl) .*?)(?:    .*)?$", printed
+    )
+    assert len(advised) >= 2, printed
+    for command in advised:
+        done = typed(command, applying.folder)
+        assert done.returncode in {0, 1, 3}, command + done.stdout + done.stderr  # verify may warn
+        assert done.stdout, command + done.stderr
+
+
+def test_one_server_becomes_three_and_one_again(cluster, namespace, tmp_path, tell):
+    applying = Applying(cluster, namespace, tmp_path)
+    deployed = Deployed(cluster, namespace, applying.spec(access=CLOSED))
+
+    def apply(topology: str, *words: str) -> subprocess.CompletedProcess[str]:
+        applying.spec(topology=topology, access=CLOSED)
+        done = applying.run("--yes", *words, wait=WAIT)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done
+
+    follow_advice(applying, apply("single").stdout)
+    with under_load(deployed, tmp_path, lambda line: tell(f"topology, {line}")) as redis:
+        flows = flowing(redis.log, tell)
+        done = apply("sentinel")
+        assert "writes wait about" in done.stderr
+        flows("one to three")
+        follow_advice(applying, done.stdout)
+        assert [one.role for one in members(deployed)].index("master") != 0
+
+        # The way back is interrupted, and taken back.
+        applying.spec(access=CLOSED)
+        assert "becomes master" in apply("single", "--prepare").stderr
+        flows("hand-over")
+        assert members(deployed)[0].role == "master"
+        assert changed(json.loads(apply("sentinel", "--json").stdout)) == {"pod/redis-0": "resume"}
+        assert fails_over(deployed)
+
+        # It is interrupted again, and repeated.
+        applying.spec(access=CLOSED)
+        status, told = applying.interrupted("done      hand over")
+        assert status == 130, told
+        apply("single")
+        flows("three to one")
+        assert "nothing to change" in apply("single").stderr
+        left = applying.kubectl("get", "services,deployments,pdb,pvc", "--output=name").split()
+        claims = [f"persistentvolumeclaim/data-redis-{number}" for number in range(3)]
+        assert left == ["service/redis", "service/redis-headless", *claims]
+
+        # Two whole, stale volumes and a majority of sentinels start while the first pod is gone.
+        applying.spec(topology="sentinel", access=CLOSED)
+        assert "out of date" in applying.run("--yes", wait="0").stderr
+        applying.kubectl("delete", "pod", "redis-0", "--wait=false")
+        apply("sentinel")
+        flows("one to three, with stale volumes and a restart")
+        assert fails_over(deployed)
+        applying.kubectl("exec", "redis-1", "-c", "redis", "--", "ls", "/data/earlier-1")
+        apply("single")
+        flows("three to one")
+
+
+def runbook() -> dict[str, list[str]]:
+    """Give the commands of each part of the runbook, by the comment that begins it."""
+    page = (ROOT / "docs/topology.md").read_text().partition("## With Git and Argo CD")[2]
+    blocks = (block.splitlines() for block in re.findall(r"```sh\n# (.*?)```", page, re.DOTALL))
+    return {title: commands for title, *commands in blocks}
+
+
+@pytest.mark.tier("gitops")
+@pytest.mark.xdist_group("argocd")
+def test_the_runbook_for_git_and_argo_cd(cluster, tmp_path, tell):
+    def follow(topology: str, part: str) -> str:
+        kept.repository.spec.write_text(kept.text(f"{closed}topology: {topology}\n"))
+        printed = ""
+        for command in runbook()[part]:
+            done = typed(command, kept.repository.folder)
+            assert done.returncode == 0, command + done.stdout + done.stderr
+            printed += done.stderr
+        kept.application.settled(kept.repository.git("rev-parse", "HEAD"))
+        return printed
+
+    closed = "access: {passwordSecret: redis-auth}\nstorage: {size: 1Gi}\n"
+    with argocd.running(), gitops.kept(cluster, tmp_path, "base", "queue", closed) as kept:
+        kept.application.until(lambda status: gitops.state(status)[0] == "Synced")
+        keys = ("password", "exporter-password", "sturdis-password")
+        values = (f"--from-literal={key}={secrets.token_hex(12)}" for key in keys)
+        kept.kubectl("create", "secret", "generic", "redis-auth", *values)
+        kept.application.settled(kept.repository.git("rev-parse", "HEAD"))
+        with under_load(kept.deployed, tmp_path, lambda line: tell(f"Git, {line}")) as redis:
+            flows = flowing(redis.log, tell)
+            assert "one server becomes three" in follow("sentinel", "change the topology")
+            flows("one to three by Git")
+            assert fails_over(kept.deployed)
+            assert "A plain sync" in follow("single", "change the topology")
+            flows("three to one by Git")
