@@ -334,16 +334,14 @@ class Deployment:
         Raises:
             ClusterError: `cluster.not_serving`: it has none in time.
         """
-        end = time.monotonic() + AVAILABLE_SECONDS
-        while not ((self.cluster.get(ref) or {}).get("status") or {}).get("availableReplicas"):
-            if time.monotonic() > end:
-                raise ClusterError(
-                    "cluster.not_serving",
-                    f"{ref} has no pod that is ready after {AVAILABLE_SECONDS:.0f} s",
-                    why="its pods are not scheduled, cannot pull their image, or do not start",
-                    do=f"{self.cluster.commands.kubectl('get', 'pods,events')}    says which",
-                )
-            time.sleep(SLICE_SECONDS / 2)
+        seen = self.cluster.watch(ref.kind, ref.namespace, name=ref.name, seconds=AVAILABLE_SECONDS)
+        if not any((one.get("status") or {}).get("availableReplicas") for one in seen):
+            raise ClusterError(
+                "cluster.not_serving",
+                f"{ref} has no pod that is ready after {AVAILABLE_SECONDS:.0f} s",
+                why="its pods are not scheduled, cannot pull their image, or do not start",
+                do=f"{self.cluster.commands.kubectl('get', 'pods,events')}    says which",
+            )
 
     def merge(self, ref: Ref, changes: Manifest) -> None:
         """Merge changes into an object.

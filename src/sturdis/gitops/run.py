@@ -90,14 +90,17 @@ def render(
     narrowed = tree.narrowed_policies(file, _read(folder, tree.policy_paths(file)))
     changed = topology.warnings(file, found, commands or Commands()) if plan.changes else ()
     plan = replace(plan, warnings=(*access_warnings(file.base.spec), *narrowed, *changed))
-    if agree is None:
-        return plan
+    if agree is not None:
+        _carry_out(plan, folder, agree)
+    return plan
+
+
+def _carry_out(plan: RenderPlan, folder: Path, agree: Callable[[RenderPlan], None]) -> None:
     if plan.edited or plan.problems:
         agree(plan)
     # The sums come last: after an interruption, files not yet replaced must not look edited.
-    for change in sorted(plan.changes, key=lambda change: change.path == sums_path):
+    for change in sorted(plan.changes, key=lambda change: change.path == plan.sums_path):
         _write(folder, change)
-    return plan
 
 
 def _read(root: Path, paths: Iterable[str]) -> dict[str, str]:
