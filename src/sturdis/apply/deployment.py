@@ -1,5 +1,6 @@
 """One deployment in a cluster: its state, dry runs, and changes."""
 
+import threading
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -334,14 +335,17 @@ class Deployment:
         Raises:
             ClusterError: `cluster.not_serving`: it has none in time.
         """
-        seen = self.cluster.watch(ref.kind, ref.namespace, name=ref.name, seconds=AVAILABLE_SECONDS)
-        if not any((one.get("status") or {}).get("availableReplicas") for one in seen):
-            raise ClusterError(
-                "cluster.not_serving",
-                f"{ref} has no pod that is ready after {AVAILABLE_SECONDS:.0f} s",
-                why="its pods are not scheduled, cannot pull their image, or do not start",
-                do=f"{self.cluster.commands.kubectl('get', 'pods,events')}    says which",
-            )
+        # Polled, since roles written for earlier releases may not watch Deployments.
+        end, pause = time.monotonic() + AVAILABLE_SECONDS, threading.Event()
+        while not ((self.cluster.get(ref) or {}).get("status") or {}).get("availableReplicas"):
+            if time.monotonic() > end:
+                raise ClusterError(
+                    "cluster.not_serving",
+                    f"{ref} has no pod that is ready after {AVAILABLE_SECONDS:.0f} s",
+                    why="its pods are not scheduled, cannot pull their image, or do not start",
+                    do=f"{self.cluster.commands.kubectl('get', 'pods,events')}    says which",
+                )
+            pause.wait(SLICE_SECONDS)
 
     def merge(self, ref: Ref, changes: Manifest) -> None:
         """Merge changes into an object.

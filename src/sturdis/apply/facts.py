@@ -9,7 +9,6 @@ from sturdis.commands import Commands
 from sturdis.facts import Login, Unseen
 from sturdis.kubernetes.rights import Right
 from sturdis.manifests import Kind, Manifest, Ref
-from sturdis.render import metadata
 from sturdis.servers import DATABASES, Server
 from sturdis.spec import Spec
 
@@ -86,7 +85,6 @@ def required_rights(spec: Spec, facts: Facts) -> list[Right]:
         rights.append(Right("patch", kind, here))
         rights += [Right("create", kind, here)] if kind in missing else []
     rights += [Right("watch", kind, here) for kind in (manifests.STATEFUL_SET, manifests.POD)]
-    rights += [Right("watch", manifests.DEPLOYMENT, here)] if metadata.has_proxy(spec) else []
     return rights
 
 

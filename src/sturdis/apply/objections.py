@@ -231,7 +231,7 @@ def claim_too_large(spec: Spec, has: int) -> ClusterError:
 
 def _claim_too_small(spec: Spec, facts: Facts, has: int) -> ClusterError:
     live = facts.live.get(Ref(STATEFUL_SET, spec.name, spec.namespace))
-    by_hand = live is not None and (not owners.is_ours(live) or metadata.is_replicated(spec))
+    by_hand = live is not None and not owners.is_ours(live)
     grow = grow_claim_command(spec, facts) if by_hand else facts.commands.sturdis("grow")
     return ClusterError(
         "cluster.claim",
