@@ -26,7 +26,7 @@ rules:
     verbs: [get]
   - apiGroups: [networking.k8s.io]
     resources: [networkpolicies]
-    verbs: [get]
+    verbs: [get, list]
   # Why a pod does not start.
   - apiGroups: [""]
     resources: [events]

@@ -61,7 +61,8 @@ def command(
 
     file = load_spec_file(spec_file)
     spec = file.deployment(environment).spec
-    about = _Deployment(spec, metadata.claim_name(spec), plan.files(file, environment))
+    claims = [metadata.claim_name(spec, number) for number in metadata.pod_numbers(spec)]
+    about = _Deployment(spec, claims, plan.files(file, environment))
     progress, line = _GrowProgress(output, about, dry_run, yes), WaitingLine(output)
     try:
         grown = run.grow(
@@ -89,9 +90,14 @@ class _Deployment:
     """What is grown."""
 
     spec: "Spec"
-    claim: str
+    claims: Sequence[str]
     files: Sequence[str]
     """Of the rendered tree, those that carry the size."""
+
+    @property
+    def claims_have(self) -> str:
+        """The claims as the subject of a sentence, with its verb."""
+        return f"{', '.join(self.claims)} {'have' if self.claims[1:] else 'has'}"
 
 
 @dataclass
@@ -136,21 +142,23 @@ class _GrowProgress:
 
 def _plan_text(about: _Deployment, growth: "GrowPlan") -> str:
     if growth.is_done:
-        head = f"nothing to do: {about.claim} has {growth.size}"
+        head = f"nothing to do: {about.claims_have} {growth.size}"
         return "\n".join((head, *_committing(about, growth)))
     head = f"plan for namespace {about.spec.namespace} ({growth.commands.kubectl()}):"
     return "\n".join((head, *_lines(growth), *_committing(about, growth)))
 
 
 def _lines(growth: "GrowPlan") -> Iterator[str]:
-    if growth.claim is not None:
-        change = growth.claim.changes[0]
-        yield _line("grow", f"{growth.claim.ref}: {change.before} → {change.after}")
+    for claim in growth.claims:
+        change = claim.changes[0]
+        yield _line("grow", f"{claim.ref}: {change.before} → {change.after}")
     if growth.waits:
         yield _line("wait", f"until the volume has {growth.size}; the pod keeps running")
     if growth.stateful_set is not None:
         step = growth.stateful_set
         yield _line(step.action.value, f"{step.ref}: {step.note}")
+    if growth.downtime:
+        yield _line("restart", growth.downtime)
 
 
 def _line(action: str, text: str) -> str:
@@ -178,7 +186,7 @@ def _text(about: _Deployment, grown: "Grown") -> str:
     if growth.is_done:
         return _plan_text(about, growth)
     after = f"after {grown.seconds:.1f} s{_of_the_pod(about, grown)}"
-    lines = [f"grown    {about.claim} has {growth.size}, {after}"]
+    lines = [f"grown    {about.claims_have} {growth.size}, {after}"]
     if growth.keeper:
         lines.append("next     commit the size, as shown above")
     else:
@@ -189,6 +197,8 @@ def _text(about: _Deployment, grown: "Grown") -> str:
 def _of_the_pod(about: _Deployment, grown: "Grown") -> str:
     if grown.ran_on is None:
         return ""
+    if about.claims[1:]:
+        return "; all pods kept running" if grown.ran_on else "; a pod was replaced meanwhile"
     return (
         f"; pod {about.spec.name}-0 {'kept running' if grown.ran_on else 'was replaced meanwhile'}"
     )
@@ -199,12 +209,14 @@ def _values(about: _Deployment, grown: "Grown") -> dict[str, object]:
     return {
         "name": about.spec.name,
         "namespace": about.spec.namespace,
-        "claim": about.claim,
+        "claim": about.claims[0],
+        "claims": list(about.claims),
         "size": growth.size,
         "done": grown.done,
         "seconds": round(grown.seconds, 3),
         "podRanOn": grown.ran_on,
         "waits": growth.waits,
+        "downtime": growth.downtime or None,
         "steps": [
             {
                 "action": step.action.value,

@@ -5,6 +5,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 
+from msgspec.structs import replace
+
 from sturdis.commands import Commands
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import DeploymentFacts
@@ -41,6 +43,11 @@ def is_declared(node: Manifest) -> bool:
     return any(taint["key"] == OUT_OF_SERVICE for taint in taints(node))
 
 
+def is_attached(attachments: Sequence[Manifest], node: str) -> bool:
+    """Return whether any of a volume's attachments is to that node."""
+    return any(attachment["spec"].get("nodeName") == node for attachment in attachments)
+
+
 def taints(node: Manifest) -> list[Manifest]:
     """Return the taints of a node."""
     return list(node["spec"].get("taints") or ())
@@ -51,6 +58,11 @@ def diagnose(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
     node = deployment.node
     if isinstance(node, dict) and not is_ready(node):
         yield _silent(deployment, node) if is_silent(node) else _unwell(node)
+    named = {node["metadata"]["name"]} if isinstance(node, dict) else set()
+    for other in deployment.stranded:
+        if isinstance(other.node, dict) and other.node["metadata"]["name"] not in named:
+            named.add(other.node["metadata"]["name"])
+            yield replace(_silent(other, other.node), severity=Severity.SERIOUS)
     for declared in deployment.declared:
         if is_ready(declared):
             yield _returned(deployment, declared["metadata"]["name"])
@@ -63,16 +75,14 @@ def _silent(deployment: DeploymentFacts, node: Manifest) -> Diagnosis:
             "node.kubelet",
             Severity.SERIOUS,
             f"node {name} does not report, but pod {pod} on it answers",
-            f"{silent_since(deployment, node)}; the pod's exporter answers through the API server",
+            f"{silent_since(deployment, node)}; the pod answers through the API server",
             "The machine is on; only its kubelet is down or cannot reach the API server. If the "
             "pod ends it is not restarted, and the Service may no longer lead to it.",
             f"restart the kubelet on {name}; do not declare the node off",
         )
     what = f"node {name} does not report, and pod {pod} is stuck on it"
     off = deployment.commands.sturdis("doctor", "--node-is-off", name)
-    seen = "; ".join(
-        (silent_since(deployment, node), stuck_pod(deployment), attached_volume(deployment))
-    )
+    seen = _evidence(deployment, node)
     if is_declared(node):
         return Diagnosis(
             "node.silent", Severity.CRITICAL, what, f"{seen}; it is declared off",
@@ -85,6 +95,13 @@ def _silent(deployment: DeploymentFacts, node: Manifest) -> Diagnosis:
         f"{CHECK_MACHINE}. Only if it is: {off}. If it is only cut off: fix its network, and the "
         "pod continues where it is",
     )  # fmt: skip
+
+
+def _evidence(deployment: DeploymentFacts, node: Manifest) -> str:
+    known = [silent_since(deployment, node), stuck_pod(deployment), attached_volume(deployment)]
+    if isinstance(deployment.answers, Unseen):
+        known.append(f"whether it still answers is unknown: {deployment.answers.reason}")
+    return "; ".join(known)
 
 
 def _unwell(node: Manifest) -> Diagnosis:
@@ -223,6 +240,11 @@ def off(named: NamedNode, deployment: DeploymentFacts, seconds: float) -> NodeOf
     is_here = _is_on(deployment, named.name)
     _refuse_running(named.name, node, deployment, is_here=is_here)
     warnings = () if is_here else (_elsewhere(named.name, deployment),)
+    if is_here and isinstance(deployment.answers, Unseen):
+        warnings = (
+            f"pod {_name_of_pod(deployment)} could not be asked, and may still be running: "
+            f"{deployment.answers.reason}",
+        )
     pod = deployment.state.pod if is_here else None
     return NodeOffPlan(
         named.name,
@@ -230,9 +252,7 @@ def off(named: NamedNode, deployment: DeploymentFacts, seconds: float) -> NodeOf
         is_declared(node),
         _name_of_pod(deployment),
         None if pod is None else pod["metadata"]["uid"],
-        "; ".join(
-            (silent_since(deployment, node), stuck_pod(deployment), attached_volume(deployment))
-        ),
+        _evidence(deployment, node),
         named.pods,
         seconds,
         deployment.commands,
@@ -289,7 +309,7 @@ def _elsewhere(name: str, deployment: DeploymentFacts) -> str:
     pod = deployment.state.pod
     where = (pod or {"spec": {}})["spec"].get("nodeName") or "no node"
     attached = deployment.attached if isinstance(deployment.attached, Sequence) else ()
-    if any(attachment["spec"].get("nodeName") == name for attachment in attached):
+    if is_attached(attached, name):
         return (
             f"{_name_of_pod(deployment)} is on {where}; only its volume is still attached to {name}"
         )

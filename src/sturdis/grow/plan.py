@@ -11,7 +11,7 @@ must show while the StatefulSet is still unchanged.
 
 import copy
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from sturdis import manifests, units
@@ -163,11 +163,20 @@ class GrowPlan:
     keeper: str = ""
     """What manages the StatefulSet in Git, where its new size must be committed; empty: nothing."""
     warnings: Sequence[str] = ()
+    other_claims: Sequence[Step] = ()
+    """With several servers, the steps for further claims."""
+    downtime: str = ""
+    """How long writes wait if a pod is restarted; empty: none is."""
+
+    @property
+    def claims(self) -> Sequence[Step]:
+        """The steps that grow claims."""
+        return [*([self.claim] if self.claim else []), *self.other_claims]
 
     @property
     def changing(self) -> Sequence[Step]:
         """The steps that change the cluster."""
-        return [step for step in (self.claim, self.stateful_set) if step is not None]
+        return [*self.claims, *([self.stateful_set] if self.stateful_set else [])]
 
     @property
     def is_done(self) -> bool:
@@ -176,7 +185,7 @@ class GrowPlan:
 
     def before_the_wait(self) -> Plan:
         """Return the steps before the volume grows."""
-        return Plan(self.commands, [self.claim] if self.claim else [])
+        return Plan(self.commands, self.claims)
 
     def after_the_wait(self) -> Plan:
         """Return the steps after the volume has grown."""
@@ -206,6 +215,28 @@ def decide(
         keeper="" if set_of(spec, facts) is not None and not _is_behind(spec, facts) else keeper,
         warnings=tuple(_warnings(spec, rendered, facts, former, step)),
     )
+
+
+def with_members(spec: Spec, growth: GrowPlan, members: Sequence[Facts]) -> GrowPlan:
+    """Return the plan for the claims of several servers.
+
+    Args:
+        spec: The deployment, with the wanted size.
+        growth: The plan for its StatefulSet.
+        members: Its state, once with the pod and claim of each server. A missing claim is left out:
+            the StatefulSet creates it.
+
+    Raises:
+        ClusterError: A claim cannot grow, or is larger than the spec.
+    """
+    wanted = specs.storage_size(spec)
+    claims = [(member.claim, member) for member in members if member.claim is not None]
+    for claim, member in claims:
+        if found := next(_claim_objections(spec, member, claim), None):
+            raise found
+    steps = [_claim_step(spec, claim) for claim, _ in claims if asked_bytes(claim) < wanted]
+    waits = not all(is_grown(claim, member.pod, wanted) for claim, member in claims)
+    return replace(growth, claim=next(iter(steps), None), other_claims=steps[1:], waits=waits)
 
 
 def git_keeper_of(facts: Facts) -> str:
@@ -244,7 +275,7 @@ def _claim_step(spec: Spec, claim: Manifest) -> Step:
     uid = claim["metadata"]["uid"]
     changes = {"metadata": {"uid": uid}, "spec": {"resources": {"requests": {"storage": size}}}}
     before = units.canonical_bytes(asked_bytes(claim))
-    ref = Ref(CLAIM, metadata.claim_name(spec), spec.namespace)
+    ref = Ref(CLAIM, claim["metadata"]["name"], spec.namespace)
     return Step(Action.GROW, ref, changes, uid, (Change(REQUEST, before, size),))
 
 
@@ -408,8 +439,14 @@ def _objections(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
         return
     yield from _foreign_objects(spec, facts)
     yield from objections.wrong_storage_class(spec, claim)
+    yield from _claim_objections(spec, facts, claim)
+
+
+def _claim_objections(spec: Spec, facts: Facts, claim: Manifest) -> Iterator[ClusterError]:
     if asked_bytes(claim) > specs.storage_size(spec):
-        yield objections.claim_too_large(spec, asked_bytes(claim))
+        error = objections.claim_too_large(spec, asked_bytes(claim))
+        what = error.what.replace(metadata.claim_name(spec), claim["metadata"]["name"])
+        yield ClusterError(error.code, what, why=error.why, do=error.do)
     if is_grown(claim, facts.pod, specs.storage_size(spec)):
         return
     yield from _unbound(facts, claim)

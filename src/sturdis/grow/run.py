@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Protocol
 
 from sturdis import spec as specs
@@ -14,12 +14,12 @@ from sturdis.facts import Unseen
 from sturdis.grow import plan
 from sturdis.grow.plan import GrowPlan
 from sturdis.kubernetes import rights, watch
-from sturdis.kubernetes.api import connect
+from sturdis.kubernetes.api import Cluster, connect
 from sturdis.kubernetes.progress import Progress
 from sturdis.kubernetes.rights import Right
 from sturdis.kubernetes.troubles import DeploymentState
 from sturdis.manifests import Manifest
-from sturdis.render import objects
+from sturdis.render import metadata, objects
 from sturdis.spec import Spec
 from sturdis.spec.load import load_spec
 from sturdis.target import ClusterRequest
@@ -51,6 +51,24 @@ class Deployment(Writer, Protocol):
 
 
 @dataclass(frozen=True)
+class Member:
+    """One of several servers, each of which has a pod and a claim."""
+
+    cluster: Cluster
+    spec: Spec
+    number: int
+
+    def look(self, facts: Facts) -> Facts:
+        """Return the deployment's facts with this server's pod and claim."""
+        place = objects.place(self.spec, self.number)
+        return replace(facts, pod=self.cluster.get(place.pod), claim=self.cluster.get(place.claim))
+
+    def scenes(self, seconds: float) -> Iterator[DeploymentState]:
+        """Yield this server's state whenever it changes, and each second, for so long."""
+        return watch.DeploymentWatch(self.cluster, self.spec, seconds, self.number).scenes()
+
+
+@dataclass(frozen=True)
 class Grown:
     """The result of growing."""
 
@@ -60,7 +78,7 @@ class Grown:
     seconds: float
     """From the first change until the StatefulSet owns its pod again."""
     ran_on: bool | None
-    """Whether the pod is still the same; None: there was none, or nothing was done."""
+    """Whether every pod is still the same; None: there was none, or nothing was done."""
 
 
 def grow(
@@ -78,7 +96,7 @@ def grow(
         target: The cluster; None: that of the current context.
         spec: The deployment; None: `load_spec()`.
         agree: Called with the plan before anything is changed; returns whether to continue.
-        seconds: Longest wait until the volume has grown.
+        seconds: Longest wait until a volume has grown.
         done: Called with each completed step.
         waiting: Called at least once a second while the volume grows.
 
@@ -87,10 +105,13 @@ def grow(
             the next run continues from there.
     """
     spec = spec or load_spec()
-    objects.require_single(spec)
     with connect(target or ClusterRequest(), spec) as (cluster, wanted):
         live = deployment.Deployment(cluster, wanted)
-        return grow_deployment(wanted, live, agree, done=done, waiting=waiting, seconds=seconds)
+        several = metadata.pod_numbers(wanted) if metadata.is_replicated(wanted) else ()
+        members = [Member(cluster, wanted, number) for number in several]
+        return grow_deployment(
+            wanted, live, agree, done=done, waiting=waiting, seconds=seconds, members=members
+        )
 
 
 def grow_deployment(
@@ -101,35 +122,43 @@ def grow_deployment(
     done: Callable[[Step], None] = lambda _step: None,
     waiting: Callable[[Progress], None] = lambda _progress: None,
     seconds: float = GROW_SECONDS,
+    members: Sequence[Member] = (),
 ) -> Grown:
-    """Grow the volume of `live`; see `grow`."""
+    """Grow the volume of `live`, or those of its `members` if it has several; see `grow`."""
     rights.refuse_old(live.version())
     facts = live.look()
-    growth = _prepare(spec, facts, live)
+    before = [member.look(facts) for member in members]
+    growth = _prepare(spec, facts, live, before)
     if not agree(growth):
         return Grown(growth, done=False, seconds=0.0, ran_on=None)
     start = time.monotonic()
     execute(growth.before_the_wait(), live, done)
-    if growth.waits:
-        _wait(spec, live, growth, waiting, seconds)
+    watched: Sequence[Deployment | Member] = members or [live]
+    for one, seen in zip(watched, before or [facts], strict=True):
+        if growth.waits and seen.claim is not None:
+            _wait(spec, one, growth, waiting, seconds)
     execute(growth.after_the_wait(), live, done)
-    pod = _kept_pod(live, growth) if growth.stateful_set is not None else facts.pod
-    ran_on = None if facts.pod is None else _uid(facts.pod) == _uid(pod)
+    former = [seen.pod for seen in before or [facts]]
+    pods = [_kept_pod(one, growth) for one in watched] if growth.stateful_set else former
+    kept = [_uid(old) == _uid(new) for old, new in zip(former, pods, strict=True) if old]
+    ran_on = all(kept) if kept else None
     return Grown(growth, done=True, seconds=time.monotonic() - start, ran_on=ran_on)
 
 
-def _prepare(spec: Spec, facts: Facts, live: Deployment) -> GrowPlan:
-    plan.refuse_growth(spec, facts)
+def _prepare(spec: Spec, facts: Facts, live: Deployment, members: Sequence[Facts]) -> GrowPlan:
+    plan.refuse_growth(spec, members[0] if members else facts)
     orphan = facts.pod if plan.is_orphaned(spec, facts) else None
     template = None if orphan is None else live.template_of(orphan)
     growth = plan.decide(spec, objects.deployment(spec)["statefulset.yaml"], facts, template)
+    if members:
+        growth = plan.with_members(spec, growth, members)
     rights.refuse_unallowed(live.missing(plan.rights(spec, growth)), facts.commands)
     return growth
 
 
 def _wait(
     spec: Spec,
-    live: Deployment,
+    live: Deployment | Member,
     growth: GrowPlan,
     waiting: Callable[[Progress], None],
     seconds: float,
@@ -151,7 +180,7 @@ def _wait(
         raise error
 
 
-def _kept_pod(live: Deployment, growth: GrowPlan) -> Manifest | None:
+def _kept_pod(live: Deployment | Member, growth: GrowPlan) -> Manifest | None:
     """Wait until the new StatefulSet owns the pod, and return that pod."""
     for state in live.scenes(TAKEN_OVER_SECONDS):
         if plan.is_taken_over(state):

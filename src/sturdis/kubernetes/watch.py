@@ -56,6 +56,8 @@ class DeploymentWatch:
     cluster: Cluster
     spec: Spec
     seconds: float
+    member: int | None = None
+    """Number of the only pod to watch, with its claim; None: all."""
     _changes: "queue.SimpleQueue[Manifest | ClusterError]" = field(
         default_factory=queue.SimpleQueue, init=False
     )
@@ -70,7 +72,7 @@ class DeploymentWatch:
             ClusterError: The user may not watch the set or its pod, or the connection broke.
         """
         refs = [Ref(STATEFUL_SET, self.spec.name, self.spec.namespace)]
-        for number in metadata.pod_numbers(self.spec):
+        for number in self._numbers():
             refs.append(Ref(POD, metadata.pod_name(self.spec, number), self.spec.namespace))
             refs.append(Ref(CLAIM, metadata.claim_name(self.spec, number), self.spec.namespace))
         for ref in (*refs, Ref(EVENT, "", self.spec.namespace)):
@@ -84,6 +86,9 @@ class DeploymentWatch:
             yield from self._gathered(live)
         finally:
             self._stopped.set()
+
+    def _numbers(self) -> Sequence[int]:
+        return metadata.pod_numbers(self.spec) if self.member is None else (self.member,)
 
     def _watch(self, ref: Ref) -> None:
         watched = self.cluster.watch(
@@ -118,7 +123,7 @@ class DeploymentWatch:
     ) -> DeploymentState:
         """Return the state with the pod that is waited for: the last one that does not serve."""
         state = DeploymentState()
-        for number in reversed(metadata.pod_numbers(self.spec)):
+        for number in reversed(self._numbers()):
             state = DeploymentState(
                 live.get((STATEFUL_SET.kind, self.spec.name)),
                 live.get((POD.kind, metadata.pod_name(self.spec, number))),

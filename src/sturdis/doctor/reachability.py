@@ -1,0 +1,123 @@
+"""Asks a pod on a node that does not report whether it still runs.
+
+Silence counts only on a path that is known to be open. A NetworkPolicy keeps the API server out, so
+the question is then put from a pod that the policy admits.
+"""
+
+from collections.abc import Sequence
+
+from sturdis.errors import ClusterError
+from sturdis.facts import PingFromPod, Unseen
+from sturdis.kubernetes import errors, streams
+from sturdis.kubernetes import pod as kubernetes_pod
+from sturdis.kubernetes.api import Cluster
+from sturdis.manifests import NETWORK_POLICY, POD, Manifest, Ref, is_ready
+from sturdis.render import metadata, objects, workload
+from sturdis.servers import REDIS_PORT
+from sturdis.spec import Spec
+from sturdis.verify.checks.cluster import ANSWERS
+from sturdis.verify.checks.monitor import matches
+from sturdis.verify.cluster_target import ping_from_new_pod
+
+ANSWER_SECONDS = 5.0
+"""Longest wait for the exporter of a pod whose node does not report."""
+
+ALIVE = (*ANSWERS, "AUTH failed", "NOPERM")
+"""Beginnings of replies that only a running server gives."""
+
+EXEC_SECONDS = 30.0
+"""Longest wait for another server's pod to ask."""
+
+
+def answers(cluster: Cluster, spec: Spec, pod: Manifest, *, may_start_pod: bool) -> bool | Unseen:
+    """Return whether a pod answers, or why it could not be asked."""
+    direct = _ask_exporter(cluster, spec, pod)
+    if direct is True:
+        return True
+    policies = _policies(cluster, spec, pod)
+    if direct is False and not policies:
+        return False
+    ping = _ping(cluster, spec, pod, may_start_pod=may_start_pod)
+    return conclude(spec, direct, policies, ping)
+
+
+def conclude(
+    spec: Spec, direct: bool | Unseen, policies: Sequence[str] | Unseen, ping: PingFromPod | Unseen
+) -> bool | Unseen:
+    """Return whether a pod answers, or why that is unknown.
+
+    Args:
+        spec: The deployment's spec.
+        direct: Whether its exporter answered the API server.
+        policies: Names of the NetworkPolicies that restrict the way to it.
+        ping: What a pod got that the deployment's own policy admits.
+    """
+    if direct is True or (isinstance(ping, PingFromPod) and ping.reply.startswith(ALIVE)):
+        return True
+    if isinstance(policies, Unseen):
+        return Unseen(f"a NetworkPolicy may be in the way, and {policies.reason}")
+    if not policies:
+        return False if isinstance(ping, PingFromPod) else direct
+    names = f"NetworkPolicy {', '.join(policies)}"
+    if isinstance(ping, Unseen):
+        return Unseen(f"{names} may keep the API server out; {ping.reason}")
+    return False if list(policies) == [spec.name] else Unseen(f"{names} may keep the question out")
+
+
+def _ask_exporter(cluster: Cluster, spec: Spec, pod: Manifest) -> bool | Unseen:
+    name, port = pod["metadata"]["name"], workload.exporter_port(spec)
+    path = f"/api/v1/namespaces/{spec.namespace}/pods/{name}:{port}/proxy/metrics"
+    try:
+        cluster.proxied(path, seconds=ANSWER_SECONDS)
+    except ClusterError as error:
+        if error.code == "cluster.forbidden":
+            return Unseen(f"the user of this context may not get pods/proxy of {name}")
+        is_about_us = error.code in {"cluster.unreachable", "cluster.denied"}
+        return errors.because(error) if is_about_us else False
+    return True
+
+
+def _policies(cluster: Cluster, spec: Spec, pod: Manifest) -> Sequence[str] | Unseen:
+    """Return the names of the policies that select a pod."""
+    try:
+        found = cluster.list(NETWORK_POLICY, spec.namespace)
+    except ClusterError as error:
+        return errors.because(error)
+    labels = pod["metadata"].get("labels") or {}
+    return [
+        policy["metadata"]["name"]
+        for policy in found
+        if matches(policy["spec"].get("podSelector") or {}, labels)
+        if "Ingress" in policy["spec"].get("policyTypes", ["Ingress"])
+    ]
+
+
+def _ping(
+    cluster: Cluster, spec: Spec, pod: Manifest, *, may_start_pod: bool
+) -> PingFromPod | Unseen:
+    """Send PING to a pod's server from another server's pod, or else from a new one."""
+    address = (pod.get("status") or {}).get("podIP")
+    if not address:
+        return Unseen("the pod has no address")
+    for number in metadata.pod_numbers(spec):
+        ref = Ref(POD, metadata.pod_name(spec, number), spec.namespace)
+        try:
+            peer = cluster.get(ref)
+            if peer and is_ready(peer) and peer["spec"]["nodeName"] != pod["spec"]["nodeName"]:
+                return _ping_from(cluster, ref, address)
+        except ClusterError:  # another pod may do
+            continue
+    images = {one["name"]: one["image"] for one in pod["spec"]["containers"]}
+    if not may_start_pod or objects.CONTAINER not in images:
+        return Unseen("no pod was started to ask from inside")
+    return ping_from_new_pod(cluster, spec, images[objects.CONTAINER], address, port=REDIS_PORT)
+
+
+def _ping_from(cluster: Cluster, peer: Ref, address: str) -> PingFromPod | Unseen:
+    command = ("sh", "-c", kubernetes_pod.ASK, "sh", address)
+    ran = streams.run_program(cluster, peer, objects.CONTAINER, command, seconds=EXEC_SECONDS)
+    lines = (line.split(" ", 1) for line in ran.out.decode(errors="replace").splitlines())
+    said = {line[0]: line[1] for line in lines if len(line) > 1}
+    if "reply" not in said:
+        return Unseen(f"{peer} could not ask")
+    return kubernetes_pod.read_answer(said)
