@@ -6,6 +6,7 @@ from sturdis.errors import SpecError
 from sturdis.render import objects
 from sturdis.render.sentinel_conf import KnownMaster, known_master
 from sturdis.spec import Access, Spec, Storage
+from sturdis.spec.proxy import Proxy
 
 SENTINEL = Spec(topology="sentinel")
 
@@ -45,7 +46,10 @@ def test_no_two_deployments_have_a_master_name_or_a_secret_in_common():
     ("spec", "key"),
     [
         (Spec(topology="sentinel", access=Access(open=True)), "access.open"),
-        (Spec(topology="sentinel", access=Access(tls_secret="t")), "access.tlsSecret"),
+        (
+            Spec(topology="sentinel", access=Access(tls_secret="t"), proxy=Proxy(image=None)),
+            "access.tlsSecret",
+        ),
         (Spec(topology="sentinel", storage=Storage(existing_claim="c")), "storage.existingClaim"),
     ],
 )

@@ -288,3 +288,5 @@ class DeploymentFacts(Struct, frozen=True):
     """The end of the running server's log."""
     unseen: Sequence[Unseen] = ()
     """Why other objects could not be read."""
+    stranded: Sequence["DeploymentFacts"] = ()
+    """The same for each pod of another server whose node does not report."""

@@ -21,7 +21,10 @@ def require_possible(spec: Spec) -> None:
         return
     problems = {
         "access.open": (spec.access.open, "sentinels take servers over that have no password"),
-        "access.tlsSecret": (spec.access.tls_secret, "sentinels name the port without TLS"),
+        "access.tlsSecret": (
+            spec.access.tls_secret and not metadata.has_proxy(spec),
+            "sentinels name the port without TLS, and there is no proxy",
+        ),
         "storage.existingClaim": (spec.storage.existing_claim, "each server needs its own volume"),
         "monitoring.board.image": (spec.monitoring.board.image, "the page knows one server"),
         "archive.store": (spec.archive.store, "a sentinel could promote the archiver"),

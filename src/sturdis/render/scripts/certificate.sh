@@ -11,9 +11,10 @@ renew_certificate() {
   timeout 2 "$cli" -h 127.0.0.1 -p "$port" "$@" \
     config set tls-cert-file "$certificate/tls.crt" tls-key-file "$certificate/tls.key"
 }
-digest=$(sha256sum < "$certificate/tls.crt")
+# A sentinel's container has no certificate.
+digest=$(sha256sum 2>/dev/null < "$certificate/tls.crt") || digest=
 read -r known 2>/dev/null < "$read_certificate" || known=
-if [ "$wanted" = alive ] && [ "$known" != "$digest" ]; then
+if [ "$wanted" = alive ] && [ -n "$digest" ] && [ "$known" != "$digest" ]; then
   renewed=$( (renew_certificate) 2>&1) || true
   case $renewed in
     OK) printf '%s\n' "$digest" > "$read_certificate" ;;
