@@ -1,16 +1,25 @@
 """With sentinels, clients that know only the address of the Service follow the master."""
 
 import contextlib
+import json
 import os
+import re
+import shlex
 import signal
 import time
 from pathlib import Path
 
 import pytest
 
+from tests.cluster import deployments
 from tests.cluster.applying import Applying
+from tests.cluster.conftest import on_nodes_to_crash
 from tests.cluster.deployments import Deployed
+from tests.cluster.diagnosed import doctor, kubelet, redis
+from tests.cluster.machine import processes
 from tests.cluster.plain_client import PlainClient
+from tests.cluster.test_node_failure import lost, stopped
+from tests.integration.running import sturdis
 from tests.integration.servers import wait_until
 
 PODS = ("redis-0", "redis-1", "redis-2")
@@ -19,7 +28,7 @@ SECRET = "redis-passwords"
 
 def deploy(cluster, namespace, folder, **keys):
     applying = Applying(cluster, namespace, folder)
-    file = applying.spec(topology="sentinel", **({"access": {"networkPolicy": True}} | keys))
+    file = applying.spec(topology="sentinel", **keys)
     assert applying.apply()["serves"]
     return Deployed(cluster, namespace, file)
 
@@ -52,8 +61,32 @@ def wait_steady(deployed):
 
 @pytest.fixture(scope="module")
 def deployed(cluster, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("address")
     with cluster.namespace(f"sturdis-{os.urandom(4).hex()}") as namespace:
-        yield deploy(cluster, namespace, tmp_path_factory.mktemp("address"))
+        crt, key = folder / "tls.crt", folder / "tls.key"
+        name = f"subjectAltName=DNS:redis.{namespace}.svc.cluster.local"
+        make = ("req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=redis")
+        processes.run("openssl", *make, "-addext", name, "-keyout", key, "-out", crt)
+        files = (f"--cert={crt}", f"--key={key}")
+        cluster.kubectl("-n", namespace, "create", "secret", "tls", "redis-tls", *files)
+        access = {"networkPolicy": True, "tlsSecret": "redis-tls"}
+        yield deploy(cluster, namespace, folder, access=access)
+
+
+def role_over_tls(deployed):
+    tls = ("--tls", "--cacert", "/etc/redis-tls/tls.crt", "-p", "6380")
+    ask = ("redis-cli", "-h", f"redis.{deployed.namespace}.svc.cluster.local", *tls, "role")
+    return deployed.kubectl("exec", PODS[0], "-c", "redis", "--", *ask).split()[0]
+
+
+@pytest.mark.xdist_group("address")
+def test_all_volumes_grow_while_the_pods_keep_running(deployed):
+    deployed.file.write_text(deployed.file.read_text().replace('"1Gi"', '"2Gi"'))
+    grown = json.loads(deployed.sturdis("grow", "--yes", "--json").stdout)
+    assert (grown["done"], grown["podRanOn"], grown["downtime"]) == (True, True, None)
+    claims = deployed.get("pvc")["items"]
+    assert [claim["status"]["capacity"]["storage"] for claim in claims] == ["2Gi"] * 3
+    assert "nothing to change" in deployed.sturdis("apply", "--yes").stderr
 
 
 @pytest.mark.xdist_group("address")
@@ -82,7 +115,91 @@ def test_the_address_follows_the_master_and_no_job_is_lost(deployed, tell):
         tell(f"plain client, {fault.__name__} the master: {client.longest_pause(began):.1f} s")
         assert master(deployed, witness) != former
         assert not client.lost(master(deployed, witness))
-        wait_until(
-            lambda: deployed.verify("--read-only").verdict("sentinel.replicas") == "pass",
-            "replicas",
-        )
+        assert role_over_tls(deployed) == "master"
+    assert "6380" in deployed.sturdis("connect").stdout
+
+
+def typed(advice, option):
+    """Run the command with that option, as doctor printed it."""
+    (command,) = re.findall(rf"sturdis (doctor .*{option} .*?)(?:\. If|$)", advice)
+    done = sturdis(*shlex.split(command), "--yes", timeout=300)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+@pytest.mark.xdist_group("crashes")
+def test_after_a_crash_the_address_follows_and_doctors_advice_brings_the_pod_back(
+    cluster, machine, tmp_path, tell
+):
+    with on_nodes_to_crash(cluster).namespace(f"sturdis-{os.urandom(4).hex()}") as namespace:
+        keys = {"access": {"networkPolicy": True}, "proxy": {"sameNode": True}}
+        deployed = deploy(cluster, namespace, tmp_path, **keys)
+        nodes = {pod: deployed.get("pod", pod)["spec"]["nodeName"] for pod in PODS}
+        (lone,) = (pod for pod in PODS if list(nodes.values()).count(nodes[pod]) == 1)
+        witness = next(pod for pod in PODS if pod != lone)
+        make_master(deployed, lone)
+        client = PlainClient(cluster, namespace)
+        client.start(SECRET, nodeName=nodes[witness])
+
+        began = time.time()
+        machine.crash(nodes[lone])
+        client.wait_flowing(time.time())
+        tell(f"plain client, the master's node crashes: {client.longest_pause(began):.1f} s")
+        assert not client.lost(master(deployed, witness))
+
+        seen = follow_advice(deployed, machine, lone, nodes[lone])
+        assert "is unknown" not in seen, "a pod that the policy admits has asked"
+        assert not client.lost(master(deployed, witness))
+
+
+@pytest.mark.xdist_group("crashes")
+def test_a_single_server_behind_a_policy_is_asked_from_inside_before_it_is_moved(
+    cluster, machine, tmp_path
+):
+    with deployments.deployed(on_nodes_to_crash(cluster), tmp_path, password=True) as deployed:
+        assert redis(deployed, "set", "job", "1") == "OK"
+        pod = deployed.get("pod", PODS[0])
+        node = pod["spec"]["nodeName"]
+        # This cluster enforces no policy. A port on which no exporter listens stands in for one.
+        shut_out = deployed.file.with_name("shut-out.yaml")
+        shut_out.write_text(f"{deployed.file.read_text()}monitoring: {{exporter: {{port: 9}}}}\n")
+        with stopped(kubelet(node)):
+            lost(cluster, node)
+            assert "is unknown" in doctor(deployed, spec=shut_out).find("node.silent")["seen"]
+            refused = deployed.sturdis("doctor", "--node-is-off", node, "--yes", spec=shut_out)
+            assert f"node {node} is not off" in refused.stderr
+        machine.crash(node)
+        follow_advice(deployed, machine, PODS[0], node)
+        assert redis(deployed, "get", "job") == "1"
+
+
+def follow_advice(deployed, machine, pod, node):
+    """Move a pod off a crashed node and take the node back, as advised; return the evidence."""
+    lost(deployed.cluster, node)
+    found = doctor(deployed).find("node.silent")
+    assert pod in found["what"]
+    printed = typed(found["do"], "--node-is-off")
+    moved_to = deployed.get("pod", pod)["spec"]["nodeName"]
+    assert moved_to != node
+    assert f"serves   on {moved_to}" in printed
+    machine.power_on(node)
+    deployed.cluster.kubectl("wait", f"node/{node}", "--for=condition=Ready", "--timeout=90s")
+    typed(doctor(deployed).find("node.returned")["do"], "--node-returned")
+    return found["seen"]
+
+
+def make_master(deployed, pod):
+    """Have the sentinels promote that pod, which they prefer for its low priority."""
+    as_sturdis = 'REDISCLI_AUTH=$STURDIS_PASSWORD redis-cli --user sturdis "$@"'
+    run = ("exec", pod, "-c", "redis", "--", "sh", "-c", as_sturdis, "sh")
+    failover = ("-p", "26379", "sentinel", "failover", f"{deployed.namespace}.redis")
+
+    def is_master():
+        if master(deployed, pod) == pod:
+            return True
+        deployed.kubectl(*run, "config", "set", "replica-priority", "1")
+        deployed.kubectl(*run, *failover)
+        return False
+
+    wait_until(is_master, f"{pod} to be master", every=15)
+    wait_steady(deployed)

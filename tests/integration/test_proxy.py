@@ -126,7 +126,7 @@ def rig(tmp_path):
     port, sentinel_port, health_port = (ports.free_port() for _ in range(3))
     conf = haproxy_conf.haproxy_conf(SPEC)
     for usual, free in ((6379, port), (26379, sentinel_port), (8404, health_port)):
-        conf = conf.replace(f':{usual}"', f':{free}"')
+        conf = conf.replace(f':{usual}"', f':{free}"').replace(f"port {usual}", f"port {free}")
     (tmp_path / "haproxy.cfg").write_text(conf)
     environ = {haproxy_conf.address_variable(number): host for number, host in enumerate(HOSTS)}
     environ |= {haproxy_conf.OWN_ADDRESS: PROXY, "STURDIS_PASSWORD": PASSWORD}

@@ -241,10 +241,8 @@ def off(named: NamedNode, deployment: DeploymentFacts, seconds: float) -> NodeOf
     _refuse_running(named.name, node, deployment, is_here=is_here)
     warnings = () if is_here else (_elsewhere(named.name, deployment),)
     if is_here and isinstance(deployment.answers, Unseen):
-        warnings = (
-            f"pod {_name_of_pod(deployment)} could not be asked, and may still be running: "
-            f"{deployment.answers.reason}",
-        )
+        name, why = _name_of_pod(deployment), deployment.answers.reason
+        warnings = (f"pod {name} could not be asked, and may still be running: {why}",)
     pod = deployment.state.pod if is_here else None
     return NodeOffPlan(
         named.name,

@@ -38,11 +38,15 @@ def answers(cluster: Cluster, spec: Spec, pod: Manifest, *, may_start_pod: bool)
     if direct is False and not policies:
         return False
     ping = _ping(cluster, spec, pod, may_start_pod=may_start_pod)
-    return conclude(spec, direct, policies, ping)
+    return conclude(spec, policies, ping, direct=direct)
 
 
 def conclude(
-    spec: Spec, direct: bool | Unseen, policies: Sequence[str] | Unseen, ping: PingFromPod | Unseen
+    spec: Spec,
+    policies: Sequence[str] | Unseen,
+    ping: PingFromPod | Unseen,
+    *,
+    direct: bool | Unseen,
 ) -> bool | Unseen:
     """Return whether a pod answers, or why that is unknown.
 

@@ -30,6 +30,7 @@ from sturdis.kubernetes.rights import Right
 from sturdis.kubernetes.troubles import DeploymentState, Trouble, latest
 from sturdis.manifests import CLAIM, LAST_APPLIED, POD, STATEFUL_SET, Change, Manifest, Ref
 from sturdis.render import metadata
+from sturdis.render.downtime import restart_notice
 from sturdis.spec import Spec
 from sturdis.spec.file import SpecFile
 
@@ -214,7 +215,15 @@ def decide(
         stateful_set=step,
         keeper="" if set_of(spec, facts) is not None and not _is_behind(spec, facts) else keeper,
         warnings=tuple(_warnings(spec, rendered, facts, former, step)),
+        downtime=_downtime(spec, former, step),
     )
+
+
+def _downtime(spec: Spec, former: Manifest | Unseen | None, step: Step | None) -> str:
+    """Return how long writes wait; only a StatefulSet that is made from the spec replaces pods."""
+    if step is None or step.action is not Action.CREATE or isinstance(former, dict):
+        return ""
+    return f"if the spec differs from what runs, {restart_notice(spec)}"
 
 
 def with_members(spec: Spec, growth: GrowPlan, members: Sequence[Facts]) -> GrowPlan:

@@ -22,6 +22,9 @@ HANDOVER = 2 * INTERVAL + 500
 """Milliseconds for which a new master must have passed its check before it gets clients. Every
 other proxy has let go of the former one by then: an interval to see the votes, and one to act."""
 
+BRIEF_CONNECT = 250
+"""Milliseconds that the checks wait for a connection which go on while a pod is away."""
+
 WARM_UP = 4
 """Seconds after its start in which HAProxy serves nobody: it takes unchecked servers to be up."""
 
@@ -42,6 +45,7 @@ def haproxy_conf(spec: Spec) -> str:
         _master(spec),
         *(_votes(spec, number) for number in metadata.pod_numbers(spec)),
         _sentinels(spec),
+        _listening(spec),
         _refusing(spec),
     )
     return "\n".join(sections)
@@ -52,8 +56,8 @@ _PREAMBLE = f"""\
 global
   log stdout format raw daemon notice
   nbthread 1
-  # As many as a server accepts by default, or as the limit of open files allows.
-  maxconn 10000
+  # Nearly as many as a server accepts by default, or as the limit of open files allows.
+  maxconn 9900
   no strict-limits
   # A process that is stopping no longer checks who is master.
   hard-stop-after 1s
@@ -78,6 +82,12 @@ _WARMING_UP = f"acl warming_up date,sub(proc.started) 0:{WARM_UP - 1}"
 
 
 def _frontends(spec: Spec) -> Iterator[str]:
+    pods = (metadata.pod_name(spec, number) for number in metadata.pod_numbers(spec))
+    absent = "".join(
+        f"  http-request return status 404 if {{ path_beg /pod/{pod} }} "
+        f"!{{ srv_is_up(listening/{pod}) }}\n"
+        for pod in pods
+    )
     yield f"""\
 frontend clients
   {_bind(REDIS_PORT)}
@@ -107,6 +117,7 @@ frontend health
   mode http
   {_bind(HEALTH_PORT)}
   timeout client 10s
+{absent}  http-request return status 200 if {{ path_beg /pod/ }}
   {_WARMING_UP}
   http-request return status 200 if warming_up {{ path {ALIVE_PATH} }}
   http-request return status 503 if warming_up
@@ -147,8 +158,14 @@ _AUTH = (
     rf"$%[{_PASSWORD},length]\r\n%[{_PASSWORD}]\r\n"
 )
 
+_CONNECT = rf"""  option tcp-check
+  tcp-check connect addr "${{{OWN_ADDRESS}}}" port {HEALTH_PORT}
+  tcp-check send-lf GET\ /pod/%[srv_name]\ HTTP/1.0\r\n\r\n
+  tcp-check expect min-recv 12 rstring ^HTTP/1..\ 200
+  tcp-check connect default"""
+
 _LOGIN = f"""\
-  option tcp-check
+{_CONNECT}
   {_AUTH}
   tcp-check expect min-recv 1 string +OK"""
 
@@ -189,14 +206,27 @@ backend {pod}
 {_servers(spec, SENTINEL_PORT)}"""
 
 
+_BRIEFLY = f" fall 3 downinter {2 * INTERVAL}"
+
+
 def _sentinels(spec: Spec) -> str:
     return rf"""# Up: the sentinels that answer, if only with NOAUTH.
 backend sentinels
+  timeout connect {BRIEF_CONNECT}
   option redispatch
   option tcp-check
   tcp-check send PING\r\n
   tcp-check expect rstring ^[-+]
-{_servers(spec, SENTINEL_PORT, " on-marked-down shutdown-sessions")}"""
+{_servers(spec, SENTINEL_PORT, f"{_BRIEFLY} on-marked-down shutdown-sessions")}"""
+
+
+def _listening(spec: Spec) -> str:
+    return f"""\
+# Up: the servers that accept connections. A connection to a Service without a pod keeps HAProxy
+# busy until it times out, so the other checks ask the frontend `health` for this result first.
+backend listening
+  timeout connect {BRIEF_CONNECT}
+{_servers(spec, REDIS_PORT, _BRIEFLY)}"""
 
 
 def _refusing(spec: Spec) -> str:
@@ -205,7 +235,7 @@ def _refusing(spec: Spec) -> str:
 # Up: the servers and sentinels that refuse the proxy's password.
 backend refusing
   no log
-  option tcp-check
+{_CONNECT}
   {_AUTH}
   tcp-check expect min-recv 1 string -WRONGPASS
 {_servers(spec, REDIS_PORT, slowly)}{_servers(spec, SENTINEL_PORT, slowly, "-sentinel")}"""
