@@ -2,18 +2,25 @@
 -- leave: Queue.clean, Job.remove, Job.retry and Job.promote; docs/decisions/queues.md#changes.
 -- ARGV, after what queue.lua takes: the call; the key of the state; the name of the file that jobs were
 -- saved in if they would run again once they are back; of a list, the first and the last offset from its
--- tail between which the jobs are; then ids.
+-- tail between which the jobs are; then ids. `clean` may name no ids, but a first and a last rank, and in
+-- place of the file the highest score.
 -- Returns the ids of the jobs that were changed, those in the state that are of no job, those that were
--- not found, and the error that ended it early, if any.
+-- not found, how many jobs must stay, and the error that ended it early, if any.
 local action, part, file = ARGV[3], ARGV[4], ARGV[5]
 local first, last, FIRST_ID = tonumber(ARGV[6]), tonumber(ARGV[7]), 8
 local state = base .. part
 local is_list = part == "wait" or part == "paused"
 local ids = {unpack(ARGV, FIRST_ID)}
+local is_range = false  -- whether the ids are those from the rank `first` on, which is cheaper to delete
+
+if action == "clean" and #ids == 0 then
+  ids = call("ZRANGEBYSCORE", state, "-inf", file, "LIMIT", first, last - first + 1)
+  is_range, file = true, ""
+end
 
 -- Returns for each id its offset from the tail of a list, or its score; false: it is not there.
 local function locate()
-  if #ids == 0 then return {} end
+  if is_range or #ids == 0 then return ids end
   if not is_list then return call("ZMSCORE", state, unpack(ids)) end
   local window, offsets, places = call("LRANGE", state, -last - 1, -first - 1), {}, {}
   local length = #window
@@ -40,9 +47,11 @@ local function is_awaited(job, parent)
   return parent and call("SISMEMBER", parent .. ":dependencies", job) == 1
 end
 
+local byte, R = string.byte, string.byte("r")
+
 -- A scheduler ends if its next job is removed, and skips a time if that runs early.
 local function is_scheduled(id, job)
-  if id:sub(1, 7) ~= "repeat:" then return false end
+  if byte(id) ~= R or id:sub(1, 7) ~= "repeat:" then return false end  -- `sub` makes a new string
   local scheduler = call("HGET", job, "rjk")
   if scheduler and id:sub(1, #scheduler + 8) == "repeat:" .. scheduler .. ":" then
     local at = call("ZSCORE", base .. "repeat", scheduler)
@@ -111,7 +120,13 @@ end
 local function finish_removal(leaving)
   write("DEL", unpack(removed.jobs))  -- a write that passes when memory is full, and lets all others pass
   delete_parts(removed.jobs)
-  if is_list then leave_list(leaving, removed.places) else write("ZREM", state, unpack(leaving)) end
+  if is_list then
+    leave_list(leaving, removed.places)
+  elseif is_range and #leaving == #ids and may("ZREMRANGEBYRANK", state, 0, 0) then
+    write("ZREMRANGEBYRANK", state, first, first + #ids - 1)
+  else
+    write("ZREM", state, unpack(leaving))
+  end
   if call("TYPE", base .. "priority").ok == "zset" then  -- of BullMQ 3 and Bull
     write("ZREM", base .. "priority", unpack(leaving))
   end
@@ -206,7 +221,7 @@ local function remember_file()
 end
 
 local change = ({clean = remove, remove = remove, retry = retry, promote = promote})[action]
-local changed, others, absent = {}, {}, {}
+local changed, others, absent, stayed = {}, {}, {}, 0
 
 -- Returns the error that ends it early. A retried or promoted job is written before the next is read,
 -- since it changes where that belongs.
@@ -223,6 +238,8 @@ local function change_all()
       local failure = change ~= remove and commit()
       if failure then return failure end
       changed[#changed + 1] = id
+    else
+      stayed = stayed + 1
     end
   end
 end
@@ -233,7 +250,7 @@ if type(failure) == "table" then failure = failure.err end
 if change == remove and #changed > 0 then
   finish_removal(changed)
   local refusal = commit()
-  if refusal then return {{}, others, absent, refusal} end
+  if refusal then return {{}, others, absent, stayed, refusal} end
 end
 remember_file()
-return {changed, others, absent, failure}
+return {changed, others, absent, stayed, failure}

@@ -39,6 +39,8 @@ class Step(Struct, frozen=True):
     """Entries of the state whose keys are not those of a job."""
     absent: Sequence[bytes] = ()
     """Ids that were not found in the state."""
+    stayed: int = 0
+    """Jobs that must stay, for their parent or their scheduler."""
 
 
 def change(
@@ -80,6 +82,37 @@ def change(
             yield from task.in_sorted_set(places)
     finally:
         task.keep([*task.saved])
+
+
+def clean_oldest(link: Link, queue: Queue, state: str, before_ms: int, skipped: int) -> Step:
+    """Delete the oldest finished jobs in one step, without saving them.
+
+    The script selects them itself, which spares the server sending and receiving their ids.
+
+    Args:
+        link: The connection, with the queue's database selected.
+        queue: The queue.
+        state: `completed` or `failed`.
+        before_ms: Only jobs that finished before this Unix time.
+        skipped: How many of the oldest are known to stay.
+
+    Raises:
+        TargetError: `target.not_allowed`: the server refused it.
+    """
+    ranks = (skipped, skipped + CLEANED_AT_ONCE - 1)
+    reply = scripts.run(link, "change", queue, 0, "clean", state, f"({before_ms}", *ranks)
+    step, error = _step(reply)
+    if error and not step.changed:  # else the next step meets it again, once this one is counted
+        raise scripts.refused(link, f"clean jobs of {queue}", queue, error[0])
+    return step
+
+
+def _step(reply: Reply) -> tuple[Step, list[Reply]]:
+    """Return what the script did, and the error that ended it, if any."""
+    if not isinstance(reply, tuple):
+        return Step((), ()), [reply]
+    changed, others, absent, stayed, *error = reply
+    return Step(strings(changed), strings(others), strings(absent), count(stayed)), error
 
 
 @dataclass
@@ -148,13 +181,11 @@ class _Change:
         self.saved.update(written)
 
     def _run(self, ids: Sequence[bytes], first: int = 0, last: int = 0) -> tuple[Step, list[Reply]]:
-        """Return what the script did, and the error that ended it, if any."""
         sent = self.saved.intersection(ids)
         self.saved -= sent  # without a reply, nobody knows whether they were changed
         task = (self.action, jobs.BY_NAME[self.state].part, self.file)
         reply = scripts.run(self.link, "change", self.queue, self.release, *task, first, last, *ids)
-        changed, others, absent, *error = reply if isinstance(reply, tuple) else ((), (), (), reply)
-        step = Step(strings(changed), strings(others), strings(absent))
+        step, error = _step(reply)
         self.saved |= sent.difference(step.changed)
         return step, error
 

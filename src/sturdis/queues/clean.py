@@ -16,7 +16,7 @@ from sturdis.redis import queues, search
 from sturdis.redis.client import Link, ask
 from sturdis.redis.masters import Masters
 from sturdis.redis.search import Progress
-from sturdis.replies import Reply, count, strings, text
+from sturdis.replies import Reply, count, text
 
 SEARCH_SECONDS = 10.0
 """No longer used: a plan searches to the end."""
@@ -224,12 +224,16 @@ def _delete(
     """Delete finished jobs, the oldest first, and yield each step."""
     key, kept = part.queue.key(part.kind), 0
     while not is_enough():
-        asked = ("ZRANGEBYSCORE", key, "-inf", f"({part.before_ms}", "LIMIT", kept, BATCH_JOBS)
-        if export.path is None:  # only the export needs scores
-            places = dict.fromkeys(strings(ask(link, [asked])[0]), b"")
-        else:
-            places = jobs.scores(ask(link, [(*asked, "WITHSCORES")])[0])
-        if not places:
+        if export.path is None:
+            step = changes.clean_oldest(link, part.queue, part.kind, part.before_ms, kept)
+            if not (step.changed or step.others or step.stayed):
+                return
+            kept += len(step.others) + step.stayed
+            yield step
+            continue
+        limit = ("WITHSCORES", "LIMIT", kept, BATCH_JOBS)
+        (reply,) = ask(link, [("ZRANGEBYSCORE", key, "-inf", f"({part.before_ms}", *limit)])
+        if not (places := jobs.scores(reply)):
             return
         left = set(places)
         for step in changes.change(link, "clean", part.queue, part.kind, places, export=export):
