@@ -88,7 +88,7 @@ def data_filter(typed: str) -> DataFilter:
             do="""write --data customer.id=42, or --data 'note=""' for an empty string""",
         )
     try:
-        value = loads("the value", text.encode(errors="surrogateescape"))
+        value = loads("the value", text.encode(errors="surrogatepass"))
     except UnevaluableError:
         return DataFilter(steps, (text,))
     if isinstance(value, str):
@@ -118,7 +118,7 @@ def contains(stored: bytes, text: str) -> bool:
     Raises:
         UnevaluableError: The text was not found in data that is not JSON.
     """
-    is_stored = text.encode(errors="surrogateescape") in stored
+    is_stored = text.encode(errors="surrogatepass") in stored
     if is_stored and '"' in text:
         return True
     try:
