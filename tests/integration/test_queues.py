@@ -20,6 +20,7 @@ COUNTS = {
     "bull3-delayed": {"delayed": 1},
     "bull3-done": {"completed": 1},
     "bull3-failed": {"failed": 1},
+    "bull3-idle": {},
     "bull3-paused": {"paused": 2},
     "bull3-priority": {"waiting": 1},
     "bull3-repeat": {"delayed": 1},
