@@ -1,4 +1,7 @@
-"""The commands that people type at such a deployment, literally, with and without a password."""
+"""The commands that people type at such a deployment, literally, with a password.
+
+test_seed_as_typed.py has them without one.
+"""
 
 import os
 import secrets
@@ -13,22 +16,25 @@ from tests.cluster.clusters import Cluster
 
 pytestmark = pytest.mark.xdist_group("namespace redis")
 
-SPEC = "{engine: {image: 'redis:8.0.2'}, memory: {limit: 128Mi}, storage: {size: 1Gi}}"
-WITH_PASSWORD = SPEC.replace("{engine", "{access: {passwordSecret: redis-auth}, engine", 1)
+SPEC = """\
+access: {passwordSecret: redis-auth}
+engine: {image: 'redis:8.0.2'}
+memory: {limit: 128Mi}
+storage: {size: 1Gi}
+"""
 KEYS = ("password", "exporter-password", "sturdis-password")
 REDIS_CLI = "kubectl exec -n redis redis-0 -c redis -- redis-cli"
 WAIT = "kubectl wait --for=condition=ready pod -n redis redis-0 --timeout=60s"
 
 
-@pytest.fixture(scope="module", params=[SPEC, WITH_PASSWORD], ids=["open", "password"])
-def shell(request: pytest.FixtureRequest, cluster: Cluster) -> Iterator["Shell"]:
+@pytest.fixture(scope="module")
+def shell(cluster: Cluster) -> Iterator["Shell"]:
     """Give a shell beside the deployment in the namespace that the commands name."""
-    spec = file.parse(request.param, source="sturdis.yaml")
+    spec = file.parse(SPEC, source="sturdis.yaml")
     with cluster.namespace("redis"):
-        if spec.access.password_secret:
-            lines = "".join(f"{key}={secrets.token_hex(16)}\n" for key in KEYS)
-            make = ("create", "secret", "generic", "redis-auth", "-n", "redis")
-            cluster.kubectl(*make, "--from-env-file=/dev/stdin", given=lines)
+        lines = "".join(f"{key}={secrets.token_hex(16)}\n" for key in KEYS)
+        make = ("create", "secret", "generic", "redis-auth", "-n", "redis")
+        cluster.kubectl(*make, "--from-env-file=/dev/stdin", given=lines)
         text = yamltext.stream(objects.deployment(spec).values())
         server_side = ("--server-side", "--field-manager=sturdis", "--force-conflicts")
         cluster.kubectl("apply", *server_side, "-f", "-", given=text)
@@ -85,9 +91,9 @@ def test_curl_reads_the_metrics_through_a_forwarded_port(shell):
     assert shell(forwarded) == "redis_up 1\n"
 
 
-def test_the_exporters_container_has_no_shell_to_run_anything_in(shell):
+def test_wget_reads_the_metrics_in_the_exporters_container(shell):
     wget = "kubectl exec -n redis redis-0 -c redis-exporter -- wget -qO- localhost:9121/metrics"
-    assert shell(f"{wget} || echo status $?").endswith("status 1\n")
+    assert "\nredis_up 1\n" in shell(wget)
 
 
 def test_data_outlives_its_pod(shell):

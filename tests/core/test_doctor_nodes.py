@@ -2,11 +2,12 @@
 
 import pytest
 
-from sturdis.doctor import nodes
+from sturdis.doctor import nodes, reachability
 from sturdis.doctor.nodes import NamedNode
 from sturdis.errors import ClusterError
-from sturdis.facts import Unseen
+from sturdis.facts import PingFromPod, Unseen
 from sturdis.report import Severity
+from sturdis.spec import Spec
 from tests.core.cluster_objects import COMMANDS
 from tests.core.sights import HEALTHY, VOLUME, ids, node, only, running, scene, seen
 
@@ -120,3 +121,35 @@ def test_a_taint_stays_on_a_node_that_is_not_back():
     with pytest.raises(ClusterError) as caught:
         nodes.returned(NamedNode("node1", away), COMMANDS)
     assert caught.value.code == "cluster.node"
+
+
+SILENCE, NOT_ASKED = PingFromPod("no reply within 12 s", ""), Unseen("no pod was started")
+
+
+@pytest.mark.parametrize(
+    ("policies", "ping", "expected"),
+    [
+        (["redis"], PingFromPod("PONG", ""), True),
+        (["redis", "deny-all"], PingFromPod("NOAUTH Authentication required.", ""), True),
+        (["redis"], SILENCE, False),
+        (["redis"], NOT_ASKED, None),
+        (["redis", "deny-all"], SILENCE, None),
+        (Unseen("may not list them"), SILENCE, None),
+    ],
+)
+def test_silence_counts_only_on_a_path_that_is_known_to_be_open(policies, ping, expected):
+    found = reachability.conclude(Spec(), policies, ping, direct=False)
+    assert (None if isinstance(found, Unseen) else found) is expected
+
+
+def test_a_pod_that_could_not_be_asked_is_not_said_to_be_silent():
+    sight = seen(node=SILENT, answers=Unseen("a policy is in the way"))
+    assert "is unknown: a policy is in the way" in only(sight).seen
+    (warning,) = nodes.off(NAMED, sight, 100).warnings
+    assert "may still be running" in warning
+
+
+def test_a_replica_on_a_silent_node_is_reported_while_the_master_serves():
+    told = only(seen(stranded=[LOST, LOST]))
+    assert (told.id, told.severity) == ("node.silent", Severity.SERIOUS)
+    assert "--node-is-off node1" in told.do

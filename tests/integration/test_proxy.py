@@ -6,7 +6,6 @@ The sentinels never fail over by themselves here. Each test tells them whom to n
 import contextlib
 import http.client
 import os
-import shutil
 import signal
 import socket
 import subprocess
@@ -20,10 +19,7 @@ from sturdis.render import haproxy_conf, metadata
 from sturdis.spec import Spec
 from tests.integration.servers import PATIENCE, wait_until
 
-pytestmark = [
-    pytest.mark.tier("redis-server"),
-    pytest.mark.skipif(not shutil.which("haproxy"), reason="no haproxy on PATH"),
-]
+pytestmark = [pytest.mark.tier("redis-server"), pytest.mark.tier("haproxy")]
 
 SPEC = Spec(topology="sentinel")
 NAME = metadata.master_name(SPEC)

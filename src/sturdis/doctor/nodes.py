@@ -56,9 +56,10 @@ def taints(node: Manifest) -> list[Manifest]:
 def diagnose(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
     """Yield the problems of nodes, that of the pod first."""
     node = deployment.node
+    named = set()
     if isinstance(node, dict) and not is_ready(node):
+        named.add(node["metadata"]["name"])
         yield _silent(deployment, node) if is_silent(node) else _unwell(node)
-    named = {node["metadata"]["name"]} if isinstance(node, dict) else set()
     for other in deployment.stranded:
         if isinstance(other.node, dict) and other.node["metadata"]["name"] not in named:
             named.add(other.node["metadata"]["name"])

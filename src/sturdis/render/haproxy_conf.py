@@ -54,7 +54,6 @@ def haproxy_conf(spec: Spec) -> str:
 _PREAMBLE = f"""\
 # Written by sturdis from the spec; edit the spec, not this file.
 global
-  log stdout format raw daemon notice
   nbthread 1
   # Nearly as many as a server accepts by default, or as the limit of open files allows.
   maxconn 9900
@@ -65,7 +64,6 @@ global
 
 defaults
   mode tcp
-  log global
   timeout connect 2s
   timeout check {REPLY_TIMEOUT}
   # Idle connections are normal with BullMQ; keepalives find those whose client is gone.
@@ -187,7 +185,6 @@ backend master
 {_servers(spec, REDIS_PORT, options)}
 # Up: the first pod runs a single server, as it does while the topology is being changed.
 backend single
-  no log
 {_LOGIN}
   tcp-check send CONFIG\ GET\ replica-announce-ip\r\n
   tcp-check expect min-recv 1 string \r\n$0\r\n
@@ -199,7 +196,6 @@ def _votes(spec: Spec, number: int) -> str:
     pod = metadata.pod_name(spec, number)
     return rf"""# Up: the sentinels that name {pod} as master.
 backend {pod}
-  no log
 {_LOGIN}
   tcp-check send SENTINEL\ GET-MASTER-ADDR-BY-NAME\ {metadata.master_name(spec)}\r\n
   tcp-check expect min-recv 1 string "\r\n${{{address_variable(number)}}}\r\n"
@@ -234,7 +230,6 @@ def _refusing(spec: Spec) -> str:
     return f"""\
 # Up: the servers and sentinels that refuse the proxy's password.
 backend refusing
-  no log
 {_CONNECT}
   {_AUTH}
   tcp-check expect min-recv 1 string -WRONGPASS
