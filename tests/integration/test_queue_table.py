@@ -66,7 +66,7 @@ def test_a_user_who_may_read_little_is_told_what_is_unknown(server):
     assert error_code(sturdis("queues", url(server, "blind:x@"))) == "target.not_allowed"
 
 
-def test_text_fits_a_narrow_terminal_whatever_queues_are_called(server):
+def test_a_long_name_is_whole_in_a_pipe_and_widens_no_other_row(server):
     name = "a" * 300 + "\x1b[2J\n"
     server.call("HSET", f"bull:{name}:meta", "version", "bullmq:6.7.0")
     try:
@@ -77,7 +77,8 @@ def test_text_fits_a_narrow_terminal_whatever_queues_are_called(server):
         "queue", "waiting", "active", "delayed", "failed", "oldest", "in/s", "out/s", "workers",
     ]  # fmt: skip
     assert len(lines) == len(COUNTS) + 3
-    assert max(map(len, lines)) <= 80
+    (long,) = (line for line in lines if len(line) > 80)
+    assert long.split()[0] == "a" * 300 + r"\x1b[2J\n"
     assert all(line.isprintable() for line in lines)
 
 
