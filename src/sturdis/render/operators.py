@@ -234,34 +234,41 @@ def redis_operator(spec: Spec) -> OperatorResources:
         "metadata": _metadata(spec, f"{name}-config"),
         "data": {CONFIG_KEY: additional_config(spec), RESUME_KEY: RESUME},
     }
-    sentinels = f"{spec.name}-sentinel.{spec.namespace}.svc.cluster.local"
     return OperatorResources(
-        costs=(
-            "needs redis-operator 0.25 or newer: after a fail-over, older ones may leave no master",
-            f"it runs {SERVER_IMAGE}, which cannot read the data of Redis 8 or Valkey 9",
-            (
-                f"a fail-over loses what no replica has: up to {LAG_SECONDS} s of jobs if the "
-                "master was cut off. Without any replica, all writes are refused"
-            ),
-            (
-                "pods start one by one: the first start, and one after all three were deleted, "
-                "take about 5 minutes without service. A change restarts the master too"
-            ),
-            (
-                "without a fail-over by Sentinel, the operator picks the master whatever data it "
-                "has, and the other two copy it: after an empty one, all jobs are lost"
-            ),
-            (
-                f"clients must ask Sentinel: sentinels: [{{host: '{sentinels}', port: 26379}}], "
-                f"name: '{spec.name}', and sentinelPassword as the password"
-            ),
-            *_omissions(spec),
-            (
-                f"the Secret {_secret(spec)} with the key {metadata.PASSWORD_KEY} must exist "
-                "first, without spaces or quotes in the password"
-            ),
-        ),
+        costs=_operator_costs(spec),
         objects=(config, _replication(spec, name, config), _sentinel(spec, name, config)),
+    )
+
+
+def _operator_costs(spec: Spec) -> tuple[str, ...]:
+    sentinels = f"{spec.name}-sentinel.{spec.namespace}.svc.cluster.local"
+    return (
+        (
+            "needs redis-operator 0.25 or newer: after a fail-over, older ones may leave no "
+            "master. Prefer 0.26: 0.25 may link a new pod only after an update has moved on"
+        ),
+        f"it runs {SERVER_IMAGE}, which cannot read the data of Redis 8 or Valkey 9",
+        (
+            f"a fail-over loses what no replica has: up to {LAG_SECONDS} s of jobs if the "
+            "master was cut off. Without any replica, all writes are refused"
+        ),
+        (
+            "pods start one by one: the first start, and one after all three were deleted, "
+            "take about 5 minutes without service. A change restarts the master too"
+        ),
+        (
+            "without a fail-over by Sentinel, the operator picks the master whatever data it "
+            "has, and the other two copy it: after an empty one, all jobs are lost"
+        ),
+        (
+            f"clients must ask Sentinel: sentinels: [{{host: '{sentinels}', port: 26379}}], "
+            f"name: '{spec.name}', and sentinelPassword as the password"
+        ),
+        *_omissions(spec),
+        (
+            f"the Secret {_secret(spec)} with the key {metadata.PASSWORD_KEY} must exist "
+            "first, without spaces or quotes in the password"
+        ),
     )
 
 
