@@ -438,7 +438,7 @@ def test_a_waiting_job_is_put_back_once_whatever_ended_the_restore(link, tmp_pat
             raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
-        restore.restore(link, file, restore.read(file), stop)
+        restore.restore(link, file, restore.read(file), stop, batch=2)
     link.call("DEL", queue.key("wait"), *(queue.key(str(job)) for job in range(1, 4)))
     once = restore.restore(link, file, restore.read(file), lambda _back: None)
     assert (once.back, once.before) == (1, 2)

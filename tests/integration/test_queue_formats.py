@@ -11,7 +11,7 @@ from tests.integration.servers import LOOPBACK, start_server
 
 pytestmark = pytest.mark.tier("embedded")
 
-NEWER = '{"format": 2, "shape": "unknown"}'
+NEWER = '{"format": 3, "shape": "unknown"}'
 META, WAIT, HISTORY = "bull:mails:meta", "bull:mails:wait", "bull:mails:sturdis:removed"
 
 

@@ -1,7 +1,6 @@
 """Saves jobs as JSON lines before they are changed."""
 
 import contextlib
-import json
 import os
 import secrets
 from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -9,19 +8,11 @@ from io import FileIO
 from pathlib import Path
 from typing import Self
 
-import msgspec
-
 from sturdis import formats
 from sturdis.bullmq.queues import Queue
 from sturdis.errors import OutputError
+from sturdis.queues.export_format import STAYS_IN_QUEUE, WHOLE_FORMAT, encode, to_text
 from sturdis.queues.jobs import Job
-
-WHOLE_FORMAT = 2
-"""Version of the lines that a reader of version 1 would restore wrongly. They lack the field
-`release`, so Sturdis 109b777, which ignores versions, refuses them too."""
-
-STAYS_IN_QUEUE = ("promote", "retry")
-"""Reasons for an export after which the jobs are still in their queue, and will run."""
 
 
 class Export(contextlib.AbstractContextManager["Export"]):
@@ -75,7 +66,7 @@ class Export(contextlib.AbstractContextManager["Export"]):
         """
         shared = {"release" if self._is_undoable else "major": release, "file": self.name}
         self._write(
-            values(queue, state, job) | {"place": _text(job.place)} | shared for job in jobs
+            values(queue, state, job) | {"place": to_text(job.place)} | shared for job in jobs
         )
 
     def keep(self, queue: Queue, state: str, ids: Collection[bytes]) -> None:
@@ -85,14 +76,14 @@ class Export(contextlib.AbstractContextManager["Export"]):
             OutputError: `output.file`.
         """
         if ids:
-            self._write([_of(queue) | {"state": state, "kept": [*map(_text, ids)]}])
+            self._write([_of(queue) | {"state": state, "kept": [*map(to_text, ids)]}])
             self._keep_all()
 
     def _write(self, values: Iterable[dict[str, object]]) -> None:
         if self._file is None or self.path is None:
             return
         with _reported(self.path):
-            left = memoryview(b"".join(encode_line(self._origin | value) for value in values))
+            left = memoryview(b"".join(encode(self._origin | value) for value in values))
             while left:
                 left = left[self._file.write(left) :]
 
@@ -127,14 +118,6 @@ class Export(contextlib.AbstractContextManager["Export"]):
             self.path.unlink(missing_ok=True)
 
 
-def encode_line(value: object) -> bytes:
-    """Return a line of JSON."""
-    try:
-        return msgspec.json.encode(value) + b"\n"
-    except UnicodeEncodeError:  # lone surrogates, which only the slower encoder escapes
-        return json.dumps(value, separators=(",", ":")).encode() + b"\n"
-
-
 def sync_folder(folder: Path) -> None:
     """Make the names in a folder durable."""
     descriptor = os.open(folder, os.O_RDONLY)
@@ -154,16 +137,12 @@ def values(queue: Queue, state: str, job: Job) -> dict[str, object]:
     found: dict[str, object] = {
         **_of(queue),
         "state": state,
-        "id": _text(job.id),
-        "fields": {_text(name): _text(value) for name, value in job.fields.items()},
+        "id": to_text(job.id),
+        "fields": {to_text(name): to_text(value) for name, value in job.fields.items()},
     }
     for name, strings in job.more.items():
-        found[name] = [*map(_text, strings)]
+        found[name] = [*map(to_text, strings)]
     return found
-
-
-def _text(value: bytes) -> str:
-    return value.decode(errors="surrogateescape")
 
 
 @contextlib.contextmanager

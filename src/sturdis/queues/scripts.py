@@ -14,18 +14,20 @@ from sturdis.redis.cluster import ClusterLink
 from sturdis.replies import ErrorReply, Reply, text
 from sturdis.slots import tag_of
 
-Name = Literal["change", "pause", "restore"]
+Name = Literal["change", "pause", "restore", "restore_merge", "restore_queue"]
 
 
-def _script(name: str) -> bytes:
-    files = ("queue.lua", f"{name}.lua")
+def _script(*names: str) -> bytes:
+    files = (f"{name}.lua" for name in ("queue", *names))
     return b"\n".join(pkgutil.get_data("sturdis.queues", file) or b"" for file in files)
 
 
 SCRIPTS: Mapping[Name, bytes] = {
     "change": _script("change"),
     "pause": _script("pause"),
-    "restore": _script("restore"),
+    "restore": _script("restore_common", "restore"),
+    "restore_merge": _script("restore_common", "restore_merge"),
+    "restore_queue": _script("restore_common", "restore_queue"),
 }
 
 REMEDIES = {

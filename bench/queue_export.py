@@ -1,0 +1,110 @@
+"""The rows of `make bench ARGS=queues` for `queues export` and `queues restore`.
+
+`python -m bench.queue_export 3000 30000` measures them alone, at other sizes.
+"""
+
+import contextlib
+import subprocess
+import sys
+import tempfile
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+
+from tests.integration.servers import LOOPBACK, Server, start_server
+
+from bench import queues
+from bench.figures import at_most
+from sturdis.queues import restore, tasks
+from sturdis.queues.export import Export
+from sturdis.queues.export_run import export
+from sturdis.queues.find import Search
+
+GET_JOBS = """
+const { Queue } = require('bullmq');
+const [port, name, state] = process.argv.slice(1);
+const queue = new Queue(name, { connection: { host: '127.0.0.1', port: Number(port) } });
+(async () => {
+  for (let at = 0; (await queue.getJobs([state], at, at + 999, true)).length; at += 1000);
+  await queue.close();
+})();
+"""
+
+MEASURE = """
+import resource, subprocess, sys
+subprocess.run(sys.argv[1:], check=True, stdout=subprocess.DEVNULL)
+used = resource.getrusage(resource.RUSAGE_CHILDREN)
+print(1000 * (used.ru_utime + used.ru_stime), used.ru_maxrss / 1024)
+"""
+"""Prints the processor time in ms and the peak memory in MB of a command."""
+
+
+def client_cost(server: Server, *command: object) -> tuple[float, float]:
+    """Return the processor time of a command and the server together, and the command's memory."""
+    before = queues.server_ms(server)
+    folder = Path(__file__).parents[1] / "examples" / "bullmq"
+    measuring = [sys.executable, "-c", MEASURE, *map(str, command)]
+    used_ms, memory = map(float, subprocess.check_output(measuring, cwd=folder).split())
+    return used_ms + queues.server_ms(server) - before, memory
+
+
+def exporting(server: Server, folder: Path, size: int) -> tuple[bool, float, float]:
+    """Return whether the limits are kept, and the memory of export and restore in MB."""
+    queues.cost_ms(server, "wait", size, lambda: None)
+    theirs, _ = client_cost(server, "node", "-e", GET_JOBS, server.port, queues.QUEUE.name, "wait")
+    file, target = folder / f"all-{size}", f"--target=redis://{LOOPBACK}:{server.port}"
+    sturdis = (Path(sys.executable).with_name("sturdis"), "queues")
+    ours, memory = client_cost(server, *sturdis, "export", "--output", file, target)
+    name = f"export of {size:,}: CPU over getJobs() ({ours:,.0f} ms / {theirs:,.0f} ms)"
+    kept = at_most(name, ours / theirs, 1.0, "x")
+    with contextlib.closing(queues.Measured(server)) as link:
+        export(link, folder / f"again-{size}")
+        kept &= queues.longest_step(f"export of {size:,}", link)
+    server.call("FLUSHALL")
+    _ms, restoring = client_cost(server, *sturdis, "restore", file, "--yes", target)
+    assert server.call("LLEN", queues.QUEUE.key("wait")) == size
+    return kept, memory, restoring
+
+
+def restoring_tenth(server: Server, folder: Path, size: int) -> tuple[bool, float]:
+    """Return whether the limits are kept, and the server's time for each job in ms."""
+    file, jobs = folder / f"tenth-{size}", size // 10
+
+    def remove(link: queues.Measured) -> None:
+        plan = tasks.plan(link, queues.QUEUE, "remove", Search(["waiting"], name="tenth"))
+        with Export(file) as saved:
+            list(tasks.carry_out(link, plan, saved))
+
+    with contextlib.closing(queues.Measured(server)) as link:
+        queues.cost_ms(server, "wait", size, partial(remove, link))
+        link.steps = []
+        assert restore.restore(link, file, restore.read(file), lambda _back: None).back == jobs
+        cost, trips = sum(link.steps) / jobs, 100 * len(link.steps) / jobs
+        kept = at_most(f"restore of {jobs:,}: round trips for 100 jobs", trips, 5, "")
+        kept &= queues.longest_step(f"restore of every tenth of {size:,}", link)
+        order = link.call("LRANGE", queues.QUEUE.key("wait"), 0, -1)
+        assert order == tuple(b"%d" % job for job in range(size, 0, -1))
+    return kept, cost
+
+
+def run(sizes: Sequence[int]) -> bool:
+    """Measure and print; tell whether all limits are kept."""
+    with (
+        tempfile.TemporaryDirectory() as name,
+        start_server(Path(name, "data"), "--save", "", "--appendonly", "no") as server,
+    ):
+        restored = [restoring_tenth(server, Path(name), size) for size in sizes]
+        exported = [exporting(server, Path(name), size) for size in sizes]
+    kept = all(one[0] for one in (*restored, *exported))
+    small, large = 1000 * restored[0][1], 1000 * restored[-1][1]
+    growth = f"restore: server CPU for each job, large over small ({large:.0f} / {small:.0f} µs)"
+    kept &= at_most(growth, large / small, 1.5, "x")
+    for column, task in ((1, "export"), (2, "restore")):
+        small, large = exported[0][column], exported[-1][column]
+        growth = f"{task}: peak memory, large over small ({large:.0f} MB / {small:.0f} MB)"
+        kept &= at_most(growth, large / small, 1.5, "x")
+    return kept
+
+
+if __name__ == "__main__":
+    sys.exit(0 if run([*map(int, sys.argv[1:])] or queues.SIZES) else 1)

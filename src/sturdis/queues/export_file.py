@@ -1,0 +1,73 @@
+"""Writes a whole export, which gets its name only once it has its last line."""
+
+import errno
+import os
+import secrets
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, suppress
+from datetime import UTC, datetime
+from pathlib import Path
+
+from sturdis.errors import OutputError
+from sturdis.queues.export import sync_folder
+from sturdis.queues.export_format import End, Header, QueuePart, Source, encode
+
+
+class ExportFile(AbstractContextManager["ExportFile"]):
+    """A new file, readable by its user alone. Without `finish`, nothing is left of it.
+
+    Raises:
+        OutputError: `output.file`, also from each method: it exists, or cannot be written.
+    """
+
+    def __init__(self, path: Path, source: Source) -> None:
+        self.path, self.name = path, secrets.token_hex(6)
+        self._lines = 0
+        with self._reported():
+            self._require_free()
+            self._partial = path.with_name(f"{path.name[:48]}.{self.name}.partial")
+            descriptor = os.open(self._partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+            self._file = os.fdopen(descriptor, "wb")
+            started = datetime.now(UTC).isoformat(timespec="seconds")
+            self._file.write(encode(Header(file=self.name, source=source, started=started)))
+
+    def write(self, lines: Sequence[QueuePart]) -> None:
+        """Append lines."""
+        with self._reported():
+            self._file.write(b"".join(map(encode, lines)))
+        self._lines += len(lines)
+
+    def finish(self, gaps: Sequence[str]) -> int:
+        """Write the last line, give the file its name durably, and return its size."""
+        with self._reported():
+            self._file.write(encode(End(file=self.name, lines=self._lines, gaps=gaps)))
+            self._file.flush()
+            os.fsync(self._file.fileno())
+            try:
+                os.link(self._partial, self.path)  # unlike a rename, it never replaces a file
+            except OSError:  # it exists by now, or this file system has no hard links
+                self._require_free()
+                self._partial.rename(self.path)
+            sync_folder(self.path.absolute().parent)
+            return self._file.tell()
+
+    def __exit__(self, *_error: object) -> None:
+        with suppress(OSError):  # a full disk, which has been reported
+            self._file.close()
+        self._partial.unlink(missing_ok=True)
+
+    def _require_free(self) -> None:
+        if os.path.lexists(self.path):
+            raise FileExistsError(errno.EEXIST, "it exists, and an export never overwrites a file")
+
+    @contextmanager
+    def _reported(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            raise OutputError(
+                "output.file",
+                f"{self.path} cannot be written, so nothing was exported",
+                why=error.strerror or str(error),
+                do="name another file with --output FILE",
+            ) from error

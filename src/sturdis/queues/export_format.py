@@ -1,0 +1,270 @@
+"""The lines of an export file, and how each is validated; docs/export.md#the-file."""
+
+import json
+import re
+from collections.abc import Mapping, Sequence
+from typing import Annotated, TypeVar
+
+import msgspec
+from msgspec import Meta, Struct
+
+from sturdis import formats
+from sturdis.bullmq import layout
+from sturdis.bullmq.keys import STATES, is_marker
+from sturdis.bullmq.layout import Role
+
+WHOLE_FORMAT = 2
+"""Version of the lines that a reader of version 1 would restore wrongly. They lack the field
+`release`, so Sturdis 109b777, which ignores versions, refuses them too."""
+
+WHOLE = "export"
+"""The reason in the files of `queues export`."""
+
+STAYS_IN_QUEUE = ("promote", "retry")
+"""Reasons for an export after which the jobs are still in their queue, and will run."""
+
+ORPHANED = "orphaned"
+"""The state of a job that no list or sorted set of its queue names."""
+
+LISTED = tuple(state.name for state in STATES if state.count == "LLEN")
+SCORED = tuple(state.name for state in STATES if state.count == "ZCARD")
+
+LINE_LIMIT = 8 << 30
+"""Longest line in bytes. Redis accepts a command of 1 GiB, and JSON may need 6 bytes for each."""
+
+_SCORE = re.compile(r"-?(\d{1,30}(\.\d{1,30})?([eE][-+]?\d{1,2})?|inf)", re.ASCII)
+
+Natural = Annotated[int, Meta(ge=0, lt=1 << 62)]
+
+
+class Source(Struct, frozen=True):
+    """Where a file's jobs were read."""
+
+    server: str = ""
+    db: Natural | None = None
+    """The database of lines without their own; None: not known."""
+
+
+class Header(Struct, kw_only=True):
+    """The first line of a whole export."""
+
+    format: int = WHOLE_FORMAT
+    kind: str = "header"
+    file: str
+    """A random name that all lines of the export share."""
+    reason: str = WHOLE
+    source: Source
+    started: str
+    """ISO 8601, in UTC."""
+
+
+class End(Struct, kw_only=True):
+    """The last line of a whole export; without it the export was interrupted."""
+
+    format: int = WHOLE_FORMAT
+    kind: str = "end"
+    file: str
+    lines: Natural
+    """Lines between the header and this one."""
+    gaps: Sequence[str] = ()
+    """What the export does not cover, for people."""
+
+
+class QueuePart(Struct, kw_only=True, omit_defaults=True, gc=False):
+    """The fields of every line about a queue."""
+
+    format: int | None = None
+    kind: str = "job"
+    prefix: str
+    queue: str
+    db: Natural | None = None
+    file: str = ""
+    source: Source | None = None
+    reason: str = ""
+
+
+class QueueLine(QueuePart, kw_only=True):
+    """The settings and counters of a queue."""
+
+    major: Natural
+    """The major release of its BullMQ; 0: not known, 2: Bull."""
+    settings: Mapping[str, str]
+    """The hash `meta`."""
+    is_paused: bool
+    last_id: Natural
+
+
+class SchedulerLine(QueuePart, kw_only=True):
+    """A scheduler or repeatable."""
+
+    id: str
+    next: str
+    """Its score in `repeat`: when its next job is due, Unix time in ms."""
+    fields: Mapping[str, str]
+
+
+class KeyLine(QueuePart, kw_only=True):
+    """A key of metrics or deduplication."""
+
+    key: str
+    """Its suffix."""
+    values: Sequence[str]
+    """A string, the entries of a list, or names and values in turn."""
+    expires: Natural | None = None
+    """Unix time in ms."""
+
+
+class JobLine(QueuePart, kw_only=True):
+    """A job. The sequences are as in `jobs.Job.more`."""
+
+    state: str
+    id: str
+    fields: Mapping[str, str]
+    place: str
+    """Its score, or in a list the id of the job ahead of it."""
+    release: Natural | None = None
+    major: Natural | None = None
+    """Replaces `release` in version 2."""
+    logs: Sequence[str] = ()
+    dependencies: Sequence[str] = ()
+    processed: Sequence[str] = ()
+    failed: Sequence[str] = ()
+    unsuccessful: Sequence[str] = ()
+    deduplication: Sequence[str] = ()
+
+
+class KeptLine(QueuePart, kw_only=True):
+    """Jobs that were saved, but then not changed."""
+
+    state: str
+    kept: Sequence[str]
+
+
+Line = Header | End | QueueLine | SchedulerLine | KeyLine | JobLine | KeptLine
+_L = TypeVar("_L")
+
+_KINDS: Mapping[str, type[Line]] = {
+    "header": Header,
+    "end": End,
+    "queue": QueueLine,
+    "scheduler": SchedulerLine,
+    "key": KeyLine,
+    "job": JobLine,
+}
+
+
+class _Version(Struct):
+    format: int = formats.FIRST
+    kind: object = "job"
+    kept: object = None
+
+
+class BadLineError(ValueError):
+    """A line cannot be restored; the text is the cause."""
+
+
+def encode(line: object) -> bytes:
+    """Return a line of JSON."""
+    try:
+        return msgspec.json.encode(line) + b"\n"
+    except UnicodeEncodeError:  # lone surrogates, which only the slower encoder escapes
+        return json.dumps(msgspec.to_builtins(line), separators=(",", ":")).encode() + b"\n"
+
+
+def to_text(value: bytes) -> str:
+    """Return bytes for JSON. Those that are not UTF-8 become lone surrogates, as in file names."""
+    return value.decode(errors="surrogateescape")
+
+
+def to_bytes(text: str) -> bytes:
+    """Return the bytes that `to_text` was given."""
+    return text.encode(errors="surrogateescape")
+
+
+def decode(content: bytes, name: str) -> Line:
+    """Return a valid line of the file `name`.
+
+    Raises:
+        BadLineError: It is damaged.
+        FormatError: `format.newer`.
+    """
+    version = _decode(content, _Version)
+    formats.require_known(name, version.format, WHOLE_FORMAT)
+    if not isinstance(version.kind, str) or version.kind not in _KINDS:
+        raise BadLineError("its `kind` is unknown")
+    line: Line = _decode(content, _KINDS[version.kind] if version.kept is None else KeptLine)
+    if cause := _defect(line):
+        raise BadLineError(cause)
+    return line
+
+
+def _decode(content: bytes, kind: type[_L]) -> _L:
+    try:
+        try:
+            return msgspec.json.decode(content, type=kind)
+        except msgspec.ValidationError:
+            raise
+        except msgspec.DecodeError:  # perhaps lone surrogates, or a byte order mark
+            value = json.loads(content)
+            to_bytes(json.dumps(value, ensure_ascii=False))
+            return msgspec.convert(value, kind)
+    except msgspec.ValidationError as error:
+        raise BadLineError(f"it is not a line of an export: {error}") from error
+    except RecursionError as error:
+        raise BadLineError("its JSON is nested too deeply") from error
+    except UnicodeError as error:
+        raise BadLineError("it is not valid UTF-8") from error
+    except ValueError as error:
+        raise BadLineError("it is not valid JSON") from error
+
+
+def _defect(line: Line) -> str:
+    """Return why a line cannot be written to a server; empty: it can."""
+    if isinstance(line, QueuePart) and to_bytes(name := line.prefix + line.queue) != name.encode(
+        errors="replace"
+    ):
+        return "the name of its queue is not valid UTF-8"
+    match line:
+        case JobLine():
+            return _job_defect(line) or _parts_defect(line)
+        case SchedulerLine() if not _SCORE.fullmatch(line.next):
+            return "`next` is not a number"
+        case KeyLine():
+            return _key_defect(line)
+    return ""
+
+
+def _job_defect(job: JobLine) -> str:
+    if job.state not in LISTED and job.state not in SCORED and job.state != ORPHANED:
+        return "its `state` is unknown"
+    if not job.id or is_marker(job.id) or to_bytes(job.id) in layout.QUEUE_KEYS:
+        return "its `id` cannot be that of a job"
+    if "timestamp" not in job.fields:
+        return "the job has no `timestamp`"
+    if job.state in SCORED and not _SCORE.fullmatch(job.place):
+        return "its `place` is not a number"
+    if job.format == WHOLE_FORMAT:
+        return "it lacks `major` or `reason`" if job.major is None or not job.reason else ""
+    return "it lacks `release`" if job.release is None else ""
+
+
+def _parts_defect(job: JobLine) -> str:
+    for name in (*layout.ENDED_CHILDREN, "deduplication"):
+        if len(getattr(job, name)) % 2:
+            return f"`{name}` has a name without a value"
+    if not all(map(_SCORE.fullmatch, job.unsuccessful[1::2])):
+        return "a time in `unsuccessful` is not a number"
+    if job.deduplication and not re.fullmatch(r"-1|[0-9]{1,14}", job.deduplication[1]):
+        return "the expiry in `deduplication` is not a number"
+    return ""
+
+
+def _key_defect(line: KeyLine) -> str:
+    kind = layout.classify(to_bytes(line.key))
+    if kind.role not in (Role.METRICS, Role.DEDUPLICATION):
+        return "its `key` is not one of metrics or deduplication"
+    size = len(line.values)
+    is_valid = (
+        size == 1 if kind.type == "string" else size and (kind.type == "list" or size % 2 == 0)
+    )
+    return "" if is_valid else f"its `values` are not those of a {kind.type}"

@@ -1,0 +1,115 @@
+"""The ids that an export has found in one database, and which of them it has yet to write."""
+
+import sqlite3
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any
+
+from sturdis.bullmq.queues import Queue
+from sturdis.queues.export_read import BATCH
+
+SCHEMA = """
+CREATE TABLE jobs (queue, id, rank, list, PRIMARY KEY (queue, id)) WITHOUT ROWID;
+CREATE TABLE unplaced (id PRIMARY KEY, digest, rank, list) WITHOUT ROWID;
+CREATE TABLE parents (queue, id, list, PRIMARY KEY (queue, id)) WITHOUT ROWID;
+CREATE TABLE names (queue, kind, name, PRIMARY KEY (queue, kind, name)) WITHOUT ROWID;
+"""
+"""`rank` orders the jobs of lists, the next to run first. `unplaced` has the jobs of the current
+queue that were in no state when they were read, and `parents` those that are written last."""
+
+Ranked = Iterable[tuple[bytes, int]]
+
+
+class Index:
+    """Job ids on disk. After its queue's pass, every job that is not postponed is written."""
+
+    def __init__(self, database: sqlite3.Connection, queues: Iterable[Queue]) -> None:
+        self._database = database
+        self._numbers = {queue: number for number, queue in enumerate(queues)}
+
+    def add(self, queue: Queue, ids: Iterable[bytes]) -> None:
+        """Record jobs, unless they are known."""
+        number = self._numbers[queue]
+        rows = [(number, job) for job in ids]
+        self._database.executemany("INSERT OR IGNORE INTO jobs (queue, id) VALUES (?, ?)", rows)
+
+    def rank(self, queue: Queue, state: str, ranked: Ranked) -> None:
+        """Record jobs with their positions in a list."""
+        number = self._numbers[queue]
+        self._database.executemany(
+            "INSERT INTO jobs VALUES (?1, ?2, ?3, ?4) ON CONFLICT (queue, id)"
+            " DO UPDATE SET rank = ?3, list = ?4 WHERE rank IS NULL",
+            [(number, job, rank, state) for job, rank in ranked],
+        )
+
+    def forget(self, queue: Queue, ids: Iterable[bytes]) -> None:
+        """Drop jobs that no longer exist, so that a new job of the same id counts as unwritten."""
+        rows = [(self._numbers[queue], job) for job in ids]
+        self._database.executemany("DELETE FROM jobs WHERE queue = ? AND id = ?", rows)
+
+    def batches(self, queue: Queue) -> Iterator[dict[bytes, str | None]]:
+        """Yield a queue's jobs with their lists: those in none, then the others in order."""
+        select = "SELECT id, list FROM jobs WHERE queue = ? AND rank IS"
+        for query in (f"{select} NULL", f"{select} NOT NULL ORDER BY rank"):
+            yield from map(dict, self._select(query, self._numbers[queue]))
+
+    def set_aside(self, job: bytes, digest: int) -> None:
+        """Record a job that is in no state, with a digest of its fields."""
+        self._database.execute("INSERT INTO unplaced (id, digest) VALUES (?, ?)", (job, digest))
+
+    def has_unplaced(self) -> bool:
+        """Return whether any job is set aside."""
+        return bool(self._database.execute("SELECT 1 FROM unplaced LIMIT 1").fetchone())
+
+    def rank_unplaced(self, state: str, ranked: Ranked) -> None:
+        """Record the positions of those jobs of a list that are set aside."""
+        rows = [(rank, state, job) for job, rank in ranked]
+        self._database.executemany("UPDATE unplaced SET rank = ?, list = ? WHERE id = ?", rows)
+
+    def take_unplaced(self) -> Iterator[dict[bytes, tuple[int, str | None]]]:
+        """Remove and yield the jobs that are set aside, each with its digest and list."""
+        for rows in self._select("SELECT id, digest, list FROM unplaced ORDER BY rank"):
+            self._database.executemany("DELETE FROM unplaced WHERE id = ?", [r[:1] for r in rows])
+            yield {job: (digest, state) for job, digest, state in rows}
+
+    def postpone(self, queue: Queue, job: bytes, state: str | None) -> None:
+        """Record a parent that waits for children, with its list."""
+        row = (self._numbers[queue], job, state)
+        self._database.execute("INSERT INTO parents VALUES (?, ?, ?)", row)
+
+    def parents(self, queue: Queue) -> Iterator[list[bytes]]:
+        """Yield the postponed parents of a queue; the caller marks each batch as written."""
+        query = "SELECT id FROM parents WHERE queue = ? LIMIT ?"
+        while rows := self._database.execute(query, (self._numbers[queue], BATCH)).fetchall():
+            yield [job for (job,) in rows]
+
+    def is_written(self, queue: Queue, job: bytes) -> bool:
+        """Return whether a job is in the file; valid once every queue has had its pass."""
+        query = (
+            "SELECT 1 FROM jobs WHERE queue = ?1 AND id = ?2"
+            " AND NOT EXISTS (SELECT 1 FROM parents WHERE queue = ?1 AND id = ?2)"
+        )
+        return bool(self._database.execute(query, (self._numbers[queue], job)).fetchone())
+
+    def mark_written(self, queue: Queue, job: bytes) -> str | None:
+        """Record that a postponed or new job is dealt with, and return the list that it was in."""
+        row, where = (self._numbers[queue], job), "FROM parents WHERE queue = ? AND id = ?"
+        found = self._database.execute(f"SELECT list {where}", row).fetchone()
+        self._database.execute(f"DELETE {where}", row)
+        self.add(queue, [job])
+        return str(found[0]) if found and found[0] else None
+
+    def add_names(self, queue: Queue, kind: str, names: Iterable[bytes]) -> None:
+        """Record schedulers or key suffixes, each once."""
+        rows = [(self._numbers[queue], kind, name) for name in names]
+        self._database.executemany("INSERT OR IGNORE INTO names VALUES (?, ?, ?)", rows)
+
+    def names(self, queue: Queue, kind: str) -> Iterator[list[bytes]]:
+        """Yield what `add_names` recorded, in batches."""
+        query = "SELECT name FROM names WHERE queue = ? AND kind = ?"
+        for rows in self._select(query, self._numbers[queue], kind):
+            yield [name for (name,) in rows]
+
+    def _select(self, query: str, *values: object) -> Iterator[Sequence[Any]]:
+        cursor = self._database.execute(query, values)
+        while rows := cursor.fetchmany(BATCH):
+            yield rows

@@ -1,0 +1,230 @@
+"""Exports the jobs of one database, each once, while they move; docs/export.md#guarantees.
+
+A job changes its state at any time, but never its key. So SCAN, which returns every key that exists
+throughout, says which jobs there are; the lists only give the order.
+"""
+
+import os.path
+import re
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+from msgspec import Struct, field
+
+from sturdis.bullmq import layout
+from sturdis.bullmq.keys import is_marker
+from sturdis.bullmq.layout import Role
+from sturdis.bullmq.queues import Queue
+from sturdis.queues.export_file import ExportFile
+from sturdis.queues.export_format import ORPHANED, WHOLE, WHOLE_FORMAT, JobLine, to_bytes, to_text
+from sturdis.queues.export_index import Index, Ranked
+from sturdis.queues.export_read import BATCH, ReadJob, read_jobs
+from sturdis.queues.list_walk import ListWalk
+from sturdis.redis.client import Link, ask, steps
+
+LISTS = {"waiting": "wait", "paused": "paused", "active": "active"}
+"""In the direction in which jobs move, so that a walk over all three meets each job."""
+
+ORPHAN_CHECKS = 3
+"""Walks over the lists that must miss an unchanged job before it counts as orphaned."""
+
+MOST_VISITS = 2 * BATCH
+"""Reads of one parent before it is written as it is: its children form a cycle, or keep coming."""
+
+
+class Tally(Struct):
+    """What an export has written so far."""
+
+    jobs: Counter[tuple[Queue, str]] = field(default_factory=Counter)
+    """By queue and state."""
+    schedulers: int = 0
+    idle_schedulers: int = 0
+    """Schedulers without a next job, which do not fire on the source either."""
+    unknown_keys: Counter[Queue] = field(default_factory=Counter)
+    """Keys under a queue's name that are not BullMQ's, and were left out."""
+    outside: set[str] = field(default_factory=set)
+    """Queues that are not in the export, but have children that an exported parent waits for."""
+
+
+class JobExporter:
+    """Writes the jobs of some queues that share a master and a database."""
+
+    def __init__(
+        self,
+        link: Link,
+        majors: Mapping[Queue, int],
+        index: Index,
+        file: ExportFile,
+        tally: Tally,
+        *,
+        progress: Callable[[], None],
+    ) -> None:
+        self.link, self.index, self.file, self.tally = link, index, file, tally
+        self._majors, self._progress = majors, progress
+        self._owners = layout.Owners(majors)
+        self._ahead: dict[Queue, str] = {}
+        """The last job of a list that was written."""
+
+    def common_fields(self, queue: Queue) -> dict[str, Any]:
+        """Return the fields that every line about a queue has."""
+        db = self.link.db if queue.db is None else queue.db
+        names = {"prefix": queue.prefix, "queue": queue.name, "db": db}
+        return {"format": WHOLE_FORMAT, **names, "file": self.file.name, "reason": WHOLE}
+
+    def scan(self) -> None:
+        """Record the jobs and deduplication keys of all queues, in one walk over the database."""
+        shared = os.path.commonprefix([queue.key("") for queue in self._majors])  # noqa: RUF071
+        for keys in steps(self.link, "MATCH", re.sub(r"([*?\[\]\\])", r"\\\1", shared) + "*"):
+            suffixes: dict[Queue, list[bytes]] = defaultdict(list)
+            for queue, suffix in filter(None, map(self._owners.locate, keys)):
+                if suffix not in layout.QUEUE_KEYS:
+                    suffixes[queue].append(suffix)
+            for queue, some in suffixes.items():
+                self.index.add(queue, [suffix for suffix in some if b":" not in suffix])
+                self._record_ambiguous(queue, [suffix for suffix in some if b":" in suffix])
+            self._progress()
+
+    def _record_ambiguous(self, queue: Queue, suffixes: Sequence[bytes]) -> None:
+        replies = ask(self.link, [("HEXISTS", queue.key(one), "timestamp") for one in suffixes])
+        for suffix, is_job in zip(suffixes, replies, strict=True):
+            role = layout.classify(suffix).role
+            if is_job == 1:
+                self.index.add(queue, [suffix])
+            elif role is Role.DEDUPLICATION and suffix.startswith(b"de:"):
+                self.index.add_names(queue, role.value, [suffix])
+            elif role is Role.UNKNOWN:
+                self.tally.unknown_keys[queue] += 1
+
+    def write_queue(self, queue: Queue) -> None:
+        """Write a queue's jobs, except for parents that wait for children."""
+        self._walk_lists(queue, partial(self.index.rank, queue))
+        for lists in self.index.batches(queue):
+            for jobs in self._read(queue, [*lists]):
+                placed = []
+                for job in jobs:
+                    if job.state or lists[job.id] or job.has_moved:
+                        placed.append((job, lists[job.id]))
+                    else:
+                        self.index.set_aside(job.id, _digest(job))
+                self._write_or_postpone(queue, placed)
+        self._write_unplaced(queue)
+
+    def _write_unplaced(self, queue: Queue) -> None:
+        """Tell orphans from jobs that entered a list after its walk. In doubt a job is waiting."""
+        was_complete = False
+        for checks_left in reversed(range(ORPHAN_CHECKS)):
+            if not self.index.has_unplaced():
+                return
+            was_complete |= self._walk_lists(queue, self.index.rank_unplaced)
+            for known in self.index.take_unplaced():
+                for jobs in self._read(queue, [*known]):
+                    placed = []
+                    for job in jobs:
+                        digest, listed = known[job.id]
+                        if job.state or listed or job.has_moved or digest != _digest(job):
+                            placed.append((job, listed))
+                        elif checks_left:
+                            self.index.set_aside(job.id, digest)
+                        else:
+                            is_orphan = was_complete or "finishedOn" in job.fields
+                            placed.append((job, ORPHANED if is_orphan else None))
+                    self._write_or_postpone(queue, placed)
+
+    def _walk_lists(self, queue: Queue, record: Callable[[str, Ranked], None]) -> bool:
+        """Rank the jobs of the lists; return whether no entry can have been missed."""
+        paused = [("EXISTS", queue.key("paused"))]  # pausing renames `wait`, until BullMQ 6
+        rank, before, is_complete = 0, ask(self.link, paused), True
+        for state, part in LISTS.items():
+            walk = ListWalk(self.link, queue.key(part))
+            for page in walk:
+                ids = [job for job in page if not (is_marker(job) or job in layout.QUEUE_KEYS)]
+                record(state, zip(ids, range(rank, rank - len(ids), -1), strict=True))
+                rank -= len(ids)
+            is_complete &= walk.is_complete
+        return is_complete and before == ask(self.link, paused)
+
+    def _read(self, queue: Queue, ids: Sequence[bytes]) -> Iterator[list[ReadJob]]:
+        gone = set(ids)
+        for jobs in read_jobs(self.link, queue, ids):
+            gone.difference_update([job.id for job in jobs])
+            yield jobs
+        self.index.forget(queue, gone)
+
+    def _write_or_postpone(self, queue: Queue, jobs: Sequence[tuple[ReadJob, str | None]]) -> None:
+        ready = []
+        for job, listed in jobs:
+            if job.parts.get("dependencies") and listed != ORPHANED:
+                self.index.postpone(queue, job.id, listed)
+            else:
+                ready.append((job, listed))
+        self._write(queue, ready)
+
+    def write_after_children(self, queue: Queue, ids: Sequence[bytes]) -> None:
+        """Write the jobs that are not in the file yet, each read after all that it waits for.
+
+        A child that is still awaited then had not finished when it was written. Children that were
+        added during the export are written too.
+        """
+        stack = [(queue, ids)]
+        gone: set[tuple[Queue, bytes]] = set()
+        visits: Counter[tuple[Queue, bytes]] = Counter()
+        while stack:
+            queue, ids = stack.pop()
+            absent = {job for job in ids if not self.index.is_written(queue, job)}
+            blocked: list[bytes] = []
+            needed: dict[Queue, dict[bytes, None]] = defaultdict(dict)
+            for jobs in read_jobs(
+                self.link, queue, [job for job in dict.fromkeys(ids) if job in absent]
+            ):
+                ready = []
+                for job in jobs:
+                    absent.remove(job.id)
+                    visits[queue, job.id] += 1
+                    children = [one for one in self._unwritten_children(job) if one not in gone]
+                    if children and visits[queue, job.id] < MOST_VISITS:
+                        blocked.append(job.id)
+                        for child_queue, child in children:
+                            needed[child_queue][child] = None
+                    else:
+                        ready.append((job, self.index.mark_written(queue, job.id)))
+                self._write(queue, ready)
+            for name in absent:
+                self.index.mark_written(queue, name)
+                gone.add((queue, name))
+            self.index.forget(queue, absent)
+            if blocked:
+                stack.append((queue, blocked))
+            for child_queue, names in needed.items():
+                some = [*names]
+                stack += [(child_queue, some[at : at + BATCH]) for at in range(0, len(some), BATCH)]
+
+    def _unwritten_children(self, job: ReadJob) -> Iterator[tuple[Queue, bytes]]:
+        for key in job.parts.get("dependencies", ()):
+            child = self._owners.locate(to_bytes(key))
+            if child is None:
+                self.tally.outside.add(key.rpartition(":")[0])
+            elif not self.index.is_written(*child):
+                yield child
+
+    def _write(self, queue: Queue, jobs: Sequence[tuple[ReadJob, str | None]]) -> None:
+        """Write jobs, each with the list that it was seen in; None: it has entered one since."""
+        common = self.common_fields(queue) | {"major": self._majors[queue]}
+        lines, ahead = [], self._ahead.get(queue, "")
+        for job, listed in jobs:
+            name, state, place = to_text(job.id), job.state or listed or "waiting", job.score
+            if state in LISTS:
+                place, ahead = ahead, name
+            lines.append(
+                JobLine(state=state, id=name, fields=job.fields, place=place, **common, **job.parts)
+            )
+        self._ahead[queue] = ahead
+        self.file.write(lines)
+        for state, number in Counter([line.state for line in lines]).items():
+            self.tally.jobs[queue, state] += number
+        self._progress()
+
+
+def _digest(job: ReadJob) -> int:
+    return hash(frozenset(job.fields.items()))

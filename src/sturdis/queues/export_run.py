@@ -1,0 +1,199 @@
+"""`queues export`: saves whole queues, from all databases and masters, by reading alone."""
+
+import time
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+
+from msgspec import Struct
+
+from sturdis.bullmq import layout
+from sturdis.bullmq.coverage import WHOLE, Coverage
+from sturdis.bullmq.layout import Role
+from sturdis.bullmq.queues import Queue, QueueSnapshot
+from sturdis.queues import export_index, jobs
+from sturdis.queues.export_file import ExportFile
+from sturdis.queues.export_format import KeyLine, QueueLine, SchedulerLine, Source, to_text
+from sturdis.queues.export_jobs import JobExporter, Tally
+from sturdis.queues.export_read import expiry, read_keys, scan_members, to_fields
+from sturdis.queues.spill import spill
+from sturdis.redis import queues, search
+from sturdis.redis.client import Link, ask
+from sturdis.redis.masters import Masters
+from sturdis.replies import Reply
+
+SCHEDULER_ATTEMPTS = 10
+SCHEDULER_PAUSE_SECONDS = 0.01
+"""Older releases move a repeatable's time first, and add its job with a second command."""
+
+
+class Exported(Struct, frozen=True):
+    """The result of an export."""
+
+    queues: Sequence[Queue]
+    tally: Tally
+    coverage: Coverage
+    size: int
+    """Of the file, in bytes."""
+
+
+def export(
+    link: Link,
+    path: Path,
+    names: Sequence[Queue] = (),
+    *,
+    server: str = "",
+    progress: Callable[[int], None] = lambda _jobs: None,
+) -> Exported:
+    """Save queues in a new file. If a master or database is missing, the file says so.
+
+    Args:
+        link: The connection. If its address names a database, only that one is searched.
+        path: The file, which exists only once the export has ended.
+        names: The queues; none: all.
+        server: The name of the server for the header, without credentials.
+        progress: Called after each step with the number of jobs that are written.
+
+    Raises:
+        UsageError: `usage`: a named queue does not exist.
+        OutputError: `output.file`.
+        RefusedError: The user may not read a queue.
+        TargetError: A server stopped answering.
+    """
+    tally = Tally()
+    with ExportFile(path, Source(server, link.db)) as file, Masters(link) as masters:
+        found, coverage = _find(masters, names)
+        for master, db, snapshots in _by_location(masters, found):
+            majors = {one.queue: jobs.BULL if one.is_of_bull else one.major for one in snapshots}
+            with queues.selected(master, db), spill(export_index.SCHEMA) as database:
+                index = export_index.Index(database, majors)
+                exporter = JobExporter(
+                    master,
+                    majors,
+                    index,
+                    file,
+                    tally,
+                    progress=lambda: progress(tally.jobs.total()),
+                )
+                _export_database(exporter, majors)
+        size = file.finish(coverage.gaps)
+    return Exported([one.queue for one in found], tally, coverage, size)
+
+
+def _find(masters: Masters, names: Sequence[Queue]) -> tuple[list[QueueSnapshot], Coverage]:
+    found: list[QueueSnapshot] = []
+    if names:
+        for queue in dict.fromkeys(names):
+            with queues.selected(link := masters.link_of(queue), queue.db):
+                found.append(jobs.existing(link, queue))
+        return found, WHOLE
+    searched = search.search_names(masters, own_db_only=masters.entry.is_of_db)
+    for db, possible in searched.databases.items():
+        for _name, link, some in masters.with_queues(possible.names):
+            with queues.selected(link, db):
+                found += queues.look(link, some)
+    return found, search.updated(searched.coverage, masters)
+
+
+def _by_location(
+    masters: Masters, found: Sequence[QueueSnapshot]
+) -> Iterator[tuple[Link, int | None, list[QueueSnapshot]]]:
+    groups: dict[tuple[Link, int | None], list[QueueSnapshot]] = {}
+    for one in found:
+        groups.setdefault((masters.link_of(one.queue), one.queue.db), []).append(one)
+    return ((link, db, snapshots) for (link, db), snapshots in groups.items())
+
+
+def _export_database(exporter: JobExporter, majors: dict[Queue, int]) -> None:
+    """Write the jobs, then whatever refers to jobs, so that no reference is older than its job."""
+    exporter.scan()
+    for queue in majors:
+        exporter.write_queue(queue)
+    for queue in majors:
+        for parents in exporter.index.parents(queue):
+            exporter.write_after_children(queue, parents)
+    for queue, major in majors.items():
+        for members in scan_members(exporter.link, queue.key(b"repeat")):
+            exporter.index.add_names(queue, Role.SCHEDULER.value, members)
+        for schedulers in exporter.index.names(queue, Role.SCHEDULER.value):
+            _write_schedulers(exporter, queue, schedulers)
+        for suffixes in exporter.index.names(queue, Role.DEDUPLICATION.value):
+            _write_deduplication(exporter, queue, suffixes)
+        _write_metrics(exporter, queue)
+        _write_settings(exporter, queue, major)
+
+
+def _write_schedulers(exporter: JobExporter, queue: Queue, names: Sequence[bytes]) -> None:
+    """Write schedulers with their next jobs: only that job makes a scheduler fire again."""
+    link, common = exporter.link, exporter.common_fields(queue)
+    for attempts_left in reversed(range(SCHEDULER_ATTEMPTS)):
+        before = _due_times(link, queue, names)
+        ids = {name: {*layout.next_job_ids(name, due)} for name, due in before.items()}
+        exporter.write_after_children(queue, [job for some in ids.values() for job in some])
+        templates = ask(link, [("HGETALL", queue.key(layout.SCHEDULED + name)) for name in before])
+        after = _due_times(link, queue, names)
+        names, lines = [], []
+        for (name, due), template in zip(before.items(), templates, strict=True):
+            has_job = any(exporter.index.is_written(queue, job) for job in ids[name])
+            if attempts_left and not (has_job and after.get(name) == due):
+                names.append(name)
+                continue
+            exporter.tally.idle_schedulers += not has_job
+            values = {"id": to_text(name), "next": str(due), "fields": to_fields(template)}
+            lines.append(SchedulerLine(kind="scheduler", **(common | values)))
+        exporter.file.write(lines)
+        exporter.tally.schedulers += len(lines)
+        if not names:
+            return
+        time.sleep(SCHEDULER_PAUSE_SECONDS)
+
+
+def _due_times(link: Link, queue: Queue, names: Sequence[bytes]) -> dict[bytes, int]:
+    (scores,) = ask(link, [("ZMSCORE", queue.key("repeat"), *names)])
+    pairs = zip(names, scores if isinstance(scores, tuple) else (), strict=False)
+    return {
+        name: int(float(score))
+        for name, score in pairs
+        if isinstance(score, bytes) and not score.endswith(b"inf")
+    }
+
+
+def _write_deduplication(exporter: JobExporter, queue: Queue, suffixes: Sequence[bytes]) -> None:
+    """Write deduplication keys by themselves too: those with an expiry outlive their jobs."""
+    asked = [(verb, queue.key(suffix)) for suffix in suffixes for verb in ("PTTL", "GET")]
+    replies, common = iter(ask(exporter.link, asked)), exporter.common_fields(queue)
+    exporter.file.write([
+        KeyLine(kind="key", key=to_text(key), values=[to_text(job)], expires=expiry(left), **common)
+        for key, left, job in zip(suffixes, replies, replies, strict=True)
+        if isinstance(job, bytes)
+    ])  # fmt: skip
+
+
+def _write_metrics(exporter: JobExporter, queue: Queue) -> None:
+    kinds = {key: kind for key, kind in layout.QUEUE_KEYS.items() if kind.role is Role.METRICS}
+    existing = ask(exporter.link, [("EXISTS", queue.key(suffix)) for suffix in kinds])
+    for (suffix, kind), exists in zip(kinds.items(), existing, strict=True):
+        if exists and kind.type:
+            for values in filter(None, read_keys(exporter.link, kind.type, [queue.key(suffix)])):
+                common = exporter.common_fields(queue)
+                line = KeyLine(kind="key", key=to_text(suffix), values=values, **common)
+                exporter.file.write([line])
+
+
+def _write_settings(exporter: JobExporter, queue: Queue, major: int) -> None:
+    reads = (("HGETALL", "meta"), ("EXISTS", "meta-paused"), ("GET", "id"))
+    meta, is_bull_paused, counter = ask(exporter.link, [(v, queue.key(key)) for v, key in reads])
+    settings = to_fields(meta)
+    line = QueueLine(
+        kind="queue",
+        major=major,
+        settings=settings,
+        is_paused="paused" in settings or is_bull_paused == 1,
+        last_id=_counter(counter),
+        **exporter.common_fields(queue),
+    )
+    exporter.file.write([line])
+
+
+def _counter(reply: Reply) -> int:
+    is_number = isinstance(reply, bytes) and reply.isdigit() and int(reply[:20]) < 1 << 62
+    return int(reply) if is_number and isinstance(reply, bytes) else 0

@@ -1,0 +1,36 @@
+-- What the scripts of `restore` begin with, after queue.lua. ARGV[3] is the action.
+local action, cursor = ARGV[3], 3
+local function take()
+  cursor = cursor + 1
+  return ARGV[cursor]
+end
+
+-- Changes nothing, but is refused if memory is full. Before Redis 7, `commit` would write nevertheless.
+if action ~= "check" then
+  local reply = redis.pcall("ZADD", marker, "XX", 0, "")
+  if type(reply) == "table" and reply.err and reply.err:find("OOM", 1, true) then return reply end
+end
+
+-- Splits a long command, since `unpack` has a limit. The step is even, so pairs stay together.
+local function write_all(command, key, values, first, last)
+  for start = first or 1, last or #values, 1000 do
+    write(command, key, unpack(values, start, math.min(start + 999, last or #values)))
+  end
+end
+
+local function finish(reply)
+  local failure = commit()
+  return failure and redis.error_reply(failure) or reply
+end
+
+-- In the history, a job that would run is `restored`, or on its way deep into the wait list: `staged`
+-- (it has its hash), then `merging TOKEN` (it is in the new list of restore_merge.lua). That list
+-- replaces the old one in the same step that records TOKEN, which restores all its jobs at once.
+local function merged_list(token) return base .. "sturdis:merge:" .. token end
+local function progress_of(mark)
+  local seen = mark ~= "" and call("HGET", history, mark)
+  local token = seen and seen:match("^merging (.*)")
+  if not token then return seen end
+  if call("HEXISTS", history, token) == 1 then return "restored" end
+  return "staged", token
+end

@@ -1,0 +1,114 @@
+"""Decides what becomes of saved jobs whose ids other jobs have by now, and of their flows."""
+
+import json
+from collections.abc import Iterable, Mapping
+
+from msgspec import Struct, field
+from msgspec.structs import replace
+
+from sturdis.bullmq import layout
+from sturdis.bullmq.queues import Queue
+from sturdis.queues.export_format import LISTED, JobLine, KeyLine
+from sturdis.queues.restore_file import queue_of
+
+JobKey = tuple[int | None, str]
+"""The database of a job, as `Saved` names it, and its key."""
+
+
+class Conflict(Struct, frozen=True):
+    """A saved job whose id another job has."""
+
+    queue: Queue
+    id: str
+    new_id: str
+    """Its id with `--new-ids`: always the same, so that a repeated restore recognises it."""
+    state: str
+
+    @classmethod
+    def of(cls, job: JobLine) -> "Conflict":
+        """Return the conflict of a job."""
+        return cls(queue_of(job), job.id, f"{job.id}-{job.fields['timestamp']}", job.state)
+
+    @property
+    def key(self) -> JobKey:
+        """Its key under the saved id."""
+        return self.queue.db, self.queue.key(self.id)
+
+
+def key_of(job: JobLine) -> JobKey:
+    """Return the key of a job."""
+    queue = queue_of(job)
+    return queue.db, queue.key(job.id)
+
+
+def flow_members(conflicts: Iterable[Conflict], jobs: Iterable[JobLine]) -> set[JobKey]:
+    """Return the jobs in the flows that cannot be restored without the conflicting ones.
+
+    A parent would take the result of the job that has its child's id now.
+    """
+    needed = {one.key for one in conflicts if one.state != "completed"}
+    if not needed:
+        return set()
+    parents: dict[JobKey, JobKey] = {}
+    for job in jobs:
+        if parent := job.fields.get("parentKey"):
+            key = key_of(job)
+            parents[key] = (key[0], parent)
+
+    def root_of(key: JobKey) -> JobKey:
+        seen = set()
+        while key in parents and key not in seen:
+            seen.add(key)
+            key = parents[key]
+        return key
+
+    roots = {*map(root_of, needed)}
+    return {key for key in (*parents, *parents.values()) if root_of(key) in roots}
+
+
+class Renames(Struct, frozen=True):
+    """Gives jobs their new ids, in every line that refers to them."""
+
+    conflicts: Mapping[JobKey, Conflict] = field(default_factory=dict)
+
+    def apply(self, job: JobLine) -> JobLine:
+        """Return a job with the new ids of itself, its parent, its children and the job ahead."""
+        if not self.conflicts:
+            return job
+        queue, fields = queue_of(job), dict(job.fields)
+        if parent := self.conflicts.get((queue.db, fields.get("parentKey", ""))):
+            fields["parentKey"] = parent.queue.key(parent.new_id)
+            if "parent" in fields:
+                fields["parent"] = _with_id(fields["parent"], parent.new_id)
+        ended = {name: [*getattr(job, name)] for name in layout.ENDED_CHILDREN}
+        for pairs in ended.values():
+            pairs[::2] = [self._key(queue, child) for child in pairs[::2]]
+        return replace(
+            job,
+            id=self._id(queue, job.id),
+            place=self._id(queue, job.place) if job.state in LISTED else job.place,
+            fields=fields,
+            dependencies=[self._key(queue, child) for child in job.dependencies],
+            **ended,
+        )
+
+    def apply_to_key(self, line: KeyLine) -> KeyLine:
+        """Return a deduplication key with the new id of its job."""
+        if not line.key.startswith("de:"):
+            return line
+        return replace(line, values=[self._id(queue_of(line), line.values[0])])
+
+    def _id(self, queue: Queue, job: str) -> str:
+        found = self.conflicts.get((queue.db, queue.key(job)))
+        return found.new_id if found else job
+
+    def _key(self, queue: Queue, key: str) -> str:
+        found = self.conflicts.get((queue.db, key))
+        return found.queue.key(found.new_id) if found else key
+
+
+def _with_id(parent: str, new_id: str) -> str:
+    try:
+        return json.dumps(json.loads(parent) | {"id": new_id}, separators=(",", ":"))
+    except (ValueError, TypeError, RecursionError):  # BullMQ cannot read it either
+        return parent

@@ -1,0 +1,264 @@
+"""Reads an export file: what it has, which lines are bad, and whether it is whole."""
+
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import BinaryIO
+
+from msgspec import Struct, field
+
+from sturdis.bullmq.keys import Numbers
+from sturdis.bullmq.queues import Queue
+from sturdis.errors import UsageError
+from sturdis.queues import export_format
+from sturdis.queues.export_format import (
+    LINE_LIMIT,
+    LISTED,
+    WHOLE,
+    BadLineError,
+    End,
+    Header,
+    JobLine,
+    KeptLine,
+    Line,
+    QueueLine,
+    QueuePart,
+    SchedulerLine,
+    to_bytes,
+)
+
+CHUNK = 1 << 20
+
+CAUSES_KEPT = 100
+"""Bad lines whose causes are kept."""
+
+PRIORITY_UNIT = 1 << 32
+"""Scores in `prioritized` are the priority times this, plus the counter `pc`."""
+
+
+class KeptJobs(Struct, frozen=True):
+    """A line that names jobs which were saved, but then not removed."""
+
+    queue: Queue
+    state: str
+    ids: frozenset[bytes]
+
+
+class Saved(Struct):
+    """What a file has. A queue's `db` is None for database 0, or if the file does not say."""
+
+    jobs: Counter[tuple[Queue, str]] = field(default_factory=Counter)
+    """How many are to be put back, by queue and state."""
+    kept: set[tuple[Queue, bytes]] = field(default_factory=set)
+    """Jobs that were not removed: a worker may have had them since."""
+    releases: dict[Queue, int] = field(default_factory=dict)
+    """The major releases of BullMQ, for every queue; 0: not known."""
+    in_turn: set[Queue] = field(default_factory=set)
+    """Queues with waiting jobs that have a priority: BullMQ 3 keeps their order elsewhere."""
+    damaged: list[int] = field(default_factory=list)
+    """Numbers of lines that cannot be read."""
+    is_cut: bool = False
+    """Whether the last line lacks its end, as where the disk was full."""
+    causes: dict[int, str] = field(default_factory=dict)
+    """Why the first of those lines cannot be read."""
+    gaps: list[str] = field(default_factory=list)
+    """Why a file of `queues export` is not whole, for people."""
+    servers: set[str] = field(default_factory=set)
+    databases: set[int] = field(default_factory=set)
+    """Of the source; empty: the file does not say, as those of Sturdis 109b777."""
+    reasons: set[str] = field(default_factory=set)
+    """The tasks that wrote it."""
+    started: str = ""
+    """When `queues export` began."""
+    settings: dict[Queue, QueueLine] = field(default_factory=dict)
+    schedulers: int = 0
+    last_ids: Counter[Queue] = field(default_factory=Counter)
+    """The highest id that a queue's counter has handed out."""
+    last_priorities: Counter[Queue] = field(default_factory=Counter)
+    """The same for the counter that orders jobs of one priority."""
+
+
+def database_of(line: QueuePart) -> int | None:
+    """Return the source database of a line; None: the file does not say."""
+    if line.reason == WHOLE:
+        return line.db
+    if line.source is None or line.source.db is None:
+        return None
+    return line.source.db if line.db is None else line.db
+
+
+def queue_of(line: QueuePart) -> Queue:
+    """Return the queue of a line, as `Saved` names it."""
+    db = database_of(line)
+    return Queue(line.prefix, line.queue, line.db if db is None else db or None)
+
+
+def priority_of(job: JobLine) -> int:
+    """Return a job's priority; 0: none."""
+    value = job.fields.get("priority", "")
+    return int(value[:9]) if value.isascii() and value.isdigit() else 0
+
+
+def read(path: Path) -> Saved:
+    """Return what a file has.
+
+    Raises:
+        UsageError: `usage`: the file cannot be read, or has nothing to restore.
+        FormatError: `format.newer`: any of its lines has a newer format.
+    """
+    saved, exports = Saved(), _Exports()
+    with opened(path) as file:
+        for number, (_offset, content) in enumerate(_raw_lines(file), start=1):
+            try:
+                if line := _decode(content, path):
+                    exports.add(line)
+                    _add(saved, line)
+            except BadLineError as error:
+                if isinstance(content, bytes) and not content.endswith(b"\n"):
+                    saved.is_cut = True
+                else:
+                    saved.damaged.append(number)
+                if len(saved.causes) < CAUSES_KEPT:
+                    saved.causes[number] = str(error)
+    saved.gaps = [*exports.gaps()]
+    if not (saved.releases or (exports.ends and not saved.causes)):
+        causes = (f"line {number}: {cause}" for number, cause in saved.causes.items())
+        raise _unusable(f"{path} has no saved jobs", next(causes, "it is empty, or cut off"))
+    return saved
+
+
+def _add(saved: Saved, line: Line) -> None:
+    if isinstance(line, Header):
+        saved.servers.add(line.source.server)
+        saved.started = line.started
+    if not isinstance(line, QueuePart):
+        return
+    queue = queue_of(line)
+    saved.releases.setdefault(queue, 0)
+    saved.reasons.add(line.reason)
+    if line.source:
+        saved.servers.add(line.source.server)
+    if (db := database_of(line)) is not None:
+        saved.databases.add(db)
+    match line:
+        case JobLine():
+            _add_job(saved, queue, line)
+        case KeptLine():
+            kept = KeptJobs(queue, line.state, frozenset(map(to_bytes, line.kept)))
+            saved.jobs[queue, kept.state] -= len(kept.ids)
+            saved.kept |= {(queue, job) for job in kept.ids}
+        case QueueLine():
+            saved.settings[queue], saved.releases[queue] = line, line.major
+            saved.last_ids[queue] = max(saved.last_ids[queue], line.last_id)
+        case SchedulerLine():
+            saved.schedulers += 1
+
+
+def _add_job(saved: Saved, queue: Queue, job: JobLine) -> None:
+    saved.jobs[queue, job.state] += 1
+    saved.releases[queue] = job.major or job.release or 0
+    if job.state in LISTED and priority_of(job):
+        saved.in_turn.add(queue)
+    if job.id.isdigit():
+        saved.last_ids[queue] = max(saved.last_ids[queue], Numbers.of([to_bytes(job.id)]).given)
+    if job.state == "prioritized" and not job.place.endswith("inf"):
+        counter = int(float(job.place)) % PRIORITY_UNIT
+        saved.last_priorities[queue] = max(saved.last_priorities[queue], counter)
+
+
+class _Exports:
+    """Checks each whole export in a file against its last line; `cat` may have joined several."""
+
+    def __init__(self) -> None:
+        self.ends: dict[str, End] = {}
+        self._lines: Counter[str] = Counter()
+
+    def add(self, line: Line) -> None:
+        if isinstance(line, End):
+            self.ends[line.file] = line
+        elif line.reason == WHOLE:
+            self._lines[line.file] += not isinstance(line, Header)
+
+    def gaps(self) -> Iterator[str]:
+        for name in {**self._lines, **self.ends}:
+            if (end := self.ends.get(name)) is None:
+                yield "its last line is missing: the export was interrupted, or the file cut off"
+                continue
+            if self._lines[name] < end.lines:
+                yield f"it has {self._lines[name]:,} of the {end.lines:,} lines that were written"
+            yield from end.gaps
+
+
+@contextmanager
+def opened(path: Path) -> Iterator[BinaryIO]:
+    """Open a file that is read several times.
+
+    Raises:
+        UsageError: `usage`: it cannot be read, or is a pipe.
+    """
+    try:
+        file = path.open("rb")
+    except OSError as error:
+        raise _unusable(f"{path} cannot be read", error.strerror or str(error)) from error
+    with file:
+        if not file.seekable():
+            raise _unusable(f"{path} cannot be read", "it is a pipe, and is checked before its use")
+        yield file
+
+
+def lines(path: Path) -> Iterator[tuple[int, QueuePart]]:
+    """Yield the valid lines about queues with their offsets; errors as for `read`."""
+    with opened(path) as file:
+        for offset, content in _raw_lines(file):
+            try:
+                line = _decode(content, path)
+            except BadLineError:
+                continue  # `read` has reported it
+            if isinstance(line, QueuePart):
+                yield offset, line
+
+
+def job_at(file: BinaryIO, offset: int, path: Path) -> JobLine:
+    """Return a job that `lines` has yielded.
+
+    Raises:
+        UsageError: `usage`: the file has changed since.
+    """
+    file.seek(offset)
+    try:
+        if isinstance(line := _decode(file.readline(), path), JobLine):
+            return line
+    except BadLineError:
+        pass
+    raise _unusable(f"{path} has changed during the restore", f"no job is at byte {offset:,}")
+
+
+def _decode(content: bytes | BadLineError, path: Path) -> Line | None:
+    if isinstance(content, BadLineError):
+        raise content
+    return None if content.isspace() else export_format.decode(content, str(path))
+
+
+def _raw_lines(file: BinaryIO) -> Iterator[tuple[int, bytes | BadLineError]]:
+    """Yield each line with its offset. A long one is measured before it is held in memory."""
+    offset = 0
+    while start := file.readline(CHUNK):
+        size, chunk = len(start), start
+        while not chunk.endswith(b"\n") and (chunk := file.readline(CHUNK)):
+            size += len(chunk)
+        if size == len(start):
+            yield offset, start
+        elif b"{" not in start[:8]:
+            yield offset, BadLineError("it is not a JSON object")
+        elif size > LINE_LIMIT:
+            yield offset, BadLineError(f"it is longer than {LINE_LIMIT >> 30} GiB")
+        else:
+            file.seek(offset)
+            yield offset, file.read(size)
+        offset += size
+
+
+def _unusable(what: str, why: str) -> UsageError:
+    do = "name a file that `sturdis queues export`, `clean` or `remove` wrote"
+    return UsageError("usage", what, why=why, do=do)

@@ -1,0 +1,59 @@
+-- Restores what a queue has besides jobs. Whatever exists on the server stays as it is.
+-- Returns how many schedulers or keys were written; for `settings`, 1 if a pause was left out.
+local function raise(counter, value)
+  local reached = redis.pcall("GET", base .. counter)
+  local is_lower = type(reached) ~= "table" and tonumber(value) > (tonumber(reached or 0) or 0)
+  if is_lower then write("SET", base .. counter, value) end
+  return is_lower
+end
+
+-- ARGV: the last id, the last priority counter, whether it was paused, then the fields of `meta`.
+if action == "settings" then
+  local is_anew = raise("id", take()) or call("EXISTS", base .. "id") == 0
+  raise("pc", take())
+  local was_paused = take() == "1" and not is_paused
+  local pauses = was_paused and is_anew  -- otherwise somebody has resumed it since
+  while cursor < #ARGV do
+    local name, value = take(), take()
+    if pauses or name ~= "paused" and name ~= "sturdis:paused" then write("HSETNX", meta, name, value) end
+  end
+  if pauses and is_bull then write("SET", base .. "meta-paused", 1) end
+  if pauses and release > 0 and release < 6 and call("LLEN", base .. "wait") > 0 then
+    write("RENAMENX", base .. "wait", base .. "paused")
+  end
+  return finish(was_paused and not pauses and 1 or 0)
+end
+
+-- ARGV for each scheduler: its id, its next time, the number of strings of its hash, and these.
+local function restore_scheduler()
+  local id, due, size = take(), take(), tonumber(take())
+  local key, first = base .. "repeat:" .. id, cursor + 1
+  cursor = cursor + size
+  if call("ZSCORE", base .. "repeat", id) then return false end
+  write("ZADD", base .. "repeat", due, id)
+  if call("EXISTS", key) == 0 then write_all("HSET", key, ARGV, first, cursor) end
+  return true
+end
+
+-- ARGV for each key: its suffix, type, ms left or -1, the number of its strings, and these.
+local function restore_key()
+  local key, kind, left, size = base .. take(), take(), take(), tonumber(take())
+  local first = cursor + 1
+  cursor = cursor + size
+  if call("EXISTS", key) == 1 then return false end
+  if kind == "string" and left == "-1" then
+    -- Only its job deletes such a deduplication key. Without one it would swallow jobs for ever.
+    local job = redis.pcall("HMGET", base .. ARGV[first], "timestamp", "finishedOn")
+    if not job[1] or job[2] then return false end
+  end
+  if kind == "list" then write("DEL", key) end  -- in case the batch has it twice
+  write_all(({string = "SET", hash = "HSET", list = "RPUSH"})[kind], key, ARGV, first, cursor)
+  if left ~= "-1" then write("PEXPIRE", key, left) end
+  return true
+end
+
+local restore_next, written = action == "schedulers" and restore_scheduler or restore_key, 0
+while cursor < #ARGV do
+  if restore_next() then written = written + 1 end
+end
+return finish(written)

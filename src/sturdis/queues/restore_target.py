@@ -1,0 +1,204 @@
+"""The queue on the server that saved jobs go to, and the scripts that write to it."""
+
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain
+from typing import Literal
+
+from msgspec import Struct
+
+from sturdis.bullmq import layout
+from sturdis.bullmq.queues import FINISHED, Queue
+from sturdis.queues import scripts
+from sturdis.queues.export_format import (
+    LISTED,
+    ORPHANED,
+    WHOLE,
+    JobLine,
+    KeyLine,
+    QueueLine,
+    SchedulerLine,
+    to_bytes,
+)
+from sturdis.queues.jobs import DEDUPLICATION, MORE
+from sturdis.queues.restore_file import priority_of, queue_of
+from sturdis.redis import queues
+from sturdis.redis.client import Link
+from sturdis.replies import ErrorReply, Reply, count, texts
+
+BATCH = 100
+"""Jobs that one run of a script restores: other clients wait about 3 ms."""
+
+BATCH_BYTES = 1 << 20
+
+REPLY_SECONDS = 120.0
+"""Longest wait for a script: a single job may have 1 GiB."""
+
+Action = Literal["head", "tail", "search", "stage"]
+"""How jobs enter the wait list: restore.lua."""
+
+
+class SavedJob(Struct, frozen=True):
+    """A saved job, as the scripts take it."""
+
+    queue: Queue
+    state: str
+    release: int
+    id: bytes
+    place: bytes
+    keys: dict[bytes, list[bytes]]
+    """The strings of each of its keys, by the end of the key's name, or `DEDUPLICATION`."""
+    file: bytes
+    """The name of the file, of `Export`."""
+
+    @classmethod
+    def of(cls, line: JobLine) -> "SavedJob":
+        """Return the job of a line."""
+        keys = {b"": _flat(line.fields.items())}
+        for name, end in (*MORE.items(), (DEDUPLICATION, DEDUPLICATION.encode())):
+            if values := getattr(line, name):
+                keys[end] = [*map(to_bytes, values)]
+        job, place, file = map(to_bytes, (line.id, line.place, line.file))
+        return cls(
+            queue_of(line), line.state, line.major or line.release or 0, job, place, keys, file
+        )
+
+    @property
+    def fields(self) -> dict[bytes, bytes]:
+        """The job itself."""
+        flat = self.keys[b""]
+        return dict(zip(flat[::2], flat[1::2], strict=True))
+
+    @property
+    def priority(self) -> int:
+        """Its priority; 0: none."""
+        value = self.fields.get(b"priority", b"0")
+        return int(value) if value.isdigit() else 0
+
+    @property
+    def mark(self) -> bytes:
+        """By which a server knows it again if it would run once it is back; empty: it would not."""
+        return b"" if self.state in FINISHED else self.id + b"@" + self.fields[b"timestamp"]
+
+
+class Entry(Struct, frozen=True):
+    """A job on its way to the server."""
+
+    line: JobLine
+    """With its new id and links, if it gets any."""
+    saved_id: str
+
+    @property
+    def mark(self) -> bytes:
+        """As `SavedJob.mark`. Each whole export has its own: a job may be lost more than once."""
+        line = self.line
+        if line.state in FINISHED or line.state == ORPHANED:
+            return b""
+        mark = f"{self.saved_id}@{line.fields['timestamp']}"
+        return to_bytes(f"{mark}@{line.file}" if line.reason == WHOLE else mark)
+
+    def identity(self) -> list[bytes]:
+        """Return the arguments by which restore.lua recognises the job."""
+        line = self.line
+        names = (line.id, line.fields["timestamp"], line.fields.get("name", ""))
+        return [*map(to_bytes, names), self.mark, to_bytes(line.file)]
+
+    def content(self) -> list[bytes | int | str]:
+        """Return the arguments that restore.lua writes."""
+        job = SavedJob.of(self.line)
+        part = "wait" if job.state in LISTED else "" if job.state == ORPHANED else job.state
+        found: list[bytes | int | str] = [part, job.place, priority_of(self.line), len(job.keys)]
+        for end, values in job.keys.items():
+            found += [end, len(values), *values]
+        return found
+
+
+def size_of(job: JobLine) -> int:
+    """Return about how many bytes of a batch a job takes; each further entry costs a command."""
+    entries = len(job.dependencies) + len(job.unsuccessful)
+    return sum(map(len, chain(job.fields.values(), job.logs, job.processed))) + 2_000 * entries
+
+
+def batches(entries: Iterable[Entry], most: int) -> Iterator[list[Entry]]:
+    """Yield the entries in batches of at most `most` jobs, and of about `BATCH_BYTES`."""
+    batch: list[Entry] = []
+    size = 0
+    for entry in entries:
+        batch.append(entry)
+        size += size_of(entry.line)
+        if len(batch) >= most or size >= BATCH_BYTES:
+            yield batch
+            batch, size = [], 0
+    if batch:
+        yield batch
+
+
+class Destination(Struct, frozen=True):
+    """A queue on the server. Every method raises TargetError if the server refuses."""
+
+    link: Link
+    """To its master."""
+    queue: Queue
+    release: int
+    again: bool
+    """Whether to restore also what the server remembers."""
+
+    def run(self, name: scripts.Name, *arguments: str | bytes | int) -> Reply:
+        """Return the reply to a script."""
+        with queues.selected(self.link, self.queue.db), self.link.patient(REPLY_SECONDS):
+            reply = scripts.run(self.link, name, self.queue, self.release, *arguments)
+        if isinstance(reply, ErrorReply):
+            error = scripts.refused(self.link, f"put back jobs of {self.queue}", self.queue, reply)
+            if "OOM" in error.why:  # cleaning might delete what has just come back
+                error.do = "raise maxmemory, then run this again: it goes on where it ended"
+            raise error
+        return reply
+
+    def wait_list(self) -> str:
+        """Return the key that waiting jobs belong in."""
+        return self._run_jobs("check", ())[0]
+
+    def check(self, entries: Sequence[Entry]) -> Sequence[str]:
+        """Return what `write` would do with each job, or `staged`."""
+        return self._run_jobs("check", chain(*(entry.identity() for entry in entries)))[1:]
+
+    def write(self, action: Action, entries: Sequence[Entry]) -> Sequence[str]:
+        """Restore jobs; return for each `back`, `present`, `before` or `conflict`."""
+        arguments = chain(*((*entry.identity(), *entry.content()) for entry in entries))
+        return self._run_jobs(action, arguments)[1:]
+
+    def _run_jobs(self, action: str, arguments: Iterable[str | bytes | int]) -> Sequence[str]:
+        return texts(self.run("restore", action, _now_ms(), int(self.again), *arguments))
+
+    def write_settings(self, last_id: int, last_priority: int, line: QueueLine | None) -> bool:
+        """Raise the counters and add missing settings; return whether a pause was left out."""
+        numbers = (last_id, last_priority, int(line is not None and line.is_paused))
+        settings = _flat(line.settings.items()) if line else []
+        return self.run("restore_queue", "settings", *numbers, *settings) == 1
+
+    def write_schedulers(self, lines: Sequence[SchedulerLine]) -> int:
+        """Add the schedulers that the queue lacks, and return how many."""
+        arguments: list[str | bytes | int] = []
+        for line in lines:
+            arguments += [to_bytes(line.id), line.next, 2 * len(line.fields)]
+            arguments += _flat(line.fields.items())
+        return count(self.run("restore_queue", "schedulers", *arguments))
+
+    def write_keys(self, lines: Sequence[KeyLine]) -> None:
+        """Add the keys that the queue lacks, unless they have expired."""
+        arguments: list[str | bytes | int] = []
+        for line in lines:
+            left = -1 if line.expires is None else max(0, line.expires - _now_ms())
+            suffix = to_bytes(line.key)
+            if left:
+                arguments += [suffix, layout.classify(suffix).type or "", left]
+                arguments += [len(line.values), *map(to_bytes, line.values)]
+        self.run("restore_queue", "keys", *arguments)
+
+
+def _flat(pairs: Iterable[tuple[str, str]]) -> list[bytes]:
+    return [*map(to_bytes, chain.from_iterable(pairs))]
+
+
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000

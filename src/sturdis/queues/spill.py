@@ -1,0 +1,31 @@
+"""A temporary SQLite database for job ids, so that memory does not grow with a queue."""
+
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+
+from sturdis.errors import OutputError
+
+CACHE_KIB = 8 << 10
+
+
+@contextmanager
+def spill(schema: str) -> Iterator[sqlite3.Connection]:
+    """Yield a database with these tables. Its file has no name, so nothing is ever left behind.
+
+    Raises:
+        OutputError: `output.file`: the temporary folder is full or cannot be written.
+    """
+    try:
+        with closing(sqlite3.connect("")) as database:
+            database.executescript(
+                f"PRAGMA journal_mode = OFF; PRAGMA cache_size = -{CACHE_KIB}; {schema}"
+            )
+            yield database
+    except sqlite3.OperationalError as error:
+        raise OutputError(
+            "output.file",
+            "the temporary file for job ids cannot be written",
+            why=str(error),
+            do="set TMPDIR to a folder with free space, and run this again",
+        ) from error
