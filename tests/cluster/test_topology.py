@@ -28,7 +28,7 @@ from tests.integration import loads
 pytestmark = pytest.mark.timeout(1200)
 
 CLOSED = {"networkPolicy": True}
-WAIT = "400"
+WAIT = "280"
 
 
 def members(deployed: Deployed) -> tuple[Member, ...]:

@@ -99,3 +99,12 @@ def test_nothing_starts_on_a_volume_that_was_handed_over_until_the_first_pod_ans
         with start_server(tmp_path / "first", *USER, port=port):
             process.communicate()
     assert is_retired(data)
+
+
+@pytest.mark.tier("redis-server")
+def test_a_new_replica_that_restarts_sets_no_copy_aside(tmp_path):
+    conf = f"replicaof {LOOPBACK} 6379\n"
+    data = volume(tmp_path / "data", sentinel=ACTIVE, marked=False, conf=conf)
+    with start_server(tmp_path / "first", *USER) as first:
+        retiring(data, first.port, ports.free_port()).communicate()
+    assert contents(data).items() >= start_corpus.folder().items()

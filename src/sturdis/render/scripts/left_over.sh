@@ -35,6 +35,10 @@ is_left_over() {
 # The data is kept, not replaced by the copy: in earlier-1, or the next free number.
 retire_earlier_data() {
   [ -e "$parts" ] || [ -e "$handed_over" ] || return 0
+  # A replica of the first pod that restarts again and again must not fill its volume with copies.
+  if [ ! -e "$handed_over" ] && grep -qsF "replicaof ${ADDRESSES%% *} " "$data/redis.conf"; then
+    return 0
+  fi
   is_left_over test -e "$handed_over" || return 0
   if [ -e "$parts" ]; then
     period=1
