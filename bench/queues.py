@@ -166,7 +166,9 @@ def run_changes(sizes: Sequence[int] = SIZES) -> bool:
 
 def run() -> bool:
     """Measure and print; tell whether all limits are kept."""
-    return run_changes()
+    from bench import queue_export  # which builds on this module
+
+    return all([run_changes(), queue_export.run(SIZES)])
 
 
 if __name__ == "__main__":
