@@ -5,6 +5,7 @@ from msgspec.structs import replace
 
 from sturdis.errors import MigrateError
 from sturdis.migrate import preflight
+from sturdis.migrate.inventory import Inventory, OtherKeys
 from sturdis.migrate.observed import Observed
 from sturdis.migrate.plan import Note
 from sturdis.migrate.preflight import Survey
@@ -93,3 +94,43 @@ def test_a_server_with_nothing_but_a_note_is_empty():
     found = observed(db0="keys=1,expires=0", db0_distrib_strings_sizes="256=1")
     assert replace(found, note=Note("one", "redis://old", "redis://new", begun=0)).is_empty
     assert not found.is_empty
+
+
+REDIS_8 = {"ReJSON": 80200, "bf": 80200, "search": 80201, "timeseries": 80200, "vectorset": 1}
+
+
+@pytest.mark.parametrize(
+    ("source", "target", "copies"),
+    [
+        ({"modules": REDIS_8}, {}, False),
+        ({"modules": REDIS_8, "has_search_data": True}, {}, True),
+        ({"modules": REDIS_8, "has_search_data": True}, {"modules": REDIS_8}, False),
+        ({"modules": {"search": 20814}}, {}, True),
+        ({"modules": {"own": 1}}, {}, True),
+        ({"modules": {"lua": 1}}, {}, False),
+    ],
+)
+def test_keys_are_copied_if_module_data_would_end_the_target(source, target, copies):
+    survey = Survey(replace(observed(), **source), replace(observed(), **target))
+    assert survey.copies == copies
+
+
+def test_keys_of_a_bundled_module_are_refused_for_a_pod():
+    source, pod = replace(observed(), modules=REDIS_8), replace(observed(), is_pod=True)
+    found = Inventory((OtherKeys("ReJSON-RL", 3, "user:1"),))
+    with pytest.raises(MigrateError) as refused:
+        preflight.refuse_unsuited(Survey(source, pod, inventory=found))
+    assert "(3, such as user:1), and the target lacks the module ReJSON" in refused.value.why
+    assert "load none of the modules" in refused.value.why
+    preflight.refuse_unsuited(Survey(source, replace(pod, modules=REDIS_8), inventory=found))
+
+
+def test_on_dragonfly_only_connections_to_the_data_port_are_clients():
+    lines = (
+        "id=1 addr=10.0.0.1:1 laddr=127.0.0.1:6379 fd=1 name=sturdis-migrate tid=0 age=1 idle=0",
+        "id=2 addr=10.0.0.2:1 laddr=10.0.0.9:9999 fd=2 name= tid=0 age=9 idle=1",
+        "id=3 addr=10.0.0.3:1 laddr=10.0.0.9:6379 fd=3 http=true tid=0 age=9 idle=1",
+        "id=4 addr=10.0.0.4:1 laddr=10.0.0.9:6379 fd=4 name= tid=0 age=9 idle=1",
+    )
+    found = preflight.clients("\n".join(lines), "sturdis-migrate")
+    assert [client.address for client in found] == ["10.0.0.4:1"]

@@ -1,7 +1,7 @@
-"""A stand-in for Dragonfly: a real server behind a proxy that answers as was measured.
+"""A stand-in for Dragonfly: a real server behind a proxy that answers as Dragonfly does.
 
-Measured with Dragonfly 1.40.1; no registry has its program. The proxy forwards each command, or
-another one whose reply is Dragonfly's.
+It follows measurements and the source of Dragonfly 1.40.1; no registry has its program. The proxy
+forwards each command, or another one whose reply is Dragonfly's.
 """
 
 import contextlib
@@ -20,7 +20,7 @@ from tests.integration.servers import LOOPBACK, Server, start_server
 PLAIN, EMULATED, UNDECLARED = "no flags", "--lock_on_hashtags", "allow-undeclared-keys"
 """How it was started: which scripts may use keys that they do not declare."""
 
-LACKING = {b"BGREWRITEAOF", b"WAITAOF"}
+LACKING = {b"BGREWRITEAOF", b"WAITAOF", b"PSYNC", b"SYNC", b"HPEXPIREAT", b"HPEXPIRE"}
 
 CRON = "* * * * *"
 """Its snapshot_cron."""
@@ -30,6 +30,13 @@ INFO = """
     text = text:gsub('valkey_version:[^\\n]*\\n', ''):gsub('server_name:[^\\n]*\\n', '')
     text = text:gsub('aof_[^\\n]*\\n', ''):gsub('maxclients:[^\\n]*\\n', '')
     text = text:gsub('cluster_enabled:[^\\n]*\\n', '')
+    text = text:gsub('run_id:[^\\n]*\\n', ''):gsub('repl_backlog_[^\\n]*\\n', '')
+    text = text:gsub('master_repl_offset:[^\\n]*\\n', ''):gsub('master_replid2:[^\\n]*\\n', '')
+    text = text:gsub('unexpected_error_replies:[^\\n]*\\n', ''):gsub('module:[^\\n]*\\n', '')
+    text = text:gsub(',keys_with_volatile_items=%d+', '')
+    if not text:find('\\ndb0:') then
+        text = text:gsub('# Keyspace\\r\\n', '%0db0:keys=0,expires=0\\r\\n')
+    end
     text = text:gsub('redis_version:[^\\r\\n]*', ARGV[#ARGV])
     return (text:gsub('rdb_changes_since_last_save', 'rdb_changes_since_last_success_save'))"""
 
@@ -40,6 +47,22 @@ ERROR = "return redis.error_reply(ARGV[1])"
 USES_ARGUMENTS = re.compile(rb"redis\.call\('\w+', ARGV\[1\]")
 
 
+def _refusal(words: Sequence[bytes]) -> str:
+    """Return Dragonfly's error for a command that Redis accepts; empty: there is none."""
+    match words:
+        case [name, *_] if name in LACKING:
+            return f"ERR unknown command `{name.decode()}`"
+        case [b"XSETID", _key, _id, _more, *_]:
+            return "ERR wrong number of arguments for 'xsetid' command"
+        case [b"FUNCTION", subcommand, *_] if subcommand != b"FLUSH":
+            return "ERR Unknown subcommand or wrong number of arguments. Try FUNCTION HELP."
+        case [b"REPLICAOF" | b"SLAVEOF", _host, b"0"]:
+            return "ERR port is out of range"
+        case [b"CLIENT", b"KILL", b"TYPE", *_]:
+            return "ERR syntax error"
+    return ""
+
+
 class _Dragonfly(socketserver.ThreadingTCPServer):
     daemon_threads = True
     mode: str
@@ -48,15 +71,15 @@ class _Dragonfly(socketserver.ThreadingTCPServer):
     def answered_by(self, words: Sequence[bytes]) -> Sequence[str | bytes | int]:
         """Return the command whose reply is Dragonfly's to `words`."""
         name = words[0].upper()
-        if name in LACKING:
-            return [b"UNKNOWN-TO-DRAGONFLY", *words]
+        if error := _refusal([word.upper() for word in words]):
+            return ["EVAL_RO", ERROR, 0, error]
         if name == b"INFO":
-            return ["EVAL", INFO, 0, *words[1:], VERSIONS]
+            return ["EVAL_RO", INFO, 0, *words[1:], VERSIONS]
         if name == b"HELLO":  # it accepts a name with a blank
             return words[:2]
         if name == b"CONFIG" and words[1].upper() == b"GET" and words[2] != b"maxmemory":
             found = (words[2], CRON) if words[2] == b"snapshot_cron" else ()
-            return ["EVAL", "return ARGV", 0, *found]
+            return ["EVAL_RO", "return ARGV", 0, *found]
         if name in {b"EVAL", b"EVALSHA"} and not self._allows(words):
             return ["EVAL", ERROR, 0, UNDECLARED_KEY]
         return words
@@ -100,6 +123,13 @@ class _Forwarder(socketserver.BaseRequestHandler):
 @contextlib.contextmanager
 def standing_in(folder: Path, mode: str = EMULATED) -> Iterator[str]:
     """Give the address of what answers as a Dragonfly that was started in this mode."""
+    with with_backend(folder, mode) as (address, _server):
+        yield address
+
+
+@contextlib.contextmanager
+def with_backend(folder: Path, mode: str = EMULATED) -> Iterator[tuple[str, Server]]:
+    """Give that address, and the real server behind it."""
     with (
         start_server(folder, "--maxmemory", "256mb") as server,
         _Dragonfly((LOOPBACK, 0), _Forwarder) as proxy,
@@ -108,7 +138,7 @@ def standing_in(folder: Path, mode: str = EMULATED) -> Iterator[str]:
         serving = threading.Thread(target=proxy.serve_forever, args=(0.01,))
         serving.start()
         try:
-            yield f"redis://{LOOPBACK}:{proxy.server_address[1]}"
+            yield f"redis://{LOOPBACK}:{proxy.server_address[1]}", server
         finally:
             proxy.shutdown()
             serving.join()

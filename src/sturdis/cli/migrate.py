@@ -50,7 +50,8 @@ if TYPE_CHECKING:
     "--copy",
     "copies",
     is_flag=True,
-    help="Copy keys instead of replicating: for managed servers, which refuse REPLICAOF.",
+    help="Copy keys instead of replicating: for managed servers, which refuse REPLICAOF."
+    " With --abort, they replace the old server's outdated copy.",
 )
 @click.option("--dry-run", is_flag=True, help="Check both servers and show the plan; move nothing.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
@@ -200,6 +201,8 @@ class _Progress(AbstractContextManager["_Progress"]):
             if self.agreed.survey.copies:
                 lines[0] += f"; if keys were copied already, empty {self.agreed.target} before"
             lines.append(f"  {_again(self.agreed, '--abort')}    takes it back")
+            if self.agreed.master_name and not self.agreed.survey.copies:
+                lines.append("  until then the new server's sentinels may not fail over")
         if kind is not KeyboardInterrupt:
             lines.append("  until then the server that clients use may refuse writes")
         self.output.aside("\n".join(lines))
@@ -225,7 +228,7 @@ _QUESTIONS = {
 
 
 def _again(planned: "MovePlan", *options: str) -> str:
-    to = () if planned.commands.context else ("--to", planned.target)
+    to = () if planned.commands.context else planned.to or ("--to", planned.target)
     goal = () if planned.goal.value == "move" else (f"--{planned.goal.value}",)
     return planned.commands.sturdis("migrate", "--from", planned.source, *to, *goal, *options)
 
@@ -239,38 +242,75 @@ FORWARDING = (
     ("", "they wait for about a second, and are refused when it ends"),
 )
 LEADING = (("wait", "clients connect again at the old address, and wait for about a second"),)
+LEADING_BY_PROXY = (("wait", "clients connect again at the old address, and wait for about 5 s"),)
 
 
 def _plan_text(planned: "MovePlan", *, forward: bool) -> str:
     from sturdis.units import human_bytes
 
-    survey, old, new = planned.survey, planned.source, planned.target
+    survey = planned.survey
+    old, new = planned.source, planned.target
+    if planned.master_name:
+        new += f", the master of {planned.master_name}"
+    old, new = (
+        f"{name} (from {origin})" if origin else name
+        for name, origin in zip((old, new), planned.origins, strict=True)
+    )
     size = (
         f"{human_bytes(survey.used)} with {_count(survey.jobs, 'job')}"
         f" in {_count(len(survey.queues), 'queue')}, {_count(len(survey.clients), 'client')}"
     )
-    replicating = ("replicate", "the new server receives all data, while jobs go on")
-    way = ", by way of this machine" if planned.commands.context else ""
-    copying = ("copy", f"all keys and functions{way}")
-    leaving = LEADING if planned.forwards else FORWARDING if forward else WAITING
     steps = {
-        "move": (
-            *((*leaving, copying) if survey.copies else (replicating, *leaving)),
-            ("hand over", "if both have the same jobs, the new server accepts writes; the old"),
-            ("", "one keeps its data, and refuses them"),
-            ("not moved", "users, passwords and settings: the new server keeps its own"),
-        ),
-        "abort": (
-            ("receive", "the old server gets what it lacks"),
-            ("hand over", "the old server accepts writes again; the new one keeps its data"),
-        ),
+        "move": _move_steps(planned, forward=forward),
+        "abort": _abort_steps(planned),
         "confirm": (("forget", "the new server keeps nothing more for a way back"),),
     }[planned.goal.value]
     return _lines(
-        ("from", f"{old}: {survey.source.release}, {size}"),
-        ("to", f"{new}: {survey.target.release}"),
+        ("from", f"{old}: {survey.source.product}, {size}"),
+        ("to", f"{new}: {survey.target.product}"),
         *planned.changes,
         *steps,
+    )
+
+
+def _move_steps(planned: "MovePlan", *, forward: bool) -> tuple[tuple[str, str], ...]:
+    from sturdis.migrate.compatibility import why_copied
+
+    survey = planned.survey
+    leaving = LEADING if planned.forwards else FORWARDING if forward else WAITING
+    if planned.forwards and planned.master_name:
+        leaving = LEADING_BY_PROXY
+    steps: list[tuple[str, str]] = []
+    if survey.copies:
+        way = ", by way of this machine" if planned.commands.context else ""
+        why = why_copied(survey.source, survey.target)
+        steps += [*leaving, ("copy", f"all keys and functions{way}{why and f': {why}'}")]
+    else:
+        if planned.master_name:
+            steps.append(("suspend", "failovers of the new server, until it accepts writes"))
+        steps += [("replicate", "the new server receives all data, while jobs go on"), *leaving]
+    steps += [
+        ("hand over", "if both have the same jobs, the new server accepts writes; the old"),
+        ("", "one keeps its data, and refuses them"),
+    ]
+    if replicas := survey.replicas[0]:
+        steps.append(("wait", f"for {_count(replicas, 'replica')} of the new server"))
+    return (*steps, ("not moved", "users, passwords and settings: the new server keeps its own"))
+
+
+def _abort_steps(planned: "MovePlan") -> tuple[tuple[str, str], ...]:
+    old = planned.seen.source
+    steps = [("receive", "the old server gets what it lacks")]
+    if planned.seen.writer.value == "target" and not (old.can_load or old.can_resume):
+        deletes = [] if old.is_empty else [("delete", "the old server's copy from before the move")]
+        steps = [
+            *deletes,
+            ("wait", "until you have stopped the clients of the new server, workers first"),
+            ("copy", "all keys and functions"),
+        ]
+    return (
+        *steps,
+        ("hand over", "the old server accepts writes again; the new one keeps its data"),
     )
 
 
@@ -318,7 +358,7 @@ def _text(moved: "Moved") -> str:
 
 
 def _connect(planned: "MovePlan") -> str:
-    place = () if planned.commands.context else (planned.target,)
+    place = () if planned.commands.context else planned.to[1:] or (planned.target,)
     return planned.commands.sturdis("connect", *place)
 
 
@@ -338,5 +378,7 @@ def _values(moved: "Moved") -> dict[str, object]:
         "astray": list(moved.astray),
         "forgetful": list(moved.forgetful),
         "changes": [" ".join(change) for change in planned.changes],
+        "copies": planned.survey.copies,
+        "replicas": planned.survey.replicas[0],
         "warnings": list(planned.warnings),
     }

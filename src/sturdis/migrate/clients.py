@@ -9,6 +9,9 @@ from sturdis.migrate.server import CLIENT_NAME, MovingServer
 
 POLL_SECONDS = 0.2
 
+WAIT_SECONDS = 600.0
+"""Longest wait until the clients have left a server, unless another is named."""
+
 
 class LeavingClients:
     """Clients that have the address of one server, and are stopped and moved by their owners.

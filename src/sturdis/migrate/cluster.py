@@ -19,11 +19,14 @@ from sturdis.manifests import SERVICE, Ref
 from sturdis.migrate.cluster_place import ClusterPlace
 from sturdis.migrate.old_pod import OldServer, ref_of_pod
 from sturdis.migrate.plan import AT_NEW, AT_OLD
+from sturdis.migrate.sentinels import SentinelGroup
 from sturdis.migrate.server import MovingServer, Route
+from sturdis.reach import sentinel_pods
 from sturdis.redis import client
 from sturdis.render import metadata, objects
+from sturdis.render.objects import ClusterDeployment
 from sturdis.render.redis_conf import STURDIS
-from sturdis.servers import REDIS_PORT, TLS_PORT
+from sturdis.servers import REDIS_PORT, SENTINEL_PORT, TLS_PORT
 from sturdis.spec import Spec
 from sturdis.target import ClusterRequest
 
@@ -42,21 +45,24 @@ def reached(
 
     Raises:
         ClusterError: One of them is not found or not reached, or the Service cannot lead there.
-        SpecError: `spec.topology`.
     """
-    objects.require_single(spec)
     with connect(target, spec) as (cluster, wanted), ExitStack() as stack:
         found = OldServer(cluster, source, wanted.namespace)
-        new_pod = objects.place(wanted).pod
         _refuse_unfit(found, wanted, source)
+        login = kubernetes_pod.login(cluster, wanted, target.password)
+        master = sentinel_pods.find_serving(cluster, wanted, login).place
         old_socket = stack.enter_context(PortForward(cluster, ref_of_pod(found.pod), found.port))
-        new_socket = stack.enter_context(PortForward(cluster, new_pod, _port(source)))
+        new_socket = stack.enter_context(PortForward(cluster, master.pod, _port(source)))
         with _explained(old_socket, source):
             old = stack.enter_context(_old_server(found, source, old_socket))
-        new = _new_server(cluster, wanted, target.password, source, new_socket)
+        new = _new_server(cluster, wanted, master, target.password, source, new_socket)
         stack.enter_context(new)
+        if metadata.is_replicated(wanted):
+            new.sentinels = _sentinels(cluster, wanted, new.usual, stack)
         with _explained(old_socket, old), _explained(new_socket, new):
-            place = ClusterPlace(cluster, wanted, found, old, new, forwards=forwards)
+            place = ClusterPlace(
+                cluster, wanted, found, old, new, forwards=forwards, pod=master.pod
+            )
             try:
                 yield place
             except MigrateError as error:
@@ -92,7 +98,10 @@ def _refuse_unfit(found: OldServer, spec: Spec, source: Address) -> None:
         MigrateError: `migrate.not_suited`.
     """
     new = objects.place(spec).pod
-    if ref_of_pod(found.pod) == new:
+    is_own = found.service == Ref(SERVICE, spec.name, spec.namespace)
+    if is_own or ref_of_pod(found.pod) in {
+        objects.place(spec, number).pod for number in metadata.pod_numbers(spec)
+    }:
         raise MigrateError(
             "migrate.not_suited",
             f"{found.service} leads to {new} itself",
@@ -121,11 +130,25 @@ def _old_server(found: OldServer, source: Address, socket: PortForward) -> Movin
     return MovingServer(usual, route=Route(socket.path, place, source.host))
 
 
-def _new_server(
-    cluster: Cluster, spec: Spec, password: str | None, source: Address, socket: PortForward
+def _sentinels(cluster: Cluster, spec: Spec, login: Address, stack: ExitStack) -> SentinelGroup:
+    """Return the sentinels of a deployment, through ports that are forwarded until `stack` ends."""
+    addresses = {}
+    for number in metadata.pod_numbers(spec):
+        pod = objects.place(spec, number).pod
+        socket = stack.enter_context(PortForward(cluster, pod, SENTINEL_PORT))
+        addresses[f"in {pod}"] = replace(login, tls=None, path=socket.path)
+    return SentinelGroup(metadata.master_name(spec), addresses)
+
+
+def _new_server(  # noqa: PLR0917  one caller
+    cluster: Cluster,
+    spec: Spec,
+    place: ClusterDeployment,
+    password: str | None,
+    source: Address,
+    socket: PortForward,
 ) -> MovingServer:
-    """Connect to the server of a deployment, as the user sturdis if it has passwords."""
-    place = objects.place(spec)
+    """Connect to the master of a deployment, as the user sturdis if it has passwords."""
     pod = kubernetes_pod.find_pod(cluster, place)
     login = kubernetes_pod.login(cluster, spec, password)
     if isinstance(login, ClusterError):

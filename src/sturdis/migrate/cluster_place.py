@@ -2,14 +2,14 @@
 
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from sturdis.errors import AccessError, MigrateError
 from sturdis.kubernetes import rights
 from sturdis.kubernetes.api import Cluster
 from sturdis.kubernetes.rights import Right
-from sturdis.manifests import POD, SERVICE, is_ready
+from sturdis.manifests import POD, SERVICE, Ref, is_ready
 from sturdis.migrate import preflight, services
 from sturdis.migrate.forward import refuse_copying
 from sturdis.migrate.old_pod import OldServer, ref_of_pod
@@ -19,6 +19,7 @@ from sturdis.migrate.server import CLIENT_NAME, MovingServer
 from sturdis.migrate.services import Former
 from sturdis.redis.client import Link
 from sturdis.render import metadata, objects
+from sturdis.servers import REDIS_PORT
 from sturdis.spec import Spec
 from sturdis.units import listed
 
@@ -51,6 +52,7 @@ class ClusterPlace(Place):
         old: A connection to it.
         new: A connection to the deployment's server.
         forwards: Whether the clients' Service shall lead to the new server.
+        pod: That of the deployment's master; None: its first.
     """
 
     def __init__(
@@ -62,14 +64,17 @@ class ClusterPlace(Place):
         new: MovingServer,
         *,
         forwards: bool,
+        pod: Ref | None = None,
     ) -> None:
         self._cluster = cluster
         self._found = found
         super().__init__(old, new)
-        self._pods = {old: ref_of_pod(found.pod), new: objects.place(spec).pod}
+        self._pods = {old: ref_of_pod(found.pod), new: pod or objects.place(spec).pod}
         self.commands = cluster.commands
         self.pod = str(self._pods[old])
-        before, labels, port = found.before, metadata.selector(spec), old.usual.port
+        self.origins = "the command line", "the spec"
+        before, port = found.before, old.usual.port
+        labels = self._selector(spec, forwards=forwards)
         self._nowhere = services.led_to(before, labels, port, services.CLOSED)
         target = "redis" if old.usual.tls is None else "redis-tls"
         self._wanted = {old: before, new: services.led_to(before, labels, port, target)}
@@ -85,6 +90,24 @@ class ClusterPlace(Place):
                 cluster.list(SERVICE, found.service.namespace), found.service, found.pod
             )
             self.warnings = tuple(services.warnings(self._service, found.service, others))
+
+    def _selector(self, spec: Spec, *, forwards: bool) -> Mapping[str, str]:
+        """Return the labels of the pods that lead clients to the deployment's master.
+
+        Raises:
+            MigrateError: `migrate.clients`: clients are to be forwarded, and there are none.
+        """
+        if not metadata.is_replicated(spec):
+            return metadata.selector(spec)
+        own = (self._cluster.get(Ref(SERVICE, spec.name, spec.namespace)) or {}).get("spec", {})
+        if forwards and all(port["port"] != REDIS_PORT for port in own.get("ports", ())):
+            raise MigrateError(
+                "migrate.clients",
+                f"no Service leads to the master of {spec.name}",
+                why="the deployment has no proxy, so its clients must ask its sentinels",
+                do="leave out --forward, and give the clients the sentinels when migrate says so",
+            )
+        return dict(own.get("selector") or metadata.selector(spec))
 
     def prompt(self, server: MovingServer) -> str:
         """Return the command that opens a prompt at a server itself, wherever Services lead."""

@@ -3,6 +3,7 @@
 DUMP and RESTORE only do where both servers have the same format, and then the target can replicate.
 """
 
+import time
 from collections.abc import Callable, Iterator, Sequence
 from itertools import chain
 from typing import NamedTuple
@@ -29,6 +30,13 @@ class Dialect(NamedTuple):
     """Whether single fields of hashes have an expiry."""
     before_7: bool = False
     """Whether a server is older than Redis 7.0: no PEXPIRETIME, and no counters in streams."""
+    to_dragonfly: bool = False
+    """Whether the target is a Dragonfly: no counters in streams, and fields expire by seconds."""
+
+    @property
+    def has_counters(self) -> bool:
+        """Whether XSETID and XGROUP CREATE take the counters of a stream."""
+        return not (self.before_7 or self.to_dragonfly)
 
 
 class Value(NamedTuple):
@@ -45,6 +53,12 @@ def is_before_7(link: Link) -> bool:
     fields = info(link, "server")
     release = None if isinstance(fields, Unseen) else servers.release_of(*servers.told(fields))
     return release is not None and release.too_old
+
+
+def is_dragonfly(link: Link) -> bool:
+    """Return whether a server says that it is a Dragonfly."""
+    fields = info(link, "server")
+    return not isinstance(fields, Unseen) and servers.is_dragonfly(fields)
 
 
 def copy_all(
@@ -70,7 +84,8 @@ def copy_all(
         RefusedError: A server refuses a command.
         MigrateError: `migrate.not_suited`: there is a key of a type that cannot be copied.
     """
-    copied, dialect = 0, Dialect(fields_expire, is_before_7(source) or is_before_7(target))
+    before_7 = is_before_7(source) or is_before_7(target)
+    copied, dialect = 0, Dialect(fields_expire, before_7, is_dragonfly(target))
     for db in redis_queues.databases(source):
         with redis_queues.selected(source, db), redis_queues.selected(target, db):
             for keys in steps(source, at_once=AT_ONCE):
@@ -130,7 +145,7 @@ def _writes(  # noqa: PLR0917  all of them describe the key
     for elements in _elements(source, key, kind, first):
         yield from WRITES[kind](key, elements)
         if kind == "hash" and dialect.fields_expire:
-            yield from _field_expiries(source, key, elements[::2])
+            yield from _field_expiries(source, key, elements[::2], dialect)
     if kind == "stream":
         yield from _end_of_stream(source, key, dialect)
     if expiry > 0:
@@ -182,12 +197,17 @@ def _next_range(key: bytes, kind: str, start: int, elements: Sequence[Reply]) ->
     return (command, key, start, start + AT_ONCE - 1, *options)
 
 
-def _field_expiries(source: Link, key: bytes, fields: Sequence[Reply]) -> Iterator[Command]:
+def _field_expiries(
+    source: Link, key: bytes, fields: Sequence[Reply], dialect: Dialect
+) -> Iterator[Command]:
     names = tuple(_words(fields))
-    (expiries,) = ask(source, [("HPEXPIRETIME", key, "FIELDS", len(names), *names)])
+    read, write = ("HTTL", "HEXPIRE") if dialect.to_dragonfly else ("HPEXPIRETIME", "HPEXPIREAT")
+    (expiries,) = ask(source, [(read, key, "FIELDS", len(names), *names)])
     for name, expiry in zip(names, expiries if isinstance(expiries, tuple) else (), strict=False):
-        if count(expiry) > 0:
-            yield ("HPEXPIREAT", key, count(expiry), "FIELDS", 1, name)
+        if count(expiry) == EXPIRED:  # since its value was read
+            yield ("HDEL", key, name)
+        elif count(expiry) != LASTS:
+            yield (write, key, count(expiry), "FIELDS", 1, name)
 
 
 def _write_scores(key: bytes, elements: Sequence[Reply]) -> list[Command]:
@@ -219,17 +239,20 @@ WRITES: dict[str, Callable[[bytes, Sequence[Reply]], list[Command]]] = {
 def _end_of_stream(source: Link, key: bytes, dialect: Dialect) -> Iterator[Command]:
     """Yield what lets a stream go on with the ids that it would have had, and its groups."""
     (reply,) = ask(source, [("XINFO", "STREAM", key)])
-    about = _fields(reply)
+    about = fields_of(reply)
     last = text(about["last-generated-id"])
-    if not count(about.get("length")):
-        yield ("XADD", key, last if last != "0-0" else "0-1", "empty", "")
+    if last == "0-0":  # XADD would use up an ID
+        yield ("XGROUP", "CREATE", key, "", "0", "MKSTREAM")
+        yield ("XGROUP", "DESTROY", key, "")
+    elif not count(about.get("length")):
+        yield ("XADD", key, last, "empty", "")
         yield ("XTRIM", key, "MAXLEN", 0)
     added, deleted = count(about.get("entries-added")), text(about.get("max-deleted-entry-id"))
-    counters = () if dialect.before_7 else ("ENTRIESADDED", added, "MAXDELETEDID", deleted)
+    counters = ("ENTRIESADDED", added, "MAXDELETEDID", deleted) if dialect.has_counters else ()
     yield ("XSETID", key, last, *counters)
     if count(about.get("groups")):
         (groups,) = ask(source, [("XINFO", "GROUPS", key)])
-        for group in map(_fields, _items(groups)):
+        for group in map(fields_of, _items(groups)):
             yield from _group(source, key, group, dialect)
 
 
@@ -239,15 +262,18 @@ def _group(
     """Yield a consumer group with its consumers and pending entries, as an AOF rewrite does."""
     (name,) = _words((group["name"],))
     read = group.get("entries-read")
-    counter = ("ENTRIESREAD", read) if isinstance(read, int) and not dialect.before_7 else ()
+    counter = ("ENTRIESREAD", read) if isinstance(read, int) and dialect.has_counters else ()
     yield ("XGROUP", "CREATE", key, name, text(group["last-delivered-id"]), *counter)
     (consumers,) = ask(source, [("XINFO", "CONSUMERS", key, name)])
-    for consumer in map(_fields, _items(consumers)):
+    for consumer in map(fields_of, _items(consumers)):
         yield ("XGROUP", "CREATECONSUMER", key, name, *_words((consumer["name"],)))
     start = "-"
     while pending := _items(ask(source, [("XPENDING", key, name, start, "+", AT_ONCE)])[0]):
         for entry, owner, idle, deliveries in map(_items, pending):
-            state = ("IDLE", count(idle), "RETRYCOUNT", count(deliveries), "FORCE", "JUSTID")
+            # Dragonfly takes the number after IDLE for a point in time.
+            delivered = int(time.time() * 1000) - count(idle)
+            since = ("TIME", delivered) if dialect.to_dragonfly else ("IDLE", count(idle))
+            state = (*since, "RETRYCOUNT", count(deliveries), "FORCE", "JUSTID")
             yield ("XCLAIM", key, name, *_words((owner,)), 0, text(entry), *state)
             start = f"({text(entry)}"
 
@@ -256,7 +282,8 @@ def _items(reply: Reply) -> Sequence[Reply]:
     return reply if isinstance(reply, tuple) else ()
 
 
-def _fields(reply: Reply) -> dict[str, Reply]:
+def fields_of(reply: Reply) -> dict[str, Reply]:
+    """Return a reply of names and values as a mapping; an error gives an empty one."""
     words = _items(reply)
     return dict(zip(map(text, words[::2]), words[1::2], strict=True))
 

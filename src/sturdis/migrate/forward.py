@@ -11,10 +11,10 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from sturdis import servers
 from sturdis.address import Address
 from sturdis.errors import MigrateError, SturdisError
 from sturdis.local import ports
+from sturdis.migrate import compatibility
 from sturdis.migrate.server import MovingServer
 
 CHUNK = 1 << 16
@@ -208,9 +208,14 @@ def refuse_copying(source: MovingServer, target: MovingServer) -> None:
     Raises:
         MigrateError: `migrate.clients`.
     """
-    old, new = source.look().release, target.look().release
-    if not servers.can_follow(new, old, relaxed=True):
-        raise _not_forwarded(f"{new} cannot replicate {old}, and they would wait for a copy")
+    new = target.look()
+    if new.note is None:
+        source.take_inventory()
+    old = source.look()
+    if new.note is None and (why := compatibility.why_copied(old, new)):
+        raise _not_forwarded(f"{why}, and they would wait for a copy")
+    if new.note is not None and new.note.copying:
+        raise _not_forwarded("this move copies keys, and they would wait for that")
 
 
 def _cannot_listen(address: Address, error: OSError) -> MigrateError:

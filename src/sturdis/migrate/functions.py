@@ -13,6 +13,9 @@ from sturdis.replies import ErrorReply
 TRIAL = b"sturdis_migrate_trial"
 """Name under which a library is loaded to see whether that works."""
 
+POSITION = b"sturdis_position"
+"""The library in which a Sentinel deployment records its replication offset. It is no data."""
+
 
 def libraries(link: Link) -> Mapping[bytes, bytes] | Unseen:
     """Return the source code of each library by its name."""
@@ -21,7 +24,11 @@ def libraries(link: Link) -> Mapping[bytes, bytes] | Unseen:
         return Unseen(reply.text)
     entries = reply if isinstance(reply, tuple) else ()
     found = [dict(zip(one[::2], one[1::2], strict=True)) for one in entries]
-    return {one[b"library_name"]: one[b"library_code"] for one in found}
+    return {
+        one[b"library_name"]: one[b"library_code"]
+        for one in found
+        if one[b"library_name"] != POSITION
+    }
 
 
 def copy(source: Link, target: Link) -> None:

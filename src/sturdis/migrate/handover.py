@@ -4,20 +4,22 @@ import threading
 import time
 import uuid
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Protocol
 
 from msgspec.structs import replace
 
 from sturdis.commands import PLAIN
-from sturdis.errors import MigrateError
-from sturdis.migrate import contents, copying, functions, observed
+from sturdis.errors import MigrateError, SturdisError
+from sturdis.migrate import comparison, contents, copying, functions, inventory, observed, way_back
+from sturdis.migrate.clients import WAIT_SECONDS, LeavingClients
 from sturdis.migrate.observed import Observed
-from sturdis.migrate.plan import Act, Note, Pair, Role, Side, Step
+from sturdis.migrate.plan import Act, Goal, Note, Pair, Role, Side, Step
+from sturdis.migrate.replicas import await_replicas, resume_failovers
 from sturdis.migrate.server import NOTE_KEY, RELAXED, SETTINGS, MovingServer
 from sturdis.redis.client import REPLY_SECONDS
 from sturdis.redis.foreign import ForeignChanges
-from sturdis.replies import fields_expire, number
+from sturdis.replies import number
 from sturdis.units import human_bytes
 
 if TYPE_CHECKING:
@@ -38,6 +40,9 @@ ATTEMPTS = 3
 
 REST_SECONDS = 5.0
 """Longest wait for what was written last."""
+
+RECHECK_SECONDS = 1.0
+"""Longest time, while writes wait, for comparing the keys that changed during the comparison."""
 
 POLL_SECONDS = 0.1
 
@@ -91,6 +96,9 @@ class Handover:
         self._may_reopen = False
         self._added: int | None = None
         self._sent_to: Side | None = None
+        self._compared_at: int | None = None
+        self.replicas = 0
+        """How many replicas of the new server must have all data."""
         self.paused = 0.0
         """Seconds for which writes waited."""
         self.forgetful: tuple[MovingServer, ...] = ()
@@ -111,6 +119,9 @@ class Handover:
             self._held is not None,
             self._sent_to,
         )
+        if pair.source.can_resume and pair.source.role is Role.CLOSED:
+            can_resume = not way_back.writes_unknown_to(*self._servers.values())
+            pair = replace(pair, source=replace(pair.source, can_resume=can_resume))
         return pair if self._held or not pair.has_turned else self._counted(pair)
 
     @contextmanager
@@ -140,10 +151,25 @@ class Handover:
             acts[step.act](step.on)
 
     def end(self) -> None:
-        """Let clients go on where they were, if they are still held.
+        """Let clients go on where they were, if they are still held, and sentinels fail over.
 
         The server that they used accepts writes again, unless the other may have been promoted.
         """
+        self._let_go()
+        with suppress(SturdisError):  # `finish` reports it, unless there is another error already
+            resume_failovers(*self._both(Side.TARGET), self._tell)
+
+    def finish(self, goal: Goal) -> None:
+        """Return when the new server's sentinels fail over again, and its replicas have all data.
+
+        Raises:
+            MigrateError: `migrate.not_synced`, or a sentinel cannot be configured.
+        """
+        resume_failovers(*self._both(Side.TARGET), self._tell)
+        if goal is not Goal.ABORT:
+            await_replicas(self._servers[Side.TARGET], self.replicas, self._tell)
+
+    def _let_go(self) -> None:
         if self._held is None:
             return
         leader, self._held = self._servers[self._held], None
@@ -175,10 +201,16 @@ class Handover:
     def _follow(self, side: Side) -> None:
         server, other = self._both(side)
         self._tell(f"{server} begins to replicate {other}")
+        seen, leader = server.look(), other.look()
+        if not observed.can_resume(seen, leader) or _noted(other).failed_writes is None:
+            other.write_note(_noted(other, failed_writes=seen.failed_writes))
         server.follow(other)
 
     def _receive(self, side: Side) -> None:
         server, other = self._both(side)
+        if not server.look().is_empty:
+            server.discard_old_copy(other)
+        server.promote()
         server.write_note(_noted(other, copying=True, is_left=False))
 
     def _await_data(self, side: Side) -> None:
@@ -199,6 +231,8 @@ class Handover:
         for seen, sender in self._looks(follower, leader):
             if observed.standing(seen, sender).is_synced:
                 return
+            if seen.is_master:
+                raise _promoted(follower, leader)
             stage = _stage(seen, sender)
             self._tell(stage)
             if stage != last:
@@ -219,26 +253,53 @@ class Handover:
     def _hold(self, side: Side) -> None:
         """Let writes wait until the follower has all of them, and compare what both have."""
         leader, follower = self._both(side)
+        follows = observed.role_of(follower.look(), leader.look()) is Role.FOLLOWER
+        if follows and side is Side.SOURCE:
+            await_replicas(self._servers[Side.TARGET], self.replicas, self._tell)
+        suspects = self._suspects() if follows and side is Side.TARGET else ()
         self._clients.prepare(leader)
         self._queues = contents.names(leader.link)
         contents.load_scripts(follower.link)
         questions = contents.questions(self._queues)
         self._tell("writes wait")
-        if observed.role_of(follower.look(), leader.look()) is not Role.FOLLOWER:
-            self._clients.prepare(follower)  # what they write there would be overwritten
+        if not follows:
+            self._await_departure(leader)
+            self._await_departure(follower)  # what they write there would be overwritten
             self._held, self._held_at = side, time.monotonic()
             return  # clients have left, and keys are copied when the leader is closed
+        _require_complete(follower, leader)
         self._held = side
         with self._patience():  # it is shorter from here on
             self._clients.hold(leader)
             self._held_at = time.monotonic()
             leader.pause_and_cut_clients(HOLD_SECONDS, self._grace)
             self._await_writes(follower, leader)
+            _require_complete(follower, leader)
             differs = contents.difference(leader.link, follower.link, questions)
+            differs = differs or comparison.difference(
+                leader.link, follower.link, suspects, RECHECK_SECONDS
+            )
+            self._compared_at = leader.look().written
         if time.monotonic() - self._held_at > HOLD_SECONDS + self._grace:
             raise _too_slow(leader)
         if differs:
             raise _different(leader, follower, differs)
+
+    def _suspects(self) -> Sequence[comparison.Key]:
+        """Compare all values on the way back, if another release has interpreted the writes."""
+        old, new = self._both(Side.SOURCE)
+        if old.look().release == new.look().release:
+            return ()
+        return comparison.suspects(
+            new.link, old.link, lambda keys: self._tell(f"{keys:,} keys are compared")
+        )
+
+    def _await_departure(self, server: MovingServer) -> None:
+        """Return when a server has no clients; during a copy they cannot be held or forwarded."""
+        clients = self._clients
+        if not isinstance(clients, LeavingClients):
+            clients = LeavingClients(WAIT_SECONDS, self._tell)
+        clients.prepare(server)
 
     def _await_writes(self, follower: MovingServer, leader: MovingServer) -> None:
         """Return when the follower has all that the other has written; nothing is added to it."""
@@ -259,7 +320,9 @@ class Handover:
         """Promote a server once it has the last write of the other, which is closed."""
         server, other = self._both(side)
         seen, closed = server.look(), other.look()
-        if observed.role_of(seen, closed) is Role.FOLLOWER:
+        # A closed Redis 6.2 has dropped its replicas, and no longer says how far a Dragonfly is.
+        is_compared = closed.written == self._compared_at
+        if observed.role_of(seen, closed) is Role.FOLLOWER and not is_compared:
             self._await_writes(server, other)
         self._may_reopen = False
         server.promote()
@@ -268,7 +331,7 @@ class Handover:
         """Copy all keys and functions from a closed server, and compare the jobs of both."""
         server, closed = self._both(side)
         if closed.look().is_master:  # clients may have come back to it
-            self._clients.prepare(closed)
+            self._await_departure(closed)
         functions.copy(closed.link, server.link)
         total = sum(contents.keys(closed.link).values())
         with ForeignChanges(server.link, server.address) as foreign:
@@ -284,7 +347,7 @@ class Handover:
                 tell,
                 without=NOTE_KEY.encode(),
                 passing=foreign.passing,
-                fields_expire=fields_expire(closed.look().info),
+                fields_expire=inventory.fields_expire(closed.link, closed.look()),
             )
         questions = contents.questions(contents.names(closed.link))
         if differs := contents.difference(closed.link, server.link, questions):
@@ -304,6 +367,8 @@ class Handover:
         closed = other.look()
         closed_at = "" if closed.is_master else closed.place_in_history
         note = replace(note, turn=note.turn + 1, writer=side, left=left, closed_at=closed_at)
+        unknown = inventory.unknown_writes(server.link, other.link)
+        note = replace(note, failed_writes=closed.failed_writes, unknown_writes=unknown)
         server.write_note(replace(note, is_left=False))
 
     def _release(self, side: Side) -> None:
@@ -353,6 +418,36 @@ def _noted(server: MovingServer, **changes: Any) -> Note:
             do="run the same command again; it says what can be done",
         )
     return replace(note, **changes)
+
+
+def _require_complete(follower: MovingServer, leader: MovingServer) -> None:
+    """Refuse a follower that was promoted, or that has skipped writes; that one is stopped.
+
+    Raises:
+        MigrateError: `migrate.not_synced`, `migrate.differs`.
+    """
+    seen, sender = follower.look(), leader.look()
+    if seen.is_master:
+        raise _promoted(follower, leader)
+    if observed.has_dropped_writes(seen, sender):
+        follower.close()
+        raise MigrateError(
+            "migrate.differs",
+            f"{follower} has dropped writes of {leader}",
+            why=f"{seen.product} does not understand them; its log names the commands",
+            do=f"clients stay where they were, and {leader} has everything; empty {follower} "
+            "(replicaof no one, flushall, function flush), then run the command again with --copy",
+        )
+
+
+def _promoted(follower: MovingServer, leader: MovingServer) -> MigrateError:
+    return MigrateError(
+        "migrate.not_synced",
+        f"{follower} no longer replicates {leader}",
+        why="it was restarted, or promoted by somebody else, such as an operator",
+        do=f"clients stay where they were; empty {follower} (flushall), then run the command again "
+        "with --copy, which changes no role there",
+    )
 
 
 def _different(old: MovingServer, new: MovingServer, why: str) -> MigrateError:

@@ -16,6 +16,13 @@ keeps its own, and refuses writes: docs/decisions/migrate.md#closed-servers."""
 FIELDS_EXPIRE: Mapping[Product, tuple[int, int]] = {"redis": (7, 4), "valkey": (9, 0)}
 """First releases in which a single field of a hash can expire."""
 
+BUILT_IN_MODULES = frozenset({"lua", "vectorset"})
+"""Parts of a server that call themselves modules, and store nothing outside of keys."""
+
+BUNDLED_MODULES = frozenset({"ReJSON", "bf", "search", "timeseries"})
+BUNDLED_SINCE = 80_000
+"""The modules of Redis 8, and their first version there. Unused, they add nothing to an RDB."""
+
 MOST_OF_BACKLOG = 0.75
 """Share of the backlog up to which a server may follow without receiving everything anew; more is
 written before it has connected."""
@@ -36,6 +43,14 @@ class Observed(Struct, frozen=True):
     """How many jobs were ever added to its queues, if that was counted."""
     is_pod: bool = False
     """Whether it runs in a cluster, which may restart it at any time."""
+    modules: Mapping[str, int] = {}
+    """The version of each loaded module."""
+    has_search_data: bool = False
+    """Whether its search module may have indexes, which are no keys."""
+    has_expiry_encoding: bool = False
+    """Whether hashes were found that are encoded for expiring fields."""
+    is_watched: bool = False
+    """Whether it is the new server, and its sentinels are known."""
 
     @property
     def is_master(self) -> bool:
@@ -44,8 +59,39 @@ class Observed(Struct, frozen=True):
 
     @property
     def run_id(self) -> str:
-        """Which run of which server it is."""
-        return self.info.get("run_id", "")
+        """Which run of which server it is. Dragonfly has only a replication ID."""
+        return self.info.get("run_id") or f"{self.is_master}:{self.info.get('master_replid')}"
+
+    @property
+    def product(self) -> str:
+        """Its product and release for people; Dragonfly's `release` is the Redis it imitates."""
+        return servers.other_product(self.info) or str(self.release)
+
+    @property
+    def expires_fields(self) -> bool:
+        """Whether single fields of a hash can expire there."""
+        return self.release.version[:2] >= FIELDS_EXPIRE[self.release.product]
+
+    @property
+    def failed_writes(self) -> int:
+        """How many commands of a master have failed there; a replica skips them, and goes on."""
+        return replies.number(self.info, "unexpected_error_replies")
+
+    @property
+    def key_counts(self) -> Mapping[int, int]:
+        """The number of keys of each database that has some."""
+        # Redis 8 also has fields such as db0_distrib_strings_sizes; Dragonfly lists an empty db0
+        counts = {
+            int(name[2:]): replies.number(replies.parts(text), "keys")
+            for name, text in self.info.items()
+            if re.fullmatch(r"db\d+", name)
+        }
+        return {db: keys for db, keys in counts.items() if keys}
+
+    @property
+    def highest_database(self) -> int:
+        """The number of the last database with keys."""
+        return max(self.key_counts, default=0)
 
     @property
     def release(self) -> Release:
@@ -58,11 +104,8 @@ class Observed(Struct, frozen=True):
     @property
     def is_empty(self) -> bool:
         """Whether it has no functions, and no keys except perhaps a note."""
-        # Redis 8 also has fields such as db0_distrib_strings_sizes
-        keys = {name: text for name, text in self.info.items() if re.fullmatch(r"db\d+", name)}
-        own = self.note is not None and keys.keys() == {"db0"}
-        own = own and keys["db0"].startswith("keys=1,")
-        return not self.has_functions and (own or not keys)
+        own = {} if self.note is None else {0: 1}
+        return not self.has_functions and self.key_counts in ({}, own)
 
     @property
     def written(self) -> int:
@@ -79,6 +122,15 @@ class Observed(Struct, frozen=True):
         """What it says of each of its replicas."""
         count = replies.number(self.info, "connected_slaves")
         return tuple(replies.parts(self.info.get(f"slave{at}", "")) for at in range(count))
+
+    def count_replicas_at(self, offset: int) -> int:
+        """Return how many replicas have acknowledged an offset; an archiver serves at no port."""
+        return sum(
+            one.get("state") == "online"
+            and one.get("port") != "0"
+            and replies.number(one, "offset") >= offset
+            for one in self.replicas
+        )
 
     def replica(self, follower: "Observed") -> Mapping[str, str] | None:
         """Return what it says of a replica, which it knows by its port; None: it has none.
@@ -108,6 +160,7 @@ def standing(server: Observed, other: Observed, *, may_follow: bool = True) -> S
         is_synced=role is Role.FOLLOWER and _is_synced(server, other),
         can_resume=may_follow and can_resume(server, other),
         can_replace=role is Role.CLOSED and can_replace(server, other),
+        may_overwrite=not may_follow,
         is_open=role is Role.CLOSED and server.is_master,
         added=server.added,
     )
@@ -116,13 +169,35 @@ def standing(server: Observed, other: Observed, *, may_follow: bool = True) -> S
 def can_load(server: Observed, other: Observed) -> bool:
     """Return whether a server can load what the other sends to a replica.
 
-    Valkey sends hashes whose fields expire to no older release, and to no Redis.
+    Each product has a format of its own for hashes whose fields expire.
     """
-    product, version = server.release.product, server.release.version
-    knows = product == "valkey" and version[:2] >= FIELDS_EXPIRE[product]
-    if other.release.product == "valkey" and replies.fields_expire(other.info) and not knows:
+    if servers.is_dragonfly(other.info) or other.is_watched or lacking_modules(server, other):
+        return False
+    is_alike = server.release.product == other.release.product and server.expires_fields
+    has_format = other.has_expiry_encoding or replies.fields_expire(other.info)
+    if has_format and (not is_alike or servers.is_dragonfly(server.info)):
         return False
     return servers.can_follow(server.release, other.release, relaxed=True)
+
+
+def lacking_modules(server: Observed, other: Observed) -> list[str]:
+    """Return the other's modules that a server lacks, and that may write to every RDB.
+
+    A replica exits when it finds data of a module that it does not have.
+    """
+    unused = BUNDLED_MODULES - ({"search"} if other.has_search_data else set())
+    return sorted(
+        name
+        for name, version in other.modules.items()
+        if name not in {*server.modules, *BUILT_IN_MODULES}
+        and not (name in unused and version >= BUNDLED_SINCE)
+    )
+
+
+def has_dropped_writes(server: Observed, other: Observed) -> bool:
+    """Return whether commands from the other have failed on a server since both were equal."""
+    before = None if other.note is None else other.note.failed_writes
+    return before is not None and server.failed_writes > before
 
 
 def role_of(server: Observed, other: Observed) -> Role:
@@ -171,6 +246,8 @@ def can_resume(server: Observed, other: Observed) -> bool:
     """
     history, at = server.info.get("master_replid"), server.written
     if server.is_empty or other.info.get("repl_backlog_active") != "1":
+        return False
+    if other.is_watched or has_dropped_writes(server, other):
         return False
     shared = history == other.info.get("master_replid") or (
         history == other.info.get("master_replid2")

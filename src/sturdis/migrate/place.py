@@ -24,6 +24,11 @@ class Place:
     pod: str = ""
     """That of the old server in a cluster, where its address may lead to the new one."""
 
+    origins: tuple[str, str] = ("", "")
+    """Where the names of the old and the new server came from."""
+    to: tuple[str, ...] = ()
+    """Options that name the new server also after a failover; empty: its address does."""
+
     def __init__(self, old: MovingServer, new: MovingServer) -> None:
         self.old, self.new = old, new
 

@@ -91,6 +91,10 @@ class Note(Struct, frozen=True):
     settings: Mapping[str, str] = {}
     """Settings of the target before the move."""
     format: int = formats.FIRST
+    failed_writes: int | None = None
+    """The other server's count of failed commands from a master, when it had missed none."""
+    unknown_writes: Mapping[str, int] = {}
+    """Calls of write commands that the old server lacks, when clients came to the new one."""
 
     def command(self, option: str) -> str:
         """Return the command that takes this move back or ends it: `--abort`, `--confirm`."""
@@ -118,6 +122,8 @@ class Standing(Struct, frozen=True):
     """Whether it still accepts writes though clients have left it, since it cannot refuse them."""
     added: int = 0
     """How many jobs were ever added to its queues."""
+    may_overwrite: bool = False
+    """Whether the user has asked for a copy, which may take the place of an old copy."""
 
 
 class Pair(Struct, frozen=True):
@@ -287,7 +293,8 @@ def _follow(seen: Pair, to: Side) -> Step:
         raise _emptied() if seen.target.is_empty else _confirmed(seen)
     if seen.writer is to and not follower.can_resume:
         return Step(Act.PROMOTE, to)  # clients have never left it
-    replaces = follower.can_replace and follower.can_load and to is not seen.writer
+    reloads = follower.can_load or (follower.may_overwrite and to is Side.SOURCE)
+    replaces = follower.can_replace and reloads and to is not seen.writer
     if not (follower.is_empty or follower.can_resume or replaces):
         raise _not_empty(seen, to)
     if seen.writer is Side.SOURCE and seen.source.note is None:
@@ -386,16 +393,20 @@ def _not_replaced(seen: Pair) -> MigrateError:
     move = PLAIN.sturdis(
         "migrate", "--from", "NEW" if note is None else note.target, "--to", "EMPTY"
     )
-    why = (
-        "it cannot load what the new server has, so keys would be copied over its own"
-        if seen.source.can_replace
-        else "whether it was written to since clients left it is not known, or it lacks the memory "
-        "to load everything beside what it has"
-    )
+    if note is not None and seen.source.can_replace:
+        return MigrateError(
+            "migrate.not_empty",
+            "the way back needs the old server to be empty",
+            why="it cannot replicate the new server, so keys must be copied; it has only what it "
+            "had when clients left it",
+            do=f"{note.command('--abort')} --copy    deletes that old copy, and copies all keys "
+            f"once clients are stopped; or {confirm}, then {move}, which deletes nothing",
+        )
     return MigrateError(
         "migrate.not_empty",
         "the way back needs the old server to be empty",
-        why=why,
+        why="whether it was written to since clients left it is not known, or it lacks the memory "
+        "to load everything beside what it has",
         do=f"{confirm}, then {move}    moves the jobs to an empty server of the old release, and "
         "deletes nothing; or, if nothing on the old server is needed, empty it yourself (replicaof "
         f"no one, flushall, function flush, {AT_OLD}), and run the same command again",

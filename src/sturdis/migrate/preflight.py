@@ -4,15 +4,17 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec import Struct
 
-from sturdis import replies
+from sturdis import replies, servers
 from sturdis.address import LOOPBACK
 from sturdis.bullmq import releases
 from sturdis.bullmq.queues import QueueSnapshot
 from sturdis.commands import PLAIN
 from sturdis.errors import MigrateError
 from sturdis.facts import Unseen
-from sturdis.migrate import observed
-from sturdis.migrate.observed import FIELDS_EXPIRE, Observed
+from sturdis.migrate import compatibility, observed
+from sturdis.migrate.compatibility import Transfer
+from sturdis.migrate.inventory import Inventory
+from sturdis.migrate.observed import Observed
 from sturdis.servers import DATABASES
 from sturdis.units import human_bytes, listed
 
@@ -23,7 +25,10 @@ in other forms."""
 OLDEST_SOURCE = (6, 2, 0)
 """First Redis that can pause writes alone (CLIENT PAUSE WRITE)."""
 
-WATCHING = ("auth", "client", "command", "config", "hello", "info", "null", "ping", "slowlog")
+WATCHING = (
+    "auth", "client", "command", "config", "function", "hello", "info", "null", "ping", "role",
+    "slowlog",
+)  # fmt: skip
 """Last commands of connections that neither add jobs nor take them: exporters, probes, people."""
 
 BEGINNING = ("auth", "client", "hello", "info")
@@ -65,6 +70,17 @@ class Survey(Struct, frozen=True):
     """Users of the source that the target does not have."""
     libraries: Mapping[bytes, bytes] | Unseen = {}
     """The functions of the source."""
+    inventory: Inventory = Inventory()
+    """Of the source; only taken before a move begins."""
+    replicas: tuple[int, int] = (0, 0)
+    """How many replicas of the target are up, and how many its sentinels know."""
+
+    @property
+    def transfer(self) -> Transfer:
+        """The data that is moved."""
+        return Transfer(
+            self.source, self.target, self.copies, self.inventory, self.databases, self.libraries
+        )
 
     @property
     def copies(self) -> bool:
@@ -85,16 +101,25 @@ class Survey(Struct, frozen=True):
 def clients(listed_clients: str, own_name: str) -> tuple[Client, ...]:
     """Return the clients in the reply to CLIENT LIST that may add or take jobs."""
     found = []
-    for line in listed_clients.splitlines():
-        fields = dict(word.partition("=")[::2] for word in line.split(" "))
+    lines = listed_clients.splitlines()
+    connections = [dict(word.partition("=")[::2] for word in line.split(" ")) for line in lines]
+    data_ports = {_port(one) for one in connections if one.get("name") == own_name}
+    for fields in connections:
+        # Dragonfly names no last command. Its operator and its metrics use another port, or HTTP.
+        is_elsewhere = "cmd" not in fields and data_ports and _port(fields) not in data_ports
         if (
             fields.get("name") != own_name
+            and not (is_elsewhere or "http" in fields)
             and not fields.get("name", "").startswith(SENTINEL)
             and not _only_watches(fields)
             and not set(fields.get("flags", "")).intersection(WITHOUT_DATA)
         ):
             found.append(Client(fields.get("addr", ""), fields.get("name", "")))
     return tuple(found)
+
+
+def _port(fields: Mapping[str, str]) -> str:
+    return fields.get("laddr", "").rpartition(":")[2]
 
 
 def _only_watches(fields: Mapping[str, str]) -> bool:
@@ -136,20 +161,24 @@ def _objections(survey: Survey) -> Iterator[tuple[str, str]]:
             "name both servers by addresses at which they reach each other",
         )
     for name in survey.watched:
-        if name == "source" and survey.asked_to_copy:
-            continue  # its role stays
-        remove = (
-            "sentinel remove NAME    on each Sentinel, with the name that sentinel masters shows"
-        )
+        if survey.asked_to_copy if name == "source" else target.is_watched:
+            continue  # its role stays, or its sentinels are suspended
+        by_sentinel = "name one of its sentinels with --to, so that they can be told of the move"
         yield (
             f"a Sentinel watches the {name}: it would promote a replica when the roles change",
-            "add --copy, which leaves its role alone" if name == "source" else remove,
+            "add --copy, which leaves its role alone" if name == "source" else by_sentinel,
         )
     if source.release.version < OLDEST_SOURCE:
         yield f"{source.release} is too old for a move", "update it to Redis 6.2 first, where it is"
     if target.release.too_old:
         yield f"{target.release} is too old to move to", "name a target with Redis 7.0 or newer"
+    if survey.replicas[1] and not survey.replicas[0]:
+        yield (
+            "all replicas of the target are down",
+            "start them; sturdis doctor shows what is wrong",
+        )
     yield from _lesser_target(survey)
+    yield from compatibility.objections(survey.transfer)
 
 
 def _lesser_target(survey: Survey) -> Iterator[tuple[str, str]]:
@@ -161,7 +190,8 @@ def _lesser_target(survey: Survey) -> Iterator[tuple[str, str]]:
             f"the target would delete jobs when its memory is full: maxmemory-policy is {policy}",
             "set maxmemory-policy noeviction in the target's configuration",
         )
-    if source.get("aof_enabled") == "1" and target.get("aof_enabled") != "1":
+    loses_aof = source.get("aof_enabled") == "1" and target.get("aof_enabled") != "1"
+    if loses_aof and not servers.is_dragonfly(target):  # which can have none: a warning
         yield (
             "the target has no append-only file: a crash would lose jobs that the source keeps",
             "set appendonly yes in the target's configuration",
@@ -172,20 +202,6 @@ def _lesser_target(survey: Survey) -> Iterator[tuple[str, str]]:
         yield (
             f"the source uses {human_bytes(survey.used)}, and the target has {human_bytes(room)}",
             "give the target more memory",
-        )
-    product, version = survey.target.release.product, survey.target.release.version
-    if survey.copies and replies.fields_expire(source) and version[:2] < FIELDS_EXPIRE[product]:
-        yield (
-            f"fields of hashes expire by themselves, and {survey.target.release} cannot do that",
-            "name a newer server",
-        )
-    highest = max(
-        (int(name[2:]) for name in source if name[:2] == "db" and name[2:].isdigit()), default=0
-    )
-    if highest >= survey.databases:
-        yield (
-            f"the source uses database {highest}, and the target has {survey.databases}",
-            f"set databases {highest + 1} in the target's configuration",
         )
 
 
@@ -221,7 +237,9 @@ def warnings(survey: Survey) -> Iterator[str]:
             f"the target lacks {listed(survey.unknown_users, 5)}, who may log in to the source:"
             " users are not moved; create them there before clients use it"
         )
-    has_functions = not survey.source.release.too_old
+    yield from compatibility.warnings(survey.transfer)
+    yield from _target_warnings(survey)
+    has_functions = not (survey.source.release.too_old or servers.is_dragonfly(survey.source.info))
     if survey.copies and has_functions and isinstance(survey.libraries, Unseen):
         yield (
             f"whether the source has functions cannot be seen: {survey.libraries.reason};"
@@ -241,6 +259,24 @@ def warnings(survey: Survey) -> Iterator[str]:
             else "a restart: do not start it again"
         )
         yield f"the source has no configuration file, and would accept writes again after {then}"
+
+
+def _target_warnings(survey: Survey) -> Iterator[str]:
+    source, target = survey.source, survey.target
+    if servers.is_dragonfly(target.info):
+        yield "Dragonfly has no append-only file: a crash loses all jobs since its last snapshot"
+        if not survey.copies:
+            yield "if an operator runs it, add --copy: the operator would end the replication"
+    up, known = survey.replicas
+    if up < known:
+        yield f"{known - up} of the target's {known} replicas are down, and are not waited for"
+    if survey.copies or target.is_watched or servers.is_dragonfly(target.info):
+        yield "the way back copies all keys, while clients are stopped"
+    elif source.release.version[:2] < target.release.version[:2]:
+        yield (
+            f"once clients use commands that {source.product} lacks, the way back copies all keys, "
+            "and is refused for data that it cannot hold"
+        )
 
 
 def connected(address: str, found: Sequence[Client]) -> MigrateError:

@@ -3,9 +3,10 @@
 import socket
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec import Struct
@@ -14,11 +15,14 @@ from sturdis import formats, servers
 from sturdis.address import Address
 from sturdis.errors import MigrateError, TargetError
 from sturdis.facts import Unseen
-from sturdis.migrate import observed, preflight
+from sturdis.migrate import functions, inventory, observed, preflight
 from sturdis.migrate.observed import NOWHERE, Observed
 from sturdis.migrate.plan import Note
 from sturdis.redis.client import Link, info
-from sturdis.replies import ErrorReply, Reply, text, texts
+from sturdis.replies import ErrorReply, Reply, number, text, texts
+
+if TYPE_CHECKING:
+    from sturdis.migrate.sentinels import SentinelGroup
 
 NOTE_KEY = "sturdis:migrate"
 """Key of the note of a move, in database 0."""
@@ -30,6 +34,11 @@ REST_SECONDS = 5.0
 """Longest time for which the connection of a run that has ended still stands in a cluster."""
 
 POLL_SECONDS = 0.2
+
+REJOIN_SECONDS = 60.0
+"""Longest wait until the replicas of a promoted server have connected again."""
+
+REJOIN_POLL_SECONDS = 0.01
 
 BACKLOG = 64 << 20
 """Bytes of the stream that the target keeps for the way back: about 40,000 jobs."""
@@ -78,6 +87,10 @@ class MovingServer(AbstractContextManager["MovingServer"]):
         self._rest_seconds = 0.0 if route is None else REST_SECONDS
         self.link = Link(self.address)
         self._access_before: Mapping[str, str] = {}
+        self._modules: Mapping[str, int] | None = None
+        self._inventory: inventory.Inventory | None = None
+        self.sentinels: SentinelGroup | None = None
+        """Those that watch it, if it is the new server."""
 
     def __exit__(self, *_error: object) -> None:
         self.link.close()
@@ -106,13 +119,36 @@ class MovingServer(AbstractContextManager["MovingServer"]):
             formats.require_readable(f"the migration marker {NOTE_KEY} on {self}", note)
         usual = self._place(fields)
         place = usual if self.port == self.usual.port else (usual[0], self.port)
-        seen = Observed(place, usual, fields, _read(note), is_pod=self._route is not None)
+        if self._modules is None and fields.get("loading") != "1":
+            self._modules = inventory.modules(self.link)
+        seen = Observed(
+            place,
+            usual,
+            fields,
+            _read(note),
+            is_pod=self._route is not None,
+            modules=self._modules or {},
+            has_search_data=self._has_search_data(),
+            has_expiry_encoding=bool(self._inventory and self._inventory.has_expiry_encoding),
+            is_watched=self.sentinels is not None,
+        )
         if not seen.is_empty:
             return seen
-        functions = self.link.call("FUNCTION", "LIST")  # following another server deletes them
+        found = functions.libraries(self.link)  # following another server deletes them
         return msgspec.structs.replace(
-            seen, has_functions=isinstance(functions, tuple) and functions != ()
+            seen, has_functions=not isinstance(found, Unseen) and bool(found)
         )
+
+    def take_inventory(
+        self, tell: Callable[[str], None] = lambda _text: None
+    ) -> inventory.Inventory:
+        """Scan its keys once for data that not every server can hold; `look` then knows of it."""
+        if self._inventory is None:
+            self._inventory = inventory.take(self.link, self.look(), tell)
+        return self._inventory
+
+    def _has_search_data(self) -> bool:
+        return "search" in (self._modules or {}) and self.link.call("FT._LIST") != ()
 
     def order(self, *words: str | int) -> Reply:
         """Send a command, and return its reply.
@@ -173,6 +209,8 @@ class MovingServer(AbstractContextManager["MovingServer"]):
             )
         if not replicates:
             return
+        if self.sentinels is not None:
+            self.sentinels.require_control()
         self.order("REPLICAOF", "NO", "ONE")
         self.order("CLIENT", "PAUSE", 0, "WRITE")
         for name, value in self.settings(*SETTINGS).items():
@@ -192,10 +230,11 @@ class MovingServer(AbstractContextManager["MovingServer"]):
             self.configure(self._access_before)
             self._access_before = {}
             return
-        access = other.access()
+        access, own = other.access(), self.access()
         del access["tls-replication"]
         if self.settings(*access) == access:
-            self.configure(dict.fromkeys(access, ""))
+            # After a failover it replicates a server of its own group, which has the same login.
+            self.configure({name: own[name] if self.sentinels else "" for name in access})
 
     def follow(self, other: "MovingServer") -> None:
         """Replicate the other server, if that deletes nothing that only this one has.
@@ -215,23 +254,24 @@ class MovingServer(AbstractContextManager["MovingServer"]):
         seen = self.look()
         follows = observed.can_resume(seen, leader) or observed.can_replace(seen, leader)
         if not (seen.is_empty or follows):
-            raise MigrateError(
-                "migrate.not_empty",
-                f"{self} got data just now",
-                why="to replicate another server would delete it",
-                do="find out who writes to it; then run the same command again",
-            )
+            raise self._got_data("to replicate another server")
+        if self.sentinels is not None:
+            self.sentinels.suspend()
         self.order("REPLICAOF", *leader.place)
 
     def close(self) -> None:
         """Refuse writes from now on, and keep all data.
 
-        A managed server cannot, and nor can one whose role Sentinels restore. It gets a note that
-        clients have left it.
+        A managed server cannot, nor can Dragonfly or a server whose role Sentinels restore. It gets
+        a note that clients have left it.
         """
-        note = self.look().note
-        if note is not None and preflight.is_watched(self.list_clients()):
-            self.write_note(msgspec.structs.replace(note, is_left=True))
+        seen = self.look()
+        note = seen.note
+        stays_master = seen.is_watched or servers.is_dragonfly(seen.info)
+        if stays_master or (note is not None and preflight.is_watched(self.list_clients())):
+            self._stop_replicating(seen)
+            if (note := self.look().note) is not None:
+                self.write_note(msgspec.structs.replace(note, is_left=True))
             return
         reply = self.link.call("REPLICAOF", *NOWHERE)
         if isinstance(reply, ErrorReply):
@@ -246,10 +286,41 @@ class MovingServer(AbstractContextManager["MovingServer"]):
     def promote(self) -> None:
         """Accept writes from now on."""
         seen = self.look()
-        if not seen.is_master:
-            self.order("REPLICAOF", "NO", "ONE")
+        self._stop_replicating(seen)
         if seen.note is not None and seen.note.is_left:
             self.write_note(msgspec.structs.replace(seen.note, is_left=False))
+
+    def _stop_replicating(self, seen: Observed) -> None:
+        """Become a master, and wait for the replicas without which it refuses writes."""
+        if seen.is_master:
+            return
+        self.order("REPLICAOF", "NO", "ONE")
+        needed = number(self.settings("min-replicas-to-write"), "min-replicas-to-write")
+        end, pause = time.monotonic() + REJOIN_SECONDS, threading.Event()
+        while needed and seen.is_watched and time.monotonic() < end:
+            if number(self.look().info, "min_slaves_good_slaves") >= needed:
+                return
+            pause.wait(REJOIN_POLL_SECONDS)
+
+    def discard_old_copy(self, other: "MovingServer") -> None:
+        """Delete all data, if it is only what the other server has had since clients left.
+
+        Raises:
+            MigrateError: `migrate.not_empty`.
+        """
+        if not observed.can_replace(self.look(), other.look()):
+            raise self._got_data("to copy another server")
+        self.promote()
+        self.order("FLUSHALL", "ASYNC")
+        self.link.call("FUNCTION", "FLUSH")  # unknown to Redis 6.2
+
+    def _got_data(self, what: str) -> MigrateError:
+        return MigrateError(
+            "migrate.not_empty",
+            f"{self} got data just now",
+            why=f"{what} would delete it",
+            do="find out who writes to it; then run the same command again",
+        )
 
     def pause_and_cut_clients(self, seconds: float, grace: float) -> None:
         """Let writes wait for so many seconds at the most, and close all clients' connections.
@@ -271,7 +342,10 @@ class MovingServer(AbstractContextManager["MovingServer"]):
 
     def cut_clients(self) -> None:
         """Close the connections of all clients except this one, if the server allows it."""
-        self.link.call("CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes")
+        reply = self.link.call("CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes")
+        if isinstance(reply, ErrorReply) and not reply.withheld:  # Dragonfly knows no TYPE
+            found = preflight.clients(self.list_clients(), CLIENT_NAME)
+            self.link.call_all([("CLIENT", "KILL", "ADDR", one.address) for one in found])
 
     def write_note(self, note: Note | None) -> None:
         """Write the note of the move, or remove it."""

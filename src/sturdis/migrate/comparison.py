@@ -1,0 +1,80 @@
+"""Compares the values of two servers, key by key."""
+
+import hashlib
+import time
+from collections.abc import Callable, Iterable, Sequence
+
+from sturdis.migrate import copying
+from sturdis.migrate.copying import Dialect
+from sturdis.redis import queues as redis_queues
+from sturdis.redis.client import Link, ask, steps
+from sturdis.replies import Command, text
+from sturdis.units import printable
+
+Key = tuple[int | None, bytes]
+"""A database and a key in it."""
+
+COMMON = Dialect(before_7=True)
+"""Reads what every release has."""
+
+WORDS_OF_ELEMENT = {"HSET": 2, "ZADD": 2, "SADD": 1}
+"""Commands whose elements come in no fixed order or batches."""
+
+
+def suspects(leader: Link, follower: Link, tell: Callable[[int], None]) -> list[Key]:
+    """Return the keys whose values differ, or that clients changed between the two reads.
+
+    Raises:
+        RefusedError: The user may not run a command.
+    """
+    found: list[Key] = []
+    compared = 0
+    for db in redis_queues.databases(leader):
+        with redis_queues.selected(leader, db), redis_queues.selected(follower, db):
+            for keys in steps(leader, at_once=copying.AT_ONCE):
+                found += [(db, key) for key in _differing(leader, follower, keys)]
+                compared += len(keys)
+                tell(compared)
+    return found
+
+
+def difference(leader: Link, follower: Link, keys: Iterable[Key], seconds: float) -> str:
+    """Name a key that still differs now that writes wait; empty: none was found in time."""
+    end = time.monotonic() + seconds
+    for db, key in keys:
+        if time.monotonic() > end:
+            break
+        with redis_queues.selected(leader, db), redis_queues.selected(follower, db):
+            # A key that expires between the two reads is gone from both the second time.
+            if _differing(leader, follower, [key]) and _differing(leader, follower, [key]):
+                name = printable(key.decode(errors="replace"))
+                return f"the key {name} in database {db or 0} has different values"
+    return ""
+
+
+def _differing(leader: Link, follower: Link, keys: Sequence[bytes]) -> list[bytes]:
+    mine, theirs = _digests(leader, keys), _digests(follower, keys)
+    return [key for key in keys if mine.get(key) != theirs.get(key)]
+
+
+def _digests(link: Link, keys: Sequence[bytes]) -> dict[bytes, object]:
+    """Return a digest of each value; of a type that cannot be read, only the type."""
+    kinds = dict(zip(keys, map(text, ask(link, (("TYPE", key) for key in keys))), strict=True))
+    values = copying.read_values(link, [key for key in keys if kinds[key] in copying.FIRST], COMMON)
+    other = {key: kind for key, kind in kinds.items() if kind not in {*copying.FIRST, "none"}}
+    return {**other, **{value.key: (value.expires, _digest(value.writes)) for value in values}}
+
+
+def _digest(writes: Iterable[Command]) -> tuple[bytes, frozenset[int]]:
+    """Return a digest of the commands that rebuild a value, without the times in them."""
+    ordered, unordered = hashlib.sha256(), set[int]()
+    for name, *words in writes:
+        if size := WORDS_OF_ELEMENT.get(str(name)):
+            elements = zip(*(words[1 + at :: size] for at in range(size)), strict=True)
+            if name == "ZADD":  # releases print the same score differently
+                unordered.update(hash((float(score), member)) for score, member in elements)
+            else:
+                unordered.update(map(hash, elements))
+        elif name != "PEXPIREAT":
+            ordered.update(repr((name, words[:5] if name == "XCLAIM" else words)).encode())
+    return ordered.digest(), frozenset(unordered)

@@ -1,0 +1,152 @@
+"""Finds the data of a server that not every other server can hold."""
+
+import re
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+
+from msgspec import Struct
+
+from sturdis import replies, servers
+from sturdis.migrate import copying
+from sturdis.migrate.observed import Observed
+from sturdis.redis import queues as redis_queues
+from sturdis.redis.client import Link, ask, steps
+from sturdis.replies import ErrorReply, count, text, texts
+from sturdis.units import printable
+
+FIRST_WITH_MORE = (7, 4)
+"""First Redis with more than the six classic types: expiring fields, later vector sets, arrays."""
+
+QUIET_KEYS = 20_000
+"""Keys that are checked before progress is shown."""
+
+REPLICATED_AS_OLDER = frozenset(
+    {"blmpop", "bzmpop", "delex", "delifeq", "hgetdel", "lmpop", "zmpop"}
+)
+"""Commands that reach a replica as DEL, HDEL, LPOP and the like, which every release knows."""
+
+
+class OtherKeys(Struct, frozen=True):
+    """The keys of one type that cannot be copied."""
+
+    type: str
+    count: int
+    example: str
+
+
+class Inventory(Struct, frozen=True):
+    """What INFO does not say about a server's data."""
+
+    other_keys: tuple[OtherKeys, ...] = ()
+    fields_expire: bool | None = None
+    """Whether hash fields have an expiry; None: not looked for."""
+    has_expiry_encoding: bool = False
+    """Whether hashes are encoded for expiring fields, as Redis keeps them after the last expiry."""
+    idempotent_streams: int = 0
+    """Streams that remember message IDs of their producers (XADD IDMP, Redis 8.6)."""
+
+
+def modules(link: Link) -> Mapping[str, int]:
+    """Return the version of each loaded module, by INFO: providers often deny MODULE LIST."""
+    lines = re.findall(r"(?m)^module:(\S+)", text(link.call("INFO", "modules")))
+    return {one["name"]: replies.number(one, "ver") for one in map(replies.parts, lines)}
+
+
+def take(link: Link, seen: Observed, tell: Callable[[str], None] = lambda _text: None) -> Inventory:
+    """Read the type of every key, unless the server can only have the classic types.
+
+    Raises:
+        RefusedError: The user may not run a command.
+    """
+    is_dragonfly = servers.is_dragonfly(seen.info)
+    # Dragonfly's INFO does not count such hashes, and Redis' counts them still after HPERSIST.
+    may_expire = is_dragonfly or replies.fields_expire(seen.info)
+    is_new = seen.release.product == "redis" and seen.release.version >= FIRST_WITH_MORE
+    if not (is_new or may_expire or seen.modules.keys() - {"lua"}):
+        return Inventory(fields_expire=False)
+    expire = encoded = False
+    counts, examples, read, idempotent = Counter[str](), dict[str, bytes](), 0, 0
+    for kinds in _types(link):
+        counts.update(kinds.values())
+        examples |= {kind: key for key, kind in kinds.items()}
+        hashes = _of_type(kinds, "hash")
+        expire = expire or (may_expire and _any_field_expires(link, hashes))
+        if is_new and not is_dragonfly:
+            encodings = [] if encoded else [("OBJECT", "ENCODING", key) for key in hashes]
+            encoded = encoded or b"listpackex" in link.call_all(encodings)
+            idempotent += _count_idempotent(link, _of_type(kinds, "stream"))
+        read += len(kinds)
+        if read > QUIET_KEYS:
+            tell(f"the types of {read:,} keys are checked")
+    other = (
+        OtherKeys(kind, counts[kind], printable(examples[kind].decode(errors="replace")))
+        for kind in sorted(counts.keys() - {*copying.FIRST, "none"})
+    )
+    return Inventory(tuple(other), expire, encoded, idempotent)
+
+
+def fields_expire(link: Link, seen: Observed) -> bool:
+    """Return whether hash fields have an expiry; only on Dragonfly that takes a scan."""
+    if servers.is_dragonfly(seen.info):
+        return bool(take(link, seen).fields_expire)
+    return replies.fields_expire(seen.info)
+
+
+def _types(link: Link) -> Iterator[Mapping[bytes, str]]:
+    """Yield batches of keys with their types, while their database is selected."""
+    for db in redis_queues.databases(link):
+        with redis_queues.selected(link, db):
+            for keys in steps(link, at_once=copying.AT_ONCE):
+                kinds = ask(link, (("TYPE", key) for key in keys))
+                yield dict(zip(keys, map(text, kinds), strict=True))
+
+
+def _of_type(kinds: Mapping[bytes, str], wanted: str) -> list[bytes]:
+    return [key for key, kind in kinds.items() if kind == wanted]
+
+
+def _any_field_expires(link: Link, hashes: Sequence[bytes]) -> bool:
+    fields = zip(hashes, ask(link, (("HKEYS", key) for key in hashes)), strict=True)
+    asked = [
+        ("HTTL", key, "FIELDS", len(names), *names)
+        for key, names in fields
+        if isinstance(names, tuple) and names
+    ]
+    found = (reply for reply in link.call_all(asked) if isinstance(reply, tuple))
+    return any(count(seconds) >= 0 for reply in found for seconds in reply)
+
+
+def _count_idempotent(link: Link, streams: Sequence[bytes]) -> int:
+    found = link.call_all([("XINFO", "STREAM", key) for key in streams])
+    return sum(count(copying.fields_of(about).get("iids-tracked")) > 0 for about in found)
+
+
+def unknown_writes(link: Link, other: Link) -> dict[str, int]:
+    """Return how often a server has run each write command that another server does not know.
+
+    Empty if either denies INFO or COMMAND.
+    """
+    stats = replies.parse(text(link.call("INFO", "commandstats")))
+    calls = {
+        name.removeprefix("cmdstat_"): replies.number(replies.parts(value), "calls")
+        for name, value in stats.items()
+        if name.startswith("cmdstat_")
+    }
+    names = [name for name, made in calls.items() if made and name not in REPLICATED_AS_OLDER]
+    here, there = (one.call_all([("COMMAND", "INFO", n) for n in names]) for one in (link, other))
+    return {
+        name: calls[name]
+        for name, mine, theirs in zip(names, here, there, strict=True)
+        if theirs == (None,) and "write" in _flags(mine)
+    }
+
+
+def _flags(reply: replies.Reply) -> Sequence[str]:
+    entry = reply[0] if isinstance(reply, tuple) and reply else None
+    return texts(entry[2]) if isinstance(entry, tuple) else ()
+
+
+def count_databases(link: Link, needed: int) -> int:
+    """Return how many of the first `needed` databases a server has; CONFIG may be denied."""
+    selected = link.call_all([*(("SELECT", db) for db in range(1, needed)), ("SELECT", link.db)])
+    return 1 + sum(not isinstance(reply, ErrorReply) for reply in selected[:-1])
