@@ -118,7 +118,7 @@ class TestTheWayBackToAnOlderRelease:
             assert "fields of hashes expire" in migrate(old, new, "--abort", *options).stderr
         new.call("HPERSIST", "h", "FIELDS", 1, "token")
         refused = migrate(old, new, "--abort")
-        assert "clients have used HPERSIST and HSETEX" in refused.stderr
+        assert "clients have used HPERSIST, HSETEX" in refused.stderr
         assert old.call("HGETALL", "h") == (b"a", b"1")
         advised(refused)
         assert (old.call("HGET", "h", "token"), old.call("SET", "later", 1)) == (b"v", b"OK")
