@@ -1,5 +1,6 @@
 """A server in the cluster is moved to a deployment of ours while pods add and process jobs."""
 
+import base64
 import contextlib
 import json
 import signal
@@ -213,6 +214,31 @@ def test_a_run_that_is_killed_while_clients_have_no_server_is_completed(hand_wri
         hand_written.struck(signal.SIGKILL, tmp_path / "killed")
         assert hand_written.migrate("--forward")["done"]
         more(log)
+
+
+def test_clients_are_led_to_a_deployment_with_sentinels(applying, tmp_path, tell):
+    applying.cluster.apply(
+        pods.service("queue", 6379),
+        pods.stateful_redis("queue", REDIS, "1Gi"),
+        namespace=applying.namespace,
+    )
+    applying.spec(topology="sentinel", access={})
+    applying.apply()
+    applying.cluster.wait_ready(applying.namespace, "queue-0")
+    password = base64.b64decode(applying.get("secret", "redis-passwords")["data"]["password"])
+    given = tmp_path / "password"
+    given.write_bytes(password)
+    given.chmod(0o600)
+    setting = ("config", "set", "requirepass", password.decode())
+    applying.kubectl("exec", "queue-0", "--", "redis-cli", *setting)
+    old = Address(f"queue.{applying.namespace}.svc", password=password.decode())
+    moving = Moving(applying, old, ("--password-file", str(given)))
+    with moving.under_load(tmp_path) as log:
+        told = moving.migrate("--forward")
+        more(log)
+    assert (told["copies"], told["replicas"], told["left_behind"]) == (False, 2, 0)
+    assert moving.migrate("--confirm")["done"]
+    tell(f"migrate, to three servers: no add for {longest_wait(log):.2f} s")
 
 
 def test_the_default_of_valkey_helm_is_taken_over(applying, tmp_path, tell):

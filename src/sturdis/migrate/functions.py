@@ -5,6 +5,7 @@ They are copied as source code, which every release reads; FUNCTION DUMP has a f
 
 from collections.abc import Mapping
 
+from sturdis.aof import stamp
 from sturdis.errors import MigrateError
 from sturdis.facts import Unseen
 from sturdis.redis.client import Link, ask
@@ -13,7 +14,7 @@ from sturdis.replies import ErrorReply
 TRIAL = b"sturdis_migrate_trial"
 """Name under which a library is loaded to see whether that works."""
 
-POSITION = b"sturdis_position"
+POSITION = stamp.LIBRARY.encode()
 """The library in which a Sentinel deployment records its replication offset. It is no data."""
 
 
