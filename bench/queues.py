@@ -166,7 +166,7 @@ def run_changes(sizes: Sequence[int] = SIZES) -> bool:
 
 def run() -> bool:
     """Measure and print; tell whether all limits are kept."""
-    from bench import queue_export  # which builds on this module
+    from bench import queue_export  # noqa: PLC0415  it builds on this module
 
     return all([run_changes(), queue_export.run(SIZES)])
 
