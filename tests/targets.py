@@ -151,6 +151,12 @@ def find(site):
         assert len(site.ask("queues find", queue)[0]["jobs"]) == 4
 
 
+def export(site):
+    saved, _said = site.ask("queues export", "--output", site.folder / "all")
+    assert len(saved["queues"]) == len(QUEUES)
+    assert saved["coverage"]["complete"]
+
+
 def empties(task, state, *words):
     def check(site):
         for queue in QUEUES:
@@ -279,6 +285,7 @@ VERBS = {
     "queues memory": names_both("queues memory"),
     "queues show": show,
     "queues find": find,
+    "queues export": export,
     "queues retry": empties("retry", "failed"),
     "queues promote": empties("promote", "delayed"),
     "queues remove": empties("remove", "wait", "--state", "waiting", "--no-export"),

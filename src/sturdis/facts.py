@@ -217,6 +217,8 @@ class SentinelView(Struct, frozen=True):
     """HOST:PORT of the master that it names."""
     agreement: str = ""
     """Its reply to whether enough sentinels could promote a replica: `OK …`, or what is missing."""
+    down_after: int = 0
+    """Milliseconds of silence after which it takes the master for down; 0: not known."""
 
 
 class ReplicaView(Struct, frozen=True):

@@ -36,6 +36,10 @@ AWAY = ReplicaView("redis://r:1", "it is down")
         (SentinelFacts("q", (SILENT,), ()), "sentinel.replicas", Verdict.UNKNOWN, "no sentinel"),
         (replace(WELL, sentinels=(ALONE,)), "sentinel.quorum", Verdict.FAIL, "0 of 1"),
         (replace(WELL, sentinels=VIEWS[:2]), "sentinel.quorum", Verdict.WARN, "2 of 2"),
+        (
+            replace(WELL, sentinels=(replace(VIEWS[0], down_after=2_000_000_000), *VIEWS[1:])),
+            "sentinel.quorum", Verdict.WARN, "failover is suspended on redis://sa:1",
+        ),
         (replace(WELL, replicas=(AWAY,)), "sentinel.replicas", Verdict.FAIL, "0 of 1"),
         (replace(WELL, replicas=()), "sentinel.replicas", Verdict.FAIL, "0 of 0"),
     ],

@@ -120,7 +120,8 @@ def ask(
     entries = listed if isinstance(listed, tuple) else ()
     # An archiver follows the master with port 0. It is no server, and sentinels never forget it.
     replicas = tuple(_replica(one) for one in entries if fields(one).get("port") != "0")
-    return SentinelView(name, master=place, agreement=agreement), replicas
+    down_after = replies.number(named, "down-after-milliseconds")
+    return SentinelView(name, master=place, agreement=agreement, down_after=down_after), replicas
 
 
 def _replica(listed: Reply) -> ReplicaView:

@@ -3,6 +3,7 @@
 from dataclasses import replace
 
 from sturdis.facts import SentinelFacts, ServerFacts
+from sturdis.render.hand_over import SUSPENDED_DOWN_AFTER
 from sturdis.report import Severity
 from sturdis.servers import SENTINEL_PORT
 from sturdis.spec import Spec
@@ -58,6 +59,11 @@ def _master(_spec: Spec, facts: ServerFacts) -> Judgement:
 
 def _quorum(_spec: Spec, facts: ServerFacts) -> Judgement:
     found = _known(facts)
+    if held := [one.address for one in found.sentinels if one.down_after >= SUSPENDED_DOWN_AFTER]:
+        return warned(
+            f"failover is suspended on {', '.join(held)}, as during a change of topology",
+            "finish that change, or take it back (docs/topology.md)",
+        )
     silent = [f"{view.address}: {view.trouble}" for view in found.sentinels if view.trouble]
     alone = [
         f"{view.address}: {view.agreement}"
