@@ -80,7 +80,7 @@ def restoring_tenth(server: Server, folder: Path, size: int) -> tuple[bool, floa
         link.steps = []
         assert restore.restore(link, file, restore.read(file), lambda _back: None).back == jobs
         cost, trips = sum(link.steps) / jobs, 100 * len(link.steps) / jobs
-        kept = at_most(f"restore of {jobs:,}: round trips for 100 jobs", trips, 5, "")
+        kept = at_most(f"restore of {jobs:,}: round trips for 100 jobs", trips, 10, "")
         kept &= queues.longest_step(f"restore of every tenth of {size:,}", link)
         order = link.call("LRANGE", queues.QUEUE.key("wait"), 0, -1)
         assert order == tuple(b"%d" % job for job in range(size, 0, -1))

@@ -77,9 +77,7 @@ def restore(
             with shown_meanwhile("looking for ids that are in use"):
                 conflicts = restoring.find_conflicts(link, file, saved, **options)
         plan = [*_plan(server, saved, where, link.db), *_notes(saved, again=options["again"])]
-        if conflicts:
-            fate = "they get new ids" if new_ids else "they are left out without --new-ids"
-            plan.append(f"other jobs have the ids of {_ids(conflicts)}; {fate}")
+        plan += _conflict_notes(conflicts, new_ids=new_ids)
         if dry_run:
             _show_plan(output, server, saved, where, conflicts, plan)
             return
@@ -172,6 +170,12 @@ def _notes(saved: "Saved", *, again: bool) -> "Iterator[str]":
     if saved.is_cut:
         yield f"the file is cut off: its last job is incomplete; {saved.jobs.total():,} can be read"
     yield from (f"the export is partial: {printable(gap)}" for gap in saved.gaps)
+
+
+def _conflict_notes(conflicts: "Sequence[Conflict]", *, new_ids: bool) -> "Iterator[str]":
+    if conflicts:
+        fate = "they get new ids" if new_ids else "they are left out without --new-ids"
+        yield f"other jobs have the ids of {_ids(conflicts)}; {fate}"
 
 
 def _show_plan(

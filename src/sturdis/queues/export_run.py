@@ -1,6 +1,5 @@
 """`queues export`: saves whole queues, from all databases and masters, by reading alone."""
 
-import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
@@ -21,8 +20,7 @@ from sturdis.redis.client import Link, ask
 from sturdis.redis.masters import Masters
 from sturdis.replies import Reply
 
-SCHEDULER_ATTEMPTS = 10
-SCHEDULER_PAUSE_SECONDS = 0.01
+SCHEDULER_ATTEMPTS = 50
 """Older releases move a repeatable's time first, and add its job with a second command."""
 
 
@@ -144,7 +142,6 @@ def _write_schedulers(exporter: JobExporter, queue: Queue, names: Sequence[bytes
         exporter.tally.schedulers += len(lines)
         if not names:
             return
-        time.sleep(SCHEDULER_PAUSE_SECONDS)
 
 
 def _due_times(link: Link, queue: Queue, names: Sequence[bytes]) -> dict[bytes, int]:

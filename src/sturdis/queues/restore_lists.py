@@ -48,7 +48,7 @@ COMPARISONS = 100_000
 MERGES = 3
 """Attempts at a merge, before each job is inserted by a search."""
 
-STAGED_AT_ONCE, ENTRIES_AT_ONCE = 250, 2_500
+STAGED_AT_ONCE, ENTRIES_AT_ONCE = 120, 1_500
 
 Tell = Callable[[Sequence[Entry], Sequence[str]], None]
 """Is given each batch with its verdicts."""

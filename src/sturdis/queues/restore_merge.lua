@@ -5,7 +5,7 @@
 -- of the part of the list that has been read; the number of staged jobs, and id and mark of each; the
 -- entries to append, which include those jobs.
 -- Returns {"void"}, {"done"}, or {"more", length of the copy, first id, length read, the next page}.
-local PAGE, RESERVE, MOST_NEW = 2000, 500, 5000
+local PAGE, RESERVE, MOST_NEW = 1000, 500, 5000
 local token, copied = take(), tonumber(take())
 local first, last, read = take(), take(), tonumber(take())
 local list, is_open = waiting_list()

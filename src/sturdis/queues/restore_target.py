@@ -26,7 +26,7 @@ from sturdis.redis import queues
 from sturdis.redis.client import Link
 from sturdis.replies import ErrorReply, Reply, count, texts
 
-BATCH = 100
+BATCH = 60
 """Jobs that one run of a script restores: other clients wait about 3 ms."""
 
 BATCH_BYTES = 1 << 20
