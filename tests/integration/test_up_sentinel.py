@@ -62,6 +62,7 @@ def test_it_goes_on_with_the_master_that_was_promoted(tmp_path):
     data = tmp_path / "data"
     with deployment(data, "--server", "embedded") as deployed:
         deployed.call("SET", "k", "old")
+        deployed.call("WAIT", 2, 0)
         deployed.signal(signal.SIGKILL)
         deployed.wait_for_promotion()
         wait_until(lambda: deployed.call("SET", "k", "new") == "OK", "a replica follows")
@@ -70,20 +71,20 @@ def test_it_goes_on_with_the_master_that_was_promoted(tmp_path):
     with deployment(data) as again:
         assert (again.master.port, again.sentinels.master_name) == (promoted, name)
         assert again.call("GET", "k") == "new"
-    assert b"\r\nold\r\n" in kept_by_the_first_master(data)
 
 
 def kept_by_the_first_master(data: Path) -> bytes:
-    return b"".join(map(Path.read_bytes, data.glob("server-1/former-master/appendonlydir/*.aof")))
+    return b"".join(map(Path.read_bytes, data.glob("server-1/kept/*/appendonlydir/*.aof")))
 
 
 @embedded
 def test_a_master_keeps_its_last_writes_if_up_ends_before_it_is_a_replica(tmp_path):
     data = tmp_path / "data"
     with deployment(data, "--server", "embedded") as deployed:
-        deployed.call("SET", "k", "last")
         deployed.up.process.send_signal(signal.SIGSTOP)
         try:
+            deployed.call("SET", "k", "last")
+            deployed.call("WAIT", 2, 0)
             deployed.signal(signal.SIGKILL)
             sentinel = deployed.with_password(deployed.sentinels.addresses[0])
             former = f"address={LOOPBACK}:{deployed.master.port},"
@@ -166,14 +167,12 @@ def test_what_is_advised_after_a_repair_keeps_what_only_the_replicas_have(tmp_pa
         assert f"sturdis up --data '{data}' --spec FILE" in refused.stderr
     assert damaged.contents(tmp_path) == before
     repaired = sturdis("repair", str(data / "server-1"), "--yes").stdout
-    copy, start = repaired.partition("\nnext ")[2].splitlines()[:2]
-    assert shell(copy.partition("    (")[0]).returncode == 0
-    assert f"sturdis up --data '{data}' --spec FILE" in start
+    assert repaired.partition("\nnext ")[2].strip().startswith(f"sturdis up --data '{data}' --spec")
     with deployment(data) as again:
-        assert again.call("EXISTS", "first", "damaged", "last") == "2"
-    (replica,) = data.glob("*.servers/server-2")
-    with running("--data", str(replica)) as alone:
-        assert alone.cli("get", "damaged").strip() == "v"
+        assert again.call("EXISTS", "first", "damaged", "last") == "3"
+    (copy,) = data.glob("server-1/kept/*")
+    with running("--data", str(copy)) as alone:
+        assert alone.cli("exists", "first", "damaged", "last").strip() == "2"
 
 
 @embedded

@@ -5,7 +5,8 @@ docs/decisions/sentinel.md#who-is-master.
 """
 
 from collections.abc import Sequence
-from typing import Literal
+from contextlib import suppress
+from typing import Literal, get_args
 
 from msgspec import Struct, structs
 
@@ -52,6 +53,19 @@ class Holding(Struct, frozen=True):
         reach = f"term {term}, stamp {sequence}" if self.stamp else "no recorded position"
         more = f", then {units.human_bytes(self.after)} of writes" if self.after else ""
         return f"{self.state}, {reach}{more}" + (f": {self.problem}" if self.problem else "")
+
+
+def parse_holding(line: str) -> Holding:
+    """Read a line of the pod scripts: STATE TERM SEQUENCE AFTER EXACT WRITTEN HISTORY."""
+    word, *rest = line.split() or [""]
+    state = next((known for known in get_args(State) if known == word), None)
+    match rest:
+        case [*numbers, history] if state and all(map(str.isdecimal, numbers)):
+            with suppress(ValueError):
+                term, sequence, after, exact, written = map(int, numbers)
+                stamp = Stamp(term, sequence, history) if sequence else None
+                return Holding(state, stamp, after, bool(exact), written)
+    return Holding("unseen", problem=f"its script printed {line!r}")
 
 
 def as_damaged(holding: Holding, problem: str) -> Holding:

@@ -23,6 +23,9 @@ PREFIX = f"-- sturdis-position {formats.FIRST}"
 HISTORY_DIGITS = 12
 """Length of the shortened replication ID."""
 
+LIBRARY_BYTES = 256 << 10
+"""How much of a base is searched for the stamp: function libraries precede all keys."""
+
 NO_PARENT = "0"
 
 READ = ("FUNCTION", "LIST", "LIBRARYNAME", LIBRARY, "WITHCODE")

@@ -61,12 +61,15 @@ if TYPE_CHECKING:
     help="Confirm that this node is switched off, and move the pod to another.",
 )
 @click.option("--node-returned", metavar="NODE", help="Let a node that is back take pods again.")
+@click.option(
+    "--promote", metavar="POD", help="With sentinels and no master: make this pod's server master."
+)
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @reach_options
 @verbose_option
 @json_option
 @click.pass_obj
-def command(
+def command(  # noqa: PLR0911  one for each task
     output: Output,
     spec_file: Path | None,
     environment: str | None,
@@ -81,6 +84,7 @@ def command(
     verbose: bool,
     target: str | None,
     reach: ReachOptions,
+    promote: str | None = None,
 ) -> int:
     """Say what is wrong, why, and what to type next.
 
@@ -90,9 +94,7 @@ def command(
 
     Exit status: 0 without problems, 1 with, 3 when that could not be determined.
     """
-    asked = DoctorOptions(
-        node_is_off, node_returned, data, switches=append_only, heal=heal, frees=free_memory
-    )
+    asked = DoctorOptions(node_is_off, node_returned, data, append_only, heal, free_memory, promote)
     asked.refuse_both()
     from sturdis.doctor import run
 
@@ -103,6 +105,8 @@ def command(
         return _declare_off(output, _cluster(request), spec, node_is_off, yes=yes)
     if node_returned is not None:
         return _declare_returned(output, _cluster(request), spec, node_returned)
+    if promote is not None:
+        return _promote(output, _cluster(request), spec, promote)
     if append_only:
         return doctor_mend.switch_on(output, request, spec, yes=yes)
     if heal:
@@ -125,6 +129,7 @@ class DoctorOptions:
     switches: bool
     heal: bool
     frees: bool
+    promote: str | None = None
 
     def refuse_both(self) -> None:
         """Refuse options that do not go together.
@@ -135,6 +140,7 @@ class DoctorOptions:
         given = {
             "--node-is-off": self.node_is_off is not None,
             "--node-returned": self.node_returned is not None,
+            "--promote": self.promote is not None,
             "--append-only": self.switches,
             "--heal": self.heal,
             "--free-memory": self.frees,
@@ -187,7 +193,7 @@ def _cluster(request: "TargetRequest | ClusterRequest") -> "ClusterRequest":
     raise UsageError(
         "usage",
         "no cluster is named",
-        why="a node is part of a cluster",
+        why="nodes and pods are parts of a cluster",
         do="add --context CONTEXT; kubectl config get-contexts    lists them",
     )
 
@@ -257,6 +263,17 @@ def _declare_returned(
         output.text(f"node {node} takes pods again; the pod stays where it is")
     else:
         output.text(f"nothing to change: node {node} is not declared off")
+    return OK
+
+
+def _promote(output: Output, request: "ClusterRequest", spec: "Spec | None", pod: str) -> int:
+    from sturdis.doctor import run
+
+    run.promote(request, spec, pod=pod)
+    if output.json:
+        output.value({"chosen": pod})
+    else:
+        output.text(f"{pod} becomes master within a minute; the others keep a copy of their data")
     return OK
 
 

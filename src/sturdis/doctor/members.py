@@ -73,5 +73,9 @@ def _of_stopped(group: Path, held: Sequence[Holding]) -> Iterator[Diagnosis]:
 
 
 def _copies(group: Path) -> Iterator[str]:
-    for path in members.copies(group):
-        yield f"{path} is a kept copy, and may have jobs that the master lacks: {PUT_BACK}"
+    return map(describe_copy, members.copies(group))
+
+
+def describe_copy(path: str) -> str:
+    """Return the note on a kept copy."""
+    return f"{path} is a kept copy, and may have jobs that the master lacks: {PUT_BACK}"

@@ -22,9 +22,6 @@ from sturdis.rdb import encoding
 IS_REPLICA = re.compile(r"^replicaof \S+ \d+", re.MULTILINE)
 """A line of redis.conf; sentinels have the server rewrite it when they change its role."""
 
-LIBRARY_BYTES = 256 << 10
-"""How much of a base is searched for the stamp: function libraries precede all keys."""
-
 _LIBRARY = re.compile(rb"\xf5(?=[\x40\xc3])")
 """The RDB opcode of a function library, before a short or a compressed string."""
 
@@ -93,7 +90,7 @@ def _position(parts: Path, cut: int | None) -> Holding:
     is_exact = True
     if stamp is None and listed.base is not None:
         with paths[0].open("rb") as base:
-            head = base.read(LIBRARY_BYTES)
+            head = base.read(stamps.LIBRARY_BYTES)
         stamp, is_exact = _stamp_in_base(head), not head or servers.is_empty(head)
     is_empty = stamp is None and is_exact and not after
     return Holding("empty" if is_empty else "whole", stamp, after, is_exact, written)

@@ -10,7 +10,7 @@ from itertools import chain
 from msgspec import Struct
 
 from sturdis import liveness, servers, units
-from sturdis.aof import guard, resp
+from sturdis.aof import guard, resp, stamp
 from sturdis.aof.scan import Tail
 from sturdis.errors import FAMILIES, SpecError
 from sturdis.render import metadata, redis_conf, sentinel_conf
@@ -72,7 +72,7 @@ def start_script(spec: Spec, paths: ScriptPaths = IN_A_POD) -> str:
     parts += map(_script, ("folder.sh", "guard.sh", "topology.sh"))
     if metadata.is_replicated(spec):
         values = chain(values, _values_of_several(spec, paths))
-        parts += map(_script, ("addresses.sh", "left_over.sh", "master.sh"))
+        parts += map(_script, ("addresses.sh", "left_over.sh", *OF_MEMBERS, "master.sh"))
     else:
         parts += map(_script, ("alone.sh", "start.sh"))
     return f"{head}{_assigned(values)}{''.join(parts)}"
@@ -200,15 +200,67 @@ def _values_of_errors() -> Iterator[tuple[str, str]]:
 
 def _values_of_several(spec: Spec, paths: ScriptPaths) -> Iterator[tuple[str, str]]:
     """Yield what servers and sentinels know of each other."""
-    yield "others", str(len(metadata.pod_numbers(spec)) - 1)
     yield "master_name", metadata.master_name(spec)
-    yield "server_port", str(REDIS_PORT)
     yield "sentinel_port", str(SENTINEL_PORT)
-    yield "promotable", str(redis_conf.PROMOTABLE)
     yield "patience", str(round(sentinel_conf.PATIENCE))
     yield "own_conf", f"{paths.data}/redis.conf"
     yield "received", RECEIVED
-    yield "starting", STARTING
+    yield "doctor", "sturdis doctor --context CONTEXT shows what each one holds"
+    yield from _values_of_members(paths.data, paths.users.rpartition("/")[0])
+
+
+def _values_of_members(
+    data: str, run_folder: str, port: int = REDIS_PORT
+) -> Iterator[tuple[str, str]]:
+    """Yield the values for the parts in `OF_MEMBERS`."""
+    values = {
+        "data": data,
+        "parts": f"{data}/{guard.FOLDER}",
+        "manifest_name": guard.MANIFEST,
+        "repaired": guard.REPAIRED,
+        "held": f"{data}/held",
+        "held_parts": f"{data}/held/{guard.FOLDER}",
+        "quick_bytes": QUICK_BYTES,
+        "leading": f"{run_folder}/leading",
+        "kept_copies": f"{data}/{guard.KEPT_FOLDER}",
+        "most_kept": guard.MOST_KEPT,
+        "kept_share": guard.KEPT_SHARE,
+        "head_bytes": servers.HEAD_BYTES,
+        "library": stamp.LIBRARY,
+        "library_bytes": stamp.LIBRARY_BYTES,
+        "stamp_prefix": stamp.PREFIX,
+        "server_port": port,
+        "promotable": redis_conf.PROMOTABLE,
+        "chosen_priority": CHOSEN_PRIORITY,
+        "starting": f"{run_folder}/starting",
+        "chosen": f"{run_folder}/chosen",
+    }
+    return ((name, str(value)) for name, value in values.items())
+
+
+OF_MEMBERS = ("position.sh", "kept.sh", "members.sh")
+"""Functions that the start script and the probe of one of several servers share."""
+
+CHOSEN_PRIORITY = 2
+"""The `replica-priority` of a server that the user has chosen as master."""
+
+QUICK_BYTES = 8 << 20
+"""How much of an increment's end a probe searches for the stamp."""
+
+ABSENT_SECONDS = 5
+"""How long two replicas that could elect a master wait for the third server."""
+
+QUIET_SECONDS = 10
+"""Time after the last write for which a master goes on stamping its data."""
+
+
+def member_script(data: str = metadata.DATA_FOLDER, run_folder: str = metadata.RUN_FOLDER) -> str:
+    """Return a script that prints a pod's role, its holding, and its kept copies, a line each.
+
+    With the argument `promote`, it first makes the pod's server the user's choice for master.
+    """
+    parts = map(_script, ("position.sh", "members.sh", "inspect.sh"))
+    return f"{_assigned(_values_of_members(data, run_folder))}{''.join(parts)}"
 
 
 def _quoted(value: str) -> str:
@@ -294,10 +346,10 @@ def probe_script(
         assigned = f"certificate={certificate}\nread_certificate={run_folder}/certificate\n"
     if master_name:
         before, loop, rest = script.partition(JUDGE)
-        script = f"{before}{_script('replica.sh')}{loop}{rest}"
-        assigned += f"promotable={redis_conf.PROMOTABLE}\nserver_port={port}\n"
-        assigned += f"master_name={master_name}\n"
-        assigned += f"starting={STARTING}\nreceived={metadata.DATA_FOLDER}/{RECEIVED}\n"
+        parts = map(_script, (*OF_MEMBERS, "duties.sh", "replica.sh"))
+        script = f"{before}{''.join(parts)}{loop}{rest}"
+        assigned += _assigned(_values_of_members(metadata.DATA_FOLDER, run_folder, port))
+        assigned += _assigned(_values_of_duties(master_name, run_folder))
     ready = " ".join(reply.lstrip("+-") for reply in liveness.READY)
     return (
         "# Written by sturdis; edit the spec, not this file.\n"
@@ -308,6 +360,16 @@ def probe_script(
         f"ready_replies='{ready}'\n"
         f"{assigned}{script}"
     )
+
+
+def _values_of_duties(master_name: str, run_folder: str) -> Iterator[tuple[str, str]]:
+    yield "master_name", master_name
+    yield "received", f"{metadata.DATA_FOLDER}/{RECEIVED}"
+    yield "stamped", f"{run_folder}/stamped"
+    yield "library_code", stamp.CODE
+    yield "history_digits", str(stamp.HISTORY_DIGITS)
+    yield "quiet_seconds", str(QUIET_SECONDS)
+    yield "absent_seconds", str(ABSENT_SECONDS)
 
 
 FILE = "queues.lua"

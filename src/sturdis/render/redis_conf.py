@@ -26,7 +26,7 @@ COMMENT_WIDTH = 96
 """Longest line of a comment, in characters."""
 
 
-MOST_LAG = 5
+MOST_LAG = 2
 """Seconds without a word from any replica after which a master refuses writes."""
 
 PROMOTABLE = 100

@@ -7,16 +7,6 @@ wait_for() {
   sleep 0.5
 }
 
-# ask ADDRESS PORT WORD...: the reply, or nothing.
-ask() {
-  (
-    to=$1 at=$2
-    shift 2
-    export REDISCLI_AUTH="$STURDIS_PASSWORD"
-    timeout 2 "$cli" -h "$to" -p "$at" --user sturdis "$@" 2>/dev/null | tr -d '\r'
-  ) || :
-}
-
 # The master after the latest failover that a sentinel knows of. One alone may have lost its volume,
 # and with it what it knew.
 named_master() {
@@ -28,65 +18,59 @@ named_master() {
   done | sort -n | awk '{ latest = $2 } END { if (NR > 1) print latest }'
 }
 
-has_data() {
-  for path in "$parts"/*; do
-    case ${path##*/} in *.manifest | temp-*) continue ;; esac
-    if [ -e "$path" ] && ! is_unfinished_start "$path"; then return 0; fi
-  done
-  return 1
+# Sets `own_holding`, after the guard has cut off what an interrupted write left.
+examine_files() {
+  know_server
+  if is_replaced; then keep "$held_parts"; fi
+  (guard) &
+  if wait $!; then
+    own_holding=$(holding_in "$parts")
+  else
+    own_holding="damaged $(holding_in "$parts" | sed 's/^[a-z]* //')"
+    echo "note: leave these files as they are; this server copies another that has whole data"
+  fi
+  echo "$own_holding" > "$starting"
 }
 
-# What the other servers are: how many answer, whether one can be promoted, whether one is loading,
-# and which of those with keys was written last.
-look_at_others() {
-  answering=0 able='' loading='' newest='' latest=-1
-  for address in $ADDRESSES; do
-    [ "$address" != "$own" ] || continue
-    said=$(ask "$address" "$server_port" info)
-    [ -n "$said" ] || continue
-    answering=$((answering + 1))
-    case $said in
-      *role:slave*slave_priority:0*) ;;
-      *) able=$address ;;
-    esac
-    case $said in *"
-loading:1"*) loading=$address ;; esac
-    case $said in
-      *:keys=*)
-        written=$(ask "$address" "$server_port" config get syslog-ident | tail -n 1)
-        written=${written#written-}
-        if [ "${written:-0}" -gt "$latest" ]; then newest=$address latest=$written; fi
-        ;;
-    esac
-  done
-}
-
-# Whether this server, which the sentinels name, is master at once. It is not while another can be
-# promoted, nor without data that others have.
+# Whether this server, which the sentinels name, starts as master. If another is further along, the
+# sentinels are allowed to promote that one.
 may_be_master() {
-  look_at_others
-  if has_data; then
-    [ -z "$able" ] && [ "$answering" -eq "$others" ] && return 0
-    [ "$(date +%s)" -lt "$patient_until" ] || return 0
+  survey "$own_holding"
+  if [ -n "$successor" ]; then
+    wait_for "the sentinels to name $successor"
+    return 1
+  fi
+  case $own_holding in whole* | repaired*) [ ! -e "$chosen" ] || return 0 ;; esac
+  is_patient=$(($(date +%s) < patient_until))
+  if drop_stale_candidates && [ "$is_patient" = 1 ]; then
     wait_for "the sentinels to promote another server: this one was master"
     return 1
   fi
-  if [ "$answering" -eq "$others" ] && [ -z "$able$loading" ]; then
-    [ -n "$newest" ] || return 0 # nobody has any: the deployment is new
-    echo "this server was master and its volume is empty: $newest, written last, takes over"
-    ask "$newest" "$server_port" config set replica-priority "$promotable"
+  winner=$(printf %s "$holdings" | elect "${POD##*-}")
+  if [ -n "$unseen" ] && [ "$is_patient" = 1 ]; then
+    wait_for "the other servers to tell what they hold"
+  elif [ -z "$winner" ]; then
+    wait_for "the other servers, or your choice: it is not known which has the newest data; $doctor"
+  elif [ "$winner" = "${POD##*-}" ]; then
+    return 0
+  else
+    furthest=$(address_of "$winner")
+    ask "$furthest" "$server_port" config set replica-priority "$promotable" > /dev/null
+    wait_for "the sentinels to promote ${POD%-*}-$winner, which is further along than this server"
   fi
-  wait_for "the sentinels to promote a server that has data: this one has none"
   return 1
 }
 
-# set_aside NAME: keeps the data, so that the server starts empty and copies the master.
-set_aside() {
-  [ -e "$parts" ] || return 0
-  rm -rf "${data:?}/$1"
-  mkdir -m 700 "$data/$1"
-  mv "$parts" "$data/$1"
-  echo "note: the former data of this server is kept in $data/$1"
+# may_copy ADDRESS: damaged files stay in place until a master serves; they may be the best there is.
+may_copy() {
+  case $own_holding in damaged*) ;; *) return 0 ;; esac
+  if [ "$(field "$(ask "$1" "$server_port" info replication)" role)" != master ]; then
+    wait_for "a master to copy; $doctor"
+    return 1
+  fi
+  [ ! -e "$parts" ] || keep "$parts" || exit
+  rm -rf "$held"
+  own_holding=$(holding_in "$parts")
 }
 
 # Sets `master`: the address of the server to copy; empty: this one is the master.
@@ -97,23 +81,28 @@ choose_master() {
     case $master in
       '') wait_for "two sentinels that name the master" ;;
       "$own") if may_be_master; then master='' && return; fi ;;
-      *) break ;;
+      *) if may_copy "$master"; then return; fi ;;
     esac
   done
-  # Sentinels have the server write down whom it copies. Its last writes may have reached no replica.
-  if ! grep -q '^replicaof ' "$own_conf" 2>/dev/null && has_data; then set_aside former-master; fi
+}
+
+# Sentinels have the server write down whom it copies. A master's last writes may be its alone.
+hold_files() {
+  was_master=''
+  if [ -e "$held/master" ] || ! grep -q '^replicaof ' "$own_conf" 2>/dev/null; then was_master=1; fi
+  hold
+  [ -z "$was_master" ] || : > "$held/master"
 }
 
 write_conf() {
-  written=$(stat -c %Y "$parts"/* 2>/dev/null | sort -n | tail -n 1)
   (
     umask 077
     {
       printf '# Written at each start. Sentinels change it while the server runs.\n'
       printf 'include %s\nreplica-announce-ip %s\n' "$conf" "$own"
       printf 'masteruser sturdis\nmasterauth %s\n' "$(quoted "$STURDIS_PASSWORD")"
-      printf '# When the data was written last, for the other servers to read.\n'
-      printf 'syslog-ident written-%s\n' "${written:-0}"
+      printf '# How far its files reached at the start, for the other servers to read.\n'
+      printf 'syslog-ident holds-%s\n' "$(echo "$own_holding" | tr ' ' -)"
       printf '# What a replica receives; dump.rdb would be the data of a server without Sturdis.\n'
       printf 'dbfilename %s\n' "$received"
       [ -z "$master" ] || printf 'replicaof %s %s\n' "$master" "$server_port"
@@ -131,17 +120,13 @@ server=$(program server)
 checker=$(program check-aof)
 cli=$(program cli)
 (write_acl)
-own=$(printf %s "$ADDRESSES" | cut -d ' ' -f $((${POD##*-} + 1)))
+own=$(address_of "${POD##*-}")
 retire_earlier_data
+examine_files
 choose_master
+hold_files
 write_conf
 unset REDISCLI_AUTH STURDIS_PASSWORD EXPORTER_PASSWORD PREVIOUS_PASSWORD
-if [ -n "$master" ]; then
-  echo "copying the master, $master"
-  (guard) &
-  wait $! || set_aside damaged-replica # the master has it all
-else
-  (guard)
-fi
-rm -f "$starting"
+[ -z "$master" ] || echo "copying the master, $master"
+rm -f "$starting" "$chosen" "$leading"
 exec "$server" "$own_conf" --aclfile "$acl_file"

@@ -45,6 +45,8 @@ if [ "$wanted" = ready ] && [ "$port" != "$server_port" ]; then
 fi
 if [ "$wanted" = ready ]; then
   state=$(as_sturdis info | tr -d '\r') || true
+  # The pod of a single server, which is about to be replaced, runs this probe too.
+  if [ -n "${POD:-}" ]; then do_duties || true; fi
   case $state in
     *role:slave*master_link_status:up*slave_priority:0*)
       case $state in

@@ -24,7 +24,8 @@ retire_earlier_sentinel
 mkdir -p "$data/sentinel"
 known=$data/sentinel/sentinel.conf
 first=${conf%/*}/sentinel-${POD##*-}.conf
-if [ -s "$known" ]; then first=$known; fi
+# A sentinel writes its epoch after all logins: a file without it is empty, or cut off.
+if grep -q '^sentinel current-epoch ' "$known" 2>/dev/null; then first=$known; fi
 take_over_conf "$first" > "$known.new"
 mv -f "$known.new" "$known"
 unset REDISCLI_AUTH STURDIS_PASSWORD PREVIOUS_PASSWORD

@@ -83,7 +83,7 @@ class MasterWatch:
 
     def _stamp(self, link: Link, *, is_last: bool) -> None:
         info = replies.parse(replies.text(link.call("INFO", "replication", "persistence")))
-        if info.get("role") != "master":
+        if info.get("role") != "master" or info.get("min_slaves_good_slaves") == "0":
             return
         history = info["master_replid"]
         changes = replies.number(info, "rdb_changes_since_last_save")

@@ -1,0 +1,103 @@
+"""What each pod of a Sentinel deployment holds, and the promotion of a chosen one."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from msgspec import structs
+
+from sturdis.aof import election
+from sturdis.aof.election import Holding
+from sturdis.commands import Commands
+from sturdis.doctor.diagnosis import Diagnoses, Diagnosis, ranked
+from sturdis.doctor.members import describe_copy
+from sturdis.errors import ClusterError, UsageError
+from sturdis.kubernetes import streams
+from sturdis.kubernetes.api import Cluster
+from sturdis.render import metadata, objects, pod_scripts
+from sturdis.report import Severity
+from sturdis.spec import Spec
+
+SECONDS = 15.0
+"""Longest run of the script in a pod."""
+
+
+@dataclass(frozen=True)
+class PodMember:
+    """One pod's server."""
+
+    holding: Holding
+    role: str = "none"
+    """`master`, `slave`, `waiting` in its start script, or `none`."""
+    copies: Sequence[str] = ()
+
+
+def observe(cluster: Cluster, spec: Spec) -> dict[str, PodMember]:
+    """Return each pod's server by the pod's name; one that cannot be asked is unseen."""
+    found = {}
+    for number in metadata.pod_numbers(spec):
+        try:
+            member = _ask(cluster, spec, number)
+        except ClusterError as error:
+            member = PodMember(Holding("unseen", problem=error.why))
+        found[metadata.pod_name(spec, number)] = member
+    return found
+
+
+def _ask(cluster: Cluster, spec: Spec, number: int, *words: str) -> PodMember:
+    place = objects.place(spec, number)
+    command = ["sh", "-c", pod_scripts.member_script(), "sh", *words]
+    ran = streams.run_program(cluster, place.pod, place.container, command, seconds=SECONDS)
+    match ran.out.decode(errors="replace").splitlines():
+        case [role, holding, *copies]:
+            return PodMember(election.parse_holding(holding), role, copies)
+    return PodMember(Holding("unseen", problem=ran.err.decode(errors="replace").strip()))
+
+
+def with_members(found: Diagnoses, pods: Mapping[str, PodMember], commands: Commands) -> Diagnoses:
+    """Add the kept copies, and what each pod holds if none of them is master."""
+    copies = (describe_copy(f"{name}:{path}") for name, pod in pods.items() for path in pod.copies)
+    problems = [*found.found]
+    if not any(pod.role == "master" for pod in pods.values()) and (chosen := _loadable(pods)):
+        best = max(chosen, key=lambda name: pods[name].holding.position)
+        is_decided = election.elect([pod.holding for pod in pods.values()], None) is not None
+        promote = f"{commands.sturdis('doctor', '--promote', best)}    or another pod"
+        problems.append(
+            Diagnosis(
+                "member.undecided",
+                Severity.CRITICAL,
+                "no server is master",
+                _describe(pods),
+                "the pods are electing one, which takes up to a minute"
+                if is_decided
+                else "a server that is missing or damaged may have been further than the others",
+                f"wait, or bring back what is missing; or {promote}; the others' data is kept",
+            )
+        )
+    return structs.replace(found, found=ranked(problems), notes=(*found.notes, *copies))
+
+
+def promote(cluster: Cluster, spec: Spec, pod: str) -> None:
+    """Let the server of `pod` become master of a deployment that has none.
+
+    Raises:
+        UsageError: There is a master, or the pod has no data that a server can start with.
+        ClusterError: No program can be run in the pod.
+    """
+    pods = observe(cluster, spec) if metadata.is_replicated(spec) else {}
+    masters = [name for name, member in pods.items() if member.role == "master"]
+    if masters or pod not in _loadable(pods):
+        raise UsageError(
+            "usage",
+            f"{masters[0]} is master" if masters else f"{pod} has no data to be promoted with",
+            why=_describe(pods) or "the spec does not have topology: sentinel",
+            do=f"{cluster.commands.sturdis('doctor')}    says whether a choice is needed",
+        )
+    _ask(cluster, spec, list(pods).index(pod), "promote")
+
+
+def _loadable(pods: Mapping[str, PodMember]) -> list[str]:
+    return [name for name, pod in pods.items() if pod.holding.state in ("whole", "repaired")]
+
+
+def _describe(pods: Mapping[str, PodMember]) -> str:
+    return "; ".join(f"{name}: {pod.holding}" for name, pod in pods.items())

@@ -1,0 +1,85 @@
+# shellcheck shell=sh disable=SC2034,SC2154 # render/pod_scripts.py assigns what is not assigned here
+# What the readiness probe does for one of several servers, whose INFO is in `state`.
+
+# A master stamps its data while there are writes, and for some seconds after them: a replica that
+# has just copied it then has a stamp in its increment, where it counts exactly.
+write_stamp() (
+  [ "$(field "$state" min_slaves_good_slaves)" != 0 ] || return 0
+  last=$(stamp_at 127.0.0.1) now=$(date +%s)
+  # shellcheck disable=SC2086 # five words
+  set -- ${last:-0 0 0 0 0}
+  changes=$(($(field "$state" rdb_changes_since_last_save) - $2)) # without the stamps
+  activity="$history $(field "$state" sync_full) $changes"
+  [ "$activity" = "$(cat "$stamped" 2>/dev/null)" ] || echo "$activity" > "$stamped"
+  [ $((now - $(stat -c %Y "$stamped"))) -le "$quiet_seconds" ] || return 0
+  if [ "$3" = "$history" ]; then
+    stamp="$1 $(($2 + 1)) $3 $4 $5"
+  else
+    parent="$3 $2"
+    if is_repaired "$parts" "$1"; then parent='0 0'; fi # it may lack writes of its past
+    stamp="$((now > $1 ? now : $1 + 1)) $(($2 + 1)) $history $parent"
+  fi
+  ask 127.0.0.1 "$server_port" function load replace "$library_code
+$stamp_prefix $stamp" > /dev/null
+)
+
+# Keeps the files that a full copy has replaced, unless the master is known to have all they hold.
+settle_held() (
+  if is_replaced && [ "$(cat "$held/history" 2>/dev/null)" != "$history" ]; then
+    stamp=$(stamp_at 127.0.0.1)
+    case $stamp in *" $history "*) ;; *) return 0 ;; esac # this master has not stamped yet
+    holding=$(holding_in "$held_parts" "$quick_bytes") was_master=''
+    [ ! -e "$held/master" ] || was_master=1
+    if ! covers "$stamp" "$holding" "$was_master"; then
+      # The next stamp may show it.
+      [ "${stamp% * *}" != "$(echo "$holding" | awk '{ print $2, $3, $7 }')" ] || return 0
+      keep "$held_parts" || return
+    fi
+    [ "$role" = master ] || rm -f "$parts/$repaired"
+    hold
+  elif [ "$(cat "$held_parts/$manifest_name" 2>&1)" != "$(cat "$parts/$manifest_name")" ]; then
+    hold
+  fi
+  echo "$history" > "$held/history"
+  if [ "$role" = master ]; then : > "$held/master"; else rm -f "$held/master"; fi
+)
+
+# Two replicas that have restarted elect one of them, if their master's pod stays away.
+stand_for_election() (
+  [ "$(field "$state" slave_priority)" = 0 ] || return 0
+  own=$(address_of "${POD##*-}")
+  survey "$(holding_at 127.0.0.1 "$state")"
+  if [ -n "$successor" ] || drop_stale_candidates ||
+    [ "$(printf %s "$holdings" | elect -1)" != "${POD##*-}" ]; then
+    rm -f "$leading"
+    return 0
+  fi
+  # The master's start script may be about to decide, and knows its own files too.
+  [ -e "$leading" ] || : > "$leading"
+  [ $(($(date +%s) - $(stat -c %Y "$leading"))) -ge "$absent_seconds" ] || return 0
+  ask 127.0.0.1 "$server_port" config set replica-priority "$promotable"
+)
+
+do_duties() {
+  role=$(field "$state" role)
+  history=$(field "$state" master_replid | head -c "$history_digits")
+  case $role:$(field "$state" master_link_status) in
+    master:)
+      write_stamp
+      reset_choice
+      ;;
+    slave:up) rm -f "$leading" ;;
+    slave:down) stand_for_election; return ;;
+    *) return ;;
+  esac
+  case $state in
+    *aof_rewrite_in_progress:1* | *aof_rewrite_scheduled:1*) ;;
+    *) settle_held ;;
+  esac
+}
+
+reset_choice() {
+  [ -e "$chosen" ] || return 0
+  ask 127.0.0.1 "$server_port" config set replica-priority "$promotable" > /dev/null
+  rm -f "$chosen"
+}

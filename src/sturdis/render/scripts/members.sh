@@ -1,0 +1,84 @@
+# shellcheck shell=sh disable=SC2034,SC2154 # render/pod_scripts.py assigns what is not assigned here
+# Questions to the servers of the other pods.
+
+# ask ADDRESS PORT WORD...: the reply, or nothing.
+ask() {
+  (
+    to=$1 at=$2
+    shift 2
+    export REDISCLI_AUTH="$STURDIS_PASSWORD"
+    timeout 2 "$cli" -h "$to" -p "$at" --user sturdis "$@" 2>/dev/null | tr -d '\r'
+  ) || :
+}
+
+# field INFO NAME
+field() {
+  printf '%s\n' "$1" | sed -n "s/^$2://p"
+}
+
+stamp_at() {
+  ask "$1" "$server_port" function list libraryname "$library" withcode | find_stamp
+}
+
+# holding_at ADDRESS INFO: what its start script found in its files, unless it has moved on since.
+holding_at() (
+  case $2 in *"
+loading:0"*) ;; *) echo 'unseen 0 0 0 0 0 0' && return ;; esac
+  found=$(ask "$1" "$server_port" config get syslog-ident | sed -n 's/^holds-//p' | tr - ' ')
+  case $2 in *:keys=*) has_keys=1 ;; *) has_keys='' ;; esac
+  stamp=$(stamp_at "$1")
+  # shellcheck disable=SC2086 # five words, and seven
+  set -- ${stamp:-0 0 0 0 0} ${found:-empty 0 0 0 1 0 0}
+  if [ "$1 $2" = "$7 $8" ] && [ "$6$has_keys" != empty1 ]; then
+    shift 5
+    echo "$*"
+  else
+    echo "whole $1 $2 0 0 0 $3"
+  fi
+)
+
+# survey HOLDING: looks at the other servers; HOLDING is this one's. Sets
+#   holdings    a line for each pod
+#   unseen      a server that does not answer, or still loads
+#   successor   a server that is master, or that the user has chosen
+#   candidates  ADDRESS,TERM,SEQUENCE of each replica that the sentinels may promote
+survey() {
+  holdings='' unseen='' successor='' candidates=''
+  for address in $ADDRESSES; do
+    holding=$1
+    if [ "$address" != "$own" ]; then
+      answer=$(ask "$address" "$server_port" info)
+      holding=$(holding_at "$address" "$answer")
+      case $(field "$answer" role):$(field "$answer" slave_priority) in
+        master:* | *:"$chosen_priority") successor=$address ;;
+        : | *:0) ;;
+        *) candidates="$candidates $address,$(echo "$holding" | awk '{ print $2 "," $3 }')" ;;
+      esac
+      case $holding in unseen*) unseen=$address ;; esac
+    fi
+    holdings="$holdings$holding
+"
+  done
+}
+
+# Takes their candidacy from replicas that are behind a server with whole data: sentinels compare
+# only those that have not restarted. Succeeds if a candidate remains.
+drop_stale_candidates() {
+  top=$(printf %s "$holdings" | awk '$1 == "whole" { print $2 "," $3 }' |
+    sort -t , -k 1,1n -k 2,2n | tail -n 1)
+  remains=1
+  for candidate in $candidates; do
+    if [ "${candidate#*,}" = "$top" ]; then
+      remains=0
+    else
+      echo "${candidate%%,*} is behind another server, and may not be promoted"
+      ask "${candidate%%,*}" "$server_port" config set replica-priority 0 > /dev/null
+    fi
+  done
+  return "$remains"
+}
+
+# address_of NUMBER
+address_of() {
+  echo "$ADDRESSES" | awk -v number="$1" '{ print $(number + 1) }'
+}
