@@ -19,6 +19,9 @@ TOOLS = (
 """All that the scripts may use beside the server's own programs;
 docs/decisions/persistence.md#start-script."""
 
+TOOLS_OF_SEVERAL = ("cat", "cp", "date", "ln", "sort")
+"""Those that the scripts of one of several servers use too."""
+
 SHELLS = (
     pytest.param("dash", marks=pytest.mark.tier("dash")),
     pytest.param("busybox", marks=pytest.mark.tier("busybox")),
@@ -81,6 +84,14 @@ def shell(name: str, server: str, folder: Path, *, client: bool = False) -> Shel
         _link_client(server, programs)
     itself = (busybox, "sh") if busybox else (shutil.which(name) or name,)
     return Shell(itself, f"{programs}:{tools}")
+
+
+def add_tools(shell: Shell, names: tuple[str, ...]) -> None:
+    """Let a shell find more tools."""
+    tools = Path(shell.path.split(":")[1])
+    for name in names:
+        is_busybox = shell.command[1:] == ("sh",)
+        (tools / name).symlink_to(shell.command[0] if is_busybox else shutil.which(name) or name)
 
 
 def _link_programs(server: str, programs: Path) -> None:

@@ -89,7 +89,8 @@ def _paused(queue: QueueSamples) -> Diagnosis:
     since = queue.standstill.waited
     oldest = f"; the next one was added {lasting(since)} ago" if since else ""
     by = queue.after.paused_by
-    who = f"It was paused {by}" if by else "Somebody paused it"
+    quoted = by.replace("`", "'")  # in backticks it is not wrapped, so it cannot start a line
+    who = f"It was paused `{quoted}`" if by else "Somebody paused it"
     return Diagnosis(
         "queue.paused",
         Severity.MINOR,

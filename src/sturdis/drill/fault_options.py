@@ -229,6 +229,10 @@ class Failover(Options, frozen=True, tag="failover"):
 
     frozen: bool = False
     """Send SIGSTOP instead."""
+    thaws: bool = False
+    """Let a frozen master go on as soon as a replica has been promoted."""
+    files: Literal["whole", "cut", "wiped"] = "whole"
+    """Unless `whole`, all three servers are killed, and this is done to the master's files."""
 
 
 Issue = Literal["ot-1094", "ot-1164", "ot-1403", "spotahome-205", "spotahome-297"]

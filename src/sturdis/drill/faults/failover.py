@@ -1,6 +1,7 @@
 """The failure of a master, whose place a replica takes."""
 
 import os
+import shutil
 import signal
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
@@ -11,6 +12,7 @@ from typing import Any
 from msgspec import structs
 
 from sturdis.address import Address
+from sturdis.aof import guard
 from sturdis.drill import fault_options, journal
 from sturdis.drill.events import Event, Killed, Served
 from sturdis.drill.faults.deployed import Deployed
@@ -20,7 +22,7 @@ from sturdis.drill.local.rig import Rig
 from sturdis.drill.local.server import CLOCK
 from sturdis.drill.undo import ResumeProcess
 from sturdis.errors import SturdisError
-from sturdis.render.redis_conf import MOST_LAG
+from sturdis.up.sentinel import layout
 
 JOBS = """\
 local found = {}
@@ -32,6 +34,9 @@ end
 return table.concat(found, ' ')
 """
 """Returns the data of all jobs, of which a drill has some thousand."""
+
+WINDOW = 5000
+"""Milliseconds of writes that a master can acknowledge after its replicas have fallen silent."""
 
 
 class FailoverFault(RigFault):
@@ -73,13 +78,37 @@ class FailoverFault(RigFault):
         at = CLOCK.now()
         if self.options.frozen:
             self._step = self.rig.journal.note(ResumeProcess(pid, journal.started(pid)))
+        is_frozen = self.options.frozen or self.options.files != "whole"
         with suppress(ProcessLookupError):  # it ended by itself: a replica takes over all the same
-            os.kill(pid, signal.SIGSTOP if self.options.frozen else signal.SIGKILL)
+            os.kill(pid, signal.SIGSTOP if is_frozen else signal.SIGKILL)
+        if self.options.files != "whole":
+            self._stop_all(pid)
         added = tuple(self._jobs_added_since(at - RECENT))
         self._failed = Killed(
-            at, number, pid, None, None, added, answered_at=at, most_lag=MOST_LAG * 1000
+            at, number, pid, None, None, added, answered_at=at, most_lag=WINDOW
         )  # fmt: skip
         return ()
+
+    def _stop_all(self, pid: int) -> None:
+        """Take data from the files of the frozen master, and kill it after its replicas."""
+        try:
+            number = [at.port for at in self.deployed.servers].index(self._former.port)
+            parts = layout.server_folder(self.deployed.data, number) / guard.FOLDER
+            if self.options.files == "wiped":
+                shutil.rmtree(parts)
+            for increment in parts.glob("*.incr.aof"):
+                os.truncate(increment, increment.stat().st_size // 2)
+            self.deployed.kill(*(at for at in self.deployed.servers if at != self._former))
+        finally:
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+
+    def _is_replaced(self) -> bool:
+        """Return whether a replica has been promoted, even if no sentinel says so yet."""
+        with suppress(SturdisError):
+            others = (at for at in self.deployed.servers if at != self._former)
+            return any(self.deployed.info(at, "replication")["role"] == "master" for at in others)
+        return False
 
     def _has_successor(self) -> bool:
         """Return whether another master is named, and answers: on a busy machine it may be down."""
@@ -93,7 +122,7 @@ class FailoverFault(RigFault):
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
         """Wait until a replica has taken over, and the former master has all data again.
 
-        `up` kills a frozen master: it would acknowledge what clients have sent it meanwhile.
+        `up` fences a frozen master: it would acknowledge what clients have sent it meanwhile.
 
         Raises:
             DrillError: `drill.not_served`: that takes longer than `seconds`.
@@ -101,6 +130,11 @@ class FailoverFault(RigFault):
         if self._failed is None:
             return ()
         failed, self._failed = self._failed, None
+        if self.options.thaws:
+            require(self._is_replaced, seconds, "a replica to be promoted")
+            if journal.started(failed.pid):
+                with suppress(ProcessLookupError):
+                    os.kill(failed.pid, signal.SIGCONT)
         require(self._has_successor, seconds, "a replica to take over")
         master = self.address
         pid = int(self.deployed.info(master, "server")["process_id"])

@@ -1,0 +1,13 @@
+name: failover-wiped
+hypothesis: >-
+  All three servers are killed under load, and the master's files are gone. A replica becomes
+  master: only jobs that it had not copied yet are lost.
+fault: {kind: failover, files: wiped}
+undo: The former master copies the new one, and may take over again.
+needs: [kill, restart]
+expect:
+  lost: window
+  figures:
+    failovers: {at_least: 1}
+    downtime: {at_most: 15}
+rounds: 3

@@ -1,0 +1,64 @@
+"""The cases that both the Python election and the pod scripts must decide alike."""
+
+from sturdis.aof.election import Holding
+from sturdis.aof.stamp import Stamp
+
+
+def line(state="whole", term=5, sequence=9, after=0, exact=1, written=0):  # noqa: PLR0917  the fields
+    return f"{state} {term} {sequence} {after} {exact} {written} aa"
+
+
+def unstamped(after, exact=1, written=0):
+    return line("whole", 0, 0, after, exact, written)
+
+
+WHOLE, BEHIND = line(), line(sequence=3, after=9000)
+EMPTY, UNSEEN = line("empty", 0, 0), line("unseen", 0, 0, exact=0)
+DAMAGED_AHEAD = line("damaged", sequence=10)
+
+ELECTIONS = {
+    "a new deployment": ((EMPTY, EMPTY, EMPTY), None, 0),
+    "a tie stays with the last master": ((WHOLE, WHOLE, WHOLE), 1, 1),
+    "the master was cut": ((BEHIND, WHOLE, BEHIND), 0, 1),
+    "the master lacks its last writes": ((line(after=5), WHOLE, line(after=6)), 0, 2),
+    "the master was wiped": ((EMPTY, BEHIND, WHOLE), 0, 2),
+    "one is left": ((EMPTY, EMPTY, BEHIND), 0, 2),
+    "a later term beats a longer one": ((line(sequence=99), line(term=6), WHOLE), 0, 1),
+    "two whole ones need no third": ((UNSEEN, BEHIND, WHOLE), 0, 2),
+    "two whole ones outvote a damaged one": ((DAMAGED_AHEAD, WHOLE, BEHIND), 0, 1),
+    "a repaired master may have holes": ((line("repaired"), BEHIND, WHOLE), 0, 2),
+    "a damaged one that is not ahead": ((line("damaged"), WHOLE, EMPTY), 0, 1),
+    "one whole, and a damaged one ahead": ((DAMAGED_AHEAD, WHOLE, EMPTY), 0, None),
+    "one whole, and one unseen": ((WHOLE, EMPTY, UNSEEN), 0, None),
+    "empty, and one unseen": ((EMPTY, EMPTY, UNSEEN), 0, None),
+    "only a repaired one": ((EMPTY, line("repaired"), EMPTY), 0, 1),
+    "a repaired and a damaged one": ((DAMAGED_AHEAD, line("repaired"), EMPTY), 0, None),
+    "the data of a single server": ((unstamped(0, exact=0), EMPTY, EMPTY), 0, 0),
+    "no stamps: the last master": ((unstamped(1, 0), unstamped(99, 0, 7), unstamped(99)), 0, 0),
+    "no stamps: the master was cut": ((unstamped(1), unstamped(99), unstamped(50)), 0, 1),
+    "no stamps and no master": ((EMPTY, unstamped(9, 0, 1), unstamped(1, 0, 2)), 0, 2),
+    "an unstamped backup beside one whole": ((unstamped(0, exact=0), WHOLE, EMPTY), 0, None),
+    "an unstamped backup beside two": ((unstamped(0, exact=0), WHOLE, BEHIND), 0, 1),
+}
+"""Each member's holding, the last master, and the winner."""
+
+OLD = Stamp(5, 9, "aa")
+LATER, NEXT_TERM = Stamp(5, 10, "aa"), Stamp(6, 20, "bb", "aa", 9)
+
+PROOFS = {
+    "nothing to lose": (None, Holding("empty"), True),
+    "the same stamp, and nothing after it": (OLD, Holding("whole", OLD), True),
+    "writes after the same stamp": (OLD, Holding("whole", OLD, 1), False),
+    "a base that may hide writes": (OLD, Holding("whole", OLD, is_exact=False), False),
+    "the source has the next stamp": (LATER, Holding("whole", OLD, 1), True),
+    "a master's own writes": (LATER, Holding("whole", OLD, 1, was_master=True), False),
+    "ahead of the source": (OLD, Holding("whole", LATER), False),
+    "at the branch": (NEXT_TERM, Holding("whole", OLD, was_master=True), True),
+    "writes after the branch": (NEXT_TERM, Holding("whole", OLD, 1), False),
+    "a stamp after the branch": (NEXT_TERM, Holding("whole", LATER), False),
+    "another history": (Stamp(7, 30, "cc", "bb", 20), Holding("whole", OLD), False),
+    "damaged": (LATER, Holding("damaged", OLD), False),
+    "no stamp in the member": (LATER, Holding("whole", after=1), False),
+    "no stamp in the source": (None, Holding("whole", OLD), False),
+}
+"""The source's stamp, a member, and whether the source is known to have all of it."""

@@ -1,0 +1,134 @@
+"""`up` with sentinels: one member's files or trouble never cost what the others have."""
+
+import json
+import os
+import shlex
+import shutil
+import signal
+import socket
+
+import pytest
+
+from sturdis.address import Address
+from tests.integration import damaged
+from tests.integration.running import error_code, sturdis
+from tests.integration.sentinels import deployment
+from tests.integration.servers import LOOPBACK, wait_until
+
+pytestmark = pytest.mark.tier("embedded")
+
+KEYS = 30
+
+
+def fill(deployed, numbers):
+    for number in numbers:
+        key = f"job-{number:02}"
+        wait_until(lambda key=key: deployed.call("SET", key, "v") == "OK", "a replica follows")
+
+
+def increment(data, server):
+    return max((data / server / "appendonlydir").glob("*.incr.aof"))
+
+
+def corrupt(file):
+    file.write_bytes(file.read_bytes().replace(b"*3\r\n$3\r\nSET\r\n$6\r\njob-20", b"?" * 23))
+
+
+@pytest.fixture
+def data(tmp_path):
+    """A stopped deployment whose servers all have the same keys; `older` has the first ten."""
+    with deployment(tmp_path / "data", "--server", "embedded") as deployed:
+        fill(deployed, range(10))
+        shutil.copytree(deployed.data / "server-1/appendonlydir", tmp_path / "older")
+        fill(deployed, range(10, KEYS))
+    return tmp_path / "data"
+
+
+def put_older_back(data):
+    shutil.rmtree(data / "server-1/appendonlydir")
+    (data.parent / "older").rename(data / "server-1/appendonlydir")
+
+
+def drop_last_writes(data):
+    file = increment(data, "server-1")
+    os.truncate(file, file.read_bytes().index(b"job-28"))
+
+
+@pytest.mark.parametrize(
+    ("harm", "copies"),
+    [
+        (drop_last_writes, []),
+        (put_older_back, []),
+        (lambda data: corrupt(increment(data, "server-1")), ["server-1"]),
+    ],
+    ids=["cut", "backup", "damaged"],
+)
+def test_a_master_with_less_does_not_overwrite_its_replicas(data, harm, copies):
+    harm(data)
+    with deployment(data) as again:
+        assert again.call("DBSIZE") == str(KEYS)
+        (elected,) = (event for event in again.up.before if event["event"] == "elected")
+        assert elected["master"] != "server-1"
+        (status,) = json.loads(sturdis("status", "--json").stdout)
+    assert {path.split("/")[-3] for path in status["kept"]} >= set(copies)
+    assert not list(data.glob("server-[23]/kept")), "a copy of data that the master has"
+
+
+def test_where_the_furthest_is_unknown_nothing_changes_until_one_is_chosen(data):
+    corrupt(increment(data, "server-1"))
+    shutil.rmtree(data / "server-2")
+    os.truncate(file := increment(data, "server-3"), file.read_bytes().index(b"job-25"))
+    before = [damaged.contents(path) for path in data.glob("server-?/appendonlydir")]
+    refused = sturdis("up", "--spec", str(data.with_suffix(".yaml")), "--data", str(data))
+    assert error_code(refused) == "data.undecided"
+    assert [damaged.contents(path) for path in data.glob("server-?/appendonlydir")] == before
+    (finding,) = json.loads(sturdis("doctor", "--json", "--data", f"{data}/server-1").stdout)[
+        "findings"
+    ]
+    assert all(
+        f"server-{state}" in finding["seen"] for state in ("1: damaged", "2: empty", "3: whole")
+    )
+    advised = shlex.split(finding["do"].partition("    ")[0])
+    assert advised[:4] == ["sturdis", "up", "--data", str(data)]
+    with deployment(data, *advised[4:]) as chosen:
+        assert chosen.call("DBSIZE") == "25"
+    assert b"job-29" in b"".join(map(type(data).read_bytes, data.glob("server-1/kept/*/*/*.aof")))
+
+
+def test_members_that_cannot_run_are_reported_and_join_when_they_can(data):
+    port = json.loads((data / "sentinel.json").read_text())["servers"][0]
+    (data / "sentinel-2/sentinel.conf").write_text("")
+    stranger = socket.create_server((LOOPBACK, port))
+    with stranger, deployment(data) as again:
+        (failed,) = (event for event in again.up.before if event["event"] == "failed")
+        assert (failed["member"], failed["code"]) == ("server-1", "port.taken")
+        assert again.call("DBSIZE") == str(KEYS)
+        assert json.loads(sturdis("status", "--json").stdout)[0]["stopped"] == ["server-1"]
+        assert again.call("PING", at=again.sentinels.addresses[1]).startswith("NOAUTH")
+        stranger.close()
+        assert again.up.next_event("serving")["member"] == "server-1"
+        first = again.with_password(Address(LOOPBACK, port))
+        pid = int(again.info("server", first)["process_id"])
+        shutil.rmtree(data / "server-1")
+        os.kill(pid, signal.SIGKILL)
+        again.up.next_event("serving")
+        wait_until(lambda: again.call("DBSIZE", at=first) == str(KEYS), "it has copied the master")
+
+
+def test_a_stale_replica_that_kept_running_does_not_win_over_restarted_servers(tmp_path):
+    with deployment(tmp_path / "data", "--server", "embedded") as deployed:
+        ports = json.loads((deployed.data / "sentinel.json").read_text())["servers"]
+        servers = [deployed.with_password(Address(LOOPBACK, port)) for port in ports]
+        pids = [int(deployed.info("server", at)["process_id"]) for at in servers]
+        deployed.call("CONFIG", "SET", "masterauth", "wrong", at=servers[2])
+        deployed.call("CLIENT", "KILL", "TYPE", "master", at=servers[2])
+        stamps = deployed.info("commandstats")["cmdstat_function|load"]
+        fill(deployed, range(KEYS))
+        wait_until(
+            lambda: deployed.info("commandstats")["cmdstat_function|load"] != stamps, "a stamp"
+        )
+        deployed.call("WAIT", 1, 0)
+        for pid in pids[1::-1]:
+            os.kill(pid, signal.SIGKILL)
+        deployed.wait_for_promotion()
+        assert deployed.call("DBSIZE") == str(KEYS)
