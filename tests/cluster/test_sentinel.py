@@ -167,6 +167,19 @@ def test_all_learn_new_passwords_before_a_pod_is_restarted_with_them(deployed):
     wait_until(lambda: deployed.verify().not_passed == {}, "all is well", seconds=120)
 
 
-def test_a_rolling_restart_costs_no_job(deployed, tmp_path, tell):
-    with under_load(deployed, tmp_path, tell) as redis:
+CUT = """
+REDISCLI_AUTH=$STURDIS_PASSWORD redis-cli --user sturdis config set appendonly no
+truncate -s 40 /data/appendonlydir/*.incr.aof
+"""
+"""Leaves the master's files as a power cut might; it appends nothing to them afterwards."""
+
+
+def test_a_rolling_restart_and_a_cold_start_with_a_cut_master_cost_no_job(deployed, tmp_path, tell):
+    def cut_the_masters_file_and_lose_all_pods() -> None:
+        redis.wait_served()
+        deployed.kubectl("exec", redis.master(), "-c", "redis", "--", "sh", "-ec", CUT)
+        deployed.kubectl("delete", "pod", *PODS, "--grace-period=1")
+        deployed.cluster.wait_ready(deployed.namespace, *PODS, timeout="300s")
+
+    with under_load(deployed, tmp_path, tell, cut_the_masters_file_and_lose_all_pods) as redis:
         redis.fails("a rolling restart", redis.restart)

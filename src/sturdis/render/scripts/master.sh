@@ -22,12 +22,13 @@ named_master() {
 examine_files() {
   know_server
   if is_replaced; then keep "$held_parts"; fi
-  (guard) &
+  (guard) 2> "$starting.refusal" &
   if wait $!; then
     own_holding=$(holding_in "$parts")
   else
     own_holding="damaged $(holding_in "$parts" | sed 's/^[a-z]* //')"
-    echo "note: leave these files as they are; this server copies another that has whole data"
+    grep -v '^do: ' "$starting.refusal" >&2 || : # that advice is for a server that is alone
+    echo "do:  leave these files as they are: another server with whole data takes over" >&2
   fi
   echo "$own_holding" > "$starting"
 }

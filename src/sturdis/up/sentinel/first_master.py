@@ -1,4 +1,4 @@
-"""Which server is the first master: the last one, unless its data is gone."""
+"""The rule by which earlier releases chose the first master; `aof/election.py` replaces it."""
 
 from collections.abc import Sequence
 
