@@ -10,6 +10,7 @@ import socket
 import pytest
 
 from sturdis.address import Address
+from sturdis.errors import AccessError
 from tests.integration import damaged
 from tests.integration.running import error_code, sturdis
 from tests.integration.sentinels import deployment
@@ -104,7 +105,8 @@ def test_members_that_cannot_run_are_reported_and_join_when_they_can(data):
         assert (failed["member"], failed["code"]) == ("server-1", "port.taken")
         assert again.call("DBSIZE") == str(KEYS)
         assert json.loads(sturdis("status", "--json").stdout)[0]["stopped"] == ["server-1"]
-        assert again.call("PING", at=again.sentinels.addresses[1]).startswith("NOAUTH")
+        with pytest.raises(AccessError):
+            again.call("PING", at=again.sentinels.addresses[1])
         stranger.close()
         assert again.up.next_event("serving")["member"] == "server-1"
         first = again.with_password(Address(LOOPBACK, port))

@@ -5,7 +5,8 @@
 # has just copied it then has a stamp in its increment, where it counts exactly.
 write_stamp() (
   [ "$(field "$state" min_slaves_good_slaves)" != 0 ] || return 0
-  last=$(stamp_at 127.0.0.1) now=$(date +%s)
+  last=$(stamp_at 127.0.0.1) || return 0
+  now=$(date +%s)
   # shellcheck disable=SC2086 # five words
   set -- ${last:-0 0 0 0 0}
   changes=$(($(field "$state" rdb_changes_since_last_save) - $2)) # without the stamps

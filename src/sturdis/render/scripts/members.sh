@@ -16,17 +16,22 @@ field() {
   printf '%s\n' "$1" | sed -n "s/^$2://p"
 }
 
-stamp_at() {
-  ask "$1" "$server_port" function list libraryname "$library" withcode | find_stamp
-}
+# stamp_at ADDRESS: its stamp, if it has one. Fails without an answer, which is not "no stamp".
+stamp_at() (
+  listing=$(printf 'function list libraryname %s withcode\nping\n' "$library" |
+    ask "$1" "$server_port")
+  case $listing in *PONG) printf '%s\n' "$listing" | find_stamp ;; *) return 1 ;; esac
+)
 
 # holding_at ADDRESS INFO: what its start script found in its files, unless it has moved on since.
 holding_at() (
-  case $2 in *"
-loading:0"*) ;; *) echo 'unseen 0 0 0 0 0 0' && return ;; esac
-  found=$(ask "$1" "$server_port" config get syslog-ident | sed -n 's/^holds-//p' | tr - ' ')
+  if [ "$(field "$2" loading)" != 0 ] || ! stamp=$(stamp_at "$1") ||
+    ! ident=$(ask "$1" "$server_port" config get syslog-ident | grep .); then
+    echo 'unseen 0 0 0 0 0 0'
+    return
+  fi
+  found=$(echo "$ident" | sed -n 's/^holds-//p' | tr - ' ')
   case $2 in *:keys=*) has_keys=1 ;; *) has_keys='' ;; esac
-  stamp=$(stamp_at "$1")
   # shellcheck disable=SC2086 # five words, and seven
   set -- ${stamp:-0 0 0 0 0} ${found:-empty 0 0 0 1 0 0}
   if [ "$1 $2" = "$7 $8" ] && [ "$6$has_keys" != empty1 ]; then
@@ -44,6 +49,8 @@ loading:0"*) ;; *) echo 'unseen 0 0 0 0 0 0' && return ;; esac
 #   candidates  ADDRESS,TERM,SEQUENCE of each replica that the sentinels may promote
 survey() {
   holdings='' unseen='' successor='' candidates=''
+  # shellcheck disable=SC2016 # awk's fields
+  as_candidate='$2 != "unseen" { print $1 "," $3 "," $4 }'
   for address in $ADDRESSES; do
     holding=$1
     if [ "$address" != "$own" ]; then
@@ -51,8 +58,8 @@ survey() {
       holding=$(holding_at "$address" "$answer")
       case $(field "$answer" role):$(field "$answer" slave_priority) in
         master:* | *:"$chosen_priority") successor=$address ;;
-        : | *:0) ;;
-        *) candidates="$candidates $address,$(echo "$holding" | awk '{ print $2 "," $3 }')" ;;
+        *:0) ;;
+        *) candidates="$candidates $(echo "$address $holding" | awk "$as_candidate")" ;;
       esac
       case $holding in unseen*) unseen=$address ;; esac
     fi
