@@ -65,20 +65,19 @@ do_duties() {
   role=$(field "$state" role)
   history=$(field "$state" master_replid | head -c "$history_digits")
   case $role:$(field "$state" master_link_status) in
-    master:)
-      write_stamp
-      reset_choice
-      ;;
+    master:) write_stamp ;;
     slave:up) rm -f "$leading" ;;
     slave:down) stand_for_election; return ;;
     *) return ;;
   esac
+  reset_choice
   case $state in
     *aof_rewrite_in_progress:1* | *aof_rewrite_scheduled:1*) ;;
     *) settle_held ;;
   esac
 }
 
+# The user's choice of a master holds until there is one.
 reset_choice() {
   [ -e "$chosen" ] || return 0
   ask 127.0.0.1 "$server_port" config set replica-priority "$promotable" > /dev/null

@@ -106,6 +106,7 @@ write_conf() {
       printf 'syslog-ident holds-%s\n' "$(echo "$own_holding" | tr ' ' -)"
       printf '# What a replica receives; dump.rdb would be the data of a server without Sturdis.\n'
       printf 'dbfilename %s\n' "$received"
+      [ ! -e "$chosen" ] || printf 'replica-priority %s\n' "$chosen_priority"
       [ -z "$master" ] || printf 'replicaof %s %s\n' "$master" "$server_port"
     } > "$own_conf.new"
     mv -f "$own_conf.new" "$own_conf"
@@ -129,5 +130,5 @@ hold_files
 write_conf
 unset REDISCLI_AUTH STURDIS_PASSWORD EXPORTER_PASSWORD PREVIOUS_PASSWORD
 [ -z "$master" ] || echo "copying the master, $master"
-rm -f "$starting" "$chosen" "$leading"
+rm -f "$starting" "$leading"
 exec "$server" "$own_conf" --aclfile "$acl_file"
