@@ -50,6 +50,12 @@ def put_older_back(data):
     (data.parent / "older").rename(data / "server-1/appendonlydir")
 
 
+def leave_only_a_snapshot(data):
+    """As on a server that was once a replica, whose append-only file is then removed."""
+    shutil.rmtree(data / "server-1/appendonlydir")
+    shutil.copy(max(data.glob("server-2/appendonlydir/*.base.rdb")), data / "server-1/dump.rdb")
+
+
 def drop_last_writes(data):
     file = increment(data, "server-1")
     os.truncate(file, file.read_bytes().index(b"job-28"))
@@ -60,9 +66,10 @@ def drop_last_writes(data):
     [
         (drop_last_writes, []),
         (put_older_back, []),
+        (leave_only_a_snapshot, ["server-1"]),
         (lambda data: corrupt(increment(data, "server-1")), ["server-1"]),
     ],
-    ids=["cut", "backup", "damaged"],
+    ids=["cut", "backup", "wiped", "damaged"],
 )
 def test_a_master_with_less_does_not_overwrite_its_replicas(data, harm, copies):
     harm(data)

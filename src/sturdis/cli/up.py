@@ -110,9 +110,8 @@ def command(
         _refuse_input(command_line, password_file, spec_file)
         _refuse_board(board)
         return _detached(output)
-    spec = load.load_spec(spec_file, environment)
     request = UpRequest(
-        spec=spec,
+        spec=load.load_spec(spec_file, environment),
         data=data,
         ephemeral=ephemeral,
         server=server,
@@ -120,12 +119,8 @@ def command(
         metrics_port=metrics_port,
         bind=bind,
         password=passwords.read_new_password(str(password_file)) if password_file else None,
-        adopt=adopt,
-        command=command_line,
-        drills=drills,
-        archive=archive,
-        promote=promote,
-    )
+        adopt=adopt, command=command_line, drills=drills, archive=archive, promote=promote,
+    )  # fmt: skip
     return _run(output, request, board=board)
 
 

@@ -76,7 +76,11 @@ def _verify(folder: Path) -> int | None:
 def _claim(parts: Path) -> Holding:
     """Return the position that damaged files show, although writes before it may be missing."""
     with contextlib.suppress(OSError, ValueError):
-        return _position(parts, None)
+        if parts.exists():
+            return _position(parts, None)
+        with parts.with_name(guard.SNAPSHOT).open("rb") as snapshot:
+            stamp = _stamp_in_base(snapshot.read(stamps.LIBRARY_BYTES))
+        return Holding("damaged", stamp, is_exact=False)
     return Holding("damaged")
 
 

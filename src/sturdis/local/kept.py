@@ -18,6 +18,9 @@ from sturdis.local.survey import free_copy
 POSITION = "position"
 """File in a copy with its term, sequence, and bytes after the stamp."""
 
+DATA = (AOF_FOLDER, guard.SNAPSHOT, guard.SINGLE_FILE)
+"""The forms of data in a server's folder."""
+
 EARLIER = ("former-master",)
 """Where earlier releases kept a copy. It is listed, and never removed."""
 
@@ -27,7 +30,7 @@ def copies(folder: Path) -> list[Path]:
     found = [folder / name for name in EARLIER] + sorted(
         (folder / guard.KEPT_FOLDER).glob("[0-9]*")
     )
-    return [path for path in found if os.path.isdir(path / AOF_FOLDER)]  # noqa: PTH112  never raises
+    return [path for path in found if any(os.path.lexists(path / name) for name in DATA)]
 
 
 def keep(folder: Path, holding: Holding) -> tuple[str, tuple[str, ...]] | None:
@@ -44,7 +47,9 @@ def keep(folder: Path, holding: Holding) -> tuple[str, tuple[str, ...]] | None:
     parts, position = folder / AOF_FOLDER, " ".join(map(str, holding.position))
     stays = holding.state == "whole"
     with data_folder.refusing(folder):
-        if not parts.exists() or (stays and any(_is_same(parts, one) for one in copies(folder))):
+        # A replica's last full sync left a snapshot, on which alone the guard starts no server.
+        moved = [] if stays else [name for name in DATA if (folder / name).exists()]
+        if any(_is_same(parts, one) for one in copies(folder)) if stays else not moved:
             return None
         top = folder / guard.KEPT_FOLDER
         top.mkdir(mode=0o700, exist_ok=True)
@@ -59,8 +64,8 @@ def keep(folder: Path, holding: Holding) -> tuple[str, tuple[str, ...]] | None:
         if stays:
             copy_data(folder, unfinished)
         unfinished.rename(path)
-        if not stays:
-            parts.rename(path / AOF_FOLDER)
+        for data in moved:
+            (folder / data).rename(path / data)
         for changed in (path, top, folder):
             files.sync_folder(changed)
         return str(path), _prune(top, path)
@@ -84,7 +89,7 @@ def _is_same(parts: Path, copy: Path) -> bool:
         stats = ((path.name, path.stat()) for path in folder.iterdir())
         return {(name, stat.st_size, stat.st_mtime_ns) for name, stat in stats}
 
-    return listing(parts) == listing(copy / AOF_FOLDER)
+    return (copy / AOF_FOLDER).is_dir() and listing(parts) == listing(copy / AOF_FOLDER)
 
 
 def _prune(top: Path, newest: Path) -> tuple[str, ...]:

@@ -72,27 +72,27 @@ class Site:
     notify: Callable[[Notice], None] = lambda _notice: None
     unloadable: dict[str, str] = field(default_factory=dict)
     """Why a server that was elected could not load its data, by its name."""
+    folders: dict[str, DataFolder] = field(default_factory=dict)
+    """They stay locked: the child of a killed server may share a lock for some time yet."""
+    locks: ExitStack = field(default_factory=ExitStack)
+    """Releases the folders."""
 
 
 def prepare(request: UpRequest, stack: ExitStack, site: Site | None = None, why: str = "") -> Group:
     """Elect a master and prepare all members; `stack` releases them.
 
-    Args:
-        request: What to run.
-        stack: Gets the locks and connections.
-        site: Of a run that has begun; None: a new one.
-        why: The reason for an election in the middle of a run.
+    For an election in the middle of a run, pass that run's `site` and the reason `why`.
 
     Raises:
         SturdisError: As `deployment.prepare`; `data.undecided`; `spec.topology`: the folder has the
             data of a single server.
     """
-    site = site or Site(folder_of(request, stack))
+    site = site or Site(folder_of(request, stack), locks=stack)
     usual = 0 if request.ephemeral else REDIS_PORT
     wanted = usual if request.port is None else request.port
     parts = layout.open_parts(site.path, request.spec.name, wanted)
     password = layout.open_password(site.path, request.password)
-    folders, troubles = _open_members(site.path, parts, stack)
+    folders, troubles = _open_members(site, parts)
     for name, error in troubles.items():
         site.notify(OfMember(name, Failed(error.code, error.what, error.why)))
     outcome = cold_start.elect(site.path, parts, troubles, site.unloadable, request.promote)
@@ -127,7 +127,7 @@ def folder_of(request: UpRequest, stack: ExitStack) -> Path:
 
 
 def _open_members(
-    path: Path, parts: Parts, stack: ExitStack
+    site: Site, parts: Parts
 ) -> tuple[dict[str, DataFolder], dict[str, SturdisError]]:
     """Return the folders that can be opened, and why members cannot run, both by name.
 
@@ -139,7 +139,11 @@ def _open_members(
     all_ports = (*(peer.port for peer in parts.sentinels), *parts.servers)
     for name, port in zip((*members.SENTINELS, *members.SERVERS), all_ports, strict=True):
         try:
-            folders[name] = _opened(path / name, stack)
+            if name in site.folders:
+                site.folders[name].recreate()
+            else:
+                site.folders[name] = _opened(site.path / name, site.locks)
+            folders[name] = site.folders[name]
             ports.claim(port, option="--port and a new --data")
         except (DataError, PortError) as error:
             if error.code == "data.locked":

@@ -55,7 +55,7 @@ def up(request: UpRequest, notify: Callable[[Notice], None]) -> int:
     deployment.refuse_for_several(request)
     deployment.require_command(request)
     with signals.unwinding(), ExitStack() as stack:
-        site = Site(groups.folder_of(request, stack), notify=_one_at_a_time(notify))
+        site = Site(groups.folder_of(request, stack), notify=_one_at_a_time(notify), locks=stack)
         held = stack.enter_context(ExitStack())
         group = groups.prepare(request, held, site)
         publication = stack.enter_context(closing(Publication(request)))
