@@ -85,7 +85,8 @@ const tasks = {
       for (const job of await mails.getJobs(['failed', 'completed'], 0, 30)) {
         if (job?.name === 'stays') await job.retry(job.returnvalue ? 'completed' : 'failed').catch(() => {});
       }
-      if (round % 5 === 0) await mails.pause().then(() => mails.resume());
+      // Bull 3 retries into `wait` while paused, and loses those jobs when it is resumed.
+      if (!isBull && round % 5 === 0) await mails.pause().then(() => mails.resume());
     }
   },
 };

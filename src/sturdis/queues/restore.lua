@@ -153,6 +153,12 @@ local function enqueue()
   end
 end
 
+if action == "check" then  -- fails before the first write, if a state is a key of another program
+  for _, part in ipairs({"completed", "failed", "delayed", "waiting-children"}) do
+    call("ZCARD", base .. part)
+  end
+end
+
 local verdicts = {list}
 while cursor < #ARGV do
   local id, timestamp, name, mark, file = take(), take(), take(), take(), take()
