@@ -19,6 +19,8 @@ from tests.integration.servers import wait_until
 REDIS = "redis:8.0.2"
 PATIENCE = "120"
 """Seconds that a deployment which comes to serve is waited for."""
+BEFORE_THE_WAIT = 300
+"""Seconds that planning and the steps may take on a busy machine."""
 GIVE_UP = "15"
 """Seconds that one which does not is waited for: long enough for the cluster to say why."""
 
@@ -57,9 +59,9 @@ class Applying:
     ) -> subprocess.CompletedProcess[str]:
         """Apply the spec written last, and give how that ended."""
         file = str(kubeconfig or self.cluster.kubeconfig)
-        return sturdis(
-            *self.command(*words, **how), env={**os.environ, "KUBECONFIG": file}
-        )  # fmt: skip
+        seconds = float(how.get("wait", PATIENCE)) + BEFORE_THE_WAIT
+        env = {**os.environ, "KUBECONFIG": file}
+        return sturdis(*self.command(*words, **how), env=env, timeout=seconds)
 
     def apply(self, *words: str, **how: Any) -> dict[str, Any]:
         """Apply the spec written last, and give what it tells when it serves."""

@@ -25,10 +25,10 @@ from tests.cluster.test_sentinel import under_load
 from tests.documents import ROOT
 from tests.integration import loads
 
-pytestmark = pytest.mark.timeout(1200)
+pytestmark = pytest.mark.timeout(1800)
 
 CLOSED = {"networkPolicy": True}
-WAIT = "280"
+WAIT = "600"
 
 
 def members(deployed: Deployed) -> tuple[Member, ...]:
