@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from sturdis.errors import MigrateError
 from sturdis.migrate import preflight
-from sturdis.migrate.inventory import Inventory, OtherKeys
+from sturdis.migrate.compatibility import Inventory, OtherKeys
 from sturdis.migrate.observed import Observed
 from sturdis.migrate.plan import Note
 from sturdis.migrate.preflight import Survey

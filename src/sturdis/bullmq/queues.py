@@ -95,7 +95,16 @@ class Queue(Struct, frozen=True):
         )
 
 
-class QueueSnapshot(Struct, frozen=True):
+class _KeywordFields(Struct, frozen=True, kw_only=True):
+    """Fields of `QueueSnapshot` that must not shift the positional fields of its subclasses."""
+
+    is_idle_bull: bool = False
+    """Whether it has what Bull keeps without any job: a pause, or a counter under its prefix."""
+    pause_note: bytes = b""
+    """What `paused_by` was made of."""
+
+
+class QueueSnapshot(_KeywordFields, frozen=True):
     """A queue at one moment."""
 
     queue: Queue
@@ -126,10 +135,6 @@ class QueueSnapshot(Struct, frozen=True):
     """Entries that BullMQ trims the stream to, approximately."""
     older: tuple[str, ...] = ()
     """What older versions of BullMQ left, for people."""
-    is_idle_bull: bool = False
-    """Whether it has what Bull keeps without any job: a pause, or a counter under its prefix."""
-    pause_note: bytes = b""
-    """What `paused_by` was made of."""
 
     @property
     def major(self) -> int:

@@ -115,9 +115,7 @@ def run_drills(
     from sturdis.drill import store
     from sturdis.drill.load import process
 
-    check_options(choices, seed, rounds)
-    for named in drills:
-        scenario_files.find(named)
+    _check_request(drills, choices, seed, rounds)
     modules = _modules(choices)
     process.commands(modules)  # refused before anything is touched
     seed = random.SystemRandom().randrange(MOST_SEED) if seed is None else seed
@@ -134,6 +132,14 @@ def run_drills(
             if runs[-1].verdict is Verdict.PASS and not keep:
                 store.forget_data(folder)
         return tuple(runs)
+
+
+def _check_request(
+    drills: Sequence[str], choices: Choices, seed: int | None, rounds: int | None
+) -> None:
+    check_options(choices, seed, rounds)
+    for named in drills:
+        scenario_files.find(named)
 
 
 def check_options(choices: Choices, seed: int | None, rounds: int | None) -> None:

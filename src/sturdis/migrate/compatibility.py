@@ -7,7 +7,6 @@ from msgspec import Struct
 from sturdis import replies, servers
 from sturdis.facts import Unseen
 from sturdis.migrate import observed
-from sturdis.migrate.inventory import Inventory, OtherKeys
 from sturdis.migrate.observed import Observed
 from sturdis.servers import DATABASES
 from sturdis.units import listed
@@ -28,6 +27,26 @@ POD_MODULES = (
     "the pods of a Sturdis deployment load none of the modules that the Redis 8 image bundles"
 )
 """docs/decisions/migrate.md#modules."""
+
+
+class OtherKeys(Struct, frozen=True):
+    """The keys of one type that cannot be copied."""
+
+    type: str
+    count: int
+    example: str
+
+
+class Inventory(Struct, frozen=True):
+    """What INFO does not say about a server's data."""
+
+    other_keys: tuple[OtherKeys, ...] = ()
+    fields_expire: bool | None = None
+    """Whether hash fields have an expiry; None: not looked for."""
+    has_expiry_encoding: bool = False
+    """Whether hashes are encoded for expiring fields, as Redis keeps them after the last expiry."""
+    idempotent_streams: int = 0
+    """Streams that remember message IDs of their producers (XADD IDMP, Redis 8.6)."""
 
 
 class Transfer(Struct, frozen=True):

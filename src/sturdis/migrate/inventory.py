@@ -4,10 +4,9 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
-from msgspec import Struct
-
 from sturdis import replies, servers
 from sturdis.migrate import copying
+from sturdis.migrate.compatibility import Inventory, OtherKeys
 from sturdis.migrate.observed import Observed
 from sturdis.redis import queues as redis_queues
 from sturdis.redis.client import Link, ask, steps
@@ -24,26 +23,6 @@ REPLICATED_AS_OLDER = frozenset(
     {"blmpop", "bzmpop", "delex", "delifeq", "hgetdel", "lmpop", "zmpop"}
 )
 """Commands that reach a replica as DEL, HDEL, LPOP and the like, which every release knows."""
-
-
-class OtherKeys(Struct, frozen=True):
-    """The keys of one type that cannot be copied."""
-
-    type: str
-    count: int
-    example: str
-
-
-class Inventory(Struct, frozen=True):
-    """What INFO does not say about a server's data."""
-
-    other_keys: tuple[OtherKeys, ...] = ()
-    fields_expire: bool | None = None
-    """Whether hash fields have an expiry; None: not looked for."""
-    has_expiry_encoding: bool = False
-    """Whether hashes are encoded for expiring fields, as Redis keeps them after the last expiry."""
-    idempotent_streams: int = 0
-    """Streams that remember message IDs of their producers (XADD IDMP, Redis 8.6)."""
 
 
 def modules(link: Link) -> Mapping[str, int]:

@@ -12,8 +12,7 @@ from sturdis.commands import PLAIN
 from sturdis.errors import MigrateError
 from sturdis.facts import Unseen
 from sturdis.migrate import compatibility, observed
-from sturdis.migrate.compatibility import Transfer
-from sturdis.migrate.inventory import Inventory
+from sturdis.migrate.compatibility import Inventory, Transfer
 from sturdis.migrate.observed import Observed
 from sturdis.servers import DATABASES
 from sturdis.units import human_bytes, listed

@@ -16,6 +16,7 @@ from sturdis.address import Address
 from sturdis.errors import MigrateError, TargetError
 from sturdis.facts import Unseen
 from sturdis.migrate import functions, inventory, observed, preflight
+from sturdis.migrate.compatibility import Inventory
 from sturdis.migrate.observed import NOWHERE, Observed
 from sturdis.migrate.plan import Note
 from sturdis.redis.client import Link, info
@@ -88,7 +89,7 @@ class MovingServer(AbstractContextManager["MovingServer"]):
         self.link = Link(self.address)
         self._access_before: Mapping[str, str] = {}
         self._modules: Mapping[str, int] | None = None
-        self._inventory: inventory.Inventory | None = None
+        self._inventory: Inventory | None = None
         self.sentinels: SentinelGroup | None = None
         """Those that watch it, if it is the new server."""
 
@@ -139,9 +140,7 @@ class MovingServer(AbstractContextManager["MovingServer"]):
             seen, has_functions=not isinstance(found, Unseen) and bool(found)
         )
 
-    def take_inventory(
-        self, tell: Callable[[str], None] = lambda _text: None
-    ) -> inventory.Inventory:
+    def take_inventory(self, tell: Callable[[str], None] = lambda _text: None) -> Inventory:
         """Scan its keys once for data that not every server can hold; `look` then knows of it."""
         if self._inventory is None:
             self._inventory = inventory.take(self.link, self.look(), tell)
