@@ -172,3 +172,39 @@ def test_a_line_of_many_megabytes_is_restored(link, tmp_path):
         export.sync()
     assert put_back(link, tmp_path / "jobs").back == 1
     assert link.call("HSTRLEN", "bull:mails:1", "data") == 3_000_000
+
+
+def schedule(link, due):
+    add(link, f"repeat:tick:{due}", listed=False, timestamp=due)
+    link.call("ZADD", "bull:mails:repeat", due, "tick")
+    link.call("ZADD", "bull:mails:delayed", due * 4096, f"repeat:tick:{due}")
+
+
+def test_a_scheduler_that_was_registered_again_keeps_one_next_job(link, tmp_path):
+    schedule(link, 1000)
+    assert queues(link, "export", "--output", tmp_path / "all").returncode == 0
+    link.call("FLUSHALL")
+    schedule(link, 2000)
+    assert put_back(link, tmp_path / "all").back == 0
+    assert link.call("ZRANGE", "bull:mails:delayed", 0, -1) == (b"repeat:tick:2000",)
+
+
+def test_a_second_restore_brings_no_parent_back_without_its_child(link, tmp_path):
+    add(link, "child", parentKey="bull:mails:parent")
+    add(link, "parent", listed=False)
+    link.call("SADD", "bull:mails:parent:dependencies", "bull:mails:child")
+    link.call("ZADD", "bull:mails:waiting-children", 1, "parent")
+    assert queues(link, "export", "--output", tmp_path / "all").returncode == 0
+    link.call("DEL", WAIT, "bull:mails:child")
+    assert put_back(link, tmp_path / "all").back == 1
+    flow = ("wait", "child", "parent", "parent:dependencies", "waiting-children")
+    link.call("DEL", *(f"bull:mails:{key}" for key in flow))
+    assert put_back(link, tmp_path / "all").back == 0
+
+
+@pytest.mark.parametrize("option", ["--where", "--name", "--reason"])
+def test_a_repeated_filter_is_refused_instead_of_widening_a_removal(link, option):
+    add(link, 1)
+    refused = queues(link, "remove", "mails", option, "true", option, "x", "--yes")
+    assert (refused.returncode, waiting(link)) == (2, [1])
+    assert "given 2 times" in refused.stderr

@@ -59,8 +59,8 @@ def restore(
 ) -> None:
     """Restore what export, clean or remove saved in FILE.
 
-    Nothing on the server is overwritten. Each unfinished job is restored once, so the command is
-    safe to repeat. Queues return to their databases, unless the target names one.
+    Nothing on the server is overwritten. Each unfinished job is restored once, however often
+    the file is. Queues return to their databases, unless the target names one.
     """
     from sturdis.queues import restore as restoring
 
@@ -141,7 +141,7 @@ def _plan(server: str, saved: "Saved", where: "Mapping[Queue, Queue]", db: int) 
     ]
     if origin:
         yield f"the file was written {' '.join(origin)}"
-    yield f"puts back into {server}:"
+    yield f"puts back into {server}, unless they are there already:"
     found = [one for one in saved.jobs.most_common() if one[0][0] in where]
     for (queue, state), number in found[:SHOWN]:
         yield f"  {number:,} {printable(state)} jobs of {where[queue]}"
@@ -213,8 +213,8 @@ def _report(output: Output, server: str, saved: "Saved", found: "Restored", repe
         output.warning(f"{queue} was paused in the export; it has been resumed since, and runs on")
     if found.stuck_parents:
         output.warning(
-            f"{found.stuck_parents:,} parents wait for children that are neither in the file"
-            " nor on the server; restore the queues of those too"
+            f"{found.stuck_parents:,} parents wait for children that are not on the server: restore"
+            " their queues too, or if they were left out as put back before, add --again"
         )
     if output.json:
         left = {"left_out": found.in_use + found.before, "before": found.before}

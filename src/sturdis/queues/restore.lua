@@ -181,6 +181,10 @@ while cursor < #ARGV do
         table.insert(marks, action == "stage" and "staged" or "restored")
       end
       if action ~= "stage" then place_job(id, part, place, priority) end
+    elseif verdict == "present" and part == "waiting-children" and mark ~= "" then
+      -- Its children are put back once, so a later restore must not bring it back without them.
+      table.insert(marks, mark)
+      table.insert(marks, "restored")
     end
   end
   verdicts[#verdicts + 1] = verdict

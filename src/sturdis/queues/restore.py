@@ -228,6 +228,8 @@ class _Run:
         self._targets, self._saved = reader.targets, reader.saved
         self._renames = Renames()
         self._left_out: set[JobKey] = set()
+        self._superseded: set[tuple[Queue, bytes]] = set()
+        """Next jobs of schedulers that the application has registered again: both would run."""
         self._parents = array("q")
         """Offsets of the unfinished jobs that wait for children."""
         self.result = Restored()
@@ -256,6 +258,7 @@ class _Run:
         self._write(self._finished_jobs())
         if self._saved.schedulers:
             for to, schedulers in self._lines_of(SchedulerLine):
+                self._superseded.update((to.queue, job) for job in to.superseded_jobs(schedulers))
                 self.result.schedulers += to.write_schedulers(schedulers)
         self._write(map(self._load, reversed(self._parents)))  # an export has children first
         with spill(restore_lists.SCHEMA) as database:
@@ -300,6 +303,7 @@ class _Run:
             if isinstance(job, JobLine)
             and not (job.state in FINISHED or _is_early_parent(job) or self._reader.has_stayed(job))
             and not (self._left_out and key_of(job) in self._left_out)
+            and not self._skip_superseded(job)
         )
         offsets: list[int] = []
 
@@ -316,6 +320,12 @@ class _Run:
                 offsets.clear()
                 if listed:
                     yield queue, self._lacking(queue, listed)
+
+    def _skip_superseded(self, job: JobLine) -> bool:
+        """Return whether a scheduler's job is left out, and count it as one that is there."""
+        place = self._targets[queue_of(job)].queue, to_bytes(job.id)
+        self.result.in_use += place in self._superseded
+        return place in self._superseded
 
     def _lacking(
         self, queue: Queue, listed: Sequence[tuple[int, Entry]]

@@ -184,6 +184,17 @@ class Destination(Struct, frozen=True):
             arguments += _flat(line.fields.items())
         return count(self.run("restore_queue", "schedulers", *arguments))
 
+    def superseded_jobs(self, lines: Sequence[SchedulerLine]) -> Iterator[bytes]:
+        """Yield the ids of saved next jobs whose schedulers have another next job by now."""
+        asked = [("ZSCORE", self.queue.key("repeat"), to_bytes(line.id)) for line in lines]
+        with queues.selected(self.link, self.queue.db):
+            for line, score in zip(lines, self.link.call_all(asked), strict=True):
+                name, saved = to_bytes(line.id), int(float(line.next))
+                if isinstance(score, bytes) and (due := int(float(score))) != saved:
+                    keys = map(self.queue.key, layout.next_job_ids(name, due))
+                    if 1 in self.link.call_all([("EXISTS", key) for key in keys]):
+                        yield from layout.next_job_ids(name, saved)
+
     def write_keys(self, lines: Sequence[KeyLine]) -> None:
         """Add the keys that the queue lacks, unless they have expired."""
         arguments: list[str | bytes | int] = []
