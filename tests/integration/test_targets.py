@@ -6,6 +6,7 @@ import os
 import pytest
 
 from sturdis.address import Address
+from sturdis.aof.stamp import HISTORY_DIGITS, LIBRARY, READ, Stamp
 from sturdis.cli.targets import TargetCommand
 from sturdis.local import binaries
 from tests import targets
@@ -84,3 +85,17 @@ def test_the_table_has_every_verb_that_takes_a_target():
     only_our_own = {"down", "drill list", "drill run"}
     assert verbs - only_our_own <= targets.VERBS.keys()
     assert set(targets.table()) == {(v, kind) for v in targets.VERBS for kind in (*KINDS, "pod")}
+
+
+def test_the_position_stamp_of_a_sentinel_deployment_is_neither_data_nor_restored(tmp_path):
+    own, archived = (Stamp(term, 1, "0" * HISTORY_DIGITS) for term in (1, 2))
+    with single(tmp_path) as (named, homes):
+        site = Site([str(named)], homes, os.environ, tmp_path)
+        site.call("{a}", "FUNCTION", "LOAD", own.code)
+        with targets.elsewhere(site) as other:
+            other.call("{a}", "FUNCTION", "LOAD", archived.code)
+            other.call("{a}", "FUNCTION", "LOAD", own.code.replace(LIBRARY, "theirs"))
+            with targets.archived(other) as store:
+                assert site.ask("restore", store, "--yes")[0]["libraries"] == 1
+        assert site.call("{a}", "FCALL", "theirs", 0) == 1
+        assert own.code.encode() in site.call("{a}", *READ)[0]

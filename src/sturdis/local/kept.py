@@ -104,8 +104,10 @@ def _prune(top: Path, newest: Path) -> tuple[str, ...]:
 
 
 def _position(copy: Path) -> tuple[list[int], str]:
+    """Rank a copy by its stamps first: a promoted backup has a later term, and less history."""
     with contextlib.suppress(OSError, ValueError):
-        return [int(word) for word in (copy / POSITION).read_text().split()], copy.name
+        term, sequence, after = map(int, (copy / POSITION).read_text().split())
+        return [sequence, term, after], copy.name
     return [], copy.name
 
 

@@ -6,6 +6,7 @@ from sturdis import replies, servers
 from sturdis.address import Address
 from sturdis.aof.copying import CopyProgress
 from sturdis.commands import PLAIN
+from sturdis.aof import stamp
 from sturdis.errors import TargetError
 from sturdis.facts import Unseen
 from sturdis.local import signals
@@ -61,9 +62,14 @@ def require_unused(link: Link, address: Address) -> None:
 
 
 def count_libraries(link: Link) -> int:
-    """Return how many libraries of functions a server has, as far as it says so."""
+    """Return how many libraries of functions a server shows, but for Sturdis' position stamp."""
     found = link.call("FUNCTION", "LIST")
-    return len(found) if isinstance(found, tuple) else 0
+    return len(found) - _has_stamp(link) if isinstance(found, tuple) else 0
+
+
+def _has_stamp(link: Link) -> bool:
+    found = link.call(*stamp.READ)
+    return isinstance(found, tuple) and bool(found)
 
 
 def release_at(link: Link) -> Release | None:
@@ -241,7 +247,7 @@ class Copying:
     def _copy_functions(self) -> None:
         if not count_libraries(self._source):
             return
-        if self._dialect is not None:
+        if self._dialect is not None or _has_stamp(self._source):  # the target has its own
             self._load_functions()
         elif isinstance(payload := self._source.call("FUNCTION", "DUMP"), bytes):
             restored = self._target.call("FUNCTION", "RESTORE", payload, "APPEND")

@@ -36,7 +36,7 @@ keep() (
   while :; do
     older=$(for path in "$kept_copies"/[0-9]*; do
       [ "$path" = "$newest" ] || echo "$(cat "$path/position" 2>/dev/null || echo 0 0 0) $path"
-    done | sort -k 1,1n -k 2,2n -k 3,3n)
+    done | sort -k 2,2n -k 1,1n -k 3,3n)
     size=$(stat -c %s "$kept_copies"/*/*/* | awk '{ sum += $1 } END { printf "%.0f", sum }')
     [ -n "$older" ] || return 0
     [ "$(echo "$older" | grep -c .)" -ge "$most_kept" ] || [ "$size" -gt "$room" ] || return 0
