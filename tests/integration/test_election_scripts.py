@@ -97,7 +97,7 @@ def test_both_read_the_position_from_an_increment_and_from_a_base(sh, tmp_path):
 def test_beyond_their_number_the_poorest_older_copy_is_removed_and_named(sh, tmp_path, by):
     parts, said = tmp_path / "data" / guard.FOLDER, []
     for sequence in (30, 10, 20, 1):
-        stamp = Stamp(5, sequence, "aa")
+        stamp = Stamp(50 - sequence, sequence, "aa")  # each promoted backup has a later term
         parts.mkdir(parents=True)
         (parts / guard.MANIFEST).write_text("file a.aof seq 1 type i\n")
         (parts / "a.aof").write_text(stamp.code + "\r\n")
@@ -106,7 +106,7 @@ def test_beyond_their_number_the_poorest_older_copy_is_removed_and_named(sh, tmp
         else:
             said += kept.keep(parts.parent, election.Holding("damaged", stamp))[1]
     left = {(copy / kept.POSITION).read_text() for copy in kept.copies(parts.parent)}
-    assert left == {"5 30 0\n", "5 20 0\n", "5 1 0\n"}
+    assert left == {"20 30 0\n", "30 20 0\n", "49 1 0\n"}
     assert len(said) == 1
 
 
