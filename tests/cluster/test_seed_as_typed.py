@@ -1,5 +1,7 @@
 """The commands and the connection of the common README for such a deployment, unchanged."""
 
+import contextlib
+
 import pytest
 
 from tests.cluster import gitops, plain_client
@@ -61,14 +63,14 @@ await queue.add('greet', { word: 'hello' });
 """
 
 
-def test_every_command_and_the_connection_work_as_typed(cluster, tmp_path, monkeypatch):
+def test_every_command_and_the_connection_work_as_typed(cluster, tmp_path):
     repository, shell = gitops.repository(tmp_path), Shell(cluster)
     commit = repository.commit(SPEC)
-    monkeypatch.chdir(repository.folder)
     application = gitops.Application(cluster, "redis")
     with argocd.running(), cluster.namespace("redis", create=False):
         try:
-            shell(DEPLOY)
+            with contextlib.chdir(repository.folder):
+                shell(DEPLOY)
             application.settled(commit)
             for command, printed in COMMANDS:
                 if command == WAIT:  # a person is slower than the StatefulSet's controller

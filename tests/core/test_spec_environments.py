@@ -102,7 +102,7 @@ environments:
             (
                 'line 3: environments.prod: unknown key "nothing"; possible are access, '
                 "annotations, archive, engine, gitops, labels, memory, monitoring, persistence, "
-                "pod, storage, tools, topology"
+                "pod, proxy, storage, tools, topology"
             ),
         ),
         (

@@ -40,6 +40,8 @@ def parsed(verb, line):
 def test_every_verb_takes_its_target_as_an_argument_and_as_an_option(verb):
     assert isinstance(COMMANDS[verb], TargetCommand)
     rest = " ".join(__file__ for one in COMMANDS[verb].params if isinstance(one, click.Argument))
+    if verb == "queues export":
+        rest = f"--output file {rest}"
     wanted = parsed(verb, f"--target {AT} {rest}")
     assert wanted["target"] == AT
     assert parsed(verb, f"{AT} {rest}").keys() == wanted.keys()

@@ -186,7 +186,7 @@ def test_the_newer_of_two_files_is_brought_over(tmp_path):
     os.utime(old, (1_000_000_000, 1_000_000_000))
     told = sturdis("repair", str(tmp_path / "data"))
     assert error_code(told) == "data.single_file"
-    type_all(advice_of(told).replace(" && sturdis up", "    sturdis up"))
+    type_all(advice_of(told).replace(" && sturdis repair", " && sturdis repair --yes"))
     with start_server(tmp_path / "data", *AOF) as server:
         assert server.call("DBSIZE") == 7
 

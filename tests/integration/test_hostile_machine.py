@@ -46,7 +46,7 @@ def test_a_sentinel_is_said_to_be_one(tmp_path):
         address = f"redis://127.0.0.1:{server.port}"
         answer = sturdis("verify", address)
     assert (answer.returncode, error_code(answer)) == (13, "target.sentinel")
-    assert f"sturdis cli --target {address} sentinel masters" in answer.stderr
+    assert f"{address} is a Sentinel that watches no master" in answer.stderr
 
 
 def test_a_folder_whose_name_has_two_lines_is_refused_before_it_is_made(tmp_path):

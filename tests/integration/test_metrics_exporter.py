@@ -153,7 +153,7 @@ def test_every_value_is_the_exporters(server_path, tmp_path):
     still = {name for name in single if ours.value(name) <= 0}
     assert still <= QUIET, "nothing is shown by a 0 that is a 0 everywhere"
     served = {name for name, _labels in ours.values}
-    of_the_search = {samples.LEFT_OUT.name, samples.SEARCHED.name}
+    of_the_search = {samples.LEFT_OUT.name, samples.SEARCHED.name, samples.UNSEARCHED.name}
     assert served == {one.name for one in metrics_server.METRICS} | of_the_search
     for name in served - of_the_search:
         assert ours.kinds[name] == after.kinds[name], name

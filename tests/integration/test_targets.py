@@ -74,10 +74,12 @@ def servers(request, tmp_path_factory):
 @pytest.mark.parametrize("verb", targets.parameters())
 def test_a_verb_covers_the_whole_target_or_refuses_it(servers, verb, tmp_path):
     kind, named, homes, default = servers
-    before = int(default.info("stats")["total_connections_received"])
+    default.call("CONFIG", "RESETSTAT")
     environ = os.environ | dict.fromkeys(("STURDIS_TARGET", "REDIS_URL"), str(at(default)))
     targets.cross(Site([str(named)], homes, environ, tmp_path), verb, kind)
-    assert int(default.info("stats")["total_connections_received"]) == before + 1
+    asked = {name.removeprefix("cmdstat_") for name in default.info("commandstats")}
+    # `verify` in other tests asks every server of this machine which files it writes.
+    assert asked <= {"auth", "config|get", "config|resetstat", "info", "ping"}
 
 
 def test_the_table_has_every_verb_that_takes_a_target():

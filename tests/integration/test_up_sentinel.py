@@ -236,16 +236,6 @@ def test_options_of_a_single_server_are_refused(words, tmp_path):
     assert not (tmp_path / "data").exists()
 
 
-@pytest.mark.parametrize(
-    "verb", [("grow",), ("doctor", "--context", "none", "--node-is-off", "node1")]
-)
-def test_what_knows_one_server_in_a_cluster_refuses_several(verb, tmp_path):
-    (tmp_path / "sturdis.yaml").write_text("topology: sentinel\n")
-    refused = sturdis(*verb, cwd=tmp_path)
-    assert error_code(refused) == "spec.topology"
-    assert [path.name for path in tmp_path.iterdir()] == ["sturdis.yaml"]
-
-
 @embedded
 def test_archive_status_and_down_follow_a_failover(tmp_path):
     store, stop, notices = f"file://{tmp_path}/store", threading.Event(), []

@@ -75,12 +75,13 @@ def test_a_queue_without_a_hash_tag_is_a_problem_in_a_cluster_alone(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_a_queue_on_another_node_is_not_taken_for_an_empty_one(tmp_path):
+def test_a_queue_is_probed_on_its_own_node_whichever_is_named(tmp_path):
     with clustered(tmp_path, EMBEDDED) as (one, other):
-        for server, state in ((one, State.TAKEN), (other, State.UNKNOWN)):
-            name = next(f"{{q{n}}}" for n in range(100) if is_here(one, f"{{q{n}}}"))
+        name = next(f"{{q{n}}}" for n in range(100) if is_here(one, f"{{q{n}}}"))
+        asyncio.run(process_one(one, name))
+        for server in (one, other):
             (verdict,) = probe([name], url(server), seconds=1).queues
-            assert verdict.state is state, verdict.why
+            assert verdict.state is State.TAKEN, verdict.why
 
 
 @pytest.mark.tier("embedded")

@@ -23,7 +23,7 @@ from sturdis.redis import queues
 from sturdis.redis.client import KEYS_A_STEP, Link, RefusedError, info
 from sturdis.redis.masters import Masters
 from sturdis.redis.queues import LOOKED_AT, FoundNames, FoundQueues, WorkerConnection
-from sturdis.replies import Command, ErrorReply, Reply, count, number, parts, strings
+from sturdis.replies import Command, ErrorReply, Reply, count, number, parts, strings, text
 
 MOST_KEYS_A_STEP = 10_000
 """Other clients wait about 4 ms for such a step, which keeps it out of the default slow log."""
@@ -180,7 +180,11 @@ class _Scan:
 
     def advance(self, replies: Sequence[Reply], sample: int, step: int) -> None:
         """Take the replies to `commands`."""
-        cursor, found = replies[-1] if isinstance(replies[-1], tuple) else (b"0", ())
+        match replies[-1]:
+            case (bytes() as cursor, found):
+                pass
+            case other:  # to take it for the end would claim a complete search
+                raise RefusedError(f"SCAN is answered by {text(other)[:40]!r}")
         keys = strings(found)
         self.names.update(filter(None, (bullmq.named_by(key, self.db) for key in keys)))
         if self.cursor is None:

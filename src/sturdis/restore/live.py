@@ -4,9 +4,9 @@ from collections.abc import Callable, Iterator, Sequence
 
 from sturdis import replies, servers
 from sturdis.address import Address
+from sturdis.aof import stamp
 from sturdis.aof.copying import CopyProgress
 from sturdis.commands import PLAIN
-from sturdis.aof import stamp
 from sturdis.errors import TargetError
 from sturdis.facts import Unseen
 from sturdis.local import signals

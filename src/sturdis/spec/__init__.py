@@ -357,7 +357,7 @@ class Exporter(Section, frozen=True):
         Meta(
             description="Container image of the exporter in the server's pod, with a fixed tag or "
             "a digest. Default: a release that sends its password to nobody (docs/security.md), on "
-            "Alpine, which has wget."
+            "Alpine, for wget."
         ),
     ] = "oliver006/redis_exporter:v1.92.1-alpine"
     port: Annotated[

@@ -61,6 +61,7 @@ survey() {
         *:0) ;;
         *) candidates="$candidates $(echo "$address $holding" | awk "$as_candidate")" ;;
       esac
+      # shellcheck disable=SC2034 # only the start script reads it
       case $holding in unseen*) unseen=$address ;; esac
     fi
     holdings="$holdings$holding
