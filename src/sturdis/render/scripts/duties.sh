@@ -5,10 +5,10 @@
 # has just copied it then has a stamp in its increment, where it counts exactly.
 write_stamp() (
   [ "$(field "$state" min_slaves_good_slaves)" != 0 ] || return 0
-  last=$(stamp_at 127.0.0.1) || return 0
+  last_stamp=$(stamp_at 127.0.0.1) || return 0
   now=$(date +%s)
   # shellcheck disable=SC2086 # five words
-  set -- ${last:-0 0 0 0 0}
+  set -- ${last_stamp:-0 0 0 0 0}
   changes=$(($(field "$state" rdb_changes_since_last_save) - $2)) # without the stamps
   activity="$history $(field "$state" sync_full) $changes"
   [ "$activity" = "$(cat "$stamped" 2>/dev/null)" ] || echo "$activity" > "$stamped"
