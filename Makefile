@@ -73,7 +73,7 @@ cluster-fail cluster-return cluster-cut:
 
 # ONLY is a path, or a word of the tests' names. Most tests wait for the cluster, hence the many processes.
 test-cluster: .venv/dev.stamp examples/bullmq/node_modules/.stamp
-	@STURDIS_TEST_CLUSTER=1 PYTHONDONTWRITEBYTECODE= $(RUN)/python -m pytest $(PARALLEL) -n 6 -o cache_dir=.pytest_cache/$(or $(CACHE),cluster) \
+	@STURDIS_TEST_CLUSTER=1 PYTHONDONTWRITEBYTECODE= $(RUN)/python -m pytest $(PARALLEL) -n 8 -o cache_dir=.pytest_cache/cluster \
 	  $(if $(findstring /,$(ONLY)),$(ONLY),tests/cluster $(if $(ONLY),-k "$(ONLY)")) $(ARGS)
 
 lint: .venv/dev.stamp

@@ -55,6 +55,12 @@ LONG = tuple(
 )  # fmt: skip
 """Files that take about a minute or more, most of it to wait."""
 
+LONGEST = tuple(
+    f"tests/cluster/test_{name}.py"
+    for name in ("gitops", "migrate", "monitoring", "node_failure", "topology")
+)
+"""Files of the groups that decide how long the cluster's tests take."""
+
 PURE = "tests/core/"
 """Files that are short, and never wait."""
 
@@ -111,6 +117,8 @@ def place(item: pytest.Item) -> float:
     if item.get_closest_marker("alone"):  # later it would wait for long ones to end
         return -1
     group = repr(item.get_closest_marker("xdist_group")).encode()
+    if item.nodeid.startswith(LONGEST):
+        return 0
     share = zlib.crc32(group) / 2**32
     if item.nodeid.startswith(PURE):
         return share

@@ -13,7 +13,7 @@ from tests.cluster.deployments import IMAGE
 from tests.cluster.gitops import Kept, kept
 from tests.cluster.machine import argocd, processes
 
-pytestmark = [pytest.mark.tier("gitops"), pytest.mark.xdist_group("argocd")]
+pytestmark = [pytest.mark.tier("gitops"), pytest.mark.xdist_group("namespace redis or Argo CD")]
 
 COMPARISONS = 60 // argocd.RESYNC_SECONDS
 """How many are a minute."""

@@ -9,7 +9,7 @@ from tests.cluster.clusters import Cluster
 from tests.cluster.gitops import Kept, Status, kept
 from tests.cluster.machine import argocd
 
-pytestmark = [pytest.mark.tier("gitops"), pytest.mark.xdist_group("argocd")]
+pytestmark = [pytest.mark.tier("gitops"), pytest.mark.xdist_group("namespace redis or Argo CD")]
 
 NAME = "redis-grow"
 

@@ -13,7 +13,7 @@ from tests.cluster.drills.faulty import NAME, Faulty, faulty
 from tests.cluster.machine.places import ROOT
 from tests.integration.servers import wait_until
 
-pytestmark = pytest.mark.xdist_group("namespace redis")
+pytestmark = pytest.mark.xdist_group("namespace redis or Argo CD")
 
 KEYS = 400
 HIT = 200

@@ -14,7 +14,7 @@ from sturdis.render import objects, yamltext
 from sturdis.spec import file
 from tests.cluster.clusters import Cluster
 
-pytestmark = pytest.mark.xdist_group("namespace redis")
+pytestmark = pytest.mark.xdist_group("namespace redis or Argo CD")
 
 SPEC = """\
 access: {passwordSecret: redis-auth}

@@ -10,7 +10,7 @@ from tests.cluster.machine import argocd
 from tests.cluster.test_seed import Shell
 from tests.integration.servers import wait_until
 
-pytestmark = [pytest.mark.tier("gitops"), pytest.mark.xdist_group("namespace redis")]
+pytestmark = [pytest.mark.tier("gitops"), pytest.mark.xdist_group("namespace redis or Argo CD")]
 
 SPEC = f"""\
 access: {{open: true}}

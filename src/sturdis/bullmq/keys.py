@@ -103,3 +103,10 @@ STATES = (
 )
 """BullMQ 5 and older move the waiting jobs of a paused queue to `paused`; 6 leaves them in `wait`,
 and does not count those in `paused`."""
+
+
+def common_prefix(keys: Sequence[AnyStr]) -> AnyStr:
+    """Return what one or more keys all begin with."""
+    first, last = min(keys), max(keys)
+    differing = (at for at in range(len(first)) if first[at] != last[at])
+    return first[: next(differing, len(first))]

@@ -1,5 +1,6 @@
 """Client of a cluster's API server, with the few requests that Sturdis needs."""
 
+import builtins
 import json
 import re
 import time
@@ -100,7 +101,7 @@ class Cluster(AbstractContextManager["Cluster"]):
         *,
         labels: Mapping[str, str] | None = None,
         fields: Mapping[str, str] | None = None,
-    ) -> list[Manifest]:
+    ) -> builtins.list[Manifest]:
         """Return the objects of a kind, in one namespace or in all.
 
         Raises:

@@ -16,6 +16,7 @@ from msgspec import Struct, field
 from sturdis.bullmq import layout
 from sturdis.bullmq.keys import is_marker
 from sturdis.bullmq.layout import Role
+from sturdis.bullmq.keys import common_prefix
 from sturdis.bullmq.queues import Queue
 from sturdis.queues.export_file import ExportFile
 from sturdis.queues.export_format import ORPHANED, WHOLE, WHOLE_FORMAT, JobLine, to_bytes, to_text
@@ -75,7 +76,7 @@ class JobExporter:
 
     def scan(self) -> None:
         """Record the jobs and deduplication keys of all queues, in one walk over the database."""
-        shared = os.path.commonprefix([queue.key("") for queue in self._majors])  # noqa: RUF071
+        shared = common_prefix([queue.key("") for queue in self._majors])
         for keys in steps(self.link, "MATCH", re.sub(r"([*?\[\]\\])", r"\\\1", shared) + "*"):
             suffixes: dict[Queue, list[bytes]] = defaultdict(list)
             for queue, suffix in filter(None, map(self._owners.locate, keys)):

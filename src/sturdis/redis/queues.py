@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from sturdis.bullmq import queues
 from sturdis.bullmq.keys import JOB_FIELDS, QUEUE_PARTS, STATES
+from sturdis.bullmq.keys import common_prefix
 from sturdis.bullmq.queues import WORKERS_WAIT_IN, Queue, QueueSnapshot
 from sturdis.facts import Unseen
 from sturdis.redis.client import (
@@ -362,7 +363,7 @@ class JobIds(NamedTuple):
 def read_jobs(link: Connection, names: Sequence[Queue]) -> list[JobIds]:
     """Return the ids of all jobs of each queue, which must not change meanwhile."""
     hashes: dict[bytes, set[bytes]] = {name.base.encode(): set() for name in names}
-    beginning = os.path.commonprefix([name.base for name in names])  # noqa: RUF071  no paths
+    beginning = common_prefix([name.base for name in names])
     for keys in steps(link, "MATCH", f"{_literally(beginning)}*", "TYPE", "hash"):
         for key in keys:
             base, _colon, part = key.rpartition(b":")

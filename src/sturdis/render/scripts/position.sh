@@ -54,10 +54,10 @@ holding_in() (
     [ -f "$folder/$name" ] || continue
     size=$(stat -c %s "$folder/$name")
     searched=${2:-$size}
-    last=$(tail -c "$searched" "$folder/$name" | grep -a -n "^$stamp_prefix " | tail -n 1)
-    stamp=$(printf '%s\n' "${last#*:}" | find_stamp)
+    found=$(tail -c "$searched" "$folder/$name" | grep -a -n "^$stamp_prefix " | tail -n 1)
+    stamp=$(printf '%s\n' "${found#*:}" | find_stamp)
     if [ -z "$stamp" ] && [ "$searched" -lt "$size" ]; then stamp='0 0 0' exact=0 && break; fi
-    line=${last%%:*}
+    line=${found%%:*}
     counted=$(tail -c "$searched" "$folder/$name" | tail -n "+$((${line:-0} + 1))" | count_writes)
     after=$((after + counted))
     [ -z "$stamp" ] || break
