@@ -1,6 +1,6 @@
 """The keys that BullMQ keeps, the states of its jobs, and their ids."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Literal, NamedTuple
 
 from msgspec import Struct
@@ -105,8 +105,8 @@ STATES = (
 and does not count those in `paused`."""
 
 
-def common_prefix(keys: Sequence[AnyStr]) -> AnyStr:
-    """Return what one or more keys all begin with."""
-    first, last = min(keys), max(keys)
+def common_prefix(keys: Sequence[str]) -> str:
+    """Return what all keys begin with."""
+    first, last = min(keys, default=""), max(keys, default="")
     differing = (at for at in range(len(first)) if first[at] != last[at])
     return first[: next(differing, len(first))]

@@ -4,7 +4,6 @@ A job changes its state at any time, but never its key. So SCAN, which returns e
 throughout, says which jobs there are; the lists only give the order.
 """
 
-import os.path
 import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -14,9 +13,8 @@ from typing import Any
 from msgspec import Struct, field
 
 from sturdis.bullmq import layout
-from sturdis.bullmq.keys import is_marker
+from sturdis.bullmq.keys import common_prefix, is_marker
 from sturdis.bullmq.layout import Role
-from sturdis.bullmq.keys import common_prefix
 from sturdis.bullmq.queues import Queue
 from sturdis.queues.export_file import ExportFile
 from sturdis.queues.export_format import ORPHANED, WHOLE, WHOLE_FORMAT, JobLine, to_bytes, to_text

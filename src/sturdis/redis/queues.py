@@ -5,7 +5,6 @@ Sturdis itself uses `search`, whose results say how much they cover.
 """
 
 import math
-import os.path
 import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -17,8 +16,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.bullmq import queues
-from sturdis.bullmq.keys import JOB_FIELDS, QUEUE_PARTS, STATES
-from sturdis.bullmq.keys import common_prefix
+from sturdis.bullmq.keys import JOB_FIELDS, QUEUE_PARTS, STATES, common_prefix
 from sturdis.bullmq.queues import WORKERS_WAIT_IN, Queue, QueueSnapshot
 from sturdis.facts import Unseen
 from sturdis.redis.client import (
