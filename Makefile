@@ -54,6 +54,7 @@ test: .venv/dev.stamp examples/bullmq/node_modules/.stamp tests/bullmq/node_modu
 MACHINE := $(RUN)/python -m tests.cluster.machine
 NODE ?= node1
 ONLY ?=
+PART ?=
 # Not empty: Argo CD and Prometheus' operator are built too, for the tests that start them.
 GITOPS ?=
 cluster: .venv/dev.stamp examples/bullmq/node_modules/.stamp tests/bullmq/node_modules/.stamp
@@ -71,10 +72,18 @@ cluster-down cluster-env:
 cluster-fail cluster-return cluster-cut:
 	@$(MACHINE) $(@:cluster-%=%) $(NODE)
 
-# ONLY is a path, or a word of the tests' names. Most tests wait for the cluster, hence the many processes.
+# ONLY is a path, or a word of the tests' names. Most tests wait for the cluster, hence the many processes;
+# those with sentinels take most of a core each, and run afterwards. PART=single or PART=sentinels runs one kind.
+single := -m "not sentinels" -n 7
+sentinels := -m sentinels -n 2
 test-cluster: .venv/dev.stamp examples/bullmq/node_modules/.stamp
-	@STURDIS_TEST_CLUSTER=1 PYTHONDONTWRITEBYTECODE= $(RUN)/python -m pytest $(PARALLEL) -n 8 -o cache_dir=.pytest_cache/cluster \
-	  $(if $(findstring /,$(ONLY)),$(ONLY),tests/cluster $(if $(ONLY),-k "$(ONLY)")) $(ARGS)
+ifeq ($(ONLY)$(PART),)
+	@$(MAKE) --no-print-directory test-cluster PART=single
+	@$(MAKE) --no-print-directory test-cluster PART=sentinels
+else
+	@STURDIS_TEST_CLUSTER=1 PYTHONDONTWRITEBYTECODE= $(RUN)/python -m pytest $(PARALLEL) $(or $($(PART)),-n 4) \
+	  -o cache_dir=.pytest_cache/cluster $(if $(findstring /,$(ONLY)),$(ONLY),tests/cluster $(if $(ONLY),-k "$(ONLY)")) $(ARGS)
+endif
 
 lint: .venv/dev.stamp
 	@$(RUN)/ruff format --check --quiet .

@@ -55,10 +55,7 @@ LONG = tuple(
 )  # fmt: skip
 """Files that take about a minute or more, most of it to wait."""
 
-LONGEST = tuple(
-    f"tests/cluster/test_{name}.py"
-    for name in ("gitops", "migrate", "monitoring", "node_failure", "topology")
-)
+LONGEST = tuple(f"tests/cluster/test_{name}.py" for name in ("gitops", "monitoring", "topology"))
 """Files of the groups that decide how long the cluster's tests take."""
 
 PURE = "tests/core/"

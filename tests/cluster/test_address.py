@@ -80,6 +80,7 @@ def role_over_tls(deployed):
 
 
 @pytest.mark.xdist_group("address")
+@pytest.mark.sentinels
 def test_all_volumes_grow_while_the_pods_keep_running(deployed):
     deployed.file.write_text(deployed.file.read_text().replace('"1Gi"', '"2Gi"'))
     grown = json.loads(deployed.sturdis("grow", "--yes", "--json").stdout)
@@ -90,6 +91,7 @@ def test_all_volumes_grow_while_the_pods_keep_running(deployed):
 
 
 @pytest.mark.xdist_group("address")
+@pytest.mark.sentinels
 def test_the_address_follows_the_master_and_no_job_is_lost(deployed, tell):
     client = PlainClient(deployed.cluster, deployed.namespace)
     client.start(SECRET)
@@ -128,6 +130,7 @@ def typed(advice, option):
 
 
 @pytest.mark.xdist_group("crashes")
+@pytest.mark.sentinels
 def test_after_a_crash_the_address_follows_and_doctors_advice_brings_the_pod_back(
     cluster, machine, tmp_path, tell
 ):

@@ -216,6 +216,7 @@ def test_a_run_that_is_killed_while_clients_have_no_server_is_completed(hand_wri
         more(log)
 
 
+@pytest.mark.sentinels
 def test_clients_are_led_to_a_deployment_with_sentinels(applying, tmp_path, tell):
     applying.cluster.apply(
         pods.service("queue", 6379),

@@ -132,6 +132,7 @@ def deployed(cluster, namespace, tmp_path):
     return Deployed(cluster, namespace, file)
 
 
+@pytest.mark.sentinels
 def test_no_job_is_lost_with_pods_or_with_a_volume(deployed, tmp_path, tell):
     # On a busy machine a sentinel is silent for a moment.
     wait_until(lambda: deployed.verify().not_passed == {}, "all is well", seconds=60)
@@ -152,6 +153,7 @@ def test_no_job_is_lost_with_pods_or_with_a_volume(deployed, tmp_path, tell):
         wait_until(lambda: not redis.spinning(), "no sentinel to spin", seconds=120)
 
 
+@pytest.mark.sentinels
 def test_all_learn_new_passwords_before_a_pod_is_restarted_with_them(deployed):
     """As after a Secret that was lost, and made anew."""
     keys = ("password", "exporter-password", "sturdis-password")
@@ -174,6 +176,7 @@ truncate -s 40 /data/appendonlydir/*.incr.aof
 """Leaves the master's files as a power cut might; it appends nothing to them afterwards."""
 
 
+@pytest.mark.sentinels
 def test_a_rolling_restart_and_a_cold_start_with_a_cut_master_cost_no_job(deployed, tmp_path, tell):
     def cut_the_masters_file_and_lose_all_pods() -> None:
         redis.wait_served()

@@ -25,7 +25,7 @@ from tests.cluster.test_sentinel import under_load
 from tests.documents import ROOT
 from tests.integration import loads
 
-pytestmark = pytest.mark.timeout(1800)
+pytestmark = [pytest.mark.sentinels, pytest.mark.timeout(900)]
 
 CLOSED = {"networkPolicy": True}
 WAIT = "600"
