@@ -74,6 +74,8 @@ def test_each_environment_serves_with_the_volume_of_its_own_size(environment, en
 
 
 def test_nothing_drifts_over_a_minute_of_comparisons(environments):
+    for one in environments.values():  # a test that runs alone may just have removed their kinds
+        one.application.settled(one.repository.git("rev-parse", "HEAD"))
     watched = {name: one.application.statuses() for name, one in environments.items()}
     for statuses in watched.values():
         next(statuses)  # begins to watch: the same minute serves for all
