@@ -9,7 +9,7 @@ import redis
 from sturdis.spec import load
 from tests.cluster import pods
 from tests.cluster.clusters import Cluster
-from tests.cluster.machine.images import EXPORTER, NODE, OLD_REDIS, REDIS, VALKEY
+from tests.cluster.machine.images import NODE, OLD_REDIS, REDIS, RELEASED_EXPORTER, VALKEY
 from tests.cluster.machine.places import LIMITED, NODES, ROOT, VOLUMES
 
 pytestmark = pytest.mark.usefixtures("machine")
@@ -17,7 +17,9 @@ pytestmark = pytest.mark.usefixtures("machine")
 GONE = "--timeout=60s"
 
 
+@pytest.mark.xdist_group("crashes")  # no node is crashed meanwhile
 def test_the_nodes_are_ready(cluster):
+    cluster.kubectl("wait", "nodes", "--all", "--for=condition=Ready", "--timeout=90s")
     nodes = cluster.get("nodes")["items"]
     assert [node["metadata"]["name"] for node in nodes] == [node.name for node in NODES]
     for node in nodes:
@@ -53,9 +55,11 @@ def test_a_server_image_is_the_version_that_its_tag_says(cluster, namespace, ima
     execute(cluster, namespace, "server", "sh", "-c", f"{script} command -v $one || exit 1; done")
 
 
-def test_the_exporter_image_has_no_shell_and_is_read_through_the_api_server(cluster, namespace):
+def test_an_exporter_without_a_shell_is_read_through_the_api_server(cluster, namespace):
     cluster.apply(
-        pods.pod("server", pods.container("redis", REDIS), pods.container("exporter", EXPORTER)),
+        pods.pod(
+            "server", pods.container("redis", REDIS), pods.container("exporter", RELEASED_EXPORTER)
+        ),
         namespace=namespace,
     )
     cluster.wait_ready(namespace, "server")
