@@ -51,6 +51,7 @@ class TargetCommand(click.Command):
         """
         options, arguments, literal = self.split(ctx, args)
         typed = {args[at].partition("=")[0] for at in options}
+        ctx.ensure_object(Output).json |= "--json" in typed  # for the errors below
         if "--context" in typed - {name for one in self.params for name in one.opts}:
             raise _not_in_kubernetes(ctx)
         others = sum(isinstance(one, click.Argument) for one in self.params)
