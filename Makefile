@@ -1,6 +1,7 @@
 # `make up` runs the Redis, `make test` proves it. Works with GNU make 3.81 (macOS) and newer.
 RUN := .venv/bin
 ARGS ?=
+TESTS ?=
 # Of the servers, in tests where they take turns (tests/turns.py); empty: both.
 TURN ?= 1
 # A group of tests, by default a file, runs in one process; tests/conftest.py orders the groups.
@@ -48,7 +49,7 @@ up: .venv/runtime.stamp
 
 # Compiled code is kept: many tests start another Python.
 test: .venv/dev.stamp examples/bullmq/node_modules/.stamp tests/bullmq/node_modules/.stamp
-	@PYTHONDONTWRITEBYTECODE= $(RUN)/python -m pytest $(PARALLEL) -n auto --ignore=tests/cluster $(if $(TURN),--turn $(TURN)) $(ARGS)
+	@PYTHONDONTWRITEBYTECODE= $(RUN)/python -m pytest $(PARALLEL) -n auto --ignore=tests/cluster $(if $(TURN),--turn $(TURN)) $(TESTS) $(ARGS)
 
 # A cluster of four nodes from Go modules; docs/cluster-tier.md.
 MACHINE := $(RUN)/python -m tests.cluster.machine

@@ -203,6 +203,7 @@ USERS_OWN = (
     "STURDIS_DRILL_HOOKS",
     "STURDIS_SPEC",
     "STURDIS_TARGET",
+    "TESTS",
     "XDG_DATA_HOME",
     "XDG_STATE_HOME",
     "http_proxy",

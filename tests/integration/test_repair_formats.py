@@ -80,6 +80,7 @@ def test_the_single_file_of_redis_6_is_refused_and_repaired_once_converted(tmp_p
         wait_until(lambda: (data / "appendonly.aof").read_bytes()[:5] == b"REDIS", "a rewrite")
         for key in ("before", "lost", "after"):
             old.call("SET", key, "1")
+        wait_until(lambda: b"after" in (data / "appendonly.aof").read_bytes(), "the last write")
     content = (data / "appendonly.aof").read_bytes()
     (data / "appendonly.aof").write_bytes(damaged.broken(content, content.index(b"$4\r\nlost")))
     with pytest.raises(DataError) as refusal:

@@ -122,14 +122,16 @@ class Adopted:
         Raises:
             subprocess.TimeoutExpired: It has not ended after `timeout` seconds.
         """
-        ended = _await_end if sys.platform == "linux" else self._look_for_end
+        # conda's builds of Python have no pidfd_open on Linux either.
+        can_await = hasattr(os, "pidfd_open")
+        ended = _await_end if sys.platform == "linux" and can_await else self._look_for_end
         if not ended(self._pid, timeout):
             raise subprocess.TimeoutExpired(f"server {self._pid}", timeout or 0)
         return 0
 
     def _look_for_end(self, pid: int, timeout: float | None) -> bool:
         until = None if timeout is None else time.monotonic() + timeout
-        while alive(pid):
+        while alive(pid) and not _is_zombie(pid):
             if until is not None and time.monotonic() > until:
                 return False
             self._looking.wait(LOOK_SECONDS)
@@ -138,6 +140,14 @@ class Adopted:
     def _send(self, number: signal.Signals) -> None:
         with contextlib.suppress(ProcessLookupError):
             os.kill(self._pid, number)
+
+
+def _is_zombie(pid: int) -> bool:
+    """Return whether a process has ended and was not reaped, where /proc shows that."""
+    try:
+        return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2].startswith(b"Z")
+    except OSError:
+        return False
 
 
 if sys.platform == "linux":
