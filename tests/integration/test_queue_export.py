@@ -136,6 +136,8 @@ def test_every_job_is_exported_once_while_workers_move_it(link, package, tmp_pat
     with node(link, package, "churn") as churning:
         assert churning.stdout.readline() == "ready\n"
         states = set()
+        if package != "bull":  # a queue that first appears during an export is not in it
+            wait_until(lambda: link.call("EXISTS", "other:parts:completed"), "a finished flow")
 
         def let_jobs_move(_jobs):
             last = link.call("INFO", "commandstats").partition(b"cmdstat_evalsha:")[2][:20]
