@@ -145,7 +145,9 @@ def test_every_job_is_exported_once_while_workers_move_it(link, package, tmp_pat
                 lambda: last not in link.call("INFO", "commandstats"), "a script of a worker"
             )
 
-        for attempt in range(5):
+        for attempt in range(50):
+            if attempt >= 5 and len(states) >= 3:  # which states an export meets is chance
+                break
             file = tmp_path / str(attempt)
             assert export(link, file, progress=let_jobs_move).tally.idle_schedulers == 0
             jobs = {f"{job['prefix']}:{job['queue']}:{job['id']}": job for job in lines_of(file)}
