@@ -75,6 +75,10 @@ verbose_option = click.option(
     "-v", "--verbose", is_flag=True, help="Also show the passed checks, with their evidence."
 )
 
+yes_option = click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
+
+dry_run_option = click.option("--dry-run", is_flag=True, help="Show the plan; change nothing.")
+
 
 def _warn_of_two_specs(
     ctx: click.Context, _parameter: click.Parameter, path: Path | None
@@ -87,22 +91,22 @@ def _warn_of_two_specs(
     return path
 
 
-def spec_option(default: str) -> Callable[[Command], Command]:
-    """Add `--spec` and `--env` to a command; `default` says what holds without `--spec`."""
+def spec_option(default: str = "./sturdis.yaml") -> Callable[[Command], Command]:
+    """Add `--spec` and `--env` to a command; `default` names the spec used without `--spec`."""
     spec = click.option(
         "--spec",
         "spec_file",
         type=click.Path(path_type=Path),
         metavar="FILE",
         callback=_warn_of_two_specs,
-        help=f"The spec, `-`: standard input; default: {default}.",
+        help=f"Spec file, or - for stdin (default: {default}).",
     )
     environment = click.option(
         "--env",
         "environment",
         metavar="NAME",
         shell_complete=completion.environments,
-        help="Environment of the spec; default: its base.",
+        help="Environment in the spec (default: the base).",
     )
     return lambda command: spec(environment(command))
 
@@ -295,10 +299,10 @@ def cluster_options(command: Command) -> Command:
         "--context",
         type=CONTEXT,
         metavar="CONTEXT",
-        help="Use the cluster of this kubectl context.",
+        help="Work on the deployment in this kubectl context.",
     )
     namespace = click.option(
-        "-n", "--namespace", metavar="NAMESPACE", help="Namespace; default: that of the spec."
+        "-n", "--namespace", metavar="NAMESPACE", help="Its namespace (default: from the spec)."
     )
     return context(namespace(gathered))
 
@@ -307,15 +311,13 @@ REACH_OPTIONS = (
     click.option(
         "--password-file",
         metavar="FILE",
-        help=f"Read the password from FILE; `-` asks for it. Default: {PASSWORD_VARIABLE}.",
+        help=f"Password file, or - to prompt (default: ${PASSWORD_VARIABLE}).",
     ),
-    click.option(
-        "--tls-ca", metavar="FILE", help="Also trust these certificate authorities (PEM)."
-    ),
+    click.option("--tls-ca", metavar="FILE", help="Additional CA certificates to trust (PEM)."),
     click.option("--tls-cert", metavar="FILE", help="Client certificate (PEM)."),
     click.option("--tls-key", metavar="FILE", help="Key of the client certificate (PEM)."),
     click.option(
-        "--master-name", metavar="NAME", help="The master to ask for, if a sentinel has several."
+        "--master-name", metavar="NAME", help="Sentinel master name, if there are several."
     ),
 )
 
