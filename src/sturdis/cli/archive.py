@@ -5,12 +5,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
-from click.core import ParameterSource
 
 from sturdis import units
 from sturdis.cli import archive_missing
 from sturdis.cli import output as cli_output
-from sturdis.cli.options import AGE, ReachOptions, json_option, reach_options, store_argument
+from sturdis.cli.archive_log import log_command
+from sturdis.cli.archive_options import Source, source_options, store_options
+from sturdis.cli.options import AGE, json_option
 from sturdis.cli.output import Output, is_terminal, paint
 from sturdis.cli.progress import Days, LiveLine, Seconds, show_copying
 from sturdis.cli.targets import TargetCommand
@@ -19,8 +20,7 @@ from sturdis.errors import CHECK_FAILED, OK
 
 if TYPE_CHECKING:
     from sturdis.archive.layout import Proof
-    from sturdis.archive.run import ArchivedChain, Expired, Logged, Status, Verified
-    from sturdis.archive.stream import StreamCommand
+    from sturdis.archive.run import ArchivedChain, Expired, Status, Verified
 
 SHOWN = 10
 """Chains that people see unasked; JSON has all."""
@@ -70,14 +70,12 @@ def command() -> None:
     metavar="SECONDS",
     help="Let the server refuse writes before the archive is further behind. Default: never.",
 )
-@reach_options
+@source_options(needs_store=True)
 @json_option
-@click.argument("store", metavar="STORE")
 @click.pass_obj
 def run_command(
     output: Output,
-    target: str,
-    store: str,
+    source: Source,
     *,
     every: float,
     adopt: bool,
@@ -85,7 +83,6 @@ def run_command(
     cluster_ca: Path | None,
     keep: float | None,
     max_loss: float | None,
-    reach: ReachOptions,
 ) -> None:
     """Archive all that the server at TARGET writes, until Ctrl-C.
 
@@ -99,7 +96,7 @@ def run_command(
     from sturdis.local import signals
 
     stop = threading.Event()
-    request = reach.server(output, target, "archive", "run")
+    request, store = source.server(output, "run"), source.store
     tell = printing(output, segments=True)
     with signals.stopping(stop):
         if serve is None:
@@ -114,11 +111,10 @@ def run_command(
 
 
 @command.command("status", cls=TargetCommand)
-@reach_options
+@source_options()
 @json_option
-@store_argument
 @click.pass_obj
-def status_command(output: Output, target: str | None, store: str, reach: ReachOptions) -> int:
+def status_command(output: Output, source: Source) -> int:
     """Fail if the archive is not up to date, or could not be restored.
 
     Only with a TARGET can it be known whether the server wrote something since; without STORE it
@@ -126,11 +122,7 @@ def status_command(output: Output, target: str | None, store: str, reach: ReachO
     """
     from sturdis.archive import run
 
-    is_of_up = click.get_current_context().get_parameter_source("store") is ParameterSource.DEFAULT
-    request = None
-    if target is not None or is_of_up:
-        request = reach.server(output, target, "archive", "status", store)
-    found = run.status(store, request)
+    found = run.status(source.store, source.server_if_known(output, "status"))
     if output.json:
         chain = None if found.chain is None else _chain_values(found.chain)
         proof = None if found.proof is None else _proof_values(found.proof)
@@ -162,7 +154,7 @@ def _status_text(found: "Status") -> str:
 
 @command.command("list")
 @json_option
-@store_argument
+@store_options
 @click.pass_obj
 def list_command(output: Output, store: str) -> None:
     """Show the times of which every moment can be restored."""
@@ -196,7 +188,7 @@ def _chain_values(chain: "ArchivedChain") -> dict[str, object]:
 
 @command.command("verify")
 @json_option
-@store_argument
+@store_options
 @click.pass_obj
 def verify_command(output: Output, store: str) -> int:
     """Read the whole archive, and fail if anything in it is damaged or missing."""
@@ -236,13 +228,10 @@ def _verified_text(found: "Verified") -> str:
     metavar="PATH",
     help="Server to load it with; default: one at hand that reads the snapshot.",
 )
-@reach_options
+@source_options(needs_store=True)
 @json_option
-@click.argument("store", metavar="STORE")
 @click.pass_obj
-def prove_command(
-    output: Output, target: str, store: str, server: str | None, reach: ReachOptions
-) -> int:
+def prove_command(output: Output, source: Source, server: str | None) -> int:
     """Restore the archive into a scratch server, and compare it with the live one.
 
     Both are counted at the same position: keys without an expiry, and jobs by queue and state. The
@@ -250,7 +239,7 @@ def prove_command(
     """
     from sturdis.restore.prove import prove
 
-    proof = prove(reach.server(output, target, "archive", "prove"), store, server, show_copying)
+    proof = prove(source.server(output, "prove"), source.store, server, show_copying)
     if output.json:
         output.value(_proof_values(proof))
     elif proof.differences:
@@ -276,7 +265,7 @@ def _proof_values(proof: "Proof") -> dict[str, object]:
     help="Server to make it with; default: one at hand of the release that was archived.",
 )
 @json_option
-@store_argument
+@store_options
 @click.pass_obj
 def snapshot_command(output: Output, store: str, server: str | None) -> None:
     """Add a snapshot of the last moment, so that restores take less time.
@@ -306,7 +295,7 @@ def snapshot_command(output: Output, store: str, server: str | None) -> None:
 )
 @click.option("--yes", is_flag=True, help="Remove the rest without being asked.")
 @json_option
-@store_argument
+@store_options
 @click.pass_obj
 def prune_command(output: Output, store: str, *, days: float, yes: bool) -> None:
     """Remove moments that are older than some days."""
@@ -328,50 +317,4 @@ def prune_command(output: Output, store: str, *, days: float, yes: bool) -> None
 
 
 command.add_command(archive_missing.command)
-
-
-@command.command("log")
-@click.option("--queue", metavar="NAME", help="Only keys of this queue.")
-@click.option("--job", metavar="ID", help="Only keys that belong to this job, or name it.")
-@click.option("--command", "name", metavar="NAME", help="Only this command, such as FLUSHALL.")
-@json_option
-@store_argument
-@click.pass_obj
-def log_command(
-    output: Output, store: str, queue: str | None, job: str | None, name: str | None
-) -> None:
-    """Show what the server executed: what became of a job, or who deleted these keys.
-
-    Each line begins with the moment and the position, which `sturdis restore --to` takes.
-    """
-    from sturdis.archive import run
-    from sturdis.archive.stream import NOISE
-
-    def is_wanted(found: "StreamCommand") -> bool:
-        return (
-            (found.name not in NOISE if name is None else found.name == name.upper().encode())
-            and (queue is None or found.is_of_queue(queue.encode()))
-            and (job is None or found.names_job(job.encode()))
-        )
-
-    for found in run.log(store, is_wanted):
-        if output.json:
-            output.value(_logged_values(found))
-        else:
-            output.text(_logged_text(found))
-
-
-def _logged_values(found: "Logged") -> dict[str, object]:
-    words = [word.decode(errors="backslashreplace") for word in found.command.words]
-    return {
-        "time_ms": found.time_ms, "position": found.position, "db": found.command.db,
-        "command": words,
-    }  # fmt: skip
-
-
-def _logged_text(found: "Logged") -> str:
-    from sturdis.archive.layout import shown_time
-
-    words = (word.decode(errors="backslashreplace") for word in found.command.words)
-    shown = " ".join(units.printable(word) for word in words)
-    return f"{shown_time(found.time_ms)}  {found.position:>21}  {shown}"
+command.add_command(log_command)
