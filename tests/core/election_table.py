@@ -8,6 +8,10 @@ def line(state="whole", term=5, sequence=9, after=0, exact=1, written=0):  # noq
     return f"{state} {term} {sequence} {after} {exact} {written} aa"
 
 
+def of(lineage, text):
+    return f"{text.rpartition(' ')[0]} {lineage}.aa"
+
+
 def unstamped(after, exact=1, written=0):
     return line("whole", 0, 0, after, exact, written)
 
@@ -15,6 +19,7 @@ def unstamped(after, exact=1, written=0):
 WHOLE, BEHIND = line(), line(sequence=3, after=9000)
 EMPTY, UNSEEN = line("empty", 0, 0), line("unseen", 0, 0, exact=0)
 DAMAGED_AHEAD = line("damaged", sequence=10)
+FOREIGN = of("ff", line(term=9))
 
 ELECTIONS = {
     "a new deployment": ((EMPTY, EMPTY, EMPTY), None, 0),
@@ -39,6 +44,9 @@ ELECTIONS = {
     "no stamps and no master": ((EMPTY, unstamped(9, 0, 1), unstamped(1, 0, 2)), 0, 2),
     "an unstamped backup beside one whole": ((unstamped(0, exact=0), WHOLE, EMPTY), 0, None),
     "an unstamped backup beside two": ((unstamped(0, exact=0), WHOLE, BEHIND), 0, 1),
+    "a later term of another deployment": ((FOREIGN, of("1e3", BEHIND), of("1e3", WHOLE)), 0, 2),
+    "another deployment beside one whole": ((FOREIGN, of("1e3", WHOLE), EMPTY), 0, None),
+    "three deployments": ((FOREIGN, of("1e3", WHOLE), of("1000", WHOLE)), 0, None),
 }
 """Each member's holding, the last master, and the winner."""
 

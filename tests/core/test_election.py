@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from sturdis.aof import stamp as stamps
-from sturdis.aof.election import Holding, covers, elect, parse_holding
+from sturdis.aof.election import Holding, covers, elect, foreign, parse_holding
 from sturdis.aof.stamp import Stamp
 from sturdis.render import sentinel_conf
 from sturdis.render.sentinel_conf import KnownMaster, Peer, SentinelSetup, known_master
@@ -33,7 +33,8 @@ def test_a_new_master_begins_a_greater_term_even_if_its_clock_is_behind():
     second = stamps.advance(first, "a" * 40, now=2000)
     third = stamps.advance(second, "b" * 40, now=5)
     assert (second.term, second.sequence) == (1000, 2)
-    assert third == Stamp(1001, 3, "b" * 12, "a" * 12, 2)
+    assert third == Stamp(1001, 3, f"{first.lineage}.{'b' * 12}", first.history, 2)
+    assert third.lineage == "a" * 12
     assert stamps.parse(third.code.encode()) == third
 
 
@@ -141,6 +142,9 @@ class Deployment:
         winner = elect([one.holding for one in self.servers], self.named)
         self.seen["undecided" if winner is None else "elected"] += 1
         whole = [one for one in self.servers if one.holding.state == "whole"]
+        if others := foreign([one.holding for one in self.servers]):  # all was lost once
+            assert winner not in others
+            return
         if winner is None:
             assert len(whole) < 2
             assert any(one.hole for one in self.servers)

@@ -43,7 +43,8 @@ def random_line(dice):
         return election_table.line(state, 0, 0)
     sequence = dice.randrange(3)
     term = sequence and dice.randint(1, 2)
-    return election_table.line(state, term, sequence, *(dice.randrange(2) for _ in range(3)))
+    line = election_table.line(state, term, sequence, *(dice.randrange(2) for _ in range(3)))
+    return election_table.of(dice.choice("aaaab"), line)
 
 
 def test_the_script_elects_the_same_member(sh):
@@ -71,7 +72,7 @@ def test_the_script_accepts_the_same_proofs(sh):
 
 
 def test_both_read_the_position_from_an_increment_and_from_a_base(sh, tmp_path):
-    data, stamp = tmp_path / "data", Stamp(1798270295, 41, "0123456789ab", "ba9876543210", 7)
+    data, stamp = tmp_path / "data", Stamp(1798270295, 41, "aa.0123456789ab", "aa.ba9876543210", 7)
     write = len("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$3\r\na\0b\r\n")
 
     def position():

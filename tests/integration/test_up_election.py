@@ -103,6 +103,35 @@ def test_where_the_furthest_is_unknown_nothing_changes_until_one_is_chosen(data)
     assert b"job-29" in b"".join(map(type(data).read_bytes, data.glob("server-1/kept/*/*/*.aof")))
 
 
+def doctor(data):
+    found = json.loads(sturdis("doctor", "--json", "--data", str(data)).stdout)["findings"]
+    return {finding["id"]: finding for finding in found}
+
+
+def test_the_files_of_another_deployment_do_not_win_by_their_later_term(data, tmp_path):
+    with deployment(tmp_path / "other", "--server", "embedded") as other:
+        fill(other, [99])
+    shutil.rmtree(data / "server-1/appendonlydir")
+    shutil.copytree(other.data / "server-1/appendonlydir", data / "server-1/appendonlydir")
+    assert list(doctor(data)) == ["member.foreign"]
+    with deployment(data) as again:
+        assert again.call("DBSIZE") == str(KEYS)
+    assert b"job-99" in b"".join(map(type(data).read_bytes, data.glob("server-1/kept/*/*/*.aof")))
+
+
+def test_files_that_are_missing_are_reported_stopped_or_running(data):
+    shutil.rmtree(data / "server-1/appendonlydir")
+    shutil.rmtree(data / "server-2")
+    assert "server-1 and server-2" in json.dumps(doctor(data)["member.empty"])
+    with deployment(data) as again:
+        (elected,) = (event for event in again.up.before if event["event"] == "elected")
+        assert "it alone has data" in json.dumps(elected)
+        shutil.rmtree(data / "server-3/appendonlydir")
+        advised = shlex.split(doctor(data)["member.unsaved"]["do"].partition("    ")[0])
+        assert sturdis(*advised[1:]).returncode == 0
+        wait_until(lambda: "member.unsaved" not in doctor(data), "the files are written again")
+
+
 def test_members_that_cannot_run_are_reported_and_join_when_they_can(data):
     port = json.loads((data / "sentinel.json").read_text())["servers"][0]
     (data / "sentinel-2/sentinel.conf").write_text("")

@@ -4,6 +4,7 @@ render/scripts/election.awk does the same in pods; one table tests both.
 docs/decisions/sentinel.md#who-is-master.
 """
 
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Literal, get_args
@@ -83,12 +84,37 @@ def elect(holdings: Sequence[Holding], named: int | None) -> int | None:
     filled = [number for number, one in enumerate(holdings) if one.state != "empty"]
     if not filled:
         return named or 0
-    whole = [number for number in filled if holdings[number].state == "whole"]
+    others = foreign(holdings)
+    whole = [n for n in filled if holdings[n].state == "whole" and n not in others]
     if not whole:
         return filled[0] if [holdings[number].state for number in filled] == ["repaired"] else None
     best = _furthest(holdings, whole, named)
-    doubts = {number for number in filled if _may_be_further(holdings[number], holdings[best])}
+    doubts = others | {n for n in filled if _may_be_further(holdings[n], holdings[best])}
     return best if not doubts or len(set(whole) - doubts) >= MAJORITY else None
+
+
+def foreign(holdings: Sequence[Holding]) -> set[int]:
+    """Return the members whose data may be another deployment's.
+
+    If lineages differ, that is every member but those of the lineage which two whole ones share.
+    """
+    stamped = {n: one.stamp.lineage for n, one in enumerate(holdings) if one.stamp}
+    lineages = {number: lineage for number, lineage in stamped.items() if lineage}
+    if len(set(lineages.values())) <= 1:
+        return set()
+    whole = Counter(lineage for n, lineage in lineages.items() if holdings[n].state == "whole")
+    return {number for number, lineage in lineages.items() if whole[lineage] < MAJORITY}
+
+
+def describe(holdings: Sequence[Holding]) -> list[str]:
+    """Return a line for each member."""
+    others = foreign(holdings)
+    return [
+        f"{one}; it began in another deployment than the data of another server"
+        if number in others
+        else str(one)
+        for number, one in enumerate(holdings)
+    ]
 
 
 def _furthest(holdings: Sequence[Holding], whole: Sequence[int], named: int | None) -> int:

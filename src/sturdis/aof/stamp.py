@@ -30,7 +30,7 @@ NO_PARENT = "0"
 
 READ = ("FUNCTION", "LIST", "LIBRARYNAME", LIBRARY, "WITHCODE")
 
-_LINE = re.compile(rb"%b (\d+) (\d+) ([0-9a-f]+) ([0-9a-f]+) (\d+)" % PREFIX.encode())
+_LINE = re.compile(rb"%b (\d+) (\d+) ([0-9a-f.]+) ([0-9a-f.]+) (\d+)" % PREFIX.encode())
 
 
 class Stamp(Struct, frozen=True, order=True):
@@ -41,11 +41,16 @@ class Stamp(Struct, frozen=True, order=True):
     sequence: int
     """Counts the stamps, across terms."""
     history: str
-    """The master's replication ID, shortened."""
+    """LINEAGE.ID: the shortened replication IDs of the first master ever, and of this one."""
     parent: str = NO_PARENT
     """The `history` that this one branched off."""
     branch: int = 0
     """The last `sequence` of the parent that this history contains."""
+
+    @property
+    def lineage(self) -> str:
+        """Identifies the deployment; stamps of two lineages cannot be compared."""
+        return self.history.rpartition(".")[0]
 
     @property
     def code(self) -> str:
@@ -63,7 +68,8 @@ def parse(text: bytes) -> Stamp | None:
 
 def advance(last: Stamp | None, replication_id: str, now: int) -> Stamp:
     """Return the stamp that a master writes after `last`; `now` is the Unix time."""
-    history = replication_id[:HISTORY_DIGITS]
+    own = replication_id[:HISTORY_DIGITS]
+    history = f"{last.history.partition('.')[0] if last else own}.{own}"
     if last is None:
         return Stamp(now, 1, history)
     if last.history == history:

@@ -7,6 +7,7 @@ from msgspec import structs
 
 from sturdis.aof import election
 from sturdis.aof.election import Holding
+from sturdis.commands import PLAIN
 from sturdis.doctor.diagnosis import Diagnoses, Diagnosis, ranked
 from sturdis.facts import Unseen
 from sturdis.local import data_folder, holdings, members
@@ -40,8 +41,24 @@ def with_running(found: Diagnoses, group: Path) -> Diagnoses:
         )
         for name in members.stopped(group)
     ]
-    notes = (*found.notes, *_copies(group))
-    return structs.replace(found, found=ranked((*found.found, *stopped)), notes=notes)
+    problems = ranked((*found.found, *stopped, *_without_files(group)))
+    return structs.replace(found, found=problems, notes=(*found.notes, *_copies(group)))
+
+
+def _without_files(group: Path) -> Iterator[Diagnosis]:
+    """Yield the running servers whose append-only file was deleted."""
+    for name in members.SERVERS:
+        if data_folder.is_served(group / name) and (gone := holdings.deleted_file(group / name)):
+            port = members.port_of(group / name)
+            member = PLAIN.sturdis("cli", "--target", f"redis://127.0.0.1:{port}", "bgrewriteaof")
+            yield Diagnosis(
+                "member.unsaved",
+                Severity.SERIOUS,
+                f"{name} runs, but its append-only file was deleted",
+                f"{gone} is missing",
+                "it has the data in memory only, and loses it when it stops",
+                f"{member}    writes the files again; do not stop it before",
+            )
 
 
 def _runs(group: Path) -> bool:
@@ -60,6 +77,7 @@ def _of_stopped(group: Path, held: Sequence[Holding]) -> Iterator[Diagnosis]:
             members.undecided(group, held).do,
         )
         return
+    yield from _lacking(group, held, seen)
     for name, one in zip(members.SERVERS, held, strict=True):
         if one.state == "damaged":
             yield Diagnosis(
@@ -70,6 +88,31 @@ def _of_stopped(group: Path, held: Sequence[Holding]) -> Iterator[Diagnosis]:
                 "they need no repair: another server becomes master, and these files are kept",
                 data_folder.group_start(group),
             )
+
+
+def _lacking(group: Path, held: Sequence[Holding], seen: str) -> Iterator[Diagnosis]:
+    """Yield the members of a stopped deployment that have none of its data."""
+    start = data_folder.group_start(group)
+    for number in election.foreign(held):
+        yield Diagnosis(
+            "member.foreign",
+            Severity.SERIOUS,
+            f"{members.SERVERS[number]} has the data of another deployment",
+            seen,
+            "one of the other two becomes master, and these files are kept",
+            start,
+        )
+    empty = [name for name, one in zip(members.SERVERS, held, strict=True) if one.state == "empty"]
+    if 0 < len(empty) < len(held):
+        yield Diagnosis(
+            "member.empty",
+            Severity.SERIOUS,
+            f"there is no data in {' and '.join(empty)}",
+            seen,
+            "the next start copies what is left; later writes that only the missing files had are "
+            "lost then",
+            f"if the files were moved or are not mounted, put them back first; {start}",
+        )
 
 
 def _copies(group: Path) -> Iterator[str]:

@@ -100,4 +100,5 @@ def _loadable(pods: Mapping[str, PodMember]) -> list[str]:
 
 
 def _describe(pods: Mapping[str, PodMember]) -> str:
-    return "; ".join(f"{name}: {pod.holding}" for name, pod in pods.items())
+    lines = zip(pods, election.describe([pod.holding for pod in pods.values()]), strict=True)
+    return "; ".join(f"{name}: {line}" for name, line in lines)

@@ -47,6 +47,21 @@ def read(folder: Path) -> Holding:
     return structs.replace(found, was_master=not was_replica(folder))
 
 
+def deleted_file(folder: Path) -> Path | None:
+    """Return a part of a running server's append-only file that is missing; None: none is."""
+    path = folder / AOF_FOLDER / guard.MANIFEST
+    try:
+        text = files.read_small(path)
+        parts = [path.with_name(os.fsdecode(one.name)) for one in manifest.parse(text).loaded]
+        missing = [part for part in parts if not part.exists()]
+        # A rewrite deletes the old parts after it has replaced the manifest.
+        return missing[0] if missing and files.read_small(path) == text else None
+    except FileNotFoundError:
+        return path
+    except (OSError, ValueError):
+        return None
+
+
 def was_replica(folder: Path) -> bool:
     """Return whether a server's redis.conf shows that it was a replica when it ran last."""
     with contextlib.suppress(OSError):

@@ -1,8 +1,11 @@
 """The members of a Sentinel deployment on this machine, as their folders show them."""
 
+import re
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
+from sturdis.aof import election
 from sturdis.aof.election import Holding
 from sturdis.commands import PLAIN
 from sturdis.errors import DataError
@@ -24,9 +27,18 @@ def stopped(group: Path) -> list[str]:
     return [name for name in (*SERVERS, *SENTINELS) if not data_folder.is_served(group / name)]
 
 
+def port_of(server: Path) -> str:
+    """Return the port in a server's redis.conf, or a placeholder."""
+    with suppress(OSError):
+        if found := re.search(r"(?m)^port (\d+)", (server / data_folder.CONF).read_text()):
+            return found[1]
+    return "PORT"
+
+
 def describe(holdings: Sequence[Holding]) -> str:
     """Return a line for each server."""
-    return "\n".join(f"{name}: {one}" for name, one in zip(SERVERS, holdings, strict=True))
+    lines = zip(SERVERS, election.describe(holdings), strict=True)
+    return "\n".join(f"{name}: {line}" for name, line in lines)
 
 
 def undecided(group: Path, holdings: Sequence[Holding]) -> DataError:

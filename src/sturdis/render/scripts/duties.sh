@@ -13,12 +13,13 @@ write_stamp() (
   activity="$history $(field "$state" sync_full) $changes"
   [ "$activity" = "$(cat "$stamped" 2>/dev/null)" ] || echo "$activity" > "$stamped"
   [ $((now - $(stat -c %Y "$stamped"))) -le "$quiet_seconds" ] || return 0
-  if [ "$3" = "$history" ]; then
+  if [ "${3#*.}" = "$history" ]; then
     stamp="$1 $(($2 + 1)) $3 $4 $5"
   else
-    parent="$3 $2"
+    parent="$3 $2" lineage=${3%.*}
+    [ "$lineage" != 0 ] || lineage=$history
     if is_repaired "$parts" "$1"; then parent='0 0'; fi # it may lack writes of its past
-    stamp="$((now > $1 ? now : $1 + 1)) $(($2 + 1)) $history $parent"
+    stamp="$((now > $1 ? now : $1 + 1)) $(($2 + 1)) $lineage.$history $parent"
   fi
   ask 127.0.0.1 "$server_port" function load replace "$library_code
 $stamp_prefix $stamp" > /dev/null
@@ -28,7 +29,7 @@ $stamp_prefix $stamp" > /dev/null
 settle_held() (
   if is_replaced && [ "$(cat "$held/history" 2>/dev/null)" != "$history" ]; then
     stamp=$(stamp_at 127.0.0.1)
-    case $stamp in *" $history "*) ;; *) return 0 ;; esac # this master has not stamped yet
+    case $stamp in *[\ .]"$history "*) ;; *) return 0 ;; esac # this master has not stamped yet
     holding=$(holding_in "$held_parts" "$quick_bytes") was_master=''
     [ ! -e "$held/master" ] || was_master=1
     if ! covers "$stamp" "$holding" "$was_master"; then

@@ -1,6 +1,6 @@
 # Prints the number of the member that is furthest along, or nothing if that cannot be known.
 # aof/election.py does the same in Python; one table tests both. Input: a line for each member,
-# STATE TERM SEQUENCE AFTER EXACT WRITTEN. `named` is the last master, which wins a tie.
+# STATE TERM SEQUENCE AFTER EXACT WRITTEN HISTORY. `named` is the last master, which wins a tie.
 
 function compare(a, b, with_after) {
   if (term[a] != term[b]) return term[a] - term[b]
@@ -22,13 +22,25 @@ function may_be_further(n) {
   if (state[n] == "whole") return !sequence[n] && !exact[n] && sequence[best]
   return !sequence[n] || compare(n, best, 1) > 0
 }
+function mark_foreign(    n) {
+  for (n = 0; n < NR; n++)
+    if (lineages > 1 && lineage[n] != "" && whole[lineage[n]] < 2) {
+      state[n] = "foreign"; sequence[n] = 0
+    }
+}
 {
   n = NR - 1
   state[n] = $1; term[n] = $2 + 0; sequence[n] = $3 + 0
   after[n] = $4 + 0; exact[n] = $5 + 0; written[n] = $6 + 0
   if ($1 != "empty") { filled++; last = n }
+  if (sequence[n] && split($7, ids, "[.]") == 2) {
+    lineage[n] = "of " ids[1] # hexadecimal digits could be taken for a number
+    if (!(lineage[n] in whole)) lineages++
+    whole[lineage[n]] += $1 == "whole"
+  }
 }
 END {
+  mark_foreign()
   best = furthest(0)
   if (!filled) print (named < 0 ? 0 : named)
   else if (best < 0) { if (filled == 1 && state[last] == "repaired") print last }

@@ -72,8 +72,11 @@ survey() {
 # Takes their candidacy from replicas that are behind a server with whole data: sentinels compare
 # only those that have not restarted. Succeeds if a candidate remains.
 drop_stale_candidates() {
-  top=$(printf %s "$holdings" | awk '$1 == "whole" { print $2 "," $3 }' |
-    sort -t , -k 1,1n -k 2,2n | tail -n 1)
+  top=$(printf %s "$holdings" | awk '
+    $1 == "whole" { sub(/[.].*/, "", $7); at[NR] = $2 "," $3; of[NR] = $7; sharing[$7]++ }
+    END { for (n in at) print (sharing[of[n]] > 1) "," at[n] } # a shared lineage goes first' |
+    sort -t , -k 1,1n -k 2,2n -k 3,3n | tail -n 1)
+  top=${top#*,}
   remains=1
   for candidate in $candidates; do
     if [ "${candidate#*,}" = "$top" ]; then

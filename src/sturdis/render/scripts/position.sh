@@ -3,7 +3,7 @@
 
 # The last stamp in the input: TERM SEQUENCE HISTORY PARENT BRANCH.
 find_stamp() {
-  sed -n "s/^$stamp_prefix \([0-9]* [0-9]* [0-9a-f]* [0-9a-f]* [0-9]*\).*/\1/p" | tail -n 1
+  sed -n "s/^$stamp_prefix \([0-9]* [0-9]* [0-9a-f.]* [0-9a-f.]* [0-9]*\).*/\1/p" | tail -n 1
 }
 
 # listed FOLDER TYPE: the files of that type in the manifest.

@@ -64,10 +64,17 @@ def elect(
         raise members.undecided(path, holdings)
     able = [number for number, name in enumerate(members.SERVERS) if name not in absent]
     master = source if source in able else able[0]
+    is_replaced = named is not None and named != source
+    last = holdings[named or 0]
     reasons = {
         "it was chosen with --promote": promote is not None,
         f"{members.SERVERS[source]} cannot run, and its data was copied": master != source,
-        "it is further along than the last master": named not in (None, source),
+        "it alone has data; later writes that only the others had are lost": is_replaced
+        and [one.state for one in holdings].count("empty") == len(holdings) - 1,
+        "the last master has the data of another deployment": is_replaced
+        and named in election.foreign(holdings),
+        f"the data of the last master is {last.state}": is_replaced and last.state != "whole",
+        "it is further along than the last master": is_replaced,
     }
     surprise = next((reason for reason, applies in reasons.items() if applies), "")
     return Outcome(holdings, source, master, surprise)
