@@ -47,6 +47,8 @@ class Inventory(Struct, frozen=True):
     """Whether hashes are encoded for expiring fields, as Redis keeps them after the last expiry."""
     idempotent_streams: int = 0
     """Streams that remember message IDs of their producers (XADD IDMP, Redis 8.6)."""
+    expiring_hash: str = ""
+    """The first hash that was found with an expiring field."""
 
 
 class Transfer(Struct, frozen=True):
@@ -69,9 +71,12 @@ def objections(transfer: Transfer) -> Iterator[tuple[str, str]]:
     expire = transfer.inventory.fields_expire
     expire = replies.fields_expire(sender.info) if expire is None else expire
     if expire and not receiver.expires_fields:
+        example = transfer.inventory.expiring_hash
+        hashes = f"hashes, such as {example}," if example else "hashes"
+        persist = f"end these expiries on the {here}: HPERSIST KEY FIELDS 1 FIELD"
         yield (
-            f"fields of hashes expire by themselves, and {receiver.product} cannot do that",
-            f"move to Redis 7.4, Valkey 9 or newer; or end these expiries on the {here}: hpersist",
+            f"fields of {hashes} expire by themselves, and {receiver.product} cannot do that",
+            f"move to Redis 7.4, Valkey 9 or newer; or {persist}",
         )
     if (highest := sender.highest_database) >= transfer.databases:
         yield (

@@ -43,13 +43,14 @@ def take(link: Link, seen: Observed, tell: Callable[[str], None] = lambda _text:
     is_new = seen.release.product == "redis" and seen.release.version >= FIRST_WITH_MORE
     if not (is_new or may_expire or seen.modules.keys() - {"lua"}):
         return Inventory(fields_expire=False)
-    expire = encoded = False
+    expiring, encoded = None, False
     counts, examples, read, idempotent = Counter[str](), dict[str, bytes](), 0, 0
     for kinds in _types(link):
         counts.update(kinds.values())
         examples |= {kind: key for key, kind in kinds.items()}
         hashes = _of_type(kinds, "hash")
-        expire = expire or (may_expire and _any_field_expires(link, hashes))
+        if may_expire and expiring is None:
+            expiring = _hash_with_expiry(link, hashes)
         if is_new and not is_dragonfly:
             encodings = [] if encoded else [("OBJECT", "ENCODING", key) for key in hashes]
             encoded = encoded or b"listpackex" in link.call_all(encodings)
@@ -61,7 +62,8 @@ def take(link: Link, seen: Observed, tell: Callable[[str], None] = lambda _text:
         OtherKeys(kind, counts[kind], printable(examples[kind].decode(errors="replace")))
         for kind in sorted(counts.keys() - {*copying.FIRST, "none"})
     )
-    return Inventory(tuple(other), expire, encoded, idempotent)
+    example = printable((expiring or b"").decode(errors="replace"))
+    return Inventory(tuple(other), expiring is not None, encoded, idempotent, example)
 
 
 def fields_expire(link: Link, seen: Observed) -> bool:
@@ -84,15 +86,15 @@ def _of_type(kinds: Mapping[bytes, str], wanted: str) -> list[bytes]:
     return [key for key, kind in kinds.items() if kind == wanted]
 
 
-def _any_field_expires(link: Link, hashes: Sequence[bytes]) -> bool:
+def _hash_with_expiry(link: Link, hashes: Sequence[bytes]) -> bytes | None:
+    """Return the first of `hashes` in which a field expires."""
     fields = zip(hashes, ask(link, (("HKEYS", key) for key in hashes)), strict=True)
-    asked = [
-        ("HTTL", key, "FIELDS", len(names), *names)
-        for key, names in fields
-        if isinstance(names, tuple) and names
-    ]
-    found = (reply for reply in link.call_all(asked) if isinstance(reply, tuple))
-    return any(count(seconds) >= 0 for reply in found for seconds in reply)
+    filled = {key: names for key, names in fields if isinstance(names, tuple) and names}
+    asked = [("HTTL", key, "FIELDS", len(names), *names) for key, names in filled.items()]
+    for key, reply in zip(filled, link.call_all(asked), strict=True):
+        if isinstance(reply, tuple) and any(count(seconds) >= 0 for seconds in reply):
+            return key
+    return None
 
 
 def _count_idempotent(link: Link, streams: Sequence[bytes]) -> int:
