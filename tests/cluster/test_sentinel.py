@@ -186,3 +186,35 @@ def test_a_rolling_restart_and_a_cold_start_with_a_cut_master_cost_no_job(deploy
 
     with under_load(deployed, tmp_path, tell, cut_the_masters_file_and_lose_all_pods) as redis:
         redis.fails("a rolling restart", redis.restart)
+
+
+DAMAGE = """
+REDISCLI_AUTH=$STURDIS_PASSWORD redis-cli --user sturdis config set appendonly no
+for file in /data/appendonlydir/*.rdb /data/appendonlydir/*.aof; do echo garbage > "$file"; done
+"""
+
+
+@pytest.mark.sentinels
+def test_without_a_majority_of_whole_data_the_advised_pod_is_promoted(deployed, tmp_path, tell):
+    redis = Replicated(deployed, tmp_path, tell)
+    redis.wait_served()
+    deployed.sturdis("cli", "set", "job", "kept")
+    master = redis.master()
+    wiped, whole = (pod for pod in PODS if pod != master)
+    deployed.kubectl("exec", master, "-c", "redis", "--", "sh", "-ec", DAMAGE)
+    redis.lose_volume(wiped)
+    deployed.kubectl("delete", "pod", *PODS, "--grace-period=1")
+
+    def advice():
+        ran = deployed.sturdis("doctor", "--json")
+        found = {one["id"]: one for one in json.loads(ran.stdout).get("findings", ())}
+        undecided = found.get("member.undecided", {"seen": ""})
+        is_seen = all(state in undecided["seen"] for state in ("damaged", "empty", "whole"))
+        return is_seen and undecided["do"]
+
+    wait_until(advice, "doctor to show what each pod holds", seconds=180)
+    assert f"--promote {whole}" in advice()
+    deployed.sturdis("doctor", "--promote", whole)
+    deployed.cluster.wait_ready(deployed.namespace, *PODS, timeout="300s")
+    assert redis.master() == whole
+    assert deployed.sturdis("cli", "get", "job").stdout == "kept\n"

@@ -100,5 +100,8 @@ def test_a_killed_run_is_taken_back_and_a_copy_goes_there_and_back(servers):
     assert [group.call("GET", "before", at=replica) for replica in replicas(group)] == ["1", "1"]
     group.call("SET", "since", 1)
     assert "--abort --copy" in sturdis(*command, "--abort").stderr
-    assert sturdis(*command, "--abort", "--copy").returncode == 0
+    back = sturdis(*command, "--abort", "--copy")
+    assert back.returncode == 0
+    assert "closed" not in back.stdout
+    assert "cannot refuse writes" in back.stdout
     assert old.call("MGET", "before", "since") == (b"1", b"1")

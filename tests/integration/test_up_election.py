@@ -2,19 +2,24 @@
 
 import json
 import os
+import re
 import shlex
 import shutil
 import signal
 import socket
+import sys
+from pathlib import Path
 
 import pytest
 
 from sturdis.address import Address
 from sturdis.errors import AccessError
+from tests.documents import ROOT
 from tests.integration import damaged
 from tests.integration.running import error_code, sturdis
-from tests.integration.sentinels import deployment
+from tests.integration.sentinels import deployment, shell
 from tests.integration.servers import LOOPBACK, wait_until
+from tests.promises import jobs
 
 pytestmark = pytest.mark.tier("embedded")
 
@@ -108,15 +113,25 @@ def doctor(data):
     return {finding["id"]: finding for finding in found}
 
 
+def put_back_as_the_manual_says(copy, folder):
+    lines = re.findall(r"(?m)^sturdis .*copy\.jsonl.*", (ROOT / "docs/repair.md").read_text())
+    script = "\n".join(lines).replace("COPY", str(copy)).replace("--dry-run", "--yes")
+    ran = shell(f"set -e; cd {folder}; PATH={Path(sys.executable).parent}:$PATH\n{script}")
+    assert ran.returncode == 0, ran.stderr
+
+
 def test_the_files_of_another_deployment_do_not_win_by_their_later_term(data, tmp_path):
     with deployment(tmp_path / "other", "--server", "embedded") as other:
         fill(other, [99])
+        jobs.add(f"redis://:{other.password}@{LOOPBACK}:{other.master.port}")
     shutil.rmtree(data / "server-1/appendonlydir")
     shutil.copytree(other.data / "server-1/appendonlydir", data / "server-1/appendonlydir")
     assert list(doctor(data)) == ["member.foreign"]
     with deployment(data) as again:
         assert again.call("DBSIZE") == str(KEYS)
-    assert b"job-99" in b"".join(map(type(data).read_bytes, data.glob("server-1/kept/*/*/*.aof")))
+        (copy,) = data.glob("server-1/kept/*")
+        put_back_as_the_manual_says(copy, tmp_path)
+        assert again.call("ZCARD", f"bull:{jobs.QUEUE}:failed") == "2"
 
 
 def test_files_that_are_missing_are_reported_stopped_or_running(data):
