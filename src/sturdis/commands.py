@@ -16,7 +16,7 @@ WITH_TARGET = ("advise", "cli", "copy", "doctor", "probe", "queues", "verify")
 WITH_ADDRESS = ("connect", "down", *WITH_TARGET)
 """Verbs that take a target."""
 
-WITH_NAMESPACE = (*WITH_ADDRESS, "migrate")
+WITH_NAMESPACE = (*WITH_ADDRESS, "apply", "grow", "migrate")
 """Verbs that take `-n`."""
 
 WITH_CONTEXT = (
@@ -79,11 +79,7 @@ class Commands:
     """A sentinel's address and its master's. `cli` names the latter: both answer INFO."""
 
     def sturdis(self, verb: str, *words: str) -> str:
-        """Return a command of Sturdis; a verb with several tasks is `queues clean`.
-
-        `apply` and `grow` take the namespace only from the spec: if the deployment is in another
-        one, the text says so before the command.
-        """
+        """Return a command of Sturdis; a verb with several tasks is `queues clean`."""
         name, _space, task = verb.partition(" ")
         place = [self.address] if self.address and name in WITH_ADDRESS else []
         if verb == "cli" and self.master_of and place == [self.master_of[0]]:
@@ -91,10 +87,7 @@ class Commands:
         if place and (task or verb in ("cli", "copy", "probe")):
             place = ["--target", *place]
         options = option_words(self._options(name))
-        command = shell_command("sturdis", *verb.split(" "), *place, *options, *words)
-        if verb in ("apply", "grow") and self.namespace != self.spec_namespace:
-            return f"with namespace: {self.namespace} in the spec, {command}"
-        return command
+        return shell_command("sturdis", *verb.split(" "), *place, *options, *words)
 
     def redis(self, *words: str, db: int | None = None) -> str:
         """Return a command that sends a Redis command to the target.

@@ -77,9 +77,8 @@ def test_no_apply_is_named_that_would_act_on_another_namespace(guarded, tmp_path
     elsewhere.write_text(text.replace("limit: 128Mi", "limit: 256Mi"))
     found = guarded.verify("-n", guarded.namespace, spec=elsewhere)
     context = guarded.cluster.context
-    apply = f"sturdis apply --context {context} --spec {elsewhere}"
-    do = found.checks["cluster.drift"]["do"]
-    assert do == f"with namespace: {guarded.namespace} in the spec, {apply}"
+    apply = f"sturdis apply --context {context} -n {guarded.namespace} --spec {elsewhere}"
+    assert found.checks["cluster.drift"]["do"] == apply
     asked = guarded.sturdis("verify", "-n", guarded.namespace, "--restart", spec=elsewhere)
     again = f"sturdis verify --context {context} -n {guarded.namespace} --spec {elsewhere}"
     assert f"{again} --restart --yes" in asked.stderr

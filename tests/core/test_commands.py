@@ -67,23 +67,19 @@ def test_each_verb_takes_what_is_suggested_about_a_server(verb, commands):
 @pytest.mark.parametrize("verb", ["apply", "cli", "connect", "doctor", "grow", "render", "verify"])
 @given(commands=CLUSTERS)
 def test_each_verb_takes_what_is_suggested_about_a_deployment(verb, commands):
-    found = parsed(commands.sturdis(verb, *REST.get(verb, ())).rpartition(" in the spec, ")[2])
+    found = parsed(commands.sturdis(verb, *REST.get(verb, ())))
     assert found["environment"] == commands.environment
     if verb != "render":
         assert found["context"] == commands.context
-    if (
-        verb in {"cli", "connect", "doctor", "verify"}
-        and commands.namespace != commands.spec_namespace
-    ):
+    if verb != "render" and commands.namespace != commands.spec_namespace:
         assert found["namespace"] == commands.namespace
 
 
-def test_what_changes_a_cluster_takes_the_namespace_from_the_spec():
+def test_a_namespace_is_named_only_if_it_differs_from_the_spec():
     elsewhere = replace(IN_A_CLUSTER, namespace="other")
     for verb in ("apply", "grow"):
         assert IN_A_CLUSTER.sturdis(verb) == f"sturdis {verb} {SPEC_WORDS}"
-        text = f"with namespace: other in the spec, sturdis {verb} {SPEC_WORDS}"
-        assert elsewhere.sturdis(verb) == text
+        assert " -n other " in elsewhere.sturdis(verb)
     assert " -n other " in elsewhere.sturdis("verify")
 
 

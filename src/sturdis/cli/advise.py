@@ -35,26 +35,24 @@ if TYPE_CHECKING:
     type=Seconds(min=1),
     default=10,
     metavar="SECONDS",
-    help="How long to measure; default: 10s.",
+    help="How long to measure (default: 10s).",
 )
 @click.option(
     "--downtime",
     type=Seconds(min=1),
     default=60,
     metavar="SECONDS",
-    help="How long a restart may take; default: 60s.",
+    help="Longest acceptable restart (default: 60s).",
 )
 @click.option(
     "--measure",
     is_flag=True,
-    help="Also run BullMQ jobs on a new server on this machine, with the same settings.",
+    help="Also benchmark a local server with the same settings.",
 )
-@click.option("--server", metavar="PATH", help="The program for --measure, as for up.")
-@click.option(
-    "-v", "--verbose", is_flag=True, help="Show every way to get more room, and what it costs."
-)
+@click.option("--server", metavar="PATH", help="Server binary for --measure.")
+@click.option("-v", "--verbose", is_flag=True, help="List every way to scale, with its cost.")
 @cluster_options
-@spec_option("that of the running up; with --context, as for up")
+@spec_option()
 @reach_options
 @json_option
 @click.pass_obj
@@ -71,10 +69,9 @@ def command(
     target: str | None,
     reach: ReachOptions,
 ) -> int:
-    """Say how many times today's load fits on a server, and where to go then.
+    """Estimate headroom, and suggest how to scale.
 
-    TARGET is an address as for verify; without it the running `sturdis up` is found. It is only
-    read. Run this while the server is busy: what it does meanwhile is today's load.
+    Read-only. Run it under typical load: headroom is a multiple of the load that it measures.
     """
     from sturdis.advise import run
 

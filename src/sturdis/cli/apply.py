@@ -9,10 +9,19 @@ from typing import TYPE_CHECKING
 import click
 
 from sturdis.cli import output as cli_output
-from sturdis.cli.options import CONTEXT, json_option, spec_option, typed_spec
+from sturdis.cli.help import FoldingCommand
+from sturdis.cli.options import (
+    current_context_option,
+    dry_run_option,
+    json_option,
+    namespace_option,
+    spec_option,
+    typed_spec,
+    yes_option,
+)
 from sturdis.cli.output import Output, paint
 from sturdis.cli.progress import Seconds, WaitingLine
-from sturdis.errors import CHECK_FAILED, OK
+from sturdis.errors import CHECK_FAILED, OK, UsageError
 
 if TYPE_CHECKING:
     from sturdis.apply.plan import Plan, Step
@@ -25,30 +34,24 @@ COLOURS = {"create": "green"} | dict.fromkeys(
 )
 
 
-@click.command
-@spec_option("STURDIS_SPEC, else ./sturdis.yaml, else the defaults")
-@click.option(
-    "--context",
-    type=CONTEXT,
-    metavar="CTX",
-    help="Context of the kubeconfig; default: the current one.",
-)
-@click.option(
-    "--adopt", is_flag=True, help="Take over objects that others created, and their volume claim."
-)
+@click.command(cls=FoldingCommand)
+@spec_option()
+@current_context_option
+@namespace_option
+@click.option("--adopt", is_flag=True, help="Take over existing objects and their volume claim.")
 @click.option(
     "--prepare",
     is_flag=True,
-    help="Before a change of topology is pushed to Git: get the servers ready, change no object.",
+    help="Only prepare the servers for a topology change that GitOps will apply.",
 )
-@click.option("--dry-run", is_flag=True, help="Show the plan; change nothing.")
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@dry_run_option
+@yes_option
 @click.option(
     "--wait",
     "seconds",
     type=Seconds(min=0),
     metavar="SECONDS",
-    help="Longest wait until it serves; 0: do not wait. Default: the longest start, plus 120.",
+    help="Timeout for readiness; 0 does not wait (default: the startup budget plus 120s).",
 )
 @json_option
 @click.pass_obj
@@ -57,28 +60,29 @@ def command(
     spec_file: Path | None,
     environment: str | None,
     context: str | None,
+    namespace: str | None,
     adopt: bool,
     prepare: bool,
     dry_run: bool,
     yes: bool,
     seconds: float | None,
 ) -> int:
-    """Deploy the spec to a cluster, and wait until it serves.
+    """Deploy the spec to Kubernetes, and wait until ready.
 
-    The plan is shown first, and problems are found before anything is changed. Objects that match
-    the spec are left alone, so a second run changes nothing.
+    Shows the plan and asks before it changes anything. A second run changes nothing.
     """
     from sturdis.apply import run
     from sturdis.spec import load
     from sturdis.target import ClusterRequest
 
-    spec = load.load_spec(spec_file, environment)
-    target = ClusterRequest(context, commands=typed_spec(spec_file, environment))
+    written = load.load_spec(spec_file, environment)
+    spec = _in_namespace(written, namespace)
+    target = ClusterRequest(context, namespace, commands=typed_spec(spec_file, environment))
     progress, line = _ApplyProgress(output, spec, adopt, dry_run, yes, prepare), WaitingLine(output)
     act = functools.partial(run.apply, adopt=adopt, seconds=seconds, waiting=line.show)
     try:
         applied = (run.prepare if prepare else act)(
-            target, spec, agree=progress.agree, done=progress.done
+            target, written, agree=progress.agree, done=progress.done
         )
     except KeyboardInterrupt:
         line.end()
@@ -91,6 +95,26 @@ def command(
     elif not dry_run:
         output.text(_prepared_text(spec) if prepare else _text(spec, applied))
     return CHECK_FAILED if applied.not_archived else OK
+
+
+def _in_namespace(spec: "Spec", namespace: str | None) -> "Spec":
+    """Return the spec with the namespace of `-n`, under the rule that holds for its own.
+
+    Raises:
+        UsageError: `usage`: it is a system namespace.
+    """
+    from msgspec import structs
+
+    from sturdis.spec.rules import KUBERNETES_OWN
+
+    if namespace in KUBERNETES_OWN:
+        raise UsageError(
+            "usage",
+            f"{namespace} is a system namespace",
+            why="the deployment's Pod Security labels would keep the pods there from restarting",
+            do="name another namespace with -n",
+        )
+    return spec if namespace is None else structs.replace(spec, namespace=namespace)
 
 
 @dataclass

@@ -24,14 +24,19 @@ from sturdis.cli.targets import TargetCommand
     "form",
     flag_value="node",
     default=True,
-    help="For Node, as an ES module or TypeScript; the default.",
+    help="Node ES module or TypeScript (default).",
 )
-@click.option("--commonjs", "form", flag_value="commonjs", help="For Node, with require.")
-@click.option("--python", "form", flag_value="python", help="For Python.")
-@click.option("--variables", "form", flag_value="variables", help="Only the address, as variables.")
+@click.option("--commonjs", "form", flag_value="commonjs", help="Node with require.")
+@click.option("--python", "form", flag_value="python", help="Python.")
+@click.option(
+    "--variables",
+    "form",
+    flag_value="variables",
+    help="Environment variables; with --context, a container's env.",
+)
 @reach_options
 @cluster_options
-@spec_option("with --context, as for up")
+@spec_option()
 @json_option
 @click.pass_obj
 def command(
@@ -43,11 +48,10 @@ def command(
     reach: ReachOptions,
     where: ClusterOptions,
 ) -> None:
-    """Print the connection that BullMQ needs, ready to paste.
+    """Print BullMQ connection code, ready to paste.
 
-    It is that of the running `sturdis up`, of the server at TARGET, or with --context of the
-    deployment in that cluster. A sentinel or a node of a Redis Cluster gets the connection for
-    the whole group. The password is never printed: the code reads REDIS_PASSWORD.
+    A sentinel or a Redis Cluster node gives the connection for the whole group. The password is
+    never printed: the code reads REDIS_PASSWORD.
     """
     from sturdis.bullmq import connection
     from sturdis.connect import run
@@ -65,7 +69,8 @@ def command(
     if output.json:
         needs = {"password": login.needs_password, "secret": login.secret or None}
         printed = {"topology": login.topology, "notes": login.notes, "text": text}
-        output.value({"address": str(login.address), **needs, **printed})
+        address = str(login.address)
+        output.value({"address": address, "target": address, **needs, **printed})
     else:
         for note in login.notes:
             output.warning(note)

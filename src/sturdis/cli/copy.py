@@ -22,10 +22,12 @@ if TYPE_CHECKING:
 @click.argument("folder", type=click.Path(path_type=Path), metavar="DIR")
 @click.pass_obj
 def command(output: Output, target: str | None, folder: Path, place: Place) -> None:
-    """Back up the running server to a new folder.
+    """Back up a running server once, to a folder.
 
-    The server runs on this machine, with files that you can read, or in the pod of --context. It
-    goes on serving; `sturdis up --data DIR` runs on the copy at once.
+    Rewrites the append-only file, which needs disk space for a second one, and copies it to DIR
+    (empty or new) while the server keeps serving. The copy has every write acknowledged before it
+    began, and `sturdis up --data DIR` starts on it. Needs Redis 7 or newer, on this machine or in
+    the pod of --context.
     """
     from sturdis.copy import run
 
@@ -40,6 +42,7 @@ def command(output: Output, target: str | None, folder: Path, place: Place) -> N
 def _values(copied: "Copied") -> dict[str, object]:
     return {
         "source": copied.address,
+        "target": copied.address,
         "folder": copied.folder,
         "files": copied.files,
         "bytes": copied.size,

@@ -11,16 +11,17 @@ from sturdis.cli.targets import TargetCommand
 @json_option
 @click.pass_obj
 def command(output: Output, target: str | None) -> None:
-    """End what `sturdis up` runs on this machine.
+    """Stop the local server.
 
-    TARGET is its server or one of its sentinels, if several are running. The server saves its data
-    first, and `sturdis up` starts it again. If nothing is running, nothing happens.
+    Returns when the server has saved its data and exited. TARGET, the server or one of its
+    sentinels, is needed only if several are running.
     """
     from sturdis.up import background
 
     ended = background.stop(target)
     if output.json:
-        output.value({"ended": ended and ended.url, "data": ended and ended.data})
+        url = ended and ended.url
+        output.value({"ended": url, "target": url, "data": ended and ended.data})
     elif ended is None:
         output.text("nothing is running")
     elif ended.ephemeral:

@@ -35,7 +35,7 @@ NAME, TEXT = 20, 78
 
 @click.group
 def command() -> None:
-    """Inject faults under load, and account for every job."""
+    """Inject faults under load, and count lost jobs."""
 
 
 class DrillCommand(TargetCommand):
@@ -43,13 +43,12 @@ class DrillCommand(TargetCommand):
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
-        for option in self.params:
-            if isinstance(option, click.Option) and OPTION in option.opts:
-                option.metavar = "TARGET"
-                option.help = (
-                    "What to break: `local`, a server started for the drill (default); or `up`, or "
-                    "its address, if it was started with --drills."
-                )
+        self.params[0] = click.Option(
+            [OPTION],
+            metavar="TARGET",
+            help="`local`, a temporary server (default); or `up` or the address of an "
+            "`up --drills`.",
+        )
 
 
 _TARGET_OPTIONS: "tuple[Callable[[Any], Any], ...]" = (
@@ -58,13 +57,13 @@ _TARGET_OPTIONS: "tuple[Callable[[Any], Any], ...]" = (
         "--hooks",
         metavar="FILE",
         envvar="STURDIS_DRILL_HOOKS",
-        help="Commands that control the nodes of the cluster.",
+        help="Commands that control the cluster's nodes (default: $STURDIS_DRILL_HOOKS).",
     ),
-    spec_option("as for up; used with --context"),
+    spec_option(),
     click.option(
         "--server",
         metavar="PATH",
-        help="The drill's own server; `embedded` is the one that comes with Sturdis.",
+        help="Server binary for a local drill, or `embedded`.",
     ),
 )
 
@@ -121,7 +120,7 @@ def _refuse_idle_hooks() -> None:
 @json_option
 @click.pass_obj
 def list_drills(output: Output, choices: "Choices") -> None:
-    """List the drills: what each expects, and whether it can run here."""
+    """List the drills, and whether each can run here."""
     from sturdis.drill import run as drill_run
 
     listed = drill_run.list_drills(choices)
@@ -158,24 +157,24 @@ def listed_values(listed: "ListedDrill") -> Mapping[str, object]:
 
 @command.command(cls=DrillCommand)
 @target_options
-@click.option("--all", "every", is_flag=True, help="Run all that this kind of target can run.")
+@click.option("--all", "every", is_flag=True, help="Run every drill that suits the target.")
 @click.option(
     "--seed",
     type=int,
     metavar="N",
-    help="Decides the time and kind of faults, and the jobs; default: random.",
+    help="Seed for the faults and jobs (default: random).",
 )
 @click.option("--rounds", type=int, metavar="N", help="How many times to inject the fault.")
-@click.option("--no-guard", is_flag=True, help="Start the server without checking its data.")
+@click.option("--no-guard", is_flag=True, help="Skip the check of the data before each start.")
 @click.option(
     "--configuration",
     metavar="NAME",
-    help="Run the server with the settings of another kind of deployment.",
+    help="Use another kind of deployment's server settings.",
 )
 @click.option(
     "--modules",
-    metavar="FOLDER",
-    help="Use the Node BullMQ in its node_modules; default: examples/bullmq, or this folder's.",
+    metavar="DIR",
+    help="Project whose Node BullMQ to use (default: examples/bullmq, or the current folder).",
 )
 @click.option("--keep", is_flag=True, help="Keep the server's data even if the drill passes.")
 @json_option
@@ -193,10 +192,11 @@ def run(
     keep: bool,
     drills: tuple[str, ...],
 ) -> int:
-    """Run drills, one after the other.
+    """Run drills by name, or from YAML files.
 
-    Ctrl-C ends the drill after undoing what it broke. Exit status: 0 if all pass, 1 if one fails,
-    3 if one is unknown and none fails.
+    Ctrl-C undoes the fault and exits. Targets that are not marked for drills are refused.
+
+    Exit status: 1 if a drill fails, else 3 if a result is unknown.
     """
     from sturdis.drill import run as drill_run
 
@@ -322,14 +322,14 @@ def _row(run: "StoredRun") -> tuple[str, ...]:
 
 
 @command.command
-@click.option("--html", metavar="FILE", help="Write it as one self-contained HTML file.")
+@click.option("--html", metavar="FILE", help="Write a self-contained HTML report.")
 @json_option
 @click.argument("run", required=False)
 @click.pass_obj
 def report(output: Output, html: str | None, run: str | None) -> None:
-    """Show the result of a run: jobs, figures, a timeline, and every job lost or doubled.
+    """Show a run's timeline, and its lost and duplicated jobs.
 
-    RUN is the name of a run, its beginning, or its folder; default: the latest.
+    RUN is a run's name, a prefix of it, or its folder (default: the latest).
     """
     from sturdis.drill import report as reports
     from sturdis.drill import report_html
@@ -351,7 +351,7 @@ def report(output: Output, html: str | None, run: str | None) -> None:
 @json_option
 @click.pass_obj
 def undo(output: Output) -> None:
-    """Undo what was left by drills that were killed."""
+    """Undo the faults that killed drills left in place."""
     from sturdis.drill.run import undo_drills
 
     steps: list[Step] = []

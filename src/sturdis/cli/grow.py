@@ -9,7 +9,16 @@ from typing import TYPE_CHECKING
 import click
 
 from sturdis.cli import output as cli_output
-from sturdis.cli.options import CONTEXT, json_option, spec_option, typed_spec
+from sturdis.cli.help import FoldingCommand
+from sturdis.cli.options import (
+    current_context_option,
+    dry_run_option,
+    json_option,
+    namespace_option,
+    spec_option,
+    typed_spec,
+    yes_option,
+)
 from sturdis.cli.output import Output, paint
 from sturdis.cli.progress import Seconds, WaitingLine
 
@@ -20,22 +29,18 @@ if TYPE_CHECKING:
     from sturdis.spec import Spec
 
 
-@click.command
-@spec_option("STURDIS_SPEC, else ./sturdis.yaml, else the defaults")
-@click.option(
-    "--context",
-    type=CONTEXT,
-    metavar="CTX",
-    help="Context of the kubeconfig; default: the current one.",
-)
-@click.option("--dry-run", is_flag=True, help="Show the plan; change nothing.")
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@click.command(cls=FoldingCommand)
+@spec_option()
+@current_context_option
+@namespace_option
+@dry_run_option
+@yes_option
 @click.option(
     "--wait",
     "seconds",
     type=Seconds(min=0, min_open=True),
     metavar="SECONDS",
-    help="Longest wait until the volume has grown; default: 600.",
+    help="Timeout for the expansion (default: 600s).",
 )
 @json_option
 @click.pass_obj
@@ -44,16 +49,19 @@ def command(
     spec_file: Path | None,
     environment: str | None,
     context: str | None,
+    namespace: str | None,
     dry_run: bool,
     yes: bool,
     seconds: float | None,
 ) -> None:
-    """Grow the volume of a running deployment to the size in its spec.
+    """Expand a deployment's volume to the spec's storage.size.
 
-    The plan is shown first. The claim grows, then the StatefulSet is re-created while its pod keeps
-    running. An interrupted run is completed by the next one. If Argo CD manages the StatefulSet,
-    the files to commit are listed.
+    Expands the claims, then re-creates the StatefulSet while its pods keep running. Run it again
+    after an interruption. If Argo CD or Flux manages the StatefulSet, only the claims are expanded,
+    and the remaining steps are printed.
     """
+    from msgspec import structs
+
     from sturdis.grow import plan, run
     from sturdis.render import metadata
     from sturdis.spec.load import load_spec_file
@@ -62,11 +70,12 @@ def command(
     file = load_spec_file(spec_file)
     spec = file.deployment(environment).spec
     claims = [metadata.claim_name(spec, number) for number in metadata.pod_numbers(spec)]
-    about = _Deployment(spec, claims, plan.files(file, environment))
+    shown = structs.replace(spec, namespace=namespace or spec.namespace)
+    about = _Deployment(shown, claims, plan.files(file, environment))
     progress, line = _GrowProgress(output, about, dry_run, yes), WaitingLine(output)
     try:
         grown = run.grow(
-            ClusterRequest(context, commands=typed_spec(spec_file, environment)),
+            ClusterRequest(context, namespace, commands=typed_spec(spec_file, environment)),
             spec,
             seconds=run.GROW_SECONDS if seconds is None else seconds,
             agree=progress.agree,

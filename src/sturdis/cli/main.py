@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, NoReturn
 import click
 
 from sturdis import __version__, errors
+from sturdis.cli.help import help_text, unknown_command
 from sturdis.cli.output import Output, lost
 from sturdis.errors import MachineError, OutputError, SturdisError, UsageError
 from sturdis.redaction import without_passwords
@@ -17,38 +18,48 @@ from sturdis.redaction import without_passwords
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
 
-VERBS = {
-    "up": ("sturdis.cli.up", "Run the deployment on this machine, on a real server."),
-    "status": ("sturdis.cli.status", "Show what `sturdis up` runs on this machine."),
-    "down": ("sturdis.cli.down", "End what `sturdis up` runs on this machine."),
-    "verify": ("sturdis.cli.verify", "Check the running server against what BullMQ needs."),
-    "render": ("sturdis.cli.render", "Write the GitOps tree of the spec."),
-    "apply": ("sturdis.cli.apply", "Deploy the spec to a cluster, and wait until it serves."),
-    "grow": (
-        "sturdis.cli.grow",
-        "Grow the volume of a running deployment to the size in its spec.",
-    ),
-    "doctor": ("sturdis.cli.doctor", "Say what is wrong, why, and what to type next."),
-    "advise": (
-        "sturdis.cli.advise",
-        "Say how many times today's load fits on a server, and where to go then.",
-    ),
-    "queues": ("sturdis.cli.queues", "Show all queues, and work on their jobs."),
-    "drill": (
-        "sturdis.cli.drill",
-        "Inject faults under load, and account for every job.",
-    ),
-    "connect": ("sturdis.cli.connect", "Print the connection that BullMQ needs, ready to paste."),
-    "probe": ("sturdis.cli.probe", "Fail if jobs wait and no worker takes them."),
-    "cli": ("sturdis.cli.redis_cli", "Send one Redis command to the running server."),
-    "copy": ("sturdis.cli.copy", "Back up the running server to a new folder."),
-    "archive": ("sturdis.cli.archive", "Keep every moment of a server in a folder or bucket."),
-    "restore": ("sturdis.cli.restore", "Bring a moment back from an archive."),
-    "migrate": ("sturdis.cli.migrate", "Move all jobs to another server, without losing one."),
-    "repair": ("sturdis.cli.repair", "Repair a damaged append-only file."),
-    "spec": ("sturdis.cli.spec", "Show the keys of a sturdis.yaml."),
+GROUPS = {
+    "Check": {
+        "verify": "Check that a Redis is safe for BullMQ.",
+        "doctor": "Find out why jobs are stuck, and what to do.",
+        "probe": "Liveness check: fail if no worker takes waiting jobs.",
+        "drill": "Inject faults under load, and count lost jobs.",
+    },
+    "Use": {
+        "queues": "List queues; find, retry, clean and export jobs.",
+        "connect": "Print BullMQ connection code, ready to paste.",
+        "cli": "Send a Redis command, or open a prompt.",
+    },
+    "Run locally": {
+        "up": "Start a local Redis configured for BullMQ.",
+        "status": "Show the local servers.",
+        "down": "Stop the local server.",
+    },
+    "Deploy": {
+        "spec": "Show the settings of sturdis.yaml.",
+        "render": "Write the files for GitOps, Helm or Compose.",
+        "apply": "Deploy to Kubernetes, and wait until ready.",
+    },
+    "Back up": {
+        "archive": "Continuous backup to a folder or S3.",
+        "restore": "Point-in-time restore.",
+        "copy": "Back up a running server once, to a folder.",
+        "repair": "Repair a damaged append-only file.",
+    },
+    "Scale": {
+        "advise": "Estimate headroom, and suggest how to scale.",
+        "grow": "Expand the volume of a Kubernetes deployment.",
+        "migrate": "Move all data to another server, losing no job.",
+    },
 }
-"""Verb to the module that holds its `command`, and what it does in one line."""
+"""The verbs by task, each with its line in `sturdis --help`."""
+
+VERBS = {
+    verb: (f"sturdis.cli.{'redis_cli' if verb == 'cli' else verb}", summary)
+    for verbs in GROUPS.values()
+    for verb, summary in verbs.items()
+}
+"""Each verb's module, which defines `command`, and its summary."""
 
 
 class LazyGroup(click.Group):
@@ -75,16 +86,40 @@ class LazyGroup(click.Group):
         options = click.Command.shell_complete(self, ctx, incomplete)
         return [*(verb for verb in verbs if verb.value.startswith(incomplete)), *options]
 
-    def format_commands(self, _ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """List the verbs without importing any."""
-        with formatter.section("Verbs"):
-            formatter.write_dl([(name, text) for name, (_module, text) in VERBS.items()])
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Accept `help [COMMAND]` and `version`."""
+        if args[:1] == ["help"] and not ctx.resilient_parsing:
+            click.echo(help_text(ctx, [word for word in args[1:] if not word.startswith("-")]))
+            ctx.exit()
+        return super().parse_args(ctx, ["--version"] if args[:1] == ["version"] else args)
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Find the verb; for a typo or another tool's word, name the right one but do not run it.
+
+        Raises:
+            UsageError: `usage`.
+        """
+        is_unknown = args[0] not in VERBS and not ctx.resilient_parsing
+        if is_unknown and (error := unknown_command(args[0], list(VERBS))):
+            ctx.ensure_object(Output).json |= "--json" in args
+            raise error
+        return super().resolve_command(ctx, args)
+
+    def format_help(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """List the verbs by task, on one screen and without importing any."""
+        formatter.write(f"Usage: {ctx.command_path} COMMAND [ARGS]... | help [COMMAND] | version\n")
+        formatter.write(f"{self.help}\n\n")
+        for task, verbs in GROUPS.items():
+            for number, (verb, summary) in enumerate(verbs.items()):
+                formatter.write(f"{'' if number else task:<13}{verb:<9}{summary}\n")
 
 
 @click.group(cls=LazyGroup, context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(__version__, "--version", prog_name="sturdis", message="%(prog)s %(version)s")
 def group() -> None:
-    """One sturdy Redis for BullMQ: run it, prove it, and know what a fault can cost."""
+    """Check, run and back up the Redis under your BullMQ queues."""
 
 
 def run(arguments: list[str]) -> int:
@@ -107,20 +142,20 @@ def run(arguments: list[str]) -> int:
         output.aside("interrupted")
         return errors.INTERRUPTED
     except Exception as error:  # noqa: BLE001  the boundary
-        return _unforeseen(output, error)
+        return _report_unexpected(output, error)
     return int(status or errors.OK)
 
 
-def _is_of_an_interrupt(error: BaseException) -> bool:
-    """Return whether Ctrl-C is behind an error: Python 3.11 wraps what `__set_name__` raises."""
+def _is_interrupt(error: BaseException) -> bool:
+    """Return whether Ctrl-C caused an error: Python 3.11 wraps what `__set_name__` raises."""
     return isinstance(error, KeyboardInterrupt) or (
-        error.__cause__ is not None and _is_of_an_interrupt(error.__cause__)
+        error.__cause__ is not None and _is_interrupt(error.__cause__)
     )
 
 
-def _unforeseen(output: Output, error: Exception) -> int:
-    """Print a defect of ours, or what the system refused, such as a full disk behind --help."""
-    if _is_of_an_interrupt(error):
+def _report_unexpected(output: Output, error: Exception) -> int:
+    """Report a bug, or a failure of the system such as a full disk while --help is printed."""
+    if _is_interrupt(error):
         output.aside("interrupted")
         return errors.INTERRUPTED
     import traceback
@@ -129,7 +164,7 @@ def _unforeseen(output: Output, error: Exception) -> int:
     if isinstance(error, OSError) and click.echo.__code__ in codes:
         output.error(lost(sys.stdout, error))
         return OutputError.exit_status
-    if why := _refused_by_the_system(error):
+    if why := _exhausted_resource(error):
         output.error(_exhausted(why))
         return MachineError.exit_status
     output.aside("".join(traceback.format_exception(error)).rstrip())
@@ -137,7 +172,7 @@ def _unforeseen(output: Output, error: Exception) -> int:
     return errors.BUG
 
 
-def _refused_by_the_system(error: Exception) -> str:
+def _exhausted_resource(error: Exception) -> str:
     """Return which resource of the system ran out; empty: none did."""
     if isinstance(error, MemoryError):
         return "no memory was left"

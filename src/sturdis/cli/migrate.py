@@ -7,17 +7,20 @@ from typing import TYPE_CHECKING
 
 import click
 
-from sturdis.address import FORMS, NO_FILES
+from sturdis.address import NO_FILES
 from sturdis.cli import output as cli_output
+from sturdis.cli.help import FoldingCommand
 from sturdis.cli.options import (
     ClusterOptions,
     ReachOptions,
     cluster_options,
+    dry_run_option,
     json_option,
     named_spec,
     reach_options,
     spec_option,
     typed_spec,
+    yes_option,
 )
 from sturdis.cli.output import Output
 from sturdis.cli.progress import Seconds, StageLine
@@ -30,51 +33,51 @@ if TYPE_CHECKING:
     from sturdis.target import ClusterRequest, TargetRequest
 
 
-@click.command
-@click.option("--from", "source", required=True, metavar="ADDRESS", help=f"The old server: {FORMS}")
+@click.command(cls=FoldingCommand)
+@click.option("--from", "source", required=True, metavar="ADDRESS", help="The old server.")
 @click.option(
     "--to",
     "target",
     metavar="ADDRESS",
-    help="The new, empty server; with --context, it is the deployment of the spec.",
+    help="The new, empty server; or use --context.",
 )
-@click.option("--confirm", is_flag=True, help="End the move; there is no way back any more.")
-@click.option("--abort", is_flag=True, help="Take the move back, with all that was written since.")
+@click.option("--confirm", is_flag=True, help="Finish the migration; --abort is then impossible.")
+@click.option("--abort", is_flag=True, help="Roll back, keeping the writes made since the switch.")
 @click.option(
     "--forward",
     is_flag=True,
-    help="Let clients keep the old address: in a cluster its Service leads to the new server; else"
-    " they are forwarded until you press Ctrl-C.",
+    help="Keep the old address working: repoint its Service, or on the old server's machine "
+    "proxy until Ctrl-C.",
 )
 @click.option(
     "--copy",
     "copies",
     is_flag=True,
-    help="Copy keys instead of replicating: for managed servers, which refuse REPLICAOF."
-    " With --abort, they replace the old server's outdated copy.",
+    help="Copy keys, for servers that refuse REPLICAOF. With --abort, replace the old "
+    "server's stale data.",
 )
-@click.option("--dry-run", is_flag=True, help="Check both servers and show the plan; move nothing.")
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@dry_run_option
+@yes_option
 @click.option(
     "--wait",
     "seconds",
     type=Seconds(min=0),
     default=600,
     metavar="SECONDS",
-    help="Longest wait until clients have left the old server; default: 600.",
+    help="Timeout for clients to disconnect (default: 600s).",
 )
 @click.option(
     "--grace",
     type=Seconds(min=0, max=4),
     default=0.5,
     metavar="SECONDS",
-    help="Time for clients to read their last replies before they are cut off; default: 0.5.",
+    help="Time for clients to read their last replies (default: 0.5s).",
 )
 @click.option(
-    "--to-password-file", metavar="FILE", help="The new server's password, if it has another one."
+    "--to-password-file", metavar="FILE", help="The new server's password, if it differs."
 )
 @cluster_options
-@spec_option("as for up; only with --context")
+@spec_option()
 @reach_options
 @json_option
 @click.pass_obj
@@ -96,17 +99,14 @@ def command(
     reach: ReachOptions,
     where: ClusterOptions,
 ) -> int:
-    """Move all jobs to another server, without losing one.
+    """Move all data to another server, losing no job.
 
-    The new server replicates the old one while jobs go on. When no client uses the old one any
-    more, both are compared, and the new one takes over. The old one keeps its data and refuses
-    writes. An interrupted run is completed by the next one.
+    The new server replicates the old one while jobs run. Once the clients have disconnected, the
+    two are compared and the new one takes over; the old one keeps its data, read-only. Users,
+    passwords and settings are not moved. Run it again after an interruption. With --context, --from
+    is the address that clients in the cluster use: redis://SERVICE.NAMESPACE.
 
-    With --forward, clients keep the old address, and wait for about a second. The old server must
-    run on this machine, or in the cluster of --context. There --from is the address that clients
-    use, redis://SERVICE.NAMESPACE, and the new server is the deployment of the spec.
-
-    Exit status: 1 if the old server accepted jobs after clients had left it, or is still used.
+    Exit status: 1 if the old server accepted jobs after the switch, or is still in use.
     """
     from sturdis.migrate import run
     from sturdis.target import TargetRequest
@@ -333,7 +333,8 @@ def _text(moved: "Moved") -> str:
     if not moved.done:
         return f"nothing to do: {now} accepts writes"
     kept = f"the old server, now at port {moved.spare_port}," if moved.spare_port else before
-    lines = [("moved", f"{now} accepts writes"), ("closed", f"{kept} keeps its data")]
+    state = "kept" if moved.still_open else "closed"
+    lines = [("moved", f"{now} accepts writes"), (state, f"{kept} keeps its data")]
     if moved.paused:
         lines.append(("paused", f"writes waited for {moved.paused:.2f} s"))
     if moved.strays:
@@ -368,6 +369,7 @@ def _values(moved: "Moved") -> dict[str, object]:
         "goal": planned.goal.value,
         "from": planned.source,
         "to": planned.target,
+        "target": planned.target,
         "done": moved.done,
         "nothing_to_do": planned.is_done,
         "paused_seconds": round(moved.paused, 3),

@@ -12,6 +12,7 @@ from sturdis import address as addresses
 from sturdis import units
 from sturdis.address import NO_FILES, PASSWORD_VARIABLE, Tls
 from sturdis.cli import completion
+from sturdis.cli.help import SharedOption
 from sturdis.cli.output import Output
 from sturdis.commands import PLAIN, Commands, shell_command
 from sturdis.errors import UsageError
@@ -96,14 +97,16 @@ def spec_option(default: str = "./sturdis.yaml") -> Callable[[Command], Command]
     spec = click.option(
         "--spec",
         "spec_file",
+        cls=SharedOption,
         type=click.Path(path_type=Path),
         metavar="FILE",
         callback=_warn_of_two_specs,
-        help=f"Spec file, or - for stdin (default: {default}).",
+        help=f"Spec file; - is stdin (default: {default}).",
     )
     environment = click.option(
         "--env",
         "environment",
+        cls=SharedOption,
         metavar="NAME",
         shell_complete=completion.environments,
         help="Environment in the spec (default: the base).",
@@ -297,28 +300,36 @@ def cluster_options(command: Command) -> Command:
 
     context = click.option(
         "--context",
+        cls=SharedOption,
         type=CONTEXT,
         metavar="CONTEXT",
         help="Work on the deployment in this kubectl context.",
     )
-    namespace = click.option(
-        "-n", "--namespace", metavar="NAMESPACE", help="Its namespace (default: from the spec)."
+    return context(namespace_option(gathered))
+
+
+namespace_option = click.option(
+    "-n",
+    "--namespace",
+    cls=SharedOption,
+    metavar="NAMESPACE",
+    help="Kubernetes namespace (default: from the spec).",
+)
+
+current_context_option = click.option(
+    "--context", type=CONTEXT, metavar="CONTEXT", help="kubectl context (default: the current one)."
+)
+"""`--context` for the verbs that work only in Kubernetes."""
+
+REACH_OPTIONS = tuple(
+    click.option(name, cls=SharedOption, metavar=metavar, help=text)
+    for name, metavar, text in (
+        ("--password-file", "FILE", f"Password file; - prompts (default: ${PASSWORD_VARIABLE})."),
+        ("--tls-ca", "FILE", "Additional CA certificates to trust (PEM)."),
+        ("--tls-cert", "FILE", "Client certificate (PEM)."),
+        ("--tls-key", "FILE", "Key of the client certificate (PEM)."),
+        ("--master-name", "NAME", "Sentinel master name, if there are several."),
     )
-    return context(namespace(gathered))
-
-
-REACH_OPTIONS = (
-    click.option(
-        "--password-file",
-        metavar="FILE",
-        help=f"Password file, or - to prompt (default: ${PASSWORD_VARIABLE}).",
-    ),
-    click.option("--tls-ca", metavar="FILE", help="Additional CA certificates to trust (PEM)."),
-    click.option("--tls-cert", metavar="FILE", help="Client certificate (PEM)."),
-    click.option("--tls-key", metavar="FILE", help="Key of the client certificate (PEM)."),
-    click.option(
-        "--master-name", metavar="NAME", help="Sentinel master name, if there are several."
-    ),
 )
 
 

@@ -23,10 +23,10 @@ COLOURS = {"ok": "green", "stuck": "red", "unknown": "yellow"}
     type=Seconds(min=1),
     default=30,
     metavar="SECONDS",
-    help="How long jobs must wait untaken; default: 30s.",
+    help="How long jobs may wait untaken (default: 30s).",
 )
 @click.option(
-    "--strict", is_flag=True, help="Exit with 3 if a queue does not exist, or is unknown."
+    "--strict", is_flag=True, help="Exit with 3 if a queue is missing or its state unknown."
 )
 @place_options
 @json_option
@@ -48,10 +48,10 @@ def command(
 ) -> int:
     """Fail if jobs wait and no worker takes them.
 
-    For a liveness probe of workers, or a cron job. It only reads, and ends as soon as it knows that
-    jobs are taken, or why none can be.
+    A read-only check for a worker's liveness probe, or for cron. QUEUE is a name, or PREFIX:NAME
+    if the prefix is not `bull`.
 
-    Exit status: 1 if jobs wait and nobody takes them, else 0, also if the server does not answer.
+    Exit status: 1 if a queue is stuck, else 0, even if the server does not answer.
     """
     from sturdis.probe import run
 
@@ -76,9 +76,13 @@ def command(
 
 
 def _values(verdict: "Verdict") -> dict[str, object]:
-    nearest = verdict.nearest
+    from sturdis.bullmq.queues import named
+
+    queue, nearest = named(verdict.queue), verdict.nearest
     return {
-        "queue": verdict.queue,
+        "queue": verdict.queue,  # released with the prefix in it, hence `name`
+        "prefix": queue.prefix,
+        "name": queue.name,
         "state": verdict.state.value,
         "why": verdict.why,
         "exists": verdict.exists,

@@ -12,7 +12,7 @@ import click
 
 from sturdis import units
 from sturdis.cli import output as cli_output
-from sturdis.cli.options import json_option
+from sturdis.cli.options import dry_run_option, json_option, yes_option
 from sturdis.cli.output import Output, is_terminal, paint
 from sturdis.cli.progress import show_copying
 from sturdis.commands import PLAIN
@@ -261,22 +261,23 @@ def _file_values(file: "FilePlan") -> dict[str, object]:
 
 
 @click.command
-@click.option("--dry-run", is_flag=True, help="Show the plan; the folder is only read.")
-@click.option("--yes", is_flag=True, help="Agree to the plan without being asked.")
-@click.option("--undo", is_flag=True, help="Put back what the last repair of DATA kept.")
+@dry_run_option
+@yes_option
+@click.option("--undo", is_flag=True, help="Restore the files from before the last repair.")
 @click.option(
     "--server",
     metavar="PATH",
-    help="Server to prove the result with; default: that of the folder, else one that reads it.",
+    help="Server binary that tests the result (default: the one last used, else one that "
+    "reads the data).",
 )
 @click.option(
     "--keep",
     type=click.Path(path_type=Path),
-    metavar="FOLDER",
-    help="Where the whole folder is copied to first; default: beside it.",
+    metavar="DIR",
+    help="Where to back up the folder first (default: DIR.before-repair-TIME).",
 )
 @json_option
-@click.argument("data", type=click.Path(path_type=Path), metavar="DATA")
+@click.argument("data", type=click.Path(path_type=Path), metavar="DIR")
 @click.pass_obj
 def command(
     output: Output,
@@ -290,9 +291,9 @@ def command(
 ) -> None:
     """Repair a damaged append-only file.
 
-    What is damaged, what is lost and kept, and what becomes of BullMQ's jobs is shown first, proven
-    by a server that loads it. Then the folder is copied, and given its new files at one moment. No
-    server may run on it.
+    DIR contains appendonlydir/, and no server may be running on it. The plan shows which data and
+    jobs are lost and kept, as loaded by a real server. After you confirm, the folder is backed up
+    and the files are replaced atomically. An intact folder is not changed.
     """
     if undo:
         _undo(output, data, dry_run=dry_run, yes=yes, keep=keep)

@@ -10,17 +10,17 @@ from sturdis.cli.output import Output
 
 @click.group
 def command() -> None:
-    """Show the keys of a sturdis.yaml."""
+    """Show the settings of sturdis.yaml."""
 
 
 @command.command
-@spec_option("STURDIS_SPEC, else ./sturdis.yaml or .yml, else the defaults")
+@spec_option()
 @json_option
 @click.pass_obj
 def show(output: Output, spec_file: Path | None, environment: str | None) -> None:
-    """Show every key with its value, its meaning, and where it is written.
+    """Show every setting with its value, meaning and source.
 
-    What is shown is itself a spec.
+    The output is itself a valid spec.
     """
     import msgspec
 
@@ -40,7 +40,7 @@ def show(output: Output, spec_file: Path | None, environment: str | None) -> Non
 @json_option
 @click.pass_obj
 def schema(output: Output) -> None:
-    """Print the JSON Schema of a sturdis.yaml, for editors; with --json on one line."""
+    """Print the JSON Schema of sturdis.yaml, for editors."""
     from sturdis.spec import schema as specschema
 
     if output.json:

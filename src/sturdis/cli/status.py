@@ -16,9 +16,9 @@ if TYPE_CHECKING:
 @json_option
 @click.pass_obj
 def command(output: Output) -> int:
-    """Show what `sturdis up` runs on this machine.
+    """Show the local servers that `sturdis up` runs.
 
-    Exit status: 0 if every server answers, 1 if one does not or nothing is running.
+    Exit status: 1 if none is running, or one does not answer.
     """
     from sturdis.up import background
 
@@ -48,6 +48,7 @@ def _members(one: "Status") -> dict[str, list[str]]:
 def _values(one: "Status") -> dict[str, object]:
     return {
         "url": one.at.url,
+        "target": one.at.url,
         "server": one.at.server,
         "data": one.at.data,
         "metrics": one.at.metrics_url,

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import click
 
 from sturdis import address as addresses
+from sturdis.cli.help import FoldingCommand, SharedOption
 from sturdis.cli.output import Output
 from sturdis.errors import UsageError
 
@@ -14,6 +15,14 @@ if TYPE_CHECKING:
     from sturdis.reach.reached import Reached
 
 OPTION = "--target"
+
+ABOUT_TARGETS = (
+    f"TARGET is {addresses.FORMS}. Without one, commands use $STURDIS_TARGET, then the server of "
+    "`sturdis up`; read-only commands then try $REDIS_URL.\n\n"
+    "With --context, the target is the spec's deployment in that Kubernetes cluster. The spec is "
+    "--spec, else $STURDIS_SPEC, else ./sturdis.yaml or .yml, else the defaults. The server of "
+    "`sturdis up` is compared with the spec that it was started with."
+)
 
 
 class Positions(NamedTuple):
@@ -25,7 +34,7 @@ class Positions(NamedTuple):
     """The arguments after `--`."""
 
 
-class TargetCommand(click.Command):
+class TargetCommand(FoldingCommand):
     """A command with the option `--target`, whose value may also be typed as an argument.
 
     Among other arguments, only a word with a Redis scheme before `--` is the target. Any word
@@ -35,8 +44,7 @@ class TargetCommand(click.Command):
     def __init__(self, *arguments: Any, needs_target: bool = False, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self._needs_target = needs_target
-        text = f"The server, as TARGET: {addresses.FORMS}"
-        self.params.insert(0, click.Option([OPTION], metavar="ADDRESS", help=text))
+        self.params.insert(0, _target_option())
 
     def collect_usage_pieces(self, ctx: click.Context) -> list[str]:
         """Show the target before the other arguments."""
@@ -89,6 +97,18 @@ class TargetCommand(click.Command):
                 is_value = word in with_value
                 (found.options if is_option(word) else found.arguments).append(position)
         return found
+
+
+def _target_option() -> SharedOption:
+    return SharedOption([OPTION], metavar="ADDRESS", help="The server; the same as TARGET.")
+
+
+def shared_options() -> list[click.Parameter]:
+    """Return the options that select a server and log in to it."""
+    from sturdis.cli.options import cluster_options, reach_options, spec_option
+
+    command = click.command(cluster_options(spec_option()(reach_options(lambda: None))))
+    return [_target_option(), *command.params]
 
 
 def is_option(word: str) -> bool:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import click
 from click.core import ParameterSource
 
+from sturdis.cli.help import FoldingCommand
 from sturdis.cli.options import json_option, spec_option
 from sturdis.cli.output import Output
 from sturdis.cli.progress import show_copying, shown_meanwhile
@@ -18,36 +19,35 @@ if TYPE_CHECKING:
 PORT = click.IntRange(0, 65535)
 
 
-@click.command(context_settings={"allow_interspersed_args": False})
-@spec_option("STURDIS_SPEC, else ./sturdis.yaml, else the defaults")
+@click.command(cls=FoldingCommand, context_settings={"allow_interspersed_args": False})
+@spec_option()
 @click.option(
     "--data",
     metavar="DIR",
-    help="Keep the data in DIR; default: a folder in the user's data directory.",
+    help="Data folder (default: redis/ in your user data directory).",
 )
 @click.option(
     "--ephemeral",
     is_flag=True,
-    help="Use a new folder and free ports; remove the folder at the end.",
+    help="Use a temporary folder and free ports.",
 )
 @click.option(
     "--server",
     metavar="PATH",
-    help="Server program to run; `embedded` is the one that comes with Sturdis.",
+    help="Server binary, or `embedded` (default: the one last used, else a tested one on "
+    "PATH, else embedded).",
 )
-@click.option(
-    "--port", type=PORT, metavar="PORT", help="Port to listen on; default 6379, 0: a free one."
-)
+@click.option("--port", type=PORT, metavar="PORT", help="Redis port; 0 picks one (default: 6379).")
 @click.option(
     "--metrics-port",
     type=PORT,
     metavar="PORT",
-    help="Port of the metrics; default 9121, 0: a free one.",
+    help="Metrics port; 0 picks one (default: 9121).",
 )
 @click.option(
     "--bind",
-    metavar="ADDRESS",
-    help="Also listen on ADDRESS, for other machines; needs a password.",
+    metavar="HOST",
+    help="Also listen on this IP address; needs a password.",
 )
 @click.option(
     "--password-file",
@@ -58,21 +58,18 @@ PORT = click.IntRange(0, 65535)
 @click.option(
     "--archive",
     metavar="STORE",
-    help="Keep every moment at file:///FOLDER or s3://BUCKET/PREFIX, and start from there if the "
-    "data is gone.",
+    help="Back up continuously to file:///DIR or s3://BUCKET/PREFIX; restore if the data is gone.",
 )
-@click.option("-d", "--detach", is_flag=True, help="Run on in the background, until sturdis down.")
+@click.option("-d", "--detach", is_flag=True, help="Run in the background, until `sturdis down`.")
 @click.option("--adopt", is_flag=True, help="Take over the server that a killed `up` left running.")
 @click.option(
     "--promote",
     type=click.Choice(["server-1", "server-2", "server-3"]),
     metavar="SERVER",
-    help="With sentinels: make this one master, and keep the others' data.",
+    help="With Sentinel: make server-1, -2 or -3 the master; the others' data is kept.",
 )
 @click.option("--drills", is_flag=True, help="Allow fault injection; data may be lost.")
-@click.option(
-    "--board", is_flag=True, help="Also serve bull-board, with the packages in ./node_modules."
-)
+@click.option("--board", is_flag=True, help="Also serve bull-board, from ./node_modules.")
 @json_option
 @click.argument("command_line", nargs=-1, type=click.UNPROCESSED, metavar="[-- COMMAND…]")
 @click.pass_obj
@@ -95,10 +92,11 @@ def command(
     command_line: tuple[str, ...],
     promote: str | None = None,
 ) -> int:
-    """Run the deployment on this machine, on a real server.
+    """Start a local Redis configured for BullMQ.
 
-    Ctrl-C stops the server, which saves its data first. With a COMMAND, that runs beside the server
-    with REDIS_URL set, and its exit status becomes that of `up`.
+    The server is restarted if it exits or hangs. Ctrl-C stops it, after it has saved its data. With
+    a COMMAND, the server runs as long as that does: REDIS_URL and STURDIS_TARGET are set, and `up`
+    returns its exit status.
     """
     from sturdis.local import passwords
     from sturdis.spec import load

@@ -191,6 +191,7 @@ def ready_values(serving: UpServer) -> dict[str, object]:
     return {
         "event": "ready",
         "url": serving.url,
+        "target": serving.url,
         "host": serving.host,
         "port": serving.port,
         "metrics": serving.metrics_url,
