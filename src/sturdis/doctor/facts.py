@@ -33,6 +33,8 @@ class Client(Struct, frozen=True):
     """Bytes of unread replies."""
     db: int | None = None
     """Its database; None: that of `doctor`'s own connection."""
+    age: int | None = None
+    """Seconds since it was opened; None: not known."""
 
     @property
     def blocks(self) -> bool:
@@ -194,6 +196,8 @@ class ServerActivity(Struct, frozen=True, dict=True):
     """What there was no time to sample, for people; empty: nothing."""
     coverage: Coverage = Coverage()
     """How much the search for `queues` has seen."""
+    flushes: Mapping[str, int] = msgspec.field(default_factory=dict)
+    """Calls of FLUSHALL and FLUSHDB since the server's statistics were reset."""
 
     @cached_property
     def workers(self) -> Mapping[str, Sequence[Client]]:
@@ -290,3 +294,5 @@ class DeploymentFacts(Struct, frozen=True):
     """Why other objects could not be read."""
     stranded: Sequence["DeploymentFacts"] = ()
     """The same for each pod of another server whose node does not report."""
+    kubelet_error: str = ""
+    """Why the kubelet of a node that still counts as ready does not answer; empty: it does."""
