@@ -9,7 +9,7 @@ PARALLEL := --dist loadgroup --no-loadscope-reorder
 
 # Two installs into one .venv would meet.
 .NOTPARALLEL:
-.PHONY: help up test check lint format bench drill-record picture lock clean cluster cluster-env cluster-fail cluster-cut cluster-return cluster-down cluster-build cluster-images test-cluster
+.PHONY: help up test check lint format docs bench drill-record picture lock clean cluster cluster-env cluster-fail cluster-cut cluster-return cluster-down cluster-build cluster-images test-cluster
 
 help:
 	@echo "make up       run the deployment on this machine (ARGS='--port 6380' passes options on)"
@@ -17,6 +17,7 @@ help:
 	@echo "make check    format check, ruff, mypy on the source, import-linter, then the tests"
 	@echo "make lint     what make check does before the tests"
 	@echo "make format   format the code"
+	@echo "make docs     regenerate the reference pages from the code"
 	@echo "make bench    measure start-up and overhead against the bare server, in the same run"
 	@echo "make drill-record  thousands of faults, an hour; writes docs/drill-record.md"
 	@echo "make repair-record   damage folders and count the jobs that repair keeps (docs/drill-record.md)"
@@ -97,6 +98,9 @@ check: lint test
 format: .venv/dev.stamp
 	@$(RUN)/ruff format .
 	@$(RUN)/ruff check --fix-only .
+
+docs: .venv/dev.stamp
+	@$(RUN)/python scripts/reference.py
 
 bench: .venv/dev.stamp
 	@$(RUN)/python -m bench $(ARGS)

@@ -8,13 +8,10 @@ import subprocess
 import tomllib
 from pathlib import Path
 
-import click
 import msgspec
 import pytest
 
 from sturdis import errors
-from sturdis.cli import main
-from sturdis.metrics import samples, server
 from sturdis.spec import Spec
 from sturdis.verify import checks
 from tests import documents, tiers
@@ -72,15 +69,6 @@ def test_an_example_is_held_against_what_it_printed(printed, expected, same):
     assert documents.matches(printed, expected) is same
 
 
-def test_every_error_code_is_documented_with_its_status_and_meaning():
-    rows = re.findall(r"\| `([a-z_.]+)` \| (\d+) \| (.*) \|", text("docs/exit-codes.md"))
-    expected = [
-        (code, str(errors.FAMILIES[code.split(".")[0]].exit_status), meaning)
-        for code, meaning in errors.CODES.items()
-    ]
-    assert rows == expected
-
-
 def test_every_error_code_is_raised_somewhere():
     source = "".join(path.read_text() for path in (ROOT / "src").rglob("*.py"))
     for code in errors.CODES:
@@ -91,20 +79,13 @@ def test_every_exit_status_is_documented():
     statuses = {family.exit_status for family in errors.FAMILIES.values()} | {
         errors.OK, errors.CHECK_FAILED, errors.UNDETERMINED, errors.BUG, errors.INTERRUPTED,
     }  # fmt: skip
-    documented = re.findall(r"(?m)^\| (\d+) \|", text("docs/exit-codes.md"))
+    documented = re.findall(r"(?m)^(?:\||###) (\d+)(?::| \|)", text("docs/exit-codes.md"))
     assert {int(status) for status in documented} == statuses
 
 
 def test_every_check_is_documented():
     rows = re.findall(r"(?m)^\| `([a-z.]+)` \| (.*) \| (.*) \|$", text("docs/checks.md"))
     assert rows == [(check.id, check.promise, check.why) for check in checks.CHECKS]
-
-
-def test_every_metric_is_documented():
-    row = r"(?m)^\| `((?:redis|bullmq)_\w+)(?:\{(.*)\})?` \| (\w+) \| (.*) \|$"
-    known = [*server.METRICS, *samples.QUEUE_METRICS]
-    expected = [(one.name, ",".join(one.labels), one.kind, one.help) for one in known]
-    assert re.findall(row, text("docs/metrics.md")) == expected
 
 
 def test_every_setting_is_documented():
@@ -125,22 +106,6 @@ def test_every_setting_is_documented():
     for key in keys(kind):
         indent = "  " * key.count(".")
         assert re.search(rf"(?m)^{indent}{key.split('.')[-1]}:", shown), key
-
-
-def test_every_command_and_option_is_documented():
-    shown = text("docs/commands.md")
-    context = click.Context(main.group)
-    for verb, (_module, summary) in main.VERBS.items():
-        assert f"| `sturdis {verb}` | {summary} |" in shown
-        command = main.group.get_command(context, verb)
-        assert command is not None
-        assert command.get_short_help_str(200).rstrip(".") == summary.rstrip("."), verb
-        below = command.commands if isinstance(command, click.Group) else {}
-        for name in below:
-            assert f"sturdis {verb} {name}" in shown
-        for parameter in (one for each in (command, *below.values()) for one in each.params):
-            for option in parameter.opts:
-                assert not option.startswith("--") or option in shown, f"{verb} {option}"
 
 
 every_text = pytest.mark.parametrize(

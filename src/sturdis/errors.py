@@ -12,126 +12,126 @@ BUG = 70  # EX_SOFTWARE of sysexits.h
 INTERRUPTED = 130  # 128 + SIGINT, as a shell reports it
 
 CODES: Mapping[str, str] = {
-    "usage": "the command line is not valid",
-    "usage.address": "a target is not a valid address",
-    "usage.moment": "a moment to restore cannot be understood",
-    "usage.not_agreed": "the changes were not confirmed",
-    "usage.store": "the store of an archive is not a valid address",
-    "usage.tls": "a certificate, key or authority for TLS cannot be used",
-    "spec.invalid": "the spec has problems, which are listed with their lines",
-    "spec.unreadable": "the spec file cannot be read",
-    "spec.topology": "the command cannot run with the spec's topology, or the folder has another",
-    "spec.no_repository": "no Git repository for Argo CD was named or found",
-    "spec.work_tree": "Git cannot read the work tree that is rendered into",
-    "server.missing": "no suitable server was found, or not the one that wrote the data",
-    "server.unknown": "the chosen program is neither Redis nor Valkey",
-    "server.too_old": "the server lacks the multi-part append-only file (Redis before 7.0)",
-    "server.not_ready": "the server did not answer PONG within its start budget",
+    "usage": "invalid command line",
+    "usage.address": "invalid server address",
+    "usage.moment": "invalid restore point",
+    "usage.not_agreed": "the plan was not confirmed",
+    "usage.store": "invalid archive address",
+    "usage.tls": "unusable TLS certificate, key or CA",
+    "spec.invalid": "invalid spec; problems are listed by line",
+    "spec.unreadable": "cannot read the spec file",
+    "spec.topology": "the topology does not suit the command or folder",
+    "spec.no_repository": "no Git repository for Argo CD",
+    "spec.work_tree": "Git cannot read the output work tree",
+    "server.missing": "no suitable server binary found",
+    "server.unknown": "the binary is neither Redis nor Valkey",
+    "server.too_old": "the server is older than Redis 7.0",
+    "server.not_ready": "the server did not start in time",
     "server.exited": "the server exited",
-    "data.locked": "a running server, or another `up`, is using the folder",
-    "data.not_writable": "the data folder cannot be created or written",
-    "data.foreign": "the folder contains files that neither Sturdis nor Redis wrote",
-    "data.unknown_server": "it is not known which server wrote the append-only file",
-    "data.newer_server": "the chosen server cannot read the data, which another one wrote",
-    "data.rdb_only": "the folder has a snapshot but no append-only file, and would load as empty",
-    "data.newer_snapshot": "a newer snapshot holds something else than the append-only file",
-    "data.single_file": "the append-only file is a single file, as Redis before 7.0 wrote it",
-    "data.manifest": "the manifest is missing, cannot be read, or does not match the files",
-    "data.missing_file": "a file that the manifest names is missing",
-    "data.corrupt": "the append-only file is damaged, and not just by an interrupted write",
-    "data.torn_earlier": "a file other than the last one is incomplete, and no server loads it",
-    "data.long_tail": "more than 1 MiB follows the last complete command, and is not cut unasked",
-    "data.undecided": "it is not known which of several servers has the newest data",
-    "data.changed": "the append-only file was replaced or changed while it was copied or repaired",
+    "data.locked": "another server or `up` uses the folder",
+    "data.not_writable": "cannot create or write the folder",
+    "data.foreign": "the folder contains unrelated files",
+    "data.unknown_server": "unknown which server wrote the AOF",
+    "data.newer_server": "the chosen server cannot read this data",
+    "data.rdb_only": "a snapshot without an AOF would load as empty",
+    "data.newer_snapshot": "a newer snapshot differs from the AOF",
+    "data.single_file": "single-file AOF from Redis before 7.0",
+    "data.manifest": "the manifest is missing, unreadable or wrong",
+    "data.missing_file": "a file in the manifest is missing",
+    "data.corrupt": "the AOF is corrupt, not merely truncated",
+    "data.torn_earlier": "a file before the last is truncated",
+    "data.long_tail": "over 1 MiB follows the last complete command",
+    "data.undecided": "unknown which server has the newest data",
+    "data.changed": "the AOF changed during a copy or repair",
     "data.not_empty": "the destination folder is not empty",
-    "data.no_folder": "the folder to repair does not exist, or is a file",
-    "data.no_aof": "the folder to repair contains no append-only file",
-    "data.no_copy": "the copy that a repair made is missing, so it cannot be undone",
-    "data.not_readable": "the folder to repair cannot be read",
-    "data.no_room": "the disk has too little space for a copy of the folder, or to test a repair",
-    "data.not_proven": "no server loads the result of a repair",
-    "port.taken": "the port is already in use",
-    "port.lost": "another program took the port just before the server started",
-    "port.refused": "this user may not listen on the port",
-    "target.none": "no running `up` was found and no target was named",
-    "target.ambiguous": "several `up` are running, and no target was named",
-    "target.unreachable": "nothing accepts connections at the address",
-    "target.tls": "the TLS connection failed: a certificate, or only one side uses TLS",
-    "target.silent": "the address accepts connections but does not answer as Redis",
-    "target.sentinel": "the address is that of a Sentinel, which has no data",
-    "target.cluster": "the target is a Redis Cluster, which this command cannot cover",
-    "target.replica": "the target is a replica, and this command needs the master",
-    "target.refused": "the server refused the connection because of its database or an ACL",
-    "target.lost": "the connection broke before a reply arrived",
-    "target.no_aof": "the target has no append-only file",
-    "target.files_elsewhere": "the target's files are not here, or this user may not read them",
-    "target.not_allowed": "the target refuses a command that is needed",
-    "target.rewrite_failed": "the target did not rewrite its append-only file",
-    "target.in_use": "the server to restore into has keys, or clients",
-    "target.not_healed": "the target still refuses writes; the message says why",
-    "archive.store": "the store of an archive cannot be reached, or refuses",
-    "archive.none": "there is no archive at the address",
-    "archive.foreign": "the store holds something else, or an archive of another format",
-    "archive.damaged": "an object of an archive is damaged or missing",
-    "archive.moment": "the archive does not hold the moment; the message names the nearest",
-    "archive.refused": "the server does not let itself be followed as by a replica",
-    "archive.not_ours": "the archive is, or may be, that of another server",
-    "archive.behind": "the archive does not get what the server writes",
-    "archive.other_writer": "another server or archiver writes to the same place",
-    "format.newer": "a newer Sturdis wrote the file or record; nothing was changed",
-    "access.denied": "the server refused the user name or password",
-    "access.unreadable": "the password file cannot be read",
-    "access.no_password": "a user that the deployment needs has an empty password",
-    "output.lost": "the output could not be written",
-    "drill.log_lost": "the ledger's log cannot be written or read",
-    "drill.log_damaged": "a log, the undo journal or the record of a drill is damaged",
-    "drill.load_failed": "a load process did not start, or exited",
-    "drill.not_ours": "the target of a drill does not belong to an `up` on this machine",
-    "drill.not_served": "the server did not recover in time after a fault",
+    "data.no_folder": "the folder to repair does not exist",
+    "data.no_aof": "the folder to repair has no AOF",
+    "data.no_copy": "the backup to undo a repair is missing",
+    "data.not_readable": "cannot read the folder to repair",
+    "data.no_room": "too little disk space",
+    "data.not_proven": "no server loads the repaired files",
+    "port.taken": "the port is in use",
+    "port.lost": "another program took the port during startup",
+    "port.refused": "no permission to listen on the port",
+    "target.none": "no target given, and no `up` running",
+    "target.ambiguous": "no target given, and several `up` running",
+    "target.unreachable": "cannot connect to the address",
+    "target.tls": "the TLS connection failed",
+    "target.silent": "connected, but no Redis reply",
+    "target.sentinel": "the address is a Sentinel, which has no data",
+    "target.cluster": "this command does not support Redis Cluster",
+    "target.replica": "this command needs the master, not a replica",
+    "target.refused": "the database or an ACL rejects the connection",
+    "target.lost": "the connection broke before the reply",
+    "target.no_aof": "the server has no AOF",
+    "target.files_elsewhere": "the server's files are remote or unreadable",
+    "target.not_allowed": "the server refuses a required command",
+    "target.rewrite_failed": "the AOF rewrite failed",
+    "target.in_use": "the restore target has keys or clients",
+    "target.not_healed": "the server still refuses writes",
+    "archive.store": "the store is unreachable or denies access",
+    "archive.none": "no archive at this address",
+    "archive.foreign": "the store holds other data, or another format",
+    "archive.damaged": "an object is corrupt or missing",
+    "archive.moment": "the restore point is not in the archive",
+    "archive.refused": "the server refuses replication",
+    "archive.not_ours": "the archive may belong to another server",
+    "archive.behind": "the archive is behind the server",
+    "archive.other_writer": "something else writes to the same archive",
+    "format.newer": "written by a newer Sturdis; nothing was changed",
+    "access.denied": "wrong user name or password",
+    "access.unreadable": "cannot read the password file",
+    "access.no_password": "a required user has an empty password",
+    "output.lost": "cannot write the output",
+    "drill.log_lost": "cannot write or read the ledger",
+    "drill.log_damaged": "a log, journal or record is corrupt",
+    "drill.load_failed": "a load process failed to start, or exited",
+    "drill.not_ours": "the target is not a local `up`",
+    "drill.not_served": "the server did not recover in time",
     "drill.not_marked": "the target does not allow drills",
-    "drill.unknown": "there is no drill with that name",
-    "drill.unreadable": "a drill's file cannot be read",
-    "drill.invalid": "a drill's file has problems, which are listed with their lines",
+    "drill.unknown": "no drill has this name",
+    "drill.unreadable": "cannot read the drill file",
+    "drill.invalid": "invalid drill file; problems are listed by line",
     "drill.running": "another drill is running",
-    "drill.left_behind": "an earlier drill was killed, and its changes were not undone",
-    "drill.cut_too_far": "the guard cut more than the torn end",
-    "drill.not_undone": "a drill's changes could not be undone",
-    "drill.lacking": "this machine lacks something that the drill needs",
-    "drill.hook_failed": "a command of `--hooks` failed, or could not be started",
-    "drill.no_run": "there is no such run of a drill",
-    "output.file": "a requested file could not be written",
-    "machine.exhausted": "the system ran out of memory, threads, processes or open files",
-    "machine.socket": "no socket could be created in a temporary folder",
-    "machine.no_board": "bull-board did not start, or Node or its packages are missing",
-    "command.not_found": "the command after `--` cannot be started",
-    "cluster.none": "no cluster is selected: no kubeconfig, or it has no current context",
-    "cluster.unknown_context": "the kubeconfig has no such context",
-    "cluster.kubeconfig": "the kubeconfig, or its login helper, cannot be used",
-    "cluster.unreachable": "the cluster's API server cannot be reached",
-    "cluster.lost": "the connection to the API server broke, or its answer did not arrive in time",
-    "cluster.denied": "the API server does not accept the context's credentials",
-    "cluster.forbidden": "the context's user lacks a right, which is named",
-    "cluster.refused": "the API server refused an object or a request; its reason is given",
-    "cluster.node": "a node does not exist, is not off, or is not back",
+    "drill.left_behind": "a killed drill's faults are still in place",
+    "drill.cut_too_far": "the guard truncated more than the incomplete tail",
+    "drill.not_undone": "a fault could not be undone",
+    "drill.lacking": "this machine lacks a prerequisite",
+    "drill.hook_failed": "a `--hooks` command failed",
+    "drill.no_run": "no such drill run",
+    "output.file": "cannot write a requested file",
+    "machine.exhausted": "out of memory, threads, processes or file descriptors",
+    "machine.socket": "cannot create a temporary socket",
+    "machine.no_board": "bull-board did not start, or is not installed",
+    "command.not_found": "cannot start the command after `--`",
+    "cluster.none": "no kubeconfig, or no current context",
+    "cluster.unknown_context": "no such context",
+    "cluster.kubeconfig": "unusable kubeconfig or credential plugin",
+    "cluster.unreachable": "cannot reach the API server",
+    "cluster.lost": "the API connection broke or timed out",
+    "cluster.denied": "the API server rejects the credentials",
+    "cluster.forbidden": "the user lacks a permission",
+    "cluster.refused": "the API server rejected a request",
+    "cluster.node": "the node is missing, or in the wrong state",
     "cluster.no_pod": "the deployment's pod does not exist",
-    "cluster.not_found": "an object to be changed does not exist",
-    "cluster.conflict": "someone else manages fields of an object, or changed it meanwhile",
+    "cluster.not_found": "the object to change does not exist",
+    "cluster.conflict": "another manager owns or changed a field",
     "cluster.too_old": "the API server is too old",
-    "cluster.foreign": "an object of that name exists, and Sturdis did not apply it",
-    "cluster.gitops": "Argo CD or Flux manages the objects, and would revert changes",
-    "cluster.claim": "the volume claim differs from the spec in size, class or name",
-    "cluster.storage_class": "the cluster has no StorageClass of that name",
-    "cluster.not_grown": "the volume cannot grow, or did not in time; the message says why",
-    "cluster.secret": "the Secret of `access.passwordSecret` is missing, or lacks a key",
-    "cluster.not_serving": "the deployment does not serve; the message says why",
-    "migrate.not_suited": "one of the servers does not suit the move; the message lists why",
-    "migrate.not_empty": "the server that would receive the data has data of its own",
-    "migrate.running": "another process is moving data to or from one of the servers",
-    "migrate.unclear": "the servers' roles fit no state of a move",
-    "migrate.not_moved": "there is no finished move to confirm",
-    "migrate.not_synced": "the target did not receive all data in time",
-    "migrate.differs": "the target's jobs differ from the source's, so clients were not moved",
-    "migrate.clients": "clients are still connected to the source, or cannot be forwarded",
+    "cluster.foreign": "the object exists, and Sturdis did not create it",
+    "cluster.gitops": "Argo CD or Flux would revert the change",
+    "cluster.claim": "the volume claim differs from the spec",
+    "cluster.storage_class": "no such StorageClass",
+    "cluster.not_grown": "the volume was not expanded",
+    "cluster.secret": "the password Secret is missing or incomplete",
+    "cluster.not_serving": "the deployment is not ready",
+    "migrate.not_suited": "a server fails the preflight checks",
+    "migrate.not_empty": "the receiving server has data",
+    "migrate.running": "another migration uses one of the servers",
+    "migrate.unclear": "the servers' roles match no migration state",
+    "migrate.not_moved": "no finished migration to confirm",
+    "migrate.not_synced": "replication did not finish in time",
+    "migrate.differs": "the jobs differ, so clients were not switched",
+    "migrate.clients": "clients are still connected, or cannot be forwarded",
 }
 """Codes and their meaning. The part before the dot decides the exit status."""
 
@@ -159,19 +159,19 @@ class SturdisError(Exception):
 
 
 class UsageError(SturdisError):
-    """An error in the command line."""
+    """Invalid command line."""
 
     exit_status = USAGE
 
 
 class SpecError(SturdisError):
-    """An error in the spec."""
+    """Invalid spec."""
 
     exit_status = USAGE
 
 
 class ServerError(SturdisError):
-    """Finding, starting or keeping the server."""
+    """Finding, starting or running the server."""
 
     exit_status = 10
 
@@ -183,7 +183,7 @@ class DataError(SturdisError):
 
 
 class PortError(SturdisError):
-    """The addresses that `up` listens on."""
+    """The ports that `up` listens on."""
 
     exit_status = 12
 
@@ -213,7 +213,10 @@ class OutputError(SturdisError):
 
 
 class DrillError(SturdisError):
-    """A drill that could not be carried out; what it found is a verdict, not an error."""
+    """A drill could not run.
+
+    The result of one that ran is a verdict, not an error.
+    """
 
     exit_status = 16
 
@@ -269,7 +272,7 @@ FAMILIES: Mapping[str, type[SturdisError]] = {
 
 
 def did_you_mean(word: str, known: Collection[str]) -> str:
-    """Return for people the closest known word, else all of them."""
+    """Return a hint that names the closest known word, or else all of them."""
     close = closest(word, known)
     return f'did you mean "{close}"?' if close else f"possible are {', '.join(known)}"
 
