@@ -12,7 +12,7 @@ from sturdis.errors import ClusterError
 from sturdis.kubernetes import pod as kubernetes_pod
 from sturdis.kubernetes.api import Cluster
 from sturdis.kubernetes.troubles import DeploymentState, Trouble, troubles
-from sturdis.manifests import POD, Manifest
+from sturdis.manifests import DEPLOYMENT, POD, Manifest, Ref
 from sturdis.render import archive, pod_scripts
 from sturdis.spec import Spec
 
@@ -50,10 +50,23 @@ def look(cluster: Cluster, spec: Spec) -> Archiving:
         return Archiving(is_known=True)
     pods = [one for one in pods if not one["metadata"].get("deletionTimestamp")]
     if not pods:
-        return Archiving(is_known=False)
+        trouble = _not_created(cluster, spec)
+        return Archiving(is_known=trouble is not None, trouble=trouble)
     newest = max(pods, key=lambda one: str(one["metadata"]["creationTimestamp"]))
     log = kubernetes_pod.log(cluster, newest, archive.COMPONENT)
     return judge(spec, newest, log, cluster.commands)
+
+
+def _not_created(cluster: Cluster, spec: Spec) -> Trouble | None:
+    """Return why the Deployment cannot create its pod, such as a missing ServiceAccount."""
+    deployment = cluster.get(Ref(DEPLOYMENT, pod_scripts.archive_name(spec), spec.namespace))
+    for condition in ((deployment or {}).get("status") or {}).get("conditions") or ():
+        if (condition["type"], condition["status"]) == ("ReplicaFailure", "True"):
+            why, do = condition.get("message", ""), "fix the quota or policy that refuses it"
+            if "serviceaccount" in why.lower():
+                do = f"create the ServiceAccount {spec.archive.service_account}, with its role"
+            return Trouble("archive", "the archiver's pod cannot be created", why, do)
+    return None
 
 
 def judge(spec: Spec, pod: Manifest, log: str, commands: Commands) -> Archiving:
@@ -62,7 +75,9 @@ def judge(spec: Spec, pod: Manifest, log: str, commands: Commands) -> Archiving:
     if found:
         first = found[0]
         if "secret" in first.why.lower():
-            name = spec.archive.secret or spec.access.password_secret
+            names = (spec.archive.ca_secret, spec.archive.secret, spec.access.password_secret)
+            named = [name for name in names if name and f'"{name}"' in first.why]
+            name = named[0] if named else spec.archive.secret or spec.access.password_secret
             first = replace(first, do=f"create the Secret {name}, with its keys")
         return Archiving(is_known=True, trouble=first)
     said = list(BEHIND.finditer(log))

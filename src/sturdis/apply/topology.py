@@ -125,12 +125,14 @@ def _scale_out_objections(spec: Spec, facts: Facts, live: Manifest) -> Iterator[
             f"{commands.sturdis('apply')}    first with topology: single and access: "
             f"{{passwordSecret: {secret}}}; when clients have the password, change topology",
         )
-    if facts.has_archiver and not spec.archive.store:
+    if facts.has_archiver:
         archiver = f"deployment/{pod_scripts.archive_name(spec)}"
+        then = "apply then creates one that follows a replica" if spec.archive.store else ""
         yield _refusal(
             spec,
             f"{archiver} still follows the server, and sentinels would take it for a replica",
-            f"{commands.kubectl('delete', archiver)}    ends the archiving; the archive stays",
+            f"{commands.kubectl('delete', archiver)}    "
+            f"{then or 'ends the archiving'}; the archive stays",
         )
     if facts.earlier_claims and not (facts.pod and manifests.is_ready(facts.pod)):
         yield ClusterError(

@@ -1,6 +1,6 @@
-"""The pod that archives what the server writes, and gives it back when the volume is lost.
+"""The archiver's pod, which backs up the server and restores a lost volume, and the nightly proof.
 
-It is beside the server's pod, so that its trouble is its own.
+The archiver has a pod of its own, so that its failures do not affect the server.
 """
 
 from collections.abc import Iterator
@@ -8,9 +8,9 @@ from collections.abc import Iterator
 from sturdis import manifests
 from sturdis import spec as specs
 from sturdis.manifests import Manifest
-from sturdis.render import metadata, network, pod_scripts, workload
+from sturdis.render import metadata, network, pod_scripts, replication, workload
 from sturdis.render.redis_conf import STURDIS
-from sturdis.servers import REDIS_PORT
+from sturdis.servers import REDIS_PORT, SENTINEL_PORT
 from sturdis.spec import Spec
 
 COMPONENT = "archive"
@@ -30,6 +30,9 @@ PROOF_TIME = "30 3 * * *"
 CLUSTER = "/etc/cluster"
 """Folder in the container with the certificate of the cluster's authority, which every namespace
 has: no other cluster has the same."""
+
+STORE_CA = "/etc/store-ca"
+"""Folder in the container with the certificate authority of the bucket's server."""
 
 
 def selector(spec: Spec) -> dict[str, str]:
@@ -108,11 +111,14 @@ def _proof(spec: Spec) -> Manifest:
     kept = {volume["name"] for volume in volumes}
     container = workload.restore_container(spec)
     mounts = [mount for mount in container["volumeMounts"] if mount["name"] in kept]
+    # A proof is no member of a Sentinel group, and has no Service links to expand.
+    members = {variable["name"] for variable in replication.variables(spec)}
+    logins = [one for one in container.get("env", ()) if one["name"] not in members]
     address = {"name": "POD_IP", "valueFrom": {"fieldRef": {"fieldPath": "status.podIP"}}}
     trial = container | {
         "name": "proof",
         "command": [*container["command"], "prove"],
-        "env": [*container.get("env", ()), address],
+        "env": [*logins, address],
         "volumeMounts": mounts,
     }
     pod = {
@@ -173,30 +179,65 @@ def _broken(spec: Spec) -> Iterator[tuple[str, str]]:
 
 
 def _server(spec: Spec) -> str:
-    """Return the server's address for the archiver, whether the pod is ready or not."""
-    host = f"{metadata.pod_name(spec)}.{metadata.headless_name(spec)}.{spec.namespace}.svc"
+    """Return the first server's address, whether its pod is ready or not.
+
+    It also names the archive's owner, so it is the same in both topologies.
+    """
+    return _address(spec, f"{metadata.pod_name(spec)}.{metadata.headless_name(spec)}", REDIS_PORT)
+
+
+def _sentinels(spec: Spec) -> str:
+    """Return an address that resolves to every sentinel."""
+    return _address(spec, metadata.headless_name(spec), SENTINEL_PORT)
+
+
+def _address(spec: Spec, host: str, port: int) -> str:
     user = f"{STURDIS.name}@" if spec.access.password_secret else ""
-    return f"redis://{user}{host}:{REDIS_PORT}"
+    return f"redis://{user}{host}.{spec.namespace}.svc:{port}"
 
 
 def _pod(spec: Spec, store: str) -> Manifest:
+    volumes: list[Manifest] = [{"name": "cluster", "configMap": {"name": "kube-root-ca.crt"}}]
+    if secret := spec.archive.ca_secret:
+        # only this key: a Secret of cert-manager has the private key too
+        items = [{"key": "ca.crt", "path": "ca.crt"}]
+        volumes.append({"name": "store-ca", "secret": {"secretName": secret, "items": items}})
+    account = spec.archive.service_account
     return {
+        # The provider's webhook projects a token of its own; the API server's is not needed.
+        **({"serviceAccountName": account} if account else {}),
         "automountServiceAccountToken": False,
         "enableServiceLinks": False,
-        "securityContext": workload.run_as(USER),
+        "securityContext": workload.run_as(USER, owns_volume=account is not None),
         "containers": [_container(spec, store)],
-        "volumes": [{"name": "cluster", "configMap": {"name": "kube-root-ca.crt"}}],
+        "volumes": volumes,
         **workload.placement(spec.pod),
     }
 
 
-def _container(spec: Spec, store: str) -> Manifest:
-    variables = []
+def _environment(spec: Spec) -> Manifest:
+    """Return the fields of a container that give it the server's login and access to the bucket."""
+    plain = {
+        "AWS_REGION": spec.archive.region,
+        "AWS_ENDPOINT_URL": spec.archive.endpoint,
+        "AWS_CA_BUNDLE": spec.archive.ca_secret and f"{STORE_CA}/ca.crt",
+    }
+    variables: list[Manifest] = [
+        {"name": name, "value": value} for name, value in plain.items() if value
+    ]
     if secret := spec.access.password_secret:
         variables.append(workload.from_secret("REDISCLI_AUTH", secret, metadata.STURDIS_KEY))
-    given: Manifest = {"env": variables} if variables else {}
+    fields: Manifest = {"env": variables} if variables else {}
     if spec.archive.secret:
-        given["envFrom"] = [{"secretRef": {"name": spec.archive.secret}}]
+        fields["envFrom"] = [{"secretRef": {"name": spec.archive.secret}}]
+    return fields
+
+
+def _container(spec: Spec, store: str) -> Manifest:
+    mounts = [{"name": "cluster", "mountPath": CLUSTER, "readOnly": True}]
+    if spec.archive.ca_secret:
+        mounts.append({"name": "store-ca", "mountPath": STORE_CA, "readOnly": True})
+    group = ("--sentinel", _sentinels(spec)) if metadata.is_replicated(spec) else ()
     keep = ("--keep", age) if (age := specs.archive_keep(spec)) else ()
     max_loss = specs.max_loss(spec)
     bound = () if max_loss is None else ("--max-loss", str(max_loss))
@@ -205,9 +246,9 @@ def _container(spec: Spec, store: str) -> Manifest:
         "image": spec.tools.image,
         "args": [
             "archive", "run", "--serve", str(workload.ARCHIVE_PORT),
-            "--cluster-ca", f"{CLUSTER}/ca.crt", *keep, *bound, _server(spec), store,
+            "--cluster-ca", f"{CLUSTER}/ca.crt", *keep, *bound, *group, _server(spec), store,
         ],
-        **given,
+        **_environment(spec),
         "ports": [{"name": COMPONENT, "containerPort": workload.ARCHIVE_PORT}],
         "readinessProbe": {"tcpSocket": {"port": COMPONENT}, "periodSeconds": 2},
         "resources": {
@@ -215,6 +256,6 @@ def _container(spec: Spec, store: str) -> Manifest:
             "limits": {**workload.cpu_limit(spec, CPU_LIMIT), "memory": LIMIT},
         },
         "securityContext": workload.confined(),
-        "volumeMounts": [{"name": "cluster", "mountPath": CLUSTER, "readOnly": True}],
+        "volumeMounts": mounts,
         "terminationMessagePolicy": "FallbackToLogsOnError",
     }  # fmt: skip

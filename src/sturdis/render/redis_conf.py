@@ -98,7 +98,7 @@ def directives(spec: specs.Spec, place: ServerSetup) -> Iterator[Directive]:
     yield from _snapshots_and_shutdown()
     yield from _memory(spec)
     if place.archived:
-        yield from _archiving(spec)
+        yield from _archiving(spec, is_replicated=place.replication is not None)
     if place.replication is not None:
         yield from _replication(place.replication, place.password)
 
@@ -256,19 +256,20 @@ LARGEST_BACKLOG = 64 << 20
 """Bytes of the stream that an archiver may miss; BullMQ writes about 8 MB a second at its most."""
 
 
-def _archiving(spec: specs.Spec) -> Iterator[Directive]:
+def _archiving(spec: specs.Spec, *, is_replicated: bool) -> Iterator[Directive]:
     yield Directive(
         "repl-backlog-size",
         (str(min(specs.maxmemory(spec) // 10, LARGEST_BACKLOG)),),
         "An archiver that was away gets what it missed from here; else it needs all data again.",
         "docs/decisions/archive.md#following",
     )
-    yield Directive(
-        "repl-diskless-sync-delay",
-        ("0",),
-        "The archive's snapshot begins at once: there are no other replicas to wait for.",
-        "docs/decisions/archive.md#following",
-    )
+    if not is_replicated:  # else `_replication` sets it
+        yield Directive(
+            "repl-diskless-sync-delay",
+            ("0",),
+            "The archive's snapshot begins at once: there are no other replicas to wait for.",
+            "docs/decisions/archive.md#following",
+        )
     yield Directive(
         "client-output-buffer-limit",
         ("replica", "256mb", "0", "0"),
@@ -276,7 +277,7 @@ def _archiving(spec: specs.Spec) -> Iterator[Directive]:
         "takes. By default 64 MB may wait for a minute; then the snapshot begins anew.",
         "docs/decisions/archive.md#following",
     )
-    if (max_loss := specs.max_loss(spec)) is None:
+    if is_replicated or (max_loss := specs.max_loss(spec)) is None:
         return
     source = "docs/decisions/archive.md#bounded-loss; spec archive.maxLoss"
     yield Directive(

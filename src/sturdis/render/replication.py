@@ -27,7 +27,10 @@ def require_possible(spec: Spec) -> None:
         ),
         "storage.existingClaim": (spec.storage.existing_claim, "each server needs its own volume"),
         "monitoring.board.image": (spec.monitoring.board.image, "the page knows one server"),
-        "archive.store": (spec.archive.store, "a sentinel could promote the archiver"),
+        "archive.maxLoss": (
+            spec.archive.store and spec.archive.max_loss,
+            "the master accepts writes while any replica answers, whatever the archive has",
+        ),
     }
     for key, (is_set, why) in problems.items():
         if is_set:

@@ -13,10 +13,9 @@ import msgspec
 from msgspec import Meta
 
 from sturdis import units
+from sturdis.spec.archive import Archive as Archive
 from sturdis.spec.forms import (
-    BUCKET_ADDRESS,
     DNS_LABEL,
-    DURATION,
     LABEL_VALUE,
     ONE_WORD,
     QUEUE_NAME,
@@ -125,50 +124,6 @@ class Access(Section, frozen=True):
             "deployment's own. Default none.",
         ),
     ] = ()
-
-
-class Archive(Section, frozen=True):
-    """Every moment of the server, in a bucket."""
-
-    store: Annotated[
-        Annotated[str, Meta(pattern=BUCKET_ADDRESS, max_length=1024)] | None,
-        Meta(
-            description="Where a pod of its own archives all that the server writes: "
-            "s3://BUCKET/PREFIX, which no other deployment uses. It needs `tools.image`. Default "
-            "none (docs/decisions/archive.md)."
-        ),
-    ] = None
-    secret: Annotated[
-        Subdomain | None,
-        Meta(
-            description="Name of a Secret whose keys are AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, "
-            "AWS_REGION, and AWS_ENDPOINT_URL for servers other than Amazon's. Default none."
-        ),
-    ] = None
-    prove: Annotated[
-        bool,
-        Meta(
-            description="Whether a server without a volume restores the archive every night and is "
-            "compared with the live one, which takes as much memory. Its snapshot is stored, for "
-            "faster restores. Default true."
-        ),
-    ] = True
-    keep: Annotated[
-        Annotated[str, Meta(pattern=DURATION)] | None,
-        Meta(
-            description="How long every moment stays, a day or more. Default 30d. What is older is "
-            "removed after each proof that went well, so nothing is with `prove: false`. null: "
-            "nothing is removed."
-        ),
-    ] = "30d"
-    max_loss: Annotated[
-        Annotated[str, Meta(pattern=DURATION)] | None,
-        Meta(
-            description="How far the archive may be behind, 5s or more, before the server refuses "
-            "writes; also for `up --archive`. It refuses them, too, while no archiver runs, and "
-            "until that has a snapshot. Default none (docs/decisions/archive.md)."
-        ),
-    ] = None
 
 
 class GitOps(Section, frozen=True):
@@ -509,9 +464,7 @@ class Spec(Section, frozen=True):
         Monitoring()
     )
     access: Annotated[Access, Meta(description="Who may connect.")] = Access()
-    archive: Annotated[Archive, Meta(description="Every moment of the server, in a bucket.")] = (
-        Archive()
-    )
+    archive: Annotated[Archive, Meta(description="Continuous backup to a bucket.")] = Archive()
     pod: Annotated[Pod, Meta(description="Where the pod runs in a cluster, and its processor.")] = (
         Pod()
     )

@@ -180,8 +180,18 @@ def _archive(spec: Spec) -> Iterator[Broken]:
     if spec.archive.store and len(spec.name) > LONGEST_ARCHIVED:
         what = f"with archive.store it may have {LONGEST_ARCHIVED} letters: a job is named after it"
         yield Broken(("name",), what, (("archive", "store"),))
-    if spec.archive.secret and not spec.archive.store:
-        yield Broken(("archive", "secret"), "it means nothing without store: s3://BUCKET/PREFIX")
+    of_the_store = {
+        "secret": spec.archive.secret,
+        "serviceAccount": spec.archive.service_account,
+        "region": spec.archive.region,
+        "endpoint": spec.archive.endpoint,
+        "caSecret": spec.archive.ca_secret,
+    }
+    for key, value in of_the_store.items():
+        if value and not spec.archive.store:
+            yield Broken(("archive", key), "it means nothing without store: s3://BUCKET/PREFIX")
+    if "@" in (spec.archive.endpoint or ""):
+        yield Broken(("archive", "endpoint"), "credentials belong in the Secret of archive.secret")
 
 
 def _durations(spec: Spec) -> Iterator[Broken]:
