@@ -1,1 +1,1 @@
-"""The append-only file as bytes: its manifest, its commands, and where it may be cut."""
+"""The append-only file (AOF) format: its manifest, its commands, and safe truncation points."""

@@ -1,4 +1,4 @@
-"""Whether a manifest fits the files beside it, so that a server that follows it loses no data.
+"""Checks that a manifest matches the files in its folder, so that loading it loses no data.
 
 A server ignores files that its manifest does not name, removes those marked as history, and gives
 its next files the numbers after the manifest's, overwriting what has that name. One wrong byte in a
@@ -15,21 +15,21 @@ from sturdis.aof.manifest import FileKind, Manifest, ManifestEntry
 _NAME = re.compile(
     rb"appendonly\.aof\.(?P<number>[1-9][0-9]{0,17})\.(?P<kind>base|incr)\.(?:rdb|aof)"
 )
-_OF_REDIS_6 = b"appendonly.aof"
-"""How the first base is named in a folder that Redis 6 wrote."""
+_REDIS_6_BASE = b"appendonly.aof"
+"""Name of the first base file in a folder upgraded from Redis 6."""
 
 
 class FileFacts(Struct, frozen=True):
-    """What the file system knows of a file."""
+    """Size and modification time of a file."""
 
     size: int
     """0 also for a base that holds no key."""
     modified: int
-    """When it was last written, in nanoseconds."""
+    """Modification time in nanoseconds."""
 
 
 class _Numbered(Struct, frozen=True):
-    """A file by its name, as servers number them."""
+    """A file's kind and sequence number, taken from its name."""
 
     name: bytes
     is_base: bool
@@ -40,8 +40,8 @@ def find_problem(manifest: Manifest, files: Mapping[bytes, FileFacts]) -> str:
     """Return why a server that follows the manifest would lose data; empty: it would not.
 
     Args:
-        manifest: What leads the files.
-        files: All that are in its folder, by name; those that are loaded are among them.
+        manifest: The manifest to check.
+        files: Every file in its folder by name, including those that are loaded.
     """
     return next(_problems(manifest, files), "")
 
@@ -51,9 +51,9 @@ def _problems(manifest: Manifest, files: Mapping[bytes, FileFacts]) -> Iterator[
     for name in sorted(set(names)):
         if names.count(name) > 1:
             yield f"it names {_text(name)} twice"
-    state = _State(manifest, files)
+    state = _ServerView(manifest, files)
     for name in sorted(files):
-        file = _numbered(name, manifest)
+        file = _parse_name(name, manifest)
         if file is None:
             continue
         if name in names:
@@ -66,8 +66,8 @@ def _problems(manifest: Manifest, files: Mapping[bytes, FileFacts]) -> Iterator[
             yield f"it leaves out {_text(name)}, {why}"
 
 
-class _State:
-    """What a server concludes from the manifest."""
+class _ServerView:
+    """The manifest as a server interprets it."""
 
     def __init__(self, manifest: Manifest, files: Mapping[bytes, FileFacts]) -> None:
         self._files = files
@@ -82,38 +82,38 @@ class _State:
         return self._increments[-1].sequence if self._increments else 0
 
     def is_misnamed(self, file: _Numbered) -> bool:
-        """Return whether the manifest has the file's number, and the name of another one."""
+        """Return whether the manifest lists this sequence number under another file's name."""
         entries = [self._base] if file.is_base else self._increments
         return any(entry and entry.sequence == file.number != _number(entry) for entry in entries)
 
     def is_superseded(self, file: _Numbered) -> bool:
-        """Return whether what a file holds is in the files that are loaded."""
+        """Return whether the loaded files already contain this file's data."""
         if self._base is None or file.number > self.last_number(is_base=file.is_base):
-            return self._is_of_unfinished_rewrite(file)
+            return self._is_from_unfinished_rewrite(file)
         of_base = _number(self._base)
         if file.is_base:
             return file.number < of_base
         first = self._increments[0].sequence
         if file.number < of_base <= first:
             return True
-        # rewrites that failed before the last one succeeded: it replaced more than one increment
+        # after failed rewrites, the successful one replaced more than one increment
         written, base = self._files[file.name].modified, self._files[self._base.name].modified
         return file.number < first and written <= base
 
-    def _is_of_unfinished_rewrite(self, file: _Numbered) -> bool:
-        """Return whether a rewrite ended between the file's renaming and the new manifest.
+    def _is_from_unfinished_rewrite(self, file: _Numbered) -> bool:
+        """Return whether a rewrite was killed after renaming this file, before the new manifest.
 
-        The increment that was opened with the rewrite is in the manifest then.
+        In that case the manifest already lists the increment that the rewrite opened.
         """
         named = file.name in self._history
         return file.is_base and self._base is not None and not named and len(self._increments) > 1
 
 
-def _numbered(name: bytes, manifest: Manifest) -> _Numbered | None:
+def _parse_name(name: bytes, manifest: Manifest) -> _Numbered | None:
     """Return a file's number and kind; None: no server would read or remove it."""
     if found := _NAME.fullmatch(name):
         return _Numbered(name, found["kind"] == b"base", int(found["number"]))
-    if name == _OF_REDIS_6:
+    if name == _REDIS_6_BASE:
         return _Numbered(name, is_base=True, number=1)
     entry = next((item for item in manifest.entries if item.name == name), None)
     if entry is None or entry.kind is not FileKind.HISTORY:

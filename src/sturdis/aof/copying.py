@@ -1,4 +1,4 @@
-"""A consistent copy of a live server's append-only file: what is copied, and what must hold."""
+"""Types and invariants for a consistent copy of a running server's AOF."""
 
 from msgspec import Struct
 
@@ -8,43 +8,43 @@ from sturdis.servers import Server
 
 
 class AofLocation(Struct, frozen=True):
-    """Where a running server keeps its append-only file, by its own words."""
+    """The location of a running server's AOF, as the server reports it."""
 
     address: str
-    """Without the password."""
+    """The server's address, without the password."""
     folder: str
-    """Of the manifest and the files that it names."""
+    """The folder with the manifest and the files that it lists."""
     manifest: str
     """The manifest's file name."""
     server: Server
-    """Its path is that of the program that runs."""
+    """The server's release, with the path of the running binary."""
 
 
 class CopyProgress(Struct, frozen=True):
-    """How far a copy has come: of the rewrite in keys, of the copying in bytes."""
+    """Progress of a copy: in keys during the rewrite, in bytes while copying."""
 
     doing: str
     done: int
     total: int
-    """0 where it is not known."""
+    """0 if unknown."""
 
 
 class Copied(Struct, frozen=True):
-    """A copy that was made and checked."""
+    """A finished, verified copy."""
 
     address: str
     folder: str
     files: tuple[str, ...]
     size: int
-    """Bytes in all."""
+    """Total bytes."""
     left_out: int
-    """Bytes of a write that was under way when the last file's end was read."""
+    """Bytes of a partial write at the end of the last file, which were not copied."""
     server: str | None
-    """What `up` runs on it unasked; None: the program was not found, `--server` is needed."""
+    """The server that `up` picks for the copy; None: not installed, so `--server` is needed."""
 
 
 def require_rewritten(origin: AofLocation, before: Manifest, after: Manifest) -> None:
-    """Make sure that the files looked at are those that the server writes.
+    """Check that the rewrite changed the local manifest, so these are the server's files.
 
     Raises:
         TargetError: `target.files_elsewhere`.
@@ -54,7 +54,7 @@ def require_rewritten(origin: AofLocation, before: Manifest, after: Manifest) ->
 
 
 def files_elsewhere(origin: AofLocation, why: str) -> TargetError:
-    """Say that the server's files are not at hand."""
+    """Return the error that the server's files are not accessible here."""
     return TargetError(
         "target.files_elsewhere",
         f"the files of {origin.address} are not at hand in {origin.folder}",
@@ -64,9 +64,9 @@ def files_elsewhere(origin: AofLocation, why: str) -> TargetError:
 
 
 def require_kept(copied: Manifest, now: Manifest) -> None:
-    """Make sure that nothing was removed while it was copied.
+    """Check that no file was deleted during the copy.
 
-    A rewrite in between does no harm: what it replaced is kept until the copy is done.
+    A concurrent rewrite is harmless: the files that it replaces are kept until the copy is done.
 
     Raises:
         DataError: `data.changed`.

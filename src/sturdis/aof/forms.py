@@ -1,6 +1,6 @@
-"""Data in a folder that a server of today would not load there, and how to bring it over.
+"""Detects data that Redis 7 would not load from a folder, and says how to convert it.
 
-A server that still runs on the folder comes first: its memory may hold what no file does.
+A server still running on the folder is handled first: its memory may hold data that no file has.
 """
 
 import itertools
@@ -13,7 +13,7 @@ from sturdis.commands import PLAIN, Commands, shell_command
 from sturdis.errors import DataError
 
 USUAL = f"{FOLDER}/{MANIFEST}"
-"""Where the manifest is unless a server has an appenddirname or appendfilename of its own."""
+"""Path of the manifest with the default appenddirname and appendfilename."""
 
 
 class FolderServer(Struct, frozen=True):
@@ -21,53 +21,51 @@ class FolderServer(Struct, frozen=True):
 
     pid: int
     address: str = ""
-    """Where it answers; empty: not known."""
+    """Its address; empty if unknown."""
     is_contained: bool = False
-    """Whether it has a network of its own, as in a container."""
+    """Whether it has its own network namespace, as in a container."""
     has_file: bool = False
     """Whether it writes an append-only file."""
     keys: int | None = None
-    """Keys in its first database; None: it does not say."""
+    """Keys in its first database; None if it does not report them."""
 
 
 class StoredData(Struct, frozen=True):
-    """Data that a server left in a folder."""
+    """A snapshot or an AOF found in a folder."""
 
     name: str
-    """Its path in the folder; of an append-only file in several parts that of the manifest."""
+    """Path relative to the folder; for a multi-part AOF, that of the manifest."""
     written: int
-    """When the last of it was written, and when a snapshot was begun, in seconds since 1970; 0: not
-    known."""
+    """Unix time of the last write, or of the start of a snapshot; 0 if unknown."""
     keys: int | None = None
     """Keys in the first database of a snapshot; None: not known."""
     began_empty: int = 0
-    """When a server began an append-only file without a key, in seconds since 1970; 0: it did not,
-    or has written that base anew since."""
+    """Unix time at which a server created this AOF empty; 0 if it did not, or rewrote it since."""
 
     @property
     def is_snapshot(self) -> bool:
-        """Whether nothing was written behind it."""
+        """Whether this is an RDB snapshot."""
         return self.name.endswith(".rdb")
 
     @property
     def is_led(self) -> bool:
-        """Whether a manifest leads it."""
+        """Whether this is a multi-part AOF, with a manifest."""
         return self.name.endswith(".manifest")
 
 
 class FolderSurvey(Struct, frozen=True):
-    """What is in a data folder, and who runs on it."""
+    """The contents of a data folder, and the server that runs on it."""
 
     folder: str
-    """Its path, as told to people."""
+    """The folder's path, for messages."""
     names: frozenset[str]
     data: tuple[StoredData, ...]
     """The newest first."""
     server: FolderServer | None
     hidden: tuple[int, ...]
-    """Servers of other users, whose folders this user may not see."""
+    """PIDs of other users' servers, whose folders this user cannot see."""
     copy: str
-    """A path beside the folder that is free."""
+    """An unused path next to the folder, for a backup."""
 
     @property
     def newest(self) -> StoredData | None:
@@ -85,13 +83,13 @@ class FolderSurvey(Struct, frozen=True):
 
 
 def copy_names(path: str) -> Iterator[str]:
-    """Yield names for a copy of `path` beside it, without end."""
+    """Yield an endless sequence of names for a copy next to `path`."""
     yield f"{path}.copy"
     yield from (f"{path}.copy-{number}" for number in itertools.count(2))
 
 
 def refuse_running(found: FolderSurvey, again: str) -> None:
-    """Stop where a server runs on the folder; `again` is what to type when it has ended.
+    """Refuse a folder with a running server; `again` is the command to type once it has stopped.
 
     Raises:
         DataError: `data.locked`.
@@ -106,7 +104,7 @@ def refuse_running(found: FolderSurvey, again: str) -> None:
 
 
 def describe(found: FolderSurvey) -> str:
-    """Return which server runs on the folder, and whether a snapshot there has more."""
+    """Describe the server on the folder, and whether the snapshot there has more keys."""
     server, snapshot = found.server, found.find(SNAPSHOT)
     if server is None:
         return ""
@@ -122,10 +120,10 @@ def describe(found: FolderSurvey) -> str:
 
 
 def save_first(found: FolderSurvey) -> str:
-    """Return how the server on the folder writes all its data there; no file is lost by that.
+    """Return the commands that make the server persist all its data, without losing a file.
 
-    A server that started empty would overwrite a good snapshot by SAVE. An append-only file leaves
-    the snapshot as it is, but replaces an older one of its kind: so the folder is copied first.
+    With SAVE, a server that started empty would overwrite a good snapshot. Enabling the AOF keeps
+    the snapshot but replaces an older AOF, so the folder is copied first.
     """
     server = found.server
     if server is None:
@@ -138,7 +136,7 @@ def save_first(found: FolderSurvey) -> str:
     look = f"{enter}{commands.redis('info', 'persistence')}"
     if server.has_file:
         write = f"{enter}{commands.redis('bgrewriteaof')}"
-    else:  # what a link leads to is replaced, too
+    else:  # -L: the targets of symlinks would be replaced too
         copy = shell_command("cp", "-aL", found.folder, found.copy)
         write = f"{copy} && {enter}{commands.redis('config', 'set', 'appendonly', 'yes')}"
     return (
@@ -148,7 +146,7 @@ def save_first(found: FolderSurvey) -> str:
 
 
 def refuse_other_forms(found: FolderSurvey, then: str = "") -> None:
-    """Stop where the data is in a form that a server would start empty on, or convert.
+    """Refuse data that a server would ignore and start empty, or would convert.
 
     Only for a folder without a manifest at `USUAL`: data in other forms is not used beside one.
     `then` is what to type after the conversion; by default, `up`.
@@ -161,7 +159,7 @@ def refuse_other_forms(found: FolderSurvey, then: str = "") -> None:
     if newest is None or not found.names & {SINGLE_FILE, SNAPSHOT}:
         return
     if newest.is_led:
-        raise _named_otherwise(found, newest)
+        raise _custom_name_error(found, newest)
     then = then or PLAIN.sturdis("up", "--data", found.folder, "--server", "PATH")
     steps = f"{conversion(found.folder, newest)} && {then}"
     do = f"{look_first(found)}\n{steps}    with Redis 7 or newer"
@@ -182,7 +180,7 @@ def refuse_other_forms(found: FolderSurvey, then: str = "") -> None:
     )
 
 
-def _named_otherwise(found: FolderSurvey, newest: StoredData) -> DataError:
+def _custom_name_error(found: FolderSurvey, newest: StoredData) -> DataError:
     folder = found.folder.rstrip("/")
     parts, _, name = newest.name.partition("/")
     copy = shell_command("cp", "-a", f"{folder}/{parts}", f"{folder}/{FOLDER}")
@@ -199,7 +197,7 @@ def _named_otherwise(found: FolderSurvey, newest: StoredData) -> DataError:
 
 
 def look_first(found: FolderSurvey) -> str:
-    """Return what to do about a server that may run on the folder and is not seen."""
+    """Return advice for the case that a server runs on the folder but cannot be seen."""
     others = ", or it is that of another user: process " if found.hidden else ""
     others += ", ".join(map(str, found.hidden))
     return (
@@ -211,7 +209,7 @@ def look_first(found: FolderSurvey) -> str:
 
 
 def conversion(folder: str, data: StoredData) -> str:
-    """Return the command that makes an append-only file of data in another form, and keeps that."""
+    """Return the command that converts a snapshot or single-file AOF, and keeps the original."""
     folder = folder.rstrip("/")
     base = f"{SINGLE_FILE}.1.base.{'rdb' if data.is_snapshot else 'aof'}"
     copy = shell_command("cp", f"{folder}/{data.name}", f"{folder}/{FOLDER}/{base}")
@@ -220,9 +218,9 @@ def conversion(folder: str, data: StoredData) -> str:
 
 
 def newer_beside(found: FolderSurvey) -> str:
-    """Return that other data is newer than the append-only file, or led by a manifest of its own.
+    """Return a warning if other data is newer than the AOF or has its own manifest, else "".
 
-    Servers that keep both write a snapshot when they end: it says the same then. Empty: neither.
+    A server with both enabled writes a snapshot at shutdown, which then equals the AOF.
     """
     newest = found.newest
     if newest is None or found.find(USUAL) is None:
@@ -238,7 +236,7 @@ def newer_beside(found: FolderSurvey) -> str:
 
 
 def passed_over(found: FolderSurvey) -> StoredData | None:
-    """Return a snapshot beside which a server with `appendonly yes` started empty; None: none."""
+    """Return the snapshot that a server with `appendonly yes` ignored at its start, if any."""
     file, snapshot = found.find(USUAL), found.find(SNAPSHOT)
     if file is None or snapshot is None or not snapshot.keys:
         return None
@@ -246,7 +244,7 @@ def passed_over(found: FolderSurvey) -> StoredData | None:
 
 
 def take_snapshot(found: FolderSurvey, snapshot: StoredData) -> str:
-    """Return the command that puts a snapshot in the place of the append-only file, and keeps that.
+    """Return the command that replaces the AOF with a snapshot, and keeps the old AOF.
 
     No server may run on the folder.
     """
@@ -255,7 +253,7 @@ def take_snapshot(found: FolderSurvey, snapshot: StoredData) -> str:
 
 
 def newer_snapshot(found: FolderSurvey, snapshot: StoredData) -> DataError:
-    """Say that a server without an append-only file wrote `snapshot` since, and how to choose."""
+    """Return the error that `snapshot` is newer than the AOF, with a command to choose either."""
     aside = shell_command("mv", f"{found.folder.rstrip('/')}/{snapshot.name}", found.copy)
     return DataError(
         "data.newer_snapshot",

@@ -1,8 +1,8 @@
-"""What is done about an append-only file before a server starts on it: mend its end, or refuse.
+"""The check before a server starts: truncate the AOF's incomplete tail, or refuse to start.
 
-Only what an interrupted write explains is cut, behind the last complete unit of the last file: at
-most `MAX_CUT` bytes, and a command that breaks off. All else is refused with the way out, the data
-untouched: docs/decisions/persistence.md#guard.
+Only the remains of an interrupted write are truncated, after the last complete unit of the last
+file: at most `MAX_CUT` bytes, plus one incomplete command. Any other damage is refused with advice,
+and the data is left untouched: docs/decisions/persistence.md#guard.
 """
 
 import re
@@ -20,55 +20,54 @@ from sturdis.commands import PLAIN, shell_command
 from sturdis.errors import DataError
 
 MAX_CUT = 1 << 20
-"""Most bytes of whole commands or zeros that are cut without asking: BullMQ's longest transaction
-had 247 KB."""
+"""Most bytes of commands or zeros truncated without asking; BullMQ's longest MULTI had 247 KB."""
 
 FOLDER = "appendonlydir"
 CUT_FOLDER = "cut"
-"""In the data folder: where the servers keep the append-only file, and the guard what it cut."""
+"""Subfolders of the data folder: the AOF, and the tails that the guard truncated."""
 
 KEPT_FOLDER = "kept"
-"""In the data folder of one of several servers: copies of data that a master has replaced."""
+"""Subfolder of a Sentinel member's data folder: copies of data that a full resync replaced."""
 
 MOST_KEPT = 3
 KEPT_SHARE = 4
-"""Older copies are removed beyond this number, or beyond one part in so many of the disk."""
+"""Older copies are deleted beyond `MOST_KEPT`, or beyond 1/`KEPT_SHARE` of the disk."""
 
 REPAIRED = "repaired.json"
-"""The record of a repair, beside the files that it wrote."""
+"""The record of a finished repair, next to the files that it wrote."""
 
 MANIFEST = "appendonly.aof.manifest"
 SINGLE_FILE = "appendonly.aof"
 SNAPSHOT = "dump.rdb"
-"""Redis' own names for the manifest, for the one file it had before 7.0, and for the RDB."""
+"""Redis' default names for the manifest, the single-file AOF before 7.0, and the RDB."""
 
 _STALE = re.compile(r"temp-(rewriteaof-.*\.aof|.*\.rdb|.*\.manifest)")
-"""What a rewrite or snapshot writes before it renames it."""
+"""Temporary files of a rewrite or snapshot, before they are renamed."""
 
 
 class CutTail(Struct, frozen=True):
-    """The end of a file that is taken off."""
+    """The tail that is truncated from a file."""
 
     file: str
     offset: int
-    """Where the file ends from now on, in bytes."""
+    """The new size of the file, in bytes."""
     size: int
-    """How many bytes go."""
+    """Bytes removed."""
     tail: Tail
 
 
 class GuardResult(Struct, frozen=True):
-    """What was done before a start."""
+    """The changes that the guard made before a start."""
 
     cut: CutTail | None
     kept: str
-    """Where the bytes that were cut are; empty where none were."""
+    """Path of the saved tail; empty if nothing was truncated."""
     removed: tuple[str, ...]
-    """Temporary files that an ended server left behind."""
+    """Temporary files that a killed server left."""
 
 
 def stale(names: Iterable[str]) -> tuple[str, ...]:
-    """Return those names that a server uses only while it runs."""
+    """Return the names of temporary files, which only a running server uses."""
     return tuple(sorted(name for name in names if _STALE.fullmatch(name)))
 
 
@@ -92,12 +91,12 @@ def read_manifest(path: str, text: bytes) -> Manifest:
 
 
 def refuse_other_name(folder: str, names: Iterable[str], do: str) -> None:
-    """Stop where the server's `appendfilename` is its own: it would not read a new manifest.
+    """Refuse a custom `appendfilename`: that server would not read a new manifest.
 
     Args:
-        folder: With the append-only file.
-        names: What is in it.
-        do: What helps, with {} for the command that gives the manifest its usual name.
+        folder: The folder of the AOF.
+        names: The files in it.
+        do: The advice, with {} for the command that gives the manifest its default name.
 
     Raises:
         DataError: `data.manifest`.
@@ -113,7 +112,7 @@ def refuse_other_name(folder: str, names: Iterable[str], do: str) -> None:
 
 
 def missing_manifest(folder: str, names: Collection[str]) -> DataError:
-    """Say that files of an append-only file are there and no manifest leads them."""
+    """Return the error that AOF files exist without a manifest."""
     return DataError(
         "data.manifest",
         f"{folder} holds an append-only file without its manifest",
@@ -125,7 +124,7 @@ def missing_manifest(folder: str, names: Collection[str]) -> DataError:
 
 
 def require_files(folder: str, manifest: Manifest, present: Collection[bytes]) -> None:
-    """Stop where a file that is to be loaded is not there.
+    """Refuse a manifest that lists a missing file.
 
     Raises:
         DataError: `data.missing_file`.
@@ -142,7 +141,7 @@ def require_files(folder: str, manifest: Manifest, present: Collection[bytes]) -
 
 
 def require_consistency(path: str, manifest: Manifest, files: Mapping[bytes, FileFacts]) -> None:
-    """Stop where a server that follows the manifest at `path` would lose data.
+    """Refuse the manifest at `path` if loading it would lose data.
 
     Raises:
         DataError: `data.manifest`.
@@ -161,7 +160,7 @@ NO_RDB = "it does not begin as an RDB does; emptied, it would load as if it held
 
 
 def lost_base(path: str, why: str = NO_RDB) -> DataError:
-    """Say that a base is damaged; one that is no RDB would load as if it held nothing."""
+    """Return the error that a base is corrupt; one without an RDB header would load as empty."""
     return DataError(
         "data.corrupt",
         f"the base {path} is damaged",
@@ -172,7 +171,7 @@ def lost_base(path: str, why: str = NO_RDB) -> DataError:
 
 
 def newer_base(folder: str, why: str) -> DataError:
-    """Say that the base in a data folder holds what is not known here; it may well be intact."""
+    """Return the error that a base uses an unknown format; it may well be intact."""
     return DataError(
         "data.newer_server",
         f"the base in {folder} was written by a newer server",
@@ -183,14 +182,14 @@ def newer_base(folder: str, why: str) -> DataError:
 
 
 def decide(path: str, scan: Scan, *, last: bool, torn: int = 0) -> CutTail | None:
-    """Decide what is cut off the file at `path`; None: nothing, it is whole.
+    """Return the tail to truncate from the file at `path`; None if the file is intact.
 
     Args:
-        path: The file, as told to people.
-        scan: What it was found to be.
-        last: Whether nothing is loaded after it.
-        torn: How many bytes at its end are of one command that breaks off. They may be many, as a
-            value is, and hold no write that was acknowledged.
+        path: The file's path, for messages.
+        scan: The result of scanning it.
+        last: Whether it is the last file that is loaded.
+        torn: Bytes of one incomplete command at its end. They do not count against `MAX_CUT`: a
+            value can be large, and that write was never acknowledged.
 
     Raises:
         DataError: `data.corrupt`, `data.torn_earlier` or `data.long_tail`.
@@ -198,20 +197,22 @@ def decide(path: str, scan: Scan, *, last: bool, torn: int = 0) -> CutTail | Non
     if scan.tail is Tail.NONE:
         return None
     if scan.tail is Tail.CORRUPT:
-        raise _uncuttable("data.corrupt", path, scan, "no interrupted write explains what follows")
+        raise _refuse_truncation(
+            "data.corrupt", path, scan, "no interrupted write explains what follows"
+        )
     if not last:
         why = f"it ends with {scan.tail.value}, and no server loads the files after it"
-        raise _uncuttable("data.torn_earlier", path, scan, why)
+        raise _refuse_truncation("data.torn_earlier", path, scan, why)
     if scan.excess - torn > MAX_CUT:
         why = f"more than {units.human_bytes(MAX_CUT)} is not cut unasked: {scan.tail.value}"
-        raise _uncuttable("data.long_tail", path, scan, why)
+        raise _refuse_truncation("data.long_tail", path, scan, why)
     return CutTail(path, scan.safe_end, scan.excess, scan.tail)
 
 
-def _uncuttable(code: str, path: str, scan: Scan, why: str) -> DataError:
+def _refuse_truncation(code: str, path: str, scan: Scan, why: str) -> DataError:
     odd = f"; the first byte that does not fit is {scan.fault}" if scan.fault < scan.size else ""
     parts, _, name = path.rpartition("/")
-    beside = f"{_folder_of(parts)}/{CUT_FOLDER}"
+    beside = f"{_data_folder_of(parts)}/{CUT_FOLDER}"
     kept = f"{beside}/{name}.{scan.size}"
     truncate = " && ".join(
         shell_command(*words)
@@ -233,8 +234,8 @@ def _uncuttable(code: str, path: str, scan: Scan, why: str) -> DataError:
 
 def _repair(parts: str) -> str:
     """Return the command that repairs the data folder with the append-only file in `parts`."""
-    return PLAIN.sturdis("repair", _folder_of(parts))
+    return PLAIN.sturdis("repair", _data_folder_of(parts))
 
 
-def _folder_of(parts: str) -> str:
+def _data_folder_of(parts: str) -> str:
     return parts.removesuffix(FOLDER).rstrip("/") or "."

@@ -1,9 +1,9 @@
-"""The manifest that leads a multi-part append-only file: one line for each of its files.
+"""The manifest of a multi-part AOF: one line for each file.
 
     file appendonly.aof.2.base.rdb seq 2 type b
     file appendonly.aof.3.incr.aof seq 3 type i
 
-Read as strictly as the servers do and no stricter; keys that they do not know are kept.
+It is parsed exactly as strictly as servers parse it. Unknown keys are preserved.
 """
 
 import re
@@ -20,56 +20,56 @@ _WORD = re.compile(
 _BLANKS = re.compile(rb"[ \n\r\t\v\f]*")
 _ESCAPE = re.compile(rb"\\(?:x(?P<code>[0-9a-fA-F]{2})|(?P<letter>.))", re.DOTALL)
 _LETTERS = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"b": b"\b", b"a": b"\a"}
-_WRITTEN = {byte[0]: b"\\" + letter for letter, byte in _LETTERS.items()}
-_WRITTEN |= {ord('"'): b'\\"', ord("\\"): b"\\\\"}
+_ESCAPED = {byte[0]: b"\\" + letter for letter, byte in _LETTERS.items()}
+_ESCAPED |= {ord('"'): b'\\"', ord("\\"): b"\\\\"}
 
 
 def split_words(line: bytes) -> list[bytes]:
-    """Part a line into its words.
+    """Split a line into words, with Redis' quoting rules.
 
     Raises:
-        ValueError: A quote is not closed, or text follows right behind one that is.
+        ValueError: A quote is not closed, or text follows the closing quote.
     """
     found = []
-    at = _blanks(line, 0)
+    at = _skip_blanks(line, 0)
     while at < len(line):
         word = _WORD.match(line, at)
         if word is None:
             raise ValueError("a quote is not closed, or not followed by a space")
-        double = _ESCAPE.sub(_meant, word["double"] or b"")
+        double = _ESCAPE.sub(_unescape, word["double"] or b"")
         single = (word["single"] or b"").replace(b"\\'", b"'")
         found.append(word["plain"] + double + single)
-        at = _blanks(line, word.end())
+        at = _skip_blanks(line, word.end())
     return found
 
 
 def quote_word(word: bytes) -> bytes:
-    """Write a word so that `split` gives it back: as it is, or between double quotes."""
+    """Return a word, quoted if necessary, that `split_words` reads back unchanged."""
     if word and all(0x21 <= byte <= 0x7E and byte not in b"\"'\\" for byte in word):  # noqa: PLR2004  printable
         return word
-    return b'"' + b"".join(map(_written, word)) + b'"'
+    return b'"' + b"".join(map(_escape_byte, word)) + b'"'
 
 
-def _blanks(line: bytes, at: int) -> int:
+def _skip_blanks(line: bytes, at: int) -> int:
     blanks = _BLANKS.match(line, at)
     return at if blanks is None else blanks.end()
 
 
-def _meant(escape: re.Match[bytes]) -> bytes:
+def _unescape(escape: re.Match[bytes]) -> bytes:
     if escape["code"] is not None:
         return bytes.fromhex(escape["code"].decode())
     letter: bytes = escape["letter"]
     return _LETTERS.get(letter, letter)
 
 
-def _written(byte: int) -> bytes:
-    if byte in _WRITTEN:
-        return _WRITTEN[byte]
+def _escape_byte(byte: int) -> bytes:
+    if byte in _ESCAPED:
+        return _ESCAPED[byte]
     return bytes((byte,)) if 0x20 <= byte <= 0x7E else b"\\x%02x" % byte  # noqa: PLR2004  printable
 
 
 LINE_BYTES = 1024
-"""Longest line that servers read at once, its end included; the rest counts as another line."""
+"""Size of a server's line buffer, newline included; the excess is read as another line."""
 
 KNOWN = (b"file", b"seq", b"type")
 
@@ -78,7 +78,7 @@ _NUMBER = re.compile(rb"[ \n\r\t\v\f]*[+-]?[0-9]+")  # what atoll(3) reads
 
 
 class FileKind(Enum):
-    """What a file is for."""
+    """The role of a file in a multi-part AOF."""
 
     BASE = "b"
     INCREMENT = "i"
@@ -87,13 +87,13 @@ class FileKind(Enum):
 
 
 class ManifestEntry(Struct, frozen=True):
-    """One file of the append-only file."""
+    """One line of the manifest."""
 
     name: bytes
     sequence: int
     kind: FileKind
     others: tuple[tuple[bytes, bytes], ...] = ()
-    """Keys beside file, seq and type, with their values: Redis 8 writes startoffset."""
+    """Keys other than file, seq and type, with their values: Redis 8 writes startoffset."""
 
 
 class Manifest(Struct, frozen=True):
@@ -103,26 +103,26 @@ class Manifest(Struct, frozen=True):
 
     @property
     def base(self) -> ManifestEntry | None:
-        """What is loaded first, where there is one."""
+        """The base file, which is loaded first; None if there is none."""
         return next((entry for entry in self.entries if entry.kind is FileKind.BASE), None)
 
     @property
     def increments(self) -> tuple[ManifestEntry, ...]:
-        """What is loaded after the base, in order; the server appends to the last."""
+        """The incremental files in load order; the server appends to the last."""
         return tuple(entry for entry in self.entries if entry.kind is FileKind.INCREMENT)
 
     @property
     def loaded(self) -> tuple[ManifestEntry, ...]:
-        """What a server loads, in its order."""
+        """The files that a server loads, in order."""
         return (*((self.base,) if self.base else ()), *self.increments)
 
     def write(self) -> bytes:
         """Return the text as servers write it."""
-        return b"".join(map(_line, self.entries))
+        return b"".join(map(_format_entry, self.entries))
 
 
 class ManifestError(ValueError):
-    """A manifest that no server reads: the line's number, from 1, and what is wrong."""
+    """A manifest that servers reject, with the 1-based line number and the problem."""
 
     def __init__(self, line: int, problem: str) -> None:
         super().__init__(f"line {line}: {problem}")
@@ -143,7 +143,7 @@ def parse(text: bytes) -> Manifest:
         if line.startswith(b"#"):
             continue
         try:
-            entry = _entry(line)
+            entry = _parse_entry(line)
             _refuse_out_of_order(entry, entries)
         except ValueError as error:
             raise ManifestError(number, str(error)) from error
@@ -151,7 +151,7 @@ def parse(text: bytes) -> Manifest:
     return Manifest(tuple(entries))
 
 
-def _entry(line: bytes) -> ManifestEntry:
+def _parse_entry(line: bytes) -> ManifestEntry:
     if b"\n" not in line.partition(b"\0")[0]:
         raise ValueError(f"it is longer than {LINE_BYTES} bytes, cut off, or holds a zero byte")
     fields = split_words(line.strip(b" \t\r\n"))
@@ -201,7 +201,7 @@ def _refuse_out_of_order(entry: ManifestEntry, before: list[ManifestEntry]) -> N
             raise ValueError(f"the sequence of the increments falls: {entry.sequence} after {last}")
 
 
-def _line(entry: ManifestEntry) -> bytes:
+def _format_entry(entry: ManifestEntry) -> bytes:
     sequence, kind = str(entry.sequence).encode(), entry.kind.value.encode()
     known = zip(KNOWN, (entry.name, sequence, kind), strict=True)
     pairs = (

@@ -1,7 +1,8 @@
-"""The bytes of an append-only file as expressions: what servers write, and how it breaks off.
+"""The grammar of an AOF as regular expressions, including the prefixes of truncated lines.
 
-A file is a row of commands, `*COUNT CRLF` and COUNT times `$LENGTH CRLF BYTES CRLF`, with lines
-between them that begin with `#`. `READ_…` is what servers accept, all else what they write.
+A file is a sequence of RESP commands, `*COUNT CRLF` and COUNT times `$LENGTH CRLF BYTES CRLF`, with
+annotation lines between them that begin with `#`. The `READ_…` patterns match what servers accept;
+the others match what they write.
 """
 
 import re
@@ -15,19 +16,19 @@ CRLF = b"\r\n"
 COUNT = re.compile(rb"\*([1-9][0-9]{0,9})\r\n")
 LENGTH = re.compile(rb"\$(0|[1-9][0-9]{0,18})\r\n")
 ANNOTATION = re.compile(rb"#[^\n\0]{0,1021}\n")
-"""A line that servers pass over, such as `#TS:` with the second of the writes after it. They read
-1023 bytes at once, and what follows as another line."""
+"""A line that servers ignore, such as `#TS:` with the time of the writes after it. They read
+1023 bytes at a time, and take the excess for another line."""
 
 BEGINNINGS = {
     COUNT: re.compile(rb"(?:\*(?:[1-9][0-9]{0,9}\r?)?)?"),
     LENGTH: re.compile(rb"(?:\$(?:(?:0|[1-9][0-9]{0,18})\r?)?)?"),
     ANNOTATION: re.compile(rb"(?:#[^\n\0]{0,1021})?"),
 }
-"""Each line to what it is as long as its end is missing."""
+"""For each line pattern, the pattern of its incomplete prefixes."""
 
 READ_COUNT = re.compile(rb"\*([1-9][0-9]{0,9})[^\n\x000-9]?\n")
 READ_LENGTH = re.compile(rb"\$(0|[1-9][0-9]{0,18})[^\n\x000-9]?\n")
-"""The same lines as servers read them: whatever stands in place of the CR."""
+"""The same lines as servers parse them: any byte may replace the CR."""
 
 BEGINNINGS |= {
     READ_COUNT: re.compile(rb"(?:\*(?:[1-9][0-9]{0,9}[^\n\x000-9]?)?)?"),
@@ -35,57 +36,60 @@ BEGINNINGS |= {
 }
 
 READ_SEPARATOR = re.compile(rb"\r[^\0]|[^\0\n]\n", re.DOTALL)
-"""What may stand behind an argument: servers pass over two bytes unseen. One that is wrong does no
-harm; two show that the argument's length is wrong, or that zeros follow."""
+"""The terminator of an argument, which servers skip unchecked.
+
+One wrong byte is harmless. Two show that the argument's length is wrong, or that zeros follow.
+"""
 
 COMMAND_INSIDE = re.compile(rb"\r\n\*[1-9][0-9]{0,9}\r\n\$[0-9]{1,19}\r\n")
-"""How a command begins behind another one."""
+"""The start of a command that follows another."""
 
 NEVER_WRITTEN = (b"ACL", b"CONFIG", b"DEBUG", b"MIGRATE", b"MODULE", b"REPLICAOF", b"SLAVEOF")
-"""Commands that no server writes into its file, and that it executes all the same when it loads
-one: they would let others in, run a program, or send the data elsewhere."""
+"""Commands that servers never write to an AOF, but would execute when loading one.
+
+They could grant access, run a program, or send the data elsewhere.
+"""
 
 
 def is_never_written(name: bytes) -> bool:
-    """Return whether a server may take a name in capitals for one of `NEVER_WRITTEN`.
+    """Return whether a server may take an upper-case name for one of `NEVER_WRITTEN`.
 
-    It compares names up to a zero byte, if their hashes happen to fall together.
+    Servers compare names only up to a NUL byte, if their hashes collide.
     """
     return name.partition(b"\0")[0] in NEVER_WRITTEN
 
 
-_NOT_THOSE = rb"(?!\$[0-9]+\r\n(?i:%b)[\r\0])" % b"|".join(NEVER_WRITTEN)
+_NOT_NEVER_WRITTEN = rb"(?!\$[0-9]+\r\n(?i:%b)[\r\0])" % b"|".join(NEVER_WRITTEN)
 
 SHORT_ARGUMENT = 99
-"""Longest argument, in bytes, that `short_commands` knows: keys with two UUIDs are shorter."""
+"""Longest argument that `short_commands` matches, in bytes; keys with two UUIDs are shorter."""
 
 SHORT_COMMAND = 14
-"""Most arguments that it knows: what BullMQ's HMSET of a job has."""
+"""Most arguments that `short_commands` matches: as many as BullMQ's HMSET of a job has."""
 
 
 @cache
 def short_commands(names: tuple[tuple[bytes, int], ...] | None = None) -> re.Pattern[bytes]:
-    """Match as many commands as follow one another: short ones, of two arguments or more.
+    """Return a pattern for a run of short commands with two or more arguments.
 
-    MULTI and EXEC have one. Python's regular expressions pass over such commands several times
-    faster than Python code; what this one does not know is read by code, so it decides nothing
-    but speed. Compiling it takes about 20 ms.
+    That excludes MULTI and EXEC. A regular expression skips such commands several times faster than
+    Python code. Whatever it does not match is parsed by code, so it affects only speed. Compiling
+    it takes about 20 ms.
 
     Args:
-        names: Those that it knows, in capitals, each with its number of words or, negative, the
-            least; None: it knows all but `NEVER_WRITTEN`.
+        names: Upper-case command names with their arities; None: all but `NEVER_WRITTEN`.
     """
     argument = _short_argument()
     counts = (
         rb"%d\r\n%b(?>%b){%d}" % (n, first, argument, n - 1)
         for n in range(2, SHORT_COMMAND + 1)
-        if (first := _NOT_THOSE + argument if names is None else _named(names, n))
+        if (first := _NOT_NEVER_WRITTEN + argument if names is None else _names_pattern(names, n))
     )
     return re.compile(rb"(?>\*(?:%b))*+" % b"|".join(counts), re.DOTALL)
 
 
-def _named(names: tuple[tuple[bytes, int], ...], count: int) -> bytes:
-    """Return the expression of the first argument of a command that may have `count`."""
+def _names_pattern(names: tuple[tuple[bytes, int], ...], count: int) -> bytes:
+    """Return the pattern for the names of commands whose arity allows `count` words."""
     by_length: dict[int, list[bytes]] = {}
     for name, words in names:
         if words == count or count >= -words > 0:
@@ -98,7 +102,7 @@ def _named(names: tuple[tuple[bytes, int], ...], count: int) -> bytes:
 
 
 def _short_argument() -> bytes:
-    """Return the expression of one short argument, its length told apart digit by digit."""
+    """Return the pattern for one short argument, branching on each digit of its length."""
     tens = (
         rb"%d(?:%b)" % (ten, b"|".join((rb"\r\n.{%d}" % ten, *_lengths_from(ten))))
         for ten in range(10)
@@ -116,36 +120,36 @@ MULTI, EXEC = b"*1\r\n$5\r\nMULTI\r\n", b"*1\r\n$4\r\nEXEC\r\n"
 
 
 class Span(Struct, frozen=True):
-    """Bytes of a file, from `start` on and before `end`."""
+    """The byte range [start, end) of a file."""
 
     start: int
     end: int
 
 
 class Layout(Struct, frozen=True):
-    """An increment, as far as it is whole."""
+    """The structure of the valid prefix of an incremental file."""
 
     units: tuple[Span, ...]
     """Commands and transactions, in order; annotations are left out."""
     frame: tuple[Span, ...]
-    """What says how many arguments follow, how long each is, and where it ends."""
+    """The RESP framing: argument counts, lengths and terminators."""
 
     def unit_at(self, offset: int) -> Span | None:
         """Return the unit that holds the byte at `offset`; None: none does."""
         return next((unit for unit in self.units if unit.start <= offset < unit.end), None)
 
     def frame_bytes(self, start: int) -> list[int]:
-        """Return the offsets of all bytes of the frame from `start` on."""
+        """Return the offsets of all framing bytes from `start` on."""
         return [at for item in self.frame for at in range(item.start, item.end) if at >= start]
 
 
 def layout(content: bytes) -> Layout:
-    """Read an increment, as far as it is whole."""
+    """Parse the valid prefix of an incremental file."""
     units: list[Span] = []
     frame: list[Span] = []
     at = 0
     begun: int | None = None
-    while (end := _behind(content, at, frame)) is not None:
+    while (end := _end_of_entry(content, at, frame)) is not None:
         command = content[at:end]
         if command == MULTI:
             begun = at
@@ -158,10 +162,10 @@ def layout(content: bytes) -> Layout:
     return Layout(tuple(units), tuple(frame))
 
 
-def _behind(content: bytes, at: int, frame: list[Span]) -> int | None:
-    """Return where the command or annotation at `at` ends, and add its frame; None: it is torn.
+def _end_of_entry(content: bytes, at: int, frame: list[Span]) -> int | None:
+    """Return the end of the command or annotation at `at`; None if it is incomplete.
 
-    What is not whole adds nothing to the frame.
+    The framing of a complete command is appended to `frame`.
     """
     if annotation := ANNOTATION.match(content, at):
         return annotation.end()

@@ -1,8 +1,9 @@
-"""How far an append-only file is whole, and what stands behind that: read once, in chunks.
+"""Finds the valid prefix of an AOF, and classifies the bytes after it, in one streaming pass.
 
 The safe end is the end of the last complete unit: an annotation, a command, or a transaction from
-MULTI to EXEC. A file cut there loads, and so does what is appended to it later. Cut elsewhere, a
-server may take later writes for part of the open transaction: docs/decisions/persistence.md#guard.
+MULTI to EXEC. A file truncated there loads, and so do later appends. If it is truncated elsewhere,
+a server may take later writes for part of the open transaction:
+docs/decisions/persistence.md#guard.
 """
 
 import re
@@ -14,15 +15,15 @@ from msgspec import Struct
 from sturdis.aof import resp
 
 FAST_FROM = 1 << 20
-"""Size in bytes from which compiling the fast expression pays."""
+"""File size in bytes from which compiling the fast pattern pays off."""
 
 
 NAME_BYTES = 20
-"""Enough of a command's name to tell it apart."""
+"""Bytes of a command's name that suffice to identify it."""
 
 
 class Tail(Enum):
-    """What stands behind the safe end."""
+    """The kind of bytes after the safe end."""
 
     NONE = "nothing"
     TORN_COMMAND = "the beginning of a command"
@@ -32,36 +33,36 @@ class Tail(Enum):
 
 
 class Scan(Struct, frozen=True):
-    """What one file was found to be. Offsets are in bytes from its beginning."""
+    """The result of scanning one file. Offsets are in bytes from its start."""
 
     size: int
     safe_end: int
     tail: Tail
     fault: int
-    """Where the first byte stands that does not fit; the size, where the file merely breaks off."""
+    """Offset of the first invalid byte; the size, if the file is merely truncated."""
 
     @property
     def excess(self) -> int:
-        """How many bytes stand behind the safe end."""
+        """The number of bytes after the safe end."""
         return self.size - self.safe_end
 
     def behind(self, start: int) -> "Scan":
-        """Return what it is in a file that has `start` other bytes before it."""
+        """Return this result with its offsets shifted by `start` bytes."""
         return Scan(start + self.size, start + self.safe_end, self.tail, start + self.fault)
 
 
 LONGEST = 512 << 20
-"""Longest argument that servers take unless `proto-max-bulk-len` says otherwise, in bytes."""
+"""The default `proto-max-bulk-len`: the longest argument that servers accept, in bytes."""
 
 
 class Run(Struct, frozen=True):
-    """How far units follow one another, each of its commands one that a server loads."""
+    """The result of scanning up to the first command that a server would reject."""
 
     scan: Scan
     command: int
-    """Offset of the command at hand where it stopped."""
+    """Offset of the command in which the scan stopped."""
     in_transaction: bool
-    """Whether that stands inside a transaction."""
+    """Whether that command is inside a transaction."""
 
 
 def run(
@@ -69,14 +70,14 @@ def run(
     arities: Mapping[bytes, int],
     is_other: Callable[[bytes], bool] = lambda _name: False,
 ) -> Run:
-    """Judge bytes as `scan` does, and stop at the first that do not fit.
+    """Scan like `scan`, but also check names and arities, and stop at the first invalid byte.
 
     Args:
-        chunks: The bytes, of any size each.
-        arities: Name of each command, in capitals, to its words: so many, or at least that where
-            negative. An argument of more than `LONGEST` does not fit.
-        is_other: Tells whether a name that `arities` lacks, in capitals and up to `NAME_BYTES` of
-            it, is that of a command all the same.
+        chunks: The content, in chunks of any size.
+        arities: The arity of each upper-case command name, as COMMAND reports it: the number of
+            words, or its minimum if negative. An argument longer than `LONGEST` is invalid.
+        is_other: Returns whether a name that `arities` lacks is a command nevertheless. It gets the
+            first `NAME_BYTES` of the name, in upper case.
     """
     scanner = _Scanner(arities, is_other)
     for chunk in chunks:
@@ -87,13 +88,13 @@ def run(
 
 
 def scan(chunks: Iterable[bytes], *, strict: bool = False) -> Scan:
-    """Judge a file that comes in chunks of any size.
+    """Scan a file that arrives in chunks of any size.
 
-    Two chunks are held in memory, or the longest argument where that is longer.
+    Memory use is two chunks, or the longest argument if that is larger.
 
     Args:
         chunks: The bytes.
-        strict: Whether a wrong byte counts that no server reads: a CR or LF between values.
+        strict: Also reject wrong bytes that servers ignore: a CR or LF between values.
     """
     scanner = _Scanner(strict=strict)
     for chunk in chunks:
@@ -102,7 +103,7 @@ def scan(chunks: Iterable[bytes], *, strict: bool = False) -> Scan:
 
 
 def torn_bytes(chunks: Iterable[bytes]) -> int:
-    """Return how many bytes at the end of `chunks` belong to a command that breaks off."""
+    """Return the size of the incomplete command at the end of `chunks`."""
     scanner = _Scanner(strict=False)
     for chunk in chunks:
         scanner.feed(chunk)
@@ -110,15 +111,15 @@ def torn_bytes(chunks: Iterable[bytes]) -> int:
 
 
 class _FaultError(Exception):
-    """A byte that does not fit, at an offset of the file."""
+    """An invalid byte at file offset `at`."""
 
     def __init__(self, at: int) -> None:
         super().__init__(at)
         self.at = at
 
 
-class _ShortError(Exception):
-    """The bytes at hand end inside a line or an argument; so many are needed from its start."""
+class _IncompleteError(Exception):
+    """The buffer ends inside a line or an argument, which needs `wanted` bytes in all."""
 
     def __init__(self, wanted: int) -> None:
         super().__init__(wanted)
@@ -141,62 +142,62 @@ class _Scanner:
         self._short: re.Pattern[bytes] | None = None
         self._size = 0
         self._start = 0
-        """Offset of the held bytes; what is before them has been judged."""
-        self._held: list[bytes] = []
+        """File offset of the buffer; everything before it has been scanned."""
+        self._buffer: list[bytes] = []
         self._wanted = 1
         self.command = 0
-        """Offset of the command at hand; then its arguments, those it lacks, and its name."""
+        """Offset of the current command; below, its argument count, arguments left, and name."""
         self._count = 0
         self._missing = 0
         self._name: bytes | None = None
         self.in_transaction = False
-        self._stamped: int | None = None
+        self._annotation_at: int | None = None
         """Offset of the first annotation inside the transaction."""
         self._safe_end = 0
         self._fault: int | None = None
         self._only_nuls = True
-        """Whether nothing but zero bytes was seen from the fault on."""
+        """Whether all bytes from the fault on are NUL."""
 
     @property
     def stopped(self) -> bool:
-        """Whether a byte was met that does not fit."""
+        """Whether an invalid byte was found."""
         return self._fault is not None
 
     @property
     def torn_bytes(self) -> int:
-        """How many bytes of a command are there whose end is missing."""
+        """The size of the incomplete last command."""
         return self._size - self.command if self._missing else 0
 
     def feed(self, chunk: bytes) -> None:
-        """Take the next bytes of the file."""
+        """Scan the next bytes of the file."""
         self._size += len(chunk)
         if self._fault is not None:
             self._only_nuls = self._only_nuls and not chunk.strip(b"\0")
             return
-        self._held.append(chunk)
+        self._buffer.append(chunk)
         if self._size - self._start >= self._wanted:
-            self._read(b"".join(self._held))
+            self._read(b"".join(self._buffer))
 
     def _read(self, held: bytes) -> None:
         at = 0
         try:
             while True:
                 if self._missing:
-                    at = self._arguments(held, at)
+                    at = self._read_arguments(held, at)
                     self._end_command(held, at)
                 else:
-                    at = self._short_commands(held, at)
-                    at = self._beginning(held, at)
-        except _ShortError as short:
-            self._held = [held[at:]]
+                    at = self._skip_short_commands(held, at)
+                    at = self._read_header(held, at)
+        except _IncompleteError as short:
+            self._buffer = [held[at:]]
             self._wanted = short.wanted
             self._start += at
         except _FaultError as fault:
-            self._held = []
+            self._buffer = []
             self._fault = fault.at
             self._only_nuls = not held[max(0, fault.at - self._start) :].strip(b"\0")
 
-    def _short_commands(self, held: bytes, at: int) -> int:
+    def _skip_short_commands(self, held: bytes, at: int) -> int:
         if self._size < FAST_FROM:
             return at
         if self._short is None:
@@ -205,28 +206,28 @@ class _Scanner:
         match = self._short.match(held, at)
         end = at if match is None else match.end()
         if end > at:
-            self._complete(end)
+            self._advance_safe_end(end)
         return end
 
-    def _beginning(self, held: bytes, at: int) -> int:
-        """Pass over an annotation, or what a command begins with."""
+    def _read_header(self, held: bytes, at: int) -> int:
+        """Consume an annotation, or the header of a command."""
         if held[at : at + 1] == b"#":
-            end = self._line(resp.ANNOTATION, held, at).end()
-            if self.in_transaction and self._stamped is None:
-                self._stamped = self._start + at
-            self._complete(end)
+            end = self._match_line(resp.ANNOTATION, held, at).end()
+            if self.in_transaction and self._annotation_at is None:
+                self._annotation_at = self._start + at
+            self._advance_safe_end(end)
             return end
-        count = self._line(self._count_line, held, at)
+        count = self._match_line(self._count_line, held, at)
         self.command, self._count, self._name = self._start + at, int(count[1]), None
         self._missing = self._count
         return count.end()
 
-    def _arguments(self, held: bytes, at: int) -> int:
-        """Pass over those arguments of the command at hand that are whole."""
+    def _read_arguments(self, held: bytes, at: int) -> int:
+        """Consume the complete arguments of the current command."""
         missing, length_at = self._missing, self._length_line.match
         while missing and (length := length_at(held, at)):
             end = length.end() + int(length[1])
-            if held[end : end + 2] != resp.CRLF and not self._is_passed_over(held, end):
+            if held[end : end + 2] != resp.CRLF and not self._is_tolerated_terminator(held, end):
                 break
             if self._name is None:
                 shown = min(end, length.end() + NAME_BYTES)
@@ -236,55 +237,55 @@ class _Scanner:
         self._missing = missing
         return at
 
-    def _is_passed_over(self, held: bytes, at: int) -> bool:
-        """Return whether two bytes that are not CRLF do no harm behind an argument."""
+    def _is_tolerated_terminator(self, held: bytes, at: int) -> bool:
+        """Return whether servers accept these two bytes in place of an argument's CRLF."""
         return self._separator is not None and self._separator.match(held, at) is not None
 
     def _end_command(self, held: bytes, at: int) -> None:
         if self._missing:
-            length = self._line(self._length_line, held, at)
+            length = self._match_line(self._length_line, held, at)
             end = length.end() + int(length[1])
-            behind = held[end : end + 2]
+            ending = held[end : end + 2]
             if self._arities is not None and int(length[1]) > LONGEST:
                 raise _FaultError(self._start + at)
-            is_short = len(behind) == 1 and self._is_passed_over(behind + b"\n", 0)
-            if is_short or resp.CRLF.startswith(behind):
-                raise _ShortError(end + 2 - at)
-            raise _FaultError(self._start + end + (behind[:1] == b"\r"))
-        is_known = self._arities is None or self._fits(self._arities)
+            is_short = len(ending) == 1 and self._is_tolerated_terminator(ending + b"\n", 0)
+            if is_short or resp.CRLF.startswith(ending):
+                raise _IncompleteError(end + 2 - at)
+            raise _FaultError(self._start + end + (ending[:1] == b"\r"))
+        is_known = self._arities is None or self._has_valid_arity(self._arities)
         if not is_known or resp.is_never_written(self._name or b""):
             raise _FaultError(self.command)
         if self._name in (b"MULTI", b"EXEC"):
             if self.in_transaction == (self._name == b"MULTI"):
                 raise _FaultError(self.command)
             self.in_transaction = not self.in_transaction
-            self._stamped = None
-        self._complete(at)
+            self._annotation_at = None
+        self._advance_safe_end(at)
 
-    def _fits(self, arities: Mapping[bytes, int]) -> bool:
+    def _has_valid_arity(self, arities: Mapping[bytes, int]) -> bool:
         name = self._name or b""
         words = arities.get(name)
         if words is None:
             return self._is_other is not None and self._is_other(name)
         return self._count == words or self._count >= -words > 0
 
-    def _complete(self, end: int) -> None:
+    def _advance_safe_end(self, end: int) -> None:
         if not self.in_transaction:
             self._safe_end = self._start + end
 
-    def _line(self, kind: re.Pattern[bytes], held: bytes, at: int) -> re.Match[bytes]:
+    def _match_line(self, kind: re.Pattern[bytes], held: bytes, at: int) -> re.Match[bytes]:
         match = kind.match(held, at)
         if match is not None:
             return match
         beginning = resp.BEGINNINGS[kind].match(held, at)
         fits = at if beginning is None else beginning.end()
         if fits == len(held):
-            raise _ShortError(fits - at + 1)
+            raise _IncompleteError(fits - at + 1)
         raise _FaultError(self._start + fits)
 
     def judge(self) -> Scan:
-        """Return what the file was found to be, when all of it was fed."""
-        odd = self._out_of_place()
+        """Return the result, after the whole file was fed."""
+        odd = self._find_corruption()
         if odd is not None:
             return Scan(self._size, self._safe_end, Tail.CORRUPT, odd)
         if self._fault is not None:
@@ -294,11 +295,11 @@ class _Scanner:
             tail = Tail.NONE
         return Scan(self._size, self._safe_end, tail, self._size)
 
-    def _out_of_place(self) -> int | None:
-        """Find what an interrupted write, always the last one, cannot have left."""
-        if self._stamped is not None:  # a transaction is written at once, within one second
-            return self._stamped
+    def _find_corruption(self) -> int | None:
+        """Return the offset of damage that an interrupted last write cannot explain, if any."""
+        if self._annotation_at is not None:  # a transaction is written at once, within one second
+            return self._annotation_at
         if self._fault is not None:
             return None if self._only_nuls else self._fault
-        inside = resp.COMMAND_INSIDE.search(b"".join(self._held)) if self._missing else None
+        inside = resp.COMMAND_INSIDE.search(b"".join(self._buffer)) if self._missing else None
         return None if inside is None else self._start + inside.start() + len(resp.CRLF)

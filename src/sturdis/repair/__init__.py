@@ -1,1 +1,1 @@
-"""`repair`: mend a damaged append-only file."""
+"""`repair`: recover the data of a damaged append-only file."""

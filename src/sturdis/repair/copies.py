@@ -1,4 +1,4 @@
-"""Copies of a data folder: the whole of it on the disk, read back and compared."""
+"""Backs up a data folder: every file is synced to disk, read back and compared."""
 
 import itertools
 import os
@@ -21,7 +21,7 @@ from sturdis.local.aof_guard import CHUNK
 
 
 def copy_place_taken(keep: Path) -> DataError:
-    """Return the error that the place for the copy is taken."""
+    """Return the error that the backup's path already exists."""
     return DataError(
         "data.not_empty",
         f"{keep} is there already",
@@ -31,7 +31,7 @@ def copy_place_taken(keep: Path) -> DataError:
 
 
 def require_disk_room(place: Path, wanted: int) -> None:
-    """Stop where a disk has not so many bytes left.
+    """Refuse if the disk has fewer than `wanted` bytes free.
 
     Raises:
         DataError: `data.no_room`.
@@ -47,7 +47,7 @@ def require_disk_room(place: Path, wanted: int) -> None:
 
 
 def copy_differs(path: Path) -> DataError:
-    """Return the error that a copy is not what was copied."""
+    """Return the error that a copy differs from its source."""
     return DataError(
         "data.changed",
         f"{path} is not what was copied",
@@ -57,11 +57,11 @@ def copy_differs(path: Path) -> DataError:
 
 
 ROOM = 16 << 20
-"""Bytes that are left free on the disk."""
+"""Bytes to leave free on the disk."""
 
 
 def free_copy_path(path: Path, before: str = "repair") -> Path:
-    """Name a place beside a folder that is not taken, by the time and by what comes next."""
+    """Return an unused backup path next to a folder, named for the operation and the time."""
     at = datetime.now(UTC).strftime("%Y%m%dT%H%M%SZ")
     first = path.with_name(f"{path.name}.before-{before}-{at}")
     others = (first.with_name(f"{first.name}-{number}") for number in itertools.count(2))
@@ -69,12 +69,12 @@ def free_copy_path(path: Path, before: str = "repair") -> Path:
 
 
 def require_copy_room(path: Path, keep: Path, more: int) -> None:
-    """Make sure that the copy, and `more` bytes in the folder, fit.
+    """Check that there is space for the backup, and for `more` bytes in the folder.
 
     Raises:
         DataError: `data.no_room`.
     """
-    size = sum(item.stat().st_size for item in _copied(path, keep) if item.is_file())
+    size = sum(item.stat().st_size for item in _paths_to_copy(path, keep) if item.is_file())
     place = next(parent for parent in keep.parents if parent.exists())
     same = place.stat().st_dev == path.stat().st_dev
     require_disk_room(place, size + (more if same else 0) + ROOM)
@@ -85,13 +85,13 @@ def require_copy_room(path: Path, keep: Path, more: int) -> None:
 def make_copy(
     path: Path, keep: Path, tell: Callable[[CopyProgress], None], require_same: Callable[[], None]
 ) -> None:
-    """Copy all that is in the folder, on the disk and compared; the name comes last.
+    """Copy and verify the folder under a temporary name, then rename the copy to `keep`.
 
     Args:
         path: The folder.
-        keep: Where the copy goes.
-        tell: Called as it goes on.
-        require_same: Raises `data.changed` where the folder is not what it was.
+        keep: The path of the backup.
+        tell: Progress callback.
+        require_same: Raises `data.changed` if the folder has changed.
 
     Raises:
         DataError: `data.not_writable`, `data.not_empty` or `data.changed`; no copy is left then.
@@ -104,7 +104,7 @@ def make_copy(
         if os.path.lexists(keep):
             raise copy_place_taken(keep)
         for left in keep.parent.glob(f"{path.name}.before-*.partial"):
-            shutil.rmtree(left, ignore_errors=True)  # of a repair that was killed
+            shutil.rmtree(left, ignore_errors=True)  # left by a killed repair
         shutil.rmtree(partial, ignore_errors=True)
         try:
             _copy_all(path, keep, partial, tell)
@@ -116,24 +116,24 @@ def make_copy(
         local_files.sync_folder(keep.parent)
 
 
-def _copied(path: Path, keep: Path) -> Iterator[Path]:
-    """Yield what is copied, folders before what is in them; `appendonlydir` may be a link."""
+def _paths_to_copy(path: Path, keep: Path) -> Iterator[Path]:
+    """Yield the paths to copy, parents first; `appendonlydir` may be a symlink."""
     parts = path / guard.FOLDER
     linked = parts.rglob("*") if parts.is_symlink() else ()
     for item in sorted({*path.rglob("*"), *linked}):
-        if not _is_left_out(item, path, keep):
+        if not _is_excluded(item, path, keep):
             yield item
 
 
 def _copy_all(path: Path, keep: Path, partial: Path, tell: Callable[[CopyProgress], None]) -> None:
     with rights.of_owner(path):
-        paths = list(_copied(path, keep))
+        paths = list(_paths_to_copy(path, keep))
     total = sum(item.stat().st_size for item in paths if item.is_file())
     done = 0
     partial.mkdir(mode=0o700, parents=True)
     for item in paths:
         inside = item.relative_to(path)
-        # a link to what a repair changes would be no copy of it
+        # a symlink to files that the repair changes would be no backup
         source = item.resolve() if inside.parts[0] == guard.FOLDER else item
         done += _copy_one(source, partial / inside, path)
         tell(CopyProgress("copying", done, total))
@@ -141,8 +141,8 @@ def _copy_all(path: Path, keep: Path, partial: Path, tell: Callable[[CopyProgres
         local_files.sync_folder(folder)
 
 
-def _is_left_out(one: Path, path: Path, keep: Path) -> bool:
-    """Return whether a path is not to be copied: a lock, or a copy in the folder itself."""
+def _is_excluded(one: Path, path: Path, keep: Path) -> bool:
+    """Return whether to skip a path: a lock, or a backup inside the folder."""
     inside = one.relative_to(path).parts[0]
     if inside in (data_folder.LOCK, data_folder.UP_LOCK):
         return True
@@ -167,7 +167,7 @@ def _copy_one(source: Path, to: Path, path: Path) -> int:
 
 
 def copy_verified(reader: BinaryIO, to: Path) -> int:
-    """Copy an open file, on the disk, and compare; return its size.
+    """Copy an open file, sync it, verify it, and return its size.
 
     Raises:
         DataError: `data.changed`.
@@ -191,7 +191,7 @@ def copy_verified(reader: BinaryIO, to: Path) -> int:
 
 
 def give_to_owner(like: Path, *paths: Path) -> None:
-    """Let a file belong to who owns the folder: a repair may run as root, the server does not."""
+    """Give files to the owner of `like`: a repair may run as root, but the server does not."""
     owner = like.stat()
     for path in paths:
         now = path.lstat()

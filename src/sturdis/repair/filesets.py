@@ -1,12 +1,11 @@
-"""Which files make up the append-only file: every plausible reading of a folder, the best first.
+"""Finds and ranks the candidate sets of files ("readings") that may make up a folder's AOF.
 
-`appendonly.aof.2.base.rdb`, `appendonly.aof.3.incr.aof`: a rewrite begins a new increment and then
-writes a base that holds all before it. So the numbers of both part after a rewrite that failed, and
-an increment's is never below that of its base.
+`appendonly.aof.2.base.rdb`, `appendonly.aof.3.incr.aof`: a rewrite opens a new increment, then
+writes a base with everything before it. So the two sequence numbers diverge after a failed rewrite,
+and an increment's is never below that of its base.
 
-A manifest may be damaged, and a folder that was copied while its server rewrote the file has files
-and a manifest of different moments. So the manifest is one reading among several:
-docs/decisions/repair.md#readings.
+The manifest may be damaged, and in a folder copied during a rewrite it may be older or newer than
+the files. So it is only one reading among several: docs/decisions/repair.md#readings.
 """
 
 import re
@@ -26,45 +25,45 @@ _NAME = re.compile(
 
 @dataclass(frozen=True)
 class StoredFile:
-    """What is known of a file that is there. Times are in seconds since 1970."""
+    """Facts about an existing file. Times are Unix seconds."""
 
     name: bytes
     size: int = 1
     first: int | None = None
-    """When its first write was made; of an RDB, when it was begun. None: it does not say."""
+    """Time of the first write, or the start of an RDB; None if unknown."""
     last: int | None = None
-    """When its last write was made."""
+    """Time of the last write."""
     modified: float | None = None
-    """When it was changed last by the file system, which a copy may have set to a later time."""
+    """The file's mtime, which a copy may have moved forward."""
     is_empty: bool = False
     """Whether it is an RDB without a key."""
     is_whole: bool = True
     """Whether an RDB has the right checksum."""
 
 
-_STAMP = re.compile(rb"#TS:([0-9]{10})\r\n|\r\n([0-9]{10})[0-9]{3}-[0-9]{1,9}\r\n")
-"""An annotation, or the id of an event: both are written with the time of the server."""
+_TIMESTAMP = re.compile(rb"#TS:([0-9]{10})\r\n|\r\n([0-9]{10})[0-9]{3}-[0-9]{1,9}\r\n")
+"""A timestamp annotation or a stream entry ID: both carry the server's time."""
 
 WINDOW = 1 << 20
-"""How many bytes at each end of an increment are searched for them."""
+"""Bytes at each end of an increment that are searched for timestamps."""
 
 
 def write_times(name: bytes, text: bytes) -> tuple[int | None, int | None]:
-    """Return when the first and the last write of a file were made; None: it does not say.
+    """Return the times of a file's first and last write; None if unknown.
 
-    A base holds events that are older than itself, and an annotation before them.
+    For a base only the leading annotation counts: its events are older than the file.
     """
     entry = _entry_of(_text(name))
     if entry is not None and entry.kind is FileKind.BASE:
-        began = _STAMP.match(text)
+        began = _TIMESTAMP.match(text)
         return (int(began[1]), int(began[1])) if began and began[1] else (None, None)
     ends = (text[:WINDOW], text[-WINDOW:])
-    head, tail = ([int(one[1] or one[2]) for one in _STAMP.finditer(end)] for end in ends)
+    head, tail = ([int(one[1] or one[2]) for one in _TIMESTAMP.finditer(end)] for end in ends)
     return (head[0], tail[-1]) if head and tail else (None, None)
 
 
 class Rank(NamedTuple):
-    """What speaks against a reading, the weightiest first."""
+    """The penalties of a reading, the most serious first."""
 
     unread: int
     """Files with later writes that it does not load."""
@@ -73,36 +72,36 @@ class Rank(NamedTuple):
     """Places where an increment is missing."""
     base_damaged: bool
     omitted: int
-    """Files that it does not load though the base may not hold them."""
+    """Skipped files that the base may not contain."""
 
 
-_NOTHING_AGAINST = Rank(0, base_lost=False, holes=0, base_damaged=False, omitted=0)
+_NO_PENALTY = Rank(0, base_lost=False, holes=0, base_damaged=False, omitted=0)
 
 
 @dataclass(frozen=True)
 class FileSet:
-    """One reading: the files that are loaded, in order, and what was wrong with what leads them."""
+    """One reading: the files to load, in order, and any problem with the manifest."""
 
     base: ManifestEntry | None
     increments: tuple[ManifestEntry, ...]
     problem: str
-    """What was found wrong with the manifest; empty: nothing, it is followed."""
+    """The problem with the manifest; empty if the manifest is followed."""
     base_lost: bool
-    """Whether there was a base, or must have been, and it is not there."""
+    """Whether a base is missing that must have existed."""
     gap_before: frozenset[bytes]
-    """Increments before which another one is missing."""
+    """The increments that follow a missing one."""
     undecided: tuple[str, ...] = ()
-    """What is loaded though it may not belong to the rest, and why."""
-    rank: Rank = _NOTHING_AGAINST
+    """Notes on files that are loaded although they may not belong to the set."""
+    rank: Rank = _NO_PENALTY
 
     @property
     def loaded(self) -> tuple[ManifestEntry, ...]:
-        """All that are there, in the order in which a server loads them."""
+        """The existing files, in load order."""
         return (*((self.base,) if self.base else ()), *self.increments)
 
 
 def is_part(name: str) -> bool:
-    """Return whether servers give this name to a file of an append-only file."""
+    """Return whether this is the name of a base or incremental file."""
     return _entry_of(name) is not None
 
 
@@ -113,7 +112,7 @@ def increment_number(name: str) -> int:
 
 
 def _entry_of(name: str) -> ManifestEntry | None:
-    """Return a file's entry by its name; None: no server gives such a name."""
+    """Return the manifest entry that a file name implies; None if it is no AOF file's name."""
     encoded = name.encode(errors="surrogateescape")
     if name == guard.SINGLE_FILE:  # Redis 7 makes the one file of older releases the first base
         return ManifestEntry(encoded, 1, FileKind.BASE)
@@ -125,14 +124,14 @@ def _entry_of(name: str) -> ManifestEntry | None:
 
 
 def find(text: bytes | None, present: Collection[StoredFile]) -> tuple[FileSet, ...]:
-    """Return every plausible reading, the best first; none: it is no append-only file.
+    """Return every plausible reading, best first; none if the folder has no AOF.
 
     Args:
-        text: The manifest; None: it is not there.
-        present: The files beside it.
+        text: The manifest's content; None if it is missing.
+        present: The files in its folder.
     """
     files = {file.name: file for file in present}
-    manifest = _read(text, files)
+    manifest = _read_manifest(text, files)
     entries = [entry for entry in map(_entry_of, map(_text, files)) if entry]
     bases = sorted(
         (entry for entry in entries if entry.kind is FileKind.BASE), key=_number, reverse=True
@@ -143,19 +142,19 @@ def find(text: bytes | None, present: Collection[StoredFile]) -> tuple[FileSet, 
     readings: list[FileSet] = []
     problem = manifest if isinstance(manifest, str) else ""
     if isinstance(manifest, Manifest):
-        named = _ranked(_by_manifest(manifest, files), bases, increments, files)
+        named = _with_rank(_by_manifest(manifest, files), bases, increments, files)
         named = replace(named, rank=named.rank._replace(omitted=0))  # it knows what the base holds
         readings.append(named)
-        problem = f"{guard.MANIFEST} does not fit the files: {_misfit(named)}"
+        problem = f"{guard.MANIFEST} does not fit the files: {_manifest_doubt(named)}"
     beginnings: list[ManifestEntry | None] = [*bases] or [None]
     for base in beginnings:
         for reading in _by_names(base, increments, files, problem):
             if reading.loaded not in [known.loaded for known in readings]:
-                readings.append(_ranked(reading, bases, increments, files))
+                readings.append(_with_rank(reading, bases, increments, files))
     return tuple(sorted((one for one in readings if one.loaded), key=lambda one: one.rank))
 
 
-def _read(text: bytes | None, files: Mapping[bytes, StoredFile]) -> Manifest | str:
+def _read_manifest(text: bytes | None, files: Mapping[bytes, StoredFile]) -> Manifest | str:
     """Return the manifest, or what is wrong with it."""
     if text is None:
         return f"{guard.MANIFEST} is missing"
@@ -164,7 +163,7 @@ def _read(text: bytes | None, files: Mapping[bytes, StoredFile]) -> Manifest | s
     except ManifestError as error:
         return f"{guard.MANIFEST} cannot be read: {error}"
     for entry in manifest.entries:
-        if odd := _odd(entry, files):
+        if odd := _entry_problem(entry, files):
             return f"{guard.MANIFEST} is damaged: {odd}"
     if not manifest.increments:
         return f"{guard.MANIFEST} names no increment"
@@ -182,8 +181,8 @@ def _read(text: bytes | None, files: Mapping[bytes, StoredFile]) -> Manifest | s
     return manifest
 
 
-def _odd(entry: ManifestEntry, files: Collection[bytes]) -> str:
-    """Return what in an entry does not fit the name that servers give a file."""
+def _entry_problem(entry: ManifestEntry, files: Collection[bytes]) -> str:
+    """Return how an entry contradicts its file name; empty if it does not."""
     name = _text(entry.name)
     usual = _entry_of(name)
     if usual is None:
@@ -214,8 +213,8 @@ def _by_manifest(manifest: Manifest, files: Collection[bytes]) -> FileSet:
     )
 
 
-def _misfit(named: FileSet) -> str:
-    """Return why another reading than that of the manifest may be better."""
+def _manifest_doubt(named: FileSet) -> str:
+    """Return why the manifest may list the wrong files."""
     if named.problem:
         return named.problem
     is_lost = "missing" if named.base_lost else "damaged, and older files are whole"
@@ -228,13 +227,13 @@ def _by_names(
     files: Mapping[bytes, StoredFile],
     problem: str,
 ) -> Iterator[FileSet]:
-    """Yield the readings that begin with a base, None for those without one."""
+    """Yield the readings that start with `base`, or without a base if that is None."""
     if base is None:
-        yield _chain(None, increments, problem, ())
+        yield _file_set(None, increments, problem, ())
         return
-    held = [_holds(files[base.name], base, files[one.name], one) for one in increments]
+    held = [_base_contains(files[base.name], base, files[one.name], one) for one in increments]
     if increments and increments[-1].sequence >= base.sequence:
-        held[-1] = False  # the newest is behind every base
+        held[-1] = False  # the newest increment follows every base
     certain = max((number + 1 for number, one in enumerate(held) if one), default=0)
     after = certain
     while after < len(held) and held[after] is None:
@@ -246,21 +245,21 @@ def _by_names(
         f"{_text(one.name)}: whether the base holds it already is not known; it is kept"
         for one in doubtful
     )
-    yield _chain(base, increments[certain:], told, notes)
+    yield _file_set(base, increments[certain:], told, notes)
     if doubtful:
-        yield _chain(base, increments[certain + len(doubtful) :], told, ())
+        yield _file_set(base, increments[certain + len(doubtful) :], told, ())
 
 
 APART = 1
-"""Seconds by which two times have to differ: both are known to the second."""
+"""Seconds by which two times must differ, since both are rounded to seconds."""
 
 
-def _holds(
+def _base_contains(
     base: StoredFile, base_entry: ManifestEntry, file: StoredFile, entry: ManifestEntry
 ) -> bool | None:
-    """Return whether a base holds all of an increment already; None: it is not known.
+    """Return whether a base already contains an increment; None if unknown.
 
-    A rewrite begins an increment and then the base: those before it end there, the others begin.
+    Increments in the base end before the base was started; all others begin then or later.
     """
     if entry.sequence < base_entry.sequence:
         return True
@@ -273,7 +272,7 @@ def _holds(
     return False if base_entry.sequence == 1 else None
 
 
-def _chain(
+def _file_set(
     base: ManifestEntry | None,
     increments: Sequence[ManifestEntry],
     problem: str,
@@ -288,13 +287,13 @@ def _chain(
     return FileSet(base, tuple(increments), problem, base is None, gaps, undecided)
 
 
-def _ranked(
+def _with_rank(
     found: FileSet,
     bases: Sequence[ManifestEntry],
     increments: Sequence[ManifestEntry],
     files: Mapping[bytes, StoredFile],
 ) -> FileSet:
-    """Return a reading with what speaks against it."""
+    """Return the reading with its penalties."""
     base = files[found.base.name] if found.base else None
     loaded = {entry.name for entry in found.loaded}
     latest = max((files[name].last or 0 for name in loaded), default=0)
@@ -304,7 +303,7 @@ def _ranked(
         file = files[entry.name]
         if entry.name in loaded or not file.size:
             continue
-        held = _holds(base, found.base, file, entry) if base and found.base else False
+        held = _base_contains(base, found.base, file, entry) if base and found.base else False
         if entry.sequence < highest:
             unread += held is False
             omitted += held is None
@@ -324,14 +323,14 @@ def renamed(
 ) -> dict[bytes, ManifestEntry]:
     """Return the new entry of each file that is loaded.
 
-    From the first increment that changes on, all get names that nothing has yet: the old set stays
-    as it is until the new manifest takes the place of the old one.
+    The first changed increment and all after it get unused names, so the old set stays intact until
+    the manifest is replaced.
 
     Args:
         found: The files.
-        changed: Names of those whose content changes.
+        changed: Names of the files whose content changes.
         present: Names that are taken.
-        snapshots: Names of those that begin with an RDB.
+        snapshots: Names of the files that begin with an RDB.
     """
     highest = highest_number(found, present)
     entries: dict[bytes, ManifestEntry] = {}
@@ -339,24 +338,24 @@ def renamed(
         entries[found.base.name] = found.base
         if found.base.name in changed:
             kind = "base.rdb" if found.base.name in snapshots else "base.aof"
-            entries[found.base.name] = _renamed(found.base, highest + 1, kind)
+            entries[found.base.name] = _renumber(found.base, highest + 1, kind)
     is_new = False
     for entry in found.increments:
         is_new = is_new or entry.name in changed
         if is_new:
             highest += 1
-        entries[entry.name] = _renamed(entry, highest, "incr.aof") if is_new else entry
+        entries[entry.name] = _renumber(entry, highest, "incr.aof") if is_new else entry
     return entries
 
 
 def highest_number(found: FileSet, present: Collection[bytes]) -> int:
-    """Return the highest number that a file has; those above it are free."""
+    """Return the highest sequence number in use."""
     numbers = [int(one["number"]) for name in present if (one := _NAME.fullmatch(_text(name)))]
     return max([*numbers, *map(_number, found.loaded)], default=0)
 
 
 def written_anew(found: FileSet, present: Collection[bytes]) -> tuple[ManifestEntry, ManifestEntry]:
-    """Return the entries of a base and an increment that take the place of all files."""
+    """Return the entries of a new base and increment that replace all files."""
     number = highest_number(found, present) + 1
     stem = f"{guard.SINGLE_FILE}.{number}".encode()
     return (
@@ -365,7 +364,7 @@ def written_anew(found: FileSet, present: Collection[bytes]) -> tuple[ManifestEn
     )
 
 
-def _renamed(old: ManifestEntry, number: int, kind: str) -> ManifestEntry:
+def _renumber(old: ManifestEntry, number: int, kind: str) -> ManifestEntry:
     found = _NAME.fullmatch(_text(old.name))
     stem = found["stem"] if found else guard.SINGLE_FILE
     name = f"{stem}.{number}.{kind}".encode(errors="surrogateescape")

@@ -1,8 +1,8 @@
-"""The folder that is repaired: looked at, copied whole, and given its new files at one moment.
+"""The folder under repair: inspects it, backs it up, and swaps in the new files atomically.
 
-The new set stands beside the old one until the manifest is renamed: at every moment a server finds
-one of the two. `repair.json` is there from before the first change until after the last, so that
-the next run finishes what was cut short, or takes it back.
+The new files are written next to the old ones, and renaming the manifest switches between them, so
+a server always finds one complete set. `repair.json` exists from before the first change until
+after the last, so that the next run can finish an interrupted repair or roll it back.
 """
 
 import contextlib
@@ -34,7 +34,7 @@ from sturdis.servers import ServerRecord
 
 
 def require_folder(path: Path) -> FolderSurvey:
-    """Stop where there is no folder with an append-only file, or a server runs on it.
+    """Refuse a path that is not a folder with an AOF, or that a server runs on.
 
     Raises:
         DataError: `data.no_folder`, `data.no_aof`, `data.rdb_only`, `data.single_file`,
@@ -69,11 +69,11 @@ def no_append_only_file(path: Path) -> DataError:
 
 
 def refuse_used_folder(path: Path, *, but: int | None = None) -> None:
-    """Stop where a process uses the folder: one that holds its locks, or has a file of it open.
+    """Refuse a folder in which a process holds the locks or has a file open.
 
     Args:
         path: The folder.
-        but: A process that is no hindrance, which holds the locks: this one.
+        but: The PID to ignore: this process, once it holds the locks.
 
     Raises:
         DataError: `data.locked`.
@@ -82,13 +82,13 @@ def refuse_used_folder(path: Path, *, but: int | None = None) -> None:
         for name in (data_folder.UP_LOCK, data_folder.LOCK):
             if data_folder.is_held(path / name):
                 raise folder_in_use(path, f"another process holds {path / name}")
-    user = _user_of(path.resolve(), but or os.getpid())
+    user = _find_process_using(path.resolve(), but or os.getpid())
     if user is not None:
         raise folder_in_use(path, f"process {user[0]} has {user[1]} open")
 
 
-def _user_of(path: Path, own: int) -> tuple[str, str] | None:
-    """Find a process that has a file below `path` open, where the system tells."""
+def _find_process_using(path: Path, own: int) -> tuple[str, str] | None:
+    """Return a process with a file open below `path`, and that file, if /proc shows one."""
     inside = f"{path}/"
     processes = names_in(Path("/proc"))
     for process in processes:
@@ -117,7 +117,7 @@ def folder_in_use(path: Path, why: str) -> DataError:
 
 @contextlib.contextmanager
 def unreadable(path: Path) -> Iterator[None]:
-    """Turn what the system says when the folder cannot be read into our error."""
+    """Convert an OSError inside the block into `data.not_readable`."""
     try:
         yield
     except OSError as error:
@@ -132,7 +132,7 @@ def unreadable(path: Path) -> Iterator[None]:
 
 @contextlib.contextmanager
 def unwritable(path: Path, do: str = "make room, or see who may write it") -> Iterator[None]:
-    """Turn what the system says when the folder cannot be written into our error."""
+    """Convert an OSError inside the block into `data.not_writable`."""
     with data_folder.refusing(path, what="the folder {} cannot be written", do=do):
         yield
 
@@ -148,7 +148,7 @@ def folder_read_only(path: Path) -> DataError:
 
 
 def files_changed(path: Path) -> DataError:
-    """Return the error that the files are not those that the plan is about."""
+    """Return the error that the files changed after the plan was made."""
     return DataError(
         "data.changed",
         f"{path} has changed since the plan was made",
@@ -158,23 +158,23 @@ def files_changed(path: Path) -> DataError:
 
 
 BESIDE = "temp-repair.manifest"
-"""How a server, too, names what it has not renamed yet: the guard removes it."""
+"""The temporary manifest. It is named like a server's temporary files, so the guard removes it."""
 
 Tell = Callable[[CopyProgress], None]
 
 
 @dataclass(frozen=True)
 class FolderContents:
-    """What the folder holds."""
+    """The files of the folder."""
 
     readings: tuple[FileSet, ...]
     """Every plausible choice of files, the best first."""
     texts: Mapping[bytes, bytes]
-    """Name of each file to its bytes; what is written to them does not reach the disk."""
+    """The content of each file by name, mapped copy-on-write."""
     verdicts: Mapping[bytes, Verdict]
-    """Name of each file that begins with an RDB to what its checksum says."""
+    """The checksum verdict of each file that begins with an RDB."""
     record: ServerRecord | None
-    """Which server used it last."""
+    """The server that last used the folder."""
 
     @property
     def format(self) -> servers.Format | None:
@@ -187,8 +187,8 @@ class RepairFolder:
     """A data folder that no server uses.
 
     Args:
-        path: It holds `appendonlydir/`.
-        keep: Where the copy goes; None: beside it.
+        path: The folder, which contains `appendonlydir/`.
+        keep: The path of the backup; None: next to the folder.
     """
 
     def __init__(self, path: Path, keep: Path | None = None) -> None:
@@ -196,10 +196,10 @@ class RepairFolder:
         self.parts = self.path / guard.FOLDER
         self.keep = keep.absolute() if keep else copies.free_copy_path(self.path)
         self.newer = ""
-        """Which data beside the append-only file is newer; empty: none."""
+        """A warning about newer data next to the AOF; empty if there is none."""
         self._mapped: list[mmap.mmap] = []
         self._seen: dict[Path, tuple[int, int]] = {}
-        """What was looked at, with its size in bytes and when it changed in ns."""
+        """The size in bytes and mtime in ns of each file, when it was inspected."""
         self._locks: list[int] = []
 
     def __enter__(self) -> Self:
@@ -212,23 +212,23 @@ class RepairFolder:
             os.close(lock)
 
     def watch(self) -> None:
-        """Note the size and time of each file: from then on none may change but by this repair.
+        """Record each file's size and mtime, to detect later changes by anything but this repair.
 
         Raises:
-            DataError: It is no folder with an append-only file, in use, or not to be read.
+            DataError: The folder has no AOF, is in use, or cannot be read.
             FormatError: `format.newer`.
         """
         with unreadable(self.path):
             markers.require_readable(self.path)
             self.newer = forms.newer_beside(require_folder(self.path))
             refuse_used_folder(self.path)
-            self._seen = self._sizes()
+            self._seen = self._stat_files()
 
     def look(self) -> FolderContents:
-        """Find out what is there; nothing is changed.
+        """Read the folder, without changing it.
 
         Raises:
-            DataError: It is no folder with an append-only file, in use, or not to be read.
+            DataError: The folder has no AOF, is in use, or cannot be read.
         """
         self.watch()
         with unreadable(self.path), rights.of_owner(self.path):
@@ -240,7 +240,7 @@ class RepairFolder:
             half = _superseded(marker, text) if marker else set()
             files = [path for path in self.parts.iterdir() if path.is_file()]
             texts = {
-                os.fsencode(path.name): self._mapping(path)
+                os.fsencode(path.name): self._map_file(path)
                 for path in files
                 if path.name not in half
                 and (filesets.is_part(path.name) or os.fsencode(path.name) in (text or b""))
@@ -253,14 +253,14 @@ class RepairFolder:
             for name, text in texts.items()
             if snapshots.is_snapshot(os.fsdecode(name), text[: servers.HEAD_BYTES])
         }
-        stored = [self._stored(name, text, verdicts.get(name)) for name, text in texts.items()]
+        stored = [self._stored_file(name, text, verdicts.get(name)) for name, text in texts.items()]
         readings = filesets.find(manifest, stored)
         if not readings:
             raise no_append_only_file(self.path)
         record = data_folder.read_record(self.path)
         return FolderContents(readings, texts, verdicts, record)
 
-    def _stored(self, name: bytes, text: bytes, verdict: Verdict | None) -> StoredFile:
+    def _stored_file(self, name: bytes, text: bytes, verdict: Verdict | None) -> StoredFile:
         modified = self.file(name).stat().st_mtime
         if verdict is None:
             return StoredFile(name, len(text), *filesets.write_times(name, text), modified)
@@ -270,16 +270,16 @@ class RepairFolder:
             name, len(text), began, began, modified, is_empty=is_empty, is_whole=verdict.intact
         )
 
-    def _sizes(self) -> dict[Path, tuple[int, int]]:
+    def _stat_files(self) -> dict[Path, tuple[int, int]]:
         stats = ((path, path.stat()) for path in self.parts.iterdir())
         return {one: (stat.st_size, stat.st_mtime_ns) for one, stat in stats}
 
     def file(self, name: bytes) -> Path:
-        """Return where one of its files is."""
+        """Return the path of one of its files."""
         return self.parts / os.fsdecode(name)
 
-    def _mapping(self, path: Path) -> bytes:
-        """Map a file; a private map, in which wrong bytes can be put right."""
+    def _map_file(self, path: Path) -> bytes:
+        """Map a file copy-on-write, so that wrong bytes can be corrected in memory."""
         with path.open("rb") as file:
             if os.fstat(file.fileno()).st_size == 0:
                 return b""
@@ -293,16 +293,16 @@ class RepairFolder:
         return local_files.read_small(path) if path.exists() else None
 
     def marker(self) -> Marker | None:
-        """Read what an earlier repair that was cut short has left."""
+        """Read the marker of an interrupted repair; None if there is none."""
         return markers.read(self.path / MARKER)
 
     def repaired(self) -> Marker | None:
-        """Read what the last repair has left; None: there was none, or it was undone."""
+        """Read the marker of the last repair; None if there was none, or it was undone."""
         record = self.parts / REPAIRED
         return markers.read(record) if markers.is_trusted(record) else None
 
     def require_writable(self) -> None:
-        """Make sure that it may be changed, before a plan is made.
+        """Check that the folder is writable and the backup path free, before planning.
 
         Raises:
             DataError: `data.not_writable` or `data.not_empty`.
@@ -314,11 +314,11 @@ class RepairFolder:
                 raise folder_read_only(path)
 
     def is_unsettled(self) -> bool:
-        """Return whether an earlier repair was cut short."""
+        """Return whether an earlier repair was interrupted."""
         return (self.path / MARKER).exists()
 
     def hold(self) -> None:
-        """Keep servers and other repairs away until the end; a second call does nothing.
+        """Lock out servers and other repairs until the block ends; a second call does nothing.
 
         Raises:
             DataError: `data.locked` or `data.not_writable`.
@@ -336,18 +336,18 @@ class RepairFolder:
                     raise folder_in_use(self.path, f"{name} is held") from error
             locks = (self.path / data_folder.UP_LOCK, self.path / data_folder.LOCK)
             copies.give_to_owner(self.path, *locks)
-            self._require_same()
+            self._require_unchanged()
         refuse_used_folder(self.path, but=os.getpid())
 
-    def _require_same(self) -> None:
-        if self._sizes() != self._seen:
+    def _require_unchanged(self) -> None:
+        if self._stat_files() != self._seen:
             raise files_changed(self.path)
 
     def settle(self) -> bool:
-        """Finish what an earlier repair left, or take it back.
+        """Finish an interrupted repair, or roll it back.
 
         Returns:
-            Whether it was finished: its new set is in place.
+            Whether it was finished, that is, its new files are in place.
         """
         marker = self.marker()
         if marker is None:
@@ -361,16 +361,16 @@ class RepairFolder:
                     self._seen.pop(self.parts / name, None)
                 local_files.sync_folder(self.parts)
             is_new = _is_in_place(marker, text)
-            self._remember(marker if is_new and is_ours else None)
+            self._retire_marker(marker if is_new and is_ours else None)
             local_files.sync_folder(self.parts)
             local_files.sync_folder(self.path)
         return is_new
 
-    def _remember(self, done: Marker | None) -> None:
-        """Take the marker away; that of a repair which is done is kept for `--undo`."""
+    def _retire_marker(self, done: Marker | None) -> None:
+        """Remove the marker; that of a finished repair is saved for `--undo`."""
         record = self.parts / REPAIRED
         if done is not None and not done.undoes:
-            record.unlink(missing_ok=True)  # it may be of another user, who could change it
+            record.unlink(missing_ok=True)  # another user may own it, and could change it
             local_files.write_durably(record, msgspec.json.encode(done))
             stat = record.stat()
             self._seen[record] = stat.st_size, stat.st_mtime_ns
@@ -380,7 +380,7 @@ class RepairFolder:
         (self.path / MARKER).unlink()
 
     def require_room(self, more: int) -> None:
-        """Make sure that the copy, and `more` bytes in the folder, fit.
+        """Check that there is space for the backup, and for `more` bytes in the folder.
 
         Raises:
             DataError: `data.no_room`.
@@ -388,12 +388,12 @@ class RepairFolder:
         copies.require_copy_room(self.path, self.keep, more)
 
     def copy_whole(self, tell: Tell) -> None:
-        """Copy all that is in the folder.
+        """Back up the whole folder.
 
         Raises:
             DataError: `data.not_writable`, `data.not_empty` or `data.changed`.
         """
-        copies.make_copy(self.path, self.keep, tell, self._require_same)
+        copies.make_copy(self.path, self.keep, tell, self._require_unchanged)
 
     def swap(
         self,
@@ -404,14 +404,14 @@ class RepairFolder:
         *,
         undoes: bool = False,
     ) -> None:
-        """Put a new set in place; interrupted at any point the folder has the old or the new one.
+        """Install a new set of files; after a crash the folder has either the old or the new set.
 
         Args:
-            manifest: What leads the new set; None: nothing does.
-            stay: Names of files that belong to it and are there already.
-            new: Name of each file that is new to where its proven content is.
-            tell: Called as it goes on.
-            undoes: Whether this takes back an earlier repair.
+            manifest: The content of the new manifest; None if the new set has none.
+            stay: Names of existing files that belong to the new set.
+            new: The path of each new file's tested content, by name.
+            tell: Progress callback.
+            undoes: Whether this undoes an earlier repair.
 
         Raises:
             DataError: `data.not_writable` or `data.changed`.
@@ -420,25 +420,25 @@ class RepairFolder:
         old = [name for name in names if name not in stay and filesets.is_part(name)]
         text = None if manifest is None else manifest.decode(errors="surrogateescape")
         with unwritable(self.path):
-            self._mark(Marker(str(self.keep), text, [*map(os.fsdecode, new)], old, undoes))
+            self._write_marker(Marker(str(self.keep), text, [*map(os.fsdecode, new)], old, undoes))
             for number, (name, source) in enumerate(new.items()):
-                with self._opened(source) as content, rights.of_owner(self.path):
+                with self._open_source(source) as content, rights.of_owner(self.path):
                     copies.copy_verified(content, self.file(name))
                     copies.give_to_owner(self.path, self.file(name))
                 tell(CopyProgress("writing", number + 1, len(new)))
             with rights.of_owner(self.path):
-                self._lead(manifest)
+                self._commit_manifest(manifest)
         self.settle()
 
-    def _opened(self, source: Path) -> BinaryIO:
-        """Open new content; what does not change is a link from the scratch folder to here."""
+    def _open_source(self, source: Path) -> BinaryIO:
+        """Open a new file's content; an unchanged file is a symlink back into this folder."""
         found = source.resolve()
         is_here = found.is_relative_to(self.parts.resolve())
         with rights.of_owner(self.path if is_here else found.parent):
             return found.open("rb")
 
-    def _lead(self, manifest: bytes | None) -> None:
-        """Give the folder its manifest: the one moment of change."""
+    def _commit_manifest(self, manifest: bytes | None) -> None:
+        """Replace the manifest: the atomic commit point."""
         local_files.sync_folder(self.parts)
         if manifest is None:
             (self.parts / guard.MANIFEST).unlink(missing_ok=True)
@@ -449,9 +449,9 @@ class RepairFolder:
             (self.parts / BESIDE).rename(self.parts / guard.MANIFEST)
         local_files.sync_folder(self.parts)
 
-    def _mark(self, marker: Marker) -> None:
+    def _write_marker(self, marker: Marker) -> None:
         beside = self.path / f"{MARKER}.new"
-        beside.unlink(missing_ok=True)  # as in `_remember`
+        beside.unlink(missing_ok=True)  # as in `_retire_marker`
         local_files.write_durably(beside, msgspec.json.encode(marker))
         beside.rename(self.path / MARKER)
         local_files.sync_folder(self.path)
@@ -462,9 +462,9 @@ def _is_read_only(path: Path) -> bool:
 
 
 def _is_in_place(marker: Marker, manifest: bytes | None) -> bool:
-    """Return whether the new set of a repair leads the folder, or what a server made of it since.
+    """Return whether a repair's new files are active, even if a server has run on them since.
 
-    Servers write the manifest anew: that it names a file which only the new set has is enough.
+    Servers rewrite the manifest, so it suffices that it lists a file that only the new set has.
     """
     if marker.manifest is None or manifest is None:
         return marker.manifest is None and manifest is None
@@ -473,7 +473,7 @@ def _is_in_place(marker: Marker, manifest: bytes | None) -> bool:
 
 
 def _superseded(marker: Marker, manifest: bytes | None) -> set[str]:
-    """Return the files of an interrupted repair that nothing leads to any more."""
+    """Return the files of an interrupted repair that the manifest no longer lists."""
     names = marker.old if _is_in_place(marker, manifest) else marker.new
     named = manifest or b""
     return {name for name in names if "/" not in name and os.fsencode(name) not in named}

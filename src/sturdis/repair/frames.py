@@ -1,9 +1,9 @@
-"""Putting a single wrong byte right in a command's frame, or in its name.
+"""Corrects a single wrong byte in a command's RESP framing, or in its name.
 
-The frame says everything twice: each argument has its length before it and a line end behind it,
-and the number of arguments ends where the next command begins. So one wrong byte shows, and often
-only one other byte makes the command whole. Servers read over some such bytes; what they load must
-not be lost by a repair.
+The framing is redundant: each argument has its length before it and a CRLF after it, and the last
+argument ends where the next command begins. So one wrong byte is detectable, and often only one
+replacement makes the command valid. Servers ignore some such bytes, and a repair must not lose what
+they would load.
 """
 
 import mmap
@@ -13,16 +13,16 @@ from dataclasses import dataclass
 
 from sturdis.aof import resp
 
-_TRIED = b"\r\n*$0123456789"
-"""What frames are made of."""
+_FRAMING_BYTES = b"\r\n*$0123456789"
+"""The bytes that framing consists of."""
 
 _NEXT = re.compile(rb"\*[1-9][0-9]{0,9}\r\n\$|#|\Z")
-"""What follows a command."""
+"""The start of the next command or annotation, or the end of the file."""
 
 
 @dataclass(frozen=True)
 class Correction:
-    """A byte that is put right."""
+    """A corrected byte."""
 
     at: int
     wrong: int
@@ -32,21 +32,21 @@ class Correction:
 def correct(
     text: mmap.mmap, start: int, fault: int, arities: Mapping[bytes, int]
 ) -> Correction | None:
-    """Put one wrong byte right in the text itself, and return it; None: there is none.
+    """Correct one byte in place, and return it; None unless exactly one correction works.
 
     Args:
         text: A writable map; with `mmap.ACCESS_COPY` the file does not change.
-        start: Where the command begins that holds the wrong byte.
-        fault: Where the first byte stands that does not fit.
-        arities: Commands that are known, as for `aof/scan.run`.
+        start: Offset of the command with the wrong byte.
+        fault: Offset of the first invalid byte.
+        arities: The known commands, as for `aof/scan.run`.
     """
-    if _is_whole(text, start, arities):  # it is well by itself, and stands in the wrong place
+    if _is_valid(text, start, arities):  # valid by itself, but in the wrong place
         return None
     found = [
         (at, byte)
-        for at, tried in _doubtful(text, start, fault, arities)
+        for at, tried in _candidates(text, start, fault, arities)
         for byte in tried
-        if byte != text[at] and _is_whole_with(text, start, arities, at, byte)
+        if byte != text[at] and _is_valid_with(text, start, arities, at, byte)
     ]
     if len(found) != 1:
         return None
@@ -55,10 +55,10 @@ def correct(
     return Correction(at, wrong, right)
 
 
-def _doubtful(
+def _candidates(
     text: mmap.mmap, start: int, fault: int, arities: Mapping[bytes, int]
 ) -> Iterator[tuple[int, bytes]]:
-    """Yield each byte that may be wrong, with what may stand in its place."""
+    """Yield each offset that may be wrong, with the replacements to try."""
     count = resp.COUNT.match(text, start)
     places = {fault, fault - 1}
     if count is not None:
@@ -75,12 +75,14 @@ def _doubtful(
                 break
         places.update(range(*last.span(1)))
         if name is not None and name[1] - name[0] < resp.SHORT_ARGUMENT:
-            yield from _letters(name[0], text[slice(*name)].upper(), arities)
-    yield from ((at, _TRIED) for at in sorted(places) if start <= at < len(text))
+            yield from _name_candidates(name[0], text[slice(*name)].upper(), arities)
+    yield from ((at, _FRAMING_BYTES) for at in sorted(places) if start <= at < len(text))
 
 
-def _letters(at: int, name: bytes, arities: Mapping[bytes, int]) -> Iterator[tuple[int, bytes]]:
-    """Yield the letter that makes a command's name known, for each name that differs in one."""
+def _name_candidates(
+    at: int, name: bytes, arities: Mapping[bytes, int]
+) -> Iterator[tuple[int, bytes]]:
+    """Yield the offset and letter for each known name that differs from `name` in one byte."""
     if name in arities:
         return
     for known in arities:
@@ -90,17 +92,17 @@ def _letters(at: int, name: bytes, arities: Mapping[bytes, int]) -> Iterator[tup
                 yield at + odd[0], known[odd[0] : odd[0] + 1]
 
 
-def _is_whole_with(
+def _is_valid_with(
     text: mmap.mmap, start: int, arities: Mapping[bytes, int], at: int, byte: int
 ) -> bool:
     former, text[at] = text[at], byte
-    is_whole = _is_whole(text, start, arities)
+    is_whole = _is_valid(text, start, arities)
     text[at] = former
     return is_whole
 
 
-def _is_whole(text: mmap.mmap, start: int, arities: Mapping[bytes, int]) -> bool:
-    """Return whether a known command stands at an offset, and another one or nothing behind it."""
+def _is_valid(text: mmap.mmap, start: int, arities: Mapping[bytes, int]) -> bool:
+    """Return whether a known command is at `start`, followed by another or the end of the file."""
     count = resp.COUNT.match(text, start)
     if count is None:
         return False

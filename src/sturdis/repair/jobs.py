@@ -1,6 +1,6 @@
-"""What commands say about the state of BullMQ's jobs.
+"""Infers the states of BullMQ jobs from commands, and resolves conflicts after data loss.
 
-The effects of BullMQ's scripts stand in the file as they are: `LREM active`, `ZADD completed`.
+The AOF records the effects of BullMQ's scripts, not their calls: `LREM active`, `ZADD completed`.
 """
 
 import re
@@ -20,11 +20,11 @@ SETS = frozenset(state.part.encode() for state in STATES if state.count == "ZCAR
 PARTS = frozenset(part.encode() for part in bullmq_keys.QUEUE_PARTS)
 
 REMOVED = b""
-"""In the place of a state: the job was removed."""
+"""Pseudo-state of a removed job."""
 
 _FLAGS = frozenset((b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR"))
-_TELLING = frozenset(b"DEL HMSET HSET LINSERT LPUSH RPUSH UNLINK ZADD".split())
-"""Commands that may say where a job is."""
+_STATE_COMMANDS = frozenset(b"DEL HMSET HSET LINSERT LPUSH RPUSH UNLINK ZADD".split())
+"""Commands that can reveal a job's state."""
 
 _EVENT_ID = re.compile(rb"([0-9]+)-([0-9]+)")
 _MOVES = (b"RPOPLPUSH", b"LMOVE")
@@ -36,69 +36,69 @@ class Job(NamedTuple):
 
     db: int
     base: bytes
-    """How the queue's keys begin: `bull:mails`."""
+    """The queue's key prefix: `bull:mails`."""
     id: bytes
 
     @property
     def key(self) -> bytes:
-        """Of its hash."""
+        """The key of the job's hash."""
         return self.base + b":" + self.id
 
 
 class JobLastSeen(NamedTuple):
-    """Where the last command about a job left it."""
+    """The state in which the last command about a job left it."""
 
     state: bytes
-    """Of `LISTS` or `SETS`, or `REMOVED`."""
+    """One of `LISTS` or `SETS`, or `REMOVED`."""
     score: bytes = b""
-    """Its place in a sorted set."""
+    """The job's score, if the state is a sorted set."""
 
 
 _IN_LIST = {part: JobLastSeen(part) for part in LISTS}
 _GONE = JobLastSeen(REMOVED)
-"""What is told of many jobs, once each: there may be millions of them."""
+"""Shared instances, because there may be millions of jobs."""
 
 
 def told(db: int, commands: Sequence[Words]) -> Iterator[tuple[Job, JobLastSeen]]:
-    """Yield what the commands of one unit say, in their order."""
+    """Yield the job states that the commands of one unit imply, in order."""
     for words in commands:
         name = words[0].upper()
-        if name in _TELLING and len(words) > 1:
-            yield from _told_by(name, db, words, commands)
+        if name in _STATE_COMMANDS and len(words) > 1:
+            yield from _states_from(name, db, words, commands)
 
 
-def _told_by(
+def _states_from(
     name: bytes, db: int, words: Words, unit: Sequence[Words]
 ) -> Iterator[tuple[Job, JobLastSeen]]:
     if name in (b"DEL", b"UNLINK"):
         for key in words[1:]:
             base, part = split(key)
             if part not in PARTS:
-                yield Job(db, _shared(base), part), _GONE
+                yield Job(db, _intern(base), part), _GONE
         return
     base, part = split(words[1])
     if part in LISTS:
         # BullMQ 3 places jobs with a priority by LINSERT
         added = {b"LPUSH": words[2:], b"RPUSH": words[2:], b"LINSERT": words[4:5]}.get(name, ())
-        yield from ((Job(db, _shared(base), word), _IN_LIST[part]) for word in added)
+        yield from ((Job(db, _intern(base), word), _IN_LIST[part]) for word in added)
     elif part in SETS:
         if name == b"ZADD":
-            base, part = _shared(base), _shared(part)
+            base, part = _intern(base), _intern(part)
             yield from (
                 (Job(db, base, one), JobLastSeen(part, score)) for score, one in _members(words)
             )
-    elif part not in PARTS and _begins(words) and _locks(unit, words[1]):
-        yield Job(db, _shared(base), part), _IN_LIST[b"active"]
+    elif part not in PARTS and _sets_processed_on(words) and _locks(unit, words[1]):
+        yield Job(db, _intern(base), part), _IN_LIST[b"active"]
 
 
 @lru_cache(maxsize=1 << 12)
-def _shared(text: bytes) -> bytes:
-    """Return the same bytes as one object for all jobs of a queue."""
+def _intern(text: bytes) -> bytes:
+    """Intern bytes, so that all jobs of a queue share one object."""
     return text
 
 
-def _begins(words: Words) -> bool:
-    """Return whether a command says since when a job is processed."""
+def _sets_processed_on(words: Words) -> bool:
+    """Return whether a command sets a job's `processedOn`."""
     return words[0].upper() in (b"HSET", b"HMSET") and b"processedOn" in words[2::2]
 
 
@@ -114,22 +114,22 @@ def _members(words: Words) -> Iterator[tuple[bytes, bytes]]:
 
 
 def split(key: bytes) -> tuple[bytes, bytes]:
-    """Part a key of a queue: `bull:mails:wait` is `bull:mails` and `wait`."""
+    """Split a queue's key at its last colon: `bull:mails:wait` into `bull:mails` and `wait`."""
     base, _colon, part = key.rpartition(b":")
     return base, part
 
 
 def is_blind(words: Words) -> bool:
-    """Return whether a command takes whatever is first or last in a queue's state."""
+    """Return whether a command pops a job from a state by position, without naming it."""
     if len(words) < 2 or words[0].upper() not in (*_MOVES, *_POPS):  # noqa: PLR2004  a name, a key
         return False
     return split(words[1])[1] in LISTS | SETS
 
 
 def explicit(words: Words, unit: Sequence[Words]) -> tuple[Words, ...] | None:
-    """Return a blind command as what it did, with the job that its unit names; None: unknown."""
+    """Rewrite a pop by position to name the job that its unit fetched; None if that is unknown."""
     base, part = split(words[1])
-    job_id = _taken(base, unit)
+    job_id = _fetched_job(base, unit)
     if job_id is None:
         return None
     if part in SETS:
@@ -141,8 +141,8 @@ def explicit(words: Words, unit: Sequence[Words]) -> tuple[Words, ...] | None:
     return removed, (b"RPUSH" if right else b"LPUSH", words[2], job_id)
 
 
-def _taken(base: bytes, unit: Sequence[Words]) -> bytes | None:
-    """Find the job that a unit fetches: it locks it, or says since when it is processed."""
+def _fetched_job(base: bytes, unit: Sequence[Words]) -> bytes | None:
+    """Return the ID of the job that a unit locks, or whose `processedOn` it sets."""
     for words in unit:
         name, key = words[0].upper(), words[1] if len(words) > 1 else b""
         if not key.startswith(base + b":"):
@@ -150,13 +150,13 @@ def _taken(base: bytes, unit: Sequence[Words]) -> bytes | None:
         rest = key[len(base) + 1 :]
         if name == b"SET" and rest.endswith(b":lock"):
             return rest[: -len(b":lock")]
-        if _begins(words):
+        if _sets_processed_on(words):
             return rest
     return None
 
 
 def event(commands: Sequence[Words]) -> tuple[int, int] | None:
-    """Return the id of the first event that a unit writes: they rise, and are unique."""
+    """Return the ID of a unit's first event; event IDs are increasing and unique."""
     for words in commands:
         if words[0].upper() == b"XADD":
             for word in words[2:]:
@@ -166,13 +166,13 @@ def event(commands: Sequence[Words]) -> tuple[int, int] | None:
 
 
 ORPHAN = "orphaned"
-"""In the place of a state: a job's hash is there, and no state holds the job."""
+"""Pseudo-state of a job that has a hash but is in no state."""
 
 
 PENDING = frozenset(
     (b"active", b"delayed", b"paused", b"prioritized", b"wait", b"waiting-children")
 )
-"""States of jobs that a worker is still to be given, or to finish."""
+"""The states of unfinished jobs."""
 
 
 FINISHED = frozenset((b"completed", b"failed"))
@@ -181,20 +181,21 @@ FINISHED = frozenset((b"completed", b"failed"))
 HASH_FIELDS = (
     b"timestamp", b"delay", b"priority", b"processedOn", b"finishedOn", b"returnvalue",
 )  # fmt: skip
-"""Fields of a job's hash that speak for a state."""
+"""The fields of a job's hash from which its state can be inferred."""
 
 
 def state_by_hash(
     fields: Sequence[bytes | None], *, waits: bool, has_priorities: bool
 ) -> JobLastSeen:
-    """Return the state that a job's hash speaks for, where no list has the job any more.
+    """Infer the state of an orphaned job from its hash.
 
-    One that was being processed counts as active: without a lock workers soon take it up again.
+    A job that was being processed becomes active: it has no lock, so workers soon retry it as
+    stalled.
 
     Args:
         fields: The values of `HASH_FIELDS`.
         waits: Whether it waits for its children.
-        has_priorities: Whether the queue keeps jobs with a priority apart.
+        has_priorities: Whether the queue has a separate `prioritized` set.
     """
     timestamp, delay, priority, processed, finished, result = fields
     if finished:
@@ -217,21 +218,21 @@ def _number(value: bytes | None) -> int:
 
 @dataclass(frozen=True)
 class QueueJobs:
-    """One queue. Ids are bytes, as a server gives them."""
+    """The jobs of one queue. IDs are bytes, as the server returns them."""
 
     db: int
     base: bytes
-    """How its keys begin: `bull:mails`."""
+    """The queue's key prefix: `bull:mails`."""
     states: Mapping[bytes, tuple[bytes, ...]]
-    """Part of the key, such as `wait`, to the ids in it, in order."""
+    """The job IDs in each state, in order, by key suffix such as `wait`."""
     hashes: frozenset[bytes]
-    """Ids whose hash is there."""
+    """IDs that have a hash."""
     without_data: frozenset[bytes]
-    """Ids whose hash lacks what the job was given to do."""
+    """IDs whose hash has no `data` field."""
     by_hash: Mapping[bytes, JobLastSeen]
-    """Orphans to the state that their hash speaks for, where it is that of a job."""
+    """The inferred state of each orphan whose hash is really a job's."""
     counter: int
-    """What `id` holds."""
+    """The value of the queue's ID counter."""
 
     @property
     def ids(self) -> frozenset[bytes]:
@@ -244,7 +245,7 @@ class QueueJobs:
         return self.hashes.difference(*self.states.values())
 
     def places(self) -> Mapping[bytes, Counter[bytes]]:
-        """Return each id that is in a state, with how often it is in which."""
+        """Return how often each job occurs in each state."""
         found: dict[bytes, Counter[bytes]] = {}
         for part, ids in self.states.items():
             for item in ids:
@@ -252,7 +253,7 @@ class QueueJobs:
         return found
 
     def counts(self) -> dict[str, int]:
-        """Count the jobs by state, those that are empty left out."""
+        """Count the jobs by state, omitting empty states."""
         counted = {part.decode(): len(ids) for part, ids in self.states.items() if ids}
         return counted | ({ORPHAN: len(self.orphans)} if self.orphans else {})
 
@@ -277,7 +278,7 @@ class QueueSurvey:
                     yield f"{key_name(queue.db, queue.base + b':' + job_id)} ({states})"
 
     def taken(self) -> Iterator[str]:
-        """Name each job whose id the next new job would get, and overwrite it."""
+        """Describe each job that the next new job would overwrite, by reusing its ID."""
         for queue in self.queues:
             following = b"%d" % (queue.counter + 1)
             if following in queue.hashes:
@@ -286,7 +287,7 @@ class QueueSurvey:
 
 
 def key_name(db: int, key: bytes) -> str:
-    """Name a key to people, with its database where that is not the first."""
+    """Format a key for messages, with its database unless that is 0."""
     text = key.decode(errors="backslashreplace")
     return f"{text} (database {db})" if db else text
 
@@ -295,12 +296,12 @@ LATEST = (
     b"completed", b"failed", b"active", b"waiting-children", b"delayed", b"prioritized", b"wait",
     b"paused",
 )  # fmt: skip
-"""Which of two states counts where no kept unit tells: that which a job reaches later."""
+"""States from latest to earliest in a job's life; the later wins if no kept unit decides."""
 
 
 @dataclass(frozen=True)
 class Resolution:
-    """A command that is appended, and why."""
+    """A corrective command to append, and its reason."""
 
     db: int
     words: Words
@@ -313,7 +314,7 @@ class Resolution:
 
 @dataclass(frozen=True)
 class Resolved:
-    """What is appended, and what is left to people."""
+    """The corrective commands, and the cases left to the user."""
 
     commands: tuple[Resolution, ...]
     undecided: tuple[str, ...]
@@ -325,23 +326,23 @@ def resolve(
     told: Mapping[Job, JobLastSeen],
     lost: Mapping[bytes, Numbers],
 ) -> Resolved:
-    """Decide what is appended.
+    """Return the commands that make every queue consistent again.
 
     Args:
-        before: What a plain safe cut gives; None: nothing loads.
-        now: What all kept units give.
-        told: The last that units behind a gap say about each job.
-        lost: Beginning of a queue's keys to the highest ids of jobs that lost bytes name.
+        before: The queues after truncating at the first damage; None if that does not load.
+        now: The queues with all kept units applied.
+        told: Each job's last state according to the units after a gap.
+        lost: The highest job IDs in the lost bytes, by queue prefix.
     """
     commands: list[Resolution] = []
     undecided: list[str] = []
     earlier = {(queue.db, queue.base): queue for queue in before.queues} if before else {}
     for queue in now.queues:
-        deciding = _Deciding(queue, earlier.get((queue.db, queue.base)), told)
+        deciding = _QueueResolver(queue, earlier.get((queue.db, queue.base)), told)
         commands.extend(deciding.commands())
         undecided.extend(deciding.undecided)
         named = (lost.get(queue.base, Numbers(0, 0)), Numbers.of(queue.ids))
-        commands.append(_raised(queue, max(item.given for item in named)))
+        commands.append(_raise_counter(queue, max(item.given for item in named)))
         if beyond := max(item.beyond for item in named):
             undecided.append(
                 f"{key_name(queue.db, queue.base)}: the number {beyond} is named as an id; its "
@@ -350,56 +351,56 @@ def resolve(
     return Resolved(tuple(commands), tuple(undecided))
 
 
-def _raised(queue: QueueJobs, highest: int) -> Resolution:
+def _raise_counter(queue: QueueJobs, highest: int) -> Resolution:
     wanted = max(queue.counter, highest) + SPARE_IDS
     why = f"new jobs get ids above {wanted}, and above every id that was lost"
     words = (b"INCRBY", queue.base + b":id", b"%d" % (wanted - queue.counter))
     return Resolution(queue.db, words, why)
 
 
-def _agrees(state: bytes, places: Mapping[bytes, int]) -> bool:
-    """Return whether a job is where it was put; BullMQ 5 renames `wait` when a queue is paused."""
+def _is_in_state(state: bytes, places: Mapping[bytes, int]) -> bool:
+    """Return whether a job is in `state`; BullMQ 5 renames `wait` when it pauses a queue."""
     waiting = {b"wait", b"paused"}
     return state in places or (state in waiting and bool(waiting & places.keys()))
 
 
-class _Deciding:
-    """About one queue."""
+class _QueueResolver:
+    """Resolves the conflicts of one queue."""
 
     def __init__(
         self, queue: QueueJobs, earlier: QueueJobs | None, told: Mapping[Job, JobLastSeen]
     ) -> None:
         self._queue = queue
         self._earlier = earlier
-        self._told = told
+        self._last_seen = told
         self.undecided: list[str] = []
 
     def commands(self) -> Iterator[Resolution]:
-        """Yield what is appended for it."""
+        """Yield the queue's corrective commands."""
         for job_id, places in sorted(self._queue.places().items()):
             if not is_marker(job_id):
-                yield from self._placed(job_id, dict(places))
+                yield from self._resolve_placed(job_id, dict(places))
         old = self._earlier.orphans if self._earlier else frozenset()
         for job_id in sorted(self._queue.orphans - old):
-            yield from self._orphaned(job_id)
+            yield from self._resolve_orphan(job_id)
 
-    def _placed(self, job_id: bytes, places: Mapping[bytes, int]) -> Iterator[Resolution]:
+    def _resolve_placed(self, job_id: bytes, places: Mapping[bytes, int]) -> Iterator[Resolution]:
         queue = self._queue
         if job_id not in queue.hashes:
-            yield from self._taken(job_id, places, None, "its hash is lost")
+            yield from self._remove(job_id, places, None, "its hash is lost")
             return
         if job_id in queue.without_data and (pending := places.keys() & PENDING):
             gone = {part: places[part] for part in pending}
-            yield from self._taken(job_id, gone, None, "what it had to do is lost")
-            self.undecided.append(f"{self._shown(job_id)}: what it had to do is lost")
+            yield from self._remove(job_id, gone, None, "what it had to do is lost")
+            self.undecided.append(f"{self._job_name(job_id)}: what it had to do is lost")
             places = {part: count for part, count in places.items() if part not in pending}
-        told = self._told.get(Job(queue.db, queue.base, job_id))
+        told = self._last_seen.get(Job(queue.db, queue.base, job_id))
         if told is not None and told.state == REMOVED:
-            yield from self._taken(job_id, places, None, "it was removed")
+            yield from self._remove(job_id, places, None, "it was removed")
         elif told is not None and told.state in PENDING and places.keys() & FINISHED:
-            yield from self._finished(job_id, places, told)
-        elif told is not None and places and not _agrees(told.state, places):
-            yield from self._moved(job_id, places, told)
+            yield from self._keep_finished(job_id, places, told)
+        elif told is not None and places and not _is_in_state(told.state, places):
+            yield from self._move(job_id, places, told)
         elif len(places) > 1 or sum(places.values()) > 1:
             kept = (
                 told.state
@@ -407,67 +408,67 @@ class _Deciding:
                 else next(item for item in LATEST if item in places)
             )
             why = "the last kept unit about it" if told else "the later one in a job's life"
-            yield from self._taken(job_id, places, kept, f"it stays in {kept.decode()}: {why}")
+            yield from self._remove(job_id, places, kept, f"it stays in {kept.decode()}: {why}")
 
-    def _finished(
+    def _keep_finished(
         self, job_id: bytes, places: Mapping[bytes, int], told: JobLastSeen
     ) -> Iterator[Resolution]:
         """Leave a finished job finished: the later unit may be a stale or repeated one."""
         kept = next(state for state in LATEST if state in places)
-        yield from self._taken(
+        yield from self._remove(
             job_id, places, kept, f"it stays in {kept.decode()}: it has finished"
         )
         self.undecided.append(
-            f"{self._shown(job_id)}: it stays in {kept.decode()}, though a later unit puts it into "
-            f"{told.state.decode()}; if it was retried, retry it again"
+            f"{self._job_name(job_id)}: it stays in {kept.decode()}, though a later unit puts it "
+            f"into {told.state.decode()}; if it was retried, retry it again"
         )
 
-    def _moved(
+    def _move(
         self, job_id: bytes, places: Mapping[bytes, int], told: JobLastSeen
     ) -> Iterator[Resolution]:
-        """Take a job out of the states where it is, if any, into the one it was told to be in."""
+        """Remove a job from its current states, and add it to its last seen state."""
         why = "the last kept unit about it"
-        yield from self._taken(job_id, places, None, f"it goes into {told.state.decode()}: {why}")
-        yield self._put(job_id, told, why)
+        yield from self._remove(job_id, places, None, f"it goes into {told.state.decode()}: {why}")
+        yield self._add(job_id, told, why)
 
-    def _put(self, job_id: bytes, state: JobLastSeen, why: str) -> Resolution:
+    def _add(self, job_id: bytes, state: JobLastSeen, why: str) -> Resolution:
         key = self._queue.base + b":" + state.state
         words = (
             (b"LPUSH", key, job_id) if state.state in LISTS else (b"ZADD", key, state.score, job_id)
         )
-        told = self._why(job_id, f"it goes into {state.state.decode()}: {why}")
+        told = self._reason(job_id, f"it goes into {state.state.decode()}: {why}")
         return Resolution(self._queue.db, words, told)
 
-    def _taken(
+    def _remove(
         self, job_id: bytes, places: Mapping[bytes, int], kept: bytes | None, why: str
     ) -> Iterator[Resolution]:
-        """Take a job out of the states where it is, once left in that which is kept."""
+        """Remove a job from its states, leaving one entry in `kept`."""
         for part in sorted(places):
             key, count = self._queue.base + b":" + part, places[part]
             if part == kept:
                 count -= 1
             if count < 1:
                 continue
-            if part in LISTS:  # the later entries of a list stand at its head
+            if part in LISTS:  # newer entries are at the head of a list
                 words: Words = (b"LREM", key, b"%d" % count, job_id)
             else:
                 words = (b"ZREM", key, job_id)
-            yield Resolution(self._queue.db, words, self._why(job_id, why))
+            yield Resolution(self._queue.db, words, self._reason(job_id, why))
 
-    def _orphaned(self, job_id: bytes) -> Iterator[Resolution]:
+    def _resolve_orphan(self, job_id: bytes) -> Iterator[Resolution]:
         queue = self._queue
-        told = self._told.get(Job(queue.db, queue.base, job_id))
+        told = self._last_seen.get(Job(queue.db, queue.base, job_id))
         if told is not None and told.state == REMOVED:
             return
         state = told or queue.by_hash.get(job_id)
         if job_id in queue.without_data:
-            self.undecided.append(f"{self._shown(job_id)}: parts of it are left, not its data")
+            self.undecided.append(f"{self._job_name(job_id)}: parts of it are left, not its data")
         elif state is not None:
             why = "the last kept unit about it" if told else "in no state, and its hash says so"
-            yield self._put(job_id, state, why)
+            yield self._add(job_id, state, why)
 
-    def _shown(self, job_id: bytes) -> str:
+    def _job_name(self, job_id: bytes) -> str:
         return key_name(self._queue.db, self._queue.base + b":" + job_id)
 
-    def _why(self, job_id: bytes, why: str) -> str:
-        return f"job {self._shown(job_id)}: {why}"
+    def _reason(self, job_id: bytes, why: str) -> str:
+        return f"job {self._job_name(job_id)}: {why}"

@@ -13,24 +13,24 @@ from sturdis.local.aof_guard import names_in
 from sturdis.repair import filesets
 
 MARKER = "repair.json"
-"""In the data folder, from before the first change of a repair until after its last."""
+"""Exists in the data folder from before a repair's first change until after its last."""
 
 REPAIRED = guard.REPAIRED
-"""The marker of a repair that is done, beside the files that it wrote: what `--undo` goes by."""
+"""The marker of a finished repair, next to the files that it wrote; `--undo` reads it."""
 
 
 class Marker(msgspec.Struct, frozen=True):
-    """A change of the folder that has begun."""
+    """The journal of a change to the folder."""
 
     keep: str
-    """Where the whole folder was copied to."""
+    """The path of the backup."""
     manifest: str | None
-    """What leads the new set; None: nothing does."""
+    """The content of the new manifest; None if the new set has none."""
     new: list[str]
     old: list[str]
-    """Names of files that only the one or the other set has."""
+    """Names of the files that only the new set has, and only the old set."""
     undoes: bool = False
-    """Whether it takes back an earlier repair."""
+    """Whether the change undoes an earlier repair."""
     format: int = formats.FIRST
 
 
@@ -65,11 +65,11 @@ def is_trusted(path: Path) -> bool:
 
 
 def unrecorded_copy(folder: Path) -> Path | None:
-    """Return the copy that the last repair made, if it left no `REPAIRED` and was not undone.
+    """Return the last repair's backup, if it left no `REPAIRED` and was not undone.
 
-    The first release left nothing but the copy, whose name ends in the time of the repair. Every
-    repair gives the last increment a higher number, so one that was interrupted before its change,
-    or was undone, shows by the numbers of the files.
+    The first release left only the backup, whose name ends in the time of the repair. Every repair
+    gives the last increment a higher sequence number, so the numbers show whether a repair was
+    interrupted before its change, or undone.
     """
     copies, undone = _copies(folder, "before-repair"), _copies(folder, "before-undo")
     if not copies or (undone and max(undone) >= max(copies)):
@@ -79,7 +79,7 @@ def unrecorded_copy(folder: Path) -> Path | None:
 
 
 def _copies(folder: Path, label: str) -> dict[str, Path]:
-    """Return the copies beside a folder or in it, by the time that their names end in."""
+    """Return the backups next to a folder or inside it, by the time in their names."""
     found = {}
     for place, prefix in ((folder, label), (folder.parent, f"{folder.name}.{label}")):
         with contextlib.suppress(OSError):
@@ -91,6 +91,6 @@ def _copies(folder: Path, label: str) -> dict[str, Path]:
 
 
 def _highest_number(folder: Path) -> int:
-    """Return the highest number of an increment in a data folder; -1: it has no such files."""
+    """Return the highest sequence number of an increment in a data folder; -1 without files."""
     parts = folder / guard.FOLDER
     return max(map(filesets.increment_number, names_in(parts)), default=-1)

@@ -1,8 +1,8 @@
-"""What is kept of damaged increments, as pieces to write: units in context, nothing guessed.
+"""Decides which parts of damaged increments are kept, and which commands are rewritten.
 
-Before the first gap everything stays byte for byte. Behind it units are kept with the database that
-they are for; a command that takes whatever stands first in a list is written as what it did, where
-its unit names the job, and left out and told of where not. docs/decisions/repair.md#jobs.
+Everything before the first gap is kept byte for byte. After it, each unit is kept with its
+database. A command that pops a job by position is rewritten to name the job if its unit identifies
+it, and is otherwise dropped and reported: docs/decisions/repair.md#jobs.
 """
 
 import re
@@ -18,10 +18,10 @@ from sturdis.repair.regions import Databases, Gap, Regions, selected
 from sturdis.repair.units import Unit, Words, units, written
 
 MOST_NOTES = 1_000
-"""So many commands at most are told of one by one."""
+"""Most dropped commands that are reported individually."""
 
 GAP_BYTES = 1 << 20
-"""How much of each gap is searched for the keys that it named."""
+"""Bytes of each gap that are searched for key names."""
 
 
 @dataclass(frozen=True)
@@ -31,16 +31,16 @@ class Increment:
     name: str
     text: bytes
     lost_before: bool = False
-    """Whether what is loaded before it is gone or damaged."""
+    """Whether a file before this one is missing or damaged."""
     start: int = 0
-    """Where its commands begin; before them stands an RDB."""
+    """Offset of the first command; nonzero after an RDB preamble."""
     correcting: bool = True
-    """Whether single wrong bytes of it are put right."""
+    """Whether to correct single wrong bytes."""
 
 
 @dataclass(frozen=True)
 class Note:
-    """A command that is not applied, or not as it stands."""
+    """A command that is dropped or changed, and why."""
 
     file: str
     offset: int
@@ -49,18 +49,19 @@ class Note:
 
 
 class Pieces:
-    """What is written of a file, in order: parts of it, and other bytes.
+    """The content of a repaired file: ranges of the original, interleaved with new bytes.
 
-    A 10 GiB file may have millions: they are held as numbers, and the other bytes as one row.
+    A 10 GiB file can have millions of pieces, so ranges are stored in an array of integers and all
+    new bytes in one buffer.
     """
 
     def __init__(self) -> None:
         self._bounds = array("Q")
-        """Start and end of each part, and where the other bytes behind it end in `_written`."""
+        """Triples: a range's start and end, and the end in `_written` of the new bytes after it."""
         self._written = bytearray()
 
     def keep(self, start: int, end: int) -> None:
-        """Write a part of the file."""
+        """Append a range of the original file."""
         bounds = self._bounds
         before = bounds[-4] if len(bounds) > 3 else 0  # noqa: PLR2004  two triples
         if bounds and bounds[-2] == start and bounds[-1] == before:
@@ -69,7 +70,7 @@ class Pieces:
             bounds.extend((start, end, len(self._written)))
 
     def write(self, text: bytes) -> None:
-        """Write other bytes."""
+        """Append new bytes."""
         if not self._bounds:
             self._bounds.extend((0, 0, 0))
         self._written += text
@@ -77,11 +78,11 @@ class Pieces:
 
     @property
     def kept(self) -> int:
-        """How many bytes of the file are written."""
+        """The number of bytes kept from the original."""
         return sum(self._bounds[1::3]) - sum(self._bounds[::3])
 
     def is_all(self, size: int) -> bool:
-        """Return whether they are the whole file of `size` bytes, and nothing else."""
+        """Return whether the pieces are exactly the original file of `size` bytes."""
         return not self._written and self.kept == size
 
     def __iter__(self) -> Iterator[Span | bytes]:
@@ -98,27 +99,27 @@ class Pieces:
 
 @dataclass(frozen=True)
 class MendedFile:
-    """One file as it will be."""
+    """One file after the repair."""
 
     name: str
     size: int
-    """Bytes of commands that it had."""
+    """Original size of its commands, in bytes."""
     gaps: tuple[Gap, ...]
     pieces: Pieces
     units: int
-    """Complete units that are kept behind the first gap."""
+    """The number of units kept after the first gap."""
     kept: tuple[Span, ...] = ()
-    """Where complete units stand in the file as it was."""
+    """The intact regions of the original file."""
     corrections: tuple[Correction, ...] = ()
-    """Wrong bytes that are put right."""
+    """The corrected bytes."""
 
     @property
     def changed(self) -> bool:
-        """Whether it is another file than it was."""
+        """Whether the content differs from the original."""
         return bool(self.corrections) or not self.pieces.is_all(self.size)
 
     def chunks(self, text: bytes) -> Iterator[bytes]:
-        """Yield its commands, from those of the damaged file."""
+        """Yield the repaired commands, given the damaged file."""
         for piece in self.pieces:
             if isinstance(piece, bytes):
                 yield piece
@@ -128,26 +129,26 @@ class MendedFile:
 
 @dataclass
 class MendedFiles:
-    """All increments, and what their kept units say."""
+    """All repaired increments, and the job states that their units imply."""
 
     files: list[MendedFile] = field(default_factory=list)
     told: dict[Job, JobLastSeen] = field(default_factory=dict)
-    """The last that units behind a gap say about each job."""
+    """Each job's last state according to the units after a gap."""
     notes: list[Note] = field(default_factory=list)
     unnoted: int = 0
-    """Commands like those of `notes`, beyond the first `MOST_NOTES`."""
+    """The number of dropped commands beyond the first `MOST_NOTES`."""
     explicit: int = 0
-    """Commands that are written as what they did."""
+    """The number of pops that were rewritten to name their job."""
     duplicates: int = 0
-    """Units that stood there twice."""
+    """The number of duplicate units."""
     lost: list[bytes] = field(default_factory=list)
     """The beginning of each gap's bytes, up to `GAP_BYTES`."""
     databases: Databases = field(default_factory=lambda: Databases({0}))
-    """Which keys were seen in which."""
+    """The database of each key prefix."""
 
     @property
     def damaged(self) -> bool:
-        """Whether anything is not kept, or not as it was."""
+        """Whether anything is dropped or changed."""
         return any(file.gaps or file.changed for file in self.files)
 
     def note(self, note: Note) -> None:
@@ -158,33 +159,33 @@ class MendedFiles:
             self.unnoted += 1
 
 
-_BLIND = frozenset(b"LMOVE LPOP RPOP RPOPLPUSH ZPOPMAX ZPOPMIN".split())
-"""They take what stands first or last."""
+_POPS = frozenset(b"LMOVE LPOP RPOP RPOPLPUSH ZPOPMAX ZPOPMIN".split())
+"""Commands that pop by position."""
 
 _EDITS = frozenset(b"APPEND BITFIELD LSET RENAME RENAMENX SETBIT SETRANGE".split())
-"""They make a value of an older one. Where that is lost, the older one is worth more than theirs.
+"""Commands that edit an existing value. If an earlier write is lost, they are dropped.
 
-Counters and lists go on: if each INCR were left out behind a lost one, an application would give
-ids again, and if each RPOP were, its workers would do all tasks again.
+Counter and list commands are not among them: without its INCRs an application would reuse IDs, and
+without its RPOPs its workers would repeat every task.
 """
 
-_OF_A_QUEUE = re.compile(rb":(?:events|marker|stalled-check)\r\n")
-"""How keys end that workers and scripts of BullMQ and Bull write all the time."""
+_QUEUE_KEY_SUFFIX = re.compile(rb":(?:events|marker|stalled-check)\r\n")
+"""Suffixes of the keys that BullMQ and Bull write constantly."""
 
 LONGEST_BASE = 512
-"""Bytes of the longest beginning that the keys of a queue may have."""
+"""Longest key prefix of a queue, in bytes."""
 
 
 def queues_in(text: bytes, start: int = 0) -> Iterator[bytes]:
-    """Yield how the keys of queues begin, once for each such key in a file."""
-    for end in _OF_A_QUEUE.finditer(text, start):
+    """Yield the queue's key prefix for each such key in a file."""
+    for end in _QUEUE_KEY_SUFFIX.finditer(text, start):
         begin = text.rfind(b"\r\n", max(0, end.start() - LONGEST_BASE), end.start())
         if begin >= 0:
             yield text[begin + 2 : end.start()]
 
 
 MOST_ASKED = 100_000
-"""So many answers are remembered whether lost bytes name a key."""
+"""Most cached results of whether the lost bytes mention a key."""
 
 
 def mend(
@@ -198,7 +199,7 @@ def mend(
     Args:
         increments: In the order in which a server loads them.
         arities: Commands that the server knows, as for `aof/scan.run`.
-        deep: Look at every unit, those before the first gap too: for damage that breaks no unit.
+        deep: Examine the units before the first gap too, for damage that leaves all units valid.
     """
     parted = [
         regions.part(item.text, arities, item.start, correcting=item.correcting)
@@ -215,14 +216,14 @@ def mend(
 class _Mender:
     def __init__(self, *, deep: bool) -> None:
         self.mending = MendedFiles()
-        self._lost = deep
+        self._after_loss = deep
         self._deep = deep
         self._queues: set[bytes] = set()
-        """How the keys of BullMQ's and Bull's queues begin."""
+        """The key prefixes of BullMQ and Bull queues."""
         self._touched: dict[tuple[int, bytes], bool] = {}
 
     def know(self, increments: Sequence[Increment], parted: Sequence[Regions]) -> None:
-        """Learn which queues and databases there are, and whose keys are whose."""
+        """Collect the queues, the databases, and the database of each key prefix."""
         for item in increments:
             self._queues.update(queues_in(item.text, item.start))
         seen = set[int]().union(*(selected(item.text) for item in increments))
@@ -230,26 +231,26 @@ class _Mender:
         if self.mending.databases.only is not None:
             return
         for increment, found in zip(increments, parted, strict=True):
-            self._learn(increment, found)
+            self._learn_databases(increment, found)
 
-    def _learn(self, increment: Increment, found: Regions) -> None:
+    def _learn_databases(self, increment: Increment, found: Regions) -> None:
         for span in found.kept:
             db = 0 if span is found.kept[0] else None
             for unit in units(increment.text, span.start, span.end):
                 for command in unit.commands:
-                    db = _selected(command.words, db)
+                    db = _db_after_command(command.words, db)
                     if db is not None and len(command.words) > 1:
                         self.mending.databases.learn(command.words[1], db)
 
     def file(self, increment: Increment, found: Regions) -> None:
-        """Decide about one file."""
+        """Decide what is kept of one file."""
         writer = _Writer(self, increment)
-        self._lost = self._lost or increment.lost_before
+        self._after_loss = self._after_loss or increment.lost_before
         for number, span in enumerate(found.kept):
             is_first = number == 0
             if not is_first:
-                self._lost = True
-            if is_first and not self._lost:
+                self._after_loss = True
+            if is_first and not self._after_loss:
                 writer.pieces.keep(span.start, span.end)
             else:
                 writer.walk(span, 0 if is_first else None, find_repeats=self._deep)
@@ -258,7 +259,7 @@ class _Mender:
                 for gap in found.gaps
                 if gap.start == span.end
             )
-        self._lost = self._lost or bool(found.gaps)
+        self._after_loss = self._after_loss or bool(found.gaps)
         self.mending.files.append(
             MendedFile(
                 increment.name,
@@ -271,12 +272,12 @@ class _Mender:
             )
         )
 
-    def is_behind_loss(self) -> bool:
-        """Return whether something before is not known."""
-        return self._lost
+    def is_after_loss(self) -> bool:
+        """Return whether any earlier data is lost."""
+        return self._after_loss
 
     def may_be_touched(self, key: bytes) -> bool:
-        """Return whether what was lost names a key."""
+        """Return whether the lost bytes mention a key."""
         lost = self.mending.lost
         if (len(lost), key) not in self._touched:
             if len(self._touched) >= MOST_ASKED:
@@ -285,7 +286,7 @@ class _Mender:
         return self._touched[len(lost), key]
 
     def is_queue(self, base: bytes) -> bool:
-        """Return whether keys that begin so are BullMQ's or Bull's, not only named alike."""
+        """Return whether a key prefix belongs to a real BullMQ or Bull queue."""
         return base in self._queues
 
     def infer(self, keys: Sequence[bytes], following: int | None) -> int | None:
@@ -303,12 +304,12 @@ class _Writer:
         self.units = 0
 
     def walk(self, span: Span, db: int | None, *, find_repeats: bool) -> None:
-        """Keep the units of a whole part, each in its context; `db` None: to be found out."""
+        """Keep the units of an intact region; if `db` is None, infer their database."""
         text, at = self._increment.text, span.start
         found = regions.repeats(text, span.start, span.end) if find_repeats else ()
         repeats = [Span(*item) for item in found]
         if db is None:
-            db = self._context(span)
+            db = self._infer_database(span)
             if db is not None:
                 self.pieces.write(written(b"SELECT", b"%d" % db))
         for unit in units(text, span.start, span.end):
@@ -323,16 +324,16 @@ class _Writer:
                 self.pieces.keep(at, start)
                 self.pieces.write(instead)
                 at = end
-            db = _after(unit, db)
+            db = _db_after_unit(unit, db)
         self.pieces.keep(at, span.end)
 
-    def _context(self, span: Span) -> int | None:
+    def _infer_database(self, span: Span) -> int | None:
         """Find the database of the units from a gap to the next SELECT."""
         keys: list[bytes] = []
         following = None
         for unit in units(self._increment.text, span.start, span.end):
             for command in unit.commands:
-                if (following := _selected(command.words, None)) is not None:
+                if (following := _db_after_command(command.words, None)) is not None:
                     break
                 if command.name != b"SELECT":
                     keys.append(command.words[1] if len(command.words) > 1 else b"")
@@ -341,31 +342,31 @@ class _Writer:
         return self._mender.infer(keys, following) if keys else 0
 
     def _edits(self, unit: Unit, db: int | None) -> Iterator[tuple[int, int, bytes]]:
-        """Yield what is not written as it stands: from where to where, and what is instead."""
-        if not self._mender.is_behind_loss():
+        """Yield the edits to a unit, as start, end and replacement."""
+        if not self._mender.is_after_loss():
             return
         if db is None and unit.commands and unit.commands[0].name != b"SELECT":
             self._note(unit, 0, "its database is not known: SELECT was lost")
-            yield unit.start, unit.end, _selects(unit)
+            yield unit.start, unit.end, _last_select(unit)
             return
         self.units += 1
         kept: list[Words] = []
         edits: list[tuple[int, int, bytes]] = []
         commands = [command.words for command in unit.commands]
         for number, (start, end, words, name) in enumerate(unit.commands):
-            instead = self._instead(unit, number, commands) if name in _BLIND | _EDITS else None
+            instead = self._replacement(unit, number, commands) if name in _POPS | _EDITS else None
             if instead is None:
                 kept.append(words)
                 continue
             kept.extend(instead)
             edits.append((start, end, b"".join(written(*item) for item in instead)))
-        self._tell(db or 0, kept)
+        self._record_job_states(db or 0, kept)
         yield from edits if kept else ((unit.start, unit.end, b""),)
 
-    def _instead(
+    def _replacement(
         self, unit: Unit, number: int, commands: Sequence[Words]
     ) -> tuple[Words, ...] | None:
-        """Return what is written for a command; None: itself."""
+        """Return the replacement for a command; None to keep it."""
         words = commands[number]
         is_queue = self._mender.is_queue(jobs.split(words[1])[0])
         if is_queue and jobs.is_blind(words):
@@ -385,13 +386,13 @@ class _Writer:
         is_state = is_queue and jobs.split(words[1])[1] in jobs.PARTS
         return not is_state and self._mender.may_be_touched(words[1])
 
-    def _tell(self, db: int, commands: Sequence[Words]) -> None:
+    def _record_job_states(self, db: int, commands: Sequence[Words]) -> None:
         plain: list[Words] = []
         told = self._mender.mending.told
         for words in commands:
             if words[0].upper() == b"SELECT":
                 told.update(jobs.told(db, plain))
-                db, plain = _selected(words, db) or 0, []
+                db, plain = _db_after_command(words, db) or 0, []
             else:
                 plain.append(words)
         told.update(jobs.told(db, plain))
@@ -402,22 +403,22 @@ class _Writer:
         self._mender.mending.note(Note(self._increment.name, command.start, shown, why))
 
 
-def _selected(words: Words, db: int | None) -> int | None:
-    """Return the database after a command; a server passes over a SELECT that it does not take."""
+def _db_after_command(words: Words, db: int | None) -> int | None:
+    """Return the selected database after a command; servers ignore an invalid SELECT."""
     if words[0].upper() == b"SELECT" and len(words) > 1 and words[1].isdigit():
         return int(words[1])
     return db
 
 
-def _after(unit: Unit, db: int | None) -> int | None:
-    """Return the database after a unit."""
+def _db_after_unit(unit: Unit, db: int | None) -> int | None:
+    """Return the selected database after a unit."""
     for command in unit.commands:
         if command.name == b"SELECT":
-            db = _selected(command.words, db)
+            db = _db_after_command(command.words, db)
     return db
 
 
-def _selects(unit: Unit) -> bytes:
-    """Return what a unit selects: that holds for those after it."""
+def _last_select(unit: Unit) -> bytes:
+    """Return a unit's last SELECT, which still applies to the units after it."""
     selects = [command.words for command in unit.commands if command.name == b"SELECT"]
     return written(*selects[-1]) if selects else b""

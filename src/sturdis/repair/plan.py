@@ -1,4 +1,4 @@
-"""The plan of a repair, and what came of it."""
+"""The plan and result of a repair, and the drafts from which a plan is chosen."""
 
 import functools
 import itertools
@@ -18,77 +18,77 @@ from sturdis.repair.regions import Gap, GapKind
 from sturdis.repair.snapshots import BaseState, Snapshot
 
 Counts = Mapping[str, Mapping[str, int]]
-"""Queue to state to jobs."""
+"""Job counts by queue and state."""
 
 
 @dataclass(frozen=True)
 class FilePlan:
-    """What happens to one file."""
+    """The changes to one file."""
 
     name: str
     becomes: str
-    """Its name from then on."""
+    """Its name after the repair."""
     gaps: tuple[Gap, ...]
     kept: int
-    """Bytes of it that stay."""
+    """Bytes kept."""
     units: int
-    """Complete units that are kept behind its first gap, or behind a loss before it."""
+    """Units kept after its first gap, or after a loss in an earlier file."""
     added: int
-    """Bytes that are written beside them."""
+    """Bytes added."""
     corrected: int = 0
-    """Wrong bytes of commands that are put right."""
+    """Bytes corrected."""
 
 
 @dataclass(frozen=True)
 class Losses:
-    """What is lost, as far as anything that can be read says."""
+    """The losses that the readable data reveals."""
 
     jobs: Mapping[str, int] = field(default_factory=dict)
-    """Jobs of each queue that a state or lost bytes name, and whose data is nowhere."""
+    """By queue, jobs without data that a state or the lost bytes still mention."""
     keys: Mapping[int, int] = field(default_factory=dict)
-    """Keys of each database that the base had, and that cannot be read."""
+    """By database, keys of the base that cannot be read."""
     names: tuple[str, ...] = ()
-    """Keys that stood in lost parts of the base, where their names can be read."""
+    """The readable key names in lost regions of the base."""
 
 
 @dataclass(frozen=True)
 class Plan:
-    """What a repair does, proven by loading its result."""
+    """The changes of a repair, tested by loading their result."""
 
     folder: str
     server: str
-    """What it was proven with."""
+    """The server that loaded the result."""
     keep: str
-    """Where the copy of the folder goes."""
+    """The path of the backup."""
     manifest: str
-    """What was found wrong with the manifest; empty: nothing."""
+    """The problem with the manifest; empty if there is none."""
     base: BaseState
     files: tuple[FilePlan, ...]
     resolutions: tuple[Resolution, ...]
     explicit: int
-    """Commands written as what they did, because they took what stood first in a list."""
+    """Pops by position that were rewritten to name their job."""
     duplicates: int
-    """Units that stood there twice."""
+    """Duplicate units that were dropped."""
     notes: tuple[Note, ...]
-    """Commands that are not applied: what they do depends on what is lost."""
+    """Commands that were dropped because their effect depends on lost data."""
     unnoted: int
     undecided: tuple[str, ...]
-    """Jobs, and files, that are left to people."""
+    """Notes on jobs and files that the user must decide about."""
     signs: tuple[str, ...]
-    """What the jobs show of damage, where all that is whole is kept."""
+    """Inconsistencies among the jobs once every intact unit is applied."""
     refused: tuple[str, ...]
-    """What the server said of commands that it did not take when it loaded them."""
+    """The server's log messages about commands that it rejected while loading."""
     before: Counts
-    """Jobs after a plain safe cut."""
+    """Job counts after truncating at the first damage."""
     after: Counts
     keys_before: Mapping[int, int]
     keys_after: Mapping[int, int]
     """Keys in each database."""
     losses: Losses = Losses()
     newer: str = ""
-    """Which data beside the append-only file is newer; empty: none."""
+    """A warning about newer data next to the AOF; empty if there is none."""
     unread: str = ""
-    """Why the base, which a newer server wrote, was not read to its end; empty: it was."""
+    """Why a base from a newer server was not read to its end; empty if it was."""
 
     @property
     def is_needed(self) -> bool:
@@ -104,48 +104,48 @@ class Plan:
 
 @dataclass(frozen=True)
 class Repaired:
-    """What came of it."""
+    """The result of a repair."""
 
     plan: Plan
     done: bool
     finished: bool = False
-    """Whether an earlier repair was finished, which had been cut short behind its last change."""
+    """Whether this run cleaned up after a repair that was interrupted after its last change."""
 
 
-_LOADED = (BaseState.NONE, BaseState.WHOLE, BaseState.MENDED)
-"""What a server may load as it is."""
+_LOADABLE = (BaseState.NONE, BaseState.WHOLE, BaseState.MENDED)
+"""Base conditions that a server may load without a repair."""
 
 Chunks = Callable[[], Iterator[bytes]]
 
 
 @dataclass(frozen=True)
 class FolderParts:
-    """One reading of a folder, with what a draft needs of its files."""
+    """One reading of a folder, with the content of its files."""
 
     files: FileSet
     texts: Mapping[bytes, bytes]
-    """Name of each file to its bytes."""
+    """The content of each file, by name."""
     snapshot: Snapshot | None
     """The RDB that the base begins with; None: there is no base, or it is no RDB."""
     correcting: bool = True
-    """Whether single wrong bytes of commands are put right."""
+    """Whether to correct single wrong bytes in commands."""
 
 
 @dataclass(frozen=True)
 class Draft:
-    """One way to keep what is there."""
+    """A candidate repair, not yet tested."""
 
     parts: FolderParts
     base: BaseState
     snapshot: Snapshot | None
-    """As it will be."""
+    """The RDB after the repair."""
     mending: MendedFiles
     manifest: Manifest
-    """What leads it."""
+    """The manifest after the repair."""
     contents: Mapping[bytes, Chunks | bytes]
-    """New name of each file to what it holds, or to the name of the file that it stays."""
+    """By new name, each file's content, or the old name of an unchanged file."""
     former: Mapping[bytes, bytes]
-    """New name of each file to its old one."""
+    """The old name of each file, by its new name."""
 
     @property
     def new(self) -> tuple[bytes, ...]:
@@ -154,12 +154,12 @@ class Draft:
 
     @property
     def is_whole(self) -> bool:
-        """Whether the folder is well as it is."""
+        """Whether the folder needs no repair."""
         return not self.parts.files.problem and self.base.is_whole and not self.mending.damaged
 
     @property
     def is_complete(self) -> bool:
-        """Whether nothing that was written is missing, though some of it was wrong."""
+        """Whether no write is lost, even if some bytes had to be corrected."""
         files = self.parts.files
         is_certain = not files.gap_before and not files.undecided and not self.mending.duplicates
         return is_certain and not self.base.lacks_records and not self.lost
@@ -168,10 +168,10 @@ class Draft:
     def may_be_read_over(self) -> bool:
         """Whether a server may load the files as they are, and lose nothing.
 
-        Servers pass over whatever follows a number in its line.
+        Servers ignore whatever follows the number in a count or length line.
         """
         kinds = {gap.kind for file in self.mending.files for gap in file.gaps}
-        is_led = not self.parts.files.problem and self.base in _LOADED
+        is_led = not self.parts.files.problem and self.base in _LOADABLE
         return is_led and GapKind.CORRUPT in kinds and GapKind.DUPLICATE not in kinds
 
     @property
@@ -184,15 +184,15 @@ class Draft:
 
 
 def make_draft(parts: FolderParts, arities: Mapping[bytes, int], *, deep: bool = False) -> Draft:
-    """Decide what is kept.
+    """Build the candidate repair for one reading.
 
     Args:
-        parts: What there is.
+        parts: The reading, and its files.
         arities: Commands that the server knows, as for `aof/scan.run`.
-        deep: Look at every unit: for damage that breaks none.
+        deep: Examine every unit, for damage that leaves all units valid.
     """
-    files = _with_one(parts.files)
-    texts = list(_texts(files, parts))
+    files = _ensure_increment(parts.files)
+    texts = list(_increments(files, parts))
     mended = mending.mend(texts, arities, deep=deep)
     snapshot = parts.snapshot
     changed = {_encoded(file.name) for file in mended.files if file.changed}
@@ -214,7 +214,7 @@ def make_draft(parts: FolderParts, arities: Mapping[bytes, int], *, deep: bool =
         content = name if stays else functools.partial(_chunks, head, file, text.text)
         contents[entries[name].name] = content
     former = {entry.name: old for old, entry in entries.items()}
-    base = _base(files, snapshot, mended)
+    base = _base_state(files, snapshot, mended)
     manifest = Manifest(tuple(entries.values()))
     return Draft(parts, base, snapshot, mended, manifest, contents, former)
 
@@ -225,7 +225,7 @@ def _chunks(head: Snapshot | None, file: mending.MendedFile, text: bytes) -> Ite
     yield from file.chunks(text)
 
 
-def _texts(files: FileSet, parts: FolderParts) -> Iterator[Increment]:
+def _increments(files: FileSet, parts: FolderParts) -> Iterator[Increment]:
     """Yield the commands of each file, in order."""
     lost = files.base_lost
     if files.base is not None:
@@ -235,12 +235,12 @@ def _texts(files: FileSet, parts: FolderParts) -> Iterator[Increment]:
         text = parts.texts[files.base.name]
         yield Increment(_text(files.base.name), text, lost, start, parts.correcting)
     for number, entry in enumerate(files.increments):
-        is_behind = (lost and number == 0) or entry.name in files.gap_before
+        follows_loss = (lost and number == 0) or entry.name in files.gap_before
         text = parts.texts.get(entry.name, b"")
-        yield Increment(_text(entry.name), text, is_behind, correcting=parts.correcting)
+        yield Increment(_text(entry.name), text, follows_loss, correcting=parts.correcting)
 
 
-def _base(files: FileSet, snapshot: Snapshot | None, mended: MendedFiles) -> BaseState:
+def _base_state(files: FileSet, snapshot: Snapshot | None, mended: MendedFiles) -> BaseState:
     if files.base is None:
         return BaseState.LOST if files.base_lost else BaseState.NONE
     if snapshot is not None and snapshot.state is not BaseState.WHOLE:
@@ -254,8 +254,8 @@ def _is_misnamed(base: ManifestEntry | None) -> bool:
     return base is not None and base.name.endswith(b".rdb")
 
 
-def _with_one(files: FileSet) -> FileSet:
-    """Return a set that has an increment: an empty one, where none is left."""
+def _ensure_increment(files: FileSet) -> FileSet:
+    """Return the set, with an empty increment added if it has none."""
     if files.increments:
         return files
     number = files.base.sequence if files.base else 1
@@ -264,7 +264,7 @@ def _with_one(files: FileSet) -> FileSet:
 
 
 def safe_cut(draft: Draft) -> tuple[Manifest, Mapping[bytes, Chunks | bytes]] | None:
-    """Return what is left when all behind the first damage is cut off; None: nothing loads."""
+    """Return the files truncated at the first damage; None if they would not load."""
     files, texts = draft.parts.files, draft.parts.texts
     if files.problem or draft.base.lacks_records or draft.base is BaseState.CORRECTED:
         return None
@@ -281,7 +281,7 @@ def safe_cut(draft: Draft) -> tuple[Manifest, Mapping[bytes, Chunks | bytes]] | 
 
 
 def file_plans(draft: Draft, sizes: Mapping[bytes, int]) -> Iterator[FilePlan]:
-    """Yield what happens to each file; `sizes` are those of the new files in bytes."""
+    """Yield the plan of each file; `sizes` are those of the new files, in bytes."""
     new = {old: name for name, old in draft.former.items()}
     for file in draft.mending.files:
         becomes = new[_encoded(file.name)]
@@ -293,7 +293,7 @@ def file_plans(draft: Draft, sizes: Mapping[bytes, int]) -> Iterator[FilePlan]:
 
 
 def but_torn_ends(draft: Draft) -> Mapping[bytes, Chunks | bytes]:
-    """Return the files as they are, without what an interrupted write left at the end of one."""
+    """Return the original files, without the incomplete tail of an interrupted write."""
     contents: dict[bytes, Chunks | bytes] = {}
     for file in draft.mending.files:
         name = _encoded(file.name)
@@ -307,18 +307,18 @@ def but_torn_ends(draft: Draft) -> Mapping[bytes, Chunks | bytes]:
 
 
 def read_over(file: mending.MendedFile, becomes: str) -> FilePlan:
-    """Return what happens to a file whose wrong bytes a server passes over."""
+    """Return the plan of a file whose wrong bytes a server ignores."""
     cut = tuple(gap for gap in file.gaps if gap.kind is not GapKind.CORRUPT)
     wrong = len(file.gaps) - len(cut) + len(file.corrections)
     return FilePlan(file.name, becomes, cut, file.size - sum(gap.size for gap in cut), 0, 0, wrong)
 
 
 _JOB_ID = re.compile(rb":([0-9]{1,%d})(?=\r\n|[:\"])" % LONGEST_ID)
-"""A number that ends as an id does: many a UUID begins with digits."""
+"""A numeric job ID with its delimiter, so that a UUID's leading digits do not match."""
 
 
 def named_ids(lost: Sequence[bytes], bases: Sequence[bytes]) -> dict[bytes, set[bytes]]:
-    """Return the job ids that lost bytes name, by the beginning of the queue's keys."""
+    """Return the job IDs that the lost bytes mention, by queue prefix."""
     found: dict[bytes, set[bytes]] = {base: set() for base in bases}
     lengths = {len(base) for base in bases}
     for some in lost:
@@ -331,7 +331,7 @@ def named_ids(lost: Sequence[bytes], bases: Sequence[bytes]) -> dict[bytes, set[
 
 
 NAMES = 1_000
-"""So many lost keys are named at most."""
+"""Most lost keys that are listed."""
 
 
 def losses(
@@ -340,13 +340,13 @@ def losses(
     named: Mapping[bytes, set[bytes]],
     told: Mapping[Job, JobLastSeen],
 ) -> Losses:
-    """Return what is lost.
+    """Count the lost jobs and keys.
 
     Args:
-        draft: What is kept.
-        now: The jobs that it gives.
+        draft: The candidate repair.
+        now: The queues after loading it.
         named: As `named_ids` returns them.
-        told: The last that kept units say about each job.
+        told: Each job's last state according to the kept units.
     """
     found = draft.snapshot.found if draft.snapshot else None
     unread = snapshots.lost_keys(found.losses) if found else {}

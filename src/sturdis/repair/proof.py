@@ -1,4 +1,4 @@
-"""Planning a repair: the draft that a server loads, what is appended to it, and the proof."""
+"""Plans a repair: finds a draft that a server loads, appends corrections, and tests the result."""
 
 import os
 import re
@@ -27,26 +27,26 @@ from sturdis.scratch import EndedError
 Tell = Callable[[CopyProgress], None]
 
 ALIKE = 3
-"""So many readings that nothing tells apart are compared by what they cannot read."""
+"""Most readings of equal rank that are compared by their unreadable bytes."""
 
-_LINE_HEAD = re.compile(r"[0-9]+:[A-Z] [0-9]{1,2} [A-Z][a-z]{2} [0-9]{4} [0-9:.]{12} [#*.-] ")
-"""What stands before each line of a server's log."""
+_LOG_PREFIX = re.compile(r"[0-9]+:[A-Z] [0-9]{1,2} [A-Z][a-z]{2} [0-9]{4} [0-9:.]{12} [#*.-] ")
+"""The prefix of each line in a server's log."""
 
 _UNKNOWN_COMMAND = "Unknown command"
 
 
 @dataclass(frozen=True)
 class ProvenPlan:
-    """A plan, and the files that it is proven with."""
+    """A plan, and the tested files that carry it out."""
 
     plan: Plan
     manifest: Manifest
     new: Mapping[bytes, Path]
-    """Name of each new file to where its proven content is."""
+    """The path of each new file's tested content, by name."""
 
 
-class _Decided(NamedTuple):
-    """What follows for the jobs, what is lost, and what the jobs showed of damage."""
+class _Outcome(NamedTuple):
+    """The corrections to jobs, the losses, and the inconsistencies that were found."""
 
     resolved: Resolved = Resolved((), ())
     losses: Losses = Losses()
@@ -58,9 +58,9 @@ class Planner:
 
     Args:
         folder: The folder that is repaired.
-        contents: What it holds.
-        scratch: Where drafts are loaded.
-        tell: Called with what is being done.
+        contents: Its files.
+        scratch: The scratch servers that load the drafts.
+        tell: Progress callback.
     """
 
     def __init__(
@@ -70,27 +70,27 @@ class Planner:
         self._contents = contents
         self._scratch = scratch
         self._arities = units.KNOWN | scratch.commands()
-        self._tell = tell
+        self._progress = tell
         self._snapshots: dict[bytes, snapshots.Snapshot] = {}
         self._corrections: dict[bytes, tuple[frames.Correction, ...]] = {}
-        """Name of each file to its bytes that were put right."""
+        """The corrected bytes of each file."""
         self._newer: dict[bytes, str] = {}
-        """Name of each base to what `checksum.find_newer` said."""
+        """The cached result of `checksum.find_newer` for each base."""
         self._refused: tuple[str, ...] = ()
-        """What a server said, when it loaded the last draft, of commands that it did not take."""
+        """The server's log messages about commands that it rejected in the last draft."""
 
     def plan(self) -> ProvenPlan:
-        """Return the first draft that proves well.
+        """Return the plan of the first draft that passes the test.
 
         Raises:
             DataError: `data.not_proven`, `data.newer_server` or `data.no_room`.
         """
-        self._step("reading the files")
+        self._report_step("reading the files")
         refusals: list[DataError] = []
         doubtful: ProvenPlan | None = None
         for draft in self._drafts():
             try:
-                found = self._better(draft)
+                found = self._prove_best_variant(draft)
             except DataError as error:
                 if error.code != "data.not_proven":
                     raise
@@ -104,7 +104,7 @@ class Planner:
         raise refusals[0]
 
     def _drafts(self) -> Iterator[Draft]:
-        """Yield a draft for each reading that nothing speaks against more, the best first."""
+        """Yield a draft for each of the best-ranked readings, best first."""
         readings = self._contents.readings
         first = readings[0]
         alike = [reading for reading in readings if reading.rank == first.rank][:ALIKE]
@@ -121,43 +121,43 @@ class Planner:
             self._snapshots[first.base.name] = snapshots.take_apart(text)
             yield self._draft(first)
 
-    def _better(self, draft: Draft) -> ProvenPlan:
-        """Prove a draft; where that speaks against bytes that were put right, also without them.
+    def _prove_best_variant(self, draft: Draft) -> ProvenPlan:
+        """Test a draft; if that casts doubt on its byte corrections, also test it without them.
 
-        A command that was cut off may look like one whose number of arguments is wrong.
+        A truncated command can look like one with a wrong argument count.
 
         Raises:
             DataError: `data.not_proven` or `data.no_room`.
         """
         if not any(file.corrections for file in draft.mending.files):
-            return self._proven(draft)
+            return self._prove_draft(draft)
         found: ProvenPlan | DataError
         try:
-            found = self._proven(draft)
+            found = self._prove_draft(draft)
         except DataError as error:
             if error.code != "data.not_proven":
                 raise
             found = error
         if isinstance(found, ProvenPlan) and not found.plan.signs:
             return found
-        other = self._uncorrected(draft.parts.files)
+        other = self._prove_uncorrected(draft.parts.files)
         if other and (isinstance(found, DataError) or not other.plan.signs):
             return other
         if isinstance(found, DataError):
             raise found
         return found
 
-    def _uncorrected(self, files: FileSet) -> ProvenPlan | None:
-        """Prove files whose wrong bytes are as they were; None: they do not prove well."""
+    def _prove_uncorrected(self, files: FileSet) -> ProvenPlan | None:
+        """Test the files without byte corrections; None if that fails."""
         try:
-            return self._proven(self._draft(files, correcting=False))
+            return self._prove_draft(self._draft(files, correcting=False))
         except DataError:
             return None
         finally:
-            self._put(files, right=True)
+            self._set_corrections(files, right=True)
 
-    def _put(self, files: FileSet, *, right: bool) -> None:
-        """Put wrong bytes of commands right again, or back to what the folder has."""
+    def _set_corrections(self, files: FileSet, *, right: bool) -> None:
+        """Reapply the byte corrections of the files, or revert them."""
         for entry in files.loaded:
             corrections = self._corrections.get(entry.name, ())
             regions.put(self._contents.texts.get(entry.name, b""), corrections, right=right)
@@ -168,14 +168,14 @@ class Planner:
             name = files.base.name
             if name not in self._snapshots:
                 if not self._contents.verdicts[name].intact:
-                    self._step("taking the base apart")
+                    self._report_step("taking the base apart")
                 self._snapshots[name] = snapshots.examine(
                     self._contents.texts[name], self._contents.verdicts[name]
                 )
             snapshot = self._snapshots[name]
             if snapshot.found is not None and snapshot.found.newer:
                 raise guard.newer_base(str(self._folder.path), snapshot.found.newer)
-        self._put(files, right=False)  # another draft may have read them, too
+        self._set_corrections(files, right=False)  # another draft may have read them, too
         parts = FolderParts(files, self._contents.texts, snapshot, correcting)
         draft = repair_plan.make_draft(parts, self._arities, deep=deep)
         if correcting:
@@ -183,28 +183,28 @@ class Planner:
                 self._corrections[os.fsencode(file.name)] = file.corrections
         return draft
 
-    def _proven(self, draft: Draft) -> ProvenPlan:
-        """Return the plan that a draft makes.
+    def _prove_draft(self, draft: Draft) -> ProvenPlan:
+        """Test a draft, and return its plan.
 
         Raises:
             DataError: `data.not_proven` or `data.no_room`.
         """
-        if draft.may_be_read_over and (found := self._read_over(draft)):
+        if draft.may_be_read_over and (found := self._plan_rewrite(draft)):
             return found
-        scratch, now = self._tried(draft)
+        scratch, now = self._load_draft(draft)
         odd = [*(f"in two states: {job}" for job in now.doubled()), *now.taken()]
         signs = (*odd, *self._refused)
         if not draft.is_whole:
-            return self._finished(draft, scratch, now, signs)
-        deeper = self._deeper(draft, now, signs) if signs else None
-        return deeper or self._described(draft, scratch, (now, now), _Decided())
+            return self._resolve_and_prove(draft, scratch, now, signs)
+        deeper = self._prove_deep(draft, now, signs) if signs else None
+        return deeper or self._proven_plan(draft, scratch, (now, now), _Outcome())
 
-    def _read_over(self, draft: Draft) -> ProvenPlan | None:
-        """Return the plan that a server writes anew what it loads; None: that lacks something."""
-        self._step("loading the files as they are")
+    def _plan_rewrite(self, draft: Draft) -> ProvenPlan | None:
+        """Plan to let a server load and rewrite the files as they are; None if that loses data."""
+        self._report_step("loading the files as they are")
         files = draft.parts.files
-        scratch = self._folder_of(Manifest(files.loaded), repair_plan.but_torn_ends(draft))
-        made = self._written_anew(draft, scratch)
+        scratch = self._scratch_folder(Manifest(files.loaded), repair_plan.but_torn_ends(draft))
+        made = self._rewrite(draft, scratch)
         if made is None:
             scratch.remove()
             return None
@@ -220,14 +220,12 @@ class Planner:
             for file in draft.mending.files
             if file.changed
         )
-        plan = self._plan(draft, (self._before(draft), now), _Decided())
+        plan = self._plan(draft, (self._survey_truncated(draft), now), _Outcome())
         plan = replace(plan, files=tuple(plans), explicit=0, notes=(), unnoted=0, refused=())
         return ProvenPlan(plan, Manifest(anew), new)
 
-    def _written_anew(
-        self, draft: Draft, scratch: ScratchFolder
-    ) -> tuple[Manifest, QueueSurvey] | None:
-        """Let a server load files and write them anew; None: it does not, or lacks something."""
+    def _rewrite(self, draft: Draft, scratch: ScratchFolder) -> tuple[Manifest, QueueSurvey] | None:
+        """Let a server load and rewrite the files; None if it fails or loses data."""
         try:
             with scratch.loaded() as server:
                 now = server.survey()
@@ -241,24 +239,26 @@ class Planner:
             return None
         return (made, now) if made and is_same else None
 
-    def _deeper(self, draft: Draft, now: QueueSurvey, signs: tuple[str, ...]) -> ProvenPlan | None:
-        """Look for damage that breaks no byte; None: there is none that can be repaired."""
-        self._step("reading each command")
+    def _prove_deep(
+        self, draft: Draft, now: QueueSurvey, signs: tuple[str, ...]
+    ) -> ProvenPlan | None:
+        """Look for damage that leaves the syntax valid; None if there is none to repair."""
+        self._report_step("reading each command")
         deep = self._draft(draft.parts.files, deep=True)
         if not deep.mending.duplicates and not any(now.doubled()) and not any(now.taken()):
             return None
         try:
-            return self._finished(deep, *self._tried(deep), signs)
+            return self._resolve_and_prove(deep, *self._load_draft(deep), signs)
         except DataError as error:
             if error.code != "data.not_proven":
                 raise
             return None
 
-    def _finished(
+    def _resolve_and_prove(
         self, draft: Draft, scratch: ScratchFolder, now: QueueSurvey, signs: tuple[str, ...]
     ) -> ProvenPlan:
-        """Decide what follows for the jobs, and prove all of it."""
-        before = self._before(draft)
+        """Resolve the job conflicts, and test the result."""
+        before = self._survey_truncated(draft)
         told = draft.mending.told
         named = repair_plan.named_ids(draft.mending.lost, [queue.base for queue in now.queues])
         highest = {base: Numbers.of(ids) for base, ids in named.items()}
@@ -271,23 +271,23 @@ class Planner:
         except DataError:
             scratch.remove()  # another draft needs the room
             raise
-        return self._described(draft, scratch, (before, after), _Decided(resolved, losses, signs))
+        return self._proven_plan(draft, scratch, (before, after), _Outcome(resolved, losses, signs))
 
-    def _tried(self, draft: Draft) -> tuple[ScratchFolder, QueueSurvey]:
-        self._step("loading what is kept")
-        scratch = self._folder_of(draft.manifest, draft.contents)
+    def _load_draft(self, draft: Draft) -> tuple[ScratchFolder, QueueSurvey]:
+        self._report_step("loading what is kept")
+        scratch = self._scratch_folder(draft.manifest, draft.contents)
         try:
             with scratch.loaded() as server:
                 self._refused = server.refused()
                 return scratch, server.survey()
         except EndedError as error:
             scratch.remove()
-            if (unread := self._unread(draft)) and _UNKNOWN_COMMAND not in str(error):
+            if (unread := self._newer_part(draft)) and _UNKNOWN_COMMAND not in str(error):
                 why = f"{unread}, and {self._scratch.server} does not load it"
                 raise guard.newer_base(str(self._folder.path), why) from error
-            raise self._not_loaded(str(error)) from error
+            raise self._load_error(str(error)) from error
 
-    def _unread(self, draft: Draft) -> str:
+    def _newer_part(self, draft: Draft) -> str:
         """Return which part of an intact base a newer server wrote; empty: none."""
         base = draft.parts.files.base
         if base is None or base.name not in self._contents.verdicts:
@@ -297,7 +297,7 @@ class Planner:
             self._newer[base.name] = checksum.find_newer(text, verdict)
         return self._newer[base.name]
 
-    def _folder_of(
+    def _scratch_folder(
         self, manifest: Manifest, contents: Mapping[bytes, Chunks | bytes]
     ) -> ScratchFolder:
         placed = {
@@ -306,13 +306,13 @@ class Planner:
         }
         return self._scratch.folder(manifest, placed)
 
-    def _before(self, draft: Draft) -> QueueSurvey | None:
-        """Survey what a plain safe cut gives; None: nothing loads."""
+    def _survey_truncated(self, draft: Draft) -> QueueSurvey | None:
+        """Survey the queues after truncating at the first damage; None if that does not load."""
         cut = repair_plan.safe_cut(draft)
         if cut is None:
             return None
-        self._step("loading a plain cut")
-        scratch = self._folder_of(*cut)
+        self._report_step("loading a plain cut")
+        scratch = self._scratch_folder(*cut)
         try:
             with scratch.loaded() as server:
                 return server.survey()
@@ -322,12 +322,12 @@ class Planner:
             scratch.remove()
 
     def _prove(self, draft: Draft, scratch: ScratchFolder, resolved: Resolved) -> QueueSurvey:
-        """Append, write, load again: what is there then must be what was there before.
+        """Append the corrections and a test write, reload, and require the same jobs.
 
-        And it must be all that the files say. The last file of `scratch` then is as it was after
-        what is appended.
+        The result must also contain everything readable in the files. Afterwards the last file of
+        `scratch` ends with the corrections, without the test write.
         """
-        self._step("proving it")
+        self._report_step("proving it")
         try:
             with scratch.loaded() as server:
                 size = server.apply(resolved.commands)
@@ -339,16 +339,16 @@ class Planner:
                 if is_same:
                     self._require_readable(draft, server, again)
         except EndedError as error:
-            raise self._not_loaded(str(error)) from error
+            raise self._load_error(str(error)) from error
         scratch.cut_last(size)
         if doubled := next(after.doubled(), None):
-            raise self._not_loaded(f"a job is still in two states: {doubled}")
+            raise self._load_error(f"a job is still in two states: {doubled}")
         if not is_same:
-            raise self._not_loaded("what it loads after one more write is not what it had")
+            raise self._load_error("what it loads after one more write is not what it had")
         return after
 
     def _require_readable(self, draft: Draft, server: ScratchServer, now: QueueSurvey) -> None:
-        """Make sure that the result has what can be read in the files by itself.
+        """Check that the result contains everything readable in the files.
 
         Raises:
             DataError: `data.not_proven`.
@@ -378,12 +378,12 @@ class Planner:
             do="please report this; the folder is as it was",
         )
 
-    def _described(
+    def _proven_plan(
         self,
         draft: Draft,
         scratch: ScratchFolder,
         surveys: tuple[QueueSurvey | None, QueueSurvey],
-        decided: _Decided,
+        decided: _Outcome,
     ) -> ProvenPlan:
         new = {name: scratch.file(name) for name in draft.new}
         sizes = {name: path.stat().st_size for name, path in new.items()}
@@ -392,9 +392,9 @@ class Planner:
         return ProvenPlan(plan, draft.manifest, new)
 
     def _plan(
-        self, draft: Draft, surveys: tuple[QueueSurvey | None, QueueSurvey], decided: _Decided
+        self, draft: Draft, surveys: tuple[QueueSurvey | None, QueueSurvey], decided: _Outcome
     ) -> Plan:
-        """Return the plan, but for its files."""
+        """Return the plan, without its file plans."""
         before, after = surveys
         resolved, losses, signs = decided
         mending, files = draft.mending, draft.parts.files
@@ -419,14 +419,14 @@ class Planner:
             keys_after=after.keys,
             losses=losses,
             newer=self._folder.newer,
-            unread=self._unread(draft),
+            unread=self._newer_part(draft),
         )
 
-    def _step(self, doing: str) -> None:
-        self._tell(CopyProgress(doing, 0, 0))
+    def _report_step(self, doing: str) -> None:
+        self._progress(CopyProgress(doing, 0, 0))
 
-    def _not_loaded(self, why: str) -> DataError:
-        why = _last_words(why) or "it ended without a message"
+    def _load_error(self, why: str) -> DataError:
+        why = _last_log_line(why) or "it ended without a message"
         if _UNKNOWN_COMMAND in why:
             why += "; it may have been written by a newer server, or by a module"
         return DataError(
@@ -442,7 +442,7 @@ def _text(name: bytes) -> str:
     return name.decode(errors="surrogateescape")
 
 
-def _last_words(log: str) -> str:
+def _last_log_line(log: str) -> str:
     """Return the last line of a server's log without process, time and a command's arguments."""
     last = (log.splitlines() or [""])[-1]
-    return _LINE_HEAD.sub("", last).partition(", with args beginning with")[0]
+    return _LOG_PREFIX.sub("", last).partition(", with args beginning with")[0]

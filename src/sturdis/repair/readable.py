@@ -1,8 +1,8 @@
-"""The rule of every repair: what can be read in the files by itself is in the result.
+"""The invariant of every repair: everything still readable in the files is in the result.
 
-The files are read once more, command by command and record by record, and the last that any of them
-says about a key or a job counts. A server that has loaded the result is then asked for it. So a
-wrong choice of files or a mistake in mending shows: docs/decisions/repair.md#rule.
+The files are read a second time, command by command and record by record, to find the last state of
+each key and job. A server that has loaded the result must agree. This catches a wrong choice of
+files, or a bug in the repair: docs/decisions/repair.md#rule.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -19,7 +19,7 @@ from sturdis.repair.units import KNOWN, Words, units
 
 
 class Last(Enum):
-    """What a file says last about a key."""
+    """The last known state of a key."""
 
     THERE = "there"
     GONE = "gone"
@@ -31,41 +31,41 @@ _WRITING = frozenset(
     b"APPEND DECR DECRBY GEOADD HINCRBY HINCRBYFLOAT HMSET HSET HSETNX INCR INCRBY INCRBYFLOAT "
     b"LPUSH MSET PFADD RPUSH SADD SETNX SETRANGE XADD ZADD".split()
 )
-"""Commands after which a key is there, whatever was there before."""
+"""Commands after which the key exists, whatever it held before."""
 
 _EXPIRING = frozenset(b"EXPIRE EXPIREAT GETEX PEXPIRE PEXPIREAT PSETEX SETEX".split())
 _EXPIRY = frozenset((b"EX", b"EXAT", b"KEEPTTL", b"PX", b"PXAT"))
 """Options of SET."""
 _FINISHED = frozenset((*jobs.FINISHED, REMOVED))
 
-_SWEEPING = frozenset((b"SFLUSH", b"SWAPDB", b"TRIMSLOTS"))
+_KEYLESS_WRITES = frozenset((b"SFLUSH", b"SWAPDB", b"TRIMSLOTS"))
 """Commands that move or remove keys without naming them."""
 
 _MANY_KEYS = frozenset((b"MSETEX", b"MSETNX"))
 
 AT_ONCE = 1_000
-"""Keys that a server is asked for at once."""
+"""Keys per request to the server."""
 
 Existing = Callable[[int, Sequence[bytes]], frozenset[bytes]]
-"""Returns which of some keys a database has."""
+"""Returns those of the given keys that exist in a database."""
 
 
 @dataclass
 class Readable:
-    """What the increments say, and the base before them."""
+    """The expected state of keys and jobs, from the increments and the base."""
 
     keys: dict[int, dict[bytes, Last]] = field(default_factory=dict)
-    """Database to key to what was said last."""
+    """The last state of each key, by database."""
     told: dict[Job, JobLastSeen] = field(default_factory=dict)
     unplaced: set[bytes] = field(default_factory=set)
-    """Keys, among other words, of commands whose database is unknown."""
+    """The arguments, keys included, of commands whose database is unknown."""
     flushed: set[int] = field(default_factory=set)
-    """Databases that were emptied: what the base had there does not count."""
+    """Flushed databases, whose keys in the base no longer count."""
     is_certain: bool = True
     """Whether nothing moved or removed whole databases or slots."""
 
     def read(self, text: bytes, kept: Iterable[Span]) -> None:
-        """Read the whole parts of an increment, which follows those that were read before."""
+        """Read the intact regions of the next increment."""
         for number, span in enumerate(kept):
             db = None if number else 0
             for unit in units(text, span.start, span.end):
@@ -76,18 +76,18 @@ class Readable:
                         db, plain = int(command.words[1]), []
                         continue
                     plain.append(command.words)
-                    self._learn(db, command.name, command.words)
+                    self._track(db, command.name, command.words)
                 if db is not None:
                     self.told.update(jobs.told(db, plain))
 
-    def _learn(self, db: int | None, name: bytes, words: Words) -> None:
+    def _track(self, db: int | None, name: bytes, words: Words) -> None:
         if name in (b"FLUSHALL", b"FLUSHDB"):
             emptied = [db] if name == b"FLUSHDB" and db is not None else [*self.keys, *range(1024)]
             self.flushed.update(emptied)
             for number in emptied:
                 self.keys.pop(number, None)
             return
-        self.is_certain = self.is_certain and name not in _SWEEPING
+        self.is_certain = self.is_certain and name not in _KEYLESS_WRITES
         if db is None:
             self.unplaced.update(words[1:])
             return
@@ -103,16 +103,16 @@ class Readable:
         elif name in _MANY_KEYS or name not in KNOWN:
             known.update(dict.fromkeys(words[1:], Last.OPEN))
         else:
-            # a command may write to its first key, its second, or one behind STORE
+            # a command may write to its first key, its second, or the one after STORE
             known.update(dict.fromkeys((*words[1:3], words[-1]), Last.OPEN))
 
     def missing(
         self, existing: Existing, base: Iterable[tuple[int, Record]]
     ) -> Iterator[tuple[int, bytes]]:
-        """Yield each key that must be there and is not, or is there and must not be.
+        """Yield each key that is wrongly missing, or wrongly present.
 
         Args:
-            existing: Asks the server that has loaded the result.
+            existing: Queries the server that has loaded the result.
             base: The records of the base, with their databases.
         """
         if not self.is_certain:
@@ -124,17 +124,17 @@ class Readable:
                 for some in _batches(said):
                     found = existing(db, some)
                     odd = found if last is Last.GONE else set(some) - found
-                    wrong.update((db, key) for key in odd if self._counts(key))
-        for db, keys in _of_the_base(base, self.flushed, wrong):
+                    wrong.update((db, key) for key in odd if self._is_checkable(key))
+        for db, keys in _base_key_batches(base, self.flushed, wrong):
             old = [key for key in keys if key not in self.keys.get(db, {})]
             found = existing(db, old) if old else frozenset()
-            wrong.update((db, key) for key in old if key not in found and self._counts(key))
+            wrong.update((db, key) for key in old if key not in found and self._is_checkable(key))
         yield from sorted(wrong)
 
-    def _counts(self, key: bytes) -> bool:
-        """Return whether nothing but what the files say decides about a key.
+    def _is_checkable(self, key: bytes) -> bool:
+        """Return whether the files alone determine if a key exists.
 
-        A queue's lists are judged by its jobs.
+        A queue's state keys are checked through its jobs instead.
         """
         return key not in self.unplaced and jobs.split(key)[1] not in jobs.LISTS | jobs.SETS
 
@@ -156,10 +156,10 @@ def _batches(keys: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
         yield keys[at : at + AT_ONCE]
 
 
-def _of_the_base(
+def _base_key_batches(
     base: Iterable[tuple[int, Record]], flushed: set[int], wrong: set[tuple[int, bytes]]
 ) -> Iterator[tuple[int, list[bytes]]]:
-    """Yield the base's keys in batches; those that expire may be gone, and excuse later writes."""
+    """Yield the base's keys in batches. Expiring keys are skipped, and removed from `wrong`."""
     batches: dict[int, list[bytes]] = {}
     for db, record in base:
         if db in flushed or record.key is None:
@@ -177,7 +177,7 @@ def _of_the_base(
 def in_snapshot(text: Data, snapshot: Snapshot) -> Iterator[tuple[int, Record]]:
     """Yield each record of an RDB that holds a key, with its database.
 
-    Those of a whole one are read up to a type that is not known here.
+    An intact RDB is read up to the first unknown type.
     """
     if snapshot.found is not None:
         for run in snapshot.found.runs:
@@ -200,7 +200,7 @@ def in_snapshot(text: Data, snapshot: Snapshot) -> Iterator[tuple[int, Record]]:
 
 
 def by_queue(places: Iterable[tuple[int, bytes]], queues: QueueSurvey) -> Mapping[str, int]:
-    """Count keys by the queue that they are of; others by their database."""
+    """Count keys by queue, and other keys by database."""
     known = {(queue.db, queue.base) for queue in queues.queues}
     counted: dict[str, int] = {}
     for db, key in places:

@@ -1,8 +1,8 @@
-"""Which parts of one increment are whole: behind a damage too, found by resynchronising.
+"""Finds the intact regions of one incremental file, resynchronising after corruption.
 
-Behind a byte that does not fit, the next place is looked for from which complete units follow one
-another. Arguments that are whole are passed over on the way, so that a command inside a job's data
-is not taken for one of the file. docs/decisions/repair.md#resynchronisation.
+After an invalid byte, the search continues at the next offset where a run of complete units begins.
+It skips complete arguments, so that a command embedded in a job's data is not mistaken for a real
+one: docs/decisions/repair.md#resynchronisation.
 """
 
 import mmap
@@ -21,7 +21,7 @@ from sturdis.repair.frames import Correction
 from sturdis.repair.units import EXEC, Others
 
 BEHIND = 4 << 20
-"""How far back, in bytes, a first copy is looked for."""
+"""How far back to search for the original of a duplicated region, in bytes."""
 
 SAMPLE = 64
 TRIES = 16
@@ -29,17 +29,17 @@ STEP = 1 << 14
 
 
 def end_of_copy(text: bytes, end: int, start: int, least: int) -> int | None:
-    """Return where the repeated units end that a second copy holds; None: there is no second copy.
+    """Return the end of the duplicated units after a gap; None if they are no duplicate.
 
-    A copy of [a, b) inserted at b breaks the unit that stands across b: up to `end` the units are
-    whole, and from `start` on again. It is one only where the whole region is there twice, with
-    the bytes between `end` and `start`.
+    A copy of [a, b) inserted at b breaks the unit that spans b: units are intact up to `end`, and
+    again from `start`. It counts as a copy only if the entire region occurs twice, including the
+    bytes between `end` and `start`.
 
     Args:
         text: The file.
-        end: Where the last whole unit before the damage ends.
-        start: Where whole units begin behind it.
-        least: Where the units before the damage begin.
+        end: End of the last intact unit before the damage.
+        start: Start of the intact units after it.
+        least: Start of the intact region before the damage.
     """
     sample = text[start : start + SAMPLE]
     floor = max(least, start - BEHIND)
@@ -49,15 +49,15 @@ def end_of_copy(text: bytes, end: int, start: int, least: int) -> int | None:
         if at < 0:
             return None
         shift = start - at
-        if _same_before(text, start, shift) + _same_behind(text, start, shift) >= shift:
+        if _same_before(text, start, shift) + _same_after(text, start, shift) >= shift:
             return start + (end - at)
     return None
 
 
 def repeats(text: bytes, start: int, end: int) -> Iterator[tuple[int, int]]:
-    """Yield each region of a whole part whose units stood right before it, as they are.
+    """Yield each range of an intact region that repeats the units directly before it.
 
-    A transaction with an event tells: the event has an id, which is given once.
+    A repeated transaction with an event proves it, because event IDs are unique.
     """
     seen: dict[int, int] = {}
     bounds: list[int] = []
@@ -72,7 +72,7 @@ def repeats(text: bytes, start: int, end: int) -> Iterator[tuple[int, int]]:
         if first < unit.start:
             shift = unit.start - first
             before = min(_same_before(text, unit.start, shift), unit.start - until)
-            latest = unit.start + _same_behind(text, unit.start, shift) - shift
+            latest = unit.start + _same_after(text, unit.start, shift) - shift
             begin = max((bound for bound in bounds if bound <= latest), default=-1)
             if begin >= unit.start - before:
                 until = begin + shift
@@ -80,7 +80,7 @@ def repeats(text: bytes, start: int, end: int) -> Iterator[tuple[int, int]]:
 
 
 def _same_before(text: bytes, start: int, shift: int) -> int:
-    """Count the bytes right before `start` that stand `shift` bytes earlier too."""
+    """Count the bytes directly before `start` that equal those `shift` bytes earlier."""
     same = 0
     while same < shift and start - same - shift > 0:
         size = min(STEP, shift - same, start - same - shift)
@@ -93,8 +93,8 @@ def _same_before(text: bytes, start: int, shift: int) -> int:
     return same
 
 
-def _same_behind(text: bytes, start: int, shift: int) -> int:
-    """Count the bytes from `start` on that stand `shift` bytes earlier too."""
+def _same_after(text: bytes, start: int, shift: int) -> int:
+    """Count the bytes from `start` on that equal those `shift` bytes earlier."""
     same = 0
     while same < shift and start + same < len(text):
         size = min(STEP, shift - same, len(text) - start - same)
@@ -112,20 +112,20 @@ Text = bytes
 
 CHUNK = 1 << 20
 ENOUGH_UNITS = 8
-"""So many units in a row are no accident, whatever stands behind them."""
+"""This many consecutive units are no coincidence, whatever follows them."""
 
-_PLACE = re.compile(
+_CANDIDATE = re.compile(
     rb"\*[1-9][0-9]{0,6}\r\n\$[1-9][0-9]?\r\n[A-Za-z]|\$(?P<size>[0-9]{1,9})\r\n|#TS:"
 )
 _HEAD = re.compile(rb"\*[1-9][0-9]{0,9}\r\n|#[^\n\0]{0,1021}\n")
 _NEXT = re.compile(rb"\$[0-9]{1,9}\r\n|\*[0-9]{1,9}\r\n|#|\Z")
 _MULTI = re.compile(rb"\*1\r\n\$5\r\n(?i:MULTI)\r\n")
-_OF_MULTI = re.compile(rb"\*1\r\n|\$5\r\n(?i:MULT)|(?i:ULTI)\r\n")
-"""What damage at either end leaves of it."""
+_MULTI_REMAINS = re.compile(rb"\*1\r\n|\$5\r\n(?i:MULT)|(?i:ULTI)\r\n")
+"""The remains of a MULTI that is damaged at either end."""
 
 
 class GapKind(Enum):
-    """What a gap was found to be."""
+    """The kind of damage in a gap."""
 
     TORN = "the beginning of a command"
     OPEN = "a transaction without its EXEC"
@@ -136,57 +136,57 @@ class GapKind(Enum):
 
 @dataclass(frozen=True)
 class Gap:
-    """Bytes that are not kept."""
+    """A byte range that is dropped."""
 
     start: int
     end: int
     kind: GapKind
     fault: int
-    """Where the first byte stands that does not fit."""
+    """Offset of the first invalid byte."""
 
     @property
     def size(self) -> int:
-        """How many bytes."""
+        """The size in bytes."""
         return self.end - self.start
 
 
 @dataclass(frozen=True)
 class Regions:
-    """A file, parted."""
+    """A file, split into intact regions and gaps."""
 
     size: int
     kept: tuple[Span, ...]
-    """Complete units, in order; the first begins where the commands do, and may be empty."""
+    """The intact regions in order; the first begins at the first command, and may be empty."""
     gaps: tuple[Gap, ...]
     corrections: tuple[Correction, ...] = ()
-    """Wrong bytes that were put right."""
+    """The corrected bytes."""
 
 
 def part(
     text: Text, arities: Mapping[bytes, int], start: int = 0, *, correcting: bool = True
 ) -> Regions:
-    """Part the commands of a file, from `start` on, into what is whole and what is not.
+    """Split the commands of a file, from `start` on, into intact regions and gaps.
 
-    Single wrong bytes are put right in `text` itself where it is a map and `correcting` is set.
+    If `correcting` is set and `text` is an mmap, single wrong bytes are corrected in place.
     """
     size = len(text)
-    reading = _Reading(text, arities, Others(text, arities))
-    run = reading.run(start)
+    reader = _Reader(text, arities, Others(text, arities))
+    run = reader.run(start)
     kept = [Span(start, start + run.scan.safe_end)]
     gaps: list[Gap] = []
     corrections: list[Correction] = []
     while (end := kept[-1].end) < size:
-        correction = reading.correct(end, run) if correcting else None
+        correction = reader.correct(end, run) if correcting else None
         if correction is not None:
             corrections.append(correction)
-            start = reading.begin_again(end, run, correction)
-            run = reading.run(start)
+            start = reader.begin_again(end, run, correction)
+            run = reader.run(start)
             kept[-1] = Span(kept[-1].start, start + run.scan.safe_end)
             continue
-        search = _Search(reading, end, run)
+        search = _Search(reader, end, run)
         found = search.next()
         start, run = found or (size, run)
-        kind = _kind(text, Span(end, start), search.first)
+        kind = _classify_gap(text, Span(end, start), search.first)
         gaps.append(Gap(end, start, kind, search.fault))
         if found is None:
             break
@@ -202,15 +202,15 @@ def part(
 
 
 @dataclass(frozen=True)
-class _Reading:
-    """A file, and which commands may stand in it."""
+class _Reader:
+    """A file, and the commands that are valid in it."""
 
     text: Text
     arities: Mapping[bytes, int]
     others: Others
 
     def run(self, start: int) -> Run:
-        """Read from an offset to the first byte that does not fit."""
+        """Scan from an offset to the first invalid byte."""
         run = scan.run(_chunks(self.text, start), self.arities, self.others)
         end = start + run.scan.safe_end
         if run.scan.tail is not Tail.CORRUPT or run.in_transaction or start + run.command > end:
@@ -222,7 +222,7 @@ class _Reading:
         return replace(run, scan=replace(run.scan, safe_end=at, fault=at), command=at)
 
     def correct(self, end: int, run: Run) -> Correction | None:
-        """Put the byte right that ended a run, whose last unit ends at `end`, if it is but one."""
+        """Correct the byte that stopped `run`, intact up to `end`, if only one is wrong."""
         text: object = self.text
         if run.scan.tail is not Tail.CORRUPT or not isinstance(text, mmap.mmap):
             return None
@@ -230,13 +230,13 @@ class _Reading:
         return frames.correct(text, base + run.command, base + run.scan.fault, self.arities)
 
     def begin_again(self, end: int, run: Run, correction: Correction) -> int:
-        """Return where to read on from when that byte is right."""
-        # a command that says too little of itself seems to be whole, and ends before its end
+        """Return the offset at which to resume after a correction."""
+        # a command whose argument count is too low seems complete, and ends early
         return end if correction.at >= end else end - run.scan.safe_end + run.command
 
 
 def put(text: Text, corrections: Sequence[Correction], *, right: bool) -> None:
-    """Put bytes right again, or back to what the file has, in `text` itself where it is a map."""
+    """Reapply the corrections, or revert them; in place, if `text` is an mmap."""
     mapped: object = text
     if isinstance(mapped, mmap.mmap):
         for one in corrections if right else reversed(corrections):
@@ -244,7 +244,7 @@ def put(text: Text, corrections: Sequence[Correction], *, right: bool) -> None:
 
 
 def _chunks(text: Text, start: int) -> Iterator[bytes]:
-    """Yield the bytes from `start`: few at first, as most places looked at hold no unit."""
+    """Yield growing chunks from `start`; most candidate offsets fail within a few bytes."""
     step = CHUNK if start == 0 else 1 << 12
     while start < len(text):
         yield text[start : start + step]
@@ -258,7 +258,7 @@ def slices(text: Text, span: Span) -> Iterator[bytes]:
         yield text[at : min(at + CHUNK, span.end)]
 
 
-def _kind(text: Text, gap: Span, run: Run) -> GapKind:
+def _classify_gap(text: Text, gap: Span, run: Run) -> GapKind:
     if not any(some.strip(b"\0") for some in slices(text, gap)):
         return GapKind.NULS
     if gap.end == len(text):
@@ -272,60 +272,60 @@ def _kind(text: Text, gap: Span, run: Run) -> GapKind:
 
 
 class _Search:
-    """The next units behind the damage that ended `run`, whose last unit ends at `end`."""
+    """Searches for intact units after the damage that stopped `run`, last intact at `end`."""
 
-    def __init__(self, reading: _Reading, end: int, run: Run) -> None:
-        self._reading = reading
-        self._text = reading.text
+    def __init__(self, reader: _Reader, end: int, run: Run) -> None:
+        self._reader = reader
+        self._text = reader.text
         self._end = end
         self.first = run
         base = end - run.scan.safe_end
         self.fault = base + run.scan.fault
         self._command = base + run.command
-        self._closed: int | None = None
-        """Behind the last EXEC of a transaction that the damage hit."""
+        self._exec_end: int | None = None
+        """End of the last EXEC of a damaged transaction."""
 
     def next(self) -> tuple[int, Run] | None:
-        """Return where units follow, and how far; None: nowhere."""
-        at = self._begin()
-        while place := _PLACE.search(self._text, at):
+        """Return the offset and scan of the next intact units; None if there are none."""
+        at = self._search_start()
+        while place := _CANDIDATE.search(self._text, at):
             at = place.start()
             if place["size"] is not None:
-                at = self._behind_argument(place) or at + 1
+                at = self._end_of_argument(place) or at + 1
                 continue
-            run = self._reading.run(at)
-            behind = at + run.scan.fault
-            if run.scan.tail is Tail.CORRUPT and self._is_rest(at, run):
-                at = self._closed = self._behind_exec(behind)
-            elif self._is_whole(at, run):
+            run = self._reader.run(at)
+            after = at + run.scan.fault
+            if run.scan.tail is Tail.CORRUPT and self._is_transaction_tail(at, run):
+                at = self._exec_end = self._end_of_exec(after)
+            elif self._is_real(at, run):
                 return at, run
             else:
                 at += 1
         return None
 
-    def _begin(self) -> int:
-        """Return from where on to look: commands before the damage belong to its transaction."""
+    def _search_start(self) -> int:
+        """Return where to search from; commands before the damage belong to its transaction."""
         text, command = self._text, max(self._end, self._command)
         if exec_ := EXEC.match(text, command):
-            self._closed = exec_.end()
-            return self._closed
+            self._exec_end = exec_.end()
+            return self._exec_end
         if _MULTI.match(text, command) and self.first.in_transaction:
             return command
         return command + 1
 
-    def _behind_argument(self, place: re.Match[bytes]) -> int | None:
-        """Return where a whole argument ends; None: it is none."""
+    def _end_of_argument(self, place: re.Match[bytes]) -> int | None:
+        """Return the end of the argument at `place`; None if it is not a complete argument."""
         end = place.end() + int(place["size"])
         text = self._text
         is_one = text[end : end + 2] == resp.CRLF and _NEXT.match(text, end + 2)
         return end + 2 if is_one else None
 
-    def _is_rest(self, start: int, run: Run) -> bool:
+    def _is_transaction_tail(self, start: int, run: Run) -> bool:
         """Return whether the rest of a transaction follows: an EXEC without a MULTI."""
         stopped = start + run.command
         return bool(EXEC.match(self._text, stopped)) and not self._has_multi(start, stopped)
 
-    def _behind_exec(self, at: int) -> int:
+    def _end_of_exec(self, at: int) -> int:
         found = EXEC.search(self._text, at)
         return found.end() if found else at + 1
 
@@ -333,26 +333,26 @@ class _Search:
         """Return whether a transaction begins between units from `start` to `end`."""
         return _MULTI.search(self._text, start, end) is not None
 
-    def _is_whole(self, start: int, run: Run) -> bool:
-        """Return whether units of the file follow from `start`, not some that its data holds."""
+    def _is_real(self, start: int, run: Run) -> bool:
+        """Return whether real units begin at `start`, rather than commands embedded in a value."""
         end = start + run.scan.safe_end
         if end == start:
             return False
         if run.scan.tail is not Tail.CORRUPT:
             return True
-        if not self._has_multi(start, end) and self._may_be_inside(start):
+        if not self._has_multi(start, end) and self._may_be_in_transaction(start):
             return False
         if _HEAD.match(self._text, end):
             return True
-        behind = self._text[end : end + 3]
-        return not behind.startswith(b"\r\n") and self._has_units(start, end)
+        after = self._text[end : end + 3]
+        return not after.startswith(b"\r\n") and self._has_units(start, end)
 
-    def _may_be_inside(self, start: int) -> bool:
-        """Return whether commands behind this gap may follow a MULTI that it holds."""
-        if self._closed is None and self.first.in_transaction:
+    def _may_be_in_transaction(self, start: int) -> bool:
+        """Return whether the commands after this gap may belong to a MULTI lost in it."""
+        if self._exec_end is None and self.first.in_transaction:
             return True
-        since = self._end if self._closed is None else self._closed
-        return _OF_MULTI.search(self._text, since, start) is not None
+        since = self._end if self._exec_end is None else self._exec_end
+        return _MULTI_REMAINS.search(self._text, since, start) is not None
 
     def _has_units(self, start: int, end: int) -> bool:
         text = self._text[start : min(end, start + CHUNK)]
@@ -361,48 +361,52 @@ class _Search:
 
 _SELECT = re.compile(rb"\$6\r\n(?i:SELECT)\r\n\$[0-9]{1,2}\r\n([0-9]{1,2})\r\n")
 MOST_KEYS = 200_000
-"""So many families of keys are remembered at most."""
+"""Most key prefixes that are remembered."""
 
 
 def selected(text: bytes) -> set[int]:
-    """Return each database that the bytes of a file select, damaged parts too."""
+    """Return every database that a file selects, in damaged regions too."""
     return {int(found[1]) for found in _SELECT.finditer(text)}
 
 
 SEVERAL = -1
-"""In the place of a database: keys of this kind are in more than one."""
+"""Stands for the database of a key prefix that occurs in more than one."""
 
 
 class Databases:
-    """Which keys were seen in which database."""
+    """Records the database of each key prefix, to infer a lost SELECT."""
 
     def __init__(self, seen: Iterable[int]) -> None:
         self.seen = frozenset(seen) or frozenset({0})
-        self._of: dict[bytes, int] = {}
+        self._db_by_prefix: dict[bytes, int] = {}
 
     @property
     def only(self) -> int | None:
-        """The database, where there is but one."""
+        """The database, if only one is used."""
         return next(iter(self.seen)) if len(self.seen) == 1 else None
 
     def learn(self, key: bytes, db: int) -> None:
         """Remember that a key is in a database."""
-        family = _family(key)
-        if self._of.setdefault(family, db) != db and self._of[family] >= 0:
-            self._of[family] = SEVERAL
-        elif len(self._of) > MOST_KEYS:
-            self._of.pop(family)
+        family = _key_prefix(key)
+        if self._db_by_prefix.setdefault(family, db) != db and self._db_by_prefix[family] >= 0:
+            self._db_by_prefix[family] = SEVERAL
+        elif len(self._db_by_prefix) > MOST_KEYS:
+            self._db_by_prefix.pop(family)
 
     def infer(self, keys: Iterable[bytes], following: int | None) -> int | None:
         """Return the database that commands with these keys are for; None: it cannot be known.
 
         Args:
-            keys: Of all commands from the gap to the next SELECT.
-            following: The database that is selected behind them: a server selects only another.
+            keys: The keys of all commands from the gap to the next SELECT.
+            following: The database of that SELECT. Servers write one only to change the database.
         """
         if self.only is not None:
             return self.only
-        known = {db for key in keys if (db := self._of.get(_family(key), SEVERAL)) != SEVERAL}
+        known = {
+            db
+            for key in keys
+            if (db := self._db_by_prefix.get(_key_prefix(key), SEVERAL)) != SEVERAL
+        }
         if len(known) == 1:
             return None if following in known else known.pop()
         left = self.seen - {following}
@@ -411,7 +415,7 @@ class Databases:
         return None
 
 
-def _family(key: bytes) -> bytes:
-    """Return what keys of one kind begin with: of a queue's, its name."""
+def _key_prefix(key: bytes) -> bytes:
+    """Return a key's prefix of up to two segments: for BullMQ, the queue."""
     head = key.split(b":")[:-1][:2]
     return b":".join(head) if head else key

@@ -1,4 +1,4 @@
-"""`repair`: look at a damaged folder, plan, prove the result on a server, ask, copy, swap."""
+"""`repair`: inspect a damaged folder, plan, test the result on a server, ask, back up, swap."""
 
 import os
 from collections.abc import Callable
@@ -30,22 +30,22 @@ def repair(
 
     Args:
         data: The folder, which holds `appendonlydir/`.
-        agree: Called with the plan, already proven, before anything is changed; False ends it.
-        dry_run: End with the plan; the folder is only read, and `agree` is not called.
-        server: The program to prove the result with; None: that of the folder, else one at hand
-            that reads its base.
-        keep: Where the whole folder is copied to first; None: `<data>.before-repair-<time>`.
-        tell: Called with how far it has come.
+        agree: Called with the tested plan before anything is changed; returns whether to continue.
+        dry_run: Only plan; the folder is not changed, and `agree` is not called.
+        server: The server binary that tests the result; None: the folder's last one, else an
+            installed one that reads its base.
+        keep: Where to back up the folder first; None: `<data>.before-repair-<time>`.
+        tell: Progress callback.
 
     Raises:
         DataError: The folder cannot be repaired or changed; nothing was. `data.not_proven`: no
             server loads the result. `data.newer_server`: a newer server wrote its base.
         FormatError: `format.newer`.
-        ServerError: There is no server to prove it with.
+        ServerError: There is no server to test the result with.
     """
     with signals.unwinding(), RepairFolder(data, keep) as folder:
         contents = folder.look()
-        program = _server(server, contents, data)
+        program = _choose_server(server, contents, data)
         if not dry_run:
             folder.require_writable()
         with Scratch(program) as scratch:
@@ -53,7 +53,7 @@ def repair(
             if dry_run:
                 return Repaired(proven.plan, done=False)
             if not proven.plan.is_needed:
-                return Repaired(proven.plan, done=False, finished=_finish_earlier(folder))
+                return Repaired(proven.plan, done=False, finished=_finish_interrupted(folder))
             if not agree(proven.plan):
                 return Repaired(proven.plan, done=False)
             folder.require_room(sum(path.stat().st_size for path in proven.new.values()))
@@ -65,16 +65,16 @@ def repair(
             return Repaired(proven.plan, done=True)
 
 
-def _finish_earlier(folder: RepairFolder) -> bool:
-    """Finish an earlier repair where one was cut short, and return whether there was one."""
+def _finish_interrupted(folder: RepairFolder) -> bool:
+    """Clean up after an interrupted repair, and return whether its new files are in place."""
     if not folder.is_unsettled():
         return False
     folder.hold()
     return folder.settle()
 
 
-def _server(asked: str | None, found: FolderContents, data: Path) -> Server:
-    """Return the server that proves the result: it must read the base.
+def _choose_server(asked: str | None, found: FolderContents, data: Path) -> Server:
+    """Return the server that tests the result; it must be able to read the base.
 
     Raises:
         ServerError: There is none, or not the one asked for.

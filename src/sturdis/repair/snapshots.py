@@ -1,7 +1,7 @@
-"""The RDB that a base begins with: whole, put right by its own checksum, or taken apart.
+"""The RDB at the start of a base: intact, corrected with its checksum, or salvaged by record.
 
-Most of a damaged RDB is readable. What is lost of it is named, and what may belong to several
-databases is not given to one of them: docs/decisions/repair.md#snapshots.
+Most of a damaged RDB is readable. Lost keys are named, and records whose database is ambiguous are
+not assigned to one: docs/decisions/repair.md#snapshots.
 """
 
 import mmap
@@ -20,7 +20,7 @@ from sturdis.repair import regions
 
 
 class BaseState(Enum):
-    """What the first file of the set was found to be."""
+    """The condition of the base file."""
 
     NONE = "there is none, and none is missing"
     WHOLE = "whole"
@@ -32,34 +32,34 @@ class BaseState(Enum):
 
     @property
     def is_whole(self) -> bool:
-        """Whether nothing of it is to be mended."""
+        """Whether the base needs no repair."""
         return self in (BaseState.NONE, BaseState.WHOLE)
 
     @property
     def lacks_records(self) -> bool:
-        """Whether keys may be missing that it had."""
+        """Whether some of its keys may be lost."""
         return self in (BaseState.SALVAGED, BaseState.DAMAGED, BaseState.LOST)
 
 
 @dataclass(frozen=True)
 class Snapshot:
-    """An RDB, as it will be."""
+    """An RDB after the repair."""
 
     state: BaseState
     end: int
-    """Where commands may follow it in the file."""
+    """End offset of the RDB in the file; commands may follow it."""
     found: Salvage | None = None
-    """What is kept, where it is taken apart."""
+    """The salvaged records; None if no salvage was needed."""
 
     def chunks(self, text: bytes) -> Iterator[bytes]:
-        """Yield its content, from that of the file."""
+        """Yield the repaired content, given the original file."""
         if self.found is None:
             return regions.slices(text, Span(0, self.end))
         return writer.write(text, self.found)
 
     @property
     def missing(self) -> dict[int, int]:
-        """Return how many keys of each database are lost, as far as the RDB says."""
+        """The number of lost keys by database, according to the RDB's size hints."""
         if self.found is None:
             return {}
         return dict(self.found.announced - self.found.kept)
@@ -72,7 +72,7 @@ _COMMANDS = re.compile(rb"\*[0-9]+\r\n|#TS:")
 
 
 def is_snapshot(name: str, head: bytes) -> bool:
-    """Return whether a file begins with an RDB, be it damaged."""
+    """Return whether a file begins with an RDB, even a damaged one."""
     if servers.format_of(head) is not None:
         return True
     if _COMMANDS.match(head):
@@ -81,7 +81,7 @@ def is_snapshot(name: str, head: bytes) -> bool:
 
 
 def verify(text: bytes) -> Verdict:
-    """Verify an RDB. A checksum that fits is overruled only if it covers hidden commands."""
+    """Verify an RDB. A matching checksum is overruled only if it covers hidden commands."""
     verdict = checksum.verify(text)
     if checksum.hides_commands(text, verdict):
         return replace(verdict, problem="commands follow the end of the RDB")
@@ -89,7 +89,7 @@ def verify(text: bytes) -> Verdict:
 
 
 def examine(text: bytes, verdict: Verdict) -> Snapshot:
-    """Return what an RDB is, put right in `text` itself where that is possible, if it is a map."""
+    """Return an RDB's condition; if `text` is an mmap, correct it in place where possible."""
     if verdict.intact:
         return Snapshot(BaseState.WHOLE, verdict.end)
     mapped: object = text
@@ -99,7 +99,7 @@ def examine(text: bytes, verdict: Verdict) -> Snapshot:
 
 
 def take_apart(text: bytes) -> Snapshot:
-    """Return the records of an RDB that no server loads."""
+    """Salvage the records of an RDB that no server loads."""
     found = salvage.salvage(text)
     if not len(text):
         return Snapshot(BaseState.LOST, 0, found)
@@ -108,13 +108,13 @@ def take_apart(text: bytes) -> Snapshot:
 
 
 def settled(text: bytes, snapshot: Snapshot, seen: Collection[int]) -> Snapshot:
-    """Decide where the keys belong whose database stood in the damage, or leave them out.
+    """Assign a database to the keys whose SELECTDB was lost, or drop them.
 
-    Two customers may have queues of one name: their jobs must not be mixed up.
+    Two databases may have queues of the same name, whose jobs must not be mixed.
 
     Args:
         text: The file.
-        snapshot: What was found of it.
+        snapshot: The result of `examine`.
         seen: Databases that the increments select.
     """
     found = snapshot.found
@@ -131,7 +131,7 @@ def settled(text: bytes, snapshot: Snapshot, seen: Collection[int]) -> Snapshot:
         elif not others or found.announced[run.database]:
             placed.append(run)
     unique, twice = duplicates.drop_duplicates(text, placed)
-    kept = certain if twice else unique  # who has a key twice has keys of two databases
+    kept = certain if twice else unique  # a duplicate key means two databases were merged
     lost = [run for run in found.runs if not run.certain and (twice or run not in placed)]
     losses = (Loss(run.start, run.end, run.database, (), _UNKNOWN) for run in lost)
     everything = sorted((*found.losses, *losses), key=lambda loss: loss.start)
@@ -142,5 +142,5 @@ _UNKNOWN = "its database is not known"
 
 
 def lost_keys(losses: Sequence[Loss]) -> Counter[tuple[int, bytes]]:
-    """Return the keys that stand in lost parts and can be read, by database."""
+    """Return the readable key names in lost regions, with their databases."""
     return Counter((loss.database, key) for loss in losses for key in loss.keys)

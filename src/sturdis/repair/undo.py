@@ -1,6 +1,6 @@
-"""Taking the last repair back: the folder gets the files that it had before.
+"""Undoes the last repair: restores the files that the folder had before it.
 
-What it holds now is copied whole first, with all that a server wrote since.
+The current folder is backed up first, with everything written since the repair.
 """
 
 import filecmp
@@ -21,13 +21,13 @@ from sturdis.repair.markers import REPAIRED
 
 @dataclass(frozen=True)
 class Undone:
-    """What is put back, and what came of it."""
+    """The plan or result of an undo."""
 
     folder: str
     source: str
-    """The copy that the repair made; empty: there is no repair to take back."""
+    """The repair's backup; empty if there is no repair to undo."""
     keep: str
-    """Where the folder is copied to first."""
+    """The path of the current folder's backup."""
     done: bool = False
 
 
@@ -38,13 +38,13 @@ def undo(
     keep: Path | None = None,
     tell: Callable[[CopyProgress], None] = lambda _step: None,
 ) -> Undone:
-    """Put back what the last repair kept. Called twice, the second call does nothing.
+    """Restore the backup of the last repair. A second call does nothing.
 
     Args:
         data: The folder that was repaired.
-        agree: Called before anything is changed; False ends it.
-        keep: Where the folder is copied to first; None: `<data>.before-undo-<time>`.
-        tell: Called with how far it has come.
+        agree: Called before anything is changed; returns whether to continue.
+        keep: Where to back up the folder first; None: `<data>.before-undo-<time>`.
+        tell: Progress callback.
 
     Raises:
         DataError: The folder cannot be changed, or the copy is not there; nothing was changed.
@@ -57,10 +57,10 @@ def undo(
         if folder.is_unsettled():
             folder.hold()
             folder.settle()
-        kept = _last_copy(folder)
+        kept = _last_backup(folder)
         if kept is None:
             return Undone(str(folder.path), "", str(keep))
-        source = _source(folder, kept)
+        source = _backup_aof(folder, kept)
         files = {path.name: path for path in sorted(source.iterdir()) if path.is_file()}
         files.pop(REPAIRED, None)
         manifest = files.pop(guard.MANIFEST, None)
@@ -81,16 +81,16 @@ def undo(
         return Undone(plan.folder, plan.source, plan.keep, done=True)
 
 
-def _last_copy(folder: RepairFolder) -> Path | None:
-    """Return where the last repair copied the folder to; None: there is none to take back."""
+def _last_backup(folder: RepairFolder) -> Path | None:
+    """Return the last repair's backup; None if there is no repair to undo."""
     if not os.path.lexists(folder.parts / REPAIRED):
         return markers.unrecorded_copy(folder.path)
     repaired = folder.repaired()
     return None if repaired is None else Path(repaired.keep)
 
 
-def _source(folder: RepairFolder, kept: Path) -> Path:
-    """Return the append-only file in the copy, which may have moved with the folder."""
+def _backup_aof(folder: RepairFolder, kept: Path) -> Path:
+    """Return the AOF folder in the backup, which may have been moved along with the data."""
     for copy in (kept, folder.path.with_name(kept.name)):
         if (copy / guard.FOLDER).is_dir():
             return copy / guard.FOLDER
@@ -106,7 +106,7 @@ def _is_new(folder: RepairFolder, name: str, path: Path) -> bool:
     """Return whether the folder lacks a file.
 
     Raises:
-        DataError: `data.changed`: it has another one of that name.
+        DataError: `data.changed`: it has a different file of that name.
     """
     there = folder.parts / name
     if not there.exists():

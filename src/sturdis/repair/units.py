@@ -1,4 +1,4 @@
-"""The commands of a file's whole parts, unit by unit."""
+"""Parses the intact regions of a file into commands and units."""
 
 import itertools
 import operator
@@ -16,21 +16,21 @@ _BLOCK = 1 << 16
 """Bytes that are split into lines at once."""
 
 _size_line = tuple(b"$%d" % size for size in range(4096)).__getitem__
-"""Return the line before an argument, by its length; longer ones are read one by one."""
+"""Return the `$LENGTH` line for a length; longer arguments take the slow path."""
 
 
 class Command(NamedTuple):
-    """One command, and where it stands."""
+    """One command, with its offsets."""
 
     start: int
     end: int
     words: Words
     name: bytes
-    """In capitals."""
+    """The name in upper case."""
 
 
 class Unit(NamedTuple):
-    """What a server applies as a whole: a command, or a transaction without its MULTI and EXEC."""
+    """An atomic write: one command, or a transaction without its MULTI and EXEC."""
 
     start: int
     end: int
@@ -39,7 +39,7 @@ class Unit(NamedTuple):
 
 
 def units(text: bytes, start: int, end: int) -> Iterator[Unit]:
-    """Yield the units of a whole part, annotations left out."""
+    """Yield the units of an intact region, without annotations."""
     began: int | None = None
     held: list[Command] = []
     for command in commands(text, start, end):
@@ -55,65 +55,66 @@ def units(text: bytes, start: int, end: int) -> Iterator[Unit]:
 
 
 def commands(text: bytes, start: int, end: int) -> Iterator[Command]:
-    """Yield the commands of a whole part."""
+    """Yield the commands of an intact region."""
     at = start
     while at < end:
-        if found := _in_block(text[at : min(end, at + _BLOCK)], at):
+        if found := _parse_block(text[at : min(end, at + _BLOCK)], at):
             yield from found
             at = found[-1].end
         if at < end and text[at : at + 1] == b"#":
-            at = _line(resp.ANNOTATION, text, at).end()
+            at = _match_line(resp.ANNOTATION, text, at).end()
         elif at < end:
-            command = _one(text, at)
+            command = _parse_command(text, at)
             yield command
             at = command.end
 
 
-def _in_block(block: bytes, at: int) -> list[Command]:
-    """Return the commands that a block begins with, up to one that takes another way to read.
+def _parse_block(block: bytes, at: int) -> list[Command]:
+    """Return the leading commands of a block, up to one that needs the slow path.
 
-    Lines are parted several times faster than arguments are read. A line is an argument if it is
-    as long as the line before it says: one with a line break in it is not.
+    Splitting at CRLF is several times faster than reading argument by argument. A line is an
+    argument if it has the length that the line before declares, which fails for one that contains a
+    CRLF.
     """
     lines = block.split(resp.CRLF)
     last, here = len(lines) - 1, 0
     found: list[Command] = []
     while here < last and lines[here][:1] == b"*":
-        behind = here + 1 + 2 * int(lines[here][1:])
-        if behind > last:
+        after = here + 1 + 2 * int(lines[here][1:])
+        if after > last:
             break
-        words = lines[here + 2 : behind : 2]
+        words = lines[here + 2 : after : 2]
         try:
-            if lines[here + 1 : behind : 2] != list(map(_size_line, map(len, words))):
+            if lines[here + 1 : after : 2] != list(map(_size_line, map(len, words))):
                 break
         except IndexError:
             break
-        end = at + sum(map(len, lines[here:behind])) + 2 * (behind - here)
+        end = at + sum(map(len, lines[here:after])) + 2 * (after - here)
         found.append(Command(at, end, words, words[0].upper()))
-        at, here = end, behind
+        at, here = end, after
     return found
 
 
-def _one(text: bytes, at: int) -> Command:
+def _parse_command(text: bytes, at: int) -> Command:
     """Read one command, argument by argument."""
-    head = _line(resp.COUNT, text, at)
-    words, behind = [], head.end()
+    head = _match_line(resp.COUNT, text, at)
+    words, after = [], head.end()
     for _ in range(int(head[1])):
-        length = _line(resp.LENGTH, text, behind)
+        length = _match_line(resp.LENGTH, text, after)
         begin = length.end()
-        behind = begin + int(length[1]) + len(resp.CRLF)
-        words.append(text[begin : behind - len(resp.CRLF)])
-    return Command(at, behind, words, words[0].upper())
+        after = begin + int(length[1]) + len(resp.CRLF)
+        words.append(text[begin : after - len(resp.CRLF)])
+    return Command(at, after, words, words[0].upper())
 
 
 def written(*words: bytes) -> bytes:
-    """Write a command as servers do."""
+    """Encode a command in RESP, as servers write it."""
     return b"*%d\r\n" % len(words) + b"".join(
         b"$%d\r\n%b\r\n" % (len(word), word) for word in words
     )
 
 
-def _line(kind: re.Pattern[bytes], text: bytes, at: int) -> re.Match[bytes]:
+def _match_line(kind: re.Pattern[bytes], text: bytes, at: int) -> re.Match[bytes]:
     match = kind.match(text, at)
     if match is None:
         raise ValueError(f"byte {at} begins no command: the part is not whole")
@@ -121,7 +122,7 @@ def _line(kind: re.Pattern[bytes], text: bytes, at: int) -> re.Match[bytes]:
 
 
 MOST_OTHERS = 10_000
-"""So many names that no table has are remembered at once."""
+"""Most unknown command names that are cached."""
 
 ARITIES: tuple[tuple[int, str], ...] = (
     (-1, "FLUSHALL FLUSHDB"),
@@ -179,91 +180,95 @@ ARITIES: tuple[tuple[int, str], ...] = (
     (-7, "XNACK XREADGROUP"),
     (-8, "GEOSEARCHSTORE"),
 )
-"""Words of a command, its name included, or so many at least where negative, with the commands that
-write, and SELECT, MULTI, EXEC: what COMMAND told on Redis 7.0 to 8.8, Valkey 8.1 and 9.1.
-PFCOUNT is among them: it writes down what it counted."""
+"""Arities of the write commands and of SELECT, MULTI and EXEC.
+
+An arity counts the name too, and is a minimum if negative. The values are COMMAND's on Redis 7.0 to
+8.8 and Valkey 8.1 and 9.1. PFCOUNT is included because it caches its result in the key.
+"""
 
 KNOWN: dict[bytes, int] = {
     name.encode(): words for words, names in ARITIES for name in names.split()
 }
 
-_SANE = re.compile(rb"[A-Z][A-Z0-9._|-]+")
-"""How servers and modules name commands."""
+_COMMAND_NAME = re.compile(rb"[A-Z][A-Z0-9._|-]+")
+"""The form of server and module command names."""
 
 EXEC = re.compile(rb"\*1\r\n\$4\r\n(?i:EXEC)\r\n")
-_EDGE = re.compile(rb"\*1\r\n\$(?:5\r\n(?i:MULTI)|4\r\n(?i:EXEC))\r\n")
+_MULTI_OR_EXEC = re.compile(rb"\*1\r\n\$(?:5\r\n(?i:MULTI)|4\r\n(?i:EXEC))\r\n")
 
 NEAR = 1 << 20
-"""How far before damage, in bytes, a command is looked for that is a part of it."""
+"""How far before damage to search for a command that is part of it, in bytes."""
 
 FEWEST = 2
-"""So many commands of one name are no accident: bits that flip do not do so twice alike."""
+"""This many occurrences make a name real: bit flips do not repeat."""
 
 
 class Others:
-    """Commands that no table names: those of modules, and those that came later.
+    """Decides whether an unknown name is a real command, of a module or a newer server.
 
-    They are kept, or all that a module wrote would be lost; a server that lacks them refuses the
-    result. But a name that stands in the file once, and differs from a known one in one byte, is
-    a damaged one; and so is one right before a byte that does not fit, unless it has a point in
-    it, as those of modules have: `$5 MU` and `ats` of another place make MUATS.
+    Such commands are kept, or a module's data would be lost; a server that lacks them rejects the
+    result. But a name that occurs only once counts as damage if it differs from a known one in one
+    byte, or if it directly precedes an invalid byte and has no dot, as module commands do: `$5 MU`
+    and `ats` from elsewhere make MUATS.
 
     Args:
         text: The file.
-        arities: The commands that are known, as for `aof/scan.run`.
+        arities: The known commands, as for `aof/scan.run`.
     """
 
     def __init__(self, text: bytes, arities: Mapping[bytes, int]) -> None:
         self._text = text
         self._arities = arities
-        self._told: dict[bytes, bool] = {}
+        self._verdicts: dict[bytes, bool] = {}
         self._last: bytes | None = None
-        """The name that was taken for a command's last."""
+        """The last name that was accepted."""
 
     def __call__(self, name: bytes) -> bool:
-        """Return whether a name, in capitals, is that of a command."""
-        if name not in self._told:
-            if len(self._told) >= MOST_OTHERS:
-                self._told.clear()
-            self._told[name] = bool(_SANE.fullmatch(name)) and (
-                not self._is_near(name) or self._stands_again(name)
+        """Return whether an upper-case name is a command."""
+        if name not in self._verdicts:
+            if len(self._verdicts) >= MOST_OTHERS:
+                self._verdicts.clear()
+            self._verdicts[name] = bool(_COMMAND_NAME.fullmatch(name)) and (
+                not self._is_one_byte_off(name) or self._recurs(name)
             )
-        if self._told[name]:
+        if self._verdicts[name]:
             self._last = name
-        return self._told[name]
+        return self._verdicts[name]
 
     def damaged_before(self, start: int, end: int) -> int | None:
-        """Return where a command stands that is a part of the damage at `end`; None: none is.
+        """Return the offset of an unknown command that is part of the damage at `end`, if any.
 
-        It stands right before it, or among the commands of a transaction that lost its MULTI.
+        It directly precedes the damage, or belongs to a transaction that lost its MULTI.
 
         Args:
-            start: Where what was read last begins.
-            end: Where the damage begins, outside of a transaction.
+            start: Offset at which the last scan began.
+            end: Offset of the damage, outside any transaction.
         """
         name, self._last = self._last, None
-        if name is None or b"." in name or len(name) >= NAME_BYTES or self._stands_again(name):
+        if name is None or b"." in name or len(name) >= NAME_BYTES or self._recurs(name):
             return None
         floor = max(start, end - NEAR)
-        for head in self._heads(name, self._text[floor:end]):
+        for head in self._find_headers(name, self._text[floor:end]):
             at = floor + head.start()
-            behind = next(commands(self._text, at, end)).end
-            is_alone = EXEC.match(self._text, end) and not _EDGE.search(self._text, behind, end)
-            return at if behind == end or is_alone else None
+            after = next(commands(self._text, at, end)).end
+            is_alone = EXEC.match(self._text, end) and not _MULTI_OR_EXEC.search(
+                self._text, after, end
+            )
+            return at if after == end or is_alone else None
         return None
 
-    def _is_near(self, name: bytes) -> bool:
+    def _is_one_byte_off(self, name: bytes) -> bool:
         return any(
             len(arity) == len(name) and sum(map(operator.ne, arity, name)) == 1
             for arity in self._arities
         )
 
-    def _stands_again(self, name: bytes) -> bool:
-        heads = self._heads(name, self._text)
+    def _recurs(self, name: bytes) -> bool:
+        heads = self._find_headers(name, self._text)
         return len(list(itertools.islice(heads, FEWEST))) == FEWEST
 
-    def _heads(self, name: bytes, text: bytes) -> Iterator[re.Match[bytes]]:
-        """Find what commands of a name begin with."""
+    def _find_headers(self, name: bytes, text: bytes) -> Iterator[re.Match[bytes]]:
+        """Find the header of each command with this name."""
         return re.finditer(
             rb"\*[1-9][0-9]{0,6}\r\n\$%d\r\n(?i:%b)\r\n" % (len(name), re.escape(name)), text
         )
