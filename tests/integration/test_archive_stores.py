@@ -1,5 +1,6 @@
 """What every store of archives does: a folder, and a bucket on a real S3 server."""
 
+import contextlib
 import os
 import threading
 
@@ -8,7 +9,7 @@ import pytest
 from sturdis.archive import layout
 from sturdis.archive.folder_store import FolderStore
 from sturdis.archive.notices import Followed, Interrupted, Recovered
-from sturdis.archive.store import ExistsError, is_guarded, open_store
+from sturdis.archive.store import ExistsError, exists, is_guarded, open_store
 from sturdis.errors import ArchiveError, UsageError
 from tests.integration import buckets
 from tests.integration.archives import SETTINGS, archiving, digest, restored, wait_until_stored
@@ -108,6 +109,8 @@ def test_what_is_missing_is_told_and_may_be_removed(store):
         content(store, "gone")
     assert caught.value.code == "archive.damaged"
     store.create("a/b", b"")
+    assert (exists(store, "a/b"), exists(store, "a/c")) == (True, False)
+    assert content(store, "a/b") == b""
     store.remove("a/b")
     store.remove("a/b")
     assert store.objects() == []
@@ -115,7 +118,7 @@ def test_what_is_missing_is_told_and_may_be_removed(store):
 
 @pytest.mark.parametrize(
     "address",
-    ["", "/folder", "file:relative", "file://host/a", "file:///", "s3://", "gs://a/b",
+    ["", "/", "key:secret@bucket/a", "s3:/bucket", "redis://host", "file:relative", "file://host/a", "file:///", "s3://", "gs://a/b",
      "s3://key:secret@bucket/a", "file:///a?b", "http://[::1"],
 )  # fmt: skip
 def test_an_address_that_is_no_store_is_refused(address):
@@ -140,6 +143,12 @@ def test_a_bucket_that_cannot_be_used_says_why(place, environ, why, bucket):
         open_store(place).create("a", b"")
     assert caught.value.code == "archive.store"
     assert why in caught.value.why
+
+
+def test_a_plain_path_is_a_folder(tmp_path):
+    with contextlib.chdir(tmp_path):
+        for path in ("a #b", "./a #b/", str(tmp_path / "a #b")):
+            assert str(open_store(path)) == (tmp_path / "a #b").as_uri()
 
 
 def test_a_folder_that_cannot_be_used_says_why(tmp_path):

@@ -1,4 +1,4 @@
-"""An archive in a folder: each object a file, on the disk before it has its name."""
+"""A store in a folder: each object is a file, synced to disk before it gets its name."""
 
 import contextlib
 import os
@@ -11,23 +11,23 @@ from sturdis.archive.store import ExistsError
 
 CHUNK = 1 << 20
 UNFINISHED = ".part-"
-"""Begins the names of files that are being written; a killed writer leaves one."""
+"""Name prefix of temporary files; a killed writer leaves one behind."""
 
 
 class FolderStore:
-    """A `Store` in a folder, which is made when something is stored."""
+    """A `Store` in a folder, which is created on the first write."""
 
     def __init__(self, path: str) -> None:
-        self._top = Path(path)
-        self._was_there = False
+        self._root = Path(path)
+        self._has_existed = False
 
     def __str__(self) -> str:
-        return self._top.as_uri()
+        return self._root.as_uri()
 
     def create(self, name: str, content: bytes) -> None:
-        """As `Store` says."""
-        path = self._top / name
-        with self._translated(name), self._written(path, (content,)) as unfinished:
+        """See `Store.create`."""
+        path = self._root / name
+        with self._translated(name), self._temporary_file(path, (content,)) as unfinished:
             try:
                 os.link(unfinished, path)
             except FileExistsError:
@@ -36,45 +36,51 @@ class FolderStore:
             _sync(path.parent)
 
     def upload(self, name: str, chunks: Iterable[bytes]) -> None:
-        """As `Store` says."""
-        path = self._top / name
-        with self._translated(name), self._written(path, chunks) as unfinished:
+        """See `Store.upload`."""
+        path = self._root / name
+        with self._translated(name), self._temporary_file(path, chunks) as unfinished:
             unfinished.replace(path)
             _sync(path.parent)
 
     def read(self, name: str) -> Iterator[bytes]:
-        """As `Store` says."""
-        with self._translated(name), (self._top / name).open("rb") as file:
+        """See `Store.read`."""
+        with self._translated(name), (self._root / name).open("rb") as file:
             while chunk := file.read(CHUNK):
                 yield chunk
 
+    def exists(self, name: str) -> bool:
+        """Return whether there is an object."""
+        with self._translated(name):
+            self._require_root()
+            return (self._root / name).exists()
+
     def objects(self, below: str = "") -> list[tuple[str, int]]:
-        """As `Store` says."""
+        """See `Store.objects`."""
         found: list[tuple[str, int]] = []
         with self._translated(below):
-            if self._top.exists():
-                next(self._top.iterdir(), None)  # walk() passes over what may not be read
-            for folder, _folders, files in os.walk(self._top):
+            if self._root.exists():
+                next(self._root.iterdir(), None)  # walk() hides an unreadable folder
+            for folder, _folders, files in os.walk(self._root):
                 for file in files:
                     path = Path(folder, file)
-                    name = path.relative_to(self._top).as_posix()
+                    name = path.relative_to(self._root).as_posix()
                     if name.startswith(below) and not file.startswith(UNFINISHED):
                         with contextlib.suppress(FileNotFoundError):  # removed meanwhile
                             found.append((name, path.stat().st_size))
         return sorted(found)
 
     def remove(self, name: str) -> None:
-        """As `Store` says."""
-        path = self._top / name
+        """See `Store.remove`."""
+        path = self._root / name
         with self._translated(name):
             path.unlink(missing_ok=True)
-            with contextlib.suppress(OSError):  # others are in it
+            with contextlib.suppress(OSError):  # not empty
                 path.parent.rmdir()
 
     @contextlib.contextmanager
-    def _written(self, path: Path, chunks: Iterable[bytes]) -> Iterator[Path]:
-        """Write a file beside `path`, to the disk; it goes when the block ends."""
-        self._require_top()
+    def _temporary_file(self, path: Path, chunks: Iterable[bytes]) -> Iterator[Path]:
+        """Write and sync a temporary file beside `path`, and remove it after the block."""
+        self._require_root()
         if not path.parent.is_dir():
             path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             _sync(path.parent.parent)
@@ -84,21 +90,21 @@ class FolderStore:
                 file.writelines(chunks)
                 file.flush()
                 os.fsync(file.fileno())
-            self._was_there = True
+            self._has_existed = True
             yield Path(unfinished)
         finally:
             Path(unfinished).unlink(missing_ok=True)
 
-    def _require_top(self) -> None:
-        if self._was_there and not self._top.is_dir():  # its disk was unmounted, or it was removed
-            raise store.unavailable(str(self), f"{self._top} is gone")
+    def _require_root(self) -> None:
+        if self._has_existed and not self._root.is_dir():  # its disk was unmounted, or it was removed
+            raise store.unavailable(str(self), f"{self._root} is gone")
 
     @contextlib.contextmanager
     def _translated(self, name: str) -> Iterator[None]:
         try:
             yield
         except FileNotFoundError as error:
-            self._require_top()
+            self._require_root()
             raise store.lacking(str(self), name) from error
         except OSError as error:
             raise store.unavailable(str(self), f"{error.strerror}: {error.filename}") from error

@@ -58,7 +58,9 @@ class SegmentHead(Struct, frozen=True):
     previous: str
     """SHA-256 of the segment before, of the snapshot for the first, uncompressed."""
     size: int
-    """Bytes behind this line."""
+    """Bytes after this line."""
+    keys: int | UnsetType = UNSET
+    """The server's key count, sampled shortly before. Earlier releases did not record it."""
 
     def line(self) -> bytes:
         """Return the line that begins the segment."""
@@ -89,9 +91,9 @@ class SnapshotRecord(Struct, frozen=True):
     """Where the server was, without its login: others may archive to the same place."""
 
     @property
-    def link(self) -> "Link":
+    def link(self) -> "ChainEnd":
         """What the segment behind it continues."""
-        return Link(self.offset, self.chained)
+        return ChainEnd(self.offset, self.chained)
 
 
 class Proof(Struct, frozen=True):
@@ -310,23 +312,42 @@ def split(name: str, content: bytes) -> Iterator[tuple[SegmentHead, bytes, bytes
     Raises:
         ArchiveError: `archive.damaged`.
     """
-    at = 0
-    while at < len(content) or not at:
-        end = content.find(b"\r\n", at, at + LONGEST_HEAD) + 2
-        if end < at + len(HEAD) or not content.startswith(HEAD, at):
+    for line, head, body in split_stream(name, (content,)):
+        yield head, body, line + body
+
+
+def split_stream(name: str, chunks: Iterable[bytes]) -> Iterator[tuple[bytes, SegmentHead, bytes]]:
+    """Yield the first line, the header and the body of each segment of an object.
+
+    Raises:
+        ArchiveError: `archive.damaged`.
+    """
+    source, buffer, at = iter(chunks), bytearray(), 0
+
+    def fill(size: int) -> int:
+        while len(buffer) < size and (chunk := next(source, None)) is not None:
+            buffer.extend(chunk)
+        return len(buffer)
+
+    while fill(LONGEST_HEAD) or not at:
+        end = buffer.find(b"\r\n", 0, LONGEST_HEAD) + 2
+        if end < len(HEAD) or not buffer.startswith(HEAD):
             raise damaged(name, f"no segment begins at byte {at}")
+        line = bytes(buffer[:end])
         try:
-            head = msgspec.json.decode(content[at + len(HEAD) : end], type=SegmentHead)
-        except msgspec.MsgspecError as error:
+            head = msgspec.json.decode(line[len(HEAD) :], type=SegmentHead)
+        except (msgspec.MsgspecError, UnicodeError) as error:
             raise damaged(name, str(error)) from error
-        body = content[end : end + head.size]
-        if len(body) < head.size:
-            raise damaged(name, "it breaks off")
-        yield head, body, content[at : end + head.size]
-        at = end + head.size
+        size = end + head.size
+        if head.size < 0 or fill(size) < size:
+            raise damaged(name, "it is truncated")
+        body = bytes(memoryview(buffer)[end:size])
+        del buffer[:size]
+        at += size
+        yield line, head, body
 
 
-def require_successor(name: str, head: SegmentHead, number: int, before: "Link") -> None:
+def require_successor(name: str, head: SegmentHead, number: int, before: "ChainEnd") -> None:
     """Refuse a segment that does not continue what is before it.
 
     Raises:
@@ -345,11 +366,15 @@ def require_successor(name: str, head: SegmentHead, number: int, before: "Link")
         raise damaged(name, wrong[0])
 
 
-class Link(Struct, frozen=True):
+class ChainEnd(Struct, frozen=True):
     """The end of a segment or snapshot, to which the next is chained."""
 
     offset: int
     sha256: str
+
+
+Link = ChainEnd
+"""Its name in earlier releases."""
 
 
 def damaged(name: str, why: str) -> ArchiveError:

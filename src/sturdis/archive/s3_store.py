@@ -1,89 +1,224 @@
-"""An archive in a bucket, by obstore; address and credentials come from the AWS_… variables."""
+"""A store in an S3 bucket, through obstore: docs/decisions/archive.md#over-a-real-network."""
 
 import contextlib
+import itertools
+import math
 import os
 import re
-from collections.abc import Iterable, Iterator
+import time
+from collections.abc import Callable, Iterable, Iterator
 from datetime import timedelta
+from typing import TYPE_CHECKING, TypeVar, cast
 
 import obstore
 from obstore import exceptions
 from obstore.store import S3Store as Bucket
 
-from sturdis.archive import store
+from sturdis.archive import aws, store
 from sturdis.archive.store import ExistsError
 from sturdis.errors import ArchiveError
 
-REQUEST_SECONDS = 30
+if TYPE_CHECKING:
+    from obstore import GetOptions, PutMode
+    from obstore.store import ClientConfig, S3Config
+
+REQUEST_SECONDS = 15
+"""Longest silence of the store in a request. A download may take any time."""
+
 RETRY_SECONDS = 5
-"""How long a request is repeated; the archiver goes on trying behind that, and says so."""
+"""How long obstore repeats a request that fails at once."""
+
+ATTEMPTS = 3
+"""Attempts at a request whose connection breaks or goes silent."""
+
+RESUME_SILENCES = 8
+"""A download that has begun is given up after this many `REQUEST_SECONDS` without a byte."""
+
+SLOWEST_UPLOAD = 32 << 10
+"""Bytes per second that an upload is first given time for: obstore does not show its progress."""
 
 PART = 8 << 20
-"""Bytes of each part of a large upload: 10,000 of them are allowed, which makes 80 GB."""
+"""Part size of a multipart upload. S3 allows 10,000 parts, which makes 80 GB."""
 
 PARTS_AT_ONCE = 2
-"""So many parts are in memory."""
+"""Parts that are uploaded concurrently, and so held in memory."""
 
+CHUNK = 32 << 10
+"""Least bytes of a download that are passed on at once, and so kept if its connection breaks."""
 
+_NEVER = timedelta(days=30)
 _ERROR = re.compile(r"<Code>(\w+)</Code>")
 _MESSAGE = re.compile(r"<Message>([^<]+)</Message>")
+_STATUS = re.compile(r"status code: (\d{3})")
+
+Result = TypeVar("Result")
 
 
 class S3Store:
-    """A `Store` below a prefix of a bucket."""
+    """A `Store` below a prefix of a bucket; `silence` is the timeout in seconds."""
 
-    def __init__(self, bucket: str, prefix: str) -> None:
+    def __init__(self, bucket: str, prefix: str, *, silence: float = REQUEST_SECONDS) -> None:
         self._address = f"s3://{bucket}/{prefix}".rstrip("/")
+        self._name, self._prefix, self._silence = bucket, prefix, silence
+        self._clients: dict[tuple[float, float], Bucket] = {}
+        self._upload_rate: float = SLOWEST_UPLOAD
+        self.is_atomic = True
+        """False once the store has rejected a conditional create as not implemented."""
         with self._translated(""):
-            self._bucket = Bucket(
-                bucket,
-                prefix=prefix or None,
-                client_options={
-                    "allow_http": os.environ.get("AWS_ENDPOINT_URL", "").startswith("http://"),
-                    "timeout": timedelta(seconds=REQUEST_SECONDS),
-                },
-                retry_config={"max_retries": 3, "retry_timeout": timedelta(seconds=RETRY_SECONDS)},
-            )
+            self._settings = aws.settings(os.environ)
+            self._bucket = self._client(silence)
 
     def __str__(self) -> str:
         return self._address
 
     def create(self, name: str, content: bytes) -> None:
-        """As `Store` says."""
+        """See `Store.create`."""
         with self._translated(name):
+            if self._create(name, content):
+                return
+        # The object is our own if a reply was lost and the request repeated.
+        if b"".join(self.read(name)) != content:
+            raise ExistsError(name)
+
+    def _create(self, name: str, content: bytes) -> bool:
+        """Store an object, and return whether its name was free."""
+        if self.is_atomic:
             try:
-                obstore.put(self._bucket, name, content, mode="create")
+                self._put(name, content, only_new=True)
             except exceptions.AlreadyExistsError:
-                # an answer may have been lost, and the request repeated
-                if b"".join(self.read(name)) != content:
-                    raise ExistsError(name) from None
+                return False
+            except exceptions.GenericError as error:
+                if _status(error) != "501" and "<Code>NotImplemented<" not in str(error):
+                    raise
+                self.is_atomic = False
+            else:
+                return True
+        try:
+            self._retry(lambda: obstore.get(self._bucket, name))
+        except (exceptions.NotFoundError, FileNotFoundError):
+            self._put(name, content, only_new=False)
+            return True
+        return False
+
+    def _put(self, name: str, content: bytes, *, only_new: bool) -> None:
+        def attempt() -> None:
+            with self._uploader(len(content)) as client:
+                mode: PutMode = "create" if only_new else "overwrite"
+                obstore.put(client, name, content, mode=mode, use_multipart=False)
+
+        self._retry(attempt)
 
     def upload(self, name: str, chunks: Iterable[bytes]) -> None:
-        """As `Store` says."""
+        """See `Store.upload`."""
+        rest, first = iter(chunks), bytearray()
+        while len(first) < PART and (chunk := next(rest, None)) is not None:
+            first += chunk
         with self._translated(name):
-            obstore.put(
-                self._bucket, name, iter(chunks), chunk_size=PART, max_concurrency=PARTS_AT_ONCE
-            )
+            if len(first) < PART:
+                self._put(name, bytes(first), only_new=False)
+                return
+            parts = itertools.chain(_drain(first), rest)
+            with self._uploader(PART, retries_timeouts=True) as client:
+                obstore.put(client, name, parts, chunk_size=PART, max_concurrency=PARTS_AT_ONCE)
 
     def read(self, name: str) -> Iterator[bytes]:
-        """As `Store` says."""
+        """See `Store.read`. A download that breaks or goes silent is resumed where it stopped."""
         with self._translated(name):
-            for chunk in obstore.get(self._bucket, name):
-                yield bytes(chunk)
+            result = self._retry(lambda: obstore.get(self._bucket, name))
+            size, version = result.meta["size"], result.meta["e_tag"]
+            done, waiting_since, failures = 0, time.monotonic(), 0
+            while done < size:
+                try:
+                    if failures:
+                        options: GetOptions = {"range": {"offset": done}}
+                        result = obstore.get(self._bucket, name, options=options)
+                        if (result.meta["size"], result.meta["e_tag"]) != (size, version):
+                            raise store.unavailable(str(self), f"{name} changed while it was read")
+                    for chunk in result.stream(CHUNK):
+                        done += len(chunk)
+                        yield bytes(chunk)
+                        waiting_since, failures = time.monotonic(), 0
+                except exceptions.GenericError as error:
+                    waited = time.monotonic() - waiting_since
+                    if not _is_transient(error) or waited > RESUME_SILENCES * self._silence:
+                        raise
+                    time.sleep(min(failures / 2, RETRY_SECONDS))
+                failures += 1
+
+    def exists(self, name: str) -> bool:
+        """Return whether there is an object, in one request."""
+        with self._translated(name):
+            try:
+                obstore.head(self._bucket, name)
+            except (exceptions.NotFoundError, FileNotFoundError):
+                return False
+        return True
 
     def objects(self, below: str = "") -> list[tuple[str, int]]:
-        """As `Store` says."""
-        # a prefix of S3's is a whole folder here, so names are compared again
+        """See `Store.objects`."""
+        # obstore lists whole folders only, so names are compared again.
         folder = below.rpartition("/")[0]
+
+        def attempt() -> list[tuple[str, int]]:
+            listed = obstore.list(self._bucket, prefix=folder or None, chunk_size=1000)
+            return [(item["path"], item["size"]) for page in listed for item in page]
+
         with self._translated(below):
-            listed = obstore.list(self._bucket, prefix=folder or None)
-            found = [(item["path"], item["size"]) for some in listed for item in some]
-        return sorted((name, size) for name, size in found if name.startswith(below))
+            return sorted(one for one in self._retry(attempt) if one[0].startswith(below))
 
     def remove(self, name: str) -> None:
-        """As `Store` says."""
+        """See `Store.remove`."""
         with self._translated(name), contextlib.suppress(FileNotFoundError):
-            obstore.delete(self._bucket, name)
+            try:
+                self._retry(lambda: obstore.delete(self._bucket, name))
+            except exceptions.PermissionDeniedError as error:
+                why = "the credentials may not delete objects"
+                do = "allow s3:DeleteObject, or prune with other credentials"
+                raise store.unavailable(self._address, why, do) from error
+
+    def _client(self, timeout: float, retry_seconds: float = RETRY_SECONDS) -> Bucket:
+        """Return a client that waits `timeout` for a reply, and for each further byte of it."""
+        if (key := (timeout, retry_seconds)) not in self._clients:
+            options: ClientConfig = {
+                "allow_http": self._settings.allow_http,
+                "timeout": _NEVER,
+                "read_timeout": timedelta(seconds=timeout),
+            }
+            if self._settings.ca is not None:
+                options["root_certificate"] = self._settings.ca
+            # Some providers lack the bulk API, and we delete one object at a time anyway.
+            config = cast("S3Config", {**self._settings.config, "disable_bulk_delete": True})
+            self._clients[key] = Bucket(
+                self._name,
+                prefix=self._prefix or None,
+                config=config,
+                client_options=options,
+                retry_config={"max_retries": 3, "retry_timeout": timedelta(seconds=retry_seconds)},
+                credential_provider=self._settings.credentials,
+            )
+        return self._clients[key]
+
+    @contextlib.contextmanager
+    def _uploader(self, size: int, *, retries_timeouts: bool = False) -> Iterator[Bucket]:
+        """Yield a client with time to send `size` bytes; after a timeout the next gets more."""
+        needed = 0.75 + size / self._upload_rate / self._silence
+        timeout = self._silence * 2 ** math.ceil(math.log2(needed))  # few distinct clients
+        try:
+            yield self._client(timeout, 2 * timeout if retries_timeouts else RETRY_SECONDS)
+        except exceptions.GenericError as error:
+            if _timed_out(error) and timeout > self._silence:
+                self._upload_rate = max(self._upload_rate / 2, SLOWEST_UPLOAD / 16)
+            raise
+
+    def _retry(self, request: Callable[[], Result]) -> Result:
+        """Repeat an idempotent request; obstore does not after a timeout or a broken reply."""
+        for _attempt in range(ATTEMPTS - 1):
+            try:
+                return request()
+            except exceptions.GenericError as error:
+                if not _is_transient(error):
+                    raise
+        return request()
 
     @contextlib.contextmanager
     def _translated(self, name: str) -> Iterator[None]:
@@ -95,23 +230,58 @@ class S3Store:
             raise store.unavailable(
                 self._address,
                 "the credentials are refused",
-                "check AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and that they may read, write "
-                "and list there",
+                "check AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, AWS_PROFILE or the role, and "
+                "that they may read, write and list there",
             ) from error
+        except aws.SettingsError as error:
+            do = "check AWS_PROFILE, AWS_CA_BUNDLE and the files in ~/.aws"
+            raise store.unavailable(self._address, str(error), do) from error
         except exceptions.BaseError as error:
-            raise store.unavailable(self._address, _short(str(error))) from error
+            raise self._failure(error) from error
 
-    def _not_found(self, name: str, told: str) -> ArchiveError:
-        """Return which error is meant: servers say that of an object, a bucket or a user."""
-        code = _ERROR.search(told)
+    def _failure(self, error: Exception) -> ArchiveError:
+        if "InvalidCertificate" in str(error):
+            do = "check the endpoint's name; for a private CA set AWS_CA_BUNDLE to its PEM file"
+            return store.unavailable(self._address, "its TLS certificate is not trusted", do)
+        silent = "it did not answer in time: " if _timed_out(error) else ""
+        return store.unavailable(self._address, silent + _summary(str(error)))
+
+    def _not_found(self, name: str, message: str) -> ArchiveError:
+        """Return the error for a 404, which may be about an object, a bucket or a user."""
+        code = _ERROR.search(message)
         if code is None or code[1] == "NoSuchKey":
             return store.lacking(self._address, name)
-        return store.unavailable(self._address, _short(told))
+        return store.unavailable(self._address, _summary(message))
 
 
-def _short(told: str) -> str:
-    """Return what went wrong: the server's own words, or the client's without its debug output."""
-    code, message = _ERROR.search(told), _MESSAGE.search(told)
+def _drain(buffer: bytearray) -> Iterator[bytes]:
+    """Yield the bytes of a buffer, and free them."""
+    while buffer:
+        chunk = bytes(buffer[: 1 << 20])
+        del buffer[: 1 << 20]
+        yield chunk
+
+
+def _status(error: Exception) -> str:
+    """Return the HTTP status of an error; empty if no reply came."""
+    found = _STATUS.search(str(error))
+    return found[1] if found else ""
+
+
+def _timed_out(error: Exception) -> bool:
+    return "TimedOut" in str(error)
+
+
+def _is_transient(error: Exception) -> bool:
+    """Return whether another attempt may succeed."""
+    if status := _status(error):
+        return status in ("408", "429", "500", "502", "503", "504")
+    return "InvalidCertificate" not in str(error)
+
+
+def _summary(message: str) -> str:
+    """Return the server's own error, or the client's without its debug output."""
+    code, text = _ERROR.search(message), _MESSAGE.search(message)
     if code is None:
-        return told.partition("\n\nDebug source:")[0].strip()[:500]
-    return f"{code[1]}: {message[1]}" if message else code[1]
+        return message.partition("\n\nDebug source:")[0].strip()[:500]
+    return f"{code[1]}: {text[1]}" if text else code[1]

@@ -2,6 +2,7 @@
 
 import contextlib
 import hashlib
+import itertools
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -15,7 +16,7 @@ from sturdis.archive import layout
 from sturdis.archive import store as stores
 from sturdis.archive.layout import (
     Chain,
-    Link,
+    ChainEnd,
     Marker,
     Place,
     Proof,
@@ -31,10 +32,21 @@ LEVEL = 3
 """Of zstd: at about 300 MB/s a core, BullMQ's stream becomes a tenth."""
 
 
+SLICE = 8 << 10
+"""Compressed bytes that are decompressed at once: a megabyte of them can become a gigabyte."""
+
+CHUNK = 1 << 20
+
+
 def packed_segment(head: SegmentHead, body: bytes) -> tuple[bytes, str]:
-    """Return a segment as it is stored, and the hash that the next one names."""
-    content = head.line() + body
-    return _packed(content), hashlib.sha256(content).hexdigest()
+    """Return a compressed segment, and the hash that its successor refers to."""
+    return compress_segment(head, (body,))
+
+
+def compress_segment(head: SegmentHead, body: Iterable[bytes]) -> tuple[bytes, str]:
+    """Do the same for a body in parts, without copying it."""
+    stream = SnapshotUpload(itertools.chain((head.line(),), body))
+    return b"".join(stream), stream.sha256
 
 
 def packed_record(record: SnapshotRecord) -> bytes:
@@ -77,8 +89,9 @@ def _packed(content: bytes) -> bytes:
 
 
 def packed_together(contents: Iterable[bytes]) -> bytes:
-    """Return several objects with segments as one."""
-    return _packed(b"".join(b"".join(_unpacked("a segment", (one,))) for one in contents))
+    """Return compressed segments as one compressed object."""
+    chunks = (chunk for one in contents for chunk in _unpacked("a segment", (one,)))
+    return b"".join(SnapshotUpload(chunks))
 
 
 def read_object(store: Store, chain: Chain, stored: SegmentObject) -> tuple[Segment, ...]:
@@ -88,44 +101,99 @@ def read_object(store: Store, chain: Chain, stored: SegmentObject) -> tuple[Segm
         ArchiveError: `archive.damaged`; `archive.store`.
     """
     name = chain.segment(stored)
-    content = b"".join(_unpacked(name, store.read(name)))
-    found = tuple(
-        Segment(head, body, hashlib.sha256(whole).hexdigest())
-        for head, body, whole in layout.split(name, content)
-    )
-    if len(found) != stored.count:
-        raise layout.damaged(name, f"it has {len(found)} segments")
-    return found
+    return tuple(_parse_object(name, stored, store.read(name)))
+
+
+def read_last(store: Store, chain: Chain, stored: SegmentObject) -> Segment:
+    """Return the last segment of an object, without holding the others in memory.
+
+    Raises:
+        ArchiveError: `archive.damaged`; `archive.store`.
+    """
+    name = chain.segment(stored)
+    return deque(_parse_object(name, stored, store.read(name)), maxlen=1)[0]
+
+
+def _parse_object(name: str, stored: SegmentObject, content: Iterable[bytes]) -> Iterator[Segment]:
+    count = 0
+    for line, head, body in layout.split_stream(name, _unpacked(name, content)):
+        digest = hashlib.sha256(line)
+        digest.update(body)
+        count += 1
+        yield Segment(head, body, digest.hexdigest())
+    if count != stored.count:
+        raise layout.damaged(name, f"it has {count} segments")
 
 
 AT_ONCE = 8
-"""Objects that are fetched beside each other: most are small, and a bucket is far away."""
+"""Objects that are downloaded concurrently: most are small, and a bucket is far away."""
+
+AHEAD_BYTES = 16 << 20
+"""Compressed bytes that are downloaded ahead of the reader."""
+
+SMALL_OBJECT = 8 << 20
+"""Uncompressed bytes of an object up to which it is checked and read in one pass."""
+
+
+def _download(
+    store: Store, chain: Chain, objects: Sequence[SegmentObject]
+) -> Iterator[tuple[SegmentObject, list[bytes]]]:
+    """Yield each object with its compressed content, in order."""
+    pool = ThreadPoolExecutor(AT_ONCE, "segments")
+    ahead: deque[tuple[SegmentObject, Future[list[bytes]]]] = deque()
+    try:
+        for stored in objects:
+            ahead.append((stored, pool.submit(list, store.read(chain.segment(stored)))))
+            while len(ahead) >= AT_ONCE or sum(one.size for one, _ in ahead) > AHEAD_BYTES:
+                first, content = ahead.popleft()
+                yield first, content.result()
+        for stored, content in ahead:
+            yield stored, content.result()
+    finally:
+        pool.shutdown(wait=False, cancel_futures=True)
 
 
 def read_objects(
     store: Store, chain: Chain, objects: Sequence[SegmentObject]
 ) -> Iterator[tuple[Segment, ...]]:
-    """Yield the segments of objects in order, fetched ahead.
+    """Yield the segments of each object. `read_segments` needs less memory.
 
     Raises:
         ArchiveError: `archive.damaged`; `archive.store`.
     """
-    with ThreadPoolExecutor(AT_ONCE, "segments") as pool:
-        ahead: deque[Future[tuple[Segment, ...]]] = deque()
-        try:
-            for stored in objects:
-                ahead.append(pool.submit(read_object, store, chain, stored))
-                if len(ahead) >= AT_ONCE:
-                    yield ahead.popleft().result()
-            while ahead:
-                yield ahead.popleft().result()
-        finally:
-            for one in ahead:
-                one.cancel()
+    for stored, content in _download(store, chain, objects):
+        yield tuple(_parse_object(chain.segment(stored), stored, content))
+
+
+def read_segments(
+    store: Store, chain: Chain, objects: Sequence[SegmentObject]
+) -> Iterator[Segment]:
+    """Yield the segments of objects, one in memory at a time.
+
+    Raises:
+        ArchiveError: `archive.damaged`; `archive.store`.
+    """
+    for stored, content in _download(store, chain, objects):
+        yield from _parse_verified(chain.segment(stored), stored, content)
+
+
+def _parse_verified(name: str, stored: SegmentObject, content: list[bytes]) -> Iterator[Segment]:
+    """Yield segments only after the checksum at the end of their object has matched."""
+    held, size = [], 0
+    segments = _parse_object(name, stored, content)
+    for segment in segments:
+        held.append(segment)
+        size += len(segment.body)
+        if size > SMALL_OBJECT and len(held) < stored.count:
+            deque(_unpacked(name, content), maxlen=0)
+            break
+    while held:
+        yield held.pop(0)
+    yield from segments
 
 
 def read_chained(
-    store: Store, chain: Chain, objects: Sequence[SegmentObject], number: int, before: Link
+    store: Store, chain: Chain, objects: Sequence[SegmentObject], number: int, before: ChainEnd
 ) -> Iterator[Segment]:
     """Yield segments from a number on, each checked against the one before it.
 
@@ -139,11 +207,13 @@ def read_chained(
     Raises:
         ArchiveError: `archive.damaged`; `archive.store`.
     """
-    for stored, found in zip(objects, read_objects(store, chain, objects), strict=True):
-        for segment in found[max(0, number - stored.number) :]:
-            layout.require_successor(chain.segment(stored), segment.head, number, before)
+    for stored, content in _download(store, chain, objects):
+        name = chain.segment(stored)
+        found = _parse_verified(name, stored, content)
+        for segment in itertools.islice(found, max(0, number - stored.number), None):
+            layout.require_successor(name, segment.head, number, before)
             yield segment
-            before = Link(segment.head.end, segment.sha256)
+            before = ChainEnd(segment.head.end, segment.sha256)
             number += 1
 
 
@@ -177,16 +247,25 @@ def read_snapshot(
 
 
 def _unpacked(name: str, chunks: Iterable[bytes]) -> Iterator[bytes]:
-    unpacking = zstandard.ZstdDecompressor().decompressobj()
+    """Yield the content of one zstd frame, in chunks of about `CHUNK` at most."""
+    decompressor = zstandard.ZstdDecompressor().decompressobj()
     try:
         for chunk in chunks:
-            yield unpacking.decompress(chunk)
+            parts, size = [], 0
+            for at in range(0, len(chunk), SLICE):
+                if decompressor.eof:
+                    raise layout.damaged(name, "it has trailing bytes")
+                parts.append(decompressor.decompress(chunk[at : at + SLICE]))
+                size += len(parts[-1])
+                if size >= CHUNK or (size and at + SLICE >= len(chunk)):
+                    yield b"".join(parts)
+                    parts, size = [], 0
     except zstandard.ZstdError as error:
         raise layout.damaged(name, str(error)) from error
-    if not unpacking.eof:
-        raise layout.damaged(name, "it breaks off")
-    if unpacking.unused_data:
-        raise layout.damaged(name, "more follows behind its end")
+    if not decompressor.eof:
+        raise layout.damaged(name, "it is truncated")
+    if decompressor.unused_data:
+        raise layout.damaged(name, "it has trailing bytes")
 
 
 class SnapshotUpload:
@@ -328,7 +407,7 @@ def begin_archive(store: Store, owner: str = "") -> tuple[Chain, ...]:
     return layout.chains(objects)
 
 
-def end_of(store: Store, chain: Chain) -> tuple[SegmentHead | SnapshotRecord, Link] | None:
+def end_of(store: Store, chain: Chain) -> tuple[SegmentHead | SnapshotRecord, ChainEnd] | None:
     """Return the last of a chain, and what the next segment must name; None: it has no snapshot.
 
     Raises:
@@ -337,8 +416,8 @@ def end_of(store: Store, chain: Chain) -> tuple[SegmentHead | SnapshotRecord, Li
     if not chain.snapshots:
         return None
     if chain.segments and chain.segments[-1].behind >= chain.snapshots[-1].number:
-        last = read_object(store, chain, chain.segments[-1])[-1]
-        return last.head, Link(last.head.end, last.sha256)
+        last = read_last(store, chain, chain.segments[-1])
+        return last.head, ChainEnd(last.head.end, last.sha256)
     record = read_record(store, chain, chain.snapshots[-1])
     return record, record.link
 
@@ -350,7 +429,7 @@ def histories_at(store: Store, chain: Chain, offset: int) -> frozenset[str]:
         ArchiveError: `archive.damaged`; `archive.store`.
     """
     near = [stored for stored in chain.segments if stored.place.offset <= offset][-2:]
-    heads = (segment.head for stored in near for segment in read_object(store, chain, stored))
+    heads = (segment.head for segment in read_segments(store, chain, near))
     at_snapshot = (place for place in chain.snapshots if place.offset == offset)
     records = (read_record(store, chain, place) for place in at_snapshot)
     return frozenset(
@@ -369,5 +448,5 @@ def end_place(store: Store, chain: Chain) -> Place:
     """
     if not chain.segments or chain.segments[-1].place < chain.last:
         return chain.last
-    head = read_object(store, chain, chain.segments[-1])[-1].head
+    head = read_last(store, chain, chain.segments[-1]).head
     return Place(head.number + 1, head.end, head.time_ms)

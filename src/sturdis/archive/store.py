@@ -1,8 +1,11 @@
-"""Where an archive is kept: a folder, or a bucket that speaks S3.
+"""The store of an archive: a folder, or an S3 bucket.
 
-tests/integration/test_archive_stores.py holds what every store must do.
+tests/integration/test_archive_stores.py is the contract of every store.
 """
 
+import contextlib
+import os
+import re
 import secrets
 from collections.abc import Iterable, Iterator
 from typing import Protocol
@@ -10,26 +13,31 @@ from urllib.parse import unquote, urlsplit
 
 from sturdis.errors import ArchiveError, UsageError
 
-FORMS = "file:///FOLDER, or s3://BUCKET/PREFIX with the AWS_… variables set"
+FORMS = "a folder (./PATH or file:///PATH), or s3://BUCKET/PREFIX"
 """The forms of a store's address, for help."""
+
+PROBE = "probe"
+"""Name of the object that tests conditional creates. It stays if it may not be deleted."""
+
+_SCHEME = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*:|[^/]*[@:]")
 
 
 class ExistsError(Exception):
-    """There is another object of that name."""
+    """An object of that name exists with other content."""
 
 
 class Store(Protocol):
-    """Objects by name. All that it returns from is durable, and visible whole or not at all.
+    """Objects by name. A write is atomic, and durable when it returns.
 
-    Every method raises `ArchiveError` with the code `archive.store` where the store does not
-    answer or refuses; the caller may try again.
+    Every method raises `ArchiveError` with the code `archive.store` if the store does not answer
+    or refuses; the caller may retry.
     """
 
     def create(self, name: str, content: bytes) -> None:
-        """Store an object that is not there yet; storing the same again does nothing.
+        """Store a new object; storing the same content again does nothing.
 
         Raises:
-            ExistsError: There is one of that name, with another content.
+            ExistsError: The name is taken by other content.
         """
 
     def upload(self, name: str, chunks: Iterable[bytes]) -> None:
@@ -43,56 +51,75 @@ class Store(Protocol):
         """
 
     def objects(self, below: str = "") -> list[tuple[str, int]]:
-        """Return name and size of each object whose name begins so, in the order of names."""
+        """Return name and size of each object with the prefix `below`, sorted by name."""
 
     def remove(self, name: str) -> None:
         """Remove an object, if it is there."""
 
 
-def is_guarded(store: Store) -> bool:
-    """Return whether a store refuses to create an object twice, as S3 does with If-None-Match.
-
-    Servers that do not know that header replace the object: two archivers would mix.
+def exists(store: Store, name: str) -> bool:
+    """Return whether there is an object; by a listing if the store has no cheaper way.
 
     Raises:
         ArchiveError: `archive.store`.
     """
-    name = f"probe-{secrets.token_hex(8)}"
+    if (ask := getattr(store, "exists", None)) is not None:
+        return bool(ask(name))
+    return name in dict(store.objects(name))
+
+
+def is_guarded(store: Store) -> bool:
+    """Return whether a store creates objects atomically, as S3 does with If-None-Match.
+
+    Without that, two archivers can overwrite each other's segments.
+
+    Raises:
+        ArchiveError: `archive.store`.
+    """
     try:
-        store.create(name, b"1")
-        store.create(name, b"2")
+        for _attempt in range(2):
+            store.create(PROBE, secrets.token_bytes(8))
     except ExistsError:
-        return True
+        return getattr(store, "is_atomic", True)
     finally:
-        store.remove(name)
+        with contextlib.suppress(ArchiveError):  # archiving needs no right to delete
+            store.remove(PROBE)
     return False
 
 
 def open_store(address: str) -> Store:
-    """Return the store at an address.
+    """Return the store at a URL, or in the folder at a plain path.
 
     Raises:
         UsageError: `usage.store`.
     """
+    if address and not _SCHEME.match(address):
+        return _open_folder(os.path.abspath(os.path.expanduser(address)))  # noqa: PTH100, PTH111
     try:
         parts = urlsplit(address)
         place = unquote(parts.path)
     except ValueError as error:
-        raise _refusal("it is no URL") from error
+        raise _refusal("it is not a URL") from error
     if parts.username or parts.password:
         raise _refusal("it holds a password; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")
     if parts.query or parts.fragment:
         raise _refusal("nothing may follow the path; write ? as %3F, and # as %23")
     is_here = parts.scheme == "file" and parts.netloc in ("", "localhost")
-    if is_here and place.startswith("/") and place.strip("/"):
-        from sturdis.archive.folder_store import FolderStore
-
-        return FolderStore(place)
+    if is_here and place.startswith("/"):
+        return _open_folder(place)
     if parts.scheme == "s3" and parts.hostname:
         from sturdis.archive.s3_store import S3Store
 
         return S3Store(parts.netloc, place.strip("/"))
-    raise _refusal("it begins with neither file:/// nor s3://BUCKET")
+    raise _refusal("it is no path, and begins with neither file:/// nor s3://BUCKET")
+
+
+def _open_folder(path: str) -> Store:
+    from sturdis.archive.folder_store import FolderStore
+
+    if not path.strip("/"):
+        raise _refusal("it is the root folder")
+    return FolderStore(path)
 
 
 def _refusal(why: str) -> UsageError:
@@ -105,7 +132,7 @@ def unavailable(address: str, why: str, do: str = "") -> ArchiveError:
         "archive.store",
         f"the archive at {address} cannot be used",
         why=why,
-        do=do or "check that it is there and may be written; then try again",
+        do=do or "check that it exists and is writable, then try again",
     )
 
 
@@ -115,5 +142,5 @@ def lacking(address: str, name: str) -> ArchiveError:
         "archive.damaged",
         f"{name} is missing",
         why=f"{address} has no such object any more",
-        do="sturdis archive verify STORE    shows every moment that can still be restored",
+        do="sturdis archive verify STORE    shows what can still be restored",
     )

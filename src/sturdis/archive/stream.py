@@ -53,7 +53,7 @@ class Pending:
 
     def take(self) -> bytes:
         """Return all whole units, and go on behind them."""
-        taken = bytes(self._held[: self._whole])
+        taken = bytes(memoryview(self._held)[: self._whole])
         del self._held[: self._whole]
         self.start += self._whole
         self.first_db = self.db
