@@ -65,7 +65,8 @@ def _documented(docs):
     yield from (f"check {name}" for name in rows("checks.md", r"([a-z._]+)"))
     ids = set(rows("doctor.md", r"([a-z._]+)")) - {"critical", "serious", "minor"}
     yield from (f"doctor {name}" for name in ids)
-    for name, labels in rows("metrics.md", r"([a-z]+_\w+)(?:\{(.*?)\})?"):
+    generated = (docs / "metrics.md").read_text().partition("<!-- end -->")[0]
+    for name, labels in re.findall(r"`((?:redis|bullmq)_\w+)(?:\{(.*?)\})?`", generated):
         yield f"metric {name}"
         yield from (f"metric {name} label {label}" for label in re.findall(r"\w+", labels))
 

@@ -108,9 +108,13 @@ class LazyGroup(click.Group):
         return super().resolve_command(ctx, args)
 
     def format_help(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """List the verbs by task, on one screen and without importing any."""
+        """Write an overview that fits 24 lines, with the shell's prompt."""
         formatter.write(f"Usage: {ctx.command_path} COMMAND [ARGS]... | help [COMMAND] | version\n")
         formatter.write(f"{self.help}\n\n")
+        self.format_commands(ctx, formatter)
+
+    def format_commands(self, _ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """List the verbs by task, without importing any."""
         for task, verbs in GROUPS.items():
             for number, (verb, summary) in enumerate(verbs.items()):
                 formatter.write(f"{'' if number else task:<13}{verb:<9}{summary}\n")
