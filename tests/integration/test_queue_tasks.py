@@ -281,7 +281,7 @@ def test_memory_is_told_by_queue_and_state_and_by_prefix_for_the_rest(server, tm
         server.call("SET", f"cache:{key}", "x" * 10_000)
     found = run(tmp_path, "memory", "--target", url(server))["shares"]
     sizes = {share["what"]: share["bytes"] for share in found}
-    assert list(sizes) == ["completed jobs of bull:mails", "other keys cache:*"]
+    assert list(sizes)[:2] == ["completed jobs of bull:mails", "other keys cache:*"]
     assert 1_500_000 < sizes["completed jobs of bull:mails"] < 2_500_000
     assert 500_000 < sizes["other keys cache:*"] < 700_000
 

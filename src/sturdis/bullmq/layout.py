@@ -87,6 +87,7 @@ SCHEDULED = b"repeat:"
 _FAMILIES: Mapping[bytes, KeyKind] = {
     b"de": KeyKind(Role.DEDUPLICATION, "string"),
     b"dn": KeyKind(Role.DEDUPLICATION, "hash"),
+    b"groups": KeyKind(Role.UNKNOWN, None),  # BullMQ Pro; a group may be named `logs`
     b"repeat": KeyKind(Role.SCHEDULER, "hash"),
     b"limiter": KeyKind(Role.TRANSIENT, None),  # rate limits of groups in Bull and BullMQ 1
     b"sturdis": KeyKind(Role.TRANSIENT, None),

@@ -1,0 +1,137 @@
+"""Schedulers and legacy repeatables: what their keys say, and when one has stopped.
+
+`repeat` has each with the time of its next job. The worker that fetches that job adds the one after
+it, so a scheduler without it never fires again. One that has reached its limit or end date stays
+in `repeat` too.
+"""
+
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from msgspec import DecodeError, json
+
+from sturdis.bullmq.problems import Kind
+from sturdis.units import lasting, printable
+
+OVERDUE_MS = 60_000
+"""How late a next job may be fetched."""
+
+_LEGACY = re.compile(
+    rb"(?P<name>[^:]*):(?P<id>.*?):(?P<end>[^:]*):(?:(?P<every>\d+)|(?P<tz>[^:]*):(?P<cron>\S+ .*))"
+)
+_LEGACY_EVERY = re.compile(rb"(?P<name>[^:]*):(?P<id>.*?):(?P<end>[^:]*)::(?P<every>\d+)")
+
+
+class Scheduler(NamedTuple):
+    """A member of `repeat`."""
+
+    id: bytes
+    due_ms: int
+    name: bytes = b""
+    pattern: bytes = b""
+    every: int = 0
+    tz: bytes = b""
+    end_ms: int = 0
+    limit: int = 0
+    runs: int = 0
+    """Jobs that it has added; 0: not recorded."""
+    data: bytes = b""
+    has_template: bool = False
+    """Whether its hash is enough to add a job, as since `upsertJobScheduler`."""
+
+    @classmethod
+    def of(cls, member: bytes, due_ms: int, stored: Mapping[bytes, bytes]) -> "Scheduler":
+        """Return a scheduler from its hash, or from its legacy name `name:id:end:tz:pattern`."""
+        if not stored and (found := _LEGACY_EVERY.fullmatch(member) or _LEGACY.fullmatch(member)):
+            named = found.groupdict(b"")
+            stored = {
+                b"name": named["name"], b"endDate": named["end"], b"every": named["every"],
+                b"tz": named.get("tz", b""), b"pattern": named.get("cron", b""),
+            }  # fmt: skip
+        numbers = (stored.get(name, b"") for name in (b"every", b"endDate", b"limit", b"ic"))
+        every, end_ms, limit, count = (int(one[:18]) if one.isdigit() else 0 for one in numbers)
+        name, pattern, tz, data = (
+            stored.get(name, b"") for name in (b"name", b"pattern", b"tz", b"data")
+        )
+        has_template = bool(count or data or b"opts" in stored) or (
+            bool(stored) and b":" not in member and not re.fullmatch(rb"[0-9a-f]{32,}", member)
+        )
+        return cls(
+            member, due_ms, name, pattern, every, tz, end_ms, limit, count, data, has_template
+        )
+
+    def __str__(self) -> str:
+        """Return `tick (every 3 s)`."""
+        names = dict.fromkeys((self.id, self.name) if self.has_template else (self.name,))
+        name = printable((b": ".join(filter(None, names)) or self.id).decode(errors="replace"))
+        if self.every:
+            seconds = self.every / 1000
+            return f"{name} (every {lasting(seconds) if seconds >= 1 else f'{self.every} ms'})"
+        schedule = b" ".join(filter(None, (self.pattern, self.tz))).decode(errors="replace")
+        return f"{name} ({printable(schedule)})" if schedule else name
+
+
+class ScheduledJob(NamedTuple):
+    """The job of a scheduler's current time."""
+
+    id: bytes
+    is_finished: bool = False
+    has_started: bool = False
+    runs_at_ms: int = 0
+    options: bytes = b""
+    data: bytes = b""
+
+
+def judge(scheduler: Scheduler, job: ScheduledJob | None, now_ms: int) -> Kind | None:
+    """Return what is wrong with a scheduler whose current job is `job`; None: it has none."""
+    if job and not job.is_finished:
+        is_late = now_ms - max(scheduler.due_ms, job.runs_at_ms) > OVERDUE_MS
+        return Kind.SCHEDULER_OVERDUE if is_late and not job.has_started else None
+    repeat = _repeat_options(job.options if job else b"")
+    limit = scheduler.limit or _number(repeat.get("limit"))
+    if limit and max(scheduler.runs, _number(repeat.get("count"))) >= limit:
+        return None
+    if scheduler.end_ms:
+        if scheduler.end_ms <= max(now_ms, scheduler.due_ms + scheduler.every):
+            return None
+        if not scheduler.every and scheduler.due_ms <= now_ms:
+            return Kind.SCHEDULER_ENDING
+    return Kind.SCHEDULER_DEAD
+
+
+def duplicates(
+    running: Iterable[tuple[Scheduler, ScheduledJob]],
+) -> Iterator[tuple[Scheduler, Kind]]:
+    """Yield the schedulers that do the same work as another one."""
+    by_work: dict[tuple[bytes, int], list[Scheduler]] = defaultdict(list)
+    for scheduler, job in running:
+        by_work[scheduler.name, hash(job.data)].append(scheduler._replace(data=b""))
+    for same_work in by_work.values():
+        by_schedule: dict[tuple[bytes, int, bytes], list[Scheduler]] = defaultdict(list)
+        for one in same_work:
+            by_schedule[one.pattern, one.every, one.tz].append(one)
+        for same in by_schedule.values():
+            if len(same) > 1:
+                yield from ((one, Kind.SCHEDULER_DUPLICATE) for one in same)
+            elif len(by_schedule) > 1 and not same[0].has_template:
+                yield same[0], Kind.SCHEDULER_SIMILAR
+
+
+def time_of(job_id: bytes) -> int:
+    """Return the time in the id of a scheduled job; 0: it has none."""
+    last = job_id.rpartition(b":")[2]
+    return int(last[:18]) if last.isdigit() else 0
+
+
+def _repeat_options(options: bytes) -> Mapping[str, Any]:
+    with suppress(DecodeError, UnicodeDecodeError):
+        if isinstance(repeat := json.decode(options, type=dict[str, Any]).get("repeat"), dict):
+            return repeat
+    return {}
+
+
+def _number(value: object) -> int:
+    return value if isinstance(value, int) else 0

@@ -1,0 +1,221 @@
+"""`queues check`: accounts for every key of the queues, by reading alone.
+
+The states are walked and the keys are scanned once, which only yields suspects, since jobs move
+meanwhile. A suspect becomes a problem if two close looks, a pause apart, find it unchanged.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+
+from msgspec import Struct
+
+from sturdis.bullmq.coverage import Coverage
+from sturdis.bullmq.problems import Kind, Problem, Severity
+from sturdis.bullmq.queues import MemoryShare, Queue, QueueSnapshot
+from sturdis.queues import check_index, jobs
+from sturdis.queues.check_database import LAST_ROUND, Budget, DatabaseCheck, Progress
+from sturdis.queues.check_index import Finding, Index
+from sturdis.queues.check_report import merge_shares, problems_of, shares_of
+from sturdis.queues.spill import spill
+from sturdis.redis import queues, search
+from sturdis.redis.client import Link
+from sturdis.redis.masters import Masters
+from sturdis.redis.search import QueueSearch
+from sturdis.replies import ErrorReply
+
+__all__ = ["Budget", "Checked", "Report", "can_measure", "check", "checking"]
+
+UNLIMITED = Budget()
+
+
+class Report(Struct, frozen=True):
+    """The result of a check."""
+
+    problems: tuple[Problem, ...]
+    """The worst first."""
+    shares: tuple[MemoryShare, ...]
+    """The largest first; empty: nothing was measured."""
+    queues: tuple[Queue, ...]
+    keys: int
+    keys_checked: int
+    coverage: Coverage
+    """Of the search for queues."""
+    partial: tuple[Queue, ...] = ()
+    """Queues whose states were not read to their ends."""
+
+    @property
+    def gaps(self) -> tuple[str, ...]:
+        """What was left out, for people."""
+        gaps = [*self.coverage.gaps]
+        if self.keys_checked < self.keys:
+            gaps.append(f"only {self.keys_checked:,} of {self.keys:,} keys were checked")
+        if self.partial:
+            more = f" and {len(self.partial) - 1:,} more queues" if self.partial[1:] else ""
+            gaps.append(f"the states of {self.partial[0]}{more} were not read to their ends")
+        return tuple(gaps)
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether every key was accounted for."""
+        return not self.gaps
+
+    @property
+    def has_problems(self) -> bool:
+        """Whether anything but notes was found."""
+        return any(problem.severity is not Severity.NOTE for problem in self.problems)
+
+
+class Checked(Struct, frozen=True):
+    """A report with every single case, which is what a repair needs."""
+
+    report: Report
+    masters: Masters
+    index: Index
+
+    def findings(self, problem: Problem) -> Iterator[Finding]:
+        """Yield the cases of a problem."""
+        return self.index.findings(LAST_ROUND, problem.queue, problem.kind)
+
+    def finding(self, problem: Problem, name: bytes) -> Finding | None:
+        """Return the case of this name."""
+        return self.index.finding(LAST_ROUND, problem.queue, problem.kind, name)
+
+
+def can_measure(link: Link) -> bool:
+    """Return whether the user may run MEMORY USAGE, which some managed services withhold."""
+    return not isinstance(link.call("MEMORY", "USAGE", "bull:sturdis:meta"), ErrorReply)
+
+
+def check(
+    link: Link,
+    budget: Budget = UNLIMITED,
+    names: Sequence[Queue] = (),
+    *,
+    found: QueueSearch | None = None,
+    one_node: bool = False,
+    measure: bool = False,
+    progress: Progress | None = None,
+) -> Report:
+    """Check the queues of all databases and masters.
+
+    Args:
+        link: The connection. If its address names a database, only that one is checked.
+        budget: When to stop reading; the report says what was left out.
+        names: Only the queues of these names, in any database.
+        found: The queues, if they have just been searched for.
+        one_node: The target is this node of a cluster alone.
+        measure: Attribute memory too; without `names`, also that of keys outside queues.
+        progress: Is told after each step what is being done, for people.
+
+    Raises:
+        UsageError: `usage`: no key has one of the names.
+        OutputError: `output.file`: the temporary folder is full.
+        RefusedError: The user may not list or read keys.
+        TargetError: A server stopped answering.
+    """
+    with checking(
+        link, budget, names, found=found, one_node=one_node, measure=measure, progress=progress
+    ) as checked:
+        return checked.report
+
+
+@contextmanager
+def checking(
+    link: Link,
+    budget: Budget = UNLIMITED,
+    names: Sequence[Queue] = (),
+    *,
+    found: QueueSearch | None = None,
+    one_node: bool = False,
+    measure: bool = False,
+    progress: Progress | None = None,
+) -> Iterator[Checked]:
+    """Check as `check` does, and keep the single cases until the block ends."""
+    tell: Callable[[str], None] = progress or (lambda _doing: None)
+    with Masters(link, one_node=one_node) as masters, spill(check_index.SCHEMA) as database:
+        index = Index(database)
+        databases, coverage = _known(found) if found else _search(masters, budget, tell)
+        _add_named(databases, names)
+        parts = [(name, db) for db in databases for name in masters.links]
+        connected = search.workers(masters)
+        checks: list[DatabaseCheck] = []
+        problems: list[Problem] = []
+        shares: list[MemoryShare] = []
+        for name, db in parts:
+            if name not in masters.links:
+                continue
+            snapshots, possible = databases[db]
+            here = [one for one in snapshots if masters.is_on(name, one.queue)]
+            with masters.using(name) as master, queues.selected(master, db):
+                one = DatabaseCheck(master, db, index, here, possible, names=names, measure=measure)
+                one.run(budget.share(len(parts)), tell)
+                problems += problems_of(one, connected)
+                shares += shares_of(one)
+                checks.append(one)
+        _require_keys(link, names, checks)
+        report = _report(checks, problems, shares, search.updated(coverage, masters))
+        yield Checked(report, masters, index)
+
+
+_Databases = dict[int | None, tuple[list[QueueSnapshot], frozenset[Queue]]]
+"""The queues of each database, and the other names that have a counter or settings."""
+
+
+def _known(found: QueueSearch) -> tuple[_Databases, Coverage]:
+    return {one.db: ([*one.queues], frozenset()) for one in found.databases}, found.coverage
+
+
+def _search(masters: Masters, budget: Budget, tell: Progress) -> tuple[_Databases, Coverage]:
+    def searching(now: Coverage) -> None:
+        tell(f"looking for queues: searched {now.keys_searched:,} of {now.keys:,} keys")
+
+    found = search.search_names(
+        masters,
+        sample=500,
+        seconds=budget.seconds,
+        own_db_only=masters.entry.is_of_db,
+        progress=searching,
+    )
+    databases: _Databases = {}
+    for db, possible in found.databases.items():
+        snapshots: list[QueueSnapshot] = []
+        for name, link, some in masters.with_queues(possible.names):
+            with masters.using(name), queues.selected(link, db):
+                snapshots += queues.look(link, some)
+        databases[db] = snapshots, frozenset(possible.names) - {one.queue for one in snapshots}
+    return databases, found.coverage
+
+
+def _add_named(databases: _Databases, names: Sequence[Queue]) -> None:
+    """Treat a name that is no longer that of a queue as an empty queue, for what is left of it."""
+    for db, (snapshots, _possible) in databases.items():
+        known = {one.queue.base for one in snapshots}
+        for name in dict.fromkeys(names):
+            if name.base not in known:
+                snapshots.append(QueueSnapshot(Queue(name.prefix, name.name, db)))
+
+
+def _require_keys(link: Link, names: Sequence[Queue], checks: Sequence[DatabaseCheck]) -> None:
+    seen = {queue.base for one in checks for queue in one.with_keys()}
+    for name in names:
+        if name.base not in seen:
+            jobs.existing(link, name)
+
+
+def _report(
+    checks: Sequence[DatabaseCheck],
+    problems: Sequence[Problem],
+    shares: Sequence[MemoryShare],
+    coverage: Coverage,
+) -> Report:
+    order = [*Kind]
+    chosen = [checked for one in checks for checked in one.chosen.values()]
+    return Report(
+        tuple(sorted(problems, key=lambda one: (order.index(one.kind), -one.count))),
+        merge_shares(shares),
+        tuple(queue for one in checks for queue in one.with_keys()),
+        keys=sum(one.total for one in checks),
+        keys_checked=sum(one.scanned for one in checks),
+        coverage=coverage,
+        partial=tuple(checked.queue for checked in chosen if not checked.is_covered),
+    )

@@ -1,0 +1,173 @@
+"""The check of one database on one master."""
+
+import math
+import threading
+import time
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+
+from msgspec import Struct
+
+from sturdis.bullmq import invariants, layout
+from sturdis.bullmq.queues import Queue, QueueSnapshot, holding
+from sturdis.queues import check_jobs, check_links
+from sturdis.queues.check_index import Finding, Index, Topic
+from sturdis.queues.check_keys import Census
+from sturdis.queues.check_states import CheckedQueue
+from sturdis.redis.client import Link, ask, steps
+from sturdis.replies import count
+
+LAST_ROUND = 1
+
+SETTLE_SECONDS = 1.0
+"""Pause between the two looks at a suspect: some clients need two calls for one change."""
+
+KEYS_A_STEP = 500
+"""Other clients wait about 1 ms for the commands about so many keys."""
+
+SUSPECT_COST = 4
+"""The two looks at a suspect take about as long as scanning this many keys."""
+
+Progress = Callable[[str], None]
+
+
+class Budget(Struct, frozen=True):
+    """When a check stops reading. It always reads the first page of each state and database."""
+
+    seconds: float = math.inf
+    keys: float = math.inf
+
+    def share(self, parts: int) -> "Budget":
+        """Return the budget of one of several databases."""
+        return Budget(self.seconds / parts, self.keys / parts)
+
+
+class DatabaseCheck:
+    """Finds and confirms the problems of the queues in the selected database.
+
+    Args:
+        link: The connection to the master.
+        db: The database; None: that of the connection.
+        index: Receives suspects and findings.
+        snapshots: All its queues.
+        possible: Other names with a counter or settings.
+        names: The queues to check; none: all.
+        measure: Whether keys are measured.
+    """
+
+    def __init__(
+        self,
+        link: Link,
+        db: int | None,
+        index: Index,
+        snapshots: Sequence[QueueSnapshot],
+        possible: Collection[Queue],
+        *,
+        names: Sequence[Queue],
+        measure: bool,
+    ) -> None:
+        self.link, self.db, self.index = link, db, index
+        self.measure, self.is_whole = measure, not names
+        self.queues = {one.queue: CheckedQueue(link, index, one) for one in snapshots}
+        bases = {name.base for name in names}
+        self.chosen = {q: one for q, one in self.queues.items() if not names or q.base in bases}
+        self.census = Census(link, db, self.queues, self.chosen, possible, measure=measure)
+        self.total = self.scanned = 0
+        self._owners = layout.Owners(self.queues)
+        for queue, checked in self.queues.items():
+            for other in filter(None, map(self.queues.get, invariants.unprefixed(queue))):
+                other.hosts.append((checked, b""))
+                checked.twins[other.queue] = other
+            for outer in filter(None, map(self.queues.get, holding(queue.base.encode(), db))):
+                checked.hosts.append((outer, queue.key(b"").removeprefix(outer.queue.key(b""))))
+
+    def run(self, budget: Budget, tell: Progress) -> None:
+        """Walk the states, scan the keys, and look at the suspects twice.
+
+        Raises:
+            RefusedError: The user may not read a queue.
+        """
+        self._walk(time.monotonic() + budget.seconds / 4, tell)
+        self._scan(budget, tell)
+        for round_ in range(LAST_ROUND + 1):
+            if round_:
+                threading.Event().wait(SETTLE_SECONDS)
+            if not self._inspect(round_, budget, tell):
+                break
+
+    def with_keys(self) -> Iterator[Queue]:
+        """Yield the checked queues that have any key."""
+        shared = {queue for queue, _kind in self.census.shares}
+        for queue, checked in self.chosen.items():
+            if checked.snapshot.counts or queue in shared or self.index.topics(queue, None):
+                yield queue
+
+    def _walk(self, deadline: float, tell: Progress) -> None:
+        entries = 0
+
+        def step(more: int) -> None:
+            nonlocal entries
+            entries += more
+            tell(f"reading states: {entries:,} jobs")
+
+        exists = ask(self.link, [("EXISTS", queue.key("repeat")) for queue in self.chosen])
+        for (queue, checked), has_schedulers in zip(self.chosen.items(), exists, strict=True):
+            checked.walk(deadline, step)
+            if has_schedulers == 1 or next(self.index.scheduled(queue, 0), None):
+                self.index.suspect(queue, Topic.SCHEDULERS, [(b"", 0)])
+            if checked.snapshot.counts.get("paused") and not checked.snapshot.is_paused:
+                self.index.suspect(queue, Topic.OWN_KEY, [(b"paused", 0)])
+
+    def _scan(self, budget: Budget, tell: Progress) -> None:
+        self.total = count(ask(self.link, [("DBSIZE",)])[0])
+        began, is_spent = time.monotonic(), False
+        for keys in steps(self.link, at_once=KEYS_A_STEP):
+            if is_spent:
+                self.total = max(self.total, self.scanned + 1)
+                return
+            self.census.add(keys, measure_outside=self.measure and self.is_whole)
+            self.scanned += len(keys)
+            tell(f"checked {self.scanned:,} of {max(self.total, self.scanned):,} keys")
+            still_to_come = SUSPECT_COST * self.census.suspects / max(1, self.scanned)
+            seconds = (time.monotonic() - began) * (1 + still_to_come)
+            is_spent = self.scanned >= budget.keys or seconds > budget.seconds / 2
+        self.total = self.scanned
+
+    def _inspect(self, round_: int, budget: Budget, tell: Progress) -> int:
+        """Look at all suspects, or at those that the round before has found; return findings."""
+        found_in = round_ - 1 if round_ else None
+        deadline = time.monotonic() + budget.seconds / 8
+        is_sample, found, seen = budget.seconds < math.inf, 0, 0
+        for queue, checked in self.chosen.items():
+            for topic in self.index.topics(queue, found_in):
+                if topic is Topic.JOB:
+                    hosts = (host for host, _prefix in checked.hosts)
+                    for one in (checked, *hosts, *checked.twins.values()):
+                        one.refresh(deadline)
+                elif checked.is_displaced:
+                    break  # half of its keys are elsewhere, so no reference can be followed
+                for names in self.index.suspects(queue, topic, found_in):
+                    findings = self._findings(checked, topic, names, is_sample=is_sample)
+                    found += self.index.record(round_, queue, topic, findings)
+                    seen += len(names)
+                    tell(f"{'confirming' if round_ else 'inspecting'} suspects: {seen:,}")
+        return found
+
+    def _findings(
+        self, checked: CheckedQueue, topic: Topic, names: Sequence[bytes], *, is_sample: bool
+    ) -> Iterable[Finding]:
+        now_ms = time.time_ns() // 1_000_000
+        match topic:
+            case Topic.JOB:
+                return check_jobs.inspect(checked, names, now_ms)
+            case Topic.HIGH_ID:
+                return check_jobs.inspect_high_ids(checked, names)
+            case Topic.PARENT:
+                return check_links.inspect_parents(
+                    checked, names, self._owners, is_sample=is_sample
+                )
+            case Topic.DEDUPLICATION:
+                return check_links.inspect_deduplication(checked, names)
+            case Topic.OWN_KEY:
+                return check_links.inspect_own_keys(checked, names)
+            case Topic.SCHEDULERS:
+                return check_links.inspect_schedulers(checked, now_ms, is_sample=is_sample)

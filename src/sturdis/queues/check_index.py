@@ -1,0 +1,198 @@
+"""The working data of a check, in a temporary database so that memory stays flat."""
+
+import sqlite3
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from enum import IntEnum
+from typing import NamedTuple
+
+from sturdis.bullmq.problems import Kind
+from sturdis.bullmq.queues import Queue
+
+SCHEMA = """
+CREATE TABLE listed (
+    queue INTEGER, id BLOB, state TEXT, times INTEGER DEFAULT 1, PRIMARY KEY (queue, id, state)
+) WITHOUT ROWID;
+CREATE TABLE scheduled (queue INTEGER, due INTEGER, id BLOB, PRIMARY KEY (queue, due, id))
+    WITHOUT ROWID;
+CREATE TABLE suspects (
+    queue INTEGER, topic INTEGER, name BLOB, size INTEGER, PRIMARY KEY (queue, topic, name)
+) WITHOUT ROWID;
+CREATE TABLE findings (
+    round INTEGER, queue INTEGER, kind TEXT, name BLOB, stamp BLOB, evidence TEXT, label TEXT,
+    related BLOB, count INTEGER, topic INTEGER, subject BLOB,
+    PRIMARY KEY (round, queue, kind, name)
+) WITHOUT ROWID;
+CREATE INDEX by_subject ON findings (round, queue, topic, subject);
+"""
+
+BATCH = 100
+"""Suspects that are read together."""
+
+_VARIABLES = 900
+"""Older SQLite allows 999 in one statement."""
+
+
+class Topic(IntEnum):
+    """What a suspect is the name of. Jobs come first: they show a queue with a `keyPrefix`."""
+
+    JOB = 0
+    HIGH_ID = 1
+    PARENT = 2
+    DEDUPLICATION = 3
+    OWN_KEY = 4
+    SCHEDULERS = 5
+    """All of a queue together, under the empty name."""
+
+
+class Finding(NamedTuple):
+    """One case of a problem. It is confirmed if a later reading gives the same stamp."""
+
+    kind: Kind
+    name: bytes
+    stamp: bytes = b""
+    evidence: str = ""
+    label: str = ""
+    """For people, if the name will not do."""
+    related: bytes = b""
+    """The base of another queue."""
+    cases: int = 1
+
+
+class Index:
+    """List entries, suspects and findings of any number of queues."""
+
+    def __init__(self, database: sqlite3.Connection) -> None:
+        self._database = database
+        self._numbers: dict[Queue, int] = {}
+
+    def _number(self, queue: Queue) -> int:
+        return self._numbers.setdefault(queue, len(self._numbers))
+
+    def forget_listed(self, queue: Queue) -> None:
+        """Forget the entries of a queue's lists, before they are walked again."""
+        self._database.execute("DELETE FROM listed WHERE queue = ?", (self._number(queue),))
+
+    def add_listed(self, queue: Queue, state: str, ids: Iterable[bytes]) -> None:
+        """Record entries of a list."""
+        number = self._number(queue)
+        self._database.executemany(
+            "INSERT INTO listed (queue, id, state) VALUES (?, ?, ?)"
+            " ON CONFLICT (queue, id, state) DO UPDATE SET times = times + 1",
+            [(number, job, state) for job in ids],
+        )
+
+    def listed(self, queue: Queue, ids: Sequence[bytes]) -> dict[bytes, list[str]]:
+        """Return a state for each recorded entry of these ids."""
+        found: dict[bytes, list[str]] = defaultdict(list)
+        for start in range(0, len(ids), _VARIABLES):
+            some = ids[start : start + _VARIABLES]
+            rows = self._database.execute(
+                "SELECT id, state, times FROM listed"  # noqa: S608  only placeholders are added
+                f" WHERE queue = ? AND id IN ({','.join('?' * len(some))})",
+                (self._number(queue), *some),
+            )
+            for job, state, times in rows:
+                found[job] += [state] * times
+        return found
+
+    def add_scheduled(self, queue: Queue, jobs: Iterable[tuple[int, bytes]]) -> None:
+        """Record unfinished jobs of schedulers, each with the time in its id."""
+        rows = [(self._number(queue), *job) for job in jobs]
+        self._database.executemany("INSERT OR IGNORE INTO scheduled VALUES (?, ?, ?)", rows)
+
+    def scheduled(self, queue: Queue, first_ms: int, last_ms: int = 1 << 62) -> Iterator[bytes]:
+        """Yield the recorded jobs of schedulers whose times are in a range."""
+        query = "SELECT id FROM scheduled WHERE queue = ? AND due BETWEEN ? AND ?"
+        rows = self._database.execute(query, (self._number(queue), first_ms, last_ms))
+        return (job for (job,) in rows)
+
+    def suspect(self, queue: Queue, topic: Topic, sizes: Iterable[tuple[bytes, int]]) -> int:
+        """Record names that need a closer look, with bytes that no state accounts for."""
+        rows = [(self._number(queue), topic, name, size) for name, size in sizes]
+        self._database.executemany(
+            "INSERT INTO suspects VALUES (?, ?, ?, ?)"
+            " ON CONFLICT (queue, topic, name) DO UPDATE SET size = size + excluded.size",
+            rows,
+        )
+        return len(rows)
+
+    def topics(self, queue: Queue, found_in: int | None) -> list[Topic]:
+        """Return the topics that have suspects, or those with findings in a round."""
+        table, values = self._source(queue, found_in)
+        rows = self._database.execute(f"SELECT DISTINCT topic FROM {table}", values)  # noqa: S608
+        return sorted(Topic(topic) for (topic,) in rows)
+
+    def suspects(self, queue: Queue, topic: Topic, found_in: int | None) -> Iterator[list[bytes]]:
+        """Yield the suspects of a topic in batches: all, or those with findings in a round."""
+        table, values = self._source(queue, found_in)
+        name = "name" if found_in is None else "subject"
+        query = f"SELECT DISTINCT {name} FROM {table} AND topic = ? AND {name} >= ?"  # noqa: S608
+        start = b""
+        while rows := self._database.execute(
+            f"{query} ORDER BY {name} LIMIT {BATCH}", (*values, topic, start)
+        ).fetchall():
+            yield [one for (one,) in rows]
+            start = rows[-1][0] + b"\0"
+
+    def _source(self, queue: Queue, found_in: int | None) -> tuple[str, tuple[int, ...]]:
+        if found_in is None:
+            return "suspects WHERE queue = ?", (self._number(queue),)
+        table = "findings INDEXED BY by_subject WHERE round = ? AND queue = ?"
+        return table, (found_in, self._number(queue))
+
+    def record(self, round_: int, queue: Queue, topic: Topic, found: Iterable[Finding]) -> int:
+        """Record findings and return how many; in a later round, only those that were repeated."""
+        number = self._number(queue)
+        rows = [
+            (
+                round_,
+                number,
+                one.kind.value,
+                *one[1:],
+                topic,
+                b"" if topic is Topic.SCHEDULERS else one.name,
+            )
+            for one in found
+        ]
+        self._database.executemany(
+            "INSERT OR IGNORE INTO findings SELECT ?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11"
+            " WHERE ?1 = 0 OR EXISTS (SELECT 1 FROM findings"
+            " WHERE round = ?1 - 1 AND queue = ?2 AND kind = ?3 AND name = ?4 AND stamp = ?5)",
+            rows,
+        )
+        return len(rows)
+
+    def totals(self, round_: int, queue: Queue) -> Iterator[tuple[Kind, int, int, int]]:
+        """Yield each kind with its count, its bytes, and the sum of their squares."""
+        rows = self._database.execute(
+            "SELECT kind, SUM(count), TOTAL(size), TOTAL(1.0 * size * size) FROM findings AS f"
+            " LEFT JOIN suspects AS s ON (s.queue, s.topic, s.name) = (f.queue, f.topic, f.subject)"
+            " WHERE round = ? AND f.queue = ? GROUP BY kind",
+            (round_, self._number(queue)),
+        )
+        return ((Kind(kind), cases, int(size), int(square)) for kind, cases, size, square in rows)
+
+    def suspected(self, queue: Queue) -> tuple[int, int]:
+        """Return how many suspects hold bytes, and how many bytes."""
+        query = "SELECT COUNT(*), TOTAL(size) FROM suspects WHERE queue = ? AND size > 0"
+        number, size = self._database.execute(query, (self._number(queue),)).fetchone()
+        return number, int(size)
+
+    def findings(self, round_: int, queue: Queue, kind: Kind) -> Iterator[Finding]:
+        """Yield the findings of a kind, numeric ids in their order."""
+        rows = self._database.execute(
+            "SELECT name, stamp, evidence, label, related, count FROM findings"
+            " WHERE round = ? AND queue = ? AND kind = ? ORDER BY length(name), name",
+            (round_, self._number(queue), kind.value),
+        )
+        return (Finding(kind, *row) for row in rows)
+
+    def finding(self, round_: int, queue: Queue, kind: Kind, name: bytes) -> Finding | None:
+        """Return one finding."""
+        row = self._database.execute(
+            "SELECT name, stamp, evidence, label, related, count FROM findings"
+            " WHERE round = ? AND queue = ? AND kind = ? AND name = ?",
+            (round_, self._number(queue), kind.value, name),
+        ).fetchone()
+        return Finding(kind, *row) if row else None

@@ -1,0 +1,176 @@
+"""Takes a close look at suspect job ids, by plain read commands."""
+
+from collections.abc import Iterator, Sequence
+
+from sturdis.bullmq import invariants, layout
+from sturdis.bullmq.invariants import JobFacts, JobFields
+from sturdis.bullmq.problems import Kind
+from sturdis.queues.check_index import Finding
+from sturdis.queues.check_states import CheckedQueue, scored_states
+from sturdis.redis.client import ask, ask_each
+from sturdis.replies import Command, Reply, count, strings, text
+from sturdis.units import lasting, printable
+
+Jobs = dict[bytes, JobFacts]
+
+
+def inspect(checked: CheckedQueue, ids: Sequence[bytes], now_ms: int) -> Iterator[Finding]:
+    """Yield what is wrong with these ids."""
+    jobs = _read_settled(checked, [job for job in ids if job not in layout.QUEUE_KEYS])
+    _read_hashes(checked, jobs)
+    _read_parents(checked, jobs)
+    _find_displaced(checked, jobs)
+    _find_claims(checked, jobs)
+    for job, facts in jobs.items():
+        checked.is_covered &= facts.are_lists_known
+        if kind := invariants.judge_job(facts):
+            checked.is_displaced |= kind is Kind.JOB_DISPLACED
+            related = facts.displaced_to.base.encode() if facts.displaced_to else b""
+            yield Finding(
+                kind, job, facts.fields.stamp, _evidence(kind, facts, now_ms), "", related
+            )
+
+
+def fields_command(key: bytes) -> Command:
+    """Return the command for `to_fields`."""
+    return ("HMGET", key, *JobFields._fields)
+
+
+def to_fields(reply: Reply) -> JobFields:
+    """Return the short fields of a job; all None: there is no such hash."""
+    return JobFields(*reply) if isinstance(reply, tuple) else JobFields()
+
+
+def _read_settled(checked: CheckedQueue, ids: Sequence[bytes]) -> Jobs:
+    """Return the jobs that were the same before and after their states were read."""
+    if not ids:
+        return {}
+    hashes = [fields_command(checked.queue.key(job)) for job in ids]
+    scores = checked.score_commands(ids)
+    first, scored, heads, scored_again, second = ask_each(
+        checked.link, (hashes, scores, checked.list_commands(), scores, hashes)
+    )
+    states, states_again = scored_states(ids, scored), scored_states(ids, scored_again)
+    listed, is_known = checked.listed_states(ids, heads)
+    return {
+        job: JobFacts(
+            to_fields(before),
+            (*listed[job], *states[job]),
+            is_foreign=not isinstance(before, tuple),
+            are_lists_known=is_known,
+            has_groups=checked.has_groups,
+        )
+        for job, before, after in zip(ids, first, second, strict=True)
+        if before == after and states[job] == states_again[job]
+    }
+
+
+def _read_hashes(checked: CheckedQueue, jobs: Jobs) -> None:
+    """Tell jobs from remnants and foreign keys, and find the parts of ids without a job."""
+    link, key = checked.link, checked.queue.key
+    batches = (
+        [
+            ("EXISTS", key(job + b":lock")),
+            *(
+                ("TYPE", key(b"%s:%s" % (job, part.encode())))
+                for part in (() if facts.fields.timestamp else layout.JOB_PARTS)
+            ),
+            ("HEXISTS", key(job), "opts") if facts.fields.timestamp else ("HLEN", key(job)),
+        ]
+        for job, facts in jobs.items()
+    )
+    small = []
+    for job, (lock, *types, last) in zip([*jobs], ask_each(link, batches), strict=True):
+        facts = jobs[job]._replace(is_locked=lock == 1)
+        if facts.fields.timestamp:
+            jobs[job] = facts._replace(is_job=last == 1, is_foreign=last != 1)
+            continue
+        expected = zip(layout.JOB_PARTS.items(), types, strict=True)
+        parts = tuple(part for (part, kind), found in expected if found == kind.encode())
+        is_large = count(last) > len(invariants.REMNANT_FIELDS)
+        jobs[job] = facts._replace(parts=parts, is_foreign=facts.is_foreign or is_large)
+        if count(last) and not is_large:
+            small.append(job)
+    for job, names in zip(small, ask(link, [("HKEYS", key(job)) for job in small]), strict=True):
+        if b"timestamp" in strings(names) or not names:  # the id is in use again
+            del jobs[job]
+        else:
+            jobs[job] = jobs[job]._replace(names=frozenset(strings(names)))
+    for job, facts in [*jobs.items()]:
+        if facts.fields.timestamp and facts.is_foreign and ask(link, [("EXISTS", key(job))]) == [0]:
+            del jobs[job]
+
+
+def _read_parents(checked: CheckedQueue, jobs: Jobs) -> None:
+    children = {job: parent for job, facts in jobs.items() if (parent := facts.fields.parentKey)}
+    asked: list[Command] = []
+    for job, parent in children.items():
+        key = checked.queue.key(job)
+        asked += [("EXISTS", parent), ("HMGET", key, "parent", "finishedOn", "timestamp")]
+    replies = iter(checked.link.call_all(asked) if asked else ())  # a refusal proves nothing
+    for job, exists, fields in zip(children, replies, replies, strict=True):
+        if exists == 0 and isinstance(fields, tuple) and fields[2] and not fields[1]:
+            is_lost = not invariants.may_outlive_parent(fields[0] or b"")
+            jobs[job] = jobs[job]._replace(has_lost_parent=is_lost)
+
+
+def _find_displaced(checked: CheckedQueue, jobs: Jobs) -> None:
+    """Look for missing hashes where a `keyPrefix` would have put them."""
+    missing = [job for job, facts in jobs.items() if facts.states and not facts.is_job]
+    for other in invariants.unprefixed(checked.queue) if missing else ():
+        twin = checked.twins.get(other)
+        its_own = twin.held(missing) if twin else ()  # both counters hand out the same ids
+        replies = checked.link.call_all([("HEXISTS", other.key(job), "opts") for job in missing])
+        for job, found in zip(missing, replies, strict=True):
+            if found == 1 and job not in its_own and not jobs[job].displaced_to:
+                jobs[job] = jobs[job]._replace(displaced_to=other)
+
+
+def _find_claims(checked: CheckedQueue, jobs: Jobs) -> None:
+    """Mark keys that are listed by another queue, or lie in a nested one that was not found."""
+    if not (unlisted := [job for job, facts in jobs.items() if not facts.states]):
+        return
+    claimed = set(unlisted if checked.is_displaced else ())
+    for host, prefix in checked.hosts:
+        held = host.held([prefix + job for job in unlisted])
+        ids = [job for job in unlisted if prefix + job in held]
+        own = ask(checked.link, [("HEXISTS", host.queue.key(job), "opts") for job in ids])
+        claimed.update(job for job, found in zip(ids, own, strict=True) if prefix or found != 1)
+    nested = [job for job in unlisted if b":" in job and not job.startswith(layout.SCHEDULED)]
+    stems = (checked.queue.key(job.rpartition(b":")[0]) for job in nested)
+    counters = ask(checked.link, [("EXISTS", stem + b":id", stem + b":meta") for stem in stems])
+    claimed.update(job for job, found in zip(nested, counters, strict=True) if found != 0)
+    for job in claimed:
+        jobs[job] = jobs[job]._replace(is_claimed=True)
+
+
+def _evidence(kind: Kind, job: JobFacts, now_ms: int) -> str:
+    def ago(at_ms: bytes | None) -> str:
+        return f"{lasting(max(0, now_ms - count(at_ms)) / 1000)} ago"
+
+    fields = job.fields
+    if kind is Kind.PARENT_GONE:
+        return f"its parent {printable(text(fields.parentKey))} does not exist"
+    if job.states:
+        where = f"it is in {' and '.join(job.states)}"
+        if job.displaced_to:
+            return f"{where}, and its hash is under {job.displaced_to}"
+        return where if job.is_job else f"{where}, but has no job hash"
+    if fields.finishedOn and job.is_job:
+        return f"it finished {ago(fields.finishedOn)}"
+    if job.is_job:
+        started = f"last started {ago(fields.processedOn)}" if fields.processedOn else ""
+        return f"it was added {ago(fields.timestamp)}, and {started or 'never started'}"
+    names = sorted(map(text, job.names)) or job.parts
+    return "" if kind is Kind.UNKNOWN_KEYS else f"it has only {', '.join(names)}"
+
+
+def inspect_high_ids(checked: CheckedQueue, ids: Sequence[bytes]) -> Iterator[Finding]:
+    """Yield the jobs whose ids the counter will hand out again, unless a client chose them."""
+    key = checked.queue.key
+    (counter,) = ask(checked.link, [("GET", key("id"))])
+    above = [job for job in ids if int(job) > count(counter)]
+    replies = ask(checked.link, [("HGET", key(job), "opts") for job in above])
+    for job, options in zip(above, replies, strict=True):
+        if isinstance(options, bytes) and b'"jobId"' not in options:
+            yield Finding(Kind.COUNTER_BEHIND, job, evidence=f"the counter is at {count(counter)}")

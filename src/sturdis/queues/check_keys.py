@@ -1,0 +1,250 @@
+"""Accounts for every key of a database: whose it is, what it costs, and whether it is suspect."""
+
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from sturdis.bullmq import layout
+from sturdis.bullmq.keys import ID_DIGITS
+from sturdis.bullmq.layout import Role
+from sturdis.bullmq.problems import Kind
+from sturdis.bullmq.queues import FINISHED, Queue, holding
+from sturdis.queues.check_index import Topic
+from sturdis.queues.check_states import CheckedQueue, scored_states
+from sturdis.redis.client import Link, ask, ask_each
+from sturdis.replies import Reply, count
+
+SAMPLES = 64
+"""Entries of a key that MEMORY USAGE measures: all fields of a job, and a sample of a long list."""
+
+EXAMPLES = 5
+
+MOST_PREFIXES = 1_000
+"""Prefixes of keys outside queues that are told apart."""
+
+OTHER = "other"
+"""The share of a queue's locks, schedulers, deduplication keys and settings."""
+
+VITAL = (Role.STATE, Role.SETTINGS, Role.COUNTER, Role.SCHEDULERS, Role.EVENTS)
+"""Roles of keys whose type BullMQ's scripts rely on."""
+
+
+@dataclass
+class Tally:
+    """Scanned keys of one share."""
+
+    count: int = 0
+    size: int = 0
+    squares: int = 0
+    """Sum of the squared sizes, for the error of an estimate."""
+    children: int = 0
+    examples: list[bytes] = field(default_factory=list)
+
+    def add(self, size: int, example: bytes | None = None) -> None:
+        """Count a key; of the examples the largest so far comes first."""
+        if example is not None:
+            is_largest = size * size > self.squares
+            self.examples.insert(0 if is_largest else len(self.examples), example)
+            del self.examples[EXAMPLES:]
+        self.count += 1
+        self.size += size
+        self.squares += size * size
+
+
+class _Key(NamedTuple):
+    suffix: bytes
+    size: int
+
+
+class _Owned(NamedTuple):
+    """The hash of a job id, or one of its parts."""
+
+    id: bytes
+    size: int
+    is_job: bool = False
+    is_remnant: bool = False
+    parent: bytes | None = None
+
+
+class Census:
+    """Sorts the pages of SCAN into shares and suspects.
+
+    Args:
+        link: The connection, with the database selected.
+        db: The database; None: that of the connection.
+        queues: All queues of the database.
+        chosen: Those that are checked.
+        possible: Other names with an id counter or settings.
+        measure: Whether keys are measured.
+    """
+
+    def __init__(
+        self,
+        link: Link,
+        db: int | None,
+        queues: Mapping[Queue, CheckedQueue],
+        chosen: Collection[Queue],
+        possible: Collection[Queue],
+        *,
+        measure: bool,
+    ) -> None:
+        self._link, self._queues, self._chosen = link, queues, chosen
+        self._possible, self._measure = possible, measure
+        self._owners = layout.Owners(queues)
+        self._db = db
+        self._prefixes = {"bull", *(queue.prefix for queue in queues)}
+        bases = {*self._prefixes, *(queue.prefix for queue in possible)}
+        self._starts = {prefix.encode().partition(b":")[0] for prefix in bases}
+        self.shares: dict[tuple[Queue, str], Tally] = defaultdict(Tally)
+        self.remains: dict[Queue, Tally] = defaultdict(Tally)
+        """Jobs and logs under a name that is not that of a queue."""
+        self.outside: dict[bytes, Tally] = defaultdict(Tally)
+        """Other keys, by their prefix with its colon."""
+        self.suspects = 0
+
+    def add(self, keys: Sequence[bytes], *, measure_outside: bool) -> None:
+        """Account for a page of keys."""
+        places = [*map(self._owners.locate, keys)]
+        near = [
+            (key, place, None if place else self._former_queue(key))
+            for key, place in zip(keys, places, strict=True)
+            if not place or place[0] in self._chosen
+        ]
+        near = [one for one in near if measure_outside or one[1] or one[2]]
+        by_queue: dict[Queue, list[_Key]] = defaultdict(list)
+        former = []
+        for (key, place, queue), size in zip(near, self._sizes(near), strict=True):
+            if place:
+                by_queue[place[0]].append(_Key(place[1], size))
+            elif queue:
+                former.append((key, queue, size))
+            else:
+                self._add_outside(key, size)
+        self._add_former(former)
+        self._add_queues(by_queue)
+
+    def _sizes(self, keys: Sequence[tuple[bytes, object, object]]) -> list[int]:
+        if not self._measure:
+            return [0] * len(keys)
+        asked = [(b"MEMORY", b"USAGE", key, b"SAMPLES", SAMPLES) for key, _place, _queue in keys]
+        return [size if isinstance(size, int) else 0 for size in _call(self._link, asked)]
+
+    def _former_queue(self, key: bytes) -> Queue | None:
+        if key.partition(b":")[0] not in self._starts:
+            return None
+        names = holding(key, self._db)
+        return next((n for n in names if n.prefix in self._prefixes or n in self._possible), None)
+
+    def _add_outside(self, key: bytes, size: int) -> None:
+        prefix, colon, _rest = key.partition(b":")
+        name = prefix + colon if colon else b""
+        is_named = name in self.outside or len(self.outside) < MOST_PREFIXES
+        self.outside[name if is_named else b"*"].add(size)
+
+    def _add_former(self, keys: Sequence[tuple[bytes, Queue, int]]) -> None:
+        asked = [
+            command
+            for key, _queue, _size in keys
+            for command in (("HEXISTS", key, "timestamp"), ("HEXISTS", key, "opts"), ("TYPE", key))
+        ]
+        replies = iter(_call(self._link, asked))
+        for (key, queue, size), added, options, kind in zip(
+            keys, replies, replies, replies, strict=True
+        ):
+            suffix = key.removeprefix(queue.key(b""))
+            is_log = kind == b"list" and suffix.endswith(b":logs")
+            if added == options == 1 or (is_log and suffix[:-5].isdigit()):
+                self.remains[queue].add(size, suffix)
+            else:
+                self._add_outside(key, size)
+
+    def _add_queues(self, by_queue: Mapping[Queue, Sequence[_Key]]) -> None:
+        """Read the keys of all queues together, so that many small queues cost few round trips."""
+        keys = [(queue, key) for queue, some in by_queue.items() for key in some]
+        asked = [
+            (b"HMGET", queue.key(key.suffix), b"timestamp", b"parentKey") for queue, key in keys
+        ]
+        owned: dict[Queue, list[_Owned]] = defaultdict(list)
+        others = []
+        for (queue, key), fields in zip(keys, ask(self._link, asked), strict=True):
+            if isinstance(fields, tuple) and fields[0] and key.suffix not in layout.QUEUE_KEYS:
+                owned[queue].append(_Owned(*key, is_job=True, parent=fields[1]))
+            else:
+                others.append((queue, key))
+        reads = [
+            (verb, queue.key(key.suffix)) for queue, key in others for verb in ("TYPE", "PTTL")
+        ]
+        replies = iter(ask(self._link, reads))
+        for (queue, key), kind, left in zip(others, replies, replies, strict=True):
+            if kind != b"none" and (one := self._add_other(queue, key, kind, expires=left != -1)):
+                owned[queue].append(one)
+        ids = {queue: [*{one.id: None for one in some}] for queue, some in owned.items()}
+        scores = ask_each(self._link, (self._queues[q].score_commands(ids[q]) for q in owned))
+        for (queue, some), reply in zip(owned.items(), scores, strict=True):
+            states = scored_states(ids[queue], reply)
+            for job, listed in self._queues[queue].index.listed(queue, ids[queue]).items():
+                states[job] += listed
+            self._add_owned(queue, some, states)
+
+    def _add_other(self, queue: Queue, key: _Key, kind: Reply, *, expires: bool) -> _Owned | None:
+        """Account for a key that is not a job's hash, or return it if it belongs to a job id."""
+        role, expected, owner = layout.classify(key.suffix)
+        is_expected = expected is None or kind == expected.encode()
+        if key.suffix in layout.QUEUE_KEYS and (is_expected or role in VITAL):
+            if not is_expected:
+                self._suspect(queue, Topic.OWN_KEY, [(key.suffix, 0)])
+        elif role is Role.JOB_PART and is_expected:
+            return _Owned(owner, key.size)
+        elif key.suffix.partition(b":")[0] == b"groups":
+            self._queues[queue].has_groups = True
+            self.shares[queue, Kind.UNKNOWN_KEYS.value].add(key.size, key.suffix)
+        elif kind == b"hash" and (role in (Role.JOB, Role.UNKNOWN) or _is_run(key.suffix)):
+            return _Owned(key.suffix, key.size, is_remnant=True)
+        elif role is Role.UNKNOWN or not is_expected:
+            self.shares[queue, Kind.UNKNOWN_KEYS.value].add(key.size, key.suffix)
+        else:
+            self.shares[queue, OTHER].add(key.size)
+            if key.suffix.startswith(b"de:") and not expires:
+                self._suspect(queue, Topic.DEDUPLICATION, [(owner, 0)])
+        return None
+
+    def _add_owned(
+        self, queue: Queue, keys: Sequence[_Owned], states: Mapping[bytes, Sequence[str]]
+    ) -> None:
+        counter = self._queues[queue].snapshot.counter
+        suspects, high = [], []
+        children: dict[bytes, list[bytes]] = defaultdict(list)
+        for job, size, is_job, is_remnant, parent in keys:
+            if not (held := states.get(job)):
+                suspects.append((job, size))
+                continue
+            share = self.shares[queue, held[0]]
+            share.add(size)
+            share.children += parent is not None
+            if is_remnant or len(held) > 1:
+                suspects.append((job, 0))
+            if parent and held[0] not in FINISHED:
+                children[parent].append(job)
+            if is_job and job.isdigit() and len(job) <= ID_DIGITS and int(job) > counter:
+                high.append((job, 0))
+        exists = _call(self._link, [("EXISTS", parent) for parent in children])
+        for ids, found in zip(children.values(), exists, strict=True):
+            suspects += [(job, 0) for job in ids if found == 0]
+        self._suspect(queue, Topic.JOB, suspects)
+        self._suspect(queue, Topic.HIGH_ID, high)
+
+    def _suspect(self, queue: Queue, topic: Topic, sizes: Sequence[tuple[bytes, int]]) -> None:
+        if sizes:
+            self.suspects += self._queues[queue].index.suspect(queue, topic, sizes)
+
+
+def _is_run(suffix: bytes) -> bool:
+    """Return whether a suffix looks like a scheduled job, `repeat:<scheduler>:<time>`."""
+    last = suffix.rpartition(b":")[2]
+    return suffix.startswith(layout.SCHEDULED) and suffix.count(b":") > 1 and count(last) > 10**12
+
+
+def _call(link: Link, commands: Sequence[tuple[bytes | str | int, ...]]) -> Sequence[Reply]:
+    """Return replies and refusals alike: the user may be barred from keys outside the queues."""
+    return link.call_all(commands) if commands else ()

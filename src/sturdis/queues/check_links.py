@@ -1,0 +1,188 @@
+"""Takes a close look at what refers to jobs: flows, schedulers and deduplication keys."""
+
+from collections.abc import Iterator, Sequence
+from itertools import islice
+
+from sturdis.bullmq import invariants, layout
+from sturdis.bullmq import schedulers as model
+from sturdis.bullmq.problems import Kind
+from sturdis.bullmq.schedulers import ScheduledJob, Scheduler
+from sturdis.queues.check_index import BATCH, Finding
+from sturdis.queues.check_jobs import fields_command, to_fields
+from sturdis.queues.check_states import CheckedQueue
+from sturdis.queues.export_read import scan_members
+from sturdis.redis import flows, schedulers
+from sturdis.redis.client import ask, ask_each
+from sturdis.replies import count, strings, text
+from sturdis.units import lasting, printable, shortened
+
+SAMPLED_SCHEDULERS = 1_000
+"""Schedulers of a queue that a check with a budget reads."""
+
+
+def inspect_parents(
+    checked: CheckedQueue, ids: Sequence[bytes], owners: layout.Owners, *, is_sample: bool
+) -> Iterator[Finding]:
+    """Yield one finding for each stuck parent and kind."""
+    first: dict[tuple[bytes, Kind], bytes] = {}
+    for one in flows.dead_ends(checked.link, checked.queue, ids, first_page_only=is_sample):
+        first[one.parent, one.kind] = min(one.child, first.get((one.parent, one.kind), one.child))
+    batches = (
+        [
+            ("HGET", checked.queue.key(job), "timestamp"),
+            ("HGET", child or checked.queue.key(job), "failedReason"),
+        ]
+        for (job, _kind), child in first.items()
+    )
+    replies = ask_each(checked.link, batches)
+    for ((job, kind), child), (added, reason) in zip(first.items(), replies, strict=True):
+        if not isinstance(added, bytes):
+            continue  # reported as a job without data
+        evidence = f"it waits for {printable(text(child))}" if child else "it has no dependencies"
+        if kind is Kind.CHILD_FAILED and isinstance(reason, bytes):
+            evidence += f", which failed: {shortened(printable(text(reason)))}"
+        place = owners.locate(child)
+        base = place[0].base.encode() if place else child.rpartition(b":")[0]
+        yield Finding(kind, job, added, evidence, related=base)
+
+
+def inspect_deduplication(checked: CheckedQueue, names: Sequence[bytes]) -> Iterator[Finding]:
+    """Yield the deduplication keys that no job will delete."""
+    link, key = checked.link, checked.queue.key
+    replies = zip(names, ask(link, [("GET", key(b"de:" + name)) for name in names]), strict=True)
+    owners = {name: job for name, job in replies if isinstance(job, bytes)}
+    batches = (
+        [
+            fields_command(key(job)),
+            ("HGET", key(job), "deid"),
+            ("GET", key(b"de:" + name)),  # after the job, which deletes it as it ends
+            ("PTTL", key(b"de:" + name)),
+        ]
+        for name, job in owners.items()
+    )
+    for (name, job), (reply, deid, still, left) in zip(
+        owners.items(), ask_each(link, batches), strict=True
+    ):
+        fields = to_fields(reply)
+        its_name = deid if isinstance(deid, bytes) else None
+        if (still, left) == (job, -1) and invariants.is_deduplication_stale(name, fields, its_name):
+            fate = "has finished" if fields.finishedOn else "is gone"
+            evidence = f"its job {printable(text(job))} {fate}"
+            yield Finding(Kind.DEDUPLICATION_STALE, name, job, evidence)
+
+
+def inspect_own_keys(checked: CheckedQueue, suffixes: Sequence[bytes]) -> Iterator[Finding]:
+    """Yield keys of the wrong type, and a list `paused` that no resume will empty."""
+    link, key = checked.link, checked.queue.key
+    types = ask(link, [("TYPE", key(suffix)) for suffix in suffixes])
+    for suffix, found in zip(suffixes, map(text, types), strict=True):
+        if found not in ("none", expected := layout.QUEUE_KEYS[suffix].type):
+            yield Finding(Kind.KEY_TYPE, suffix, evidence=f"it is a {found}, not a {expected}")
+        elif suffix == b"paused":
+            flags = [("HEXISTS", key("meta"), "paused"), ("EXISTS", key("meta-paused"))]
+            reads = [*flags, ("LLEN", key(suffix)), ("LINDEX", key(suffix), -1), *flags]
+            *before, length, last, by_bullmq, by_bull = ask(link, reads)
+            jobs = count(length) - text(last).startswith("0:")
+            if jobs and not any((*before, by_bullmq, by_bull)):
+                label = printable(text(last))
+                yield Finding(Kind.JOB_STRANDED, suffix, label.encode(), label=label, cases=jobs)
+
+
+def inspect_schedulers(checked: CheckedQueue, now_ms: int, *, is_sample: bool) -> Iterator[Finding]:
+    """Yield what is wrong with the schedulers of a queue, and with their jobs."""
+    running: list[tuple[Scheduler, ScheduledJob]] = []
+    jobless: list[tuple[Scheduler, ScheduledJob | None]] = []
+    for scheduler, job in _read_schedulers(checked, is_sample=is_sample):
+        if job and not job.is_finished:
+            running.append((scheduler._replace(data=b""), job._replace(options=b"")))
+        else:
+            jobless.append((scheduler, job))
+    taken = {job.id for _scheduler, job in running}
+    is_adding = any(job.startswith(layout.SCHEDULED) for job in _active(checked))
+    for scheduler, last in jobless:
+        if not scheduler.has_template and is_adding and scheduler.due_ms > now_ms:
+            continue  # older releases advance the time first, and add the job with a second call
+        if job := _job_by_time(checked, scheduler, taken):
+            running.append((scheduler, job))
+        elif kind := model.judge(scheduler, last, now_ms):
+            yield _finding(kind, scheduler, _why_dead(scheduler, last, now_ms))
+    for scheduler, job in running:
+        if (kind := model.judge(scheduler, job, now_ms)) and not checked.snapshot.is_paused:
+            late = lasting((now_ms - scheduler.due_ms) / 1000)
+            yield _finding(kind, scheduler, f"its next job was due {late} ago")
+    for scheduler, kind in model.duplicates(running):
+        evidence = f"its key is {printable(text(scheduler.id))}"
+        yield Finding(kind, scheduler.id, evidence=evidence, label=str(scheduler))
+    yield from _stray_jobs(checked, taken, now_ms)
+
+
+def _read_schedulers(
+    checked: CheckedQueue, *, is_sample: bool
+) -> Iterator[tuple[Scheduler, ScheduledJob | None]]:
+    seen: set[bytes] = set()
+    for page in scan_members(checked.link, checked.queue.key(b"repeat")):
+        if is_sample and len(seen) >= SAMPLED_SCHEDULERS:
+            checked.is_covered = False
+            return
+        members = [member for member in page if member not in seen]
+        seen.update(members)
+        for start in range(0, len(members), BATCH):
+            yield from schedulers.read(checked.link, checked.queue, members[start : start + BATCH])
+
+
+def _active(checked: CheckedQueue) -> Sequence[bytes]:
+    return strings(ask(checked.link, [("LRANGE", checked.queue.key("active"), 0, 999)])[0])
+
+
+def _job_by_time(
+    checked: CheckedQueue, scheduler: Scheduler, taken: set[bytes]
+) -> ScheduledJob | None:
+    """Return the next job of a repeatable whose job ids have a custom key or digest."""
+    if scheduler.has_template:
+        return None
+    same_time = checked.index.scheduled(checked.queue, scheduler.due_ms, scheduler.due_ms)
+    ids = [*islice((job for job in same_time if job not in taken), BATCH)]
+    for job in schedulers.read_jobs(checked.link, checked.queue, ids):
+        if not job.is_finished:
+            taken.add(job.id)
+            return job
+    return None
+
+
+def _why_dead(scheduler: Scheduler, last: ScheduledJob | None, now_ms: int) -> str:
+    span = lasting(abs(now_ms - scheduler.due_ms) / 1000)
+    due = f"due in {span}" if scheduler.due_ms > now_ms else f"that was due {span} ago"
+    if last:
+        return f"the job {due} has finished without adding the next"
+    doubt = "" if scheduler.runs else "; if it had a limit, it may have ended as planned"
+    return f"the job {due} does not exist{doubt}"
+
+
+def _finding(kind: Kind, scheduler: Scheduler, evidence: str) -> Finding:
+    return Finding(kind, scheduler.id, b"%d" % scheduler.due_ms, evidence, str(scheduler))
+
+
+def _stray_jobs(checked: CheckedQueue, taken: set[bytes], now_ms: int) -> Iterator[Finding]:
+    """Yield delayed jobs of the future whose time no scheduler has."""
+    link, key = checked.link, checked.queue.key
+    future = (job for job in checked.index.scheduled(checked.queue, now_ms) if job not in taken)
+    while ids := [*islice(future, BATCH)]:
+        batches = (
+            [
+                ("ZSCORE", key("delayed"), job),
+                ("HMGET", key(job), "timestamp", "processedOn", "rjk"),
+                ("ZCOUNT", key("repeat"), model.time_of(job), model.time_of(job)),
+            ]
+            for job in ids
+        )
+        for job, (score, fields, same_time) in zip(ids, ask_each(link, batches), strict=True):
+            if not (score and isinstance(fields, tuple) and fields[0]) or fields[1]:
+                continue
+            if fields[2]:
+                (due,) = ask(link, [("ZSCORE", key("repeat"), fields[2])])
+                is_stray = count(due) != model.time_of(job)
+            else:
+                is_stray = same_time == 0
+            if is_stray:
+                span = lasting((model.time_of(job) - now_ms) / 1000)
+                yield Finding(Kind.SCHEDULER_STRAY, job, fields[0], f"it is due in {span}")

@@ -1,0 +1,194 @@
+"""Turns the findings and tallies of a database into problems and shares of memory."""
+
+import math
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
+
+from msgspec.structs import replace
+
+from sturdis.bullmq import invariants, layout
+from sturdis.bullmq.keys import STATES
+from sturdis.bullmq.problems import Kind, Problem
+from sturdis.bullmq.queues import DELAY_UNIT, FINISHED, MemoryShare, Queue, at_base
+from sturdis.bullmq.text import escaped
+from sturdis.queues.check_database import LAST_ROUND, DatabaseCheck
+from sturdis.queues.check_keys import EXAMPLES, OTHER, SAMPLES, Tally
+from sturdis.queues.memory import NORMAL
+from sturdis.redis.client import ask_each
+from sturdis.redis.queues import WorkerConnection
+from sturdis.replies import Reply, count, text
+from sturdis.units import lasting, printable
+
+ABANDONED_MS = 7 * 86_400_000
+
+MOVING = "moving"
+"""The share of jobs that changed during the check, or are in a list that was not read whole."""
+
+_SHARES = {
+    OTHER: "locks, schedulers and other keys",
+    MOVING: "jobs in an undetermined state",
+    Kind.JOB_LOST.value: "unfinished jobs in no state",
+    Kind.FINISHED_ORPHAN.value: "leaked finished jobs",
+    Kind.REMNANT.value: "leaked remnants of jobs",
+    Kind.JOB_PARTS.value: "leaked logs and flow keys",
+    Kind.QUEUE_REMAINS.value: "leftover keys",
+    Kind.JOB_GROUPED.value: "jobs in BullMQ Pro groups",
+    Kind.UNKNOWN_KEYS.value: "unknown keys",
+}
+_STATE_OF = {state.part.encode(): state.name for state in STATES}
+
+
+def problems_of(
+    check: DatabaseCheck, connected: Sequence[WorkerConnection] | None
+) -> Iterator[Problem]:
+    """Yield the problems of a database; `connected` are the workers, None if not visible."""
+    for queue in check.chosen:
+        found = {
+            kind: _confirmed(check, queue, kind, cases, size)
+            for kind, cases, size, _squares in check.index.totals(LAST_ROUND, queue)
+        }
+        if unknown := check.census.shares.get((queue, Kind.UNKNOWN_KEYS.value)):
+            hashes = found.get(Kind.UNKNOWN_KEYS, Problem(Kind.UNKNOWN_KEYS, queue, 0))
+            found[Kind.UNKNOWN_KEYS] = replace(
+                hashes,
+                count=hashes.count + unknown.count,
+                size=hashes.size + unknown.size,
+                examples=(*_names(unknown.examples), *hashes.examples)[:EXAMPLES],
+            )
+        yield from found.values()
+    for queue, tally in _remains(check) if check.is_whole else ():
+        examples = _names(tally.examples)
+        yield Problem(Kind.QUEUE_REMAINS, queue, tally.count, examples, size=tally.size)
+    if connected is not None:
+        yield from _abandoned(check, connected)
+
+
+def _confirmed(check: DatabaseCheck, queue: Queue, kind: Kind, cases: int, size: int) -> Problem:
+    first = [*islice(check.index.findings(LAST_ROUND, queue, kind), EXAMPLES)]
+    examples = tuple(one.label or escaped(text(one.name)) for one in first)
+    related = at_base(first[0].related, queue.db)
+    return Problem(kind, queue, cases, examples, first[0].evidence, size, related)
+
+
+def _names(suffixes: Iterable[bytes]) -> tuple[str, ...]:
+    return tuple(printable(text(suffix)) for suffix in suffixes)
+
+
+def _remains(check: DatabaseCheck) -> list[tuple[Queue, Tally]]:
+    """Return leftover keys, unless their queue is new, was not found, or has a `keyPrefix`."""
+    if not check.census.remains:
+        return []
+    hosted = {other for queue in check.queues for other in invariants.unprefixed(queue)}
+    left = {queue: tally for queue, tally in check.census.remains.items() if queue not in hosted}
+    parts = ("meta", "stalled-check", *(state.part for state in STATES))
+    exists = ask_each(check.link, ([("EXISTS", q.key(part)) for part in parts] for q in left))
+    return [one for one, found in zip(left.items(), exists, strict=True) if not any(found)]
+
+
+def _abandoned(check: DatabaseCheck, connected: Sequence[WorkerConnection]) -> Iterator[Problem]:
+    db = check.link.db if check.db is None else check.db
+    names = {one.name for one in connected if one.db == db}
+    idle = [queue for queue in check.chosen if names.isdisjoint(queue.worker_names)]
+    batches = (
+        [
+            ("EXISTS", queue.key("stalled-check")),
+            ("XREVRANGE", queue.key("events"), "+", "-", "COUNT", 1),
+            ("LINDEX", queue.key("wait"), 0),
+            *(("ZRANGE", queue.key(part), -1, -1, "WITHSCORES") for part in ("delayed", *FINISHED)),
+        ]
+        for queue in idle
+    )
+    now_ms = time.time_ns() // 1_000_000
+    for queue, (has_worker, event, newest, delayed, *ended) in zip(
+        idle, ask_each(check.link, batches), strict=True
+    ):
+        last_ms = max(_event_time(event), _score(delayed) // DELAY_UNIT, *map(_score, ended))
+        if has_worker or now_ms - last_ms < ABANDONED_MS:
+            continue
+        if isinstance(newest, bytes):
+            last_ms = max(last_ms, count(check.link.call("HGET", queue.key(newest), "timestamp")))
+        if last_ms and now_ms - last_ms >= ABANDONED_MS:
+            span = lasting((now_ms - last_ms) / 1000)
+            evidence = f"no worker is connected, and its last activity was {span} ago"
+            yield Problem(Kind.QUEUE_ABANDONED, queue, 1, evidence=evidence)
+
+
+def _event_time(reply: Reply) -> int:
+    match reply:
+        case ((bytes() as event, _fields),):
+            return count(event.partition(b"-")[0])
+    return 0
+
+
+def _score(reply: Reply) -> int:
+    match reply:
+        case (_member, bytes() as score) if not score.endswith(b"inf"):
+            return int(float(score))
+    return 0
+
+
+def shares_of(check: DatabaseCheck) -> Iterator[MemoryShare]:
+    """Yield the memory of a database, extrapolated if only a part of its keys was scanned."""
+    if not check.measure:
+        return
+    fraction = check.scanned / check.total if check.scanned else 1.0
+    yield from _own_keys(check)
+    for (queue, name), tally in check.census.shares.items():
+        share = _share(queue, name, tally, fraction)
+        yield share if name in _SHARES else replace(share, count=0)  # `_own_keys` has the count
+    for queue in check.chosen:
+        rest = Tally(*check.index.suspected(queue))
+        for kind, cases, size, squares in check.index.totals(LAST_ROUND, queue):
+            if size and kind.value in _SHARES:
+                yield _share(queue, kind.value, Tally(cases, size, squares), fraction)
+                rest.count, rest.size = rest.count - cases, rest.size - size
+        if rest.size > 0:
+            yield _share(queue, MOVING, rest, fraction)
+    leftover = dict(_remains(check))
+    for queue, tally in check.census.remains.items():
+        yield _share(
+            queue, Kind.QUEUE_REMAINS.value if queue in leftover else MOVING, tally, fraction
+        )
+    for prefix, tally in check.census.outside.items():
+        shown = {b"": "without a colon", b"*": "with rarer prefixes"}.get(prefix)
+        what = f"other keys {shown or printable(text(prefix)) + '*'}"
+        yield replace(_share(None, "keys", tally, fraction), what=what)
+
+
+def _own_keys(check: DatabaseCheck) -> Iterator[MemoryShare]:
+    """Measure the keys that each queue has once: a sample might miss a huge one."""
+    batches = (
+        [("MEMORY", "USAGE", queue.key(suffix), "SAMPLES", SAMPLES) for suffix in layout.QUEUE_KEYS]
+        for queue in check.chosen
+    )
+    for checked, sizes in zip(check.chosen.values(), ask_each(check.link, batches), strict=True):
+        counts = {**checked.snapshot.counts, "events": checked.snapshot.events}
+        for suffix, size in zip(layout.QUEUE_KEYS, map(count, sizes), strict=True):
+            if size:
+                kind = "events" if suffix == b"events" else _STATE_OF.get(suffix, OTHER)
+                yield _share(checked.queue, kind, Tally(counts.get(kind, 1), size), 1.0)
+
+
+def _share(queue: Queue | None, kind: str, tally: Tally, fraction: float) -> MemoryShare:
+    what = _SHARES.get(kind) or (kind if kind == "events" else f"{kind} jobs")
+    error = NORMAL * math.sqrt(tally.squares * (1 - fraction)) / fraction
+    number, size = round(tally.count / fraction), round(tally.size / fraction)
+    return MemoryShare(
+        f"{what} of {queue}", queue, kind, number, size, round(error), tally.children
+    )
+
+
+def merge_shares(shares: Iterable[MemoryShare]) -> tuple[MemoryShare, ...]:
+    """Return the shares with those of the same name added up, the largest first."""
+    merged: dict[str, MemoryShare] = {}
+    for share in shares:
+        same = merged.get(share.what, replace(share, count=0, size=0, error=0, children=0))
+        merged[share.what] = replace(
+            same,
+            count=same.count + share.count,
+            size=same.size + share.size,
+            error=round(math.hypot(same.error, share.error)),
+            children=same.children + share.children,
+        )
+    return tuple(sorted(merged.values(), key=lambda share: -share.size))

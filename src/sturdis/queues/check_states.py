@@ -1,0 +1,143 @@
+"""Walks the states of a queue, and says which states hold given ids."""
+
+import time
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+
+from sturdis.bullmq import layout, schedulers
+from sturdis.bullmq.keys import is_marker
+from sturdis.bullmq.queues import FINISHED, Queue, QueueSnapshot
+from sturdis.queues.check_index import Index, Topic
+from sturdis.queues.export_format import SCORED
+from sturdis.queues.export_jobs import LISTS
+from sturdis.queues.export_read import scan_members
+from sturdis.queues.list_walk import ListWalk
+from sturdis.redis import flows
+from sturdis.redis.client import Link, ask
+from sturdis.replies import Command, Reply, strings
+
+SHORT = 1_000
+"""Entries of a list that one command reads beside a suspect; longer lists are walked."""
+
+
+@dataclass
+class CheckedQueue:
+    """A queue during a check."""
+
+    link: Link
+    index: Index
+    snapshot: QueueSnapshot
+    hosts: list[tuple["CheckedQueue", bytes]] = field(default_factory=list)
+    """Other queues that may list jobs whose keys are here, each with the prefix of their ids."""
+    twins: dict[Queue, "CheckedQueue"] = field(default_factory=dict)
+    """Queues that have the name which this one would have without a `keyPrefix`."""
+    is_walked: bool = False
+    """Whether the index has its lists to their ends."""
+    is_covered: bool = True
+    """Whether every state was read to its end, and every suspect could be judged."""
+    has_groups: bool = False
+    is_displaced: bool = False
+
+    @property
+    def queue(self) -> Queue:
+        """Its name."""
+        return self.snapshot.queue
+
+    def walk(self, deadline: float, step: Callable[[int], None]) -> None:
+        """Index the lists, and suspect ids without a hash and parents that are stuck."""
+        counts = self.snapshot.counts
+        self.is_walked = True
+        if any(counts.get(state) for state in LISTS):
+            for state, ids in self._list_pages(deadline):
+                self._check_entries(state, ids)
+                step(len(ids))
+        self.is_covered = self.is_walked
+        for state in sorted(filter(counts.get, SCORED), key=lambda state: state in FINISHED):
+            for page, ids in enumerate(scan_members(self.link, self.queue.key(state.encode()))):
+                if page and time.monotonic() > deadline:
+                    self.is_covered = False
+                    break
+                self._check_entries(state, ids)
+                step(len(ids))
+                if state == "waiting-children":
+                    is_sample = deadline < float("inf")
+                    stuck = flows.dead_ends(self.link, self.queue, ids, first_page_only=is_sample)
+                    parents = {one.parent: 0 for one in stuck}
+                    self.index.suspect(self.queue, Topic.PARENT, parents.items())
+
+    def refresh(self, deadline: float) -> None:
+        """Index the lists again, if one is too long to be read beside a suspect."""
+        lengths = ask(self.link, [("LLEN", self.queue.key(part)) for part in LISTS.values()])
+        self.is_walked = False
+        if any(isinstance(length, int) and length >= SHORT // 2 for length in lengths):
+            for _page in self._list_pages(deadline):
+                pass
+
+    def _list_pages(self, deadline: float) -> Iterator[tuple[str, Sequence[bytes]]]:
+        self.index.forget_listed(self.queue)
+        paused = [("EXISTS", self.queue.key("paused"))]  # pausing renames `wait`, until BullMQ 6
+        before, is_complete = ask(self.link, paused), True
+        for state, part in LISTS.items():
+            walk = ListWalk(self.link, self.queue.key(part))
+            for page, entries in enumerate(walk):
+                if page and time.monotonic() > deadline:
+                    break
+                ids = [job for job in entries if not is_marker(job)]
+                self.index.add_listed(self.queue, state, ids)
+                yield state, ids
+            is_complete &= walk.is_complete
+        self.is_walked = is_complete and before == ask(self.link, paused)
+
+    def _check_entries(self, state: str, ids: Sequence[bytes]) -> None:
+        if not ids:
+            return
+        base = self.queue.key(b"")
+        keys = [base + job for job in ids]
+        (existing,) = ask(self.link, [("EXISTS", *keys)])
+        if existing != len(keys):
+            replies = zip(ids, ask(self.link, [("EXISTS", key) for key in keys]), strict=True)
+            self.index.suspect(self.queue, Topic.JOB, [(job, 0) for job, n in replies if n == 0])
+        if state not in FINISHED:
+            scheduled = (job for job in ids if job.startswith(layout.SCHEDULED))
+            self.index.add_scheduled(self.queue, ((schedulers.time_of(j), j) for j in scheduled))
+
+    def score_commands(self, ids: Sequence[bytes]) -> list[Command]:
+        """Return the commands for `scored_states`."""
+        return [("ZMSCORE", self.queue.key(state), *ids) for state in SCORED]
+
+    def list_commands(self) -> list[Command]:
+        """Return the commands for `listed_states`."""
+        return [("LRANGE", self.queue.key(part), 0, SHORT - 1) for part in LISTS.values()]
+
+    def listed_states(
+        self, ids: Sequence[bytes], heads: Sequence[Reply]
+    ) -> tuple[dict[bytes, list[str]], bool]:
+        """Return a state for each list entry of these ids, and whether none can be missing."""
+        found: dict[bytes, list[str]] = defaultdict(list)
+        is_known = True
+        for state, head in zip(LISTS, map(strings, heads), strict=True):
+            times = Counter(head)
+            walked = self.index.listed(self.queue, ids) if len(head) == SHORT else {}
+            is_known &= len(head) < SHORT or self.is_walked
+            for job in ids:
+                found[job] += [state] * max(times[job], walked.get(job, []).count(state))
+        return found, is_known
+
+    def held(self, ids: Sequence[bytes]) -> set[bytes]:
+        """Return those of these ids that a state has or may have."""
+        replies = ask(self.link, [*self.score_commands(ids), *self.list_commands()])
+        scored = scored_states(ids, replies[: len(SCORED)])
+        listed, is_known = self.listed_states(ids, replies[len(SCORED) :])
+        return {job for job in ids if scored[job] or listed[job] or not is_known}
+
+
+def scored_states(ids: Sequence[bytes], replies: Sequence[Reply]) -> dict[bytes, list[str]]:
+    """Return the sorted sets that have each id."""
+    found: dict[bytes, list[str]] = defaultdict(list)
+    for state, scores in zip(SCORED, replies, strict=True):
+        if isinstance(scores, tuple) and any(scores):
+            for job, score in zip(ids, scores, strict=True):
+                if score is not None:
+                    found[job].append(state)
+    return found

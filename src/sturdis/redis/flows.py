@@ -1,0 +1,99 @@
+"""Finds the parents of flows that no child will release."""
+
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from sturdis.bullmq.invariants import ChildFacts, judge_child
+from sturdis.bullmq.problems import Kind
+from sturdis.bullmq.queues import Queue
+from sturdis.redis.client import Connection, ask
+from sturdis.replies import Command, Reply, strings
+
+PAGE = 100
+"""Children that one command lists, and one round trip reads."""
+
+PARENTS_AT_ONCE = 25
+
+
+class DeadEnd(NamedTuple):
+    """A parent in `waiting-children`, and one reason why it stays there."""
+
+    parent: bytes
+    """Its id."""
+    child: bytes
+    """The child's key; empty: no child is pending."""
+    kind: Kind
+
+
+def dead_ends(
+    link: Connection, queue: Queue, parents: Sequence[bytes], *, first_page_only: bool = False
+) -> Iterator[DeadEnd]:
+    """Yield the dead ends of some parents. A child that cannot be read is none.
+
+    Raises:
+        RefusedError: The user may not read the parents.
+    """
+    for start in range(0, len(parents), PARENTS_AT_ONCE):
+        cursors = dict.fromkeys(parents[start : start + PARENTS_AT_ONCE], b"0")
+        while cursors:
+            asked = [
+                ("SSCAN", _awaited(queue, job), at, "COUNT", PAGE) for job, at in cursors.items()
+            ]
+            pairs: list[tuple[bytes, bytes]] = []
+            for job, reply in zip([*cursors], ask(link, asked), strict=True):
+                was_first = cursors.pop(job) == b"0"
+                match reply:
+                    case (b"0", ()) if was_first:
+                        pairs.append((job, b""))
+                    case (bytes() as cursor, children):
+                        pairs += ((job, child) for child in strings(children))
+                        if cursor != b"0" and not first_page_only:
+                            cursors[job] = cursor
+            for at in range(0, len(pairs), PAGE):
+                yield from _judge(link, queue, pairs[at : at + PAGE])
+
+
+def _judge(
+    link: Connection, queue: Queue, pairs: Sequence[tuple[bytes, bytes]]
+) -> Iterator[DeadEnd]:
+    """Read each child before its parent: one that has just ended is then no longer awaited."""
+    asked: list[Command] = []
+    for job, child in pairs:
+        key, awaited = child or queue.key(job), _awaited(queue, job)
+        asked += [
+            ("HMGET", key, "timestamp", "finishedOn", "parentKey"),
+            ("HEXISTS", key, "returnvalue"),
+            ("SISMEMBER", awaited, child) if child else ("SCARD", awaited),
+            ("ZSCORE", queue.key("waiting-children"), job),
+        ]
+    replies = iter(link.call_all(asked))  # a child may be where this user may not read
+    for (job, child), fields, has_result, pending, score in zip(
+        pairs, replies, replies, replies, replies, strict=True
+    ):
+        if not (isinstance(fields, tuple) and isinstance(score, bytes)):
+            continue
+        if not child:
+            if pending == 0 and fields[0]:
+                yield DeadEnd(job, child, Kind.NO_CHILDREN)
+        elif pending == 1 and (kind := judge_child(_facts(fields, has_result, queue.key(job)))):
+            yield DeadEnd(job, child, kind)
+
+
+def _facts(fields: Sequence[Reply], has_result: Reply, parent: bytes) -> ChildFacts:
+    added, finished, its_parent = fields
+    return ChildFacts(bool(added), bool(finished), has_result == 1, its_parent != parent)
+
+
+def _awaited(queue: Queue, parent: bytes) -> bytes:
+    return queue.key(parent + b":dependencies")
+
+
+def count_stuck_parents(link: Connection, queue: Queue, most: int = 200) -> int:
+    """Return how many of the `most` oldest parents are stuck, by up to 100 children of each.
+
+    Raises:
+        RefusedError: The user may not read the parents.
+    """
+    (oldest,) = ask(link, [("ZRANGE", queue.key("waiting-children"), 0, most - 1)])
+    found = dead_ends(link, queue, strings(oldest), first_page_only=True)
+    return len({one.parent for one in found})
