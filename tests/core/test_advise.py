@@ -131,7 +131,7 @@ def judged(load: Workload = LOAD, *, is_replica: bool = False, **info: object) -
 def test_a_server_with_room_is_left_alone():
     verdict = judged()
     assert verdict.stay is True
-    assert "fits 8.0 times. The processor ends first" in verdict.text
+    assert "headroom is 8.0x, limited by the processor" in verdict.text
 
 
 def test_a_server_without_room_is_told_where_to_go():

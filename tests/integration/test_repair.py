@@ -226,7 +226,7 @@ def test_a_dry_run_shows_the_plan_and_touches_nothing(server, tmp_path):
     before = damaged.contents(tmp_path)
     answer = sturdis("repair", str(data), "--dry-run")
     assert answer.returncode == 0
-    assert "complete units behind the damage are kept" in answer.stdout
+    assert "transactions after the damage are kept" in answer.stdout
     assert "wait                     6       4" in answer.stdout
     assert "after processing the command 'exec' (4 times)" in answer.stdout
     assert damaged.contents(tmp_path) == before
@@ -273,7 +273,7 @@ def test_a_job_whose_payload_is_lost_is_given_to_nobody(server, tmp_path):
         tmp_path / "data", server, HEAD + damaged.broken(lost, 0) + late + back
     )  # fmt: skip
     plan = damaged.repair(data, server).plan
-    assert plan.undecided == ("bull:mails:7: what it had to do is lost",)
+    assert plan.undecided == ("bull:mails:7: its data is lost",)
     assert plan.after["bull:mails"] == {"orphaned": 1, "wait": 7}
 
 
@@ -326,7 +326,7 @@ def test_an_increment_of_which_it_is_not_known_whether_the_base_holds_it_is_name
     (data / PARTS / "appendonly.aof.3.incr.aof").write_bytes(b"")
     (data / MANIFEST).unlink()
     (told,) = damaged.told(data, "--dry-run")["undecided"]
-    assert told.startswith("appendonly.aof.2.incr.aof: whether the base holds it already")
+    assert told.startswith("appendonly.aof.2.incr.aof: kept, although the base may")
 
 
 @pytest.mark.parametrize("server", ONE)

@@ -65,6 +65,24 @@ def test_the_folder_of_the_files_alone_is_told_which_one_is_meant(data):
     assert f"sturdis repair {data}\n" in answer.stderr
 
 
+def test_the_folder_of_a_sentinel_deployment_is_told_to_name_a_server(data, tmp_path):
+    group = tmp_path / "group"
+    (group / "sentinel-1").mkdir(parents=True)
+    data.rename(group / "server-1")
+    answer = sturdis("repair", str(group), "--yes")
+    assert error_code(answer) == "data.no_aof"
+    assert f"sturdis doctor --data {group} " in answer.stderr
+    assert f"sturdis repair {group}/server-N " in answer.stderr
+
+
+def test_the_advice_keeps_the_server_and_the_backup_that_were_named(data, tmp_path):
+    options = ("--server", "embedded", "--keep", str(tmp_path / "backup"))
+    asked = sturdis("repair", str(data), *options)
+    assert f"sturdis repair {data} {' '.join(options)} --yes" in asked.stderr
+    done = sturdis("repair", str(data), *options, "--yes")
+    assert f"next     sturdis up --data {data} --server embedded\n" in done.stdout
+
+
 @pytest.mark.parametrize(
     ("name", "code"), [("dump.rdb", "rdb_only"), ("appendonly.aof", "single_file")]
 )

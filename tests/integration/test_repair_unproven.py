@@ -54,7 +54,7 @@ AFTER_ONE_MORE_WRITE = f"last=$(grep -ls {scratch_server.MARK} appendonlydir/*.i
     ("options", "before", "why"),
     [
         ("", AFTER_ONE_MORE_WRITE + "{ echo no; exit 1; }", "no"),
-        ("", AFTER_ONE_MORE_WRITE + ': > "$last"', "after one more write is not what it had"),
+        ("", AFTER_ONE_MORE_WRITE + ': > "$last"', "differs after a test write"),
         (
             "--rename-command LREM '' --rename-command TOUCH LREM", "",
             "a job is still in two states: bull:mails:",
@@ -162,7 +162,7 @@ def test_a_copy_that_is_read_back_otherwise_ends_the_repair(tmp_path):
     before = damaged.contents(data)
     words = [sys.executable, "-c", SPOILED, str(data), EMBEDDED, INCREMENT]
     answer = subprocess.run(words, capture_output=True, text=True, check=False)
-    assert "is not what was copied" in answer.stderr
+    assert "differs from its source" in answer.stderr
     require_only(data)
     assert before.items() <= damaged.contents(data).items()
 

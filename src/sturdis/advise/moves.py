@@ -15,11 +15,11 @@ the usual, and a move takes time to prepare."""
 
 
 class Move(Struct, frozen=True):
-    """A way to get more room."""
+    """A way to scale."""
 
     to: str
     helps: frozenset[str]
-    """Names of what there is more of afterwards."""
+    """The resources whose headroom it raises."""
     gain: str
     jobs: str
     """What it costs in jobs."""
@@ -53,7 +53,7 @@ MOVES: Sequence[Move] = (
     Move(
         "Valkey or Redis Cluster",
         frozenset({"memory", "disk", "connections", "processor", "benchmark", "restart", "fork"}),
-        "as several servers, behind one address",
+        "the same as several servers, at one address",
         "as with Sentinel, on each of its servers; queues must be drained to get there",
         "a hash tag in each queue's name, such as {mails}; a flow across queues needs one tag for "
         "all of them; six servers",
@@ -90,7 +90,7 @@ MORE_MASTERS = Move(
 
 
 def helping(found: Sequence[Room], *, is_cluster: bool = False) -> tuple[Move, ...]:
-    """Return the moves that help with what ends first."""
+    """Return the moves that relieve the first bottleneck."""
     ends = room.first(found)
     moves = (MOVES[0], MORE_MASTERS) if is_cluster else MOVES
     return tuple(move for move in moves if ends is not None and ends.name in move.helps)
@@ -104,9 +104,11 @@ def judge(
     if is_replica:
         return Verdict(None, "this is a replica: the load of its master is what counts")
     if ends is None or ends.times is None:
-        return Verdict(None, "nothing can be said: the server shows none of its figures")
+        return Verdict(None, "unknown: the server reports none of the figures")
     if coverage.lacks_nodes and ends.times >= COMFORTABLE:
-        return Verdict(None, "the masters that answered have room, but one of the others may not")
+        return Verdict(
+            None, "the masters that answered have headroom, but one of the others may not"
+        )
     if not load.added and not load.finished:
         among = "" if coverage.is_complete else " in the queues that were found"
         return Verdict(
@@ -119,19 +121,19 @@ def judge(
     if ends.times >= COMFORTABLE:
         return Verdict(
             stay=True,
-            text=f"stay: today's load fits {times}. The {ends.name} ends first; then choose "
-            f"{names}. Do so when it fits less than {COMFORTABLE:.0f} times",
+            text=f"stay: headroom is {times}, limited by the {ends.name}. When it falls below "
+            f"{COMFORTABLE:.0f}x, scale with {names}",
         )
     return Verdict(
         stay=False,
-        text=f"make room: today's load fits only {times}, and the {ends.name} ends first. Tune "
-        f"what is named above; if that is not enough, choose {names}",
+        text=f"scale up: headroom is only {times}, limited by the {ends.name}. Apply the "
+        f"tuning above; if that is not enough, scale with {names}",
     )
 
 
 def shown(times: float) -> str:
-    """Return how many times something fits, as people say it."""
+    """Format headroom as a multiple of the current load: `2.5x`, `over 100x`."""
     most, exact = 100, 10
     if times > most:
-        return f"over {most} times"
-    return f"{times:.1f} times" if times < exact else f"{times:.0f} times"
+        return f"over {most}x"
+    return f"{times:.1f}x" if times < exact else f"{times:.0f}x"

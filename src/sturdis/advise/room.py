@@ -124,7 +124,7 @@ def _benchmark(load: Workload, benchmark: Benchmark) -> Room:
 
 def _processor(load: Workload) -> Room:
     if load.processor is None:
-        return Room("processor", None, "INFO does not say how much of it the server uses")
+        return Room("processor", None, "INFO does not report CPU time")
     used = max(load.processor, load.lasting or 0.0, load.in_scripts)
     seen = f"{100 * load.processor:.1f} % of the one core that runs commands"
     if used == load.lasting:
@@ -148,7 +148,7 @@ def _restart(info: Mapping[str, str], downtime: float) -> Room:
 def _fork(info: Mapping[str, str]) -> Iterator[Room]:
     """Yield how long a fork stops all clients, if there has been one."""
     if taken := _numbers(info)("latest_fork_usec") / 1e6:
-        seen = f"the last one stopped all clients for {1000 * taken:.1f} ms"
+        seen = f"the last fork blocked all clients for {1000 * taken:.1f} ms"
         yield Room("fork", _ratio(FORK_SECONDS, taken), seen)
 
 
@@ -168,7 +168,7 @@ def _clients(info: Mapping[str, str]) -> Room:
     number = _numbers(info)
     connected, most = number("connected_clients"), number("maxclients")
     if not most:
-        return Room("connections", None, "INFO does not say how many are allowed")
+        return Room("connections", None, "INFO does not report maxclients")
     return Room("connections", _ratio(FULL * most, connected), f"{connected} of {most}")
 
 

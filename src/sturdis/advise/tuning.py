@@ -76,7 +76,7 @@ def _workers(load: Workload) -> Iterator[Tip]:
     yield Tip(
         "workers",
         f"{load.waiting} jobs wait, and {load.added - load.finished:.1f} more arrive a second than "
-        "are finished, while the server has time: workers are the limit, or their rate limits",
+        "are finished, while the server has idle CPU: workers are the limit, or their rate limits",
         "raise `concurrency` where jobs wait for others, such as HTTP; start more worker processes "
         "where they compute",
     )

@@ -57,7 +57,7 @@ def files_elsewhere(origin: AofLocation, why: str) -> TargetError:
     """Return the error that the server's files are not accessible here."""
     return TargetError(
         "target.files_elsewhere",
-        f"the files of {origin.address} are not at hand in {origin.folder}",
+        f"the files of {origin.address} are not accessible in {origin.folder}",
         why=why,
         do="sturdis copy where that server runs, as a user who may read its files",
     )

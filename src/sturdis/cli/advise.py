@@ -1,4 +1,4 @@
-"""`sturdis advise`: how long a server suffices, what to tune, and where to go."""
+"""`sturdis advise`: headroom, tuning tips, and ways to scale."""
 
 import sys
 from pathlib import Path
@@ -123,7 +123,7 @@ def _summary(advice: "Advice") -> str:
     if load.mix:
         shares = ((one.name, one.microseconds / load.seconds / 10_000) for one in load.mix[:3])
         longest = ", ".join(f"{name} {share:.1f} %" for name, share in shares)
-        summary += f", which took of that time: {longest}"
+        summary += f"\nCPU by command: {longest}"
     if advice.coverage.nodes > 1:
         summary += f"\n{advice.coverage.nodes_searched} masters together; each limit is that of the"
         summary += " master that reaches it first"
@@ -135,9 +135,9 @@ def _summary(advice: "Advice") -> str:
 def _rooms(advice: "Advice", width: int) -> "Iterator[str]":
     from sturdis.advise.moves import shown
 
-    yield "today's load fits"
+    yield "headroom, as a multiple of this load"
     for room in advice.rooms:
-        times = "not known" if room.times is None else shown(room.times)
+        times = "unknown" if room.times is None else shown(room.times)
         yield from _row(f"  {room.name:<12}{times:<16}", room.seen, width)
 
 

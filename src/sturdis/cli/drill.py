@@ -13,7 +13,7 @@ from msgspec import structs
 
 from sturdis.cli import completion
 from sturdis.cli.options import ClusterOptions, Command, cluster_options, json_option, spec_option
-from sturdis.cli.output import Output, is_terminal, labelled, paint
+from sturdis.cli.output import Output, columns, is_terminal, labelled, paint
 from sturdis.cli.progress import LiveLine
 from sturdis.cli.targets import OPTION, TargetCommand
 from sturdis.errors import SturdisError, UsageError
@@ -117,17 +117,30 @@ def _refuse_idle_hooks() -> None:
 
 @command.command(name="list", cls=DrillCommand)
 @target_options
+@click.option("-v", "--verbose", is_flag=True, help="Show what each drill expects and needs.")
 @json_option
 @click.pass_obj
-def list_drills(output: Output, choices: "Choices") -> None:
+def list_drills(output: Output, choices: "Choices", *, verbose: bool = False) -> None:
     """List the drills, and whether each can run here."""
     from sturdis.drill import run as drill_run
 
     listed = drill_run.list_drills(choices)
     if output.json:
         output.value({"drills": [listed_values(drill) for drill in listed]})
-    else:
+    elif verbose:
         output.text("\n\n".join(map(listed_text, listed)))
+    else:
+        output.text("\n".join([*map(_listed_line, listed), "add -v for full descriptions"]))
+
+
+def _listed_line(listed: "ListedDrill") -> str:
+    """Return a drill on one line: the start of its hypothesis, or why it cannot run."""
+    lacking = listed.lacking and f"cannot run here: {'; '.join(listed.lacking)}"
+    about = textwrap.shorten(
+        lacking or listed.scenario.hypothesis, columns(sys.stdout) - NAME, placeholder=" …"
+    )
+    name = paint(f"{listed.scenario.name:<{NAME - 1}}", "cyan")
+    return f"{name} {paint(about, 'yellow') if lacking else about}"
 
 
 def listed_text(listed: "ListedDrill") -> str:
@@ -256,6 +269,8 @@ def _rounds(rounds: int) -> str:
 
 def run_text(run: "StoredRun") -> str:
     """Return the result of a run as text: its verdict, and the first reasons."""
+    from sturdis.drill.scenario import AS_EXPECTED
+
     verdict = paint(f"{run.verdict.value:<8}", COLOURS[run.verdict])
     seconds = (run.ended - run.began) / 1000
     facts = (*run.parts, f"seed {run.seed}", _rounds(run.rounds), f"{seconds:.1f} s")
@@ -263,7 +278,12 @@ def run_text(run: "StoredRun") -> str:
     reasons = [
         reason.what if reason.verdict is run.verdict else f"{reason.verdict.value}: {reason.what}"
         for reason in run.reasons
-    ]
+        if AS_EXPECTED not in reason.what  # `drill report` lists those
+    ] or [reason.what for reason in run.reasons]
+    if run.verdict is Verdict.PASS and (lost := run.figures.get("lost")):
+        total = run.figures.get("acknowledged") or lost
+        summary = f"{lost:,.0f} of {total:,.0f} jobs lost, all within what this drill expects:"
+        reasons = [summary, *(reason.replace(" LOST ", " lost ") for reason in reasons)]
     left = len(reasons) - SHOWN
     shown = reasons[:SHOWN] + ([f"and {left} more reasons"] if left > 0 else [])
     return "\n".join([head, *(labelled("", reason, indent=" " * 3) for reason in shown)])

@@ -221,9 +221,9 @@ class _Progress(AbstractContextManager["_Progress"]):
 
 
 _QUESTIONS = {
-    "move": "Move it?",
-    "abort": "Take it back?",
-    "confirm": "End the move?",
+    "move": "Migrate?",
+    "abort": "Roll back?",
+    "confirm": "Finish the migration?",
 }
 
 
@@ -263,7 +263,9 @@ def _plan_text(planned: "MovePlan", *, forward: bool) -> str:
     steps = {
         "move": _move_steps(planned, forward=forward),
         "abort": _abort_steps(planned),
-        "confirm": (("forget", "the new server keeps nothing more for a way back"),),
+        "confirm": (
+            ("forget", "the new server drops its rollback state; --abort is then impossible"),
+        ),
     }[planned.goal.value]
     return _lines(
         ("from", f"{old}: {survey.source.product}, {size}"),

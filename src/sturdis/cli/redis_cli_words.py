@@ -38,7 +38,7 @@ def _refuse_late_target(words: Sequence[str]) -> None:
     if words[0].lower() in DELETING and words[2:] and addresses.has_scheme(words[-1]):
         raise UsageError(
             "usage",
-            "an address stands after the Redis command; nothing was sent",
+            "an address comes after the Redis command; nothing was sent",
             why="there it would be one more thing to delete, on the default server",
             do="sturdis cli ADDRESS COMMAND, or if it is a key: sturdis cli -- COMMAND",
         )
@@ -55,7 +55,7 @@ def _literal(words: Sequence[str], options: set[str]) -> list[str]:
     option = words[ours[0]].partition("=")[0]
     raise UsageError(
         "usage",
-        f"{option} stands after the Redis command; nothing was sent",
+        f"{option} comes after the Redis command; nothing was sent",
         why="there it would be an argument of the command, not an option of sturdis cli",
         do=f"sturdis cli {option} … COMMAND, or to send it as an argument: sturdis cli -- COMMAND",
     )

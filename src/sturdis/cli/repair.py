@@ -1,4 +1,4 @@
-"""`sturdis repair`: mend a damaged append-only file, its plan shown and proven first."""
+"""`sturdis repair`: repair a damaged append-only file, after showing a tested plan."""
 
 import os
 import sys
@@ -15,7 +15,7 @@ from sturdis.cli import output as cli_output
 from sturdis.cli.options import dry_run_option, json_option, yes_option
 from sturdis.cli.output import Output, is_terminal, paint
 from sturdis.cli.progress import show_copying
-from sturdis.commands import PLAIN
+from sturdis.commands import PLAIN, option_words
 
 if TYPE_CHECKING:
     from sturdis.repair.jobs import Resolution
@@ -24,27 +24,27 @@ if TYPE_CHECKING:
 
 
 SHOWN = 3
-"""So many of a kind are shown to people, who see the plan on one screen; JSON has all."""
+"""Items of each kind in the text, so that the plan fits a screen; JSON has all."""
 
 
-def result_text(repaired: "Repaired", *, dry_run: bool) -> str:
-    """Return the result for people; on a dry run, the plan."""
+def result_text(repaired: "Repaired", *, dry_run: bool, server: str | None = None) -> str:
+    """Return the result as text, or the plan of a dry run; `server` is the value of --server."""
     plan = repaired.plan
     if not plan.is_needed:
-        done = "an earlier repair was cut short behind its last change; it is finished now"
+        done = "finished an earlier repair that was interrupted after its last change"
         head = done if repaired.finished else f"nothing to repair in {plan.folder}"
         return "\n".join((f"{head}: {plan.server} loads it, {_jobs_in_all(plan)}", *_notes(plan)))
     if dry_run or not repaired.done:
         return plan_text(plan)
     return "\n".join((
         f"repaired {plan.folder}",
-        f"copy     {plan.keep}    (as it was; remove it when all is well)",
-        f"next     {_next(plan)}",
+        f"copy     {plan.keep}    (the backup; delete it when all is well)",
+        f"next     {_next(plan, server)}",
         f"undo     {PLAIN.sturdis('repair', '--undo', plan.folder)}",
     ))  # fmt: skip
 
 
-def _next(plan: "Plan") -> str:
+def _next(plan: "Plan", server: str | None) -> str:
     """Return what to do with a repaired folder: `up` starts only in one of its own user."""
     from sturdis.local import data_folder
 
@@ -53,23 +53,23 @@ def _next(plan: "Plan") -> str:
         return "start its server again, as before"
     group = data_folder.group_of(folder)
     if group is None:
-        return PLAIN.sturdis("up", "--data", plan.folder)
-    why = "a server with whole data is preferred to this one, whose files are then kept"
+        return PLAIN.sturdis("up", "--data", plan.folder, *option_words({"--server": server}))
+    why = "a server with intact data becomes master instead; these files are then kept"
     return f"{data_folder.group_start(group)}\n         ({why})"
 
 
 def undone_text(undone: "Undone") -> str:
-    """Return for people what came of taking a repair back."""
+    """Return the plan or result of an undo as text."""
     if not undone.source:
         return f"nothing to undo in {undone.folder}: there was no repair, or it was undone"
     if not undone.done:
         return (
             f"{undone.folder} would get back the files of {undone.source}, which are damaged;\n"
-            f"what was written since the repair is then in {undone.keep} alone"
+            f"writes since the repair would remain only in {undone.keep}"
         )
     return "\n".join((
         f"undone   {undone.folder} is as it was before its repair",
-        f"copy     {undone.keep}    (as it was until now, with all that was written since)",
+        f"copy     {undone.keep}    (backup, with all writes since the repair)",
     ))  # fmt: skip
 
 
@@ -84,9 +84,9 @@ def plan_text(plan: "Plan") -> str:
 
 
 def _lines(plan: "Plan") -> Iterator[str]:
-    yield f"sturdis repair of {plan.folder}, proven with {plan.server}:"
+    yield f"sturdis repair of {plan.folder}, tested with {plan.server}:"
     if plan.manifest:
-        yield _line("manifest", f"{plan.manifest}; it is written anew from the files")
+        yield _line("manifest", f"{plan.manifest}; it is rebuilt from the files")
     if not plan.base.is_whole:
         yield _line("base", plan.base.value)
     yield from _notes(plan)
@@ -98,7 +98,7 @@ def _lines(plan: "Plan") -> Iterator[str]:
         yield _line("file", f"and {len(left)} more")
     yield from _meaning_lines(plan)
     yield from _job_lines(plan)
-    yield _line("copy", f"{plan.folder} whole, to {plan.keep}, before anything is changed")
+    yield _line("copy", f"all of {plan.folder} to {plan.keep}, before anything is changed")
 
 
 def _notes(plan: "Plan") -> Iterator[str]:
@@ -114,10 +114,10 @@ def _loss_lines(plan: "Plan") -> Iterator[str]:
 
     losses = plan.losses
     if plan.base in (BaseState.LOST, BaseState.DAMAGED):
-        yield _line("lost", "all that is older than the increments, and is not written in them")
+        yield _line("lost", "all data that was only in the base file")
     by_count = sorted(losses.jobs.items(), key=lambda item: -item[1])
     for queue, count in by_count[:SHOWN]:
-        yield _line("lost", f"{queue}: {count} jobs, whose data stood in the damage")
+        yield _line("lost", f"{queue}: {count} jobs, whose data was in the damaged bytes")
     if left := by_count[SHOWN:]:
         jobs = sum(count for _queue, count in left)
         yield _line("lost", f"and {jobs} jobs of {len(left)} more queues")
@@ -133,18 +133,18 @@ def _file_lines(file: "FilePlan") -> Iterator[str]:
     if left := file.gaps[SHOWN:]:
         yield _more(f"and {sum(gap.size for gap in left)} bytes at {len(left)} more places")
     if file.corrected:
-        yield _more(f"{file.corrected} wrong bytes put right, as commands say their length twice")
+        yield _more(f"{file.corrected} wrong bytes corrected in the commands' framing")
     if file.units:
-        yield _more(f"{file.units} complete units behind the damage are kept")
+        yield _more(f"{file.units} intact commands or transactions after the damage are kept")
 
 
 def _meaning_lines(plan: "Plan") -> Iterator[str]:
     yield from _listed("sign", plan.signs)
     if plan.duplicates:
-        yield _line("twice", f"{plan.duplicates} units stood there twice; one of each stays")
+        yield _line("twice", f"{plan.duplicates} duplicated commands or transactions are dropped")
     if plan.explicit:
-        yield _line("written", f"{plan.explicit} commands that took what stood first in a list, as")
-        yield _more("what they did with the job that their unit names")
+        yield _line("written", f"{plan.explicit} commands that popped a job by position")
+        yield _more("are rewritten to name that job")
     for note in plan.notes[:SHOWN]:
         yield _line("left out", f"{note.file} byte {note.offset}: {note.command}")
         yield _more(note.why)
@@ -178,20 +178,20 @@ def _listed(label: str, told: Sequence[str]) -> Iterator[str]:
 
 def _job_lines(plan: "Plan") -> Iterator[str]:
     before, after = sum(plan.keys_before.values()), sum(plan.keys_after.values())
-    yield _line("keys", f"{before} after a plain cut, {after} repaired")
+    yield _line("keys", f"{before} if truncated, {after} repaired")
     queues = sorted({*plan.before, *plan.after})
     if len(queues) > SHOWN:
         old, new = (sum(sum(one.values()) for one in some.values()) for some in
                     (plan.before, plan.after))  # fmt: skip
-        yield _line("jobs", f"{old} after a plain cut, {new} repaired, in {len(queues)} queues")
+        yield _line("jobs", f"{old} if truncated, {new} repaired, in {len(queues)} queues")
         return
     for queue in queues:
         states, repaired = plan.before.get(queue, {}), plan.after.get(queue, {})
-        yield _line("jobs", f"{queue}: {sum(states.values())} after a plain cut, "
+        yield _line("jobs", f"{queue}: {sum(states.values())} if truncated, "
                     f"{sum(repaired.values())} repaired")  # fmt: skip
         for state in sorted({*states, *repaired}):
             yield _more(f"{state:<18}{states.get(state, 0):>8}{repaired.get(state, 0):>8}")
-    yield _line("unseen", "a bit that flipped inside a value, as increments have no checksum")
+    yield _line("unseen", "bit flips inside values: incremental files have no checksum")
 
 
 def _line(label: str, said: str) -> str:
@@ -302,7 +302,8 @@ def command(
 
     def agree(plan: "Plan") -> bool:
         output.text(plan_text(plan), err=True)
-        do = PLAIN.sturdis("repair", str(data), "--yes")
+        typed = option_words({"--server": server, "--keep": str(keep or "")})
+        do = PLAIN.sturdis("repair", str(data), *typed, "--yes")
         cli_output.ask("Repair it?", yes=yes, refused="nothing was changed", do=do)
         return True
 
@@ -318,19 +319,20 @@ def command(
     if output.json:
         output.value(result_values(repaired))
     else:
-        output.text(result_text(repaired, dry_run=dry_run))
+        output.text(result_text(repaired, dry_run=dry_run, server=server))
 
 
 def _undo(output: Output, data: Path, *, dry_run: bool, yes: bool, keep: Path | None) -> None:
-    """Put back what the last repair kept."""
+    """Restore the backup of the last repair."""
     from sturdis.repair import undo
 
     def agree(plan: "Undone") -> bool:
         if dry_run:
             return False
         output.text(undone_text(plan), err=True)
-        do = PLAIN.sturdis("repair", "--undo", str(data), "--yes")
-        cli_output.ask("Put them back?", yes=yes, refused="nothing was changed", do=do)
+        typed = option_words({"--keep": str(keep or "")})
+        do = PLAIN.sturdis("repair", "--undo", str(data), *typed, "--yes")
+        cli_output.ask("Undo the repair?", yes=yes, refused="nothing was changed", do=do)
         return True
 
     undone = undo.undo(data, agree=agree, keep=keep, tell=show_copying)

@@ -163,7 +163,7 @@ def _detached(output: Output) -> int:
     if output.json:
         output.value(up_notices.ready_values(started))
     else:
-        output.text(up_notices.banner(started, "sturdis down       ends it"))
+        output.text(up_notices.banner(started, "sturdis down       stops it"))
     return OK
 
 
@@ -178,7 +178,7 @@ def _refuse_input(command_line: tuple[str, ...], *files: Path | None) -> None:
             "usage",
             f"-d and {'a command' if command_line else 'a file from standard input'} exclude each "
             "other",
-            why="what runs in the background has no terminal",
+            why="a background process has no terminal",
             do="sturdis up -d, then run the command" if command_line else "name a file",
         )
 
@@ -193,7 +193,7 @@ def _refuse_board(board: bool) -> None:
         raise UsageError(
             "usage",
             "-d and --board exclude each other",
-            why="the page ends with the terminal that shows its address",
+            why="the board's URL is shown only in the foreground",
             do="sturdis up -d, then sturdis queues board",
         )
 
@@ -214,9 +214,9 @@ def _heal(output: Output, request: "UpRequest") -> None:
         output.aside(f"sturdis: the data was gone; it is back from the archive as of {moment}")
         if healed.paused and healed.jobs:
             output.aside(
-                "sturdis: its queues are paused: more was written than the archive has, and what "
-                "was done since would be done again. "
-                "`sturdis queues resume QUEUE` lets workers go on"
+                "sturdis: its queues are paused: the archive lacks the last writes, so finished "
+                "jobs could run again. "
+                "`sturdis queues resume QUEUE` resumes one"
             )
 
 

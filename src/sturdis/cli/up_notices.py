@@ -64,7 +64,7 @@ def text_notices(output: Output, *, beside_command: bool) -> Notify:
                 progress.show(loaded, total)
                 return
             case supervisor.Ready(serving=serving) if not beside_command:
-                ending = "sturdis verify     (in another terminal); Ctrl-C here ends it"
+                ending = "sturdis verify     (in another terminal); Ctrl-C here stops it"
                 text, to_stderr = banner(serving, ending), False
             case supervisor.Ready(serving=serving):
                 text, to_stderr = f"sturdis: {serving.url}  {serving.server}", True

@@ -112,6 +112,10 @@ class Expectation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         )
 
 
+AS_EXPECTED = ", as expected: "
+"""Marks the reason for a figure that met its expectation."""
+
+
 def judge_figures(
     figures: Figures, expected: Mapping[str, Expectation]
 ) -> list[tuple[Verdict, str]]:
@@ -127,7 +131,7 @@ def judge_figures(
             continue
         seen = f"{name} {figure:g}{_of(expectation.of, figures)}"
         if expectation.holds(figure):
-            found.append((Verdict.PASS, f"{seen}, as expected: {expectation}"))
+            found.append((Verdict.PASS, f"{seen}{AS_EXPECTED}{expectation}"))
         else:
             verdict = Verdict.UNKNOWN if name == UNMET else Verdict.FAIL
             found.append((verdict, f"{seen}; expected {expectation}"))

@@ -20,13 +20,24 @@ from sturdis.local import files as local_files
 from sturdis.local.aof_guard import CHUNK
 
 
+def is_file(path: Path) -> bool:
+    """Like `Path.is_file`, which hides permission errors from Python 3.14 on.
+
+    Raises:
+        PermissionError: The file may exist, so it must not be treated as missing.
+    """
+    with suppress(FileNotFoundError, NotADirectoryError):
+        return stat.S_ISREG(path.stat().st_mode)
+    return False
+
+
 def copy_place_taken(keep: Path) -> DataError:
     """Return the error that the backup's path already exists."""
     return DataError(
         "data.not_empty",
-        f"{keep} is there already",
-        why="the copy of the folder is never mixed with other files",
-        do="sturdis repair DATA --keep FOLDER, with a folder that is not there",
+        f"{keep} already exists",
+        why="the backup needs a folder of its own",
+        do="sturdis repair DIR --keep BACKUP, with a path that does not exist",
     )
 
 
@@ -40,9 +51,9 @@ def require_disk_room(place: Path, wanted: int) -> None:
     if free < wanted:
         raise DataError(
             "data.no_room",
-            f"{place} has no room for the copy of the folder and its new files",
+            f"{place} has too little space for the backup and the new files",
             why=f"{units.human_bytes(wanted)} are needed, {units.human_bytes(free)} are free",
-            do="make room, or sturdis repair DATA --keep FOLDER, on another disk",
+            do="make room, or sturdis repair DIR --keep BACKUP, on another disk",
         )
 
 
@@ -50,9 +61,9 @@ def copy_differs(path: Path) -> DataError:
     """Return the error that a copy differs from its source."""
     return DataError(
         "data.changed",
-        f"{path} is not what was copied",
-        why="what was read back has another checksum: the disk fails, or someone writes",
-        do="sturdis repair DATA --keep FOLDER, on another disk",
+        f"{path} differs from its source",
+        why="its checksum changed when read back: a failing disk, or a concurrent write",
+        do="sturdis repair DIR --keep BACKUP, on another disk",
     )
 
 
@@ -98,7 +109,7 @@ def make_copy(
     """
     partial = keep.with_name(f"{keep.name}.partial")
     refusing = data_folder.refusing(
-        keep.parent, what="the folder {} cannot be written", do="name another place: --keep FOLDER"
+        keep.parent, what="the folder {} cannot be written", do="name another place: --keep BACKUP"
     )
     with refusing:
         if os.path.lexists(keep):
@@ -158,7 +169,7 @@ def _copy_one(source: Path, to: Path, path: Path) -> int:
     if source.is_dir():
         to.mkdir(mode=0o700)
         return 0
-    if not source.is_file():
+    if not is_file(source):
         return 0
     with rights.of_owner(path):
         reader = source.open("rb")

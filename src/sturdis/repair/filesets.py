@@ -217,7 +217,7 @@ def _manifest_doubt(named: FileSet) -> str:
     """Return why the manifest may list the wrong files."""
     if named.problem:
         return named.problem
-    is_lost = "missing" if named.base_lost else "damaged, and older files are whole"
+    is_lost = "missing" if named.base_lost else "damaged, and older files are intact"
     return f"the base that it names is {is_lost}"
 
 
@@ -242,8 +242,7 @@ def _by_names(
     skipped = ", ".join(_text(one.name) for one in increments[:certain])
     told = f"{problem}; left out, as the base is newer: {skipped}" if skipped else problem
     notes = tuple(
-        f"{_text(one.name)}: whether the base holds it already is not known; it is kept"
-        for one in doubtful
+        f"{_text(one.name)}: kept, although the base may already contain it" for one in doubtful
     )
     yield _file_set(base, increments[certain:], told, notes)
     if doubtful:

@@ -43,16 +43,30 @@ def require_folder(path: Path) -> FolderSurvey:
     if not path.is_dir():
         raise DataError(
             "data.no_folder",
-            f"{path} is {'a file' if path.exists() else 'not there'}",
-            why="what is repaired is a data folder: the one that holds appendonlydir/",
-            do="sturdis repair DATA, with the folder that the server's `dir` names",
+            f"{path} is {'a file' if path.exists() else 'missing'}",
+            why="repair needs the data folder, which contains appendonlydir/",
+            do="sturdis repair DIR, with the folder that the server's `dir` names",
         )
+    if data_folder.is_group(path):
+        raise _sentinel_folder(path)
     found = survey(path)
     forms.refuse_running(found, PLAIN.sturdis("repair", str(path)))
     if not (path / guard.FOLDER).is_dir():
         forms.refuse_other_forms(found, PLAIN.sturdis("repair", str(path)))
         raise no_append_only_file(path)
     return found
+
+
+def _sentinel_folder(path: Path) -> DataError:
+    """Return the error that `path` holds several servers, which are repaired one at a time."""
+    inspect = PLAIN.sturdis("doctor", "--data", str(path))
+    return DataError(
+        "data.no_aof",
+        f"{path} is the data folder of a Sentinel deployment",
+        why="each of its servers has its own append-only file, in server-1, server-2 and server-3",
+        do=f"{inspect}    shows what each server holds\n"
+        f"{PLAIN.sturdis('repair', str(path / 'server-N'))}    repairs one of them",
+    )
 
 
 def no_append_only_file(path: Path) -> DataError:
@@ -64,7 +78,7 @@ def no_append_only_file(path: Path) -> DataError:
         f"{path} holds no append-only file of Redis or Valkey",
         why=f"there is no {guard.FOLDER}/ with a base or an increment in it; found {shown}",
         do=PLAIN.sturdis("repair", str(path.parent)) if inside
-        else "sturdis repair DATA, with the folder that the server's `dir` names",
+        else "sturdis repair DIR, with the folder that the server's `dir` names",
     )  # fmt: skip
 
 
@@ -110,7 +124,7 @@ def folder_in_use(path: Path, why: str) -> DataError:
         "data.locked",
         f"{path} is in use",
         why=why,
-        do="end the server that runs on it (in a cluster: scale its set to 0), then "
+        do="stop its server (in Kubernetes: scale the StatefulSet to 0), then "
         + PLAIN.sturdis("repair", str(path)),
     )
 
@@ -126,12 +140,12 @@ def unreadable(path: Path) -> Iterator[None]:
             "data.not_readable",
             f"the folder {path} cannot be read",
             why=f"{error.strerror}: {where}",
-            do="sturdis repair DATA, as a user who may read its files",
+            do="sturdis repair DIR, as a user who may read its files",
         ) from error
 
 
 @contextlib.contextmanager
-def unwritable(path: Path, do: str = "make room, or see who may write it") -> Iterator[None]:
+def unwritable(path: Path, do: str = "free some space, or check its permissions") -> Iterator[None]:
     """Convert an OSError inside the block into `data.not_writable`."""
     with data_folder.refusing(path, what="the folder {} cannot be written", do=do):
         yield
@@ -142,8 +156,8 @@ def folder_read_only(path: Path) -> DataError:
     return DataError(
         "data.not_writable",
         f"the folder {path} cannot be written",
-        why="it is read-only, or of another user",
-        do="sturdis repair DATA --dry-run shows the plan; see who may write it, or repair a copy",
+        why="it is read-only, or belongs to another user",
+        do="sturdis repair DIR --dry-run shows the plan; check its permissions, or repair a copy",
     )
 
 
@@ -152,8 +166,8 @@ def files_changed(path: Path) -> DataError:
     return DataError(
         "data.changed",
         f"{path} has changed since the plan was made",
-        why="the size or time of a file in it is another one: a server ran on it meanwhile",
-        do=f"{PLAIN.sturdis('repair', str(path))}    (it plans anew)",
+        why="a file's size or time differs: a server may have run on it meanwhile",
+        do=f"{PLAIN.sturdis('repair', str(path))}    makes a new plan",
     )
 
 
@@ -238,7 +252,7 @@ class RepairFolder:
                 guard.refuse_other_name(str(self.parts), names_in(self.parts), do)
             marker = self.marker()
             half = _superseded(marker, text) if marker else set()
-            files = [path for path in self.parts.iterdir() if path.is_file()]
+            files = [path for path in self.parts.iterdir() if copies.is_file(path)]
             texts = {
                 os.fsencode(path.name): self._map_file(path)
                 for path in files
@@ -272,7 +286,7 @@ class RepairFolder:
 
     def _stat_files(self) -> dict[Path, tuple[int, int]]:
         stats = ((path, path.stat()) for path in self.parts.iterdir())
-        return {one: (stat.st_size, stat.st_mtime_ns) for one, stat in stats}
+        return {path: (info.st_size, info.st_mtime_ns) for path, info in stats}
 
     def file(self, name: bytes) -> Path:
         """Return the path of one of its files."""
@@ -290,7 +304,9 @@ class RepairFolder:
     def manifest(self) -> bytes | None:
         """Read the manifest; None: there is none."""
         path = self.parts / guard.MANIFEST
-        return local_files.read_small(path) if path.exists() else None
+        with contextlib.suppress(FileNotFoundError):
+            return local_files.read_small(path)
+        return None
 
     def marker(self) -> Marker | None:
         """Read the marker of an interrupted repair; None if there is none."""
@@ -372,8 +388,8 @@ class RepairFolder:
         if done is not None and not done.undoes:
             record.unlink(missing_ok=True)  # another user may own it, and could change it
             local_files.write_durably(record, msgspec.json.encode(done))
-            stat = record.stat()
-            self._seen[record] = stat.st_size, stat.st_mtime_ns
+            info = record.stat()
+            self._seen[record] = info.st_size, info.st_mtime_ns
         elif done is not None:
             record.unlink(missing_ok=True)
             self._seen.pop(record, None)

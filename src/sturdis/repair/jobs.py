@@ -391,8 +391,8 @@ class _QueueResolver:
             return
         if job_id in queue.without_data and (pending := places.keys() & PENDING):
             gone = {part: places[part] for part in pending}
-            yield from self._remove(job_id, gone, None, "what it had to do is lost")
-            self.undecided.append(f"{self._job_name(job_id)}: what it had to do is lost")
+            yield from self._remove(job_id, gone, None, "its data is lost")
+            self.undecided.append(f"{self._job_name(job_id)}: its data is lost")
             places = {part: count for part, count in places.items() if part not in pending}
         told = self._last_seen.get(Job(queue.db, queue.base, job_id))
         if told is not None and told.state == REMOVED:
@@ -407,7 +407,7 @@ class _QueueResolver:
                 if told and told.state in places
                 else next(item for item in LATEST if item in places)
             )
-            why = "the last kept unit about it" if told else "the later one in a job's life"
+            why = "its last surviving write" if told else "the later of its states"
             yield from self._remove(job_id, places, kept, f"it stays in {kept.decode()}: {why}")
 
     def _keep_finished(
@@ -419,7 +419,7 @@ class _QueueResolver:
             job_id, places, kept, f"it stays in {kept.decode()}: it has finished"
         )
         self.undecided.append(
-            f"{self._job_name(job_id)}: it stays in {kept.decode()}, though a later unit puts it "
+            f"{self._job_name(job_id)}: it stays in {kept.decode()}, though a later write puts it "
             f"into {told.state.decode()}; if it was retried, retry it again"
         )
 
@@ -427,7 +427,7 @@ class _QueueResolver:
         self, job_id: bytes, places: Mapping[bytes, int], told: JobLastSeen
     ) -> Iterator[Resolution]:
         """Remove a job from its current states, and add it to its last seen state."""
-        why = "the last kept unit about it"
+        why = "its last surviving write"
         yield from self._remove(job_id, places, None, f"it goes into {told.state.decode()}: {why}")
         yield self._add(job_id, told, why)
 
@@ -462,9 +462,11 @@ class _QueueResolver:
             return
         state = told or queue.by_hash.get(job_id)
         if job_id in queue.without_data:
-            self.undecided.append(f"{self._job_name(job_id)}: parts of it are left, not its data")
+            self.undecided.append(
+                f"{self._job_name(job_id)}: its hash remains, but its data is lost"
+            )
         elif state is not None:
-            why = "the last kept unit about it" if told else "in no state, and its hash says so"
+            why = "its last surviving write" if told else "inferred from its hash"
             yield self._add(job_id, state, why)
 
     def _job_name(self, job_id: bytes) -> str:

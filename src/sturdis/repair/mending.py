@@ -372,12 +372,12 @@ class _Writer:
         if is_queue and jobs.is_blind(words):
             instead = jobs.explicit(words, commands)
             if instead is None:
-                self._note(unit, number, "which job it took depends on what is lost")
+                self._note(unit, number, "which job it popped depends on lost data")
                 return ()
             self._mender.mending.explicit += 1
             return instead
         if words[0].upper() in _EDITS and self._depends_on_lost(words, is_queue=is_queue):
-            self._note(unit, number, "what it makes of its key depends on what is lost")
+            self._note(unit, number, "its result depends on lost data")
             return ()
         return None
 

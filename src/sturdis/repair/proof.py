@@ -168,7 +168,7 @@ class Planner:
             name = files.base.name
             if name not in self._snapshots:
                 if not self._contents.verdicts[name].intact:
-                    self._report_step("taking the base apart")
+                    self._report_step("salvaging the base")
                 self._snapshots[name] = snapshots.examine(
                     self._contents.texts[name], self._contents.verdicts[name]
                 )
@@ -311,7 +311,7 @@ class Planner:
         cut = repair_plan.safe_cut(draft)
         if cut is None:
             return None
-        self._report_step("loading a plain cut")
+        self._report_step("loading the truncated file")
         scratch = self._scratch_folder(*cut)
         try:
             with scratch.loaded() as server:
@@ -327,7 +327,7 @@ class Planner:
         The result must also contain everything readable in the files. Afterwards the last file of
         `scratch` ends with the corrections, without the test write.
         """
-        self._report_step("proving it")
+        self._report_step("testing the result")
         try:
             with scratch.loaded() as server:
                 size = server.apply(resolved.commands)
@@ -344,7 +344,7 @@ class Planner:
         if doubled := next(after.doubled(), None):
             raise self._load_error(f"a job is still in two states: {doubled}")
         if not is_same:
-            raise self._load_error("what it loads after one more write is not what it had")
+            raise self._load_error("the data differs after a test write and a restart")
         return after
 
     def _require_readable(self, draft: Draft, server: ScratchServer, now: QueueSurvey) -> None:
@@ -375,7 +375,7 @@ class Planner:
             "data.not_proven",
             f"a repair of {self._folder.path} would not keep all that can be read",
             why=f"the files say otherwise about {shown}",
-            do="please report this; the folder is as it was",
+            do="please report this; the folder is unchanged",
         )
 
     def _proven_plan(
@@ -426,15 +426,15 @@ class Planner:
         self._progress(CopyProgress(doing, 0, 0))
 
     def _load_error(self, why: str) -> DataError:
-        why = _last_log_line(why) or "it ended without a message"
+        why = _last_log_line(why) or "it exited without a message"
         if _UNKNOWN_COMMAND in why:
             why += "; it may have been written by a newer server, or by a module"
         return DataError(
             "data.not_proven",
             f"{self._scratch.server} does not load what would be kept of {self._folder.path}",
             why=why,
-            do="sturdis repair DATA --server PATH, with the release that wrote the folder, and "
-            "with its modules; the folder is as it was",
+            do="sturdis repair DIR --server PATH, with the release that wrote the folder, and "
+            "with its modules; the folder is unchanged",
         )
 
 

@@ -130,8 +130,8 @@ class GapKind(Enum):
     TORN = "the beginning of a command"
     OPEN = "a transaction without its EXEC"
     NULS = "zero bytes"
-    CORRUPT = "bytes that are no command, or not a whole one"
-    DUPLICATE = "bytes that stand there twice"
+    CORRUPT = "corrupt bytes"
+    DUPLICATE = "duplicated bytes"
 
 
 @dataclass(frozen=True)

@@ -98,7 +98,7 @@ def _choose_server(asked: str | None, found: FolderContents, data: Path) -> Serv
             error.code,
             error.what,
             why=error.why + (f"; the base is {found.format}" if found.format else ""),
-            do="sturdis repair DATA --server PATH, with the release that wrote it",
+            do="sturdis repair DIR --server PATH, with the release that wrote it",
         ) from error
     servers.refuse_unreadable_base(server, found.format, "the folder")
     return server

@@ -303,7 +303,7 @@ class ScratchServer:
             ):
                 raise DataError(
                     "data.not_proven", "the server refuses a command of the repair",
-                    why=wrong.text, do="sturdis repair DATA --server PATH, with another release",
+                    why=wrong.text, do="sturdis repair DIR --server PATH, with another release",
                 )  # fmt: skip
         return self._folder.last.stat().st_size
 
@@ -332,7 +332,7 @@ def _reporting_disk_errors(path: Path) -> Iterator[None]:
     except OSError as error:
         raise DataError(
             "data.no_room",
-            f"the result cannot be proven in {path}",
+            f"the result cannot be tested in {path}",
             why=error.strerror or str(error),
-            do="TMPDIR=FOLDER sturdis repair DATA, with room for the append-only file twice",
+            do="TMPDIR=OTHER sturdis repair DIR, with room for the append-only file twice",
         ) from error

@@ -24,8 +24,8 @@ class BaseState(Enum):
 
     NONE = "there is none, and none is missing"
     WHOLE = "whole"
-    MENDED = "mended as an increment is"
-    CORRECTED = "put right by its own checksum"
+    MENDED = "its commands are repaired"
+    CORRECTED = "corrected with its checksum"
     SALVAGED = "damaged; the records around the damage are kept"
     DAMAGED = "damaged, and left out: no record can be read"
     LOST = "lost"

@@ -61,7 +61,7 @@ def undo(
         if kept is None:
             return Undone(str(folder.path), "", str(keep))
         source = _backup_aof(folder, kept)
-        files = {path.name: path for path in sorted(source.iterdir()) if path.is_file()}
+        files = {path.name: path for path in sorted(source.iterdir()) if copies.is_file(path)}
         files.pop(REPAIRED, None)
         manifest = files.pop(guard.MANIFEST, None)
         new = {name: path for name, path in files.items() if _is_new(folder, name, path)}
@@ -96,7 +96,7 @@ def _backup_aof(folder: RepairFolder, kept: Path) -> Path:
             return copy / guard.FOLDER
     raise DataError(
         "data.no_copy",
-        f"the copy that the repair of {folder.path} made is not there",
+        f"the backup from the repair of {folder.path} is missing",
         why=f"{kept} is missing: it was moved or removed",
         do=f"put it back there, then {PLAIN.sturdis('repair', '--undo', str(folder.path))}",
     )
@@ -117,7 +117,7 @@ def _is_new(folder: RepairFolder, name: str, path: Path) -> bool:
     away = shell_command("mv", str(folder.path), f"{folder.path}.repaired")
     raise DataError(
         "data.changed",
-        f"{there} is another file than before the repair",
+        f"{there} differs from the file before the repair",
         why="a server has given a new file the name of an old one",
         do=f"{away} && {copy}",
     )

@@ -40,7 +40,7 @@ def test_what_is_older_than_one_that_is_left_out_goes_with_it():
 def test_what_cannot_be_known_is_kept_and_said(one):
     kept, undecided = found(one, NEW, UNKNOWN)
     assert kept == NAMES
-    assert undecided == (f"{NAMES[0]}: whether the base holds it already is not known; it is kept",)
+    assert undecided == (f"{NAMES[0]}: kept, although the base may already contain it",)
 
 
 def test_what_follows_one_that_is_newer_than_the_base_is_newer_too():

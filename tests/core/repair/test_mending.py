@@ -49,7 +49,7 @@ def test_a_blind_command_whose_job_nothing_names_is_left_out_and_told_of():
     assert b"RPOPLPUSH" not in written(mended, text)
     (note,) = mended.notes
     assert note.offset == len(HEAD + LOST)
-    assert "which job it took" in note.why
+    assert "which job it popped" in note.why
 
 
 def test_lists_that_are_only_named_like_those_of_a_queue_are_left_alone():

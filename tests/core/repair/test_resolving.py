@@ -127,7 +127,7 @@ def test_what_wakes_workers_is_no_job():
 def test_a_job_without_what_it_has_to_do_is_not_given_to_a_worker():
     found = resolved(queue(wait="a", without="a"))
     assert commands(found)[:-1] == ["LREM wait 1 a"]
-    assert found.undecided == ("bull:mails:a: what it had to do is lost",)
+    assert found.undecided == ("bull:mails:a: its data is lost",)
 
 
 def test_a_job_in_no_state_that_never_began_waits_again():
