@@ -68,7 +68,8 @@ def apply(
             `cluster.not_serving`.
         DataError: `data.newer_server`: the server could not read what the running one wrote.
     """
-    with connect(target or ClusterRequest(), spec or load_spec()) as (cluster, said):
+    request = target or ClusterRequest()
+    with connect(request, spec or load_spec(), helm_values=False) as (cluster, said):
         wanted, secret = passwords.close(cluster, said)
         live = Deployment(cluster, wanted, secret)
         planned = _plan(live, adopt=adopt)

@@ -1,18 +1,26 @@
-"""A sturdis.yaml to a Helm chart, for a parent chart that has Redis as a dependency.
+"""A sturdis.yaml to a Helm chart, for a release of its own or as a dependency.
 
-The chart holds the same objects as the Kustomize tree, as plain files that Helm does not fill in:
-docs/decisions/kubernetes.md#helm-chart.
+Without values, the chart installs the rendered objects of an environment as they are. With values,
+it fills in a template that is derived from the same code: docs/decisions/kubernetes.md#helm-chart.
 """
 
 import hashlib
-from collections.abc import Iterator
+import pkgutil
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any
 
+import msgspec
+
+from sturdis import formats, liveness
 from sturdis import spec as specs
+from sturdis.gitops.helm import skeleton, values
 from sturdis.gitops.tree import CHARTS, NOTE, SUMS, Tree
+from sturdis.kubernetes.helm import RECORD
 from sturdis.manifests import NAMESPACE, Manifest
-from sturdis.render import objects, yamltext
+from sturdis.render import metadata, objects, redis_conf, workload, yamltext
 from sturdis.servers import REDIS_PORT
-from sturdis.spec import Spec
+from sturdis.spec import Spec, overrides, rules
 from sturdis.spec.file import SpecFile
 
 BASE = "base"
@@ -23,24 +31,57 @@ SERIES = "1.0.0"
 
 TEMPLATE = """\
 {{- /* Written by sturdis render --helm from the spec; edit the spec, not this file. */ -}}
-{{- $wrong := printf "there is no environment %%q; there are: %s" (toString .Values.environment) -}}
-{{ .Files.Get (printf "environments/%%s.yaml" (toString .Values.environment)) | required $wrong }}
+{{- $name := toString .Values.environment -}}
+{{- $wrong := printf "there is no environment %%q; there are: %s" $name -}}
+{{- $rendered := .Files.Get (printf "environments/%%s.yaml" $name) | required $wrong -}}
+{{- $chart := .Files.Get "deployments.yaml" | fromYaml -}}
+{{- $d := get $chart.environments $name | default dict -}}
+{{- $state := dict "Values" .Values "deployment" $d "constants" $chart.constants -}}
+{{- $_ := set $state "isUpgrade" .Release.IsUpgrade -}}
+{{- range list "settings" "checkGiven" "fields" "checkSizes" "checkPod" "checkPassword"
+  "checkVolume" -}}
+  {{- include (print $chart.helpers "." .) $state -}}
+{{- end -}}
+{{- $record := dict "format" $chart.format "environment" $d.differences "values" $state.given -}}
+{{ $chart.constants.record }} {{ $d.namespace }}/{{ $d.name }}: {{ toJson $record }}
+{{ if $state.given }}{{ include (print $chart.helpers ".objects") $state }}
+{{- else }}{{ $rendered }}{{ end }}
 """
+
+HELPERS = ("rules.tpl", "units.tpl", "values.tpl")
+
+CONSTANTS = {
+    "maxmemoryPercent": specs.MAXMEMORY_PERCENT,
+    "mostPercent": rules.MOST_PERCENT,
+    "smallestLimit": rules.SMALLEST_LIMIT,
+    "smallestMaxmemory": rules.SMALLEST_MAXMEMORY,
+    "largestBacklog": redis_conf.LARGEST_BACKLOG,
+    "startMargin": liveness.START_MARGIN,
+    "loadBytesPerSecond": liveness.LOAD_BYTES_PER_SECOND,
+    "shortestStart": round(liveness.START_SECONDS),
+    "longestStart": round(liveness.DAY_SECONDS),
+    "configDigest": workload.CONFIG_DIGEST,
+    "ownKeys": "|".join(
+        [f"^{re.escape(key)}$" for key in rules.OWN_LABELS]
+        + [f"^{re.escape(prefix)}" for prefix in rules.OWN_PREFIXES]
+    ),
+    "record": RECORD,
+}
+"""What the helpers share with `render` and with the spec's rules."""
 
 
 def chart(file: SpecFile) -> Tree:
     """Return the files of the chart, in the order of their paths."""
     spec = file.base.spec
-    deployments = dict(file.environments) or {BASE: file.base}
-    found = {
-        f"environments/{name}.yaml": _objects(deployment.spec)
-        for name, deployment in deployments.items()
-    }
-    digest = hashlib.sha256("".join(found.values()).encode()).hexdigest()
+    deployments = {name: one.spec for name, one in file.environments.items()} or {BASE: spec}
+    found = {f"environments/{name}.yaml": _objects(one) for name, one in deployments.items()}
+    found |= _templates(file, deployments)
+    found["values.schema.json"] = _json(values.schema())
+    digest = _digest("".join(found.values()))
     found["Chart.yaml"] = yamltext.document(_about(spec, digest), NOTE)
-    chosen = spec.gitops.environment if file.environments else BASE
-    note = f"One of {', '.join(deployments)}; all else is in the spec, for sturdis render --helm."
-    found["values.yaml"] = yamltext.document({"environment": chosen}, note)
+    found["values.yaml"] = _values(
+        spec.gitops.environment if file.environments else BASE, deployments
+    )
     found["templates/objects.yaml"] = TEMPLATE % ", ".join(deployments)
     found["templates/NOTES.txt"] = f"Clients reach it at {objects.client_host(spec)}:{REDIS_PORT}\n"
     return {f"{CHARTS}/{spec.name}/{path}": text for path, text in sorted(found.items())}
@@ -51,13 +92,100 @@ def sums_path(file: SpecFile) -> str:
     return f"{CHARTS}/{file.base.spec.name}/{SUMS}"
 
 
+def _templates(file: SpecFile, deployments: Mapping[str, Spec]) -> dict[str, str]:
+    """Return the named templates, and the data that they read.
+
+    Helm has one namespace of templates for a parent and all its subcharts, which may come from
+    other specs and releases. So each name has a digest of what it defines.
+    """
+    helpers = {name: _helper(name) for name in HELPERS}
+    prefix = f"sturdis.{_digest(''.join(helpers.values()))}"
+    found = {
+        f"templates/_{name}": text.replace('"sturdis.', f'"{prefix}.')
+        for name, text in helpers.items()
+    }
+    shared: dict[str, str] = {}
+    environments = {}
+    for name, spec in deployments.items():
+        shape = repr(skeleton.marked(spec))
+        if shape not in shared:
+            text = skeleton.template(spec)
+            shared[shape] = f"sturdis.{_digest(text)}"
+            found[f"templates/_objects-{name}.tpl"] = (
+                f'{{{{- /* {NOTE} */ -}}}}\n{{{{- define "{shared[shape]}" }}}}\n{text}\n'
+                "{{- end }}\n"
+            )
+        options = f" --env {name}" if file.environments else ""
+        environments[name] = _deployment(file.base.spec, spec, options, shared[shape])
+    data = {"format": formats.FIRST, "helpers": prefix, "constants": CONSTANTS}
+    return found | {
+        "deployments.yaml": yamltext.document(data | {"environments": environments}, NOTE)
+    }
+
+
+def _helper(name: str) -> str:
+    return (pkgutil.get_data("sturdis.gitops.helm", name) or b"").decode()
+
+
+def _deployment(base: Spec, spec: Spec, options: str, template: str) -> dict[str, Any]:
+    """Return what the helpers know of an environment; `options` select it in a command."""
+    return {
+        "name": spec.name,
+        "namespace": spec.namespace,
+        "configMap": workload.name(spec),
+        "claim": None if spec.storage.existing_claim else metadata.claim_name(spec),
+        "open": spec.access.open,
+        "storageFactor": specs.STORAGE_FACTOR * (2 if metadata.is_replicated(spec) else 1),
+        "options": options,
+        "template": template,
+        "defaults": values.defaults(spec),
+        "differences": overrides.differences(base, spec),
+        "unused": dict(_unused(spec)),
+    }
+
+
+def _unused(spec: Spec) -> Iterator[tuple[str, str]]:
+    """Yield the values that are refused because they would have no effect, with the reason."""
+    if spec.access.open:
+        yield "access.passwordSecret", "the spec has access.open: true; remove that first"
+    if not spec.archive.store:
+        yield "tools.image", "only the archiver runs it, and the spec has no archive.store"
+    if not metadata.has_proxy(spec):
+        yield "proxy.image", "the spec has no proxy"
+    if not spec.monitoring.queues:
+        yield "monitoring.thresholds.waitingJobs", "the spec has no monitoring.queues"
+    if claim := spec.storage.existing_claim:
+        for key in ("storage.class", "storage.size"):
+            yield key, f"the spec uses the existing claim {claim}; sturdis grow enlarges it"
+
+
+def _values(chosen: str, deployments: Mapping[str, Spec]) -> str:
+    """Return values.yaml. The defaults are comments, since each environment has its own."""
+    unused = dict(_unused(deployments[chosen]))
+    defaults = values.defaults(deployments[chosen])
+    shown = overrides.nested({key: defaults[key] for key in defaults if key not in unused})
+    comments = "".join(f"# {line}\n" for line in yamltext.document(shown).splitlines())
+    return (
+        yamltext.document({"environment": chosen}, f"One of {', '.join(deployments)}.")
+        + f"\n# These values override the spec, which has for {chosen}:\n{comments}"
+    )
+
+
+def _json(value: object) -> str:
+    return f"{msgspec.json.format(msgspec.json.encode(value), indent=2).decode()}\n"
+
+
+def _digest(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()[:12]
+
+
 def _about(spec: Spec, digest: str) -> dict[str, str]:
     return {
         "apiVersion": "v2",
         "name": spec.name,
         "description": f"{spec.engine.kind.capitalize()} for BullMQ, in namespace {spec.namespace}",
         "type": "application",
-        "version": f"{SERIES}+{digest[:12]}",
+        "version": f"{SERIES}+{digest}",
         "appVersion": specs.engine_image(spec).rpartition(":")[2],
         "kubeVersion": ">=1.27.0-0",
     }

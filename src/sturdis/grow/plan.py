@@ -29,7 +29,7 @@ from sturdis.kubernetes.progress import is_observed
 from sturdis.kubernetes.rights import Right
 from sturdis.kubernetes.troubles import DeploymentState, Trouble, latest
 from sturdis.manifests import CLAIM, LAST_APPLIED, POD, STATEFUL_SET, Change, Manifest, Ref
-from sturdis.render import metadata
+from sturdis.render import metadata, workload
 from sturdis.render.downtime import restart_notice
 from sturdis.spec import Spec
 from sturdis.spec.file import SpecFile
@@ -168,6 +168,8 @@ class GrowPlan:
     """With several servers, the steps for further claims."""
     downtime: str = ""
     """How long writes wait if a pod is restarted; empty: none is."""
+    helm_release: str = ""
+    """The release whose next upgrade must carry the size, if `keeper` is Helm itself."""
 
     @property
     def claims(self) -> Sequence[Step]:
@@ -205,7 +207,8 @@ def decide(
         former: The template of a pod whose StatefulSet is gone; None: not known.
     """
     claim, wanted = facts.claim or {}, specs.storage_size(spec)
-    keeper = git_keeper_of(facts)
+    release = _helm_release(spec, facts)
+    keeper = f"Helm, release {release}" if release else git_keeper_of(facts)
     step = None if keeper else _stateful_set_step(spec, rendered, facts, former)
     return GrowPlan(
         commands=facts.commands,
@@ -216,6 +219,7 @@ def decide(
         keeper="" if set_of(spec, facts) is not None and not _is_behind(spec, facts) else keeper,
         warnings=tuple(_warnings(spec, rendered, facts, former, step)),
         downtime=_downtime(spec, former, step),
+        helm_release=release,
     )
 
 
@@ -256,6 +260,13 @@ def git_keeper_of(facts: Facts) -> str:
         if item
     )
     return next(filter(None, found), "")
+
+
+def _helm_release(spec: Spec, facts: Facts) -> str:
+    """Return the release of a chart of ours that no GitOps tool manages; empty: there is none."""
+    # The ConfigMap stays while the StatefulSet is deleted for the upgrade.
+    config = facts.live.get(Ref(manifests.CONFIG_MAP, workload.name(spec), spec.namespace))
+    return kubernetes_owners.helm_release(config) if config and not git_keeper_of(facts) else ""
 
 
 def set_of(spec: Spec, facts: Facts) -> Manifest | None:
@@ -474,7 +485,9 @@ def _foreign_objects(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
             why="its controller would revert the change",
             do=f"set the size there: {facts.commands.kubectl('edit', owner.lower())}",
         )
-    elif not git_keeper_of(facts) and not kubernetes_owners.is_ours(live):
+    elif not (
+        git_keeper_of(facts) or _helm_release(spec, facts) or kubernetes_owners.is_ours(live)
+    ):
         patch = objections.grow_claim_command(spec, facts)
         yield objections.applied_by_others(
             Ref(STATEFUL_SET, spec.name, spec.namespace),

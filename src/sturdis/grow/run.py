@@ -5,6 +5,8 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Protocol
 
+from msgspec import structs
+
 from sturdis import spec as specs
 from sturdis.apply import deployment
 from sturdis.apply.facts import Facts
@@ -105,7 +107,11 @@ def grow(
             the next run continues from there.
     """
     spec = spec or load_spec()
-    with connect(target or ClusterRequest(), spec) as (cluster, wanted):
+    with connect(target or ClusterRequest(), spec) as (cluster, installed):
+        # The values of a Helm release have the old size.
+        wanted = structs.replace(
+            installed, storage=structs.replace(installed.storage, size=spec.storage.size)
+        )
         live = deployment.Deployment(cluster, wanted)
         several = metadata.pod_numbers(wanted) if metadata.is_replicated(wanted) else ()
         members = [Member(cluster, wanted, number) for number in several]

@@ -14,10 +14,10 @@ import msgspec
 
 from sturdis.commands import PLAIN, Commands
 from sturdis.errors import ClusterError, UsageError
-from sturdis.kubernetes import errors, owners
+from sturdis.kubernetes import errors, helm, owners
 from sturdis.kubernetes.rights import Right
 from sturdis.kubernetes.session import ANSWER_SECONDS, Session, path, root, selecting
-from sturdis.manifests import STATEFUL_SET, Kind, Manifest, Ref, ref_of
+from sturdis.manifests import SECRET, STATEFUL_SET, Kind, Manifest, Ref, ref_of
 from sturdis.render import objects
 from sturdis.render.metadata import MANAGER
 from sturdis.render.redis_conf import APPLICATION
@@ -320,8 +320,12 @@ class Cluster(AbstractContextManager["Cluster"]):
 
 
 @contextmanager
-def connect(request: ClusterRequest, spec: Spec) -> Iterator[tuple[Cluster, Spec]]:
+def connect(
+    request: ClusterRequest, spec: Spec, *, helm_values: bool = True
+) -> Iterator[tuple[Cluster, Spec]]:
     """Yield the requested cluster, and the spec with the requested namespace.
+
+    With `helm_values`, the spec of a Helm release has that release's environment and values.
 
     Raises:
         UsageError: `usage`: the namespace is invalid.
@@ -341,21 +345,45 @@ def connect(request: ClusterRequest, spec: Spec) -> Iterator[tuple[Cluster, Spec
         )
     with Cluster(request.context, commands) as cluster:
         spec = msgspec.structs.replace(spec, namespace=namespace)
-        yield cluster, _with_secret_in_use(cluster, spec)
+        live = _stateful_set(cluster, spec)
+        if live and helm_values:
+            spec = _with_helm_values(cluster, spec, live, commands)
+        yield cluster, _with_secret_in_use(spec, live)
 
 
-def _with_secret_in_use(cluster: Cluster, spec: Spec) -> Spec:
+def _stateful_set(cluster: Cluster, spec: Spec) -> Manifest | None:
+    """Return the deployment's StatefulSet; None: there is none, or the user may not read it."""
+    try:
+        return cluster.get(Ref(STATEFUL_SET, spec.name, spec.namespace))
+    except ClusterError as error:
+        if error.code != "cluster.forbidden":
+            raise
+        return None
+
+
+def _with_helm_values(cluster: Cluster, spec: Spec, live: Manifest, commands: Commands) -> Spec:
+    """Return the spec as Helm installed it; unchanged if the user may not read the release."""
+    release = owners.helm_release(live)
+    if not release:
+        return spec
+    namespace = live["metadata"]["annotations"].get(helm.RELEASE_NAMESPACE, spec.namespace)
+    try:
+        secrets = cluster.list(SECRET, namespace, labels=helm.deployed_labels(release))
+    except ClusterError as error:
+        if error.code != "cluster.forbidden":
+            raise
+        return spec
+    if not secrets:
+        return spec
+    return helm.as_installed(spec, secrets[-1], keep_environment=commands.environment is not None)
+
+
+def _with_secret_in_use(spec: Spec, live: Manifest | None) -> Spec:
     """Name the Secret of a deployment of ours that runs where the spec says nothing of one.
 
     What does not say that it is to be open stays closed.
     """
     if spec.access.open or spec.access.password_secret:
-        return spec
-    try:
-        live = cluster.get(Ref(STATEFUL_SET, spec.name, spec.namespace))
-    except ClusterError as error:
-        if error.code != "cluster.forbidden":
-            raise
         return spec
     name = live and owners.is_ours(live) and secret_of(live)
     if not name:

@@ -1,0 +1,1 @@
+"""The values of the Helm chart, and the templates that apply them."""

@@ -1,0 +1,174 @@
+"""Derives the chart's template of a deployment from `render`, so that the two cannot drift apart.
+
+The spec is rendered with a marker in place of each value, once for every combination of the values
+that change the objects' structure. The results are merged, and each marker becomes an action that
+prints a field which values.tpl computes.
+"""
+
+import math
+import re
+from collections.abc import Iterator, Mapping
+
+from msgspec.structs import replace
+
+from sturdis import liveness, units
+from sturdis.gitops.helm import variants
+from sturdis.gitops.helm.variants import Variant
+from sturdis.manifests import NAMESPACE, STATEFUL_SET, Manifest
+from sturdis.render import metadata, objects, redis_conf, workload, yamltext
+from sturdis.spec import Memory, Pod, Spec, Thresholds, Toleration
+
+LIMIT, MAXMEMORY, SIZE = 1_234_567_891, 612_745_679, 9_876_543_211
+CPU, CPU_LIMIT = "4091m", "4093m"
+THRESHOLDS = Thresholds(connections=918_273, memory_percent=9173, waiting_jobs=564_738_291)
+"""Markers of numbers. What is derived from them is below every cap, and so a marker too."""
+
+_START_SECONDS = math.ceil(liveness.start_budget(MAXMEMORY))
+
+NUMBERS = {
+    f"{LIMIT}": "<<value:limit>>",
+    f"{MAXMEMORY}": "<<value:maxmemory>>",
+    f"{MAXMEMORY // 10}": "<<value:backlog>>",
+    f"{SIZE}": "<<value:size>>",
+    units.human_bytes(MAXMEMORY): "<<value:maxmemoryText>>",
+    units.human_bytes(LIMIT): "<<value:limitText>>",
+    f"= {_START_SECONDS} s": "= <<value:startSeconds>> s",
+    f"failureThreshold: {_START_SECONDS}": "failureThreshold: <<value:startSeconds>>",
+    CPU: "<<value:cpu>>",
+    CPU_LIMIT: "<<value:cpuLimit>>",
+    f"{THRESHOLDS.connections}": "<<value:connections>>",
+    f"{THRESHOLDS.memory_percent} %": "<<value:memoryPercent>> %",
+    f"> {THRESHOLDS.memory_percent / 100}": "> <<value:memoryShare>>",
+    f"{THRESHOLDS.waiting_jobs}": "<<value:waitingJobs>>",
+}
+_NUMBER = re.compile(rf"(?<![\w.])(?:{'|'.join(map(re.escape, NUMBERS))})(?!\w)")
+
+_FIELD = re.compile(r"<<value:(\w+)>>@?")
+"""A marker; that of an image with a digest ends in @."""
+
+_OPTIONAL = re.compile(r'( *\w+:) "<<value:(\w+)\?>>"')
+"""A line that is left out if its field is empty."""
+
+_ITEMS = re.compile(r'( *-) key: "<<value:(\w+)\*>>"')
+"""A line that stands for the items of a list."""
+
+_COMMENT = re.compile(r"( *# )(<<value:maxmemoryText>>.*)")
+"""The comment on maxmemory in redis.conf, whose line breaks depend on the numbers in it."""
+
+PLACEMENT = {
+    "nodeSelector": {"<<value:nodeSelector>>": ""},
+    "tolerations": [{"key": "<<value:tolerations*>>"}],
+    "affinity": {"<<value:affinity>>": ""},
+    "imagePullSecrets": [{"name": "<<value:imagePullSecrets>>"}],
+}
+"""Markers of a pod's fields that are no scalars."""
+
+OPTIONAL_OBJECTS = {
+    "servicemonitor.yaml": "serviceMonitor",
+    "prometheusrule.yaml": "rules",
+    "dashboard.yaml": "dashboard",
+}
+
+
+def marked(spec: Spec, on: Variant = frozenset()) -> Spec:
+    """Return the spec with a marker for each value. Specs that it makes equal share a template."""
+    server, tools, proxy = ("@" * (f"{one}Digest" in on) for one in ("server", "tools", "proxy"))
+    has_password = "passwordSecret" in on or metadata.is_replicated(spec)
+    secret = "<<value:passwordSecret>>" if has_password else None
+    pod = Pod(
+        cpu=CPU,
+        cpu_limit=CPU_LIMIT if "cpuLimit" in on else None,
+        node_selector={"<<value:nodeSelector>>": ""},
+        tolerations=(Toleration(key="<<value:tolerations*>>"),),
+        affinity={"<<value:affinity>>": ""} if "affinity" in on else {},
+        priority_class="<<value:priorityClass?>>",
+        pull_secrets=("<<value:imagePullSecrets>>",),
+    )
+    monitoring = replace(
+        spec.monitoring,
+        exporter=replace(spec.monitoring.exporter, image=f"<<value:exporterImage>>{server}"),
+        service_monitor=True, rules=True, dashboard=True, thresholds=THRESHOLDS,
+    )  # fmt: skip
+    return replace(
+        spec,
+        engine=replace(spec.engine, image=f"<<value:engineImage>>{server}"),
+        tools=replace(spec.tools, image=f"<<value:toolsImage>>{tools}"),
+        proxy=replace(spec.proxy, image=spec.proxy.image and f"<<value:proxyImage>>{proxy}"),
+        memory=Memory(limit=LIMIT, maxmemory=MAXMEMORY),
+        storage=replace(spec.storage, storage_class="<<value:storageClass?>>", size=SIZE),
+        access=replace(spec.access, password_secret=secret),
+        pod=pod, monitoring=monitoring, labels={}, annotations={},
+    )  # fmt: skip
+
+
+def template(spec: Spec) -> str:
+    """Return the template of a deployment's objects, without the user's labels and annotations."""
+    rendered = {
+        variant: objects.deployment(marked(spec, variant))
+        for variant in variants.every_variant(list(_switches(spec)))
+    }
+    lines: list[str] = []
+    for name, manifest in rendered[frozenset()].items():
+        if manifest["kind"] == NAMESPACE.kind:
+            continue
+        texts = _texts({variant: found[name] for variant, found in rendered.items()}, spec)
+        document = ["---", *variants.merge(texts, _fill)]
+        switch = OPTIONAL_OBJECTS.get(name)
+        lines += [f"{{{{- if .{switch} }}}}", *document, "{{- end }}"] if switch else document
+    return "\n".join(lines)
+
+
+def _switches(spec: Spec) -> Iterator[str]:
+    """Yield the fields whose truth changes the structure of the objects."""
+    yield from ("cpuLimit", "affinity", "serverDigest")
+    if not metadata.is_replicated(spec):
+        yield "passwordSecret"
+    if metadata.has_proxy(spec):
+        yield "proxyDigest"
+    if spec.archive.store:
+        yield "toolsDigest"
+
+
+def _texts(manifests: Mapping[Variant, Manifest], spec: Spec) -> dict[Variant, str]:
+    """Return the YAML of each variant of an object; most are equal, and are written once."""
+    distinct = {repr(manifest): manifest for manifest in manifests.values()}
+    texts = {key: _text(manifest, spec) for key, manifest in distinct.items()}
+    return {variant: texts[repr(manifest)] for variant, manifest in manifests.items()}
+
+
+def _text(manifest: Manifest, spec: Spec) -> str:
+    manifest = objects.for_helm(manifest)
+    if workload.CONF in manifest.get("data", ()):
+        manifest["data"][workload.CONF] = _unwrapped(manifest["data"][workload.CONF], spec)
+    owner = manifest.get("spec", {}).get("jobTemplate", manifest)
+    if pod := owner.get("spec", {}).get("template"):
+        for field, marker in PLACEMENT.items():
+            if pod["spec"].get(field) == marker:
+                pod["spec"][field] = f"<<value:{field}?>>"
+        if manifest["kind"] == STATEFUL_SET.kind:  # objects.tpl computes it from the ConfigMap
+            pod["metadata"]["annotations"][workload.CONFIG_DIGEST] = ""
+    return yamltext.document(manifest)
+
+
+def _unwrapped(conf: str, spec: Spec) -> str:
+    """Return redis.conf with the comment on maxmemory on one line."""
+    directives = redis_conf.directives(marked(spec), redis_conf.ServerSetup("", "", 0))
+    directive = next(one for one in directives if one.name == "maxmemory")
+    wrapped = str(directive).partition("# Source:")[0]
+    return conf.replace(wrapped, f"# {directive.reason}\n")
+
+
+def _fill(line: str) -> str:
+    """Return a line of YAML as template text."""
+    line = _NUMBER.sub(lambda number: NUMBERS[number[0]], line)
+    if found := _OPTIONAL.fullmatch(line):
+        return f"{{{{- with .{found[2]} }}}}\n{found[1]} {{{{ toJson . }}}}\n{{{{- end }}}}"
+    if found := _ITEMS.fullmatch(line):
+        return f"{{{{- range .{found[2]} }}}}\n{found[1]} {{{{ toJson . }}}}\n{{{{- end }}}}"
+    if found := _COMMENT.fullmatch(line):
+        fields = " ".join(f".{field}" for field in _FIELD.findall(found[2]))
+        text = f'printf "{_FIELD.sub("%s", found[2])}" {fields}'
+        return f'{found[1]}{{{{ {text} | wrapWith {redis_conf.COMMENT_WIDTH} "\\n{found[1]}" }}}}'
+    line = _FIELD.sub(r"{{ .\1 }}", re.sub(r"\{(?=\{|<<)", '{{ "{" }}', line))
+    # A following `{{-` would trim white space that a script or a blank line has.
+    return line if line and not line[-1].isspace() else f'{line}{{{{ "" }}}}'

@@ -1,0 +1,87 @@
+"""The settings of the spec that the chart takes as values, and their JSON Schema."""
+
+from typing import Any
+
+import msgspec
+
+from sturdis import spec as specs
+from sturdis.render import objects
+from sturdis.spec import Spec, overrides, rules
+
+IMAGES = ("engine.image", "monitoring.exporter.image", "tools.image", "proxy.image")
+
+KEYS = (
+    *IMAGES,
+    "memory.limit", "memory.maxmemory",
+    "storage.class", "storage.size",
+    "access.passwordSecret",
+    "pod.cpu", "pod.cpuLimit", "pod.nodeSelector", "pod.tolerations", "pod.affinity",
+    "pod.priorityClass", "pod.pullSecrets",
+    "labels", "annotations",
+    "monitoring.serviceMonitor", "monitoring.rules", "monitoring.dashboard",
+    "monitoring.thresholds.connections", "monitoring.thresholds.memoryPercent",
+    "monitoring.thresholds.waitingJobs",
+)  # fmt: skip
+"""The values. Each has the name and the meaning of a key of the spec."""
+
+NEVER_NULL = (*IMAGES, "access.passwordSecret")
+"""Values that cannot be unset: that would open the server, or remove a workload."""
+
+DIALECT = "http://json-schema.org/draft-07/schema#"
+"""The newest that every Helm 3 reads."""
+
+Schema = dict[str, Any]
+
+
+def defaults(spec: Spec) -> overrides.Settings:
+    """Return what each value is unless it is given."""
+    found = {**overrides.settings(objects.closed(spec)), "engine.image": specs.engine_image(spec)}
+    return {key: found[key] for key in KEYS}
+
+
+def schema() -> Schema:
+    """Return values.schema.json, which has the forms of the spec and refuses other keys."""
+    whole = msgspec.json.schema(Spec)
+    root = _only(_inlined(whole["$defs"]["Spec"], whole["$defs"]), "")
+    root["properties"] |= {
+        "environment": {"type": ["string", "integer"], "description": "Environment of the spec."},
+        "global": {"type": "object", "description": "Helm passes it to every subchart; unused."},
+        "enabled": {"type": "boolean", "description": "For `condition` in a parent chart."},
+    }
+    return {"$schema": DIALECT, **root}
+
+
+def _inlined(node: Any, definitions: Schema) -> Any:
+    """Return a schema without references, and without defaults: those are in the spec."""
+    if isinstance(node, list):
+        return [_inlined(item, definitions) for item in node]
+    if not isinstance(node, dict):
+        return node
+    if "$ref" in node:
+        return _inlined(definitions[node["$ref"].rpartition("/")[2]], definitions)
+    kept = (key for key in node if key not in {"default", "title", "required"})
+    return {key: _inlined(node[key], definitions) for key in kept}
+
+
+def _only(section: Schema, prefix: str) -> Schema:
+    """Return the schema of a section with only those keys that are values."""
+    properties = {}
+    for name, schema in section["properties"].items():
+        key = f"{prefix}{name}"
+        if key in KEYS:
+            properties[name] = _of_value(key, schema)
+        elif any(value.startswith(f"{key}.") for value in KEYS):
+            properties[name] = _only(schema, f"{key}.")
+    return {"type": "object", "additionalProperties": False, "properties": properties}
+
+
+def _of_value(key: str, schema: Schema) -> Schema:
+    if key in NEVER_NULL and "anyOf" in schema:
+        (form,) = (one for one in schema.pop("anyOf") if one != {"type": "null"})
+        return {**schema, **form}
+    if key == "storage.class":  # other charts spell the cluster's default class ""
+        return schema | {"anyOf": [*schema["anyOf"], {"const": ""}]}
+    if key == "pod.affinity":
+        known = {name: {"type": "object"} for name in rules.AFFINITIES}
+        return schema | {"properties": known, "additionalProperties": False}
+    return schema

@@ -1,0 +1,66 @@
+"""Merges the variants of a text into one Go template, with `if` around the lines that differ."""
+
+import difflib
+import itertools
+from collections.abc import Callable, Iterator, Mapping, Sequence
+
+Variant = frozenset[str]
+"""The switches that are on."""
+
+Line = tuple[str, frozenset[Variant]]
+"""A line, and the variants that have it."""
+
+
+def every_variant(switches: Sequence[str]) -> list[Variant]:
+    """Return all combinations of switches."""
+    choices = itertools.product((False, True), repeat=len(switches))
+    return [frozenset(itertools.compress(switches, choice)) for choice in choices]
+
+
+def merge(texts: Mapping[Variant, str], fill: Callable[[str], str]) -> Iterator[str]:
+    """Yield the lines of a template that prints the text of whichever variant is chosen.
+
+    Args:
+        texts: The text for every combination of the switches, which are fields of the dot.
+        fill: Turns a line of text into template text, which must not end in white space.
+    """
+    everywhere = frozenset(texts)
+    for having, lines in itertools.groupby(_aligned(texts), key=lambda line: line[1]):
+        filled = [fill(text) for text, _having in lines]
+        if having == everywhere:
+            yield from filled
+        else:
+            yield from (f"{{{{- if {_condition(having, everywhere)} }}}}", *filled, "{{- end }}")
+
+
+def _aligned(texts: Mapping[Variant, str]) -> list[Line]:
+    """Return a common supersequence of the texts' lines."""
+    merged: list[Line] = []
+    for text in dict.fromkeys(texts.values()):
+        having = frozenset(variant for variant in texts if texts[variant] == text)
+        lines, before, merged = text.splitlines(), merged, []
+        matcher = difflib.SequenceMatcher(None, [line for line, _having in before], lines)
+        for tag, start, end, new_start, new_end in matcher.get_opcodes():
+            if tag == "equal":
+                merged += [(line, others | having) for line, others in before[start:end]]
+            else:
+                merged += [*before[start:end], *((one, having) for one in lines[new_start:new_end])]
+    return merged
+
+
+def _condition(having: frozenset[Variant], everywhere: frozenset[Variant]) -> str:
+    """Return an expression that holds for these variants, of the switches that matter."""
+    relevant = [
+        switch
+        for switch in sorted({switch for variant in everywhere for switch in variant})
+        if any(variant ^ {switch} not in having for variant in having)
+    ]
+    terms = {
+        _joined("and", [f".{one}" if one in variant else f"(not .{one})" for one in relevant])
+        for variant in having
+    }
+    return _joined("or", sorted(terms))
+
+
+def _joined(function: str, operands: Sequence[str]) -> str:
+    return operands[0] if len(operands) == 1 else f"({function} {' '.join(operands)})"
