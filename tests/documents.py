@@ -80,8 +80,9 @@ def work_folder(folder: Path) -> Iterator[dict[str, str]]:
         }:  # examples write such files, and a user may own one
             (folder / entry.name).symlink_to(entry)
     scripts = str(Path(sys.executable).parent)
-    kubectl = Path(tiers.kubectl() or "/missing/kubectl").parent
-    yield {**os.environ, "PATH": f"{scripts}:{os.environ['PATH']}:{kubectl}"}
+    tools = (tiers.kubectl(), tiers.helm(), tiers.compose())
+    others = ":".join(str(Path(tool).parent) for tool in tools if tool) or "/missing"
+    yield {**os.environ, "PATH": f"{scripts}:{os.environ['PATH']}:{others}"}
 
 
 def run(example: Example, folder: Path, environ: dict[str, str]) -> str:

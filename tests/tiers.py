@@ -131,6 +131,21 @@ def _helm() -> str:
     return "" if helm() else "no helm (python -m tests.cluster.machine build helm)"
 
 
+def compose() -> str | None:
+    """Find Docker Compose: that of scripts/compose."""
+    return shutil.which(matrix.CACHE / "sturdis/compose/bin/docker-compose")
+
+
+def _compose() -> str:
+    return "" if compose() else "no Docker Compose (scripts/compose)"
+
+
+def _sandbox() -> str:
+    if os.geteuid() != 0 or not shutil.which("bwrap"):
+        return "it needs root and bwrap (Debian: apt install bubblewrap)"
+    return _exporter() or _busybox()
+
+
 def _checkov() -> str:
     return "" if shutil.which(matrix.CHECKOV) else "no checkov (scripts/checkov)"
 
@@ -210,6 +225,8 @@ TIERS: dict[str, tuple[str, Callable[[], str]]] = {
     "kubectl": ("kubectl, which composes what is rendered", _kubectl),
     "kube-score": ("kube-score, which scans what is rendered", _kube_score),
     "helm": ("Helm, which renders the chart", _helm),
+    "compose": ("Docker Compose, which reads the Compose file", _compose),
+    "sandbox": ("bubblewrap, which runs the images of Compose services", _sandbox),
     "checkov": ("checkov, which scans what is rendered", _checkov),
     "dash": ("dash, the shell of Debian's images", _dash),
     "busybox": ("busybox, the shell and tools of Alpine's images", _busybox),

@@ -1,4 +1,4 @@
-"""`sturdis render`: the GitOps tree of a spec."""
+"""`sturdis render`: the spec as Kustomize manifests, a Helm chart or a Compose file."""
 
 import functools
 import sys
@@ -20,35 +20,39 @@ if TYPE_CHECKING:
     from sturdis.gitops.tree import RenderPlan
     from sturdis.manifests import Manifest
     from sturdis.render.operators import OperatorResources
+    from sturdis.spec import Spec
 
 COMMENT_WIDTH = 98
 """Longest line of a comment, without its sign."""
 
 
 @click.command
-@spec_option("STURDIS_SPEC, else ./sturdis.yaml, else the defaults")
+@spec_option()
 @click.option(
     "-o",
     "--output",
     "folder",
     type=click.Path(path_type=Path),
     metavar="DIR",
-    help="Root of the tree, usually the top of a Git work tree; default: this folder.",
+    help="Folder to write into (default: the current one).",
 )
 @click.option(
     "--check",
+    "--dry-run",
+    "check",
     is_flag=True,
-    help="Write nothing; show the differences, and exit with 1 if there are any.",
+    help="Write nothing; show the diff, and exit with 1 if there is one.",
 )
-@click.option("--stdout", is_flag=True, help="Print the objects instead, for kubectl.")
-@click.option("--helm", is_flag=True, help="Write a Helm chart instead: charts/NAME.")
+@click.option("--stdout", is_flag=True, help="Print the manifests, for kubectl apply -f -.")
+@click.option("--helm", is_flag=True, help="Write a Helm chart to charts/NAME.")
 @click.option(
     "--as",
     "form",
-    type=click.Choice(["operator", "dragonfly"]),
-    help="Print the resource of an operator instead: Redis with Sentinel, or Dragonfly.",
+    type=click.Choice(["compose", "operator", "dragonfly"]),
+    help="Print a Compose file (with -o: write compose.yaml), or the custom resources for "
+    "redis-operator or dragonfly-operator.",
 )
-@click.option("--yes", is_flag=True, help="Overwrite manual edits and ignore warnings.")
+@click.option("-y", "--yes", is_flag=True, help="Overwrite edited files, and accept a downgrade.")
 @json_option
 @click.pass_obj
 def command(
@@ -62,32 +66,43 @@ def command(
     form: str | None,
     yes: bool,
 ) -> int:
-    """Write the GitOps tree of the spec.
+    """Write Kubernetes manifests, a Helm chart or a Compose file.
 
-    The tree holds a Kustomize base, an overlay for each environment, and the Argo CD Application.
-    --env chooses the environment that the Application or the chart deploys, or that --stdout
-    prints.
-
-    Exit status: 0 when the tree is up to date, 1 when --check finds that it is not.
+    By default: a Kustomize base, an overlay for each environment and an Argo CD Application, in
+    apps/infrastructure. --env selects the environment that is deployed or printed.
     """
-    from sturdis.gitops import run, tree
+    from sturdis.gitops import run
 
     if stdout or form:
-        _refuse_together(
-            "--as" if form else "--stdout",
-            {"--check": check, "--output": folder is not None, "--helm": helm},
-        )
-    if form:
-        _print_resources(output, run.operator_resources(form, spec_file, environment))
-        return errors.OK
-    if stdout:
-        _print(output, run.rendered_objects(spec_file, environment))
-        return errors.OK
+        of_folders = {"--check": check, "--output": folder is not None}
+        is_writing = form == "compose" and not stdout
+        printing = "--stdout" if form in {None, "compose"} and stdout else "--as"
+        _refuse_together(printing, {"--helm": helm} | ({} if is_writing else of_folders))
     agree = None if check else functools.partial(_agree, output, yes)
-    plan = run.render(
-        folder or Path(), spec_file=spec_file, environment=environment, agree=agree, helm=helm,
-        commands=typed_spec(spec_file, None),
-    )  # fmt: skip
+    if form == "compose":
+        from sturdis.spec.load import load_spec
+
+        spec = load_spec(spec_file, environment)
+        if folder is not None or check:
+            return _report(output, run.render_compose(folder or Path(), spec, agree=agree), check)
+        _print_compose(output, spec)
+    elif form:
+        _print_resources(output, run.operator_resources(form, spec_file, environment))
+    elif stdout:
+        _print(output, run.rendered_objects(spec_file, environment))
+    else:
+        plan = run.render(
+            folder or Path(), spec_file=spec_file, environment=environment, agree=agree, helm=helm,
+            commands=typed_spec(spec_file, None),
+        )  # fmt: skip
+        return _report(output, plan, check)
+    return errors.OK
+
+
+def _report(output: Output, plan: "RenderPlan", check: bool) -> int:
+    """Print the changes, or with `check` the diff; return the exit status."""
+    from sturdis.gitops import tree
+
     if output.json:
         output.value(_values(plan))
         return errors.CHECK_FAILED if check and plan.changes else errors.OK
@@ -107,7 +122,7 @@ def _refuse_together(printing: str, given: "Mapping[str, bool]") -> None:
         raise UsageError(
             "usage",
             f"{other} and {printing} exclude each other",
-            why=f"{printing} prints the objects and uses no folder",
+            why=f"{printing} selects another output",
             do="leave one of them out",
         )
 
@@ -119,6 +134,17 @@ def _print(output: Output, manifests: "Sequence[Manifest]") -> None:
     from sturdis.render import yamltext
 
     output.text(yamltext.stream(manifests).removesuffix("\n"))
+
+
+def _print_compose(output: Output, spec: "Spec") -> None:
+    from sturdis.gitops import compose
+
+    if output.json:
+        output.value(compose.model(spec))
+    else:
+        output.text(compose.text(spec).removesuffix("\n"))
+    for warning in compose.warnings(spec):
+        output.warning(warning)
 
 
 def _print_resources(output: Output, resources: "OperatorResources") -> None:
@@ -149,8 +175,8 @@ def _agree(output: Output, yes: bool, plan: "RenderPlan") -> None:
             yes=yes,
             refused="nothing was written: the new server could not read the deployed one's data",
             problems=plan.problems,
-            do="set engine.image to the previous image, or to a newer release of it; if nothing is "
-            "deployed yet: sturdis render --yes",
+            do="undo that change in the spec (engine.image may name a newer release); if nothing "
+            "is deployed yet: sturdis render --yes",
         )
         return
     cli_output.ask(

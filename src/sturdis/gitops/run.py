@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from sturdis import formats
 from sturdis.commands import Commands, shell_command
 from sturdis.errors import OutputError, SpecError
-from sturdis.gitops import chart, topology, tree
+from sturdis.gitops import chart, compose, topology, tree
 from sturdis.gitops.tree import FileChange, RenderPlan
 from sturdis.local import files
 from sturdis.manifests import Manifest
@@ -19,6 +19,7 @@ from sturdis.render import objects, operators
 from sturdis.render.network import access_warnings
 from sturdis.render.objects import Source
 from sturdis.render.operators import OperatorResources
+from sturdis.spec import Spec
 from sturdis.spec.file import SpecFile
 from sturdis.spec.load import load_spec_file
 
@@ -82,9 +83,7 @@ def render(
         rendered, sums_path = chart.chart(file), chart.sums_path(file)
     else:
         rendered, sums_path = tree.tree(file, _source(file, folder)), tree.sums_path(file)
-    sums = _read(folder, [sums_path]).get(sums_path, "")
-    formats.require_known(str(folder / sums_path), tree.format_version(sums))
-    found = _read(folder, tree.paths(rendered, sums_path, sums))
+    found = _existing(folder, rendered, sums_path)
     plan = tree.plan(str(folder), rendered, sums_path, found)
     # A chart may succeed a Kustomize tree in the same folder.
     narrowed = tree.narrowed_policies(file, _read(folder, tree.policy_paths(file)))
@@ -93,6 +92,35 @@ def render(
     if agree is not None:
         _carry_out(plan, folder, agree)
     return plan
+
+
+def render_compose(
+    folder: Path, spec: Spec, *, agree: Callable[[RenderPlan], None] | None = None
+) -> RenderPlan:
+    """Write compose.yaml into `folder`, and return what that changes; `agree` is as for `render`.
+
+    Raises:
+        SpecError: `spec.invalid`: the spec has a setting that only a cluster provides.
+        OutputError: `output.file`.
+        FormatError: `format.newer`.
+    """
+    rendered = {tree.COMPOSE: compose.text(spec)}
+    found = _existing(folder, rendered, compose.SUMS)
+    plan = replace(
+        tree.plan(str(folder), rendered, compose.SUMS, found),
+        problems=tuple(compose.problems(spec, found)),
+        warnings=tuple(compose.warnings(spec)),
+    )
+    if agree is not None:
+        _carry_out(plan, folder, agree)
+    return plan
+
+
+def _existing(folder: Path, rendered: tree.Tree, sums_path: str) -> dict[str, str]:
+    """Return the text of each existing file, of those rendered now and before."""
+    sums = _read(folder, [sums_path]).get(sums_path, "")
+    formats.require_known(str(folder / sums_path), tree.format_version(sums))
+    return _read(folder, tree.paths(rendered, sums_path, sums))
 
 
 def _carry_out(plan: RenderPlan, folder: Path, agree: Callable[[RenderPlan], None]) -> None:

@@ -28,6 +28,8 @@ APPS = "apps/infrastructure"
 CHARTS = "charts"
 """Folder of Helm charts."""
 
+COMPOSE = "compose.yaml"
+
 SHARED = f"{APPS}/storage/"
 """Files that belong to the cluster rather than to one deployment."""
 
@@ -104,7 +106,7 @@ def read_sums(text: str) -> dict[str, str]:
 
 def _stays_below(path: str) -> bool:
     """Return whether `path` is inside the tree: the file may have been tampered with."""
-    return (
+    return path == COMPOSE or (
         path.startswith((f"{APPS}/", f"{CHARTS}/"))
         and ".." not in path.split("/")
         and path.isprintable()

@@ -86,7 +86,7 @@ def make(say: Callable[[str], None], binaries: Path | None = None) -> list[Path]
         MachineError: A program is not the version that the image is named for.
     """
     made = []
-    for image in [*(_of_the_cluster(binaries) if binaries else ()), *_of_the_tests()]:
+    for image in [*(_of_the_cluster(binaries) if binaries else ()), *of_the_tests()]:
         path = image.archive
         path.parent.mkdir(parents=True, exist_ok=True)
         if not path.exists():
@@ -119,7 +119,8 @@ def _of_the_cluster(binaries: Path) -> list[Image]:
     ]  # fmt: skip
 
 
-def _of_the_tests() -> list[Image]:
+def of_the_tests() -> list[Image]:
+    """The images that tests run."""
     exporter = TRIXIE / "root/usr/bin/prometheus-redis-exporter"
     valkey = Path(servers.find_embedded() or "/missing/valkey-server")
     bare_exporter = Image(

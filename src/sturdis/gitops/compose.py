@@ -1,0 +1,306 @@
+"""A spec to a Compose file, whose services are made from the containers of the Kubernetes objects.
+
+The file is self-contained: configuration and scripts are inline `configs`, and passwords are
+variables. Compose copies such configs into a container, so its root cannot be read-only.
+"""
+
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import yaml
+
+from sturdis import liveness, servers, units
+from sturdis import spec as specs
+from sturdis.errors import SpecError
+from sturdis.gitops.tree import COMPOSE, LOADER
+from sturdis.manifests import Manifest
+from sturdis.render import archive, metadata, pod_scripts, workload, yamltext
+from sturdis.render.pod_scripts import ArchivePlace
+from sturdis.render.redis_conf import STURDIS
+from sturdis.servers import REDIS_PORT, MoveVerdict
+from sturdis.spec import Spec
+
+SUMS = "compose.sha256"
+
+NOTE = "Written by sturdis render --as compose from the spec; edit the spec, not this file."
+
+LOOPBACK = "127.0.0.1"
+
+PASSWORDS = {
+    metadata.PASSWORD_KEY: "REDIS_PASSWORD",
+    metadata.EXPORTER_KEY: "REDIS_EXPORTER_PASSWORD",
+    metadata.STURDIS_KEY: "REDIS_STURDIS_PASSWORD",
+    metadata.PREVIOUS_KEY: "REDIS_PREVIOUS_PASSWORD",
+}
+"""Key of the Secret to the variable of .env that takes its place."""
+
+INSTALLATION = "REDIS_INSTALLATION"
+"""Variable that tells hosts apart, as the certificate authority does clusters: a copy of the file
+on a laptop must not write into the archive of production."""
+
+BUCKET_VARIABLES = (
+    "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_REGION",
+    "AWS_ENDPOINT_URL",
+)  # fmt: skip
+
+ROLE = "sturdis/role"
+"""Label of each service, by which the server is found after the deployment was renamed."""
+
+Service = dict[str, Any]
+
+
+def model(spec: Spec) -> dict[str, Any]:
+    """Return the content of the Compose file.
+
+    It has no project name: merged into an application's file, that would rename its volumes.
+
+    Raises:
+        SpecError: `spec.invalid`: the spec has a setting that only a cluster provides.
+    """
+    _require_possible(spec)
+    config = workload.config_map(spec) | {"data": _files(spec)}
+    pod = workload.stateful_set(spec, config)["spec"]["template"]["spec"]
+    server, exporter = pod["containers"]
+    services = {
+        spec.name: _server(spec, server, config),
+        f"{spec.name}-exporter": _exporter(spec, exporter, config),
+    }
+    configs = {
+        _config_name(spec, name): {"content": _escaped(text)}
+        for name, text in config["data"].items()
+    }
+    if spec.archive.store:
+        services[pod_scripts.archive_name(spec)] = _archiver(spec, spec.archive.store)
+        configs |= {name: source for name, _target, source in _archiver_files(spec)}
+        if spec.archive.prove:
+            services[metadata.proof_name(spec)] = _proof(spec, server, config)
+    volumes = {_volume(spec): {"name": f"{_unique_name(spec)}-data"}}
+    return {"services": services, "volumes": volumes, "configs": configs}
+
+
+def text(spec: Spec) -> str:
+    """Return the Compose file; see `model`."""
+    return yamltext.document(model(spec), NOTE)
+
+
+def warnings(spec: Spec) -> Iterator[str]:
+    """Yield who can reach a server without a password, and what the file leaves out."""
+    if spec.access.password_secret is None:
+        yield (
+            f"{spec.name} has no password, so its port is published on {LOOPBACK} only; "
+            "access: {passwordSecret: NAME} in the spec adds one (docs/compose.md)"
+        )
+    left_out = {
+        "monitoring.board": spec.monitoring.board.image,
+        "access.networkPolicy": spec.access.network_policy,
+        "storage.existingClaim": spec.storage.existing_claim,
+    }
+    for key in filter(left_out.get, left_out):
+        yield f"{key} applies to Kubernetes only, and is left out"
+
+
+def problems(spec: Spec, found: Mapping[str, str]) -> Iterator[str]:
+    """Yield why the new server would not get the data of the one in the existing files."""
+    try:
+        before = yaml.load(found[COMPOSE], Loader=LOADER)  # noqa: S506  a safe loader, in C
+        (server,) = (one for one in before["services"].values() if _is_server(one))
+        name, image = server["container_name"], str(server["image"])
+    except (yaml.YAMLError, LookupError, TypeError, ValueError, AttributeError):
+        return  # missing, or edited by hand, which the plan says
+    if name != _unique_name(spec):
+        yield (
+            f"the name or namespace has changed, so the server would start on a new, empty volume; "
+            f"the jobs are in {name}-data"
+        )
+    move = servers.judge(image, specs.engine_image(spec))
+    if move.verdict is MoveVerdict.FORBIDDEN:
+        yield move.why
+
+
+def _is_server(service: Service) -> bool:
+    return isinstance(labels := service.get("labels"), dict) and labels.get(ROLE) == "server"
+
+
+def _require_possible(spec: Spec) -> None:
+    reasons = {
+        "topology: sentinel": (
+            metadata.is_replicated(spec),
+            "three servers on one host fail together",
+        ),
+        "access.tlsSecret": (spec.access.tls_secret, "the certificate is in a Kubernetes Secret"),
+    }
+    for setting, (is_set, why) in reasons.items():
+        if is_set:
+            raise SpecError(
+                "spec.invalid",
+                f"{setting} cannot be rendered for Compose",
+                why=why,
+                do="remove it from the spec, or choose an environment without it: --env NAME",
+            )
+
+
+def _unique_name(spec: Spec) -> str:
+    """Return the name of the server's container, with which that of its volume begins.
+
+    Neither depends on the project's folder, so the data survive a move. A second project with the
+    same spec fails on the container's name, instead of running two servers on one volume.
+    """
+    return f"sturdis-{spec.namespace}.{spec.name}"
+
+
+def _volume(spec: Spec) -> str:
+    return f"{spec.name}-data"
+
+
+def _files(spec: Spec) -> dict[str, str]:
+    """Return the files of the ConfigMap, with the addresses and the advice of Compose."""
+    files: dict[str, str] = workload.config_map(spec)["data"]
+    offline = (
+        f"docker compose stop {spec.name}, then docker compose run --rm --entrypoint sh {spec.name}"
+    )
+    files[workload.START] = _reassigned(
+        files[workload.START], offline=offline, repair="sturdis repair (docs/compose.md)"
+    )
+    if spec.archive.store:
+        archiver = pod_scripts.archive_name(spec)
+        place = ArchivePlace(archiver, workload.ARCHIVE_PORT, workload.RESTORE_PORT)
+        files[workload.RESTORE] = _reassigned(
+            pod_scripts.restore_script(spec, place), archive_log=f"docker compose logs {archiver}"
+        )
+    return files
+
+
+def _reassigned(script: str, **values: str) -> str:
+    """Return a script with other values for variables at its top."""
+    for name, value in values.items():
+        script = re.sub(rf"(?m)^{name}='.*'$", f"{name}='{value}'", script, count=1)
+    return script
+
+
+def _escaped(text: str) -> str:
+    """Return text in which Compose finds no variable."""
+    return text.replace("$", "$$")
+
+
+def _required(variable: str) -> str:
+    return f"${{{variable}:?set it in .env, see docs/compose.md}}"
+
+
+def _service(spec: Spec, container: Manifest, role: str, user: int = workload.USER) -> Service:
+    """Return what every service takes over from its container."""
+    limits = container["resources"]["limits"]
+    memory = units.parse_bytes(limits["memory"])
+    environment = {one["name"]: _variable(one) for one in container.get("env", ())}
+    return {
+        "image": container["image"],
+        "restart": "unless-stopped",
+        "init": True,
+        "user": f"{user}:{user}",
+        "cap_drop": ["ALL"],
+        "security_opt": ["no-new-privileges:true"],
+        "mem_limit": memory,
+        "memswap_limit": memory,  # no swap
+        **({"cpus": specs.millicores(limits["cpu"]) / 1000} if "cpu" in limits else {}),
+        "labels": {ROLE: role, **spec.labels},
+        **({"environment": environment} if environment else {}),
+    }
+
+
+def _variable(variable: Manifest) -> str:
+    if "value" in variable:
+        return _escaped(variable["value"])
+    source = variable["valueFrom"]["secretKeyRef"]
+    name = PASSWORDS[source["key"]]
+    return f"${{{name}:-}}" if source.get("optional") else _required(name)
+
+
+def _config_name(spec: Spec, file: str) -> str:
+    return f"{spec.name}-{file}"
+
+
+def _with_files(spec: Spec, service: Service, files: Mapping[str, str]) -> Service:
+    """Return a service with files, and with their digest: `up` replaces it when that changes."""
+    digest = {workload.CONFIG_DIGEST: workload.config_digest({"data": files})}
+    configs = [
+        {"source": _config_name(spec, name), "target": f"{metadata.CONFIG_FOLDER}/{name}"}
+        for name in files
+    ]
+    return service | {"labels": service["labels"] | digest, "configs": configs}
+
+
+def _tmpfs(folder: str) -> str:
+    return f"{folder}:uid={workload.USER},gid={workload.USER},mode=0700"
+
+
+def _server(spec: Spec, container: Manifest, config: Manifest) -> Service:
+    command = container["command"]
+    if spec.archive.store:  # in one container, since a restart of Docker ignores depends_on
+        restore = workload.restore_container(spec)["command"]
+        command = ["sh", "-c", f"{' '.join(restore)} && exec {' '.join(command)}"]
+    ready, started = container["readinessProbe"], container["startupProbe"]
+    address = f"${{REDIS_PUBLISH_ADDRESS:-{LOOPBACK}}}" if spec.access.password_secret else LOOPBACK
+    service = _service(spec, container, "server") | {
+        "container_name": _unique_name(spec),
+        "entrypoint": command,
+        "ports": [f"{address}:${{REDIS_PUBLISH_PORT:-{REDIS_PORT}}}:{REDIS_PORT}"],
+        "volumes": [f"{_volume(spec)}:{metadata.DATA_FOLDER}"],
+        "tmpfs": [_tmpfs(metadata.RUN_FOLDER)],
+        "stop_grace_period": f"{round(liveness.STOP_SECONDS)}s",
+        "healthcheck": {
+            "test": ["CMD", *ready["exec"]["command"]],
+            "interval": f"{ready['periodSeconds']}s",
+            "timeout": f"{ready['timeoutSeconds']}s",
+            "retries": ready["failureThreshold"],
+            "start_period": f"{started['failureThreshold'] * started['periodSeconds']}s",
+        },
+    }
+    return _with_files(spec, service, config["data"])
+
+
+def _exporter(spec: Spec, container: Manifest, config: Manifest) -> Service:
+    """Return the exporter, whose metrics have no password and so stay on loopback."""
+    service = _service(spec, container, "exporter")
+    service["environment"]["REDIS_ADDR"] = f"redis://{spec.name}:{REDIS_PORT}"
+    published = spec.monitoring.exporter.port or ""
+    service["ports"] = [f"{LOOPBACK}:{published}:{workload.exporter_port(spec)}"]
+    scripts = {name: text for name, text in config["data"].items() if name.endswith(".lua")}
+    return _with_files(spec, service, scripts)
+
+
+def _archiver(spec: Spec, store: str) -> Service:
+    pod = archive.objects(spec, store)["archive.yaml"]["spec"]["template"]["spec"]
+    (container,) = pod["containers"]
+    *options, _server_in_the_cluster, _store = container["args"]
+    user = f"{STURDIS.name}@" if spec.access.password_secret else ""
+    service = _service(spec, container, "archiver", archive.USER)
+    return service | {
+        # A variable without a value is passed on if it is set.
+        "environment": dict.fromkeys(BUCKET_VARIABLES) | service.get("environment", {}),
+        "command": [*options, f"redis://{user}{spec.name}:{REDIS_PORT}", _escaped(store)],
+        "configs": [{"source": name, "target": path} for name, path, _ in _archiver_files(spec)],
+    }
+
+
+def _archiver_files(spec: Spec) -> Iterator[tuple[str, str, dict[str, str]]]:
+    """Yield the name, the path in the container and the source of each file of the archiver."""
+    owner = {"content": _required(INSTALLATION)}
+    yield _config_name(spec, "installation"), f"{archive.CLUSTER}/ca.crt", owner
+    if name := spec.archive.ca_secret:
+        yield _config_name(spec, "store-ca"), f"{archive.STORE_CA}/ca.crt", {"file": f"{name}.crt"}
+
+
+def _proof(spec: Spec, container: Manifest, config: Manifest) -> Service:
+    """Return the nightly test restore. Compose has no CronJob, so it sleeps until its time."""
+    minute, hour = map(int, archive.PROOF_TIME.split()[:2])
+    day = round(liveness.DAY_SECONDS)
+    wait = f"{day} - ($(date +%s) - {3600 * hour + 60 * minute}) % {day}"
+    prove = " ".join(workload.restore_container(spec)["command"])
+    loop = f"while sleep $(({wait})); do timeout {pod_scripts.PROOF_SECONDS} {prove} prove; done"
+    service = _service(spec, container, "proof")
+    service |= {
+        "entrypoint": ["sh", "-c", _escaped(loop)],
+        "environment": service.get("environment", {}) | {"POD_IP": metadata.proof_name(spec)},
+        "tmpfs": [_tmpfs(metadata.RUN_FOLDER), _tmpfs(metadata.DATA_FOLDER)],
+    }
+    return _with_files(spec, service, config["data"])
