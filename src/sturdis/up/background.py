@@ -3,8 +3,6 @@
 import os
 import signal
 import subprocess
-import threading
-import time
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -14,7 +12,7 @@ from sturdis import address as addresses
 from sturdis import replies
 from sturdis import target as aims
 from sturdis.errors import OutputError, SturdisError, UsageError
-from sturdis.local import running
+from sturdis.local import clock, running
 from sturdis.local.process import RUN_MODULE
 from sturdis.local.running import UpProcess
 from sturdis.reach.server import at_address
@@ -85,7 +83,7 @@ def _when_ready(process: subprocess.Popen[bytes], log: Path, before: int) -> UpS
         for found in running.processes():
             if found.pid == process.pid:
                 return found.up.at
-        threading.Event().wait(EVERY)
+        clock.sleep(EVERY)
     with log.open("rb") as file:
         file.seek(before)
         return NotStarted(process.returncode, file.read().decode(errors="replace").rstrip())
@@ -107,8 +105,8 @@ def stop(address: str | None = None) -> UpServer | None:
     process = _process_at(address, found)
     os.kill(process.pid, signal.SIGTERM)
     while any(other.pid == process.pid for other in running.processes()):
-        threading.Event().wait(EVERY)
-    _wait_for(process)
+        clock.sleep(EVERY)
+    clock.wait_for(lambda: _is_gone(process), AFTER_SERVER, every=EVERY)
     return process.up.at
 
 
@@ -125,20 +123,18 @@ def _process_at(address: str | None, found: Sequence[UpProcess]) -> UpProcess:
     raise UsageError(
         "usage",
         f"no `up` runs at {chosen.address}",
-        why="only a server that `sturdis up` runs on this machine can be ended",
+        why="only a server that `sturdis up` runs on this machine can be stopped",
         do="sturdis status    lists them",
     )
 
 
-def _wait_for(process: UpProcess) -> None:
-    """Return when a process is gone; one that nobody reaps seems to stay."""
-    deadline = time.monotonic() + AFTER_SERVER
-    while time.monotonic() < deadline:
-        try:
-            os.kill(process.pid, 0)
-        except ProcessLookupError:
-            return
-        threading.Event().wait(EVERY)
+def _is_gone(process: UpProcess) -> bool:
+    """Return whether a process has exited; a zombie that nobody reaps still counts as running."""
+    try:
+        os.kill(process.pid, 0)
+    except ProcessLookupError:
+        return True
+    return False
 
 
 class Status(Struct, frozen=True):

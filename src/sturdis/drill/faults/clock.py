@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from sturdis.drill import fault_options
 from sturdis.drill.events import Event
 from sturdis.drill.faults.disk import ShimFault
-from sturdis.drill.faults.rig_fault import wait_for
 from sturdis.drill.local.shim import SwitchWord
+from sturdis.local.clock import wait_for
 from sturdis.redis import client
 from sturdis.redis.client import Link
 from sturdis.replies import Reply

@@ -18,12 +18,12 @@ from sturdis.drill.faults.rig_fault import (
     jobs_written,
     require,
     temporary_files,
-    wait_for,
 )
 from sturdis.drill.local.rig import Rig, RigPlan, lacking, not_served
 from sturdis.drill.local.server import CLOCK
 from sturdis.drill.local.shim import Shim, SwitchWord
 from sturdis.drill.scenario import Figures
+from sturdis.local.clock import wait_for
 from sturdis.redis import client
 from sturdis.redis.client import Link
 

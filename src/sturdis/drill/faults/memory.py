@@ -12,10 +12,11 @@ from sturdis.address import Address
 from sturdis.bullmq.queues import BATCH
 from sturdis.drill import fault_options
 from sturdis.drill.events import Event
-from sturdis.drill.faults.rig_fault import RigFault, wait_for
+from sturdis.drill.faults.rig_fault import RigFault
 from sturdis.drill.local.rig import RigPlan
 from sturdis.drill.scenario import Figures
 from sturdis.errors import TargetError
+from sturdis.local.clock import wait_for
 from sturdis.redis.client import Link
 from sturdis.replies import ErrorReply, Reply
 

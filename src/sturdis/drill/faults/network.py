@@ -16,13 +16,14 @@ from sturdis.address import Address
 from sturdis.drill import fault_options
 from sturdis.drill.events import Acknowledged, Event
 from sturdis.drill.faults.proxy import Proxy
-from sturdis.drill.faults.rig_fault import RigFault, wait_for
+from sturdis.drill.faults.rig_fault import RigFault
 from sturdis.drill.journal import Journal
 from sturdis.drill.load import log
 from sturdis.drill.local.rig import RigPlan, lacking, not_served
 from sturdis.drill.local.server import CLOCK
 from sturdis.drill.undo import RemoveTable
 from sturdis.errors import SturdisError
+from sturdis.local.clock import wait_for
 from sturdis.redis.client import Link
 
 FAMILY = "inet"

@@ -13,10 +13,11 @@ from sturdis.aof import guard
 from sturdis.drill import fault_options
 from sturdis.drill.events import Event
 from sturdis.drill.faults.deployed import WITHIN, Deployed
-from sturdis.drill.faults.rig_fault import RigFault, require, wait_for
+from sturdis.drill.faults.rig_fault import RigFault, require
 from sturdis.drill.local.bare import BareServer, Workshop
 from sturdis.errors import SturdisError
 from sturdis.local import ports
+from sturdis.local.clock import wait_for
 from sturdis.slots import slot_of
 from sturdis.up.sentinel import layout
 

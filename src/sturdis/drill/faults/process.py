@@ -9,10 +9,11 @@ from sturdis.aof import guard
 from sturdis.drill import fault_options, journal
 from sturdis.drill.events import Event, Killed
 from sturdis.drill.fault_options import Moment
-from sturdis.drill.faults.rig_fault import RigFault, require, temporary_files, wait_for
+from sturdis.drill.faults.rig_fault import RigFault, require, temporary_files
 from sturdis.drill.local.rig import Rig, RigPlan, not_served
 from sturdis.drill.local.server import CLOCK
 from sturdis.local import data_folder
+from sturdis.local.clock import wait_for
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -3,7 +3,6 @@
 import re
 import shutil
 import subprocess
-import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -24,12 +23,11 @@ from sturdis.drill.local.rig import Rig, RigPlan, not_served
 from sturdis.drill.local.server import CLOCK
 from sturdis.drill.scenario import Figures
 from sturdis.errors import DataError, DrillError, TargetError
+from sturdis.local.clock import POLL_SECONDS, wait_for
 from sturdis.local.process import RUN_MODULE
 
 RECENT = 30_000
 """Milliseconds, longer than any window in which a loss may be excused."""
-
-POLL_SECONDS = 0.01
 
 REPAIRED_WITHIN = 300.0
 """Seconds; the data of a drill is repaired within two on an idle machine."""
@@ -208,16 +206,6 @@ def _not_repaired(copy: Path, why: str) -> DrillError:
         why=why,
         do=f"run the drill on a machine that is less busy, or has more room than {copy}",
     )
-
-
-def wait_for(condition: Callable[[], bool], seconds: float, *, every: float = POLL_SECONDS) -> bool:
-    """Wait until `condition` holds; return whether it did within `seconds`."""
-    deadline = time.monotonic() + seconds
-    while not condition():
-        if time.monotonic() > deadline:
-            return False
-        CLOCK.wait(every)
-    return True
 
 
 def require(

@@ -19,7 +19,7 @@ from typing import ClassVar
 
 from sturdis.address import Address
 from sturdis.aof import guard
-from sturdis.drill.faults.rig_fault import RigFault, require, wait_for
+from sturdis.drill.faults.rig_fault import RigFault, require
 from sturdis.drill.journal import Journal
 from sturdis.drill.load.plan import LoadPlan
 from sturdis.drill.load.process import PYTHON, LoadProcess
@@ -27,6 +27,7 @@ from sturdis.drill.local.rig import Rig, not_served
 from sturdis.drill.undo import RemoveFolder
 from sturdis.errors import SturdisError, TargetError
 from sturdis.local import aof_guard, data_folder, process
+from sturdis.local.clock import wait_for
 from sturdis.redis.client import Link
 from sturdis.replies import ErrorReply, Reply
 from sturdis.servers import Server

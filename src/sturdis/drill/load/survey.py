@@ -1,6 +1,5 @@
 """What Redis holds of a drill's jobs: every job hash of its queues, with the state it is in."""
 
-import time
 from collections.abc import Iterator, Sequence
 from itertools import chain
 
@@ -10,6 +9,7 @@ from sturdis.address import Address
 from sturdis.bullmq.queues import Queue, counted, unfinished
 from sturdis.drill.events import JobState, Survey, SurveyedJob
 from sturdis.errors import TargetError
+from sturdis.local import clock
 from sturdis.redis.client import Link, RefusedError, ask
 from sturdis.redis.queues import JobIds, read_jobs
 from sturdis.replies import text
@@ -46,7 +46,7 @@ def take(address: Address, prefix: str, names: Sequence[str]) -> Survey:
         TargetError: The server does not answer, or refuses to.
         AccessError: It does not let us in.
     """
-    at = time.time_ns() // 1_000_000
+    at = clock.now_ms()
     queues = [Queue(prefix, name) for name in names]
     try:
         with Link(address) as link:

@@ -2,7 +2,6 @@
 
 import os
 import signal
-import threading
 import time
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, suppress
@@ -16,7 +15,7 @@ from sturdis.address import Address
 from sturdis.drill import journal
 from sturdis.drill.events import Killed, Served
 from sturdis.errors import DrillError, SturdisError
-from sturdis.local import data_folder, running, survey
+from sturdis.local import clock, data_folder, running, survey
 from sturdis.local.data_folder import Holder
 from sturdis.redis.client import Link
 from sturdis.redis.reconnecting import ReconnectingLink
@@ -28,11 +27,11 @@ class SystemClock:
 
     def now(self) -> int:
         """Return the time in milliseconds since 1970."""
-        return time.time_ns() // 1_000_000
+        return clock.now_ms()
 
     def wait(self, seconds: float) -> None:
         """Wait for so many seconds."""
-        threading.Event().wait(seconds)
+        clock.sleep(seconds)
 
 
 CLOCK = SystemClock()

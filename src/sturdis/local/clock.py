@@ -1,0 +1,27 @@
+"""The system clock, and waiting."""
+
+import threading
+import time
+from collections.abc import Callable
+
+POLL_SECONDS = 0.01
+
+
+def now_ms() -> int:
+    """Return the Unix time in milliseconds."""
+    return time.time_ns() // 1_000_000
+
+
+def sleep(seconds: float) -> None:
+    """Block for `seconds`. Use it to pace a loop, never to guess when something has happened."""
+    threading.Event().wait(seconds)
+
+
+def wait_for(condition: Callable[[], bool], seconds: float, *, every: float = POLL_SECONDS) -> bool:
+    """Poll until `condition` holds; return whether it did within `seconds`."""
+    deadline = time.monotonic() + seconds
+    while not condition():
+        if time.monotonic() > deadline:
+            return False
+        sleep(every)
+    return True
