@@ -1,5 +1,7 @@
 """The chart's values: Helm installs what `render` makes of the same spec, or both refuse it."""
 
+import base64
+import gzip
 import json
 import random
 from pathlib import Path
@@ -10,6 +12,7 @@ import yaml
 from sturdis.errors import SpecError
 from sturdis.gitops import chart, tree
 from sturdis.gitops.helm import values
+from sturdis.kubernetes.helm import as_installed
 from sturdis.render import objects
 from sturdis.spec import file as specfile
 from sturdis.spec import overrides
@@ -204,3 +207,22 @@ def test_charts_of_two_specs_are_dependencies_of_one_parent(tmp_path):
     done = template(parent, {"redis.memory.limit": "2Gi", "jobs.memory.limit": "3Gi"})
     first = rendered(SPECS["sentinel"], {"memory.limit": "2Gi"})
     assert installed(done) == first | rendered(SPECS["everything"], {"memory.limit": "3Gi"})
+
+
+def test_the_spec_of_a_release_is_read_back_from_what_helm_installed(tmp_path):
+    file = specfile.read("environments: {prod: {persistence: {fsync: always}}}", source="spec")
+    write(chart.chart(file), tmp_path)
+    given = {"memory.limit": 4 << 30, "storage.class": "", "labels": {"team": "mail"}}
+    done = template(tmp_path / "charts/redis", given)
+    # as in pkg/storage/driver of Helm; tests/cluster/test_helm.py reads a real one
+    release = base64.b64encode(gzip.compress(json.dumps({"manifest": done.stdout}).encode()))
+    secret = {"metadata": {"name": "any"}, "data": {"release": base64.b64encode(release)}}
+    base = file.base.spec
+    found = as_installed(base, secret, keep_environment=False)
+    wanted = (one for one in objects.deployment(found).values() if one["kind"] != "Namespace")
+    assert installed(done) == by_name(map(objects.for_helm, wanted))
+    chosen = as_installed(base, secret, keep_environment=True)
+    assert (chosen.persistence.fsync, chosen.memory.limit) == ("everysec", 4 << 30)
+    assert (
+        as_installed(base, secret | {"data": {"release": "e30="}}, keep_environment=False) == base
+    )
