@@ -178,6 +178,9 @@ def _committing(about: _Deployment, growth: "GrowPlan") -> Iterator[str]:
     """Yield what the user has to do where GitOps manages the StatefulSet."""
     if not growth.keeper:
         return
+    if growth.helm_release:
+        yield from _upgrading(about, growth)
+        return
     yield _line(
         "commit", f"{growth.keeper} manages the StatefulSet, so its size must change in Git:"
     )
@@ -190,13 +193,28 @@ def _committing(about: _Deployment, growth: "GrowPlan") -> Iterator[str]:
     yield f"{'':13}and sync again; the pod keeps running, and the new StatefulSet adopts it"
 
 
+def _upgrading(about: _Deployment, growth: "GrowPlan") -> Iterator[str]:
+    """Yield what the user has to do where Helm manages the StatefulSet."""
+    orphan = ("delete", "statefulset", about.spec.name, "--cascade=orphan")
+    yield _line(
+        "then", "Helm cannot change a volume template, so let it create the StatefulSet again:"
+    )
+    yield f"{'':13}{growth.commands.kubectl(*orphan)}"
+    yield (
+        f"{'':13}and upgrade the release {growth.helm_release} with the value "
+        f"storage.size={growth.size}; the pod keeps running"
+    )
+
+
 def _text(about: _Deployment, grown: "Grown") -> str:
     growth = grown.growth
     if growth.is_done:
         return _plan_text(about, growth)
     after = f"after {grown.seconds:.1f} s{_of_the_pod(about, grown)}"
     lines = [f"grown    {about.claims_have} {growth.size}, {after}"]
-    if growth.keeper:
+    if growth.keeper and growth.helm_release:
+        lines.append("next     upgrade the release, as shown above")
+    elif growth.keeper:
         lines.append("next     commit the size, as shown above")
     else:
         lines.append(f"next     {growth.commands.sturdis('verify')}")
