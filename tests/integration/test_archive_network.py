@@ -1,7 +1,6 @@
 """A bucket on a real S3 server, behind a link that is slow, drops connections or goes silent."""
 
 import os
-import random
 
 import pytest
 
@@ -20,7 +19,7 @@ from tests.integration.servers import LOOPBACK, start_server
 pytestmark = pytest.mark.tier("s3")
 
 SILENCE = 2
-LARGE = random.Random(1).randbytes(3_000_000)
+LARGE = os.urandom(3_000_000)
 
 
 @pytest.fixture(scope="module")

@@ -31,7 +31,7 @@ class StandInHandler(BaseHTTPRequestHandler):
     def log_message(self, *_words):
         pass
 
-    def reply(self):
+    def reply(self):  # noqa: PLR0911  one for each kind of request
         provider, objects = self.server.provider, self.server.objects
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         if "WebIdentityToken=of-the-pod" in self.path + body.decode(errors="replace"):
@@ -145,7 +145,9 @@ def test_credentials_come_from_variables_or_else_a_profile(environ, signer, tmp_
 
 def test_a_profile_names_the_endpoint(tmp_path):
     write_profiles(tmp_path, f"http://{LOOPBACK}:9")
-    environ = {name: os.environ[name] for name in ("AWS_SHARED_CREDENTIALS_FILE", "AWS_CONFIG_FILE")}
+    environ = {
+        name: os.environ[name] for name in ("AWS_SHARED_CREDENTIALS_FILE", "AWS_CONFIG_FILE")
+    }
     found = aws.settings(environ | {"AWS_PROFILE": "backup"})
     assert (found.config["endpoint"], found.allow_http) == (f"http://{LOOPBACK}:9", True)
 

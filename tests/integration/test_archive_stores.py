@@ -118,7 +118,8 @@ def test_what_is_missing_is_told_and_may_be_removed(store):
 
 @pytest.mark.parametrize(
     "address",
-    ["", "/", "key:secret@bucket/a", "s3:/bucket", "redis://host", "file:relative", "file://host/a", "file:///", "s3://", "gs://a/b",
+    ["", "/", "key:secret@bucket/a", "s3:/bucket", "redis://host",
+     "file:relative", "file://host/a", "file:///", "s3://", "gs://a/b",
      "s3://key:secret@bucket/a", "file:///a?b", "http://[::1"],
 )  # fmt: skip
 def test_an_address_that_is_no_store_is_refused(address):

@@ -96,7 +96,9 @@ class FolderStore:
             Path(unfinished).unlink(missing_ok=True)
 
     def _require_root(self) -> None:
-        if self._has_existed and not self._root.is_dir():  # its disk was unmounted, or it was removed
+        if (
+            self._has_existed and not self._root.is_dir()
+        ):  # its disk was unmounted, or it was removed
             raise store.unavailable(str(self), f"{self._root} is gone")
 
     @contextlib.contextmanager

@@ -20,7 +20,7 @@ from sturdis.errors import ArchiveError
 
 if TYPE_CHECKING:
     from obstore import GetOptions, PutMode
-    from obstore.store import ClientConfig, S3Config
+    from obstore.store import ClientConfig, S3Config, S3Credential
 
 REQUEST_SECONDS = 15
 """Longest silence of the store in a request. A download may take any time."""
@@ -62,6 +62,8 @@ class S3Store:
         self._name, self._prefix, self._silence = bucket, prefix, silence
         self._clients: dict[tuple[float, float], Bucket] = {}
         self._upload_rate: float = SLOWEST_UPLOAD
+        self._no_credentials = ""
+        """Why the profile gave none; obstore passes the error on as a refusal."""
         self.is_atomic = True
         """False once the store has rejected a conditional create as not implemented."""
         with self._translated(""):
@@ -194,9 +196,23 @@ class S3Store:
                 config=config,
                 client_options=options,
                 retry_config={"max_retries": 3, "retry_timeout": timedelta(seconds=retry_seconds)},
-                credential_provider=self._settings.credentials,
+                credential_provider=self._credentials(),
             )
         return self._clients[key]
+
+    def _credentials(self) -> "Callable[[], S3Credential] | None":
+        if (provider := self._settings.credentials) is None:
+            return None
+
+        def provide() -> "S3Credential":
+            self._no_credentials = ""
+            try:
+                return provider()
+            except aws.SettingsError as error:
+                self._no_credentials = str(error)
+                raise
+
+        return provide
 
     @contextlib.contextmanager
     def _uploader(self, size: int, *, retries_timeouts: bool = False) -> Iterator[Bucket]:
@@ -229,7 +245,7 @@ class S3Store:
         except (exceptions.PermissionDeniedError, exceptions.UnauthenticatedError) as error:
             raise store.unavailable(
                 self._address,
-                "the credentials are refused",
+                self._no_credentials or "the credentials are refused",
                 "check AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, AWS_PROFILE or the role, and "
                 "that they may read, write and list there",
             ) from error
