@@ -1,1 +1,1 @@
-"""`advise`: how much room a server has for its workload, and where to go when it ends."""
+"""`advise`: a server's headroom for its workload, and how to scale when that runs out."""

@@ -1,4 +1,4 @@
-"""Measures what BullMQ's jobs cost on a server of its own, with the settings of another."""
+"""Benchmarks BullMQ jobs on a scratch server with the target's settings."""
 
 import re
 import tempfile
@@ -107,7 +107,7 @@ def _wait(link: Link) -> int:
 
 
 def _processor(link: Link) -> float:
-    """Return the seconds that the server has used; the thread that runs commands, where it says."""
+    """Return the server's CPU seconds: those of its main thread, if it reports them."""
     info: Mapping[str, str] = parse(text(ask(link, [("INFO", "cpu")])[0]))
     end = "_main_thread" if "used_cpu_user_main_thread" in info else ""
     return float(info[f"used_cpu_user{end}"]) + float(info[f"used_cpu_sys{end}"])

@@ -31,7 +31,7 @@ def total_load(loads: Sequence[Workload]) -> Workload:
 
 
 def tightest_rooms(rooms: Mapping[str, Sequence[Room]]) -> tuple[Room, ...]:
-    """Return each resource as on the master where it ends first: a queue cannot use another."""
+    """Return each resource's lowest headroom among the masters: a queue lives on only one."""
     named = (
         replace(room, seen=f"{master}: {room.seen}") for master in rooms for room in rooms[master]
     )

@@ -1,4 +1,4 @@
-"""Where a workload can go, what that costs, and whether it is time."""
+"""The ways to scale, their costs, and whether it is time."""
 
 from collections.abc import Sequence
 
@@ -10,8 +10,8 @@ from sturdis.advise.workload import Workload
 from sturdis.bullmq.coverage import WHOLE, Coverage
 
 COMFORTABLE = 3.0
-"""How many times today's load must fit for a server to be left alone: a busy day may need twice
-the usual, and a move takes time to prepare."""
+"""Least headroom at which no action is advised: a busy day may double the load, and a migration
+takes time to prepare."""
 
 
 class Move(Struct, frozen=True):

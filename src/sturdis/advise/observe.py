@@ -27,7 +27,7 @@ MEASURED = 100
 """Queues of which a job's data is measured."""
 
 USUAL_BYTES = 150
-"""Data of a job where there is none to measure."""
+"""Assumed size of a job's data if there is no job to measure."""
 
 
 class Observed(NamedTuple):
@@ -36,7 +36,7 @@ class Observed(NamedTuple):
     first: Sample
     last: Sample
     data_bytes: int
-    """Data that a job has: the median of one from each queue."""
+    """Size of a job's data: the median of one job from each queue."""
     complete: bool
     """Whether all queues were found."""
     coverage: Coverage = Coverage()

@@ -1,4 +1,4 @@
-"""How many times today's load fits on a server, by each thing that may run out."""
+"""Headroom of each resource, as a multiple of the current load."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
@@ -12,20 +12,20 @@ from sturdis.liveness import LOAD_BYTES_PER_SECOND
 from sturdis.units import human_bytes, lasting
 
 FULL = 0.8
-"""Share of the processor, of maxmemory and of maxclients that is used up to the end. `verify` warns
-of the last two from there on; a processor above it makes clients wait in line."""
+"""Usable share of the CPU, maxmemory and maxclients. Above it `verify` warns about the last two,
+and clients queue for the CPU."""
 
 DOWNTIME_SECONDS = 60.0
-"""How long a restart may take unless somebody says otherwise."""
+"""Default for the longest acceptable restart."""
 
 FORK_SECONDS = 1.0
 """How long a fork may stop all clients: workers renew their locks every 15 s."""
 
 COPIES = 3
-"""How often the data is on disk at the most: the file doubles before it is rewritten."""
+"""Peak disk use as a multiple of the data: the file doubles before it is rewritten."""
 
 MONTH = 30 * 86_400
-"""Seconds; what fills up later than that is not worth a word."""
+"""Longest forecast that is reported, in seconds."""
 
 TREND_SECONDS = 60
 """Shortest measurement that says when memory will be full, unless a backlog grows: events and kept
@@ -33,22 +33,22 @@ jobs only grow up to their limits."""
 
 
 class Room(Struct, frozen=True):
-    """One thing that may run out."""
+    """The headroom of one resource."""
 
     name: str
     times: float | None
-    """How many times today's load fits; None: that cannot be known from here."""
+    """Headroom as a multiple of the current load; None if it cannot be measured from here."""
     seen: str
 
 
 class Benchmark(Struct, frozen=True):
-    """BullMQ jobs that were added and processed on a server of their own."""
+    """The result of running BullMQ jobs on a scratch server."""
 
     server: str
     """Its product and version."""
     jobs: int
     data_bytes: int
-    """Data that each had."""
+    """Bytes of data in each job."""
     processor: float
     """Seconds of the thread that runs commands."""
 
@@ -61,7 +61,7 @@ class Benchmark(Struct, frozen=True):
 def rooms(
     facts: ServerFacts, load: Workload, downtime: float, benchmark: Benchmark | None = None
 ) -> tuple[Room, ...]:
-    """Return what may run out, that which ends first at the beginning, the unknown at the end.
+    """Return the resources, least headroom first and unknown ones last.
 
     Args:
         facts: The server.
@@ -178,5 +178,5 @@ def _numbers(info: Mapping[str, str]) -> Callable[..., int]:
 
 
 def first(found: Sequence[Room]) -> Room | None:
-    """Return what ends first; None: nothing is known."""
+    """Return the first bottleneck; None if no headroom is known."""
     return next((room for room in found if room.times is not None), None)

@@ -1,4 +1,4 @@
-"""What makes room on a server without moving anything."""
+"""Tuning tips that add headroom without a migration."""
 
 from collections.abc import Iterator, Sequence
 
@@ -33,13 +33,13 @@ class Tip(Struct, frozen=True):
     """Something to tune."""
 
     about: str
-    """A check of `verify`, or what may run out."""
+    """The ID of a `verify` check, or the name of a resource."""
     seen: str
     do: str
 
 
 def tips(spec: Spec, facts: ServerFacts, load: Workload) -> tuple[Tip, ...]:
-    """Return what to tune, that which helps jobs most at the end."""
+    """Return the tips, the most useful last."""
     found = checks.check(spec, facts).findings
     sizes = (
         Tip(one.check, one.seen, one.do)

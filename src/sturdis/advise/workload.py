@@ -1,4 +1,4 @@
-"""What a server does: the difference between two samples of its statistics and queues."""
+"""A server's workload: the difference between two samples of its statistics and queues."""
 
 from collections.abc import Mapping, Sequence
 
@@ -33,7 +33,7 @@ class Sample(Struct, frozen=True):
     """A server at one moment."""
 
     at: float
-    """Seconds, by a clock that only runs forward."""
+    """Monotonic time in seconds."""
     info: Mapping[str, str]
     queues: Mapping[Queue, QueueSize]
 

@@ -98,7 +98,7 @@ def refuse_running(found: FolderSurvey, again: str) -> None:
         raise DataError(
             "data.locked",
             f"{found.folder} is in use by a running server",
-            why=f"{describe(found)}; what is in its memory alone ends with it",
+            why=f"{describe(found)}; data only in its memory is lost when it stops",
             do=f"{save_first(found)}\n{again}    then",
         )
 
@@ -131,7 +131,7 @@ def save_first(found: FolderSurvey) -> str:
     commands = Commands(address=server.address or "ADDRESS")
     if not server.has_file and not server.is_contained:
         switch_on = commands.sturdis("doctor", "--append-only")
-        return f"{switch_on}    writes all its data into the folder; end the server only then"
+        return f"{switch_on}    writes all its data into the folder; stop the server only then"
     enter = f"nsenter -t {server.pid} -n " if server.is_contained else ""
     look = f"{enter}{commands.redis('info', 'persistence')}"
     if server.has_file:
@@ -141,7 +141,7 @@ def save_first(found: FolderSurvey) -> str:
         write = f"{copy} && {enter}{commands.redis('config', 'set', 'appendonly', 'yes')}"
     return (
         f"{write}    writes all its data into the folder\n"
-        f"{look}    says aof_rewrite_in_progress:0 when that is done; end the server only then"
+        f"{look}    says aof_rewrite_in_progress:0 when that is done; stop the server only then"
     )
 
 
@@ -192,7 +192,7 @@ def _custom_name_error(found: FolderSurvey, newest: StoredData) -> DataError:
         f"{found.folder} has its append-only file under another name",
         why=f"{newest.name} is newer than {SNAPSHOT if SNAPSHOT in found.names else SINGLE_FILE}: "
         "its server has an appenddirname or appendfilename of its own",
-        do=f"{look_first(found)}\n{copy}    gives a copy of it the usual name; then the same again",
+        do=f"{look_first(found)}\n{copy}    gives a copy of it the usual name; then run this again",
     )
 
 
@@ -203,7 +203,7 @@ def look_first(found: FolderSurvey) -> str:
     return (
         "no running server is seen on it. If there is one in a container or on another machine"
         f"{others}, its memory may hold newer data: copy the folder, type CONFIG SET appendonly "
-        "yes there, end it when its INFO says aof_rewrite_in_progress:0, and look again. If there "
+        "yes there, stop it when its INFO says aof_rewrite_in_progress:0, and look again. If there "
         "is none:"
     )
 
@@ -228,7 +228,7 @@ def newer_beside(found: FolderSurvey) -> str:
     if newest.name == USUAL:
         others = (item.name for item in found.data if item.is_led and item.name != USUAL)
         other = next(others, "")
-        return other and f"{other} leads other data, of a server with another appendfilename"
+        return other and f"{other} lists other data, from a server with another appendfilename"
     return (
         f"{newest.name} is newer than {FOLDER}: it is the same if the last server on the folder "
         "kept both; if that ran with appendonly no, it holds what was written since"
@@ -260,7 +260,7 @@ def newer_snapshot(found: FolderSurvey, snapshot: StoredData) -> DataError:
         f"{found.folder} holds two states of its data",
         why=f"{snapshot.name} is newer than {FOLDER}, and holds something else: a server ran with "
         "appendonly no since, and one with appendonly yes would load the older data",
-        do=f"choose one, then the same again; the other is kept as {found.copy}\n"
+        do=f"choose one, then run this again; the other is kept as {found.copy}\n"
         f"{take_snapshot(found, snapshot)}    takes the newer\n"
         f"{aside}    takes the older",
     )

@@ -1,4 +1,4 @@
-"""`sturdis up`: run the deployment on this machine."""
+"""`sturdis up`: start a local Redis configured for BullMQ."""
 
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -123,7 +123,7 @@ def command(
 
 
 def _run(output: Output, request: "UpRequest", *, board: bool) -> int:
-    """Run the server, and the page of its queues if that is wanted."""
+    """Run the server, and bull-board if requested."""
     from sturdis.cli import up_notices
     from sturdis.up import deployment, run
 
@@ -168,7 +168,7 @@ def _detached(output: Output) -> int:
 
 
 def _refuse_input(command_line: tuple[str, ...], *files: Path | None) -> None:
-    """Refuse what cannot go on in the background.
+    """Refuse a command or standard input together with -d.
 
     Raises:
         UsageError: `usage`.
@@ -184,7 +184,7 @@ def _refuse_input(command_line: tuple[str, ...], *files: Path | None) -> None:
 
 
 def _refuse_board(board: bool) -> None:
-    """Refuse a page whose address nobody would see.
+    """Refuse --board together with -d: nobody would see its URL.
 
     Raises:
         UsageError: `usage`.
@@ -199,7 +199,7 @@ def _refuse_board(board: bool) -> None:
 
 
 def _heal(output: Output, request: "UpRequest") -> None:
-    """Bring the data back from its archive, if it has one and the folder is empty."""
+    """Restore the data from the archive, if there is one and the folder is empty."""
     if request.archive is None:
         return
     from sturdis.archive.layout import shown_time
