@@ -276,6 +276,10 @@ class ServerFacts(Struct, frozen=True):
     """The parts of its Redis Cluster that could not be reached, each with the reason."""
     may_be_cache: bool = True
     """False: other masters of its Redis Cluster have queues, or may have."""
+    writes_paused: bool = False
+    """Whether it was seen to hold back writes."""
+    is_watched: bool | None = None
+    """Of a replica, whether a sentinel is connected to it; None: not known."""
 
 
 LiveObject = Manifest | None | Unseen | NotVisible

@@ -22,6 +22,11 @@ from sturdis.verify import checks
 
 GIB = 2**30
 
+USUAL_CHECKS = len(checks.CHECKS) - len(
+    {checks.ON_REQUEST, *checks.IN_CLUSTER, *checks.OF_SENTINELS, *checks.WITH_SLOTS}
+)
+"""How many checks run on any server."""
+
 CONFIG = {
     "aof-timestamp-enabled": "yes",
     "aof-use-rdb-preamble": "yes",

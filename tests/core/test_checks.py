@@ -23,6 +23,7 @@ from tests.core.healthy import (
     GIB,
     HEALTHY,
     INFO,
+    USUAL_CHECKS,
     configured,
     finding,
     informed,
@@ -36,7 +37,7 @@ def test_a_healthy_server_passes_every_check():
     report = checks.check(Spec(), HEALTHY)
     assert not_passed(HEALTHY) == {}
     assert report.exit_status == 0
-    assert report.counts == "34 checks passed"
+    assert report.counts == f"{USUAL_CHECKS} checks passed"
 
 
 def test_the_defects_of_a_server_that_calls_itself_redis_are_not_those_of_redis():
@@ -188,7 +189,7 @@ def test_a_wrong_setting_is_mended_by_the_command_that_is_named():
 def test_the_limit_of_a_server_of_others_is_at_most_doubled():
     full = {"maxmemory": str(GIB), "used_memory": str(GIB)}
     facts = replace(on_machine(memory_limit=64 * GIB), info=INFO | full, has_spec=False)
-    assert raise_limit(Spec(), facts).startswith(f"sturdis cli config set maxmemory {2 * GIB}")
+    assert raise_limit(Spec(), facts).startswith("sturdis cli config set maxmemory 2gb")
 
 
 def test_a_spec_that_asks_for_always_is_not_met_by_everysec():
@@ -218,4 +219,4 @@ def test_a_failure_outweighs_what_is_unknown():
     facts = replace(configured(appendonly="no"), job=Unseen("NOPERM"))
     report = checks.check(Spec(), facts)
     assert report.verdict is Verdict.FAIL
-    assert report.counts == "31 checks passed, 1 failed, 1 unknown, 1 n/a"
+    assert report.counts == f"{USUAL_CHECKS - 3} checks passed, 1 failed, 1 unknown, 1 n/a"

@@ -20,7 +20,7 @@ from sturdis.report import Verdict
 from sturdis.spec import Access, Monitoring, Spec, Storage
 from sturdis.verify import checks
 from sturdis.verify.checks import cluster
-from tests.core.healthy import HEALTHY, finding, not_passed
+from tests.core.healthy import HEALTHY, USUAL_CHECKS, finding, not_passed
 from tests.core.in_cluster import (
     CLAIM_SEEN,
     IN_CLUSTER,
@@ -53,7 +53,10 @@ def container(**state: Any) -> Callable[[Manifest], None]:
 def test_a_healthy_deployment_passes_every_check():
     facts = replace(IN_CLUSTER, password_required=True)
     assert not_passed(facts) == {}
-    assert checks.check(Spec(), facts).counts == "41 checks passed"
+    assert (
+        checks.check(Spec(), facts).counts
+        == f"{USUAL_CHECKS + len(checks.IN_CLUSTER)} checks passed"
+    )
 
 
 def test_a_network_policy_alone_does_not_show_that_the_port_is_closed():

@@ -11,6 +11,7 @@ from sturdis.verify import checks
 from tests.core.healthy import (
     CONFIG,
     HEALTHY,
+    USUAL_CHECKS,
     finding,
     informed,
     not_passed,
@@ -25,7 +26,7 @@ def test_what_another_place_would_show_is_listed_and_changes_no_status():
     assert not_passed(facts) == dict.fromkeys(here_alone, Verdict.NOT_APPLICABLE)
     report = checks.check(Spec(), facts)
     assert (report.verdict, report.exit_status) == (Verdict.PASS, 0)
-    assert report.counts == "30 checks passed, 4 n/a"
+    assert report.counts == f"{USUAL_CHECKS - 4} checks passed, 4 n/a"
 
 
 def test_without_an_append_only_file_its_disk_is_not_judged():

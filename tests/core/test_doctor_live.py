@@ -349,7 +349,7 @@ def test_a_full_memory_is_told_with_what_holds_it_and_what_may_go():
     assert "completed of bull:mails: 90000 take 40Mi ± 1Mi" in told.seen
     assert told.seen.index("events of") < told.seen.index("waiting of")
     assert told.do.startswith("sturdis doctor --free-memory    deletes completed jobs")
-    assert "sturdis cli config set maxmemory 805306368" in told.do
+    assert "sturdis cli config set maxmemory 768mb" in told.do
     assert "keep failed of bull:mails: 2 of those" in told.do
     assert "waiting" not in told.do
     assert "queues were searched among" in full(skipped="queues were searched among 5 keys").seen

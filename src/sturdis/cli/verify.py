@@ -1,6 +1,7 @@
 """`sturdis verify`: check every promise against the running server."""
 
 import functools
+from collections import Counter
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -13,16 +14,18 @@ from sturdis.cli.options import (
     ClusterOptions,
     ReachOptions,
     cluster_options,
+    dry_run_option,
     json_option,
     named_spec,
     reach_options,
     spec_option,
     typed_spec,
     verbose_option,
+    yes_option,
 )
 from sturdis.cli.output import Output
 from sturdis.cli.targets import TargetCommand
-from sturdis.errors import OutputError, SturdisError, UsageError
+from sturdis.errors import OK, OutputError, SturdisError, UsageError
 
 if TYPE_CHECKING:
     from sturdis.report import Finding
@@ -31,21 +34,22 @@ if TYPE_CHECKING:
 
 
 @click.command(cls=TargetCommand)
-@spec_option("that of the running up; with --context, as for up")
+@spec_option("that of the running `up`; with --context, ./sturdis.yaml")
 @click.option(
     "--metrics",
     "metrics_url",
     metavar="URL",
-    help="Address of the metrics; default: that of the running `up`.",
+    help="Metrics endpoint (default: that of the running `up`).",
 )
-@click.option("--read-only", is_flag=True, help="Do not write; skip checks that need it.")
-@click.option("--write", is_flag=True, help="Run them on a server that `up` does not run, too.")
+@click.option("--read-only", is_flag=True, help="Skip checks that write test keys.")
+@click.option("--write", is_flag=True, help="Also run checks that write test keys.")
 @click.option(
     "--restart",
     is_flag=True,
     help="Restart the server, or delete the pod, and check that the data is still there.",
 )
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@yes_option
+@dry_run_option
 @click.option("--junit", metavar="FILE", help="Write the report as JUnit XML as well.")
 @cluster_options
 @reach_options
@@ -61,6 +65,7 @@ def command(
     write: bool,
     restart: bool,
     yes: bool,
+    dry_run: bool,
     junit: str | None,
     verbose: bool,
     target: str | None,
@@ -69,12 +74,10 @@ def command(
 ) -> int:
     """Check the running server against what BullMQ needs.
 
-    TARGET is redis://[USER@]HOST[:PORT][/DB], rediss://… over TLS, or unix://[USER@]/PATH[?db=DB];
-    without it the running `sturdis up` is found. With --context it is the pod of the spec in that
-    cluster. On these two, some checks write below sturdis:verify, and clean up; on any other server
-    they do so only with --write.
+    Three checks write test keys below sturdis:verify and remove them: by default on a running `up`
+    and with --context, elsewhere only with --write.
 
-    Exit status: 0 when all hold, 1 when one fails, 3 when one could not be determined.
+    Exit status: 0 if no check fails, 1 if one does, 3 if one is unknown.
     """
     from sturdis.verify import run
 
@@ -86,11 +89,13 @@ def command(
             reach.anywhere(output, target, where, "verify", typed=typed),
             spec=spec,
             metrics_url=metrics_url,
-            read_only=read_only,
+            read_only=read_only or (dry_run and not restart),
             write=write,
-            agree=functools.partial(_agree, output, yes) if restart else None,
+            agree=functools.partial(_agree, output, yes, dry_run) if restart else None,
             announce=functools.partial(_announce, output, asks=restart),
         )
+    except _DryRunError:
+        return OK
     except SturdisError as error:
         _write_error(output, junit, error)
         raise
@@ -143,12 +148,23 @@ def _announce(output: Output, server: str, *, asks: bool) -> None:
         output.aside(f"server   {server}")
 
 
-def _agree(output: Output, yes: bool, plan: "RestartPlan") -> None:
+class _DryRunError(Exception):
+    """Ends `--restart --dry-run` once the plan is shown."""
+
+
+def _agree(output: Output, yes: bool, dry_run: bool, plan: "RestartPlan") -> None:
     """Show the plan; return when it is agreed to.
 
     Raises:
         UsageError: `usage.not_agreed`.
+        _DryRunError: The plan was only to be shown.
     """
+    if dry_run:
+        if output.json:
+            output.value({"target": plan.target, "dry_run": True, "plan": str(plan)})
+        else:
+            output.text(str(plan))
+        raise _DryRunError
     output.text(str(plan), err=True)
     refused = "the server was not restarted"
     cli_output.ask("Restart it?", yes=yes, refused=refused, do=plan.agreed)
@@ -177,31 +193,26 @@ def _values(report: "ServerReport") -> dict[str, object]:
 
 def _text(report: "ServerReport", *, verbose: bool) -> str:
     from sturdis.report import SEVERITY, Verdict
+    from sturdis.verify.checks.server_errors import is_repeat
 
     well = (Verdict.PASS, Verdict.NOT_APPLICABLE)
     problems = [finding for finding in reversed(report.findings) if finding.verdict not in well]
     problems.sort(key=lambda finding: SEVERITY.index(finding.verdict))
     aside = [_entry(finding) for finding in report.findings if verbose and finding not in problems]
-    entries = map(_entry, problems if verbose else _without_repeats(problems, report))
+    entries = (_entry(finding) for finding in problems if verbose or not is_repeat(finding))
     return findings.report(report.target, _summary(report, verbose=verbose), aside, entries)
-
-
-def _without_repeats(problems: list["Finding"], report: "ServerReport") -> list["Finding"]:
-    """Drop the checks that are unknown only because a master is missing; one finding says that."""
-    if not report.nodes:
-        return problems
-    from sturdis.verify.masters import SEE_UNREACHED
-
-    return [finding for finding in problems if finding.do != SEE_UNREACHED]
 
 
 def _summary(report: "ServerReport", *, verbose: bool) -> str:
     from sturdis.facts import NOT_TRIED
+    from sturdis.verify.checks.server_errors import is_repeat
 
     lines = [report.counts + ("" if verbose else "    (--verbose shows all)")]
     untried = sum(finding.seen == NOT_TRIED.reason for finding in report.findings)
     if untried:
         lines.append(f"{untried} of them would write, and were not tried    (--write tries them)")
+    repeats = Counter(finding.do for finding in report.findings if is_repeat(finding))
+    lines += [f"{count} of them have one cause: {cause}" for cause, count in repeats.items()]
     if report.nodes:
         lines.append(f"Redis Cluster: {len(report.nodes)} masters were checked")
         if len(report.nodes) < report.coverage.nodes:

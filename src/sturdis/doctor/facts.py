@@ -178,6 +178,23 @@ class DiskSample(Struct, frozen=True):
     """Whether an fsync is running."""
 
 
+class Denial(Struct, frozen=True):
+    """One entry of ACL LOG."""
+
+    reason: str
+    """`auth`, `command`, `key` or `channel`."""
+    name: str
+    """The command, key or channel that was denied."""
+    user: str
+    """Empty: there is no such user, and the name may be a mistyped password."""
+    command: str
+    """The client's command; `evalsha` if a script was denied."""
+    host: str
+    count: int
+    age: float
+    """Seconds since the last time."""
+
+
 class ServerActivity(Struct, frozen=True, dict=True):
     """What happened in a server between two samples."""
 
@@ -196,6 +213,8 @@ class ServerActivity(Struct, frozen=True, dict=True):
     """What there was no time to sample, for people; empty: nothing."""
     coverage: Coverage = Coverage()
     """How much the search for `queues` has seen."""
+    denials: Sequence[Denial] = ()
+    """The newest entries of ACL LOG, if it may be read."""
     flushes: Mapping[str, int] = msgspec.field(default_factory=dict)
     """Calls of FLUSHALL and FLUSHDB since the server's statistics were reset."""
 

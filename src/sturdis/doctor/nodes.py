@@ -60,6 +60,8 @@ def diagnose(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
     if isinstance(node, dict) and not is_ready(node):
         named.add(node["metadata"]["name"])
         yield _silent(deployment, node) if is_silent(node) else _unwell(node)
+    if deployment.kubelet_error and deployment.state.pod:
+        yield _unreachable(deployment, deployment.state.pod["spec"].get("nodeName", ""))
     for other in deployment.stranded:
         if isinstance(other.node, dict) and other.node["metadata"]["name"] not in named:
             named.add(other.node["metadata"]["name"])
@@ -103,6 +105,20 @@ def _evidence(deployment: DeploymentFacts, node: Manifest) -> str:
     if isinstance(deployment.answers, Unseen):
         known.append(f"whether it still answers is unknown: {deployment.answers.reason}")
     return "; ".join(known)
+
+
+def _unreachable(deployment: DeploymentFacts, name: str) -> Diagnosis:
+    return Diagnosis(
+        "node.unreachable",
+        Severity.SERIOUS,
+        f"node {name} does not answer, so pod {_pod_name(deployment)} cannot be examined",
+        f"the API server answers, but cannot reach the node's kubelet: {deployment.kubelet_error}",
+        "The node may have crashed just now: Kubernetes notices that after 40 to 50 s. Or only its "
+        "kubelet is down or cut off, and the server still runs.",
+        f"{CHECK_MACHINE}\nin a minute, {deployment.commands.sturdis('doctor')}    says how to "
+        "move the pod if the node has stopped reporting. If it still reports, open the way from "
+        "the API server to its kubelet (port 10250)",
+    )
 
 
 def _unwell(node: Manifest) -> Diagnosis:

@@ -14,6 +14,7 @@ from sturdis.doctor.data import DataFiles
 from sturdis.doctor.facts import (
     NOT_SAMPLED,
     Client,
+    Denial,
     DiskSample,
     Latency,
     QueueSamples,
@@ -66,7 +67,7 @@ def watch_server(
 
 
 def _sample(link: Link, seconds: float, turns: Callable[[], int | None]) -> ServerActivity | Unseen:
-    before = client.info(link)
+    before = _counters(link)
     if isinstance(before, Unseen):
         return before
     if before.get("loading") == "1":
@@ -91,7 +92,7 @@ def _sample(link: Link, seconds: float, turns: Callable[[], int | None]) -> Serv
         coverage = found.coverage
         memory = client.seen(lambda: measure(link, found.databases))
         queues = client.seen(lambda: observe_queues.watch_queues(link, found.databases, wait))
-    after = client.info(link)
+    after = _counters(link)
     return ServerActivity(
         seconds=time.monotonic() - began,
         before=before,
@@ -105,6 +106,48 @@ def _sample(link: Link, seconds: float, turns: Callable[[], int | None]) -> Serv
         if isinstance(found, Unseen) or isinstance(queues, Unseen)
         else observe_queues.left_out(found.databases, queues, coverage),
         coverage=coverage,
+        denials=() if isinstance(after, Unseen) else _denials(link, after),
+        flushes=_flushes(before),
+    )
+
+
+def _flushes(info: Mapping[str, str]) -> dict[str, int]:
+    stats = {name: infos.parts(info.get(f"cmdstat_{name}", "")) for name in ("flushall", "flushdb")}
+    return {name: calls for name, one in stats.items() if (calls := infos.number(one, "calls"))}
+
+
+def _counters(link: Link) -> Mapping[str, str] | Unseen:
+    """Return INFO with the statistics of commands; one packet, so that their counts agree."""
+    usual, commands = link.call_all([("INFO",), ("INFO", "commandstats")])
+    if isinstance(usual, ErrorReply):
+        return Unseen(f"INFO is refused: {usual.text}")
+    return infos.parse(text(usual)) | infos.parse(text(commands))
+
+
+ACL_ENTRIES = 32
+"""Newest entries of ACL LOG that are read."""
+
+
+def _denials(link: Link, info: Mapping[str, str]) -> tuple[Denial, ...]:
+    if not any(infos.errors(info, word) for word in ("WRONGPASS", "NOPERM", "ERR")):
+        return ()  # within a script, a denial counts as ERR
+    log, users = link.call_all([("ACL", "LOG", ACL_ENTRIES), ("ACL", "USERS")])
+    entries = log if isinstance(log, tuple) else ()
+    return tuple(_denial(one, infos.texts(users)) for one in entries if isinstance(one, tuple))
+
+
+def _denial(entry: Sequence[Reply], users: Sequence[str]) -> Denial:
+    fields = dict(zip(map(text, entry[::2]), map(text, entry[1::2]), strict=False))
+    who = infos.parts(fields.get("client-info", ""), between=" ")
+    user, age = fields.get("username", ""), fields.get("age-seconds", "").partition(".")[0]
+    return Denial(
+        reason=fields.get("reason", ""),
+        name=fields.get("object", ""),
+        user=user if user in users else "",
+        command="evalsha" if fields.get("context") == "lua" else who.get("cmd", ""),
+        host=who.get("addr", "").rpartition(":")[0],
+        count=infos.number(fields, "count"),
+        age=int(age) if age.isdecimal() else 0,
     )
 
 
@@ -143,6 +186,7 @@ def _clients(reply: Reply, own_db: int) -> tuple[Client, ...] | Unseen:
             flags=fields.get("flags", ""),
             library=fields.get("lib-name", ""),
             pending=infos.number(fields, "omem"),
+            age=infos.number(fields, "age") if "age" in fields else None,
             db=None if fields.get("db") in {None, str(own_db)} else infos.number(fields, "db"),
         )
         for fields in connections

@@ -4,11 +4,12 @@ Silence counts only on a path that is known to be open. A NetworkPolicy keeps th
 the question is then put from a pod that the policy admits.
 """
 
+import re
 from collections.abc import Sequence
 
 from sturdis.errors import ClusterError
 from sturdis.facts import PingFromPod, Unseen
-from sturdis.kubernetes import errors, streams
+from sturdis.kubernetes import errors, session, streams
 from sturdis.kubernetes import pod as kubernetes_pod
 from sturdis.kubernetes.api import Cluster
 from sturdis.manifests import NETWORK_POLICY, POD, Manifest, Ref, is_ready
@@ -27,6 +28,34 @@ ALIVE = (*ANSWERS, "AUTH failed", "NOPERM")
 
 EXEC_SECONDS = 30.0
 """Longest wait for another server's pod to ask."""
+
+
+KUBELET_SECONDS = streams.HANDSHAKE_SECONDS
+"""Longest wait for a kubelet: exec and port-forward would give up after the same time."""
+
+NO_CONNECTION = re.compile(r"dial|timeout|timed out")
+"""Parts of the API server's message when it cannot connect to a kubelet."""
+
+
+def kubelet_error(cluster: Cluster, pod: Ref, container: str) -> str:
+    """Return why the kubelet of a pod's node does not answer; empty: it does, or was not asked.
+
+    A crashed node counts as ready for another 40 to 50 s. Every request for its pods hangs
+    meanwhile, as if the API server did.
+
+    Raises:
+        ClusterError: The API server itself does not answer.
+    """
+    path = f"{session.path(pod)}/log?container={container}&tailLines=1"
+    try:
+        cluster.proxied(path, seconds=KUBELET_SECONDS)
+    except ClusterError as error:
+        if error.code == "cluster.lost":
+            cluster.get(pod)
+            return f"a request for the pod's log got no answer within {KUBELET_SECONDS:.0f} s"
+        if error.code == "cluster.refused" and NO_CONNECTION.search(error.why):
+            return error.why
+    return ""
 
 
 def answers(cluster: Cluster, spec: Spec, pod: Manifest, *, may_start_pod: bool) -> bool | Unseen:

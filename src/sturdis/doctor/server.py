@@ -1,7 +1,7 @@
 """Finds the problems of a server that answers, wherever it runs."""
 
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from sturdis import replies
 from sturdis.bullmq.coverage import Coverage
 from sturdis.commands import Commands
-from sturdis.doctor import data, jobs, memory
+from sturdis.doctor import data, jobs, memory, refusals
 from sturdis.doctor.data import DataFiles
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import (
@@ -27,7 +27,7 @@ from sturdis.report import Finding, Severity, Verdict
 from sturdis.spec import Spec
 from sturdis.units import human_bytes
 from sturdis.verify import checks
-from sturdis.verify.checks.access import restore_replicas
+from sturdis.verify.checks import server_errors
 from sturdis.verify.checks.check import NO_QUEUE, Check, is_cache
 from sturdis.verify.checks.memory import raise_limit, stop_evictions
 from sturdis.verify.checks.settings import hidden_settings
@@ -131,76 +131,6 @@ def _signs(activity: ServerActivity) -> Iterator[str]:
             )
 
 
-RETRY_LOOP = 100
-"""Errors a second that show clients retrying in a loop: a worker that cannot fetch makes 10,000."""
-
-
-@dataclass(frozen=True)
-class Refusal:
-    """What an error means, and how to end it."""
-
-    what: str
-    do: Callable[[Commands], str]
-
-
-REFUSALS: Mapping[str, Refusal] = {
-    "OOM": Refusal(
-        "writes are refused: memory is full",
-        lambda _: (
-            "free memory first (memory.used says how); do not restart workers before that, since a "
-            "starting worker cannot fetch jobs and retries in a loop"
-        ),
-    ),
-    "MISCONF": Refusal(
-        "writes are refused: the append-only file could not be written",
-        lambda commands: f"fix the disk, then {commands.sturdis('doctor', '--heal')}",
-    ),
-    "READONLY": Refusal(
-        "writes are refused: the server is a replica",
-        lambda commands: (
-            f"{commands.redis('info', 'replication')}    names its master; with reconnectOnError, "
-            "clients leave a server that has become a replica"
-        ),
-    ),
-    "NOREPLICAS": Refusal(
-        "writes are refused: too few replicas are connected",
-        restore_replicas,
-    ),
-}
-"""By the first word of the error."""
-
-
-FAILED_SNAPSHOT = Refusal(
-    "writes are refused: the last snapshot failed",
-    lambda commands: (
-        f"free disk space in the folder that {commands.redis('config', 'get', 'dir')}    names, or "
-        "look into the server's log: writes are accepted after the next snapshot that succeeds"
-    ),
-)
-"""What MISCONF means without an append-only file."""
-
-
-def diagnose_error_rates(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
-    """Yield a diagnosis for each kind of error that occurred between the samples."""
-    keeps_file = activity.after.get("aof_enabled") != "0"
-    refusals = REFUSALS if keeps_file else {**REFUSALS, "MISCONF": FAILED_SNAPSHOT}
-    for word, refusal in refusals.items():
-        risen = replies.errors(activity.after, word) - replies.errors(activity.before, word)
-        if risen <= 0:
-            continue
-        rate = risen / activity.seconds if activity.seconds else float(risen)
-        retries = "; clients retry without a pause" if rate >= RETRY_LOOP else ""
-        yield Diagnosis(
-            "errors.rising",
-            Severity.CRITICAL,
-            refusal.what,
-            f"{risen} {word} errors within {activity.seconds:.1f} s: {rate:.0f} a second{retries}",
-            "Each is a job that was not added, not fetched or not completed. Clients that retry in "
-            "a loop load the server and fill their logs.",
-            refusal.do(commands),
-        )
-
-
 FREE_WARN, FREE_FAIL = 20, 5
 """Free space in per cent of the volume: the alert RedisVolumeFilling fires at the same 20; with 5,
 a rewrite no longer fits in most deployments."""
@@ -208,8 +138,11 @@ a rewrite no longer fits in most deployments."""
 CRITICAL, SERIOUS, MINOR = Severity
 
 
-TOO_MANY_CLIENTS = "max number of clients reached"
-"""The reply to a connection beyond maxclients (Redis 7.0 to 8.0, Valkey 8.1 to 9.1)."""
+Refusal, REFUSALS = server_errors.Refusal, server_errors.REFUSALS
+FAILED_SNAPSHOT = server_errors.FAILED_SNAPSHOT
+RETRY_LOOP, TOO_MANY_CLIENTS = refusals.RETRY_LOOP, refusals.TOO_MANY_CLIENTS
+diagnose_error_rates = refusals.diagnose_error_rates
+"""Released names; see `refusals` and `server_errors`."""
 
 
 def diagnose_in_cluster(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
@@ -221,15 +154,16 @@ def diagnose_in_cluster(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
 def of_facts(spec: Spec, facts: ServerFacts) -> Iterator[Diagnosis]:
     """Yield the problems that show in one sample of a server."""
     yield from _rejected_clients(facts)
+    yield from refusals.diagnose_pause(facts)
     if not is_cache(facts):
         yield from _evicted(spec, facts)
     for check, finding in _findings(spec, facts):
         if check.id == "memory.policy" and is_cache(facts):
             continue
         severity = {Verdict.FAIL: check.fail, Verdict.WARN: check.warn}.get(finding.verdict)
-        if severity is not None:
+        if severity is not None and not server_errors.is_repeat(finding):
             yield Diagnosis(
-                check.id, severity, check.problem, finding.seen, finding.why, finding.do
+                check.id, severity, finding.problem, finding.seen, finding.why, finding.do
             )
 
 
@@ -287,15 +221,7 @@ def _password(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
 
 def _rejected_clients(facts: ServerFacts) -> Iterator[Diagnosis]:
     if isinstance(facts.ping, Unseen) and TOO_MANY_CLIENTS in facts.ping.reason:
-        yield Diagnosis(
-            "clients",
-            CRITICAL,
-            "no more connections are accepted",
-            facts.ping.reason,
-            "Workers and producers that are rejected do nothing until they can connect.",
-            "stop the application that opens too many: restart it, or scale it to 0; then "
-            f"{facts.commands.redis('client', 'list')}    shows who has the others",
-        )
+        yield refusals.diagnose_full(facts.ping.reason, facts.commands)
 
 
 def _volume(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
@@ -360,11 +286,14 @@ def diagnose_running(
     spec: Spec, facts: ServerFacts, activity: ServerActivity | Unseen
 ) -> Iterator[Diagnosis]:
     """Yield the problems of a server."""
-    for diagnosis in of_facts(spec, facts):
-        yield _with_advice(diagnosis, spec, facts, activity)
-    if isinstance(activity, ServerActivity):
-        yield from diagnose_error_rates(activity, facts.commands)
-        yield from jobs.diagnose_queues(activity, facts.commands)
+    found = [_with_advice(one, spec, facts, activity) for one in of_facts(spec, facts)]
+    if isinstance(activity, Unseen):
+        yield from found
+    else:
+        yield from refusals.with_error_rates(found, activity, facts.commands)
+        yield from refusals.diagnose_denied(facts, activity)
+        of_queues = jobs.diagnose_queues(activity, facts.commands)
+        yield from refusals.without_symptoms(of_queues, found)
         is_managed = bool(hidden_settings(facts))
         yield from diagnose_disk(activity, facts.commands, is_managed=is_managed)
         config = facts.config if isinstance(facts.config, Mapping) else {}
@@ -385,7 +314,7 @@ def running_notes(activity: ServerActivity | Unseen, commands: Commands) -> tupl
     """Return for people what is no problem, but explains what a server does."""
     if isinstance(activity, Unseen):
         return ()
-    return tuple(jobs.queue_notes(activity, commands))
+    return (*jobs.queue_notes(activity, commands), *refusals.denial_notes(activity))
 
 
 def file_notes(facts: ServerFacts, files: DataFiles | NotVisible | Unseen) -> tuple[str, ...]:
@@ -426,7 +355,13 @@ def _with_advice(
 def unseen_running(
     spec: Spec, facts: ServerFacts, activity: ServerActivity | Unseen
 ) -> Iterator[Unseen]:
-    """Yield why facts about a server are missing."""
+    """Yield why facts about a server are missing, unless the diagnosis `ping` says so."""
+    yield from server_errors.without_causes([*_unseen_running(spec, facts, activity)], facts)
+
+
+def _unseen_running(
+    spec: Spec, facts: ServerFacts, activity: ServerActivity | Unseen
+) -> Iterator[Unseen]:
     yield from unseen_facts(spec, facts)
     if isinstance(activity, Unseen):
         yield from () if activity == NOT_SAMPLED else (activity,)

@@ -218,8 +218,8 @@ class _Server:
             "target.files_elsewhere",
             f"{place.parent} of {self.target} cannot be seen from here",
             why=f"{here.reason}; if {place} is there from another time, the server replaces it",
-            do=f"on the server's machine: {again}\nIn a container, copy {place.name} yourself if "
-            "there is one, and only then CONFIG SET appendonly yes",
+            do=f"{self.commands.sturdis('verify')}    prints the steps for a server in a container "
+            f"or elsewhere; or, on the server's machine: {again}",
         )
 
     def _not_written(self, why: str) -> TargetError:

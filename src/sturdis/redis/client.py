@@ -69,7 +69,10 @@ def connection_refused(address: Address, reply: ErrorReply) -> TargetError:
         "target.refused",
         f"{address} refused to open the connection",
         why=reply.text,
-        do="check the number of the database, and the user's ACL",
+        do="a script blocks the server: `sturdis doctor` with the address without its database "
+        "says how to end it"
+        if reply.text.startswith("BUSY")
+        else "check the number of the database, and the user's ACL",
     )
 
 
@@ -89,7 +92,8 @@ def not_heard(address: Address, why: str) -> TargetError:
         "target.silent",
         f"{address} accepts connections but does not answer as Redis",
         why=why,
-        do="check that it is the port of a Redis, and that the server is not suspended or busy",
+        do="check that it is the port of a Redis, and that the server is not suspended. A slow "
+        "command or CLIENT PAUSE ALL ends by itself: wait, since a restart may lose jobs",
     )
 
 
@@ -106,6 +110,22 @@ def allowed(reply: Reply, refusal: str, do: str) -> Reply:
 
 def connection_lost(address: Address, why: str) -> TargetError:
     """Return the error that an open connection broke."""
+    if why.startswith(TOO_MANY):
+        return TargetError(
+            "target.lost",
+            f"{address} accepts no more connections: maxclients is reached",
+            why=why,
+            do="restart the application with the most connections, not the server; then `sturdis "
+            "doctor` shows who holds the rest",
+        )
+    if why.startswith(PROTECTED):
+        return TargetError(
+            "target.lost",
+            f"{address} refuses clients from other machines",
+            why="DENIED: it runs in protected mode, since it has no password",
+            do="set one from the server's own machine or container: `redis-cli config set "
+            "requirepass PASSWORD`, and in its configuration. Every client then needs it",
+        )
     return TargetError(
         "target.lost",
         f"the connection to {address} broke",
@@ -135,6 +155,9 @@ INCOMPLETE = object()
 
 TOO_MANY = "ERR max number of clients"
 """How the reply begins with which a server turns a connection away, whatever was asked."""
+
+PROTECTED = "DENIED"
+"""The same in protected mode."""
 
 LOGIN_REFUSED = ("NOAUTH", "WRONGPASS")
 """How error replies begin that ask for another user name or password."""
@@ -308,7 +331,7 @@ class Link(AbstractContextManager["Link"]):
         self._unread -= 1
         if isinstance(reply, ErrorReply) and reply.text.startswith(LOGIN_REFUSED):
             raise login_refused(self._address, reply)
-        if isinstance(reply, ErrorReply) and reply.text.startswith(TOO_MANY):
+        if isinstance(reply, ErrorReply) and reply.text.startswith((TOO_MANY, PROTECTED)):
             raise ConnectionError(reply.text)
         return _plain(reply)
 

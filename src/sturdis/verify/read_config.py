@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from sturdis.facts import NotVisible, Unseen
 from sturdis.redis.client import Link
 from sturdis.replies import ErrorReply, text
-from sturdis.verify.checks import server
+from sturdis.verify.checks import settings_to_read
 
 TEMPORARY = ("BUSY", "LOADING", "MASTERDOWN")
 """Prefixes of errors that come from the server's state, not from a policy of its provider."""
@@ -17,7 +17,7 @@ def read_config(connection: Link) -> Mapping[str, str] | NotVisible | Unseen:
     Each is requested separately: managed servers answer for some, and decline others with an error
     or an empty reply.
     """
-    names = server.settings_looked_at()
+    names = settings_to_read()
     replies = connection.call_all([("CONFIG", "GET", name) for name in names])
     errors = [reply.text for reply in replies if isinstance(reply, ErrorReply)]
     if temporary := [error for error in errors if error.startswith(TEMPORARY)]:

@@ -38,8 +38,9 @@ from sturdis.redis.client import LINK_SECONDS, REPLY_SECONDS, Link
 from sturdis.replies import Command, ErrorReply, Reply, text
 from sturdis.slots import SlotMap
 from sturdis.slots import parse as parse_slots
-from sturdis.verify import key_sample, own_keys
+from sturdis.verify import key_sample, own_keys, server_state
 from sturdis.verify.checks.bullmq import UNDECLARED
+from sturdis.verify.checks.server_errors import PAUSED
 from sturdis.verify.key_sample import SEARCH_SECONDS, read_keys
 from sturdis.verify.neighbours import find_neighbours
 from sturdis.verify.own_keys import VerifyRun
@@ -64,6 +65,7 @@ NO_SUCH_SCRIPT = "f" * 40
 
 REFUSING = (
     "OOM", "READONLY", "MISCONF", "LOADING", "NOREPLICAS", "BUSY", "MOVED", "CLUSTERDOWN",
+    "MASTERDOWN",
 )  # fmt: skip
 """Beginnings of replies from a server that refuses writes now, whatever features it has."""
 
@@ -348,12 +350,12 @@ class RedisTarget:
             config, info = read_config(connection), redis_client.info(connection)
             if sentinels.is_sentinel(info):
                 raise redis_client.sentinel(self._address, self._commands)
-            seen_machine = _machine(
-                address, info, config, changes
-            )  # at once: it goes by the server's uptime
+            seen_machine = _machine(address, info, config, changes)  # at once: goes by the uptime
             keys = read_keys(connection, self._search_seconds)  # before any key of this run exists
             slots = _slots(connection, info)
-            round_trip, features, job = self._test_writes(address, connection, ping, slots)
+            is_replica = not isinstance(info, Unseen) and "master_host" in info
+            paused = server_state.are_writes_paused(connection)
+            round_trip, features, job = self._test_writes(connection, ping, slots, paused=paused)
             return ServerFacts(
                 address=str(self._address),
                 commands=self._commands,
@@ -374,6 +376,8 @@ class RedisTarget:
                 has_spec=self._has_spec,
                 slots=slots,
                 sentinels=sentinels.observe(self._watched_by, address),
+                writes_paused=paused,
+                is_watched=server_state.is_watched(connection) if is_replica else None,
             )
 
     def plan_restart(self) -> RestartPlan | NotVisible:
@@ -396,13 +400,17 @@ class RedisTarget:
 
     def _test_writes(
         self,
-        address: Address,
         connection: Link,
         ping: Pinged | Unseen,
         slots: SlotMap | Unseen | None,
+        *,
+        paused: bool,
     ) -> _WriteTests:
         if self._read_only:
             return NOT_TRIED, NOT_TRIED, NOT_TRIED
+        if paused:
+            return PAUSED, PAUSED, PAUSED
+        address = connection.address
         known = None if isinstance(slots, Unseen) else slots
         with registered_run(connection, known) as mark:
             return (

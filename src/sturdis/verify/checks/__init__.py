@@ -17,6 +17,8 @@ from sturdis.verify.checks import (
     slots,
 )
 from sturdis.verify.checks.check import Check, UndecidedError
+from sturdis.verify.checks.server_errors import link_to_causes
+from sturdis.verify.checks.settings import UNIVERSAL
 from sturdis.verify.report import ServerReport
 
 CHECKS: Sequence[Check] = (
@@ -47,10 +49,16 @@ OF_SENTINELS = frozenset(row.id for row in sentinel.SENTINEL)
 """The checks that run, and are listed, only if sentinels are known."""
 
 
+def settings_to_read(rows: Sequence[Check] = CHECKS) -> tuple[str, ...]:
+    """Return the settings that the checks declare, and those that their advice depends on."""
+    declared = (name for row in rows for name in row.settings)
+    return tuple(sorted({*declared, *UNIVERSAL}))
+
+
 def check(spec: Spec, facts: ServerFacts) -> ServerReport:
     """Return the result of every check that applies to the server of `facts`."""
     applicable = [row for row in CHECKS if _applies(row, facts)]
-    findings = tuple(_finding(row, spec, facts) for row in applicable)
+    findings = link_to_causes([_finding(row, spec, facts) for row in applicable])
     return ServerReport(facts.address, findings, facts.coverage)
 
 
@@ -70,6 +78,5 @@ def _finding(row: Check, spec: Spec, facts: ServerFacts) -> Finding:
         result = row.judge(spec, facts)
     except UndecidedError as undecided:
         result = undecided.judgement
-    return Finding(
-        row.id, row.promise, result.seen, result.verdict, row.why, result.do, row.problem
-    )
+    why, problem = result.why or row.why, result.problem or row.problem
+    return Finding(row.id, row.promise, result.seen, result.verdict, why, result.do, problem)

@@ -5,7 +5,7 @@ from urllib.parse import urlsplit
 
 from sturdis import replies
 from sturdis.address import LOOPBACK, Address
-from sturdis.commands import PLAIN, Commands, shell_command
+from sturdis.commands import shell_command
 from sturdis.facts import (
     ClusterFacts,
     NoScrape,
@@ -32,6 +32,12 @@ from sturdis.verify.checks.check import (
     unseen,
     warned,
 )
+from sturdis.verify.checks.server_errors import (
+    judge_error,
+    judge_pause,
+    judge_replica,
+    restore_replicas,
+)
 from sturdis.verify.checks.settings import SAVE_FIRST, safe_restart, setting
 
 NETWORK = ("redis://", "rediss://")
@@ -42,18 +48,17 @@ def _ping(_spec: Spec, facts: ServerFacts) -> Judgement:
     seen = known(facts.ping, facts.commands.redis("acl", "whoami"))
     if seen.text == "PONG":
         return passed(f"PONG after {seen.milliseconds:.1f} ms")
-    if seen.text.startswith("BUSY"):
-        end = facts.commands.redis("script", "kill")
-        return failed(seen.text, f"{end}    ends a script that has written nothing yet")
-    return failed(seen.text, facts.commands.redis("info", "persistence"))
+    return judge_error(seen.text, facts)
 
 
 def _round_trip(_spec: Spec, facts: ServerFacts) -> Judgement:
     seen = facts.round_trip
+    if facts.writes_paused:
+        return judge_pause(facts)
     if isinstance(seen, Unseen):
         return unseen(seen, facts.commands.redis("acl", "whoami"))
     if isinstance(seen, Refused):
-        return failed(seen.reason, facts.commands.redis("info"))
+        return judge_error(seen.reason, facts)
     if seen.read == seen.written and seen.deleted == 1:
         return passed(f"{seen.key}: written, read back the same, deleted")
     evidence = f"wrote {seen.written!r}, read {seen.read!r}, deleted {seen.deleted} keys"
@@ -64,17 +69,13 @@ MOVED = "use the server that they were moved to; this one only keeps what it had
 """After `sturdis migrate`."""
 
 
-def _role(_spec: Spec, facts: ServerFacts) -> Judgement:
-    role = info(facts, "role")
-    if role == "master":
+def _role(spec: Spec, facts: ServerFacts) -> Judgement:
+    if info(facts, "role") == "master":
         return passed(f"master, with {number(facts, 'connected_slaves')} replicas")
     master = Address(info(facts, "master_host"), number(facts, "master_port"))
     if not master.port:
         return failed("it refuses writes, and follows no server: its jobs were moved", MOVED)
-    return failed(
-        f"{role} of {master}, link {info(facts, 'master_link_status')}",
-        PLAIN.sturdis("verify", str(master)),
-    )
+    return judge_replica(spec, facts, master)
 
 
 def _replicas(spec: Spec, facts: ServerFacts) -> Judgement:
@@ -102,16 +103,6 @@ AWAIT_ARCHIVE = (
     "again when the archive has caught up"
 )
 """How to end the refusal of writes for want of an archive."""
-
-
-def restore_replicas(commands: Commands) -> str:
-    """Return how to end the refusal of writes for want of replicas."""
-    return (
-        f"bring the replicas back: {commands.redis('info', 'replication')}    shows which are "
-        "connected; port=0 is an archiver, silent while it cannot store. Do not lower "
-        "min-replicas-to-write before you know that no other server has taken over: what this one "
-        "accepts then is lost when it follows the new one"
-    )
 
 
 def _metrics(_spec: Spec, facts: ServerFacts) -> Judgement:
@@ -194,6 +185,7 @@ ANSWERING = (
         _ping,
         problem="the server does not answer PING with PONG",
         fail=Severity.CRITICAL,
+        settings=("dir",),
     ),
     Check(
         "roundtrip",
@@ -217,6 +209,7 @@ ANSWERING = (
         _replicas,
         problem="writes are refused: too few replicas are connected",
         fail=Severity.CRITICAL,
+        settings=("min-replicas-to-write",),
     ),
 )
 """Shown first."""
@@ -236,6 +229,7 @@ AROUND = (
         "Anyone who can connect can read and delete every job.",
         _access,
         problem="anyone who reaches the port can connect",
+        settings=("bind", "port", "protected-mode"),
     ),
 )
 """Shown after the checks on the server itself."""

@@ -34,6 +34,10 @@ class Judgement(Struct, frozen=True):
     verdict: Verdict
     seen: str
     do: str = ""
+    problem: str = ""
+    """Replaces the check's own, where more is known."""
+    why: str = ""
+    """Likewise."""
 
 
 class Check(Struct, frozen=True):
@@ -49,6 +53,8 @@ class Check(Struct, frozen=True):
     """The severity that `doctor` gives a failure; None: it does not report one."""
     warn: Severity | None = None
     """The same for a warning."""
+    settings: tuple[str, ...] = ()
+    """The settings that `judge` reads; only declared ones are requested from the server."""
 
 
 class UndecidedError(Exception):
@@ -69,9 +75,9 @@ def warned(seen: str, do: str) -> Judgement:
     return Judgement(Verdict.WARN, seen, do)
 
 
-def failed(seen: str, do: str) -> Judgement:
+def failed(seen: str, do: str, *, problem: str = "", why: str = "") -> Judgement:
     """Return a failure."""
-    return Judgement(Verdict.FAIL, seen, do)
+    return Judgement(Verdict.FAIL, seen, do, problem, why)
 
 
 def unknown(reason: str, do: str) -> Judgement:

@@ -20,6 +20,7 @@ from sturdis.verify.checks.check import (
     unknown,
     warned,
 )
+from sturdis.verify.checks.server import FILE_NAMES
 from sturdis.verify.checks.settings import (
     CHARTS,
     has_our_file,
@@ -237,6 +238,7 @@ LASTING = (
         problem="two servers write the same files",
         fail=Severity.CRITICAL,
         warn=Severity.SERIOUS,
+        settings=("dir", *FILE_NAMES),
     ),
     Check(
         "persistence.loaded",
@@ -261,6 +263,7 @@ LASTING = (
         "What was changed since may change back, such as to a policy that evicts jobs.",
         _settings,
         problem="a restart may bring other settings",
+        settings=("dir", "enable-protected-configs"),
     ),
 )
 """In the order they are shown."""

@@ -26,6 +26,7 @@ from sturdis.verify.checks.settings import (
     change,
     expect,
     limit_memory,
+    round_limit,
     safe_restart,
     setting,
 )
@@ -101,7 +102,8 @@ def _set_limit(spec: Spec, facts: ServerFacts) -> str:
     if facts.has_spec:
         return limit_memory(facts, specs.maxmemory(spec))
     if isinstance(facts.machine, Machine) and isinstance(facts.machine.memory_limit, int):
-        return limit_memory(facts, facts.machine.memory_limit * specs.MAXMEMORY_PERCENT // 100)
+        wanted = facts.machine.memory_limit * specs.MAXMEMORY_PERCENT // 100
+        return limit_memory(facts, round_limit(wanted))
     return (
         f"set maxmemory to {specs.MAXMEMORY_PERCENT} % of the memory that the server's container "
         "or machine may use, which is not visible from here, and well above the "
@@ -140,7 +142,7 @@ def _room(_spec: Spec, facts: ServerFacts) -> Judgement:
         )
         return passed(seen)
     wanted = limit * specs.MAXMEMORY_PERCENT // 100
-    do = limit_memory(facts, wanted)
+    do = limit_memory(facts, wanted if facts.has_spec else round_limit(wanted))
     if data <= wanted:
         do = facts.commands.redis("memory", "purge")
         do += "; if that frees too little, it holds more memory than its data: "
@@ -167,7 +169,7 @@ def _highest_limit(spec: Spec, facts: ServerFacts) -> int:
     most = most if isinstance(most, int) else 0
     if facts.has_spec:
         return min(most, specs.memory_limit(spec)) * LARGEST_SHARE // 100
-    return min(most * LARGEST_SHARE // 100, 2 * number(facts, "maxmemory"))
+    return min(round_limit(most * LARGEST_SHARE // 100), 2 * number(facts, "maxmemory"))
 
 
 def _limit(facts: ServerFacts) -> tuple[int, str]:
@@ -253,6 +255,7 @@ MEMORY = (
         "With them, a rewrite copies 2 MiB for every 4 KiB page that is written.",
         _huge_pages,
         problem="the server uses transparent huge pages",
+        settings=("disable-thp",),
     ),
 )
 """In the order they are shown."""

@@ -181,6 +181,7 @@ PERSISTENCE = (
         _appendonly,
         problem="the append-only file is off",
         fail=Severity.SERIOUS,
+        settings=("snapshot_cron",),
     ),
     Check(
         "persistence.appendfsync",

@@ -168,12 +168,14 @@ def _promised(spec: Spec) -> list[tuple[str, str]]:
 
 
 OTHERS = ("disable-thp", "enable-protected-configs", "snapshot_cron")
+"""A released name; checks declare their settings in `Check.settings`."""
 
 
 def settings_looked_at() -> tuple[str, ...]:
     """Return the name of every setting that a check reads."""
-    promised = (name for name, _value in _promised(Spec()))
-    return tuple(sorted({*promised, *JUDGED_ELSEWHERE, *FILE_NAMES, *OTHERS}))
+    from sturdis.verify.checks import settings_to_read  # the package imports this module
+
+    return settings_to_read()
 
 
 def _clients(_spec: Spec, facts: ServerFacts) -> Judgement:
@@ -199,7 +201,7 @@ SERVER = (
     Check(
         "server.defects",
         "no known defect of this release can lose jobs here, or lets clients run code",
-        "A known defect can be avoided before it costs a job.",
+        "Some releases have known security or data-loss bugs.",
         _defects,
         problem="a known defect of this release can lose jobs",
     ),
@@ -211,6 +213,7 @@ SERVER = (
         problem="settings differ from the spec",
         fail=Severity.MINOR,
         warn=Severity.MINOR,
+        settings=tuple(name for name, _value in _promised(Spec())),
     ),
     Check(
         "clients",

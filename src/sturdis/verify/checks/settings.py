@@ -39,6 +39,8 @@ WHERE_MANAGED = (
 SETS_SEVERAL = 7
 """The first major release whose CONFIG SET takes several settings."""
 
+MIB, GIB = 2**20, 2**30
+
 FULL_PERCENT = 80
 """Share of a new maxmemory that may be in use already: above it, `memory.used` warns."""
 
@@ -144,10 +146,36 @@ def _change_here(facts: ServerFacts, values: Mapping[str, str]) -> str:
     if "appendonly" in values:
         if shares_files(facts):
             return "persistence.folder comes first: turning it on replaces files that another uses"
+        if not _is_folder_here(facts):
+            return _turn_on_by_hand(facts, command)
         switch_on = facts.commands.sturdis("doctor", "--append-only")
-        there = "" if isinstance(facts.machine, Machine) else "on the server's machine, "
-        return f"{there}{switch_on}    turns it on, and keeps what the server replaces"
+        return f"{switch_on}    turns it on, and keeps what the server replaces"
     return f"{command}\n{how_to_keep(facts, values)}"
+
+
+def _is_folder_here(facts: ServerFacts) -> bool:
+    here = facts.machine
+    return isinstance(here, Machine) and not isinstance(here.disk_free, NotVisible)
+
+
+def _turn_on_by_hand(facts: ServerFacts, command: str) -> str:
+    """Return the steps of `doctor --append-only`, for a server in a container or elsewhere."""
+    config = facts.config if isinstance(facts.config, Mapping) else {}
+    if config.get("dir") == "":
+        return "its folder was deleted: move the jobs to a new server, as `sturdis migrate` does"
+    file = config.get("appenddirname") or config.get("appendfilename", "appendonly.aof")
+    names = shell_command(file, config.get("dbfilename", "dump.rdb"))
+    keep = (
+        f"{shell_command('cd', config.get('dir', 'DIR'))} && for f in {names}; do "
+        'test ! -e "$f" || test -e "$f.copy" || cp -a "$f" "$f.copy"; done'
+    )
+    return (
+        "in its container (docker exec -it NAME sh) or on its machine, keep the old files that the "
+        f"server replaces:\n`{keep}`\n"
+        f"{facts.commands.redis('bgsave')}    covers a crash until the new file is complete\n"
+        f"{command}\n"
+        f"{facts.commands.sturdis('verify')}    then says how to keep it on; do not restart before"
+    )
 
 
 def safe_restart(facts: ServerFacts) -> str:
@@ -162,7 +190,7 @@ def safe_restart(facts: ServerFacts) -> str:
 
 def _set(facts: ServerFacts, values: Mapping[str, str]) -> str:
     """Return the command that changes settings: all at once where the server can, from 7.0 on."""
-    redis = facts.commands.redis
+    redis, values = facts.commands.redis, _with_units(values)
     info = {} if isinstance(facts.info, Unseen) else facts.info
     major = info.get("redis_version", "").partition(".")[0]
     if major.isdecimal() and int(major) >= SETS_SEVERAL:
@@ -186,13 +214,26 @@ def _change_elsewhere(values: Mapping[str, str]) -> str:
 
 
 def _lines(values: Mapping[str, str], before: str = "") -> str:
-    lines = (shell_command(f"{before}{name}", value) for name, value in values.items())
+    lines = (shell_command(f"{before}{name}", value) for name, value in _with_units(values).items())
     return ", ".join(f"`{line}`" for line in lines)
 
 
+def _with_units(values: Mapping[str, str]) -> Mapping[str, str]:
+    """Return the settings with maxmemory in the largest unit that keeps it exact."""
+    size = replies.number(values, "maxmemory")
+    for unit, factor in (("gb", GIB), ("mb", MIB)):
+        if size and size % factor == 0:
+            return {**values, "maxmemory": f"{size // factor}{unit}"}
+    return values
+
+
+def round_limit(size: int) -> int:
+    """Return a memory limit rounded down to whole GiB or MiB, where that takes at most a tenth."""
+    return next((size - size % unit for unit in (GIB, MIB) if size >= 10 * unit), size)
+
+
 AFTER_A_RESTART = (
-    "If it was restarted without, do not add it before you have looked again: it would load an "
-    "older file"
+    "If it has restarted in the meantime, run verify first: it would load an outdated file"
 )
 
 
@@ -217,11 +258,16 @@ def how_to_keep(facts: ServerFacts, values: Mapping[str, str]) -> str:
             f"before the next restart, also set {lines} in the values of the chart ({chart.name}: "
             f"{chart.where}), or in the file that is mounted as {file}"
         )
+    warning = f". {AFTER_A_RESTART}" if "appendonly" in values else ""
     if not file:
+        where = "the command that starts the server"
+        if info.get("process_id") == "1":
+            where = "the container's command (Compose: command, bitnami: commonConfiguration)"
+            if "appendonly" in values:
+                warning = f", and keep its data folder on a volume{warning}"
         return (
-            f"before the next restart, also add {_lines(values, before='--')} to the command that "
-            "starts the server, and what else was changed; or set it in the values of its chart "
-            f"(bitnami: commonConfiguration). {AFTER_A_RESTART}"
+            f"before the next restart, also add {_lines(values, before='--')} to {where}, along "
+            f"with any other settings you changed{warning}"
         )
     if others := [one.name for one in neighbours(facts) if one.reads_config]:
         return (

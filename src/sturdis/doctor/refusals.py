@@ -1,0 +1,272 @@
+"""Diagnoses of the errors that a server's clients get: refused commands, logins and connections."""
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+
+from msgspec.structs import replace
+
+from sturdis import replies
+from sturdis.commands import Commands
+from sturdis.doctor.diagnosis import Diagnosis
+from sturdis.doctor.facts import Denial, ServerActivity
+from sturdis.facts import ServerFacts, Unseen
+from sturdis.report import Severity
+from sturdis.units import joined, lasting
+from sturdis.verify.checks.server_errors import CAUSES, FAILED_SNAPSHOT, REFUSALS, judge_pause
+from sturdis.verify.checks.settings import WHERE_MANAGED, hidden_settings
+
+RETRY_LOOP = 100
+"""Errors a second that show clients retrying in a loop: a worker that cannot fetch makes 10,000."""
+
+REPEATED = 3
+"""Errors from which a program is taken to retry; fewer may be a person's typing."""
+
+RECENT_SECONDS = 60
+"""Age up to which an entry of ACL LOG counts: BullMQ reconnects at least every 20 s."""
+
+SHOWN = 3
+"""Entries of ACL LOG that a finding names."""
+
+BULLMQ_COMMANDS = frozenset({"eval", "evalsha", "bzpopmin", "brpoplpush", "xread"})
+"""Commands by which producers, workers and QueueEvents are recognised; `doctor` sends none."""
+
+TOO_MANY_CLIENTS = "max number of clients reached"
+"""The reply to a connection beyond maxclients (Redis 7.0 to 8.0, Valkey 8.1 to 9.1)."""
+
+
+STOPS_WRITES = frozenset({"ping", "persistence.write", "replicas", "role", "writes.paused"})
+"""Diagnoses of a server on which no worker can fetch or complete a job."""
+
+SYMPTOMS = frozenset(
+    {
+        "jobs.overlong", "jobs.stalled", "jobs.starved", "queue.backlog", "queue.concurrency",
+        "workers.busy", "workers.clock", "workers.idle", "workers.prefix", "workers.release",
+        "workers.scheduler",
+    }
+)  # fmt: skip
+"""Diagnoses that would blame the workers for that."""
+
+
+def without_symptoms(
+    of_queues: Iterable[Diagnosis], of_server: Sequence[Diagnosis]
+) -> list[Diagnosis]:
+    """Return the diagnoses of queues, without those that the server's state explains."""
+    is_stopped = any(one.id in STOPS_WRITES for one in of_server)
+    return [one for one in of_queues if not (is_stopped and one.id in SYMPTOMS)]
+
+
+def diagnose_full(reason: str, commands: Commands) -> Diagnosis:
+    """Return the diagnosis of a server that has turned our own connection away."""
+    return Diagnosis(
+        "clients",
+        Severity.CRITICAL,
+        "no more connections are accepted: maxclients is reached",
+        reason,
+        "Workers and producers that are rejected do nothing until they can connect. A common cause "
+        "is a new Queue for each request, which is never closed.",
+        "restart the application with the most connections; its jobs stay on the server, so do "
+        "not restart that. On the server's machine, `ss -tn` shows where they come from\n"
+        f"then {commands.sturdis('doctor')}    shows who holds the rest, and how to raise "
+        "maxclients",
+    )
+
+
+def diagnose_pause(facts: ServerFacts) -> Iterator[Diagnosis]:
+    """Yield a diagnosis if the server holds back writes."""
+    if facts.writes_paused:
+        found = judge_pause(facts)
+        yield Diagnosis(
+            "writes.paused", Severity.CRITICAL, found.problem, found.seen, found.why, found.do
+        )
+
+
+def _new_errors(activity: ServerActivity, word: str) -> int:
+    return max(0, replies.errors(activity.after, word) - replies.errors(activity.before, word))
+
+
+def _rate(activity: ServerActivity, word: str, count: int) -> str:
+    rate = count / activity.seconds if activity.seconds else float(count)
+    retries = "; clients retry without a pause" if rate >= RETRY_LOOP else ""
+    return f"{count} {word} errors within {activity.seconds:.1f} s: {rate:.0f} a second{retries}"
+
+
+def _rising(activity: ServerActivity, commands: Commands) -> Iterator[tuple[str, Diagnosis]]:
+    after = activity.after
+    is_snapshot = after.get("aof_enabled") == "0" or (
+        after.get("rdb_last_bgsave_status") == "err" and after.get("aof_last_write_status") == "ok"
+    )
+    refusals = {**REFUSALS, "MISCONF": FAILED_SNAPSHOT} if is_snapshot else REFUSALS
+    for word, refusal in refusals.items():
+        if count := _new_errors(activity, word):
+            diagnosis = Diagnosis(
+                "errors.rising",
+                Severity.CRITICAL,
+                refusal.what,
+                _rate(activity, word, count),
+                "Each is a job that was not added, not fetched or not completed. Clients that "
+                "retry in a loop load the server and fill their logs.",
+                refusal.do(commands),
+            )
+            yield word, diagnosis
+
+
+def diagnose_error_rates(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
+    """Yield a diagnosis for each kind of error that occurred between the samples."""
+    yield from (diagnosis for _word, diagnosis in _rising(activity, commands))
+    yield from _missing_scripts(activity, commands)
+
+
+def with_error_rates(
+    found: Sequence[Diagnosis], activity: ServerActivity, commands: Commands
+) -> list[Diagnosis]:
+    """Return `found` and the errors between the samples, as evidence of their cause if it is there.
+
+    OOM stays a diagnosis of its own: `memory.used` is also reported before any write is refused.
+    """
+    merged = list(found)
+    for word, rising in _rising(activity, commands):
+        causes = () if word == "OOM" else CAUSES[word]
+        at = next((at for at, one in enumerate(merged) if one.id in causes), None)
+        if at is None or merged[at].severity is not Severity.CRITICAL:
+            merged.append(rising)
+        else:
+            merged[at] = replace(merged[at], seen=f"{merged[at].seen}; {rising.seen}")
+    return [*merged, *_missing_scripts(activity, commands)]
+
+
+def _calls(info: Mapping[str, str], command: str, counter: str = "calls") -> int:
+    return replies.number(replies.parts(info.get(f"cmdstat_{command}", "")), counter)
+
+
+def _missing_scripts(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
+    """A client that gets NOSCRIPT and sends the script again is working as it should."""
+    count = _new_errors(activity, "NOSCRIPT")
+    if count < REPEATED:
+        return
+
+    def sent(*names: str) -> int:
+        return sum(_calls(activity.after, name) - _calls(activity.before, name) for name in names)
+
+    if flushes := sent("script|flush"):
+        cause = f"SCRIPT FLUSH was called {flushes} times"
+        do = f"stop the program that calls it: {commands.redis('client', 'list')}    shows it as "
+        do += "cmd=script|flush while it is connected"
+    elif not sent("eval", "script|load", "script"):
+        cause = "no client sent a script again"
+        do = "restart the producers and workers that log NOSCRIPT: they load their scripts when "
+        do += "they start. Behind a proxy, check that it passes on EVAL and SCRIPT LOAD"
+    else:
+        return
+    yield Diagnosis(
+        "errors.rising",
+        Severity.CRITICAL,
+        "clients call scripts that the server does not have",
+        f"{_rate(activity, 'NOSCRIPT', count)}; {cause}",
+        "A restart, a failover and SCRIPT FLUSH empty the script cache. Stored jobs are not "
+        "affected, but a call that is not repeated adds or completes no job.",
+        do,
+    )
+
+
+def _without_login(info: Mapping[str, str]) -> int:
+    """Return the NOAUTH errors but those to PING, which health checks and Sturdis itself send."""
+    return max(0, replies.errors(info, "NOAUTH") - _calls(info, "ping", "rejected_calls"))
+
+
+def _has_bullmq_client(activity: ServerActivity) -> bool:
+    if isinstance(activity.clients, Unseen):
+        return True
+    return any(client.command in BULLMQ_COMMANDS for client in activity.clients)
+
+
+def diagnose_denied(facts: ServerFacts, activity: ServerActivity) -> Iterator[Diagnosis]:
+    """Yield diagnoses of clients that send no password, send a wrong one, or lack a permission."""
+    yield from _no_password(activity)
+    recent = [one for one in activity.denials if one.age <= RECENT_SECONDS]
+    yield from _wrong_password(activity, [one for one in recent if one.reason == "auth"])
+    yield from _no_permission(facts, [one for one in recent if one.command in BULLMQ_COMMANDS])
+
+
+LOG_IN = (
+    "set `password` (and `username`, if it has one) in the connection of every Queue, Worker, "
+    "QueueEvents and FlowProducer, and restart them; in a URL, percent-encode it"
+)
+
+WHY_DENIED = "A client that cannot log in adds and processes no jobs. Stored jobs are safe."
+
+
+def _no_password(activity: ServerActivity) -> Iterator[Diagnosis]:
+    total = _without_login(activity.after)
+    count = total - _without_login(activity.before)
+    if total < REPEATED:
+        return
+    if count > 0:
+        severity, what = Severity.CRITICAL, "clients are refused: they send no password"
+        seen = _rate(activity, "NOAUTH", count)
+    elif not _has_bullmq_client(activity):  # one that backs off may miss both samples
+        severity, what = Severity.SERIOUS, "clients were refused: they sent no password"
+        seen = f"{total} NOAUTH errors since the server started, none in the last "
+        seen += f"{activity.seconds:.1f} s; no producer or worker is connected"
+    else:
+        return
+    yield Diagnosis("clients.denied", severity, what, seen, WHY_DENIED, LOG_IN)
+
+
+def denial_notes(activity: ServerActivity) -> Iterator[str]:
+    """Yield for people that clients sent no password, where that is no diagnosis."""
+    total = _without_login(activity.after)
+    if total and not any(_no_password(activity)):
+        yield f"NOAUTH errors since the server started: {total}; a client sent no password"
+
+
+def _wrong_password(activity: ServerActivity, logins: Sequence[Denial]) -> Iterator[Diagnosis]:
+    count = _new_errors(activity, "WRONGPASS")
+    if repeated := [one for one in logins if one.count >= REPEATED]:
+        lines = (
+            f"{one.count} times as {one.user or 'a user that does not exist'}, {_last(one)}"
+            for one in repeated
+        )
+        seen = f"WRONGPASS: {joined(lines, SHOWN)}"
+    elif count and replies.errors(activity.after, "WRONGPASS") >= REPEATED:
+        seen = _rate(activity, "WRONGPASS", count)
+    else:
+        return
+    yield Diagnosis(
+        "clients.denied",
+        Severity.CRITICAL if count or not _has_bullmq_client(activity) else Severity.SERIOUS,
+        "clients are refused: wrong user name or password, or the user is disabled",
+        seen,
+        WHY_DENIED,
+        f"{LOG_IN}. If these clients are not yours, close the port to them",
+    )
+
+
+def _last(denial: Denial) -> str:
+    return f"last from {denial.host} {lasting(denial.age)} ago"
+
+
+def _no_permission(facts: ServerFacts, denials: Sequence[Denial]) -> Iterator[Diagnosis]:
+    for user in dict.fromkeys(one.user for one in denials if one.reason in ("command", "key")):
+        own = [one for one in denials if one.user == user and one.reason in ("command", "key")]
+        rules = list(dict.fromkeys(map(_rule, own)))
+        grant = facts.commands.redis("acl", "setuser", user, *rules)
+        yield Diagnosis(
+            "clients.denied",
+            Severity.CRITICAL,
+            f"user {user or '(deleted)'} lacks permissions that BullMQ needs",
+            "NOPERM: " + joined((f"{one.reason} {one.name}, {_last(one)}" for one in own), SHOWN),
+            "A refused script adds or completes no job; one that is refused halfway leaves its "
+            "earlier writes.",
+            f"allow {' '.join(rules)} {WHERE_MANAGED}"
+            if hidden_settings(facts) or not user
+            else f"if that user is meant to use these queues: {grant}    lasts until the next "
+            f"restart, so add it to the server's ACL file or configuration too. This is reported "
+            f"for {RECENT_SECONDS} s after the last refusal",
+        )
+
+
+def _rule(denial: Denial) -> str:
+    """Return the ACL rule that allows what was denied: a command, or the keys of one queue."""
+    if denial.reason == "command":
+        return f"+{denial.name}"
+    parts = denial.name.split(":")
+    return f"~{':'.join(parts[:2])}:*" if parts[2:] else f"~{denial.name}"
