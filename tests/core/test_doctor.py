@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from sturdis.doctor import run
+from sturdis.doctor import integrity, run
 from sturdis.doctor.diagnosis import RANKS, Diagnoses, Diagnosis, ranked
 from sturdis.doctor.facts import ContainerFacts, Filesystem
 from sturdis.facts import Pinged, Unseen
@@ -74,7 +74,8 @@ def test_every_diagnosis_is_documented_and_no_other():
     told = set(re.findall(r'(?:Diagnosis\(\s*|": \()"([a-z_]+(?:\.[a-z_]+)?)",', source))
     told |= {check.id for check in checks.CHECKS if check.fail is not None}
     _head, _, below = (ROOT / "docs/doctor.md").read_text().partition("## What it finds")
-    rows = re.findall(r"(?m)^\| `([a-z_.]+)` \|", below)
+    told |= {name for name, _severity, _what in integrity.DIAGNOSES.values()}
+    rows = re.findall(r"`([a-z][a-z_.]+)`", " ".join(re.findall(r"(?m)^\| (`[^|]+)\|", below)))
     assert set(rows) == told
     assert len(rows) == len(told)
 

@@ -19,6 +19,7 @@ from sturdis.doctor.facts import (
     ServerActivity,
     Standstill,
 )
+from sturdis.doctor.history import Event, History
 from sturdis.doctor.server import RunningServer
 from sturdis.facts import NOT_TRIED, NotVisible, Unseen
 from sturdis.report import Severity
@@ -129,7 +130,6 @@ def test_jobs_of_a_paused_queue_wait_for_somebody():
     [
         (Standstill(limited=40), None),
         (Standstill(limited=4000), "queue.limited"),
-        (Standstill(limited=math.inf), "queue.limited"),
     ],
 )
 def test_a_rate_limit_is_a_note_unless_it_lasts(still, name):
@@ -137,6 +137,12 @@ def test_a_rate_limit_is_a_note_unless_it_lasts(still, name):
     assert ids(seen) == [name] * bool(name)
     assert len(notes(seen)) == (not name)
     assert ids(sight(queues=queue(IDLE, standstill=still))) == ["workers.none"]
+
+
+def test_a_limiter_without_expiry_holds_nothing_back():
+    """BullMQ only waits for a positive PTTL."""
+    seen = sight(queues=queue(IDLE, standstill=Standstill(limited=math.inf)), clients=[WORKER])
+    assert ids(seen) == ["workers.idle"]
 
 
 def test_workers_are_busy_until_they_are_busy_with_the_same_for_long():
@@ -154,18 +160,35 @@ def test_workers_are_busy_until_they_are_busy_with_the_same_for_long():
     assert (only(long).id, notes(long)) == ("workers.busy", ())
 
 
-def test_a_worker_that_only_looks_for_stalled_jobs_does_not_fetch():
-    alive, mark = client(command="eval", idle=8), Standstill(checked=22)
-    told = only(sight(queues=queue(IDLE, standstill=mark), clients=[alive]))
-    assert (told.id, "a worker at 10.0.0.7:4000 looked for" in told.seen) == ("workers.idle", True)
-    open_ = only(sight(queues=queue(IDLE, standstill=mark), clients=[client()]))
-    assert (open_.id, "or runs without fetching" in open_.seen) == ("workers.none", True)
-    restarted = risen(uptime_in_seconds="3")
-    again = sight(queues=queue(IDLE, standstill=mark), clients=[client()], **restarted)
-    assert (ids(again), len(notes(again))) == ([], 1)
+def test_a_worker_that_checks_for_stalled_jobs_while_others_wait_does_not_fetch():
+    mark, history = Standstill(waited=60, checked=22), History(checked=8)
+    told = only(sight(queues=queue(IDLE, standstill=mark, history=history), clients=[client()]))
+    assert told.id == "workers.idle"
     defective = replace(IDLE, release="6.3.0")
-    told = only(sight(queues=queue(defective, standstill=mark), clients=[client()]))
+    told = only(sight(queues=queue(defective, standstill=mark, history=history)))
     assert (told.id, "upgrade BullMQ to 6.3.3" in told.do) == ("workers.idle", True)
+
+
+@pytest.mark.parametrize(
+    ("waited", "events"), [(3, ()), (60, [Event(5, "completed", "1")])], ids=["before", "during"]
+)
+def test_the_mark_of_a_worker_that_was_just_killed_is_no_sign_of_life(waited, events):
+    killed = queue(
+        replace(IDLE, release="6.3.0"),
+        standstill=Standstill(waited=waited, checked=22),
+        history=History(events, checked=8),
+    )
+    told = only(sight(queues=killed, clients=[client(command="evalsha", idle=8)]))
+    assert (told.id, told.why.startswith("Possible causes: its")) == ("workers.none", True)
+    restarted = sight(queues=killed, clients=[client()], **risen(uptime_in_seconds="3"))
+    assert (ids(restarted), len(notes(restarted))) == ([], 1)
+
+
+def test_a_defect_with_sentinels_is_only_named_where_there_are_some():
+    stuck = queue(replace(IDLE, release="5.56.5"))
+    assert "Sentinel" not in only(sight(queues=stuck, clients=[WORKER])).why
+    watched = [WORKER, client("sentinel-0a1b2c3d-cmd")]
+    assert "Sentinel" in only(sight(queues=stuck, clients=watched)).why
 
 
 def test_what_cannot_be_known_of_workers_is_said():
@@ -175,7 +198,7 @@ def test_what_cannot_be_known_of_workers_is_said():
     told = found(sight(queues=queue(IDLE), clients=[nameless]))
     assert "1 without a name wait for jobs of some queue" in told[0].seen
     elsewhere = only(sight(queues=queue(IDLE), clients=[replace(WORKER, db=3)]))
-    assert (elsewhere.id, "use database 3" in elsewhere.seen) == ("workers.none", True)
+    assert (elsewhere.id, "bull:mails (database 3)" in elsewhere.seen) == ("workers.none", True)
 
 
 @pytest.mark.parametrize(
@@ -235,7 +258,7 @@ def test_a_queue_whose_active_jobs_were_not_looked_at_may_be_served():
 
 def test_commands_for_another_database_name_it():
     elsewhere = replace(CALM, queue=Queue("bull", "mails", 2), highest=12)
-    told = only(sight(queues=queue(elsewhere)))
+    told = only(sight(queues=queue(elsewhere), clients=[client()]))
     assert told.seen.startswith("bull:mails (database 2): ")
     assert told.do == "sturdis cli --db 2 incrby bull:mails:id 1000003"
 
@@ -260,23 +283,15 @@ def test_a_worker_is_known_by_its_name(name, own):
 
 JOBS = [
     ({"highest": 12}, "ids.behind", "incrby bull:mails:id 1000003"),
-    (
-        {"missing": frozenset({"4"})},
-        "jobs.missing",
-        " 3 bull:mails:wait bull:mails:active bull:mails:4 4",
-    ),
-    (
-        {"twice": frozenset({"4"})},
-        "jobs.twice",
-        " 3 bull:mails:wait bull:mails:active bull:mails:4 4",
-    ),
+    ({"missing": frozenset({"4"})}, "jobs.missing", "queues check bull:mails"),
+    ({"twice": frozenset({"4"})}, "jobs.twice", "queues check bull:mails"),
     ({"legacy": ("a::::0 1 * * *",)}, "repeat.legacy", "upsertJobScheduler"),
 ]
 
 
 @pytest.mark.parametrize(("change", "name", "do"), JOBS)
 def test_a_job_out_of_place_is_told_with_what_puts_it_right(change, name, do):
-    told = only(sight(queues=queue(replace(CALM, **change))))
+    told = only(sight(queues=queue(replace(CALM, **change)), clients=[WORKER]))
     assert (told.id, do in told.do) == (name, True), told
 
 
@@ -294,11 +309,6 @@ def test_a_stalled_job_is_found_by_a_worker_and_by_nobody_else():
     alone = only(sight(queues=queue(stalled)))
     assert (alone.id, alone.severity) == ("jobs.stalled", Severity.CRITICAL)
     assert "1 of 1 active jobs have no lock: 4" in alone.seen
-
-
-def test_an_orphan_is_told_with_how_many_were_looked_at():
-    told = only(sight(queues=queue(CALM, orphans=frozenset({"3"}), judged=200)))
-    assert (told.id, "1 of 200 sampled jobs: 3" in told.seen) == ("jobs.orphaned", True)
 
 
 @pytest.mark.parametrize(

@@ -63,7 +63,8 @@ def _documented(docs):
         return re.findall(rf"(?m)^\| `{pattern}` \|", (docs / page).read_text())
 
     yield from (f"check {name}" for name in rows("checks.md", r"([a-z._]+)"))
-    ids = set(rows("doctor.md", r"([a-z._]+)")) - {"critical", "serious", "minor"}
+    first_cells = " ".join(re.findall(r"(?m)^\| (`[^|]+)\|", (docs / "doctor.md").read_text()))
+    ids = set(re.findall(r"`([a-z][a-z._]+)`", first_cells)) - {"critical", "serious", "minor"}
     yield from (f"doctor {name}" for name in ids)
     generated = (docs / "metrics.md").read_text().partition("<!-- end -->")[0]
     for name, labels in re.findall(r"`((?:redis|bullmq)_\w+)(?:\{(.*?)\})?`", generated):

@@ -9,8 +9,17 @@ from msgspec import Struct
 
 from sturdis import replies
 from sturdis.bullmq.coverage import Coverage
-from sturdis.bullmq.queues import FINISHED, WORKERS_WAIT_IN, MemoryShare, Queue, QueueSnapshot
+from sturdis.bullmq.problems import Problem
+from sturdis.bullmq.queues import (
+    FINISHED,
+    WORKERS_WAIT_IN,
+    MemoryShare,
+    Queue,
+    QueueSnapshot,
+    of_connection,
+)
 from sturdis.commands import Commands
+from sturdis.doctor.history import History
 from sturdis.facts import ServerFacts, Unseen
 from sturdis.kubernetes.troubles import DeploymentState
 from sturdis.manifests import Kind, Manifest
@@ -67,6 +76,8 @@ class QueueSample(QueueSnapshot, frozen=True):
     """Ids that the lists contain more than once."""
     legacy: tuple[str, ...] = ()
     """Repeatable jobs in the format of BullMQ 5."""
+    is_checked: bool = False
+    """Whether it has the mark of a check for stalled jobs."""
 
     @property
     def held(self) -> int:
@@ -120,13 +131,16 @@ class QueueSamples(Struct, frozen=True):
     before: QueueSample
     after: QueueSample
     orphans: frozenset[str] = frozenset()
-    """Ids of jobs that were in no state in either sample."""
+    """Empty: jobs in no state are among the problems of `ServerActivity.check`."""
     judged: int = 0
-    """How many jobs were checked for that."""
     failures: Failures | None = None
     """None: few jobs failed."""
     standstill: Standstill = Standstill()
-    """Only observed if jobs wait and none was fetched."""
+    """Only observed if jobs wait and none was fetched, or active jobs have no lock."""
+    history: History | None = None
+    """None: there was no time to read it."""
+    seconds: float = 0.0
+    """Time between the two samples; 0: not known."""
 
     @property
     def queue(self) -> Queue:
@@ -139,6 +153,12 @@ class QueueSamples(Struct, frozen=True):
         return str(self.queue)
 
     @property
+    def is_at_concurrency(self) -> bool:
+        """Whether as many jobs were active as the global concurrency allows."""
+        limit = self.history.limits.concurrency if self.history else 0
+        return 0 < limit <= max(one.counts.get("active", 0) for one in (self.before, self.after))
+
+    @property
     def stands_still(self) -> bool:
         """Whether jobs were waiting all the time and none was fetched, for whatever reason.
 
@@ -146,12 +166,23 @@ class QueueSamples(Struct, frozen=True):
         """
         looks = self.before, self.after
         finished = [[look.counts.get(state, 0) for state in FINISHED] for look in looks]
+        added = self.after.counter - self.before.counter
+        # A new job with lifo or a higher priority becomes the next one although none was fetched.
+        only_grew = 0 < added == self.after.waiting - self.before.waiting
         return (
             all(look.waiting or look.held for look in looks)
-            and self.before.next_jobs == self.after.next_jobs
+            and (self.before.next_jobs == self.after.next_jobs or only_grew)
             and self.before.active == self.after.active
             and finished[0] == finished[1]
         )
+
+
+class KeyCheck(Struct, frozen=True):
+    """The result of `queues check` on a sample of the keys."""
+
+    problems: Sequence[Problem] = ()
+    gaps: Sequence[str] = ()
+    """What the sample left out."""
 
 
 class Latency(Struct, frozen=True):
@@ -217,6 +248,7 @@ class ServerActivity(Struct, frozen=True, dict=True):
     """The newest entries of ACL LOG, if it may be read."""
     flushes: Mapping[str, int] = msgspec.field(default_factory=dict)
     """Calls of FLUSHALL and FLUSHDB since the server's statistics were reset."""
+    check: KeyCheck | Unseen = KeyCheck()
 
     @cached_property
     def workers(self) -> Mapping[str, Sequence[Client]]:
@@ -233,6 +265,34 @@ class ServerActivity(Struct, frozen=True, dict=True):
     def named_for(self, queue: Queue) -> list[Client]:
         """Return the connections that are named for a queue, in whatever database."""
         return [client for name in queue.worker_names for client in self.workers.get(name, ())]
+
+    @cached_property
+    def listened_to(self) -> frozenset[Queue]:
+        """The queues that the names of workers' connections stand for."""
+        found: set[Queue] = set()
+        for name, clients in self.workers.items():
+            for client in () if name.endswith((":qe", ":qs")) else clients:
+                named = of_connection(name, client.db)
+                decoded = {one for one in named if one.base != name and one.name.isprintable()}
+                found |= decoded or (named if client.command in WORKERS_WAIT_IN else set())
+        return frozenset(found)
+
+    @cached_property
+    def unused_by_producers(self) -> Sequence[Queue]:
+        """The queues that workers listen to, and to which no job was ever added."""
+        queues = self.queues if isinstance(self.queues, Sequence) else ()
+        used = (one for one in queues if one.after.counter or any(one.after.counts.values()))
+        return sorted(self.listened_to - {one.queue for one in used}, key=str)
+
+    @cached_property
+    def has_unnamed_clients(self) -> bool:
+        """Whether workers may be connected that no name gives away."""
+        return isinstance(self.clients, Unseen) or "" in self.workers
+
+    @cached_property
+    def has_sentinels(self) -> bool:
+        """Whether Sentinels watch the server: they name their connections `sentinel-ID-cmd`."""
+        return any(name.startswith("sentinel-") and name.endswith("-cmd") for name in self.workers)
 
     @cached_property
     def nameless_workers(self) -> int:

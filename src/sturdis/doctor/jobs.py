@@ -5,39 +5,46 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
-from sturdis.bullmq.queues import SPARE_IDS
+from sturdis.bullmq.problems import Kind, Problem
+from sturdis.bullmq.queues import SPARE_IDS, Queue
 from sturdis.commands import Commands
-from sturdis.doctor import memory, waiting
+from sturdis.doctor import held, integrity, outcomes, trends, waiting
+from sturdis.doctor.advice import SHOWN, on_key, possible, queue_task, some
 from sturdis.doctor.diagnosis import Diagnosis
-from sturdis.doctor.facts import Client, QueueSamples, ServerActivity
+from sturdis.doctor.facts import Client, KeyCheck, QueueSamples, ServerActivity
+from sturdis.doctor.outcomes import FAILED_SECONDS, FAILING_PERCENT
 from sturdis.report import Severity
-from sturdis.units import human_bytes, lasting, listed, printable
+from sturdis.units import human_bytes, printable
 
-SHOWN = 5
-"""Ids that a message names."""
-
+__all__ = [
+    "FAILED_SECONDS", "FAILING_PERCENT", "SHOWN", "diagnose_clients", "diagnose_queues",
+    "queue_notes",
+]  # fmt: skip
 
 QUEUES_SHOWN = 5
 """Queues with the same problem that get a diagnosis each; more of them share one."""
 
+NOTES_SHOWN = 8
+
 
 def diagnose_queues(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
     """Yield the problems that both samples of a queue show; one for many queues with the same."""
-    found: dict[str, list[tuple[str, Diagnosis]]] = {}
-    for queue in activity.queues if isinstance(activity.queues, Sequence) else ():
-        for diagnosis in _of_queue(queue, activity, commands):
-            found.setdefault(diagnosis.id, []).append((queue.name, diagnosis))
+    found: dict[tuple[str, str], list[tuple[str, Diagnosis]]] = {}
+    for queue, diagnosis in _findings(activity, commands):
+        if isinstance(diagnosis, Diagnosis):
+            found.setdefault((diagnosis.id, diagnosis.what), []).append((str(queue), diagnosis))
     for repeated in found.values():
-        if len(repeated) <= QUEUES_SHOWN:
+        names = dict.fromkeys(name for name, _diagnosis in repeated)
+        if len(names) <= QUEUES_SHOWN:
             yield from _merged(diagnosis for _name, diagnosis in repeated)
             continue
-        names, diagnoses = zip(*repeated, strict=True)
-        first = diagnoses[0]
+        first = repeated[0][1]
         yield replace(
             first,
-            seen=f"{len(names)} queues: {_some(names)}\nthe first: {first.seen}",
+            seen=f"{len(names)} queues: {some(names)}\nthe first: {first.seen}",
             do=f"for each of them, as for the first: {first.do}",
         )
+    yield from _flushed(activity, commands)
 
 
 def _merged(diagnoses: Iterable[Diagnosis]) -> Iterator[Diagnosis]:
@@ -50,56 +57,96 @@ def _merged(diagnoses: Iterable[Diagnosis]) -> Iterator[Diagnosis]:
 
 
 def queue_notes(activity: ServerActivity, commands: Commands) -> tuple[str, ...]:
-    """Return for people why jobs are not fetched if that may be intended."""
+    """Return what explains the behaviour of queues, but may be intended."""
     queues = activity.queues if isinstance(activity.queues, Sequence) else ()
-    reasons = (waiting.explain(queue, activity, commands) for queue in queues)
-    notes = tuple(reason for reason in reasons if isinstance(reason, str))
-    more = len(notes) - QUEUES_SHOWN
-    return (*notes[:QUEUES_SHOWN], *((f"the same in {more} more queues",) if more > 0 else ()))
+    notes = [one for _queue, one in _findings(activity, commands) if isinstance(one, str)]
+    if (more := len(notes) - NOTES_SHOWN) > 0:
+        notes[NOTES_SHOWN:] = [f"{more} more notes on queues are not shown"]
+    unused = activity.unused_by_producers
+    if unused and activity.coverage.is_complete and not any(one.after.counter for one in queues):
+        notes.append(
+            f"workers listen to {some(map(str, unused))}, but no job was ever added on this "
+            "server: producers may use another one, or it has lost its data"
+        )
+    if isinstance(activity.check, KeyCheck) and queues:
+        notes += integrity.coverage_note(activity.check, commands)
+    return tuple(notes)
+
+
+def _findings(
+    activity: ServerActivity, commands: Commands
+) -> Iterator[tuple[Queue, Diagnosis | str]]:
+    """Yield the diagnoses and notes of all queues."""
+    problems: dict[Queue, list[Problem]] = {}
+    for problem in activity.check.problems if isinstance(activity.check, KeyCheck) else ():
+        problems.setdefault(problem.queue, []).append(problem)
+    for queue in activity.queues if isinstance(activity.queues, Sequence) else ():
+        own = problems.pop(queue.queue, [])
+        yield from ((queue.queue, one) for one in _of_queue(queue, own, activity, commands))
+    for name, left in problems.items():
+        yield from ((name, integrity.report(problem, commands)) for problem in left)
 
 
 def _of_queue(
+    queue: QueueSamples, problems: Sequence[Problem], activity: ServerActivity, commands: Commands
+) -> Iterator[Diagnosis | str]:
+    kinds = {problem.kind for problem in problems}
+    # Workers connect to the master; with keyPrefix they have another name, and other locks.
+    sees_workers = activity.after.get("role") != "slave" and Kind.JOB_DISPLACED not in kinds
+    flow = list(_of_flow(queue, activity, commands)) if sees_workers else []
+    yield from flow
+    yield from outcomes.diagnose(queue, activity, commands)
+    checked: list[Diagnosis | str] = []
+    for problem in problems:
+        if problem.kind is Kind.JOB_GROUPED and sees_workers:
+            idle = list(integrity.idle_groups(problem, queue, activity, commands))
+            checked += idle or [integrity.report(problem, commands)]
+        elif problem.kind is not Kind.SCHEDULER_OVERDUE or not flow:  # else that is its cause
+            checked.append(integrity.report(problem, commands))
+    yield from checked
+    known = {one.id for one in checked if isinstance(one, Diagnosis)}
+    if Kind.JOB_DISPLACED in kinds:
+        known.add("jobs.missing")
+    sampled = (*_counter(queue, commands), *_misplaced(queue, commands), *_legacy(queue))
+    yield from (one for one in sampled if one.id not in known)
+
+
+def _of_flow(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
-) -> Iterator[Diagnosis]:
+) -> Iterator[Diagnosis | str]:
+    """Yield why the jobs of a queue do not move, or too slowly; a cause replaces its symptoms."""
+    holding = list(held.diagnose(queue, activity, commands))
     why = waiting.explain(queue, activity, commands)
+    is_locked = any(one.id == "jobs.locked" for one in holding)
+    if is_locked and isinstance(why, Diagnosis) and why.id == "workers.busy":
+        why = None
+    overlong = [] if is_locked else list(trends.overlong(queue, commands))
     if isinstance(why, Diagnosis):
         yield why
-    yield from _failing(queue, commands)
-    yield from _counter(queue, commands)
-    yield from _missing(queue, commands)
-    yield from _twice(queue, commands)
-    yield from _stalled(queue, activity, commands)
-    yield from _orphaned(queue, commands)
-    yield from _legacy(queue)
+        yield from (one for one in overlong if isinstance(one, Diagnosis))
+    else:
+        hangs = queue.stands_still and any(isinstance(one, Diagnosis) for one in overlong)
+        backlog = None if hangs or is_locked else trends.backlog(queue, activity, commands)
+        yield from filter(None, (backlog if isinstance(backlog, Diagnosis) else why or backlog,))
+        yield from overlong
+        yield from trends.starved(queue, commands)
+    yield from holding
 
 
-FAILING_PERCENT = 50
-"""Share of finished jobs that failed for good from which a queue is failing."""
-
-FAILED_SECONDS = 7 * 86_400
-"""Age of the last failure up to which it counts."""
-
-
-def _failing(queue: QueueSamples, commands: Commands) -> Iterator[Diagnosis]:
-    found = queue.failures
-    if found is None or 100 * found.failed < FAILING_PERCENT * found.finished:
+def _flushed(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
+    has_queues = isinstance(activity.queues, Sequence) and bool(activity.queues)
+    if not activity.flushes or not (has_queues or activity.listened_to):
         return
-    if found.last > FAILED_SECONDS:
-        return
-    newest = _redis(commands, queue, "zrevrange", "failed", "0", "9")
-    reason = f": {printable(found.reason)}" if found.reason else ""
-    again = "queue.retryJobs({state: 'failed'}) in your application"
-    if queue.queue.db is None:
-        again = commands.sturdis("queues retry", queue.queue.base)
+    calls = ", ".join(f"{name.upper()}: {count}" for name, count in activity.flushes.items())
     yield Diagnosis(
-        "jobs.failing",
-        Severity.CRITICAL,
-        "most jobs fail",
-        f"{queue.name}: {found.failed} of the last {found.finished} jobs failed for good, the last "
-        f"one {lasting(found.last)} ago{reason}",
-        "They have used up their attempts, and are not processed again by themselves.",
-        f"{newest}    names the newest; HGETALL on one shows its error. When the cause is gone, "
-        f"{again}    processes them again",
+        "keys.flushed",
+        Severity.MINOR,
+        "a client has emptied a database",
+        f"calls since the server's statistics began: {calls}",
+        "That deletes all jobs and schedulers without a trace; the server does not record when, "
+        "nor in which database. The reset() or clear() of a cache library often does it.",
+        "give caches another server, or deny flushall and flushdb to their user\n"
+        f"{commands.redis('config', 'resetstat')}    ends this finding if it was intended",
     )
 
 
@@ -108,86 +155,41 @@ def _counter(queue: QueueSamples, commands: Commands) -> Iterator[Diagnosis]:
     behind = highest - queue.after.counter
     if behind <= 0:
         return
+    causes = ("a restore or power cut set it back", "it was deleted or evicted")
     yield Diagnosis(
         "ids.behind",
         Severity.CRITICAL,
         "new jobs will overwrite old ones",
         f"{queue.name}: its id counter is at {queue.after.counter}, but a job has id {highest}",
-        "A counter that was set back, by a restore or a power cut, hands out ids that are in use: "
-        "a new job then replaces the data of the old one.",
-        _redis(commands, queue, "incrby", "id", str(behind + SPARE_IDS)),
+        "The counter hands out ids that are in use, and a new job then replaces the data of the "
+        f"old one. {possible(causes)}",
+        on_key(commands, queue.queue, "incrby", "id", str(behind + SPARE_IDS)),
     )
 
 
-def _missing(queue: QueueSamples, commands: Commands) -> Iterator[Diagnosis]:
-    if not (ids := queue.before.missing & queue.after.missing):
-        return
-    remove = _in_lists(commands, queue, REMOVE_MISSING, min(ids))
-    yield Diagnosis(
-        "jobs.missing",
-        Severity.SERIOUS,
-        "lists contain jobs that do not exist",
-        f"{queue.name}: {len(ids)} ids without a job's hash: {_some(ids)}",
-        "A job's data was deleted or evicted, but not its id in the list: a worker that fetches it "
-        "fails.",
-        f"{remove}    for each id; it leaves a job that has been added again",
-    )
-
-
-def _twice(queue: QueueSamples, commands: Commands) -> Iterator[Diagnosis]:
-    if not (ids := queue.before.twice & queue.after.twice):
-        return
-    remove = _in_lists(commands, queue, REMOVE_SECOND, min(ids))
-    yield Diagnosis(
-        "jobs.twice",
-        Severity.SERIOUS,
-        "jobs are in the lists twice",
-        f"{queue.name}: {len(ids)} ids more than once in wait and active: {_some(ids)}",
-        "An id was used a second time after its counter was set back: the data of one job was "
-        "replaced, and the other job runs twice.",
-        f"{remove}    for each id; one of it stays. See ids.behind",
-    )
-
-
-def _stalled(
-    queue: QueueSamples, activity: ServerActivity, commands: Commands
-) -> Iterator[Diagnosis]:
-    if not (ids := queue.before.unlocked & queue.after.unlocked):
-        return
-    watched = bool(activity.workers_of(queue.queue))
-    look = _redis(commands, queue, "lrange", "active", "0", "-1")
-    yield Diagnosis(
-        "jobs.stalled",
-        Severity.MINOR if watched else Severity.CRITICAL,
-        "active jobs are not being processed",
-        f"{queue.name}: {len(ids)} of {len(queue.after.active or ())} active jobs have no lock: "
-        f"{_some(ids)}",
-        "Their worker stopped or lost its connection. Another worker of the queue finds them "
-        "within two checks (30 s each) and processes them again; a job that stalls twice fails "
-        "for good.",
-        waiting.NOT_NOW
-        if memory.is_full(activity)
-        else f"wait a minute; then {look}"
-        if watched
-        else "start a worker of this queue: nothing else finds them",
-    )
-
-
-def _orphaned(queue: QueueSamples, commands: Commands) -> Iterator[Diagnosis]:
-    if not queue.orphans:
-        return
-    look = _redis(commands, queue, "hgetall", min(queue.orphans))
-    yield Diagnosis(
-        "jobs.orphaned",
-        Severity.SERIOUS,
-        "jobs are in no state",
-        f"{queue.name}: {len(queue.orphans)} of {queue.judged} sampled jobs: "
-        f"{_some(queue.orphans)}",
-        "Their data exists, but no list contains them: they are never processed, and their jobId "
-        "cannot be added again.",
-        f"{look}    shows one; add those that are still needed again, under another jobId. Do not "
-        "use removeOrphanedJobs of BullMQ 6.7.0: it takes metrics:failed for an orphan too",
-    )
+def _misplaced(queue: QueueSamples, commands: Commands) -> Iterator[Diagnosis]:
+    """Yield what the ends of a queue's lists show, which a sample of all keys may miss."""
+    check = f"{queue_task(commands, 'check', queue.queue)}    finds all of them, and the repair"
+    if ids := queue.before.missing & queue.after.missing:
+        causes = ("it was deleted, evicted or has expired", "ioredis' keyPrefix put it elsewhere")
+        yield Diagnosis(
+            "jobs.missing",
+            Severity.SERIOUS,
+            "lists contain jobs without data",
+            f"{queue.name}: {len(ids)} ids without a job's hash: {some(ids)}",
+            f"A worker that fetches such a job cannot finish it. {possible(causes)}",
+            check,
+        )
+    if ids := queue.before.twice & queue.after.twice:
+        causes = ("the id counter was set back", "the job's data was lost and its id added again")
+        yield Diagnosis(
+            "jobs.twice",
+            Severity.SERIOUS,
+            "jobs are in the lists twice",
+            f"{queue.name}: {len(ids)} ids more than once in wait or active: {some(ids)}",
+            f"Such a job runs twice. {possible(causes)}",
+            check,
+        )
 
 
 def _legacy(queue: QueueSamples) -> Iterator[Diagnosis]:
@@ -215,25 +217,7 @@ REMOVE_SECOND = (
     "local more = math.min(waiting, waiting + active - 1) "
     "return more > 0 and redis.call('lrem', KEYS[1], more, ARGV[1]) or 0"
 )
-"""Scripts that look again before they remove an id from `wait` and `active`: by the time that they
-are typed, or typed again, the lists may have changed, and a plain LREM would lose a job."""
-
-
-def _in_lists(commands: Commands, queue: QueueSamples, script: str, job: str) -> str:
-    """Return a command that runs a script on the lists of a queue, for one job."""
-    keys = (queue.queue.key(part) for part in ("wait", "active", job))
-    return commands.redis("eval", script, "3", *keys, job, db=queue.queue.db)
-
-
-def _redis(commands: Commands, queue: QueueSamples, name: str, part: str, *words: str) -> str:
-    """Return a command for a key of the queue."""
-    return commands.redis(name, queue.queue.key(part), *words, db=queue.queue.db)
-
-
-def _some(ids: Iterable[str]) -> str:
-    # with a line end in it, an id could pass for advice
-    return listed(sorted(map(printable, ids)), SHOWN)
-
+"""Scripts that earlier releases advised; `queues repair` has taken their place."""
 
 CHURN = 10.0
 """Connections a second that are closed and reopened; BullMQ's clients keep theirs for life."""

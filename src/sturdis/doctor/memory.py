@@ -4,8 +4,10 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
+from sturdis.bullmq.problems import Kind
 from sturdis.bullmq.queues import MemoryShare, Queue
 from sturdis.commands import Commands
+from sturdis.doctor.advice import queue_task
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import ServerActivity
 from sturdis.replies import counted_memory
@@ -82,10 +84,10 @@ def with_cleanup(
     if deletable(largest):
         free = commands.sturdis("doctor", "--free-memory")
         steps.insert(0, f"{free}    deletes completed jobs and old events; it asks first")
-    steps += [
-        step for share in largest if share.size >= WORTH_CLEANING for step in _keep(share, commands)
-    ]
-    return replace(diagnosis, do="\n".join(steps))
+    large = [share for share in largest[:SHOWN] if share.size >= WORTH_CLEANING]
+    steps[-1:-1] = (step for share in large for step in _reclaim(share, commands))
+    steps += (step for share in large for step in _keep(share, commands))
+    return replace(diagnosis, do="\n".join(dict.fromkeys(steps)))
 
 
 def diagnose_memory(
@@ -112,6 +114,17 @@ def _overhead(activity: ServerActivity) -> str:
     return f"client buffers: {buffers}; fragmentation: {ratio}"
 
 
+def _reclaim(share: MemoryShare, commands: Commands) -> Iterator[str]:
+    """Yield what to do about memory under a queue's prefix that no job needs, or may not."""
+    if share.queue is None:
+        return
+    if share.kind.startswith("leak."):
+        repair = queue_task(commands, "repair", share.queue)
+        yield f"{repair}    saves the leaked keys in a file and deletes them; it asks first"
+    elif share.kind in (Kind.UNKNOWN_KEYS.value, Kind.JOB_LOST.value):
+        yield f"{queue_task(commands, 'check', share.queue)}    names the {share.what}"
+
+
 def _keep(share: MemoryShare, commands: Commands) -> Iterator[str]:
     """Yield what to do about a part of the data that only its owner can judge."""
     if share.queue is None:
@@ -122,7 +135,7 @@ def _keep(share: MemoryShare, commands: Commands) -> Iterator[str]:
             "their parents would continue without them"
         )
     elif share.kind == "failed":
-        clean = commands.sturdis("queues clean", share.queue.base, "--keep-failed", "1h")
+        clean = queue_task(commands, "clean", share.queue, "--keep-failed", "1h")
         yield (
             f"{clean}    saves {share.what} in a file and deletes them, but for those that a flow "
             "waits for"

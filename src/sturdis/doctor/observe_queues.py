@@ -1,6 +1,5 @@
 """Samples BullMQ's queues: all of them twice, and the jobs of the busiest."""
 
-import math
 import re
 import time
 from collections import Counter
@@ -12,16 +11,23 @@ from msgspec.structs import asdict, replace
 from sturdis.bullmq import keys
 from sturdis.bullmq.coverage import Coverage
 from sturdis.bullmq.keys import STATES, Numbers, is_marker
-from sturdis.bullmq.queues import FINISHED, Queue, QueueSnapshot, unfinished
+from sturdis.bullmq.queues import FINISHED, MemoryShare, Queue, QueueSnapshot, unfinished
+from sturdis.doctor import observe_history
 from sturdis.doctor.facts import (
     OVERDUE_SECONDS,
     Failures,
+    KeyCheck,
     QueueSample,
     QueueSamples,
     Standstill,
 )
+from sturdis.doctor.observe_history import NO_KEY as NO_KEY  # noqa: PLC0414  released here
+from sturdis.doctor.observe_history import seconds_left
+from sturdis.errors import OutputError
+from sturdis.facts import Unseen
+from sturdis.queues.check import Budget, can_measure, check
 from sturdis.redis import queues
-from sturdis.redis.client import Link, ask, ask_each
+from sturdis.redis.client import Link, RefusedError, ask, ask_each
 from sturdis.redis.queues import FoundQueues
 from sturdis.redis.search import QueueSearch, search_queues
 from sturdis.replies import Command, Reply, count, text, texts
@@ -34,7 +40,7 @@ LOOK_SECONDS = 8.0
 idle machine looks at 5,000 in 3 s."""
 
 SAMPLED = 2_000
-"""Random keys of a database that are sampled: for orphans, ids, and keys outside queues."""
+"""Random keys of a database that are sampled: for ids, and keys outside queues."""
 
 QUEUES = 100
 """Queues whose jobs are sampled together, the busiest first."""
@@ -61,12 +67,12 @@ TOP = 10
 """Newest finished jobs of a queue whose ids are read."""
 
 COMPARISONS = 2_000_000
-"""Most ids that searches in the lists of a queue may compare: about 20 ms of the server's time."""
+"""Unused, like `LISTS` and `SORTED`; released programs may import them."""
+
+CHECKED = Budget(seconds=3, keys=20_000)
+"""The sample of `queues check`."""
 
 LATE_MS = OVERDUE_SECONDS * 1000
-
-NO_KEY = -2
-"""The reply of PTTL for a key that does not exist."""
 
 LISTS = ("wait", "paused", "active")
 """States that are kept as lists, in the order in which a job passes through them."""
@@ -94,6 +100,21 @@ def find_queues(link: Link) -> list[FoundQueues]:
     return list(search(link).databases)
 
 
+def check_sample(
+    link: Link, found: QueueSearch
+) -> tuple[KeyCheck | Unseen, Sequence[MemoryShare] | Unseen]:
+    """Return what `queues check` finds in a sample of the keys, and what uses the memory."""
+    is_measured = can_measure(link)
+    try:
+        report = check(link, CHECKED, found=found, one_node=True, measure=is_measured)
+    except (RefusedError, OutputError) as error:
+        unseen = Unseen(error.what if isinstance(error, OutputError) else str(error))
+        return unseen, unseen
+    gaps = [gap for gap in report.gaps if gap not in found.coverage.gaps]
+    shares = report.shares if is_measured else Unseen("MEMORY USAGE is refused")
+    return KeyCheck(report.problems, gaps), shares
+
+
 def left_out(
     databases: Sequence[FoundQueues],
     samples: Sequence[QueueSamples],
@@ -109,6 +130,8 @@ def left_out(
     if unsampled := sum(one.before.active is None for one in samples):
         sampled = len(samples) - unsampled
         parts.append(f"jobs were sampled only in the {sampled} busiest of {len(samples)} queues")
+    elif unread := sum(one.history is None and _is_used(one.after) for one in samples):
+        parts.append(f"the recent events and jobs of {unread} queues were not read")
     return "; ".join(parts)
 
 
@@ -131,8 +154,11 @@ def watch_queues(
 def _watch(link: Link, found: FoundQueues) -> Iterator[Sequence[QueueSamples]]:
     """Yield nothing after the first sample of a database, and both samples after the second."""
     before = {snapshot.queue: QueueSample(**asdict(snapshot)) for snapshot in found.queues}
+    # The search may be seconds old, and rates need the time between the samples.
+    moving = [one.queue for one in found.queues if one.waiting][:QUEUES]
+    before |= _look(link, moving)
+    began = time.monotonic()
     jobs = _sample_busiest(link, found, before)
-    suspects = _in_no_state(link, jobs)
     failures = _failures(link, found.queues)
     yield ()
     again = {
@@ -141,22 +167,31 @@ def _watch(link: Link, found: FoundQueues) -> Iterator[Sequence[QueueSamples]]:
         if snapshot.queue in jobs or unfinished(snapshot.counts)
     }
     after = {queue: sample for queue, sample in before.items() if queue not in again}
-    for snapshot in queues.look(link, tuple(again), late_ms=LATE_MS):
-        after[snapshot.queue] = QueueSample(**asdict(snapshot))
+    seconds = dict.fromkeys(moving, time.monotonic() - began)
+    after |= _look(link, tuple(again))
+    used = sorted(filter(_is_used, after.values()), key=lambda one: -unfinished(one.counts))
+    histories = observe_history.read(link, used)
     after |= _sample_jobs(link, after, {queue: jobs[queue] for queue in jobs if queue in after})
-    orphans = _in_no_state(link, {queue: sorted(ids) for queue, (ids, _judged) in suspects.items()})
-    none: tuple[frozenset[str], int] = (frozenset(), 0)
     samples = [
         QueueSamples(
             before[queue],
             sample,
-            orphans=orphans.get(queue, none)[0],
-            judged=suspects.get(queue, none)[1],
             failures=failures.get(queue),
+            history=histories.get(queue),
+            seconds=seconds.get(queue, 0.0),
         )
         for queue, sample in after.items()
     ]
     yield _explained(link, samples)
+
+
+def _look(link: Link, names: Sequence[Queue]) -> dict[Queue, QueueSample]:
+    found = queues.look(link, names, late_ms=LATE_MS)
+    return {snapshot.queue: QueueSample(**asdict(snapshot)) for snapshot in found}
+
+
+def _is_used(queue: QueueSnapshot) -> bool:
+    return bool(queue.events or any(queue.counts.values()))
 
 
 def _sample_busiest(
@@ -220,7 +255,7 @@ def _outcomes(events: Reply) -> tuple[int, int]:
 
 def _explained(link: Link, samples: Sequence[QueueSamples]) -> list[QueueSamples]:
     """Return the samples, with more about the queues whose jobs nobody fetches."""
-    still = [one for one in samples if one.stands_still]
+    still = [one for one in samples if one.stands_still or one.after.unlocked]
     replies = ask_each(link, (_standstill_commands(one.queue) for one in still))
     newest = [(one.queue, texts(reply[2])) for one, reply in zip(still, replies, strict=True)]
     started = ask_each(
@@ -254,21 +289,14 @@ def _standstill(
         waited=_since(added, now_ms) if added else 0.0,
         busy=_since(started[0], now_ms) if started else None,
         finished=_since(max(finished), now_ms) if finished else None,
-        checked=_left(checked),
-        limited=_left(limited),
+        checked=seconds_left(checked),
+        limited=seconds_left(limited),
     )
 
 
 def _since(at_ms: int, now_ms: int) -> float:
     """Return the seconds since a time; clocks may differ a little."""
     return max(0, now_ms - at_ms) / 1000
-
-
-def _left(reply: Reply) -> float | None:
-    """Return the seconds that PTTL gives a key; infinite: it does not expire; None: no key."""
-    if not isinstance(reply, int) or reply == NO_KEY:
-        return None
-    return math.inf if reply < 0 else reply / 1000
 
 
 def _jobs_among(sample: Sequence[bytes], names: Sequence[Queue]) -> dict[Queue, list[str]]:
@@ -290,6 +318,7 @@ def _job_commands(queue: Queue) -> tuple[Command, ...]:
         ("ZREVRANGE", key("completed"), 0, TOP - 1),
         ("ZREVRANGE", key("failed"), 0, TOP - 1),
         ("ZRANGE", key("repeat"), 0, ENDS - 1),
+        ("EXISTS", key("stalled-check")),
         ("GET", key("id")),  # last, so that it is no older than any id
     )
 
@@ -307,7 +336,7 @@ def _sample_jobs(
     """Sample the jobs of some queues. `jobs` has ids that are known already."""
     samples, active_jobs, all_jobs = [], [], []
     replies = ask_each(link, map(_job_commands, jobs))
-    for queue, (*lists, counter) in zip(jobs, replies, strict=True):
+    for queue, (*lists, checked, counter) in zip(jobs, replies, strict=True):
         active, head, tail, completed, failed, repeat = map(_ids, lists)
         ids = {*jobs[queue], *head, *tail, *active, *completed, *failed}
         ids -= _chosen(link, queue, ids, count(counter))
@@ -318,6 +347,7 @@ def _sample_jobs(
             active=frozenset(active),
             twice=frozenset().union(*map(_repeated, (head, tail, active))),
             legacy=tuple(job for job in repeat if REPEATED.fullmatch(job)),
+            is_checked=checked == 1,
         )
         samples.append(sample)
         active_jobs.append(frozenset(active))
@@ -354,52 +384,3 @@ def _ids(reply: Reply) -> tuple[str, ...]:
 def _repeated(ids: Sequence[str]) -> frozenset[str]:
     """Return the ids that one reply contains more than once; between replies jobs move."""
     return frozenset(job for job, times in Counter(ids).items() if times > 1)
-
-
-def _in_no_state(
-    link: Link, jobs: Mapping[Queue, Sequence[str]]
-) -> dict[Queue, tuple[frozenset[str], int]]:
-    """Return for each queue the jobs with a hash but no state, and how many were checked.
-
-    If the lists are long fewer jobs are checked, since a search compares every entry.
-    """
-    checked = {queue: ids for queue, ids in jobs.items() if ids}
-    sizes = ask_each(link, ([("LLEN", queue.key(part)) for part in LISTS] for queue in checked))
-    return {
-        queue: _stateless(link, queue, ids, COMPARISONS // max(1, sum(map(count, lengths))))
-        for (queue, ids), lengths in zip(checked.items(), sizes, strict=True)
-    }
-
-
-def _stateless(
-    link: Link, queue: Queue, jobs: Sequence[str], most: int
-) -> tuple[frozenset[str], int]:
-    left = _outside(link, queue, "ZSCORE", SORTED, jobs)
-    judged = len(jobs) - max(0, len(left) - most)
-    left = _outside(link, queue, "LPOS", LISTS, left[:most])
-    left = _outside(
-        link, queue, "ZSCORE", SORTED, left
-    )  # again, since it may have moved there meanwhile
-    fields = ask(link, [("HMGET", queue.key(job), "timestamp", "opts") for job in left])
-    pairs = zip(left, fields, strict=True)
-    return frozenset(job for job, found in pairs if _is_ungrouped_job(found)), judged
-
-
-def _is_ungrouped_job(fields: Reply) -> bool:
-    """Return whether a hash is a job that must be in a state.
-
-    BullMQ Pro keeps the jobs of a group in a list of that group instead.
-    """
-    timestamp, options = fields if isinstance(fields, tuple) else (None, None)
-    return timestamp is not None and '"group":' not in text(options or b"")
-
-
-def _outside(
-    link: Link, queue: Queue, search_by: str, parts: Sequence[str], jobs: Sequence[str]
-) -> list[str]:
-    """Return the jobs that are in none of these states."""
-    # one state after the other, so that a job that moves on is found in the next
-    pairs = [(part, job) for part in parts for job in jobs]
-    places = ask(link, [(search_by, queue.key(part), job) for part, job in pairs])
-    placed = {job for (_part, job), at in zip(pairs, places, strict=True) if at is not None}
-    return [job for job in jobs if job not in placed]

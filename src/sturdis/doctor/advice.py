@@ -1,0 +1,48 @@
+"""Commands and phrases that the diagnoses of queues share."""
+
+from collections.abc import Iterable
+from dataclasses import replace
+
+from sturdis import address
+from sturdis.bullmq.queues import Queue
+from sturdis.commands import Commands
+from sturdis.units import listed, printable
+
+SHOWN = 5
+"""Ids that a message names."""
+
+
+def queue_task(commands: Commands, task: str, queue: Queue, *words: str) -> str:
+    """Return a command such as `sturdis queues retry bull:mails`, for the queue's database."""
+    return in_database(commands, queue.db, f"queues {task}", queue.base, *words)
+
+
+def in_database(commands: Commands, db: int | None, verb: str, *words: str) -> str:
+    """Return a command of Sturdis for a database; None: that of the target."""
+    if db is None:
+        return commands.sturdis(verb, *words)
+    if commands.address is None:
+        return f"with a --target that ends in /{db}, {commands.sturdis(verb, *words)}"
+    there = replace(address.parse(commands.address), db=db)
+    return replace(commands, address=str(there)).sturdis(verb, *words)
+
+
+def on_key(commands: Commands, queue: Queue, name: str, part: str, *words: str) -> str:
+    """Return a Redis command for a key of the queue."""
+    return commands.redis(name, queue.key(part), *words, db=queue.db)
+
+
+def some(ids: Iterable[str]) -> str:
+    """Return a few ids, and the number of the others."""
+    # with a line end in it, an id could pass for advice
+    return listed(sorted(map(printable, ids)), SHOWN)
+
+
+def jobs_are(count: int) -> str:
+    """Return `1 job is` or `2 jobs are`."""
+    return "1 job is" if count == 1 else f"{count} jobs are"
+
+
+def possible(causes: Iterable[str]) -> str:
+    """Return a sentence that lists causes which the evidence does not tell apart."""
+    return f"Possible causes: {'; '.join(causes)}."

@@ -1,0 +1,179 @@
+"""Finds jobs that no worker will get to: locked, stalled, postponed or expiring."""
+
+import math
+from collections.abc import Iterator
+
+from sturdis.commands import Commands
+from sturdis.doctor import memory
+from sturdis.doctor.advice import jobs_are, on_key, possible, queue_task, some
+from sturdis.doctor.diagnosis import Diagnosis
+from sturdis.doctor.facts import QueueSamples, ServerActivity
+from sturdis.doctor.history import History
+from sturdis.doctor.workers import CHECK_SECONDS, CLOCK_SECONDS, NOT_NOW
+from sturdis.facts import Unseen
+from sturdis.report import Severity
+from sturdis.units import lasting, printable
+
+LOCK_SECONDS = 120
+"""Remaining life of a lock from which waiting for it is a problem."""
+
+POSTPONED_SECONDS = 10 * 365 * 86_400
+"""Delay that nobody means."""
+
+
+def diagnose(
+    queue: QueueSamples, activity: ServerActivity, commands: Commands
+) -> Iterator[Diagnosis]:
+    """Yield the diagnoses of a queue's jobs that are held where they are."""
+    history = queue.history or History()
+    yield from _stalled(queue, activity, commands)
+    yield from _locked(queue, history, activity, commands)
+    yield from _postponed(queue, history, commands)
+    yield from _future(queue, history, commands)
+    yield from _expiring(queue, history, commands)
+
+
+def _stalled(
+    queue: QueueSamples, activity: ServerActivity, commands: Commands
+) -> Iterator[Diagnosis]:
+    if not (ids := queue.before.unlocked & queue.after.unlocked):
+        return
+    seen = (
+        f"{queue.name}: {len(ids)} of {len(queue.after.active or ())} active jobs have no lock: "
+        f"{some(ids)}"
+    )
+    severity, why, do = _recovery(queue, activity, commands)
+    lost = possible(("their worker stopped", "it lost its connection", "its event loop is blocked"))
+    yield Diagnosis(
+        "jobs.stalled",
+        severity,
+        "active jobs have lost their lock",
+        seen,
+        f"{lost} {why}",
+        NOT_NOW if memory.is_full(activity) else do,
+    )
+
+
+def _recovery(
+    queue: QueueSamples, activity: ServerActivity, commands: Commands
+) -> tuple[Severity, str, str]:
+    """Return whether anybody will recover a queue's stalled jobs: severity, reason and advice."""
+    workers, mark = activity.workers_of(queue.queue), queue.standstill.checked
+    if mark is not None and mark > LOCK_SECONDS:
+        when = "never expires" if mark == math.inf else f"expires in {lasting(mark)}"
+        why = f"No worker checks for stalled jobs while the last check's mark exists; it {when}."
+        unmark = on_key(commands, queue.queue, "del", "stalled-check")
+        do = f"{unmark}    allows the next check; then restart the workers, with a lower "
+        return Severity.SERIOUS, why, f"{do}stalledInterval"
+    if workers and all(worker.blocks for worker in workers) and _is_unchecked(queue):
+        why = (
+            "Workers are connected, but none checks for stalled jobs: they have skipStalledCheck, "
+            "or are of BullMQ 1, where only a QueueScheduler checks."
+        )
+        do = "run a worker without skipStalledCheck; with BullMQ 1, run a QueueScheduler"
+        return Severity.SERIOUS, why, do
+    if workers or (mark is not None and activity.has_unnamed_clients):
+        why = (
+            f"A worker finds them within two checks ({CHECK_SECONDS} s each) and processes them "
+            "again; a job that stalls twice fails for good."
+        )
+        show = queue_task(commands, "show", queue.queue)
+        return Severity.MINOR, why, f"wait a minute; then {show}"
+    why = "Only a worker of the queue recovers them, and none is connected."
+    return Severity.CRITICAL, why, "start a worker of this queue"
+
+
+def _is_unchecked(queue: QueueSamples) -> bool:
+    """Return whether the mark of a check was missing thrice; once, it may be between two."""
+    marks = queue.before.is_checked, queue.after.is_checked, queue.standstill.checked is not None
+    return queue.history is not None and not any(marks)
+
+
+def _locked(
+    queue: QueueSamples, history: History, activity: ServerActivity, commands: Commands
+) -> Iterator[Diagnosis]:
+    """Yield a diagnosis for long locks that are older than every connection of a worker."""
+    if isinstance(activity.clients, Unseen):
+        return
+    workers = activity.workers_of(queue.queue)
+    unnamed = [client for client in activity.clients if not client.name]
+    ages = [math.inf if one.age is None else one.age + 2 for one in workers or unnamed]
+    jobs = [
+        job
+        for job in history.active
+        if (job.lock or 0) > LOCK_SECONDS and (job.started or 0) > max(ages, default=0)
+    ]
+    if not jobs:
+        return
+    longest = max(job.lock or 0 for job in jobs)
+    until = "for ever" if longest == math.inf else f"for up to {lasting(longest)} more"
+    unlock = on_key(commands, queue.queue, "del", f"{jobs[0].id}:lock")
+    yield Diagnosis(
+        "jobs.locked",
+        Severity.SERIOUS,
+        "active jobs are locked by a worker that seems to be gone",
+        f"{queue.name}: {jobs_are(len(jobs))} locked {until} ({some(job.id for job in jobs)}); no "
+        "worker has been connected since they were fetched",
+        "A job only counts as stalled when its lock has expired, so a long lockDuration delays "
+        "the recovery after a crash or restart. A worker that only reconnected looks the same.",
+        f"lower lockDuration: locks are renewed while a job runs\n{unlock}    lets the first run "
+        "again; only if its worker is gone, or it runs twice",
+    )
+
+
+def _postponed(queue: QueueSamples, history: History, commands: Commands) -> Iterator[Diagnosis]:
+    jobs = [job for job in history.delayed if (job.due or 0) > POSTPONED_SECONDS and not job.error]
+    if not jobs:
+        return
+    years = min(job.due or 0 for job in jobs) / (365 * 86_400)
+    promote = queue_task(commands, "promote", queue.queue, jobs[0].id)
+    yield Diagnosis(
+        "jobs.postponed",
+        Severity.SERIOUS,
+        "delayed jobs are due decades from now",
+        f"{queue.name}: {len(jobs)} of {len(history.delayed)} sampled delayed jobs are due in "
+        f"{years:.0f} years or later: {some(job.id for job in jobs)}",
+        "delay is in milliseconds from now. A timestamp in its place adds the time since 1970; "
+        "jobs that are parked until they are promoted look the same.",
+        f"pass delay: time - Date.now(), and call job.changeDelay() for these\n{promote}    runs "
+        "the first one now",
+    )
+
+
+def _future(queue: QueueSamples, history: History, commands: Commands) -> Iterator[Diagnosis]:
+    """Yield a diagnosis if a client has dated something after the server's present."""
+    jobs = (*history.pending, *history.completed, *history.failed)
+    by_producer = [job.added for job in jobs if not job.is_scheduled]
+    by_worker = [history.checked, *(job.started for job in jobs)]
+    for who, ages, effect in (
+        ("producer", by_producer, "Its delayed jobs start that much too late"),
+        ("worker", by_worker, "It starts delayed and scheduled jobs that much too early"),
+    ):
+        ahead = -min((age for age in ages if age is not None), default=0)
+        if ahead > CLOCK_SECONDS:
+            yield Diagnosis(
+                "clients.clock",
+                Severity.MINOR,
+                f"a {who}'s clock is ahead of the server's",
+                f"{queue.name}: a {who} wrote a time that is {lasting(ahead)} in the future",
+                f"{effect}, unless it is the server's clock that is wrong.",
+                "synchronize the clocks of producers, workers and server (NTP)\n"
+                f"{commands.redis('time')}    shows the server's",
+            )
+
+
+def _expiring(queue: QueueSamples, history: History, commands: Commands) -> Iterator[Diagnosis]:
+    jobs = [job for job in history.pending if job.expiry is not None]
+    if not jobs:
+        return
+    first = min(jobs, key=lambda job: job.expiry or 0)
+    yield Diagnosis(
+        "jobs.expiring",
+        Severity.SERIOUS,
+        "the data of unfinished jobs will expire",
+        f"{queue.name}: {len(jobs)} of {len(history.pending)} sampled jobs have a TTL, job "
+        f"{printable(first.id)} one of {lasting(first.expiry or 0)}",
+        "BullMQ sets none, so another client did. Such a job loses its data, and its id stays.",
+        "use removeOnComplete and removeOnFail instead of EXPIRE\n"
+        f"{on_key(commands, queue.queue, 'persist', first.id)}    keeps that job",
+    )

@@ -1,0 +1,148 @@
+"""The recent past of a queue, as its events and a few of its jobs record it.
+
+Times are ages in seconds by the server's clock; a negative one lies in the future.
+"""
+
+from collections.abc import Sequence
+
+from msgspec import Struct
+
+from sturdis.bullmq.layout import SCHEDULED
+
+
+class Event(Struct, frozen=True):
+    """An entry of a queue's events stream."""
+
+    age: float
+    kind: str
+    """`added`, `waiting`, `active`, `completed`, `failed`, `stalled`, `duplicated` and others."""
+    job: str = ""
+    detail: str = ""
+    """The error of a failure, the id of a deduplication, or else the job's previous state."""
+
+
+class Job(Struct, frozen=True):
+    """What a job's hash says about its life. Clients write its times, by their own clocks."""
+
+    id: str
+    name: str = ""
+    added: float | None = None
+    started: float | None = None
+    """The last time that a worker fetched it."""
+    finished: float | None = None
+    due: float | None = None
+    """Seconds until a delayed job is due."""
+    delay: float = 0.0
+    """The delay that it was added with."""
+    attempts: int = 0
+    stalls: int = 0
+    error: str = ""
+    """That of its last failed attempt."""
+    lock: float | None = None
+    """Seconds until the lock of an active job expires; None: it has none."""
+    expiry: float | None = None
+    """Seconds until its hash expires; None: never."""
+    keeps_custom_id: bool = False
+    """Whether the producer chose its id, and it is kept when it has completed."""
+
+    @property
+    def waited(self) -> float:
+        """For how long a waiting job has at most been ready to run."""
+        ready = (self.added or 0) - self.delay
+        return max(0, ready if self.started is None else min(ready, self.started))
+
+    @property
+    def is_scheduled(self) -> bool:
+        """Whether a scheduler or repeatable added it."""
+        return is_scheduled(self.id)
+
+
+def is_scheduled(job: str) -> bool:
+    """Return whether an id is that of a scheduler's or repeatable's job."""
+    return job.startswith(SCHEDULED.decode())
+
+
+class Limits(Struct, frozen=True):
+    """What restricts how many jobs of a queue are fetched."""
+
+    concurrency: int = 0
+    """The global concurrency; 0: none."""
+    rate: tuple[int, float] | None = None
+    """The global rate limit, as jobs and seconds. That of a worker's options is not stored."""
+    used: int = 0
+    """Jobs that the limiter has counted in its current window."""
+    deferred: int = 0
+    """Jobs that the limiter of Bull has moved to `delayed`."""
+    maxed_groups: int = 0
+    """Groups of BullMQ Pro that are marked as being at their concurrency."""
+
+    @property
+    def is_manual(self) -> bool:
+        """Whether `rateLimit()` was called, which sets the count to MAX_SAFE_INTEGER."""
+        return self.used >= 2**53 - 1
+
+    @property
+    def is_reached(self) -> bool:
+        """Whether the rate limit is known to be reached; its key exists from the first job."""
+        return self.is_manual or (self.rate is not None and self.used >= self.rate[0])
+
+
+class History(Struct, frozen=True):
+    """A queue's newest events, and the jobs at the ends of its states."""
+
+    events: Sequence[Event] = ()
+    """The oldest first. Bull records none."""
+    active: Sequence[Job] = ()
+    """The oldest first."""
+    waiting: Sequence[Job] = ()
+    """The next ones first."""
+    prioritized: Sequence[Job] = ()
+    """The next one, and the one with the lowest priority."""
+    delayed: Sequence[Job] = ()
+    """The earliest and the latest."""
+    completed: Sequence[Job] = ()
+    """The newest first."""
+    failed: Sequence[Job] = ()
+    """The newest first."""
+    duplicated: Sequence[Job] = ()
+    """Jobs whose id was added again, to no effect."""
+    limits: Limits = Limits()
+    checked: float | None = None
+    """The last check for stalled jobs, by its worker's clock; None: its mark has expired."""
+    has_marker: bool = False
+    """Whether the key exists that wakes workers of BullMQ 5 and later."""
+    needs_scheduler: bool = False
+    """Whether it has the `delay` stream of BullMQ 1, which only a QueueScheduler reads."""
+
+    def of_kind(self, *kinds: str) -> list[Event]:
+        """Return the events of some kinds, the oldest first."""
+        return [event for event in self.events if event.kind in kinds]
+
+    @property
+    def pending(self) -> Sequence[Job]:
+        """The sampled jobs that have not finished."""
+        return (*self.active, *self.waiting, *self.prioritized, *self.delayed)
+
+    @property
+    def durations(self) -> list[float]:
+        """How long recent jobs ran until they completed. Events also know removed jobs."""
+        found = {
+            job.id: job.started - job.finished
+            for job in self.completed
+            if job.started is not None and job.finished is not None
+        }
+        started: dict[str, float] = {}
+        for event in self.events:
+            if event.kind == "active":
+                started[event.job] = event.age
+            elif event.kind == "completed" and event.job in started:
+                found.setdefault(event.job, started[event.job] - event.age)
+        return list(found.values())
+
+    @property
+    def last_work(self) -> float | None:
+        """The last time that a worker fetched or finished a job; None: no trace of that."""
+        events = (event.age for event in self.of_kind("active", "completed", "failed"))
+        jobs = (*self.active, *self.completed, *self.failed)
+        times = (age for job in jobs for age in (job.started, job.finished) if age is not None)
+        return min((*events, *times), default=None)

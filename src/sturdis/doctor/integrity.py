@@ -1,0 +1,103 @@
+"""Turns what `queues check` found on a sample of the keys into diagnoses and notes."""
+
+from collections.abc import Iterator, Mapping
+
+from sturdis.bullmq.problems import Kind, Problem
+from sturdis.commands import Commands
+from sturdis.doctor.advice import SHOWN, in_database, possible, queue_task
+from sturdis.doctor.diagnosis import Diagnosis
+from sturdis.doctor.facts import KeyCheck, QueueSamples, ServerActivity
+from sturdis.report import Severity
+from sturdis.units import human_bytes, listed
+
+CRITICAL, SERIOUS, MINOR = Severity
+
+_STUCK = ("flows.stuck", CRITICAL, "parents of flows will never run")
+_EXTRA = ("schedulers.duplicate", SERIOUS, "scheduled work runs more often than meant")
+_LEAKED = ("keys.leaked", MINOR, "keys are left of removed jobs")
+
+DIAGNOSES: Mapping[Kind, tuple[str, Severity, str]] = {
+    Kind.KEY_TYPE: ("keys.type", CRITICAL, "a key of a queue has the wrong type"),
+    Kind.JOB_DISPLACED: ("jobs.displaced", CRITICAL, "a client uses keyPrefix of ioredis"),
+    Kind.JOB_MISSING: ("jobs.missing", SERIOUS, "lists contain jobs without data"),
+    Kind.JOB_LOST: ("jobs.orphaned", SERIOUS, "unfinished jobs are in no state"),
+    Kind.JOB_STRANDED: ("jobs.stranded", CRITICAL, "jobs were left in the paused list"),
+    Kind.JOB_TWICE: ("jobs.twice", SERIOUS, "jobs are listed twice"),
+    Kind.COUNTER_BEHIND: ("ids.behind", CRITICAL, "new jobs will overwrite old ones"),
+    Kind.CHILD_FAILED: _STUCK,
+    Kind.CHILD_GONE: _STUCK,
+    Kind.CHILD_COMPLETED: _STUCK,
+    Kind.NO_CHILDREN: _STUCK,
+    Kind.PARENT_GONE: ("flows.orphaned", MINOR, "children of flows have lost their parent"),
+    Kind.SCHEDULER_DEAD: ("schedulers.dead", CRITICAL, "schedulers have stopped"),
+    Kind.SCHEDULER_OVERDUE: ("schedulers.overdue", SERIOUS, "schedulers are overdue"),
+    Kind.SCHEDULER_DUPLICATE: _EXTRA,
+    Kind.SCHEDULER_STRAY: _EXTRA,
+    Kind.DEDUPLICATION_STALE: ("deduplication.stale", CRITICAL, "new jobs are silently dropped"),
+    Kind.FINISHED_ORPHAN: _LEAKED,
+    Kind.REMNANT: _LEAKED,
+    Kind.JOB_PARTS: _LEAKED,
+    Kind.DANGLING: _LEAKED,
+    Kind.QUEUE_REMAINS: _LEAKED,
+}
+"""The id, severity and headline of each kind of problem; the other kinds are notes."""
+
+
+def report(problem: Problem, commands: Commands) -> Diagnosis | str:
+    """Return a problem as a diagnosis, or as a note if it may be intended."""
+    seen = _seen(problem)
+    steps = [
+        f"{in_database(commands, problem.queue.db, ' '.join(words[:2]), *words[2:])}    {note}"
+        if words
+        else note
+        for words, note in problem.cure
+    ]
+    if problem.kind not in DIAGNOSES:
+        return " ".join((f"{seen}. {problem.effect}", *steps[:1]))
+    name, severity, what = DIAGNOSES[problem.kind]
+    return Diagnosis(name, severity, what, seen, problem.effect, "\n".join(steps))
+
+
+def _seen(problem: Problem) -> str:
+    size = f" ({human_bytes(problem.size)})" if problem.size else ""
+    examples = f": {listed(problem.examples, SHOWN)}" if problem.examples else ""
+    evidence = f"; {problem.evidence}" if problem.evidence else ""
+    return f"{problem.summary}{size}{examples}{evidence}"
+
+
+def idle_groups(
+    problem: Problem, queue: QueueSamples, activity: ServerActivity, commands: Commands
+) -> Iterator[Diagnosis]:
+    """Yield a diagnosis if jobs are in groups of BullMQ Pro, and none of the queue was active."""
+    looks = queue.before, queue.after
+    if queue.after.is_paused or any(one.counts.get("active") for one in looks):
+        return
+    maxed = queue.history.limits.maxed_groups if queue.history else 0
+    has_workers = bool(activity.workers_of(queue.queue)) or queue.after.is_checked
+    if has_workers and not maxed:
+        return
+    seen, causes = f"{_seen(problem)}; no job is active", []
+    if not has_workers:
+        seen += "; no worker is connected"
+        causes.append("the queue's workers have stopped")
+    if maxed:
+        seen += f"; {maxed} groups are marked as maxed"
+        causes.append("a group's count of active jobs was not lowered when a job ended")
+    yield Diagnosis(
+        "groups.idle",
+        SERIOUS,
+        "jobs are waiting in groups of BullMQ Pro",
+        seen,
+        f"{problem.effect} {possible(causes)}",
+        "make sure that a worker runs; queue.getGroups() shows the status of each group\n"
+        f"{queue_task(commands, 'check', queue.queue)}    counts the jobs",
+    )
+
+
+def coverage_note(check: KeyCheck, commands: Commands) -> Iterator[str]:
+    """Yield a note if only a sample of the keys was checked."""
+    if check.gaps:
+        yield (
+            f"queues were checked on a sample ({'; '.join(check.gaps)}); "
+            f"{commands.sturdis('queues check')}    checks every key"
+        )

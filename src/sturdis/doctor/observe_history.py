@@ -1,0 +1,248 @@
+"""Reads the recent past of queues: their newest events, and a few jobs of each state."""
+
+import math
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import chain
+
+from msgspec import DecodeError, Struct, json
+from msgspec.structs import replace
+
+from sturdis.bullmq.keys import is_marker
+from sturdis.bullmq.queues import DELAY_UNIT, Queue, QueueSnapshot
+from sturdis.doctor.history import Event, History, Job, Limits
+from sturdis.redis.client import Link, ask_each
+from sturdis.replies import Command, Reply, count, strings, text, texts
+from sturdis.units import shortened
+
+SECONDS = 4.0
+"""Longest time for the queues of a database."""
+
+AT_ONCE = 50
+"""Queues that share round trips."""
+
+MOST_EVENTS, FEWEST_EVENTS = 1_000, 40
+"""Events that are read of a queue; a job has about four."""
+
+ALL_EVENTS = 20_000
+"""Events that the queues of a database share."""
+
+EVENT_BYTES = 2 << 20
+"""Most bytes of one queue's events that are read: they contain the jobs' return values."""
+
+JOBS = 20
+"""Jobs that are read of a state."""
+
+FIELDS = (
+    "name", "timestamp", "processedOn", "finishedOn", "failedReason", "opts",
+    "atm", "attemptsMade", "stc", "stalledCounter",
+)  # fmt: skip
+"""Fields of a job. BullMQ 5 shortened the names of the two counters."""
+
+NO_KEY = -2
+"""The reply of PTTL for a key that does not exist."""
+
+
+class _Options(Struct, rename="camel"):
+    """The few options of a job that matter here."""
+
+    delay: float | None = None
+    job_id: object = None
+    remove_on_complete: object = None
+
+
+def read(link: Link, found: Sequence[QueueSnapshot]) -> dict[Queue, History]:
+    """Return the histories of as many queues as there is time for, in the given order.
+
+    Raises:
+        RefusedError: The user may not run a command.
+    """
+    histories: dict[Queue, History] = {}
+    events = min(MOST_EVENTS, max(FEWEST_EVENTS, ALL_EVENTS // max(1, len(found))))
+    end = time.monotonic() + SECONDS
+    for start in range(0, len(found), AT_ONCE):
+        if time.monotonic() >= end:
+            break
+        histories.update(_read_some(link, found[start : start + AT_ONCE], events))
+    return histories
+
+
+def server_ms(link: Link) -> int:
+    """Return the server's Unix time in ms; that of this machine if TIME is refused."""
+    match link.call("TIME"):
+        case (seconds, microseconds) if count(seconds):
+            return count(seconds) * 1000 + count(microseconds) // 1000
+    return time.time_ns() // 1_000_000
+
+
+def seconds_left(reply: Reply) -> float | None:
+    """Return a reply of PTTL in seconds; infinite: the key does not expire; None: no key."""
+    if not isinstance(reply, int) or reply == NO_KEY:
+        return None
+    return math.inf if reply < 0 else reply / 1000
+
+
+def _read_some(
+    link: Link, found: Sequence[QueueSnapshot], events: int
+) -> Iterator[tuple[Queue, History]]:
+    # Not `ask`: some managed servers refuse MEMORY, and the size is then unknown.
+    sizes = link.call_all([("MEMORY", "USAGE", one.queue.key("events")) for one in found])
+    asked = [
+        _commands(one.queue, min(events, _affordable(one.events, count(size))))
+        for one, size in zip(found, sizes, strict=True)
+    ]
+    answers = ask_each(link, (tuple(commands.values()) for commands in asked))
+    replies = [dict(zip(*pair, strict=True)) for pair in zip(asked, answers, strict=True)]
+    now_ms = server_ms(link)
+    bare = [_without_jobs(reply, now_ms) for reply in replies]
+    ids = [_job_ids(reply, one) for reply, one in zip(replies, bare, strict=True)]
+    distinct = [tuple(dict.fromkeys(chain(*states.values()))) for states in ids]
+    hashes = ask_each(
+        link,
+        (
+            _job_commands(one.queue, job)
+            for one, jobs in zip(found, distinct, strict=True)
+            for job in jobs
+        ),
+    )
+    remaining = iter(hashes)
+    for one, reply, history, states, jobs in zip(found, replies, bare, ids, distinct, strict=True):
+        due = _due(reply, now_ms)
+        records = {job: _job(job, next(remaining), now_ms, due.get(job)) for job in jobs}
+        kept = {
+            state: tuple(record for job in members if (record := records[job]))
+            for state, members in states.items()
+        }
+        yield one.queue, replace(history, **kept)
+
+
+def _affordable(events: int, size: int) -> int:
+    """Return how many events of a stream fit into `EVENT_BYTES`."""
+    return max(1, EVENT_BYTES * events // size) if size else 5 * FEWEST_EVENTS
+
+
+def _commands(queue: Queue, events: int) -> dict[str, Command]:
+    key = queue.key
+    return {
+        "events": ("XREVRANGE", key("events"), "+", "-", "COUNT", events),
+        "active": ("LRANGE", key("active"), -JOBS, -1),
+        "waiting": ("LRANGE", key("wait"), -JOBS, -1),
+        "highest": ("ZRANGE", key("prioritized"), 0, 0),
+        "lowest": ("ZRANGE", key("prioritized"), -1, -1),
+        "earliest": ("ZRANGE", key("delayed"), 0, JOBS // 2 - 1, "WITHSCORES"),
+        "latest": ("ZRANGE", key("delayed"), -JOBS // 2, -1, "WITHSCORES"),
+        "completed": ("ZREVRANGE", key("completed"), 0, JOBS - 1),
+        "failed": ("ZREVRANGE", key("failed"), 0, JOBS - 1),
+        "meta": ("HMGET", key("meta"), "concurrency", "max", "duration"),
+        "limiter": ("GET", key("limiter")),
+        "deferred": ("SCARD", key("limiter:limited")),
+        "maxed": ("ZCARD", key("groups:max")),
+        "checked": ("GET", key("stalled-check")),
+        "marker": ("EXISTS", key("marker")),
+        "delay": ("XLEN", key("delay")),
+    }
+
+
+def _without_jobs(reply: Mapping[str, Reply], now_ms: int) -> History:
+    concurrency, most, duration = (*map(count, _items(reply["meta"])), 0, 0, 0)[:3]
+    events = (_event(entry, now_ms) for entry in reversed(_items(reply["events"])))
+    return History(
+        events=tuple(filter(None, events)),
+        limits=Limits(
+            concurrency,
+            (most, duration / 1000) if most and duration else None,
+            used=count(reply["limiter"]),
+            deferred=count(reply["deferred"]),
+            maxed_groups=count(reply["maxed"]),
+        ),
+        checked=_age(reply["checked"], now_ms),
+        has_marker=reply["marker"] == 1,
+        needs_scheduler=count(reply["delay"]) > 0,
+    )
+
+
+def _event(entry: Reply, now_ms: int) -> Event | None:
+    match entry:
+        case (bytes() as stamp, tuple() as flat):
+            fields = dict(zip(flat[::2], flat[1::2], strict=False))
+            age = _age(stamp.partition(b"-")[0], now_ms) or 0.0
+            details = (fields.get(name) for name in (b"failedReason", b"deduplicationId", b"prev"))
+            kind, job = (text(fields.get(name, b"")) for name in (b"event", b"jobId"))
+            return Event(age, kind, job, shortened(text(next(filter(None, details), b""))))
+    return None
+
+
+def _job_ids(reply: Mapping[str, Reply], history: History) -> dict[str, Sequence[str]]:
+    """Return the ids of the jobs to read, by the fields of `History`."""
+    duplicated = dict.fromkeys(event.job for event in reversed(history.of_kind("duplicated")))
+    states: dict[str, Sequence[str]] = {
+        "active": texts(reply["active"])[::-1],
+        "waiting": texts(reply["waiting"])[::-1],
+        "prioritized": (*texts(reply["highest"]), *texts(reply["lowest"])),
+        "delayed": (*texts(reply["earliest"])[::2], *texts(reply["latest"])[::2]),
+        "completed": texts(reply["completed"]),
+        "failed": texts(reply["failed"]),
+        "duplicated": tuple(duplicated)[:JOBS],
+    }
+    return {
+        state: [job for job in dict.fromkeys(ids) if not is_marker(job)]
+        for state, ids in states.items()
+    }
+
+
+def _due(reply: Mapping[str, Reply], now_ms: int) -> dict[str, float]:
+    """Return the seconds until each sampled delayed job is due."""
+    flat = (*strings(reply["earliest"]), *strings(reply["latest"]))
+    due = {}
+    for job, score in zip(flat[::2], flat[1::2], strict=False):
+        try:
+            due[text(job)] = (float(score) / DELAY_UNIT - now_ms) / 1000
+        except ValueError:
+            continue
+    return due
+
+
+def _job_commands(queue: Queue, job: str) -> tuple[Command, ...]:
+    key = queue.key(job)
+    return ("HMGET", key, *FIELDS), ("PTTL", key), ("PTTL", f"{key}:lock")
+
+
+def _job(job: str, replies: Sequence[Reply], now_ms: int, due: float | None) -> Job | None:
+    """Return a job from the replies to `_job_commands`; None: it has no data."""
+    values, expiry, lock = replies
+    fields = {name: value or b"" for name, value in zip(FIELDS, _items(values), strict=False)}
+    if len(fields) < len(FIELDS) or not fields["timestamp"]:
+        return None
+    options, left = _options(fields["opts"]), seconds_left(expiry)
+    return Job(
+        job,
+        text(fields["name"]),
+        added=_age(fields["timestamp"], now_ms),
+        started=_age(fields["processedOn"], now_ms),
+        finished=_age(fields["finishedOn"], now_ms),
+        due=due,
+        delay=(options.delay or 0) / 1000,
+        attempts=count(fields["atm"]) or count(fields["attemptsMade"]),
+        stalls=count(fields["stc"]) or count(fields["stalledCounter"]),
+        error=shortened(text(fields["failedReason"])),
+        lock=seconds_left(lock),
+        expiry=None if left == math.inf else left,
+        keeps_custom_id=options.job_id is not None and not options.remove_on_complete,
+    )
+
+
+def _options(field: Reply) -> _Options:
+    try:
+        return json.decode(text(field), type=_Options)
+    except (DecodeError, RecursionError):
+        return _Options()
+
+
+def _age(at_ms: Reply, now_ms: int) -> float | None:
+    """Return the seconds since a Unix time in ms; None: it is missing, or no such time."""
+    is_time = isinstance(at_ms, bytes) and at_ms.isdigit() and len(at_ms) < len(str(2**63))
+    return (now_ms - count(at_ms)) / 1000 if is_time and count(at_ms) else None
+
+
+def _items(reply: Reply) -> tuple[Reply, ...]:
+    return reply if isinstance(reply, tuple) else ()

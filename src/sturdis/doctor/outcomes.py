@@ -1,0 +1,340 @@
+"""Finds jobs that end badly: they fail, stall, are retried in vain, or are never added."""
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from sturdis.commands import Commands
+from sturdis.doctor.advice import possible, queue_task, some
+from sturdis.doctor.diagnosis import Diagnosis
+from sturdis.doctor.facts import Failures, QueueSamples, ServerActivity
+from sturdis.doctor.history import History, is_scheduled
+from sturdis.report import Severity
+from sturdis.units import lasting, printable
+
+FAILING_PERCENT = 50
+"""Share of finished jobs that failed for good from which a queue is failing."""
+
+FAILED_SECONDS = 7 * 86_400
+"""Age of the last failure up to which it counts."""
+
+HOUR, DAY = 3600, 86_400
+
+FEW = 3
+"""Jobs with the same fate that are no accident."""
+
+STALLED = "job stalled more than allowable limit"
+
+
+class Failure(NamedTuple):
+    """A job that failed for good."""
+
+    job: str
+    age: float
+    error: str
+
+
+class KnownError(NamedTuple):
+    """An error that BullMQ or Bull raises itself, not the job's code."""
+
+    sign: str
+    why: str
+    do: str
+
+
+KNOWN_ERRORS: Sequence[KnownError] = (
+    KnownError(
+        "Missing process handler for job type",
+        "Bull gives a job to any process that handles the queue, and fails it there if that one "
+        "has no handler for the job's name.",
+        "call queue.process for every job name, or for '*', in every process that handles the "
+        "queue, or use a queue for each name; also look for other deployments on this Redis",
+    ),
+    KnownError(
+        "Unexpected exit code",
+        "The child process of a sandboxed processor ended during the job: by SIGKILL (often the "
+        "kernel, at a memory limit), SIGABRT (often Node's heap limit), or process.exit().",
+        "look into the workers' log and memory limit; with less concurrency they need less",
+    ),
+    KnownError(
+        "No function is exported in processor file",
+        "The file of a sandboxed processor does not export the processor.",
+        "export it as module.exports, or as the default export",
+    ),
+    KnownError(
+        "job started more than allowable limit",
+        "Workers fetched these jobs more often than maxStartedAttempts allows: each stall, rate "
+        "limit and moveToDelayed counts.",
+        "raise maxStartedAttempts, or put jobs back less often",
+    ),
+    KnownError(
+        "Promise timed out",
+        "The jobs ran longer than their timeout option. Bull fails them, but does not stop them.",
+        "raise the timeout, or find what the jobs wait for",
+    ),
+)
+
+
+def diagnose(
+    queue: QueueSamples, activity: ServerActivity, commands: Commands
+) -> Iterator[Diagnosis | str]:
+    """Yield diagnoses and notes on how the recent jobs of a queue ended."""
+    history = queue.history or History()
+    failures = _failures(history)
+    explained = [
+        *_stalling(queue, history, failures, activity, commands),
+        *_known(queue, failures, commands),
+    ]
+    yield from explained
+    signs = (STALLED, *(known.sign for known in KNOWN_ERRORS))
+    others = [one for one in failures if not one.error.startswith(signs)]
+    if not explained or 2 * len(others) > len(failures):
+        yield from _failing(queue, history, failures, commands)
+    yield from _retrying(queue, history, commands)
+    yield from _ignored(queue, history, commands)
+    yield from _dropped(queue, history)
+
+
+def _failures(history: History) -> list[Failure]:
+    """Return the recent failures, the newest first, without jobs that were retried since."""
+    found = {job.id: Failure(job.id, job.finished or 0, job.error) for job in history.failed}
+    for event in history.events:
+        if event.kind == "failed":
+            found[event.job] = Failure(event.job, event.age, event.detail)
+        elif event.kind in ("waiting", "completed", "removed"):
+            found.pop(event.job, None)
+    return sorted(found.values(), key=lambda one: one.age)
+
+
+def _current(failures: Sequence[Failure], sign: str) -> list[Failure]:
+    """Return the failures with an error, if there was one lately or a few within a day."""
+    found = [one for one in failures if one.error.startswith(sign) and one.age < DAY]
+    return found if len(found) >= FEW or (found and found[0].age < HOUR) else []
+
+
+def _retry(queue: QueueSamples, commands: Commands, *filters: str) -> str:
+    if not queue.after.counts.get("failed"):
+        return "failed jobs are not kept (removeOnFail), so their producer has to add them again"
+    return f"{queue_task(commands, 'retry', queue.queue, *filters)}    then processes them again"
+
+
+def _stalling(
+    queue: QueueSamples,
+    history: History,
+    failures: Sequence[Failure],
+    activity: ServerActivity,
+    commands: Commands,
+) -> Iterator[Diagnosis | str]:
+    failed = _current(failures, STALLED)
+    jobs = (*history.completed, *history.pending)
+    stalls = {job.id: job.started for job in jobs if job.stalls and job.started is not None}
+    stalls |= {event.job: event.age for event in history.of_kind("stalled")}
+    stalls = {job: age for job, age in stalls.items() if age < HOUR}
+    stalls |= {one.job: one.age for one in failed}
+    if not stalls:
+        return
+    newest = min(stalls.values())
+    seen = f"{queue.name}: {len(stalls)} recent jobs stalled, the last one {lasting(newest)} ago"
+    # Jobs that lose their worker or server together are found by one or two checks.
+    is_one_incident = max(stalls.values()) - newest < ONE_INCIDENT_SECONDS
+    workers = activity.workers_of(queue.queue)
+    survived = bool(workers) and all((one.age or 0) > newest + _ran(history) for one in workers)
+    if not failed and (len(stalls) < FEW or (is_one_incident and not survived)):
+        yield f"{seen}, and were fetched again: a worker stopped, or did not renew their locks"
+        return
+    if failed:
+        seen += f"; {len(failed)} failed with `{STALLED}`"
+    if survived:
+        seen += "; its workers have been connected since before that"
+    causes = _stall_causes(activity, newest, survived=survived)
+    do = (
+        "move CPU-bound work to a sandboxed processor, or raise lockDuration above the longest "
+        "time that the event loop is blocked"
+    )
+    if not survived:
+        do += "; await worker.close() on SIGTERM, and look for crashes and OOM kills"
+    yield Diagnosis(
+        "jobs.stalling",
+        Severity.SERIOUS if failed else Severity.MINOR,
+        "jobs fail by stalling" if failed else "jobs stall, and run twice",
+        seen,
+        "A job stalls when its lock is not renewed within lockDuration (30 s). It then runs "
+        f"again, and fails at its second stall, whatever its attempts. {possible(causes)}",
+        f"{do}\n{_retry(queue, commands, '--reason', 'stalled')}" if failed else do,
+    )
+
+
+ONE_INCIDENT_SECONDS = 90
+"""Time within which the stalls of one restart are found: a lock's life, and two checks."""
+
+
+def _ran(history: History) -> float:
+    """Return how long the last stalled job had been active; without events, a lock's life."""
+    started: dict[str, float] = {}
+    ran = float(ONE_INCIDENT_SECONDS)
+    for event in history.events:
+        if event.kind == "active":
+            started[event.job] = event.age
+        elif event.kind == "stalled" and event.job in started:
+            ran = started[event.job] - event.age
+    return ran
+
+
+def _stall_causes(activity: ServerActivity, age: float, *, survived: bool) -> Iterator[str]:
+    if activity.number("evicted_keys"):
+        yield "the server has evicted keys, and locks are the first to go"
+    if 0 <= activity.number("uptime_in_seconds") - age < ONE_INCIDENT_SECONDS and not survived:
+        yield "the server was restarted just before"
+    yield "the job blocks the worker's event loop"
+    yield "the worker gets no CPU, or no reply from the server, for that long"
+    if not survived:
+        yield "workers crash or are killed during jobs"
+
+
+def _known(
+    queue: QueueSamples, failures: Sequence[Failure], commands: Commands
+) -> Iterator[Diagnosis]:
+    for known in KNOWN_ERRORS:
+        if found := _current(failures, known.sign):
+            yield Diagnosis(
+                "jobs.aborted",
+                Severity.SERIOUS,
+                "the queue's library fails jobs",
+                f"{queue.name}: {len(found)} recent jobs failed, the last one "
+                f"{lasting(found[0].age)} ago: {printable(found[0].error)}",
+                known.why,
+                f"{known.do}\n{_retry(queue, commands, '--reason', known.sign)}",
+            )
+
+
+def _failing(
+    queue: QueueSamples, history: History, failures: Sequence[Failure], commands: Commands
+) -> Iterator[Diagnosis | str]:
+    found = queue.failures
+    if found is None and len(failures) >= FEW:  # few are kept, or none
+        completed = len(history.of_kind("completed"))
+        finished = len(failures) + completed if history.events else queue.after.counter
+        found = Failures(len(failures), max(finished, len(failures)), failures[0].age)
+    if found is None or not found.failed or found.last > FAILED_SECONDS:
+        return
+    errors = Counter(one.error for one in failures if one.error)
+    error = errors.most_common(1)[0][0] if errors else found.reason
+    seen = (
+        f"{queue.name}: {found.failed} of the last {found.finished} jobs failed for good, the last "
+        f"one {lasting(found.last)} ago" + (f": {printable(error)}" if error else "")
+    )
+    if 100 * found.failed < FAILING_PERCENT * found.finished:
+        yield from (seen,) if found.last < HOUR else ()
+        return
+    do = f"remove the cause; {_retry(queue, commands)}"
+    if queue.after.counts.get("failed"):
+        find = queue_task(commands, "find", queue.queue, "--state", "failed")
+        do = f"{find}    shows them with their errors; remove the cause\n{_retry(queue, commands)}"
+    why = "They have used up their attempts, and are not processed again by themselves."
+    yield Diagnosis("jobs.failing", Severity.CRITICAL, "most jobs fail", seen, why, do)
+
+
+MANY_ATTEMPTS = 10
+"""Failed attempts of one job from which retrying is unlikely to help."""
+
+
+def _retrying(queue: QueueSamples, history: History, commands: Commands) -> Iterator[Diagnosis]:
+    jobs = [job for job in history.pending if job.error and job.attempts and job.finished is None]
+    if not jobs:
+        return
+    worst = max(jobs, key=lambda job: (job.attempts, job.due or 0))
+    since = max(job.started or 0 for job in jobs)
+    completions = (*(job.finished for job in history.completed), *(
+        event.age for event in history.of_kind("completed")
+    ))  # fmt: skip
+    succeeds = any(age is not None and age < since + 60 for age in completions)
+    all_fail = len(jobs) >= FEW and not succeeds
+    if not all_fail and worst.attempts < MANY_ATTEMPTS and (worst.due or 0) < DAY:
+        return
+    seen = (
+        f"{queue.name}: {len(jobs)} of {len(history.pending)} sampled unfinished jobs have failed "
+        f"before; job {printable(worst.id)} {worst.attempts} times"
+    )
+    if worst.due is not None and worst.due > 0:
+        seen += f", and its next attempt is in {lasting(worst.due)}"
+    do = f"{queue_task(commands, 'show', queue.queue, worst.id)}    shows it; remove the cause"
+    if worst.due is not None:
+        promote = queue_task(commands, "promote", queue.queue, worst.id)
+        do += f"\n{promote}    then skips its backoff"
+    yield Diagnosis(
+        "jobs.retrying",
+        Severity.SERIOUS if all_fail else Severity.MINOR,
+        "jobs fail, and wait for another attempt",
+        f"{seen}: {printable(worst.error)}",
+        "Until its attempts are used up, a job that throws counts as delayed or waiting, not as "
+        "failed. An exponential backoff doubles the delay each time.",
+        do,
+    )
+
+
+LAST_ADDS = 10
+"""Calls of `add` by which a queue is judged."""
+
+
+def _ignored(
+    queue: QueueSamples, history: History, commands: Commands
+) -> Iterator[Diagnosis | str]:
+    """Yield a diagnosis if new jobs are ignored, since a finished job still has their id."""
+    adds = [one for one in history.of_kind("added", "duplicated") if not is_scheduled(one.job)]
+    adds = [one for one in adds[-LAST_ADDS:] if one.age < DAY]
+    repeated = [one for one in adds if one.kind == "duplicated"]
+    finished = {job.id: job.finished for job in history.duplicated if job.finished is not None}
+    ignored = [one for one in repeated if one.job in finished and finished[one.job] >= one.age]
+    has_failed = any(job.error and job.id in finished for job in history.duplicated)
+    if ignored and (has_failed or 2 * len(ignored) >= len(adds) or adds[-1] in ignored):
+        job = ignored[-1].job
+        remove = queue_task(commands, "remove", queue.queue, job)
+        yield Diagnosis(
+            "jobs.ignored",
+            Severity.MINOR,
+            "new jobs are ignored, since finished jobs have their jobId",
+            f"{queue.name}: {len(ignored)} of the last {len(adds)} adds had the jobId of a "
+            f"finished job: {some({one.job for one in ignored})}",
+            "While a job with that jobId is kept, completed or failed, add() reports success and "
+            "adds nothing.",
+            "if they are meant to run again, set removeOnComplete and removeOnFail to true, or use "
+            f"the deduplication option instead of a jobId\n{remove}    frees that id now",
+        )
+    elif repeated:
+        yield (
+            f"{queue.name}: {len(repeated)} of the last {len(adds)} adds were ignored, with their "
+            f"data and delay, since a job had that jobId: {some({one.job for one in repeated})}"
+        )
+    elif not history.events:
+        yield from _unaccounted(queue, history)
+
+
+def _unaccounted(queue: QueueSamples, history: History) -> Iterator[str]:
+    """Yield a note if Bull, which records no duplicates, has counted more adds than it has jobs."""
+    finished = [job for job in (*history.completed, *history.failed) if not job.is_scheduled]
+    missing = min(one.counter - sum(one.counts.values()) for one in (queue.before, queue.after))
+    if missing > 0 and finished and all(job.keeps_custom_id for job in finished):
+        yield (
+            f"{queue.name}: {missing} of {queue.after.counter} adds left no job. They were "
+            "removed, or ignored because a finished job is kept under the same jobId "
+            f"({some(job.id for job in finished)}); removeOnComplete and removeOnFail free an id"
+        )
+
+
+def _dropped(queue: QueueSamples, history: History) -> Iterator[str]:
+    """Yield notes on jobs that the application itself keeps from running."""
+    recent = [one for one in history.events if one.age < HOUR and not is_scheduled(one.job)]
+    adds = [one for one in recent if one.kind in ("added", "deduplicated")][-LAST_ADDS:]
+    dropped = [one.detail for one in adds if one.kind == "deduplicated"]
+    if 2 * len(dropped) >= max(1, len(adds)):
+        yield (
+            f"{queue.name}: {len(dropped)} of the last {len(adds)} adds were merged by their "
+            f"deduplication id: {some(set(dropped))}"
+        )
+    unfinished = ("wait", "waiting", "paused", "prioritized", "delayed")
+    removed = [one for one in recent if one.kind == "removed" and one.detail in unfinished]
+    if len(removed) >= FEW and not dropped:
+        yield (
+            f"{queue.name}: {len(removed)} jobs were removed by a client before they ran, the last "
+            f"one {lasting(removed[-1].age)} ago"
+        )

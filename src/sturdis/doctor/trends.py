@@ -1,0 +1,247 @@
+"""Finds what is going wrong in a queue that still moves: backlogs, starved and overlong jobs."""
+
+from collections.abc import Iterator, Sequence
+from statistics import median
+from typing import NamedTuple
+
+from sturdis.commands import Commands
+from sturdis.doctor.advice import jobs_are, possible, queue_task, some
+from sturdis.doctor.diagnosis import Diagnosis
+from sturdis.doctor.facts import QueueSamples, ServerActivity
+from sturdis.doctor.history import Event, History
+from sturdis.doctor.waiting import RESTART
+from sturdis.doctor.workers import CLOCK_SECONDS
+from sturdis.replies import counted_memory
+from sturdis.report import Severity
+from sturdis.units import lasting, printable
+
+BACKLOG_JOBS, BACKLOG_SECONDS = 20, 15
+"""Waiting jobs, and the time that they take, from which a queue has a backlog."""
+
+DRAIN_SECONDS = 3600
+"""Time to drain from which a backlog that does not grow is a problem, and no longer a note."""
+
+SLICES = 4
+"""Parts of the recent past. All but one must show growth, so that a single burst is none."""
+
+SHORTEST_WINDOW = 2.0
+"""Seconds of events below which the two samples say more."""
+
+
+class Rates(NamedTuple):
+    """Jobs a second that arrive and that are fetched, over the last `seconds`."""
+
+    arriving: float
+    fetched: float
+    seconds: float
+    is_growing: bool
+
+
+def rates(queue: QueueSamples) -> Rates | None:
+    """Return the rates of a queue by its events, or else by the two samples; None: not known."""
+    history = queue.history or History()
+    if history.events:
+        # Events from before the backlog would hide it.
+        ages = [job.waited for job in (*history.waiting, *history.prioritized)]
+        window = min(history.events[0].age, max([*ages, queue.seconds]))
+        if window >= SHORTEST_WINDOW:
+            return _of_events(history, window)
+    if not queue.seconds:
+        return None
+    before, after = queue.before, queue.after
+    postponed = after.counts.get("delayed", 0) - before.counts.get("delayed", 0)
+    grown = after.waiting - before.waiting
+    arrived = max(0, grown, after.counter - before.counter - postponed)
+    return Rates(
+        arrived / queue.seconds, (arrived - grown) / queue.seconds, queue.seconds, grown > 1
+    )
+
+
+def _of_events(history: History, window: float) -> Rates:
+    arrived, fetched = (_sliced(history.of_kind(kind), window) for kind in ("waiting", "active"))
+    arriving, fetching = median(arrived) * SLICES / window, sum(fetched) / window
+    growing = sum(came > fetching * window / SLICES for came in arrived)
+    return Rates(arriving, fetching, window, growing >= SLICES - 1)
+
+
+def _sliced(events: Sequence[Event], window: float) -> list[int]:
+    """Return the number of events in each slice of the last `window` seconds."""
+    counts = [0] * SLICES
+    for event in events:
+        if event.age <= window:
+            counts[min(SLICES - 1, max(0, int(SLICES * event.age / window)))] += 1
+    return counts
+
+
+def backlog(
+    queue: QueueSamples, activity: ServerActivity, commands: Commands
+) -> Diagnosis | str | None:
+    """Return a diagnosis for a backlog that grows or lasts, and a note for one that drains."""
+    waiting, found = queue.after.waiting, rates(queue)
+    if queue.history and queue.history.limits.deferred >= BACKLOG_JOBS:
+        return _deferred(queue, queue.history)
+    if queue.after.is_paused or waiting < BACKLOG_JOBS or found is None or not found.fetched:
+        return None
+    if waiting / found.fetched < BACKLOG_SECONDS:
+        return None
+    cause, do = _cause(queue, activity, found)
+    seen = (
+        f"{queue.name}: {jobs_are(waiting)} waiting; in the last {lasting(found.seconds)}, "
+        f"{_rate(found.arriving)} arrived and {_rate(found.fetched)} were fetched"
+    )
+    watch = f"{do}\n{queue_task(commands, 'show', queue.queue)}    shows whether it shrinks"
+    if found.is_growing:
+        seen += f"; a new job waits {lasting(waiting / found.fetched)}"
+        seen += _until_full(queue, activity, found.arriving - found.fetched)
+        return Diagnosis("queue.backlog", Severity.SERIOUS, "a backlog grows", seen, cause, watch)
+    net = found.fetched - found.arriving
+    seen += f"; it drains in about {lasting(waiting / net)}" if net > 0 else "; it does not shrink"
+    if net <= 0 or waiting / net < DRAIN_SECONDS:
+        return f"{seen}. {cause}"
+    return Diagnosis("queue.backlog", Severity.MINOR, "a backlog drains slowly", seen, cause, watch)
+
+
+def _deferred(queue: QueueSamples, history: History) -> Diagnosis | str:
+    last = max((job.due or 0 for job in history.delayed), default=0)
+    seen = (
+        f"{queue.name}: its rate limit has moved {history.limits.deferred} jobs to delayed; the "
+        f"last delayed job is due in {lasting(last)}"
+    )
+    before, after = (one.counts.get("delayed", 0) for one in (queue.before, queue.after))
+    if last < BACKLOG_SECONDS or (after <= before and last < DRAIN_SECONDS):
+        return seen
+    why = "Jobs arrive faster than the limiter option of Bull allows, and it delays the excess."
+    do = "raise the limiter's max, or add fewer jobs: more workers change nothing"
+    return Diagnosis("queue.backlog", Severity.SERIOUS, "a backlog grows", seen, why, do)
+
+
+def _rate(per_second: float) -> str:
+    units = ((1, "a second"), (60, "a minute"), (3600, "an hour"))
+    factor, unit = next((one for one in units if per_second * one[0] >= 1), units[-1])
+    jobs = per_second * factor
+    return f"{round(jobs, 1 if jobs < 10 else None):g} {unit}" if per_second else "none"  # noqa: PLR2004
+
+
+def _cause(queue: QueueSamples, activity: ServerActivity, found: Rates) -> tuple[str, str]:
+    """Return what limits the throughput, and the advice."""
+    history, looks = queue.history or History(), (queue.before, queue.after)
+    limits, active = history.limits, [one.counts.get("active", 0) for one in looks]
+    more_workers = "run more workers, or raise their concurrency"
+    raise_limit = "raise the rate limit (limiter of the workers, or setGlobalRateLimit)"
+    is_counted = limits.used > 0 or any(one.is_limited for one in looks)
+    # Workers that are the bottleneck always have a job.
+    idled = any(one.is_limited and not one.counts.get("active") for one in looks)
+    if limits.is_reached or idled:
+        limit = f" of {limits.rate[0]} jobs in {limits.rate[1]:g} s" if limits.rate else ""
+        return (
+            f"The queue's rate limit{limit} sets the pace: workers are idle while it is in effect.",
+            f"{raise_limit}, or add fewer jobs: more workers change nothing",
+        )
+    if queue.is_at_concurrency:
+        return (
+            f"The queue's global concurrency of {limits.concurrency} is used up.",
+            "raise it with queue.setGlobalConcurrency(): more workers change nothing",
+        )
+    capacity = _capacity(history, max(active), len(activity.workers_of(queue.queue)), found)
+    if is_counted:
+        causes = possible(("the queue's rate limit is reached", "the workers are too few"))
+        return (
+            f"{capacity} {causes}",
+            f"{raise_limit} if it is about this rate; else {more_workers}",
+        )
+    return f"The workers are too few or too slow. {capacity}", more_workers
+
+
+def _capacity(history: History, active: int, workers: int, found: Rates) -> str:
+    text = f"Active jobs: {active}" + (f", on {workers} workers." if workers else ".")
+    if durations := history.durations:
+        usual = median(durations)
+        text += f" A job takes {_duration(usual)}"
+        needed = found.arriving * usual
+        text += f", so the arrivals need {needed:.0f} at once." if needed > active + 1 else "."
+    return text
+
+
+def _duration(seconds: float) -> str:
+    return f"{1000 * seconds:.0f} ms" if seconds < 2 else lasting(seconds)  # noqa: PLR2004
+
+
+def _until_full(queue: QueueSamples, activity: ServerActivity, growth: float) -> str:
+    shares = activity.memory if isinstance(activity.memory, Sequence) else ()
+    own = [
+        share
+        for share in shares
+        if share.queue == queue.queue and share.kind in ("waiting", "prioritized")
+    ]
+    size, jobs = sum(share.size for share in own), sum(share.count for share in own)
+    room = activity.number("maxmemory") - counted_memory(activity.after)
+    if room <= 0 or not (size and jobs) or growth <= 0:
+        return ""
+    return f"; at this rate the backlog fills maxmemory in {lasting(room * jobs / size / growth)}"
+
+
+STARVED_SECONDS, OVERTAKEN = 60, 10
+"""A job is starved if it has waited this long, and this many times as long as those that run."""
+
+
+def starved(queue: QueueSamples, commands: Commands) -> Iterator[Diagnosis]:
+    """Yield a diagnosis if prioritized jobs are overtaken by newer ones again and again."""
+    history = queue.history
+    if history is None or queue.after.is_paused or not history.prioritized:
+        return
+    last = history.prioritized[-1]
+    fetched = [event for event in history.of_kind("active") if event.age < STARVED_SECONDS]
+    entered = {event.job: event.age for event in history.of_kind("waiting")}
+    returned = (one.age for one in history.of_kind("waiting") if one.job == last.id and one.detail)
+    waits = [entered[one.job] - one.age for one in fetched if one.job in entered]
+    waited = min((last.waited, *returned))
+    if len(waits) < OVERTAKEN or waited < max(STARVED_SECONDS, OVERTAKEN * median(waits)):
+        return
+    yield Diagnosis(
+        "jobs.starved",
+        Severity.SERIOUS,
+        "jobs with a priority are overtaken by newer ones",
+        f"{queue.name}: {queue.after.counts.get('prioritized', 0)} prioritized jobs wait, job "
+        f"{printable(last.id)} for {lasting(waited)}; those that run waited "
+        f"{_duration(max(0, median(waits)))}",
+        "Jobs without a priority go before all that have one, and then the lower number first. "
+        "The others only run when none of those waits.",
+        "give every job of the queue a priority, use a queue of its own, or run more workers\n"
+        f"{queue_task(commands, 'find', queue.queue, '--state', 'prioritized')}    lists them",
+    )
+
+
+OVERLONG_SECONDS, OVERLONG_FACTOR, FEWEST_DURATIONS = 60, 10, 5
+"""An active job is overlong from this age, at this many times the longest of recent ones."""
+
+UNUSUAL_SECONDS = 3600
+"""Age from which an active job gets a note if nothing shows what is usual."""
+
+
+def overlong(queue: QueueSamples, commands: Commands) -> Iterator[Diagnosis | str]:
+    """Yield a diagnosis for locked jobs that have run far longer than is usual for their queue."""
+    history = queue.history
+    if history is None or abs(history.checked or 0) > CLOCK_SECONDS:
+        return
+    ages = {job.id: job.started for job in history.active if job.started and job.lock is not None}
+    durations = history.durations
+    if len(durations) < FEWEST_DURATIONS:
+        if (oldest := max(ages.values(), default=0)) >= UNUSUAL_SECONDS:
+            yield f"{queue.name}: its oldest active job has been running for {lasting(oldest)}"
+        return
+    usual = max(OVERLONG_SECONDS, OVERLONG_FACTOR * max(durations))
+    if not (old := {job: age for job, age in ages.items() if age >= usual}):
+        return
+    show = queue_task(commands, "show", queue.queue, max(old, key=old.__getitem__))
+    yield Diagnosis(
+        "jobs.overlong",
+        Severity.SERIOUS if queue.stands_still else Severity.MINOR,
+        "active jobs run far longer than usual",
+        f"{queue.name}: {len(old)} of {queue.after.counts.get('active', 0)} active jobs have run "
+        f"for up to {lasting(max(old.values()))} ({some(old)}); the last {len(durations)} that "
+        f"completed took at most {_duration(max(durations))}",
+        "A job has no timeout: it keeps its lock and its worker's slot until the processor "
+        "returns. "
+        + possible(("it awaits something that never answers", "it is a longer kind of job")),
+        f"{show}    shows the oldest. {RESTART}",
+    )

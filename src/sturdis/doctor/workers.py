@@ -1,0 +1,299 @@
+"""Explains a queue whose jobs nothing holds back: its workers are gone, elsewhere or idle."""
+
+from collections.abc import Iterator, Sequence
+
+from sturdis.bullmq import releases, suggest
+from sturdis.commands import Commands
+from sturdis.doctor import memory
+from sturdis.doctor.advice import jobs_are, possible, queue_task, some
+from sturdis.doctor.diagnosis import Diagnosis
+from sturdis.doctor.facts import Client, QueueSamples, ServerActivity
+from sturdis.facts import Unseen
+from sturdis.report import Severity
+from sturdis.units import lasting
+
+CHECK_SECONDS = 30
+"""Time between two checks for stalled jobs, unless a worker has another `stalledInterval`."""
+
+RECONNECT_SECONDS = 20
+"""Longest time after which a worker reconnects to a server that is back: BullMQ's own pause."""
+
+POLL_SECONDS = 12
+"""Longest blocking read of a worker with default options, and some tolerance."""
+
+CLOCK_SECONDS = 90
+"""Difference between two clocks that is reported."""
+
+WORKERS_SHOWN = 3
+"""Connections that a message names."""
+
+NOT_NOW = (
+    "free memory first, as memory.used says: a worker that starts now cannot fetch jobs, and "
+    "retries in a loop"
+)
+"""Advice about workers while memory is full."""
+
+
+def standstill(queue: QueueSamples, activity: ServerActivity) -> str:
+    """Return the evidence that jobs wait and none is fetched."""
+    still = queue.standstill
+    parts = [f"{queue.name}: {jobs_are(queue.after.waiting)} waiting"]
+    if queue.after.due:
+        parts[0] += f", {queue.after.due} of them delayed and overdue"
+    if still.waited:
+        parts.append(f"the next one was added {lasting(still.waited)} ago")
+    parts.append(f"none was fetched in {activity.seconds:.1f} s")
+    if still.finished is not None:
+        parts.append(f"the last one finished {lasting(still.finished)} ago")
+    return "; ".join(parts)
+
+
+def explain(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> Diagnosis | str:
+    """Return why no worker fetches a job that it could have, as a diagnosis or a note."""
+    workers = activity.workers_of(queue.queue)
+    if _lacks_scheduler(queue, activity):
+        return _no_scheduler(queue, activity, commands)
+    if any(worker.blocks for worker in workers):
+        return _not_woken(queue, activity, commands) or _idle(queue, activity, commands)
+    if workers:
+        return _idle(queue, activity, commands)
+    uptime = activity.number("uptime_in_seconds")
+    if queue.standstill.checked is not None and 0 < uptime <= RECONNECT_SECONDS:
+        return (
+            f"{queue.name}: {jobs_are(queue.after.waiting)} waiting for its workers, which may "
+            f"take {RECONNECT_SECONDS} s to reconnect to a server that was restarted {uptime} s ago"
+        )
+    if _ignores_jobs(queue):
+        return _idle(queue, activity, commands)
+    return _elsewhere(queue, activity) or _none(queue, activity, commands)
+
+
+def _ignores_jobs(queue: QueueSamples) -> bool:
+    """Return whether a worker checked for stalled jobs while these waited, and fetched none.
+
+    The mark of a check alone shows nothing: it outlives a killed worker by up to 30 s.
+    """
+    history, still = queue.history, queue.standstill
+    if history is None or history.checked is None or still.checked is None:
+        return False
+    overdue = (-job.due for job in history.delayed if job.due is not None)
+    waited = max((still.waited, *overdue))
+    worked = history.last_work
+    return history.checked + 2 < waited and (worked is None or worked > history.checked + 2)
+
+
+def _only_overdue(queue: QueueSamples) -> bool:
+    return queue.after.waiting == queue.after.due
+
+
+def _lacks_scheduler(queue: QueueSamples, activity: ServerActivity) -> bool:
+    if queue.history is None or not queue.history.needs_scheduler or not _only_overdue(queue):
+        return False
+    names = (f"{name}:qs" for name in queue.queue.worker_names)
+    return bool(activity.workers_of(queue.queue)) and not any(map(activity.workers.get, names))
+
+
+def _no_scheduler(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> Diagnosis:
+    return Diagnosis(
+        "workers.scheduler",
+        Severity.CRITICAL,
+        "delayed jobs are overdue, and no QueueScheduler is connected",
+        f"{standstill(queue, activity)}; the queue has the delay stream of BullMQ 1",
+        "In BullMQ 1 only a QueueScheduler moves delayed, repeatable, rate-limited and retried "
+        "jobs on, and recovers stalled ones. Workers do that themselves from BullMQ 2.",
+        f"run new QueueScheduler(name, {{connection}}) for the queue, or upgrade BullMQ\n"
+        f"{queue_task(commands, 'show', queue.queue)}    shows the overdue jobs",
+    )
+
+
+def _not_woken(
+    queue: QueueSamples, activity: ServerActivity, commands: Commands
+) -> Diagnosis | str | None:
+    """Explain workers that wait for a job beside waiting jobs; None: nothing does."""
+    history, counts = queue.history, queue.after.counts
+    if history is None:
+        return None
+    blocked = [worker for worker in activity.workers_of(queue.queue) if worker.blocks]
+    on_list = all(worker.command != "bzpopmin" for worker in blocked)
+    seen = f"{standstill(queue, activity)}; {_connections(blocked)}"
+    if _only_overdue(queue):
+        return _late_clock(queue, seen, commands)
+    if counts.get("waiting") if on_list else history.has_marker:
+        return _other_keys(seen)
+    longest = min(worker.idle for worker in blocked)
+    if max(longest, queue.standstill.waited) < POLL_SECONDS:
+        return f"{seen}; nothing woke them, so they fetch when drainDelay (5 s) is over"
+    if on_list:
+        why = (
+            "The jobs have a priority, and are in the set that BullMQ 4 introduced. The workers "
+            "wait on the list alone, as those of Bull and of BullMQ 1 to 3 do, and never see them."
+        )
+    elif longest >= POLL_SECONDS:
+        why = (
+            "The producer set no marker, so the workers sleep until their drainDelay is over. Bull "
+            "and BullMQ 1 to 4 set none."
+        )
+    else:
+        return None
+    return Diagnosis(
+        "workers.release",
+        Severity.CRITICAL,
+        "producers and workers use different releases",
+        seen,
+        why,
+        "run the same major release of BullMQ in producers and workers; the jobs are intact",
+    )
+
+
+def _other_keys(seen: str) -> Diagnosis:
+    return Diagnosis(
+        "workers.prefix",
+        Severity.CRITICAL,
+        "workers have the queue's name, but wait on other keys",
+        seen,
+        "The key that wakes this queue's workers is not empty, so a read of it would not block. "
+        "The keyPrefix option of ioredis changes a worker's keys, but not its name.",
+        "remove keyPrefix from the workers' connection, and give workers and producers the same "
+        "prefix option; the jobs are intact",
+    )
+
+
+def _late_clock(queue: QueueSamples, seen: str, commands: Commands) -> Diagnosis | None:
+    """Explain overdue jobs by a worker whose fresh mark bears an old time."""
+    marked, left = queue.history.checked if queue.history else None, queue.standstill.checked
+    if marked is None or left is None or left > CHECK_SECONDS or marked < CLOCK_SECONDS:
+        return None
+    return Diagnosis(
+        "workers.clock",
+        Severity.SERIOUS,
+        "delayed jobs are overdue, and a worker's clock seems to be late",
+        f"{seen}; a worker dated its current check for stalled jobs {lasting(marked)} ago",
+        "Workers decide by their own clock whether a delayed job is due. Unless stalledInterval "
+        "is that long, this worker's clock is behind the server's.",
+        "synchronize the clocks of workers and server (NTP)\n"
+        f"{commands.redis('time')}    shows the server's",
+    )
+
+
+def _defects(queue: QueueSamples, activity: ServerActivity) -> Sequence[releases.Defect]:
+    return releases.defects(queue.after.release, by_sentinels=activity.has_sentinels)
+
+
+def _defect_causes(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
+    for defect in _defects(queue, activity):
+        yield (
+            f"a defect of BullMQ {queue.after.release}, which last opened the queue: {defect.what} "
+            f"({defect.reference})"
+        )
+
+
+def _upgrade(queue: QueueSamples, activity: ServerActivity) -> str:
+    known = _defects(queue, activity)
+    return f", and upgrade BullMQ to {known[0].better} or newer" if known else ""
+
+
+def _idle(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> Diagnosis:
+    workers = activity.workers_of(queue.queue)
+    causes = [
+        "worker.pause() was called, or run() never was (autorun: false)",
+        "the process is suspended, or its event loop is blocked",
+        "a reply was lost when its connection was cut",
+        *_defect_causes(queue, activity),
+    ]
+    if not workers:  # a worker that is paused or suspended keeps its connection
+        causes = [*_defect_causes(queue, activity), "it did not reconnect after losing the server"]
+        if isinstance(activity.clients, Unseen) or activity.nameless_workers:
+            causes.append("it is paused, or its event loop is blocked")
+    do = f"restart the workers{_upgrade(queue, activity)}"
+    if workers:
+        do = f"if they were paused on purpose, call worker.resume(); otherwise {do}"
+    if blocked := [worker for worker in workers[:WORKERS_SHOWN] if worker.blocks]:
+        kills = (commands.redis("client", "kill", "addr", worker.address) for worker in blocked)
+        do += f"; or only make them reconnect: {'; '.join(kills)}"
+    evidence = (
+        _connections(workers)
+        if workers
+        else "a worker looked for stalled jobs while they waited, but no connection has its name"
+    )
+    return Diagnosis(
+        "workers.idle",
+        Severity.CRITICAL,
+        "jobs are waiting, and workers run but fetch nothing",
+        f"{standstill(queue, activity)}; {evidence}",
+        f"Such a worker logs nothing, and passes its health checks. {possible(causes)}",
+        do,
+    )
+
+
+def _connections(workers: Sequence[Client]) -> str:
+    shown = (
+        f"{one.address}, {'blocked' if one.blocks else 'idle'} for {one.idle} s since "
+        f"{one.command.upper()}"
+        for one in workers[:WORKERS_SHOWN]
+    )
+    return f"connections of its workers: {len(workers)} ({'; '.join(shown)})"
+
+
+def _elsewhere(queue: QueueSamples, activity: ServerActivity) -> Diagnosis | None:
+    """Explain a queue by workers of a similar one, to which no job was ever added."""
+    ours, theirs = queue.queue, suggest.nearest(queue.queue, activity.unused_by_producers)
+    if theirs is None:
+        return None
+    differences = (
+        (theirs.db != ours.db, "database"),
+        (theirs.prefix != ours.prefix, "prefix"),
+        (theirs.name != ours.name, "queue name"),
+    )
+    differs = " and ".join(what for is_different, what in differences if is_different)
+    there = str(theirs) if theirs.db == ours.db or theirs.db else f"{theirs} (this database)"
+    do = f"if these workers are meant for these jobs, give them the producer's {differs}"
+    if theirs.prefix != ours.prefix:
+        do += f": prefix: {ours.prefix!r}, and no keyPrefix on any connection"
+    return Diagnosis(
+        "workers.none",
+        Severity.CRITICAL,
+        f"jobs are waiting, and workers listen under another {differs}",
+        f"{standstill(queue, activity)}; no worker is connected to it, but workers listen to "
+        f"{there}, to which no job was ever added",
+        "A worker only sees jobs with exactly its database, prefix and queue name, including case "
+        "and braces.",
+        NOT_NOW if memory.is_full(activity) else f"{do}; otherwise start this queue's workers",
+    )
+
+
+def _none(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> Diagnosis:
+    causes = ["its workers have stopped, or were never started", "they cannot connect"]
+    causes.append("they use another server, database, prefix or queue name")
+    start = "start its workers; their log says why they do not connect"
+    if queue.standstill.checked is not None:
+        causes += _defect_causes(queue, activity)
+        start = f"start its workers, or restart them if they run{_upgrade(queue, activity)}"
+    look = f"{commands.redis('client', 'list')}    shows who is connected"
+    return Diagnosis(
+        "workers.none",
+        Severity.CRITICAL,
+        "jobs are waiting, and no worker is connected",
+        f"{standstill(queue, activity)}; {_absence(queue, activity)}",
+        possible(causes),
+        NOT_NOW if memory.is_full(activity) else f"{start}. {look}",
+    )
+
+
+def _absence(queue: QueueSamples, activity: ServerActivity) -> str:
+    """Return the evidence that no worker runs, and what leaves that open."""
+    connected = 0 if isinstance(activity.clients, Unseen) else len(activity.clients)
+    if isinstance(activity.clients, Unseen):
+        parts = ["connections are not visible"]
+    elif connected:
+        parts = [f"none of {connected} connections has the name of one of its workers"]
+    else:
+        parts = ["nobody is connected"]
+    if others := activity.listened_to:
+        parts.append(f"workers listen to {some(map(str, others))}")
+    if activity.nameless_workers:
+        parts.append(f"{activity.nameless_workers} without a name wait for jobs of some queue")
+    if queue.standstill.checked is not None:
+        parts.append("one ran until a moment ago, or runs without fetching")
+    elif isinstance(activity.clients, Unseen):
+        parts.append(f"no worker looked for stalled jobs within the last {CHECK_SECONDS} s")
+    return "; ".join(parts)
