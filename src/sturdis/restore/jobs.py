@@ -1,6 +1,6 @@
 """What is done to the queues of a moment before workers find them."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from sturdis.bullmq.queues import SPARE_IDS, QueueSnapshot
 from sturdis.repair.jobs import Resolution
@@ -16,6 +16,11 @@ FORGET_MOVE = Resolution(
 """`migrate` would else take the restored server for one of the two, and close the other."""
 
 _MOVE = b"while redis.call('RPOPLPUSH', KEYS[1], KEYS[2]) do end"
+
+
+def drop_staging(databases: Iterable[int]) -> list[Resolution]:
+    """Return the commands that empty the databases in which `restore --replace` staged keys."""
+    return [Resolution(db, (b"FLUSHDB",), "its keys were never in use") for db in databases]
 
 
 def readied(queue: QueueSnapshot, db: int, *, pause: bool) -> Iterator[Resolution]:

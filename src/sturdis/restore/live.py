@@ -1,12 +1,13 @@
-"""Copying all keys into a running server that is empty, and that nobody uses yet."""
+"""Copies a restored data set into a running server that is empty and has no clients."""
 
-from collections.abc import Callable, Iterator, Sequence
+import time
+from collections.abc import Callable, Sequence
+from threading import Event
 
 from sturdis import replies, servers
 from sturdis.address import Address
 from sturdis.aof import stamp
 from sturdis.aof.copying import CopyProgress
-from sturdis.commands import PLAIN
 from sturdis.errors import TargetError
 from sturdis.facts import Unseen
 from sturdis.local import signals
@@ -14,14 +15,20 @@ from sturdis.migrate import copying, functions
 from sturdis.migrate.copying import Dialect
 from sturdis.migrate.observed import FIELDS_EXPIRE
 from sturdis.redis import client, queues
-from sturdis.redis.client import Link, RefusedError, ask, steps
+from sturdis.redis.client import Link, ask, steps
 from sturdis.redis.foreign import ForeignChanges
-from sturdis.replies import Command, ErrorReply, Reply, text
+from sturdis.replies import ErrorReply, text
+from sturdis.restore.swap import STAGING
+from sturdis.restore.transfer import KeyLog, Transfer, in_use, require
 from sturdis.servers import Release
 from sturdis.units import printable
 
 AT_ONCE = 200
-"""Keys that are on their way together: a large job has a megabyte."""
+"""Keys that one transaction removes again."""
+
+LINGER_SECONDS = 3.0
+"""How long a server may list a connection that we have closed: proxies and port-forward pass the
+close on late."""
 
 
 def require_unused(link: Link, address: Address) -> None:
@@ -31,15 +38,41 @@ def require_unused(link: Link, address: Address) -> None:
         TargetError: `target.in_use`, `target.not_allowed`, `target.refused`.
     """
     found = client.info(link, "keyspace")
+    if isinstance(found, Unseen):
+        raise _not_visible(address, found.reason)
+    others = _other_clients(link, address)
+    require_no_eviction(link, address)
+    if databases := [name for name in found if name[:2] == "db"]:
+        raise in_use(address, f"it has keys in {', '.join(databases)}", "an empty server")
+    if count_libraries(link):
+        raise in_use(address, "it has functions", "an empty server")
+    end = time.monotonic() + LINGER_SECONDS
+    while others and time.monotonic() < end:
+        Event().wait(0.1)
+        others = _other_clients(link, address)
+    if others:
+        why = f"{others} other client{'s are' if others > 1 else ' is'} connected"
+        raise in_use(address, why, "stopped workers and producers")
+
+
+def _other_clients(link: Link, address: Address) -> int:
     clients = link.call("CLIENT", "LIST", "TYPE", "normal")
-    for refused in (found, clients):
-        if isinstance(refused, Unseen | ErrorReply):
-            raise TargetError(
-                "target.not_allowed",
-                f"whether {address} is empty and unused cannot be seen",
-                why=refused.reason if isinstance(refused, Unseen) else refused.text,
-                do="name a user who may INFO, CLIENT LIST, RESTORE and UNLINK",
-            )
+    if isinstance(clients, ErrorReply):
+        raise _not_visible(address, clients.text)
+    return max(0, sum(" name=sentinel-" not in line for line in text(clients).splitlines()) - 1)
+
+
+def _not_visible(address: Address, why: str) -> TargetError:
+    return TargetError(
+        "target.not_allowed",
+        f"whether {address} is empty and unused cannot be seen",
+        why=why,
+        do="name a user who may INFO, CLIENT LIST, RESTORE and UNLINK",
+    )
+
+
+def require_no_eviction(link: Link, address: Address) -> None:
+    """Raise `target.refused` for a server that may evict keys."""
     memory = client.info(link, "memory")
     fields = {} if isinstance(memory, Unseen) else memory
     policy = fields.get("maxmemory_policy", "noeviction")
@@ -50,15 +83,14 @@ def require_unused(link: Link, address: Address) -> None:
             why=f"maxmemory-policy is {policy}",
             do="set maxmemory-policy noeviction there, or restore into a folder: --into DIR",
         )
-    databases = [] if isinstance(found, Unseen) else [name for name in found if name[:2] == "db"]
-    others = sum(" name=sentinel-" not in line for line in text(clients).splitlines()) - 1
-    if databases:
-        raise _in_use(address, f"it has keys in {', '.join(databases)}", "an empty server")
-    if count_libraries(link):
-        raise _in_use(address, "it has functions", "an empty server")
-    if others > 0:
-        why = f"{others} other client{'s are' if others > 1 else ' is'} connected"
-        raise _in_use(address, why, "stopped workers and producers")
+
+
+def staging_databases(link: Link) -> set[int]:
+    """Return the databases in which `restore --replace` is, or was, staging keys."""
+    found = [link.db if db is None else db for db in queues.databases(link)]
+    asked = [one for db in found for one in (("SELECT", db), ("EXISTS", STAGING))]
+    answers = ask(link, [*asked, ("SELECT", link.db)])
+    return {db for db, exists in zip(found, answers[1::2], strict=True) if exists}
 
 
 def count_libraries(link: Link) -> int:
@@ -115,22 +147,13 @@ def _cannot_hold(address: Address, why: str) -> TargetError:
     )
 
 
-def _in_use(address: Address, why: str, wanted: str) -> TargetError:
-    return TargetError(
-        "target.in_use",
-        f"{address} is in use",
-        why=why,
-        do=f"sturdis restore again with {wanted}, or into a folder: --into DIR",
-    )
-
-
 class Copying:
-    """Keys and functions on their way from one server to another.
+    """Copies all keys and functions from one server to another.
 
     Args:
         source: A server whose keys do not change.
-        target: One that was empty. Its address names it in errors.
-        address: That of the target.
+        target: A server that was empty.
+        address: That of the target, for errors.
         tell: Called with how many keys were copied.
         dialect: How to copy by value; None: with DUMP and RESTORE.
     """
@@ -148,101 +171,47 @@ class Copying:
         self._target = target
         self._address = address
         self._tell = tell
-        self._written: list[tuple[int, bytes]] = []
 
     def run(self, databases: Sequence[int], total: int) -> None:
-        """Copy everything; if a part is refused, what was written is removed again.
-
-        Keys that others have changed meanwhile stay.
+        """Copy everything. After a failure the copied keys are removed, unless others changed them.
 
         Raises:
             TargetError: `target.refused`; `target.in_use`; `target.lost`.
         """
-        with ForeignChanges(self._target, self._address) as foreign:
-            is_over = False
+        with ForeignChanges(self._target, self._address) as foreign, KeyLog() as log:
             try:
-                self._copy_all(databases, total, foreign)
-                is_over = True
+                self._copy_all(databases, total, foreign, log)
             except TargetError as error:
-                is_over, why = True, f"{error.why}\n{self._undo(foreign)}"
+                why = f"{error.why}\n{self._undo(foreign, log)}"
                 raise TargetError(error.code, error.what, why=why, do=error.do) from error
-            finally:
-                if not is_over:
-                    self._undo(foreign)
+            except BaseException:
+                self._undo(foreign, log)
+                raise
 
-    def _copy_all(self, databases: Sequence[int], total: int, foreign: ForeignChanges) -> None:
+    def _copy_all(
+        self, databases: Sequence[int], total: int, foreign: ForeignChanges, log: KeyLog
+    ) -> None:
+        transfer = Transfer(self._source, self._target, self._address, log, self._dialect)
         keyspace = client.info(self._source, "keyspace")
-        is_clear = not (isinstance(keyspace, Unseen) or replies.fields_expire(keyspace))
+        # An expiring hash field is reported like a change by another client.
+        can_tell = not (isinstance(keyspace, Unseen) or replies.fields_expire(keyspace))
         for db in databases:
             with signals.deferred():  # a reply that nobody reads would be taken for the next
-                self._source.call("SELECT", db)
-                self._require(self._target.call("SELECT", db), f"database {db}")
-            batches = self._keys()
+                transfer.select(db, db)
+            batches = transfer.batches()
             is_last = False
             while not is_last:
                 with signals.deferred():
                     keys = next(batches, ())
-                    foreign.passing.update(self._copy(db, keys))
-                    theirs = foreign.lasting() if is_clear else 0
+                    foreign.passing.update(transfer.copy(keys))
+                    theirs = foreign.lasting() if can_tell else 0
                 is_last = not keys
                 if theirs:  # a worker would take jobs whose data is not there yet
                     why = f"others have changed {theirs} of its keys meanwhile"
-                    raise _in_use(self._address, why, "stopped workers and producers")
-                self._tell(CopyProgress("copying keys", len(self._written), total))
+                    raise in_use(self._address, why, "stopped workers and producers")
+                self._tell(CopyProgress("copying keys", log.count, total))
         with signals.deferred():
-            self._copy_functions()  # last: all of them or none, so that none is to be removed
-
-    def _keys(self) -> Iterator[list[bytes]]:
-        """Yield each key of the selected database once: it does not change, and is not resized."""
-        seen: set[bytes] = set()
-        for found in steps(self._source):
-            new = [key for key in dict.fromkeys(found) if key not in seen]
-            seen.update(new)
-            yield from (new[at : at + AT_ONCE] for at in range(0, len(new), AT_ONCE))
-
-    def _copy(self, db: int, keys: Sequence[bytes]) -> Sequence[bytes]:
-        """Copy keys, and return those that have an expiry."""
-        if self._dialect is not None:
-            return self._copy_values(db, keys, self._dialect)
-        # in this order, or a key that ends in between would last for ever
-        asked = [command for key in keys for command in (("PEXPIRETIME", key), ("DUMP", key))]
-        answers = iter(self._source.call_all(asked))
-        commands: list[Command] = []
-        restored: list[bytes] = []
-        passing: list[bytes] = []
-        for key, expires, payload in zip(keys, answers, answers, strict=True):
-            if isinstance(payload, bytes):  # else its time came meanwhile
-                until = max(0, replies.count(expires))
-                commands.append(("RESTORE", key, until, payload, "ABSTTL"))
-                restored.append(key)
-                passing += [key] if until else []
-        known = len(self._written)
-        self._written += ((db, key) for key in restored)  # if the connection breaks
-        pairs = list(zip(restored, self._target.call_all(commands), strict=True))
-        self._written[known:] = (
-            (db, key) for key, reply in pairs if not isinstance(reply, ErrorReply)
-        )
-        for key, reply in pairs:
-            self._require(reply, text(key))
-        return passing
-
-    def _copy_values(self, db: int, keys: Sequence[bytes], dialect: Dialect) -> Sequence[bytes]:
-        """Copy keys with ordinary commands, and return those that have an expiry."""
-        values = copying.read_values(self._source, keys, dialect)
-        if not values:
-            return ()
-        names = [value.key for value in values]
-        existing = self._target.call("EXISTS", *names)
-        self._require(existing, "the keys")
-        if existing:  # unlike RESTORE, these commands would write over another client's key
-            why = f"others have created {replies.count(existing)} of its keys meanwhile"
-            raise _in_use(self._address, why, "stopped workers and producers")
-        self._written += ((db, key) for key in names)
-        try:
-            ask(self._target, (command for value in values for command in value.writes))
-        except RefusedError as error:
-            self._require(ErrorReply(str(error)), "a key")
-        return [value.key for value in values if value.expires]
+            self._copy_functions()  # last, and all or none, so that none has to be removed
 
     def _copy_functions(self) -> None:
         if not count_libraries(self._source):
@@ -251,7 +220,7 @@ class Copying:
             self._load_functions()
         elif isinstance(payload := self._source.call("FUNCTION", "DUMP"), bytes):
             restored = self._target.call("FUNCTION", "RESTORE", payload, "APPEND")
-            self._require(restored, "the functions")
+            require(restored, "the functions", self._address)
 
     def _load_functions(self) -> None:
         """Load the libraries from their source code: all of them, or none."""
@@ -261,25 +230,15 @@ class Copying:
             reply = self._target.call("FUNCTION", "LOAD", code)
             if isinstance(reply, ErrorReply):
                 ask(self._target, (("FUNCTION", "DELETE", own) for own in loaded))
-            self._require(reply, "the functions")
+            require(reply, "the functions", self._address)
             loaded.append(name)
 
-    def _require(self, reply: Reply, what: str) -> None:
-        if isinstance(reply, ErrorReply):
-            raise TargetError(
-                "target.refused",
-                f"{self._address} refuses {what}",
-                why=reply.text,
-                do=f"restore into a folder, and {PLAIN.sturdis('up', '--data', 'DIR')}",
-            )
-
-    def _undo(self, foreign: ForeignChanges) -> str:
-        """Remove the keys that nobody else has changed; return what became of them, for people."""
-        left = len(self._written)
+    def _undo(self, foreign: ForeignChanges, log: KeyLog) -> str:
+        """Remove the keys that nobody else has changed, and return the outcome as a sentence."""
+        left = log.count
         try:
-            for db in sorted({db for db, _key in self._written}):
+            for db, keys in log:
                 self._target.call("SELECT", db)
-                keys = [key for own, key in self._written if own == db]
                 for at in range(0, len(keys), AT_ONCE):
                     left -= self._remove(keys[at : at + AT_ONCE], foreign)
         except TargetError:

@@ -5,9 +5,7 @@ the archive.
 """
 
 import os
-import tempfile
 from collections.abc import Iterable
-from pathlib import Path
 
 from msgspec import Struct
 
@@ -23,7 +21,7 @@ from sturdis.local import signals
 from sturdis.local.aof_guard import chunks
 from sturdis.restore.fetching import Tell
 from sturdis.restore.plan import Latest
-from sturdis.restore.run import RestoreRequest, Restoring, is_release, loaded
+from sturdis.restore.run import RestoreRequest, Restoring, is_release, loaded, temporary_folder
 from sturdis.servers import Server
 
 KEEPS_EXPIRED = ("--replicaof", "127.0.0.1 0")
@@ -59,8 +57,8 @@ def make(address: str, server: str | None, tell: Tell = lambda _step: None) -> M
     if not selection.segments:
         return Made(selection.snapshot.time_ms, 0, 0)
     last = segments.read_object(store, selection.chain, selection.segments[-1])[-1]
-    with signals.unwinding(), tempfile.TemporaryDirectory(prefix="sturdis-snapshot-") as folder:
-        files = CopyFolder(Path(folder, "data"))
+    with signals.unwinding(), temporary_folder("snapshot") as folder:
+        files = CopyFolder(folder / "data")
         with files.unfinished():
             coming, program = restoring.fetch(files)
             archived = _snapshot_release(program, coming.record.server)

@@ -1,0 +1,322 @@
+"""`restore --replace`: replace all data of a running, archived server in one transaction.
+
+Its own archive keeps what is replaced, so a second restore undoes the first.
+"""
+
+import secrets
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from threading import Event
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis import replies
+from sturdis.address import Address
+from sturdis.aof.copying import CopyProgress
+from sturdis.archive import layout, replicas, segments
+from sturdis.archive.store import Store, open_store
+from sturdis.commands import PLAIN
+from sturdis.errors import ArchiveError, SturdisError, TargetError
+from sturdis.facts import Unseen
+from sturdis.local import signals
+from sturdis.migrate import functions
+from sturdis.migrate.copying import Dialect
+from sturdis.reach.server import at_address
+from sturdis.redis import client
+from sturdis.redis.client import Link
+from sturdis.replies import Command, ErrorReply, Reply, text
+from sturdis.restore import live, run, swap
+from sturdis.restore.fetching import Tell
+from sturdis.restore.plan import UpTo
+from sturdis.restore.run import Restored, RestoreRequest
+from sturdis.restore.swap import Contents, Swap
+from sturdis.restore.transfer import BATCH_BYTES, KeyLog, Transfer, require
+from sturdis.target import TargetRequest
+
+ARCHIVED_SECONDS = 60.0
+"""Longest wait for the archiver to store what the server has written."""
+
+PACE_SECONDS = 1.0
+"""How far staging may run ahead of the archiver: the server drops one that falls far behind."""
+
+TRANSFER_BYTES = 4 * BATCH_BYTES
+"""Memory that a batch of keys takes in the server's buffers."""
+
+POLL_SECONDS = 0.1
+REPLY_SECONDS = 60.0
+
+
+class Replacement(Struct, frozen=True):
+    """The plan or the result of replacing a server's data."""
+
+    restored: Restored
+    replaced_keys: int
+    """How many keys the server had when the plan was made."""
+    empties_first: bool
+    """Whether it is empty while the keys are copied, since old and new do not fit together."""
+    undo: str | None = None
+    """The position just before, for `--to`; None: nothing was replaced, or nothing was archived."""
+
+
+def replace_data(
+    request: RestoreRequest,
+    target: TargetRequest,
+    agree: Callable[[Replacement], bool],
+    tell: Tell = lambda _step: None,
+    on_undo: Callable[[str], None] = lambda _position: None,
+) -> Replacement:
+    """Replace all keys and functions of a running server; its clients stay connected.
+
+    Args:
+        request: The restore point. Unless the server is empty, the store must be its own archive.
+        target: The server, or one of its sentinels.
+        agree: Called with the plan before anything is written; False returns the plan.
+        tell: Called with the progress.
+        on_undo: Called with `Replacement.undo` if the server is emptied first, since an error may
+            follow.
+
+    Raises:
+        ArchiveError: `archive.behind`: its present data is not in the archive.
+        TargetError: `target.refused`; it cannot be reached.
+        SturdisError: As for `restore`.
+    """
+    reached = at_address(target, redis_url=True)
+    reached.require_one_server("restore", "restore a single queue: --queue QUEUE")
+    reached.require_master("restore")
+    store, address = open_store(request.store), reached.address
+    with _connected(address, store) as server:
+        live.require_no_eviction(server.link, address)
+        server.require_archived()
+        release = live.release_at(server.link)
+    with run.temporary_restore(request, tell, release) as (found, scratch), run.about_target():
+        restored = replace(found, place=str(address), described=reached.described)
+        dialect = live.dialect_for(scratch.link, release, address)
+        with _connected(address, store) as server:
+            planned, keys = server.plan(_contents(scratch.link)), sum(server.keys().values())
+        replacement = Replacement(restored, keys, planned.empties_first)
+        if not agree(replacement):
+            return replacement
+        with _connected(address, store) as server:
+            undo = None
+            if planned.empties_first:
+                server.require_archived()
+                with signals.deferred():
+                    on_undo(undo := server.empty())
+                server.await_freed()
+            with server.staging(planned):
+                server.stage(planned, scratch.link, dialect, _counting(tell, found.keys))
+                before = server.swap_in(planned, scratch.link)
+        return replace(replacement, undo=undo or before)
+
+
+def _counting(tell: Tell, total: int) -> Callable[[int], None]:
+    return lambda done: tell(CopyProgress("copying keys", done, total))
+
+
+@contextmanager
+def _connected(address: Address, store: Store) -> Iterator["_LiveServer"]:
+    with Link(address, reply_seconds=REPLY_SECONDS) as link:
+        yield _LiveServer(link, store)
+
+
+class _LiveServer:
+    """The server whose data is replaced, and its archive."""
+
+    def __init__(self, link: Link, store: Store) -> None:
+        self.link, self._store = link, store
+        self._address = link.address
+        self._token = secrets.token_hex(8).encode()
+        """Tells our staging databases from those of a concurrent restore."""
+
+    def keys(self) -> dict[int, int]:
+        """Return the count of keys by database, without those that are being staged."""
+        staged = live.staging_databases(self.link)
+        return {db: n for db, n in _contents(self.link).keys.items() if db not in staged}
+
+    def plan(self, restored: Contents) -> Swap:
+        """Return how `restored` would replace its data."""
+        setting = self.link.call("CONFIG", "GET", "databases")
+        require(setting, "CONFIG GET databases", self._address)
+        maxmemory = replies.number(_info(self.link, "memory"), "maxmemory")
+        own = replace(_contents(self.link), keys=self.keys())
+        databases = int(replies.texts(setting)[-1])
+        return swap.plan(own, restored, databases, maxmemory, str(self._address))
+
+    def require_archived(self) -> bool:
+        """Wait until the store has all that the server has now; False: it is empty, and need not.
+
+        Raises:
+            ArchiveError: `archive.behind`.
+        """
+        info = _info(self.link, "replication")
+        offset = replies.number(info, "master_repl_offset")
+        histories = info.get("master_replid", ""), info.get("master_replid2", "")
+        try:
+            self._await_archiver(offset)
+            run.choose(self._store, segments.chains(self._store), UpTo(offset, histories))
+        except ArchiveError as error:
+            if error.code not in ("archive.behind", "archive.moment"):
+                raise
+            if self.keys() or live.count_libraries(self.link):
+                raise self._not_archived(error.why) from error
+            return False
+        return True
+
+    def empty(self) -> str:
+        """Delete all keys, and return the position before that."""
+        # No transaction, which a full server refuses; ASYNC, or sentinels would take it for dead.
+        info, flushed = self.link.call_all([("INFO", "replication"), ("FLUSHALL", "ASYNC")])
+        require(flushed, "FLUSHALL", self._address)
+        return _position(info)
+
+    def await_freed(self) -> None:
+        """Wait until the memory of the deleted keys is free."""
+        while replies.number(_info(self.link, "memory"), "lazyfree_pending_objects"):
+            Event().wait(POLL_SECONDS)
+
+    @contextmanager
+    def staging(self, planned: Swap) -> Iterator[None]:
+        """Mark the spare databases, and empty them again if the block fails."""
+        spares = set(planned.spares.values())
+        if spares & set(self.keys()):
+            raise _spare_taken(self._address)
+        mark = ("SET", swap.STAGING, self._token)
+        marks = [one for db in spares for one in (("SELECT", db), mark)]
+        try:
+            self._commit([*swap.flushes(live.staging_databases(self.link)), *marks])
+            yield
+        except BaseException:
+            with signals.ignored(), suppress(SturdisError), Link(self._address) as link:
+                link.call_all(swap.flushes(self._watch_own(link, spares)))
+            raise
+
+    def stage(
+        self, planned: Swap, source: Link, dialect: Dialect | None, tell: Callable[[int], None]
+    ) -> None:
+        """Copy all keys into the spare databases."""
+        pace = self._pacing()
+        with KeyLog() as log:
+            transfer = Transfer(source, self.link, self._address, log, dialect)
+            for db, spare in planned.spares.items():
+                transfer.select(db, spare)
+                for keys in transfer.batches():
+                    transfer.copy(keys)
+                    tell(log.count)
+                    next(pace)
+
+    def swap_in(self, planned: Swap, source: Link) -> str | None:
+        """Put the staged keys in place; return the position before that, if it is archived."""
+        is_archived = self.require_archived()
+        spares = set(planned.spares.values())
+        if self._watch_own(self.link, spares) != spares:
+            raise _spare_taken(self._address)
+        libraries = _library_changes(_libraries(self.link), _libraries(source))
+        position = self._commit([*swap.commands(planned, self.keys()), *libraries])
+        return position if is_archived else None
+
+    def _watch_own(self, link: Link, spares: Collection[int]) -> set[int]:
+        """WATCH the marks of the spare databases, and return those that are still ours."""
+        steps = ("WATCH", swap.STAGING), ("GET", swap.STAGING)
+        marks = (link.call_all([("SELECT", db), *steps])[-1] for db in spares)
+        return {db for db, mark in zip(spares, marks, strict=True) if mark == self._token}
+
+    def _commit(self, commands: list[Command]) -> str:
+        """Run a transaction, and return the position just before it."""
+        with signals.deferred():
+            *queued, results = self.link.call_all(
+                [("MULTI",), ("INFO", "replication"), *commands, ("EXEC",)]
+            )
+        if results is None:
+            raise _spare_taken(self._address)
+        answers: tuple[Reply, ...] = results if isinstance(results, tuple) else (results,)
+        for reply in (*queued, *answers):
+            require(reply, "the replacement of its data", self._address)
+        return _position(answers[0])
+
+    def _pacing(self) -> Iterator[None]:
+        """Wait, when advanced, until the archiver has what was written a moment ago."""
+        offset, due = 0, 0.0
+        while True:
+            if time.monotonic() >= due:
+                if self._stored() is not None:
+                    self._await_archiver(offset)
+                offset = replies.number(_info(self.link, "replication"), "master_repl_offset")
+                due = time.monotonic() + PACE_SECONDS
+            yield
+
+    def _stored(self) -> int | None:
+        """Return the offset that its archiver has acknowledged; None: it has none."""
+        found = replicas.archivers(_info(self.link, "replication"), self._address)
+        return max((replies.number(one, "offset") for one in found), default=None)
+
+    def _await_archiver(self, offset: int) -> None:
+        end = time.monotonic() + ARCHIVED_SECONDS
+        while (stored := self._stored()) is not None and stored < offset:
+            if time.monotonic() > end:
+                raise self._not_archived(f"nothing was stored for {ARCHIVED_SECONDS:.0f} s")
+            Event().wait(POLL_SECONDS)
+        if stored is None:
+            raise self._not_archived("no archiver follows the server")
+
+    def _not_archived(self, why: str) -> ArchiveError:
+        status = PLAIN.sturdis("archive status", str(self._address), str(self._store))
+        return ArchiveError(
+            "archive.behind",
+            f"the data of {self._address} is not in {self._store}, so it is not replaced",
+            why=f"{why}; the restore could not be undone",
+            do=f"{status}    says what the archiver lacks",
+        )
+
+
+def _position(replication: Reply) -> str:
+    info = replies.parse(text(replication))
+    return layout.position(info["master_replid"], replies.number(info, "master_repl_offset"))
+
+
+def _info(link: Link, section: str) -> Mapping[str, str]:
+    found = client.info(link, section)
+    if isinstance(found, Unseen):
+        require(ErrorReply(found.reason), "INFO", link.address)
+        return {}
+    return found
+
+
+def _contents(link: Link) -> Contents:
+    keys = {
+        int(name.removeprefix("db")): replies.number(replies.parts(value), "keys")
+        for name, value in _info(link, "keyspace").items()
+        if name.startswith("db")
+    }
+    fields = {**_info(link, "memory"), **_info(link, "replication")}
+    used, startup, clients, replication, backlog = (
+        replies.number(fields, name)
+        for name in (
+            "used_memory", "used_memory_startup", "mem_clients_normal",
+            "mem_total_replication_buffers", "repl_backlog_size",
+        )
+    )  # fmt: skip
+    data = max(0, used - startup - clients - replication)
+    return Contents(keys, data, startup + clients + backlog + TRANSFER_BYTES)
+
+
+def _libraries(link: Link) -> Mapping[bytes, bytes]:
+    found = functions.libraries(link)
+    return {} if isinstance(found, Unseen) else found
+
+
+def _library_changes(old: Mapping[bytes, bytes], new: Mapping[bytes, bytes]) -> list[Command]:
+    """Return the commands that turn one set of function libraries into another."""
+    stale = [("FUNCTION", "DELETE", name) for name in old if old[name] != new.get(name)]
+    fresh = [("FUNCTION", "LOAD", new[name]) for name in new if new[name] != old.get(name)]
+    return [*stale, *fresh]
+
+
+def _spare_taken(address: Address) -> TargetError:
+    return TargetError(
+        "target.in_use",
+        f"the data of {address} was not replaced",
+        why="another client has changed a spare database in which the keys are staged",
+        do="run the same command again, when no other restore is running",
+    )
