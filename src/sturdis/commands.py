@@ -16,12 +16,13 @@ WITH_TARGET = ("advise", "cli", "copy", "doctor", "probe", "queues", "verify")
 WITH_ADDRESS = ("connect", "down", *WITH_TARGET)
 """Verbs that take a target."""
 
-WITH_NAMESPACE = (*WITH_ADDRESS, "apply", "grow", "migrate")
+WITH_NAMESPACE = (*WITH_ADDRESS, "apply", "archive", "grow", "migrate", "restore")
 """Verbs that take `-n`."""
 
 WITH_CONTEXT = (
     "advise",
     "apply",
+    "archive",
     "cli",
     "connect",
     "copy",
@@ -30,6 +31,7 @@ WITH_CONTEXT = (
     "migrate",
     "probe",
     "queues",
+    "restore",
     "verify",
 )
 """Verbs that take `--context`."""

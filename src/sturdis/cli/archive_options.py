@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import click
 from click.core import ParameterSource
 
+from sturdis.cli.in_cluster import cluster_options
 from sturdis.cli.options import Command, ReachOptions, reach_options, store_argument
 from sturdis.cli.output import Output
 
@@ -36,11 +37,18 @@ class Source:
 
 def store_options(command: Command) -> Command:
     """Add the store to a command that needs no server, which takes it as `store`."""
-    return store_argument(command)
+    return cluster_options(store_argument(command))
 
 
-def source_options(*, needs_store: bool = False) -> Callable[[Command], Command]:
-    """Add the store and the server to a `TargetCommand`, which takes them as `source`."""
+def source_options(
+    *, needs_store: bool = False, in_cluster: bool = True
+) -> Callable[[Command], Command]:
+    """Add the store and the server to a `TargetCommand`, which takes them as `source`.
+
+    Args:
+        needs_store: Whether the store has no default.
+        in_cluster: Whether the command takes `--context`.
+    """
 
     def decorate(command: Command) -> Command:
         @functools.wraps(command)
@@ -52,6 +60,7 @@ def source_options(*, needs_store: bool = False) -> Callable[[Command], Command]
             return command(*arguments, source=source, **options)
 
         argument = click.argument("store", metavar="STORE") if needs_store else store_argument
-        return reach_options(argument(gathered))
+        decorated = reach_options(argument(gathered))
+        return cluster_options(decorated) if in_cluster else decorated
 
     return decorate

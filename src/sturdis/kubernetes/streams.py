@@ -222,6 +222,7 @@ def attach_program(
     given: int,
     wrote: Callable[[int, bytes], None],
     last: bytes | None = None,
+    terminal: bool = False,
 ) -> int:
     """Run a program with input until it ends, and return its exit status.
 
@@ -234,12 +235,14 @@ def attach_program(
         wrote: Called with `STDOUT` or `STDERR`, and what the program wrote there.
         last: Sent when `given` ends. None: the program is left running then, and the status is
             `NOT_KNOWN`.
+        terminal: Whether the program gets a terminal; all its output is then `STDOUT`.
 
     Raises:
         ClusterError: The user may not do that, the container is not running, or the connection
             broke.
     """
-    options = {"container": container, "stdin": "true", "stdout": "true", "stderr": "true"}
+    options = {"container": container, "stdin": "true", "stdout": "true"}
+    options["tty" if terminal else "stderr"] = "true"
     params = [*(("command", word) for word in command), *options.items()]
     with open_stream(cluster, pod, "exec", params) as stream:
         program = _AttachedProgram(stream, given, wrote, last)

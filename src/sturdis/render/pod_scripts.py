@@ -108,6 +108,11 @@ PROOF_SECONDS = 6 * 3600
 """Longest time that a proof of the archive may take."""
 
 
+STORE_SECONDS = 600
+"""Longest silence of the archiver while it lists or reads the store for a lost volume. It is far
+beyond the store's own limits, or a slow link would restart the download for ever."""
+
+
 def archive_name(spec: Spec) -> str:
     """Return the name of the archiver's Deployment and Service."""
     return f"{spec.name}-archive"
@@ -140,6 +145,10 @@ def restore_script(spec: Spec, archive: ArchivePlace, paths: ScriptPaths = IN_A_
         ("restore_port", str(archive.restore_port)),
         ("archive_user", redis_conf.STURDIS.name),
         ("proof_seconds", str(PROOF_SECONDS)),
+        ("store_seconds", str(STORE_SECONDS)),
+        ("server_port", str(REDIS_PORT)),
+        ("sentinel_port", str(SENTINEL_PORT)),
+        ("master_name", metadata.master_name(spec) if metadata.is_replicated(spec) else ""),
         ("archive_log", f"kubectl -n {spec.namespace} logs deployment/{archive_name(spec)}"),
     ]
     users = f"{_script('access.sh')}{_write_acl()}" if with_users else ""
@@ -150,6 +159,12 @@ def restore_script(spec: Spec, archive: ArchivePlace, paths: ScriptPaths = IN_A_
         "# docs/decisions/archive.md#a-lost-volume\n"
         f"set -eu\n\n{_assigned(values)}{''.join(parts)}"
     )
+
+
+def copy_server_script(folder: str) -> str:
+    """Return the script that makes an image's server runnable in any image, as `folder`/server."""
+    values = (("folder", folder), ("program", f"{folder}/server"))
+    return f"set -eu\n{_assigned(values)}{_script('copy-server.sh')}"
 
 
 _AWK = re.compile(r"'@(.+\.awk)@'")

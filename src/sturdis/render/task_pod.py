@@ -1,0 +1,134 @@
+"""A temporary pod that runs one `restore` or `archive` command beside a deployment.
+
+It is derived from the archiver that runs, so it has the same image, credentials and network access:
+docs/decisions/archive.md#commands-in-a-cluster.
+"""
+
+from collections.abc import Mapping, Sequence
+
+from msgspec import Struct
+
+from sturdis import units
+from sturdis.manifests import POD, Manifest
+from sturdis.render import archive, pod_scripts
+
+CONTAINER = "task"
+
+ENGINE = "/engine"
+SERVER = f"{ENGINE}/server"
+"""The deployment's own server program, as the pod has it."""
+
+TEMPORARY = "/tmp"  # noqa: S108  the pod's own volume
+PID_FILE = f"{TEMPORARY}/task.pid"
+
+STOP_SECONDS = 120
+"""Time for the command to clean up when the pod is deleted."""
+
+IDLE = f"""\
+stop() {{
+  read -r pid < {PID_FILE} && kill "$pid" && while kill -0 "$pid"; do sleep 1; done
+  exit 0
+}} 2>/dev/null
+trap stop TERM
+sleep {pod_scripts.PROOF_SECONDS} & wait
+"""
+"""Process 1. The kubelet signals no process that `exec` started, so this passes SIGTERM on."""
+
+
+class Archived(Struct, frozen=True):
+    """A deployment's store and server, as pods name them."""
+
+    store: str
+    target: str
+    """The server, or the sentinels of a group."""
+
+
+def archived_by(archiver: Manifest) -> Archived:
+    """Return the store and the server in the arguments of the archiver's Deployment."""
+    arguments = _container(archiver, archive.COMPONENT)["args"]
+    *_, server, store = arguments
+    if "--sentinel" in arguments:
+        server = arguments[arguments.index("--sentinel") + 1]
+    return Archived(store, server)
+
+
+def command(words: Sequence[str]) -> list[str]:
+    """Return the program and arguments that run `sturdis WORDS` in the pod."""
+    return ["sh", "-c", f'echo $$ > {PID_FILE} && exec sturdis "$@"', "sh", *words]
+
+
+def pod(
+    name: str, archiver: Manifest, servers: Manifest | None, environ: Mapping[str, str]
+) -> Manifest:
+    """Return the pod.
+
+    Args:
+        name: Its name.
+        archiver: The archiver's Deployment, as the cluster has it.
+        servers: The server's StatefulSet; None: the command loads no data, and needs no server.
+        environ: Further variables.
+    """
+    template = archiver["spec"]["template"]
+    base = _container(archiver, archive.COMPONENT)
+    folders = {"temporary": TEMPORARY} | ({"engine": ENGINE} if servers else {})
+    mounts = [{"name": volume, "mountPath": path} for volume, path in folders.items()]
+    variables = [{"name": key, "value": value} for key, value in environ.items()]
+    kept = ("image", "imagePullPolicy", "envFrom", "securityContext", "resources")
+    task = {key: base[key] for key in kept if key in base} | {
+        "name": CONTAINER,
+        "command": ["sh", "-c", IDLE],
+        "env": [*base.get("env", ()), *variables],
+        "volumeMounts": [*base.get("volumeMounts", ()), *mounts],
+    }
+    loading: Manifest = {}
+    if servers is not None:
+        engine = _container(servers, "redis")
+        loading = {"initContainers": [_copy_server(task, engine["image"], mounts)]}
+        task["resources"] = _with_room_for(engine, base["resources"])
+    volumes = [{"name": volume, "emptyDir": {}} for volume in folders]
+    # The archiver's Service and ReplicaSet must not select it.
+    own = {"app.kubernetes.io/name": f"{archiver['metadata']['name']}-{CONTAINER}"}
+    return {
+        "apiVersion": POD.api_version,
+        "kind": POD.kind,
+        "metadata": {
+            "name": name,
+            "namespace": archiver["metadata"]["namespace"],
+            "labels": template["metadata"]["labels"] | own,
+            "annotations": template["metadata"].get("annotations") or {},
+        },
+        "spec": template["spec"] | loading | {
+            "containers": [task],
+            "volumes": [*template["spec"].get("volumes", ()), *volumes],
+            "restartPolicy": "Never",
+            "terminationGracePeriodSeconds": STOP_SECONDS,
+        },
+    }  # fmt: skip
+
+
+def _copy_server(task: Manifest, image: str, mounts: Sequence[Manifest]) -> Manifest:
+    return {
+        "name": "server",
+        "image": image,
+        # The kubelet would read $( as a reference to a variable.
+        "command": ["sh", "-c", pod_scripts.copy_server_script(ENGINE).replace("$", "$$")],
+        "resources": task["resources"],
+        "securityContext": task["securityContext"],
+        "volumeMounts": mounts,
+        "terminationMessagePolicy": "FallbackToLogsOnError",
+    }
+
+
+def _with_room_for(engine: Manifest, own: Manifest) -> Manifest:
+    """Add the server's memory limit to ours; the request stays low, so that a full cluster fits."""
+    limits = dict(own.get("limits", {}))
+    theirs = engine.get("resources", {}).get("limits", {}).get("memory")
+    ours = limits.pop("memory", None)
+    if theirs and ours:
+        limits["memory"] = str(units.parse_bytes(theirs) + units.parse_bytes(ours))
+    return own | {"limits": limits}
+
+
+def _container(workload: Manifest, name: str) -> Manifest:
+    containers: Sequence[Manifest] = workload["spec"]["template"]["spec"]["containers"]
+    return next((one for one in containers if one["name"] == name), containers[0])
