@@ -1,4 +1,4 @@
-"""A data folder that is found empty gets back what its archive has."""
+"""Restores the data folder of `up --archive` if it is found empty."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -9,7 +9,7 @@ from sturdis.archive import segments
 from sturdis.archive.store import open_store
 from sturdis.commands import PLAIN
 from sturdis.errors import ArchiveError
-from sturdis.local import archives
+from sturdis.local import archives, data_folder, members
 from sturdis.local.archives import KnownArchive
 from sturdis.restore import run
 from sturdis.restore.plan import Latest
@@ -19,20 +19,20 @@ from sturdis.restore.run import Restored, RestoreRequest
 def heal(
     folder: Path, address: str, tell: Callable[[CopyProgress], None], server: str | None = None
 ) -> Restored | None:
-    """Bring the last stored moment back into a data folder without data.
+    """Restore the latest point of an archive into a data folder without data.
 
     Args:
         folder: The data folder; one with data is left alone, whatever the store says.
-        address: That of the archive's store.
-        tell: Called with how far it has come.
-        server: The program to load it with; None: one at hand.
+        address: The store's address.
+        tell: Called with the progress.
+        server: The scratch server; None: an installed one.
 
     Returns:
-        None if there was nothing to bring back.
+        None if there was nothing to restore.
 
     Raises:
-        ArchiveError: `archive.not_ours`; `archive.none`: it was there; the store cannot be reached:
-            a server that started empty would look well.
+        ArchiveError: `archive.not_ours`; `archive.none`: it has vanished; the store cannot be
+            reached, and a server that started empty would look healthy.
         DataError: As for `restore`.
     """
     if (folder / guard.FOLDER).exists():
@@ -57,11 +57,23 @@ def heal(
     return restored
 
 
+def heal_group(
+    folder: Path, address: str, tell: Callable[[CopyProgress], None], server: str | None = None
+) -> Restored | None:
+    """Do as `heal` for a Sentinel group in which no server has data; the first one gets it."""
+    servers = [folder / name for name in members.SERVERS]
+    if any((one / guard.FOLDER).exists() for one in (folder, *servers)):
+        return None
+    with data_folder.refusing(folder):
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    return heal(servers[0], address, tell, server)
+
+
 def _not_ours(folder: Path, address: str, *, was_here: bool) -> ArchiveError:
     restore = PLAIN.sturdis("restore", address, "--into", str(folder))
-    if was_here:  # the last moment is that of a server which came later
+    if was_here:  # the latest point is of a later server
         chains = PLAIN.sturdis("archive", "list", address)
-        restore = f"{chains}    shows the moments of each server; then {restore} --to MOMENT"
+        restore = f"{chains}    shows the range of each server; then {restore} --to TIME"
     return ArchiveError(
         "archive.not_ours",
         f"{folder} is empty, and {address} holds data",
