@@ -160,3 +160,18 @@ def test_the_connection_to_a_deployment_that_does_not_exist_is_not_guessed(envir
     with answering("application/json", missing, 404) as server:
         answer = sturdis("connect", "--context", "there", env=environ(server))
     assert error_code(answer) == "cluster.no_pod"
+
+
+@pytest.mark.parametrize(
+    ("verb", "namespace", "why"),
+    [
+        ("apply", "kube-system", "is a system namespace"),
+        ("apply", "", "not a valid name"),
+        ("grow", "Not_A_Label", "not a valid name"),
+    ],
+)
+def test_a_namespace_that_the_spec_could_not_name_is_refused(environ, verb, namespace, why):
+    with answering("text/html", b"") as server:
+        answer = sturdis(verb, "-n", namespace, "--dry-run", env=environ(server))
+    assert (answer.returncode, error_code(answer)) == (2, "usage")
+    assert why in answer.stderr

@@ -1,5 +1,7 @@
 """Promise 1: no entry of the public surface of a release disappears. Additions are free."""
 
+import re
+
 import pytest
 
 from sturdis.doctor.diagnosis import FORMER_IDS
@@ -47,6 +49,16 @@ def test_every_name_is_still_there(release, present_names):
 @each_release
 def test_every_json_field_is_still_there(release, present_fields):
     hold(release, tour.lost(releases.read(release, "json"), present_fields))
+
+
+def test_json_has_the_common_spelling_of_a_server_and_a_queue_beside_any_other(present_fields):
+    paths = {field.rpartition(" ")[0] for field in present_fields}
+    servers = (re.fullmatch(r"(.* (?:\.\[\])?)\.(?:url|address|ended)", path) for path in paths)
+    queues = (re.fullmatch(r"(.*)\.queue", path) for path in paths)
+    wanted = {f"{found[1]}.target" for found in servers if found}
+    wanted |= {f"{found[1]}.prefix" for found in queues if found}
+    assert len(wanted) > 10
+    assert not sorted(wanted - paths)
 
 
 def test_doctor_names_the_former_ids_of_a_finding(present_fields):

@@ -78,7 +78,7 @@ class TargetCommand(FoldingCommand):
             refuse_addresses(args[at] for at in arguments)
         words = (word for at, word in enumerate(args) if at not in targets)
         rest = super().parse_args(ctx, [*(f"{OPTION}={args[at]}" for at in targets), *words])
-        if self._needs_target and not named and not ctx.resilient_parsing:
+        if self._needs_target and not (named or "--context" in typed or ctx.resilient_parsing):
             raise click.MissingParameter(ctx=ctx, param_hint="'TARGET'", param_type="argument")
         return rest
 

@@ -7,7 +7,12 @@ import json
 from pathlib import Path
 from typing import get_args
 
+from msgspec.structs import replace
+
+from sturdis.cli.drill import run_text
 from sturdis.drill import events, run, undo
+from sturdis.drill.report import StoredReason
+from sturdis.drill.scenario import Expectation, judge_figures
 from sturdis.report import Verdict
 
 EARLIER = Path(__file__).with_name("earlier")
@@ -37,3 +42,14 @@ def test_each_step_of_an_earlier_journal_can_be_undone():
     journal = (EARLIER / "undo.jsonl").read_bytes()
     assert undo.damaged(journal) == []
     assert {type(one.step) for one in undo.still_open(journal)} == {*get_args(undo.Step)}
+
+
+def test_a_pass_with_a_loss_counts_it_and_omits_the_figures_that_are_as_expected():
+    stored = run.report_drill(str(EARLIER / "run")).run
+    (met,) = judge_figures({"kills": 1}, {"kills": Expectation(at_least=1)})
+    stored = replace(stored, reasons=(*stored.reasons, StoredReason(*met)))
+    _head, *reasons = (line.strip() for line in run_text(stored).splitlines())
+    assert reasons == [
+        "1 of 27 jobs lost, all within what this drill expects:",
+        "1 acknowledged job lost within 2 s of power cut 1, not fsynced",
+    ]
