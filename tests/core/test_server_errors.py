@@ -5,7 +5,7 @@ import re
 import pytest
 from msgspec.structs import replace
 
-from sturdis.facts import NotVisible, Pinged, Refused, SentinelFacts
+from sturdis.facts import NotVisible, Pinged, Refused, SentinelFacts, SentinelView
 from sturdis.spec import Spec
 from sturdis.verify import checks
 from sturdis.verify.checks.server_errors import is_repeat
@@ -24,7 +24,7 @@ MANAGED = NotVisible("CONFIG GET is refused")
         ({}, {"is_watched": False}, True),
         ({}, {"is_watched": True}, False),
         ({}, {"is_watched": None}, False),
-        ({}, {"is_watched": False, "sentinels": SentinelFacts("main", (), ())}, False),
+        ({}, {"is_watched": False, "sentinels": SentinelFacts("main", (SentinelView("a:1"),), ())}, False),
         ({"master_link_status": "up"}, {"is_watched": False}, False),
         ({"master_sync_in_progress": 1}, {"is_watched": False}, False),
     ],

@@ -265,7 +265,7 @@ CAUSES: Mapping[str, Sequence[str]] = {
 }
 """For each error, the checks that find its cause; the first that fails has the cure."""
 
-_ERROR = re.compile(rf"(?:^|: |with )({'|'.join(CAUSES)}) ")
+_ERROR = re.compile(rf"(?:^|: |with )({'|'.join(CAUSES)})[ :]")
 _SEE = re.compile(r"see [a-z.]+")
 _SEND_COMMANDS = ("ping", "roundtrip", "bullmq.job")
 
