@@ -84,8 +84,9 @@ def test_every_exit_status_is_documented():
 
 
 def test_every_check_is_documented():
-    rows = re.findall(r"(?m)^\| `([a-z.]+)` \| (.*) \| (.*) \|$", text("docs/checks.md"))
-    assert rows == [(check.id, check.promise, check.why) for check in checks.CHECKS]
+    table = text("docs/checks.md").partition("\n## ")[0]
+    rows = re.findall(r"(?m)^\| `([a-z.]+)` \| (.*) \|$", table)
+    assert rows == [(check.id, check.promise) for check in checks.CHECKS]
 
 
 def test_every_setting_is_documented():
