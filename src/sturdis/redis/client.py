@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import replace
 from itertools import chain, islice
-from typing import Protocol, TypeVar, cast
+from typing import Any, Protocol, TypeVar, cast
 
 import hiredis
 
@@ -277,6 +277,28 @@ class Link(AbstractContextManager["Link"]):
         self.send(*commands)
         with self._translated():
             return tuple(self._next_reply() for _ in commands)
+
+    def call_many(self, commands: Sequence[tuple[bytes | int, ...]]) -> list[Any]:
+        """Do as `call_all` with less CPU, for thousands of commands with scalar replies.
+
+        Raises:
+            TargetError: `target.silent` or `target.lost`.
+        """
+        self.call_all(())
+        found: list[Any] = []
+        with self._translated():
+            self._unread = len(commands)
+            self._opened.sendall(b"".join(map(hiredis.pack_command, commands)))  # type: ignore[arg-type]
+            self._opened.begin_reply()
+            while self._unread > 0:
+                if not (count := self._opened.recv_into(self._buffer)):
+                    raise ConnectionError("the server closed it")
+                self._reader.feed(self._buffer, 0, count)  # type: ignore[arg-type]
+                found += iter(self._reader.gets, INCOMPLETE)
+                if self._unread != len(commands) - len(found):
+                    self._unread = len(commands) - len(found)
+                    self._opened.begin_reply()
+        return found
 
     def send(self, *commands: Command) -> None:
         """Send commands without waiting; each needs one `receive` before the next `call`.

@@ -114,9 +114,9 @@ class Transfer:
             return self._copy_values(keys, self._dialect)
         deadlines = [0] * len(keys)
         if self._has_expiries:  # first, or a key that expires in between would last for ever
-            asked = self._source.call_all(list(zip(repeat(b"PEXPIRETIME"), keys)))
+            asked = self._source.call_many(list(zip(repeat(b"PEXPIRETIME"), keys)))
             deadlines = [max(0, replies.count(one)) for one in asked]
-        payloads = self._source.call_all(list(zip(repeat(b"DUMP"), keys)))
+        payloads = self._source.call_many(list(zip(repeat(b"DUMP"), keys)))
         commands = [
             (b"RESTORE", key, deadline or b"0", payload, b"ABSTTL")
             for key, deadline, payload in zip(keys, deadlines, payloads, strict=True)
@@ -124,7 +124,7 @@ class Transfer:
         ]
         names = keys if len(commands) == len(keys) else [command[1] for command in commands]
         self._log.add(self._db, names)
-        answers = self._target.call_all(commands)
+        answers = self._target.call_many(commands)
         if answers.count(b"OK") != len(answers):
             self._require_repeats(dict(zip(names, answers, strict=True)))
         size = sum(len(command[3]) for command in commands)
