@@ -203,10 +203,11 @@ def _heal(output: Output, request: "UpRequest") -> None:
     if request.archive is None:
         return
     from sturdis.archive.layout import shown_time
-    from sturdis.restore.heal import heal
+    from sturdis.restore.heal import heal, heal_group
     from sturdis.up.deployment import folder_of
 
-    healed = heal(folder_of(request), request.archive, show_copying, request.server)
+    restore = heal_group if request.spec.topology == "sentinel" else heal
+    healed = restore(folder_of(request), request.archive, show_copying, request.server)
     if healed and output.json:
         output.value({"event": "restored", "time_ms": healed.time_ms, "keys": healed.keys})
     elif healed:
