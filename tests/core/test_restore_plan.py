@@ -7,7 +7,7 @@ import pytest
 from sturdis.archive.layout import Chain, Place, SegmentObject
 from sturdis.errors import ArchiveError, UsageError
 from sturdis.restore import plan
-from sturdis.restore.plan import AtOffset, AtTime, BeforeFlush, Latest, UpTo
+from sturdis.restore.plan import AtOffset, AtTime, BeforeAccident, BeforeFlush, Latest, UpTo
 from sturdis.servers import Server, parse_release
 
 
@@ -106,6 +106,7 @@ def test_what_is_behind_a_gap_is_there_from_the_next_snapshot_on():
     [
         ("latest", Latest()),
         ("before:FLUSHALL", BeforeFlush()),
+        ("before:drain", BeforeAccident("drain")),
         ("123", AtOffset(123)),
         ("3f9a1b2c:123", AtOffset(123, "3f9a1b2c")),
         ("1970-01-01T00:00:01.5Z", AtTime(1_500)),
@@ -142,7 +143,9 @@ def test_an_age_is_counted_back_from_now(text):
     assert plan.parse_moment(text, 10**7) == plan.AtTime(10**7 - 5_400_000)
 
 
-@pytest.mark.parametrize("text", ["14:02:11", "3 fortnights ago", "ago"])
+@pytest.mark.parametrize(
+    "text", ["14.02", "2026-12-17 14.02", "25:00", "14:02 XYZ", "13pm", "3 fortnights ago", "ago"]
+)
 def test_what_is_neither_a_time_nor_an_age_is_refused(text):
     with pytest.raises(UsageError, match="cannot read"):
         plan.parse_moment(text, 10**7)
@@ -163,3 +166,40 @@ def test_the_scratch_server_knows_the_archive_and_suits_the_target(archived, tar
     able = [Server(one.product, one.version, "/server") for one in map(parse_release, names)]
     found = plan.scratch_server(able, parse_release(archived), parse_release(target or ""))
     assert str(found) == chosen
+
+
+NOW = "2026-12-17T00:10:00Z"
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("23:55 UTC", "2026-12-16T23:55Z"),
+        ("0:02:11z", "2026-12-17T00:02:11Z"),
+        ("1:30 utc", "2026-12-17T01:30Z"),
+        ("1:05 +01:00", "2026-12-17T00:05Z"),
+        ("today 23:55 UTC", "2026-12-17T23:55Z"),
+        ("yesterday 2pm UTC-5", "2026-12-15T19:00Z"),
+        ("2026-07-01 14:02 Europe/Berlin", "2026-07-01T12:02Z"),
+        ("10m ago", "2026-12-17T00:00Z"),
+    ],
+)
+def test_times_are_read_as_people_type_them(text, expected):
+    assert plan.parse_moment(text, plan.parse_moment(NOW).time_ms) == plan.parse_moment(expected)
+
+
+def test_a_time_that_occurred_twice_is_refused():
+    with pytest.raises(UsageError) as caught:
+        plan.parse_moment("2026-10-25 02:30 Europe/Berlin")
+    assert "add the offset" in caught.value.why
+
+
+def test_a_number_is_an_offset_if_the_archive_holds_it_and_else_a_time():
+    time_ms = 1_800_000_000_000
+    covered, earlier = range(time_ms - 1, time_ms + 1), range(time_ms - 9, time_ms)
+    for number in (time_ms, time_ms // 1000):
+        assert plan.number_as_point(number, is_held=False, times_ms=covered) == AtTime(time_ms)
+        assert plan.number_as_point(number, is_held=True, times_ms=earlier) == AtOffset(number)
+        with pytest.raises(UsageError, match="ambiguous"):
+            plan.number_as_point(number, is_held=True, times_ms=covered)
+    assert plan.number_as_point(1402, is_held=False, times_ms=covered) == AtOffset(1402)

@@ -1,27 +1,29 @@
-"""`archive log`: the commands that an archive holds."""
+"""`archive log`: the commands and the accidents that an archive holds."""
 
 import itertools
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
 from msgspec import Struct
 
-from sturdis.archive import layout, segments
-from sturdis.archive.store import open_store
-from sturdis.archive.stream_commands import StreamCommand, commands
+from sturdis.archive import deletions, layout, segments
+from sturdis.archive.deletions import Detector, Event
+from sturdis.archive.layout import Chain, Segment, SegmentObject
+from sturdis.archive.store import Store, open_store
+from sturdis.archive.stream_commands import StreamCommand, commands, has_flush, units
 
 
 class Logged(Struct, frozen=True):
     """A command that a server executed."""
 
     time_ms: int
-    """When the segment that has it ended, about a second later at the most."""
+    """When its segment ended: at most the archiver's `--every` after the command."""
     position: str
-    """`restore --to` takes it: the moment before the command, or before its transaction."""
+    """The point before the command or its transaction, as `restore --to` takes it."""
     command: StreamCommand
 
 
 def log(address: str, wanted: Callable[[StreamCommand], bool]) -> Iterator[Logged]:
-    """Yield the commands of an archive that are wanted, the oldest first.
+    """Yield the wanted commands of an archive, oldest first.
 
     Raises:
         UsageError: `usage.store`.
@@ -29,10 +31,63 @@ def log(address: str, wanted: Callable[[StreamCommand], bool]) -> Iterator[Logge
     """
     store = open_store(address)
     for chain in segments.chains(store):
-        found = itertools.chain.from_iterable(segments.read_objects(store, chain, chain.segments))
-        for segment in found:
-            for command in commands(segment.body):
-                if command.start >= segment.prefix and wanted(command):
-                    offset = segment.head.start + command.start - segment.prefix
-                    position = layout.position(segment.head.history, offset)
-                    yield Logged(segment.head.time_ms, position, command)
+        for segment in segments.read_segments(store, chain, chain.segments):
+            yield from (one for _offset, one in _logged(segment) if wanted(one.command))
+
+
+def _logged(segment: Segment) -> Iterator[tuple[int, Logged]]:
+    head, prefix = segment.head, segment.prefix
+    for command in commands(segment.body):
+        if command.start >= prefix:
+            offset = head.start + command.start - prefix
+            yield offset, Logged(head.time_ms, layout.position(head.history, offset), command)
+
+
+def find_events(
+    found: Iterable[Segment], kinds: Collection[str], bases: Collection[bytes] = (), start: int = 0
+) -> Iterator[Event]:
+    """Yield the events of some kinds in one chain; flushes, and those of `bases` or of all queues.
+
+    Units before the offset `start` are ignored. Segments that cannot have one are not parsed.
+    """
+    wants_queues = not {*kinds} <= {"flushall", "flushdb"}
+
+    def may_have_one(body: bytes) -> bool:
+        if wants_queues and (not bases or any(base + b":" in body for base in bases)):
+            return True
+        return has_flush(body)
+
+    stream = (unit for segment in found if may_have_one(segment.body) for unit in units(segment))
+    events = deletions.events((unit for unit in stream if unit.offset >= start), Detector(bases))
+    return (event for event in events if event.kind in kinds)
+
+
+def accidents(address: str) -> Iterator[Event]:
+    """Yield the accidents of an archive, oldest first; errors as for `log`."""
+    store = open_store(address)
+    for chain in segments.chains(store):
+        yield from find_events(segments.read_segments(store, chain, chain.segments), deletions.ACCIDENTS)
+
+
+def summarised(address: str, wanted: Callable[[StreamCommand], bool]) -> Iterator[Logged | Event]:
+    """Yield the same as `log`, but each accident in place of its commands.
+
+    A second reader runs ahead, since only its end tells what an accident was.
+    """
+    store = open_store(address)
+    for chain in segments.chains(store):
+        ahead = find_events(segments.read_segments(store, chain, chain.segments), deletions.ACCIDENTS)
+        event, detector = next(ahead, None), Detector()
+        for segment in segments.read_segments(store, chain, chain.segments):
+            hidden = {
+                unit.offset
+                for unit in units(segment)
+                if any(one.kind != "remove" for one in detector.deletions(unit))
+            }
+            for offset, logged in _logged(segment):
+                while event and event.offset <= offset:
+                    hidden.add(event.offset)
+                    yield event
+                    event = next(ahead, None)
+                if offset not in hidden and wanted(logged.command):
+                    yield logged

@@ -1,5 +1,6 @@
-"""`sturdis archive log`: the commands that the server executed."""
+"""`sturdis archive log`: the commands and accidents in an archive."""
 
+import os
 from typing import TYPE_CHECKING
 
 import click
@@ -8,6 +9,7 @@ from sturdis import units
 from sturdis.cli.archive_options import store_options
 from sturdis.cli.options import json_option
 from sturdis.cli.output import Output
+from sturdis.errors import UsageError
 
 if TYPE_CHECKING:
     from sturdis.archive.log import Logged
@@ -15,34 +17,58 @@ if TYPE_CHECKING:
 
 
 @click.command("log")
-@click.option("--queue", metavar="NAME", help="Only keys of this queue.")
-@click.option("--job", metavar="ID", help="Only keys that belong to this job, or name it.")
-@click.option("--command", "name", metavar="NAME", help="Only this command, such as FLUSHALL.")
+@click.option("--accidents", is_flag=True, help="Show only accidents, such as an obliterate.")
+@click.option("--queue", metavar="QUEUE", help="Show only this queue.")
+@click.option("--job", metavar="ID", help="Show only the commands that name this job.")
+@click.option("--command", "name", metavar="NAME", help="Show only this command, such as DEL.")
+@click.option("--raw", is_flag=True, help="Show the commands of accidents too, as --json does.")
 @json_option
 @store_options
 @click.pass_obj
 def log_command(
-    output: Output, store: str, queue: str | None, job: str | None, name: str | None
+    output: Output,
+    store: str,
+    queue: str | None,
+    job: str | None,
+    name: str | None,
+    *,
+    accidents: bool,
+    raw: bool,
 ) -> None:
-    """Show what the server executed: what became of a job, or who deleted these keys.
+    """Show the archived commands and accidents.
 
-    Each line begins with the moment and the position, which `sturdis restore --to` takes.
+    An obliterate, drain, clean, flush or deletion of a queue's keys takes one line. Each line
+    begins with the time and the position just before it, which `sturdis restore --to` takes.
     """
-    from sturdis.archive.log import log
+    from sturdis.archive import log
+    from sturdis.archive.deletions import Event
+    from sturdis.archive.layout import shown_time
     from sturdis.archive.stream_commands import NOISE
+
+    wants_commands = raw or job is not None or name is not None
+    if accidents and wants_commands:
+        raise UsageError(
+            "usage",
+            "--accidents cannot be combined with --job, --command or --raw",
+            why="those select single commands",
+            do="leave one of them out",
+        )
+    of_queue = os.fsencode(queue or "")
 
     def is_wanted(found: "StreamCommand") -> bool:
         return (
-            (found.name not in NOISE if name is None else found.name == name.upper().encode())
-            and (queue is None or found.is_of_queue(queue.encode()))
-            and (job is None or found.names_job(job.encode()))
+            (found.name not in NOISE if name is None else found.name == os.fsencode(name.upper()))
+            and (queue is None or found.is_of_queue(of_queue))
+            and (job is None or found.names_job(os.fsencode(job), of_queue))
         )
 
-    for found in log(store, is_wanted):
-        if output.json:
-            output.value(_logged_values(found))
-        else:
-            output.text(_logged_text(found))
+    read = log.log if wants_commands or output.json else log.summarised
+    for found in log.accidents(store) if accidents else read(store, is_wanted):
+        if not isinstance(found, Event):
+            output.value(_logged_values(found)) if output.json else output.text(_logged_text(found))
+        elif not (queue and found.base) or (b":" + found.base).endswith(b":" + of_queue):
+            line = f"{shown_time(found.time_ms)}  {found.position:>21}  {found}"
+            output.value(found.values()) if output.json else output.text(line)
 
 
 def _logged_values(found: "Logged") -> dict[str, object]:

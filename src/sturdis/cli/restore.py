@@ -1,28 +1,66 @@
-"""`sturdis restore`: a moment of an archive, back in a folder."""
+"""`sturdis restore`: point-in-time restore of a whole server, or of single queues."""
 
-import time
+from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from sturdis import units
+from sturdis.cli import in_cluster, restore_replace
 from sturdis.cli import output as cli_output
-from sturdis.cli.options import ReachOptions, json_option, reach_options, store_argument
+from sturdis.cli.options import (
+    ReachOptions,
+    dry_run_option,
+    json_option,
+    reach_options,
+    store_argument,
+    yes_option,
+)
 from sturdis.cli.output import Output
 from sturdis.cli.progress import show_copying
 from sturdis.cli.targets import TargetCommand, refuse_addresses, several_targets
 from sturdis.commands import PLAIN
 from sturdis.errors import UsageError
+from sturdis.local import clock
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from sturdis.bullmq.queues import Queue
+    from sturdis.restore.plan import Wanted
+    from sturdis.restore.points import Resolved
     from sturdis.restore.run import Restored
 
 SHOWN = 10
-"""Queues that people see; JSON has all."""
+"""Queues that are printed; JSON has all."""
 
 SHOWN_GAPS = 3
-"""The same for gaps."""
+"""Gaps that are printed."""
+
+_QUEUE_OPTIONS = ("include_removed", "new_ids", "rerun_active", "release")
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Typed:
+    """The command line."""
+
+    store: str
+    moment: str
+    place: str | None
+    """--into, or the target."""
+    is_server: bool
+    queue: "Sequence[str]"
+    replace: bool
+    include_removed: bool
+    new_ids: bool
+    rerun_active: bool
+    release: int | None
+    pause: bool | None
+    server: str | None
+    dry_run: bool
+    yes: bool
+    reach: ReachOptions
 
 
 @click.command(cls=TargetCommand)
@@ -30,79 +68,197 @@ SHOWN_GAPS = 3
     "--to",
     "moment",
     default="latest",
-    metavar="MOMENT",
-    help="latest, 2026-12-17T14:02:11Z, before:flushall, or a position that `archive log` shows.",
+    metavar="TIME",
+    help="14:02, '2026-12-17 14:02 UTC', '10m ago', epoch ms, a position from `archive log`, or"
+    " before:obliterate, :drain, :clean, :del, :flushdb, :flushall (default: latest).",
 )
 @click.option(
     "--into",
     "place",
-    metavar="PLACE",
-    help="A folder that is empty or not there, or redis://… of a server without keys and clients.",
+    metavar="DIR|ADDRESS",
+    help="A new or empty folder, or a server: an empty one unless --queue is given.",
+)
+@click.option(
+    "--queue",
+    "queue",
+    multiple=True,
+    metavar="QUEUE",
+    help="Only put back what was deleted from this queue after TIME; repeatable.",
+)
+@click.option(
+    "--include-removed", is_flag=True, help="With --queue: also jobs that were removed one by one."
+)
+@click.option(
+    "--new-ids", is_flag=True, help="With --queue: give a job a new id if its id is in use."
+)
+@click.option(
+    "--rerun-active",
+    is_flag=True,
+    help="With --queue: run jobs again that were running (default: they return as failed).",
+)
+@click.option(
+    "--release",
+    type=click.IntRange(3, 6),
+    metavar="N",
+    help="With --queue: the major release of BullMQ, if it cannot be detected.",
 )
 @click.option(
     "--pause/--no-pause",
     default=None,
-    help="Whether to pause the queues; default: if something was written since.",
+    help="Pause the restored queues (default: if the archive has later writes).",
 )
 @click.option(
     "--server",
     metavar="PATH",
-    help="Server to load it with; default: one at hand that reads the snapshot.",
+    help="Redis or Valkey program that loads the archive (default: an installed one).",
 )
-@click.option("--dry-run", is_flag=True, help="Show what the moment holds; nothing is kept.")
-@click.option("--yes", is_flag=True, help="Write into a server without being asked.")
+@restore_replace.option
+@dry_run_option
+@yes_option
+@in_cluster.cluster_options
 @reach_options
 @json_option
 @store_argument
 @click.pass_obj
-def command(
-    output: Output,
-    target: str | None,
-    store: str,
-    moment: str,
-    place: str | None,
-    *,
-    pause: bool | None,
-    server: str | None,
-    dry_run: bool,
-    yes: bool,
-    reach: ReachOptions,
-) -> None:
-    """Bring a moment back from an archive.
+def command(output: Output, /, target: str | None, place: str | None, **options: Any) -> None:
+    """Restore a server or a queue to a point in time.
 
-    Every object is checked, and a real server has loaded all before anything gets its new place. At
-    an earlier moment the queues are paused: work that was finished since would run again.
-    TARGET is the same as --into with an address.
+    Without --queue, all data goes into a folder or an empty server. At an earlier point the queues
+    are paused, since jobs that have finished would run again.
+
+    With --queue, the jobs that an accident deleted return to the running server. Jobs that have run
+    or are still there are left alone, and so are all other queues.
     """
-    from sturdis.restore import plan, run
+    from sturdis.restore import plan
 
     if target is not None and place is not None:
         raise several_targets(click.get_current_context())
-    place = place if target is None else target
-    wanted = plan.parse_moment(moment, time.time_ns() // 1_000_000)
-    request = run.RestoreRequest(store, wanted, server, pause)
-    if dry_run:
-        restored = run.look(request, show_copying)
-    elif place is None:
+    is_server = target is not None or "://" in (place or "")
+    typed = _Typed(place=place if target is None else target, is_server=is_server, **options)
+    wanted = plan.parse_moment(typed.moment, clock.now_ms())
+    if typed.queue:
+        _restore_queues(output, typed, wanted)
+    elif unused := [name for name in _QUEUE_OPTIONS if options[name]]:
+        option = f"--{unused[0].replace('_', '-')}"
+        raise UsageError(
+            "usage", f"{option} needs --queue", why="a whole server is restored as it was",
+            do=f"add --queue QUEUE, or leave {option} out",
+        )  # fmt: skip
+    else:
+        _restore_all(output, typed, wanted)
+
+
+def _resolve(
+    output: Output, typed: _Typed, wanted: "Wanted", queues: "Sequence[Queue]"
+) -> "Resolved":
+    """Return the restore point; on a terminal, ask which of several accidents is meant."""
+    from sturdis.archive import segments
+    from sturdis.archive.store import open_store
+    from sturdis.restore import plan, points, times
+
+    store = open_store(typed.store)
+    try:
+        found = points.resolve(store, segments.chains(store), wanted, queues, show_copying)
+    except points.AmbiguousError as error:
+        if typed.yes or output.json or not cli_output.can_ask():
+            raise
+        choices = error.choices[-points.SHOWN :]
+        output.aside(f"{len(error.choices):,} accidents fit; the last {len(choices)}:")
+        for number, one in enumerate(filter(None, (one.accident for one in choices)), start=1):
+            output.aside(f"{number:>3}  {times.shown(one.time_ms)}  {one}")
+        numbers = click.IntRange(1, len(choices))
+        found = choices[click.prompt("Go back to before which?", type=numbers, err=True) - 1]
+    if isinstance(found.point, plan.AtTime) and found.point.time_ms > clock.now_ms():
+        effect = "nothing was deleted after it" if queues else "this is the same as --to latest"
+        output.warning(f"{times.shown(found.point.time_ms)} is in the future: {effect}")
+    return found
+
+
+def _restore_queues(output: Output, typed: _Typed, wanted: "Wanted") -> None:
+    from sturdis.bullmq.queues import Queue, named
+    from sturdis.cli import restore_queue
+    from sturdis.reach.server import at_address
+    from sturdis.restore import plan
+    from sturdis.restore.lost_jobs import Policy
+    from sturdis.restore.undo import UndoRequest
+
+    if typed.replace or typed.pause is not None or (typed.place is not None and not typed.is_server):
         raise UsageError(
             "usage",
-            "where to restore the moment is not named",
-            why="a restore never replaces what is there",
-            do="sturdis restore … --into DIR, or --dry-run to see what the moment holds",
+            "--queue cannot be combined with a folder, --replace or --pause",
+            why="it restores into the running server, whose workers go on",
+            do="sturdis restore STORE --queue QUEUE --to TIME --into redis://HOST:PORT",
         )
-    elif target is None and "://" not in place:
-        refuse_addresses([place])
+    names = [*map(named, dict.fromkeys(typed.queue))]
+    server = at_address(typed.reach.server(output, typed.place, "restore", typed.store))
+    server.require_master("restore")
+    server.require_one_server("restore --queue", "name the single server that was archived")
+    with server.link() as link:
+        restore_queue.wait_for_archiver(output, link)
+        queues = [Queue(one.prefix, one.name, link.db if link.is_of_db else None) for one in names]
+    wanted = plan.BeforeAccident() if isinstance(wanted, plan.Latest) else wanted
+    since = _resolve(output, typed, wanted, queues).point
+    assert isinstance(since, plan.AtTime | plan.AtOffset)  # noqa: S101  nothing else can be typed
+    policy = Policy(typed.include_removed, typed.new_ids, typed.rerun_active)
+    choices = restore_queue.Choices(typed.dry_run, typed.yes, typed.new_ids, typed.release or 0)
+    request = UndoRequest(typed.store, since, queues, policy, typed.server)
+    restore_queue.run(output, request, server, choices)
+
+
+def _require_destination(typed: _Typed) -> None:
+    if typed.replace and not typed.is_server:
+        raise UsageError(
+            "usage",
+            "--replace needs a running server",
+            why="the files in a folder are never replaced",
+            do="add --into redis://HOST:PORT, or leave --replace out",
+        )
+    if typed.place is None and not typed.dry_run:
+        raise UsageError(
+            "usage",
+            "no destination given",
+            why="a restore replaces nothing unless it is told to",
+            do="sturdis restore … --into DIR, or --dry-run to see what would be restored",
+        )
+    if typed.place is not None and not typed.is_server:
+        refuse_addresses([typed.place])
+
+
+def _restore_all(output: Output, typed: _Typed, wanted: "Wanted") -> None:
+    from msgspec.structs import replace
+
+    from sturdis.restore import run
+
+    store, place = typed.store, typed.place
+    _require_destination(typed)
+    found = _resolve(output, typed, wanted, ())
+    request = run.RestoreRequest(store, found.point, typed.server, typed.pause)
+
+    def describe(planned: "Restored") -> str:
+        return _text(replace(planned, gaps=found.gaps), found)
+
+    if typed.replace:
+        target = typed.reach.server(output, place, "restore", store)
+        restore_replace.run(output, request, target, describe, yes=typed.yes, dry_run=typed.dry_run)
+        return
+    if typed.dry_run or place is None:
+        restored = run.look(request, show_copying)
+    elif not typed.is_server:
         restored = run.restore(request, Path(place), show_copying)
     else:
 
-        def agree(found: "Restored") -> None:
-            output.text(_text(found), err=True)
-            do = PLAIN.sturdis("restore", store, "--to", moment, "--into", place, "--yes")
-            cli_output.ask("Write it there?", yes=yes, refused="nothing was written", do=do)
+        def agree(planned: "Restored") -> None:
+            output.text(describe(planned), err=True)
+            do = PLAIN.sturdis("restore", store, "--to", typed.moment, "--into", place, "--yes")
+            cli_output.ask("Write it there?", yes=typed.yes, refused="nothing was written", do=do)
 
-        asked = reach.server(output, place, "restore", store)
+        asked = typed.reach.server(output, place, "restore", store)
         restored = run.restore_into(request, asked, agree, show_copying)
-    output.value(_values(restored)) if output.json else output.text(_text(restored))
+    restored = replace(restored, gaps=found.gaps)
+    if output.json:
+        output.value(_values(restored) | {"accident": found.accident and found.accident.values()})
+    else:
+        output.text(_text(restored, found))
 
 
 def _values(restored: "Restored") -> dict[str, object]:
@@ -112,11 +268,17 @@ def _values(restored: "Restored") -> dict[str, object]:
     return values
 
 
-def _text(restored: "Restored") -> str:
+def _point_lines(restored: "Restored", asked: "Resolved | None") -> list[str]:
     from sturdis.archive.layout import shown_time
+    from sturdis.restore import plan, times
 
     latest = ", the last that is stored" if restored.is_latest else ""
-    lines = [f"moment   {shown_time(restored.time_ms)}{latest}, {restored.position}"]
+    lines = [f"moment   {times.shown(restored.time_ms)}{latest}, {restored.position}"]
+    accident = asked.accident if asked else None
+    if accident:
+        lines.append(f"before   {accident}")
+    elif asked and isinstance(asked.point, plan.AtTime):
+        lines.append(f"for      {times.shown(asked.point.time_ms)}")
     if restored.unfinished_ms:
         begun = shown_time(restored.unfinished_ms)
         lines.append(f"missing  what was written since: the snapshot of {begun} is not complete")
@@ -124,7 +286,13 @@ def _text(restored: "Restored") -> str:
         since, until = shown_time(gap.since_ms), shown_time(gap.until_ms)
         keys = "" if gap.keys is None else f"; {gap.keys} keys followed"
         lines.append(f"gap      {since} to {until}: nothing was archived{keys}")
-        lines.append(f"         if the FLUSHALL was then, --to {since}")
+        what = "accident" if accident and accident.base else "FLUSHALL"
+        lines.append(f"         if the {what} was then, --to {since}")
+    return lines
+
+
+def _text(restored: "Restored", asked: "Resolved | None" = None) -> str:
+    lines = _point_lines(restored, asked)
     for queue, states in list(restored.jobs.items())[:SHOWN]:
         counted = ", ".join(f"{count} {state}" for state, count in states.items())
         lines.append(f"queue    {units.printable(queue)}: {counted or 'no jobs'}")

@@ -1,4 +1,4 @@
-"""What is done to the queues of a moment before workers find them."""
+"""Prepares restored queues before workers connect: raises id counters, and pauses."""
 
 from collections.abc import Iterable, Iterator
 
@@ -8,12 +8,12 @@ from sturdis.repair.jobs import Resolution
 KEEPS_WAITING = 6
 """First major release of BullMQ that leaves the jobs of a paused queue in `wait`."""
 
-WHY = "jobs that were finished since that moment would run again"
+WHY = "jobs that were finished after the restore point would run again"
 
 FORGET_MOVE = Resolution(
-    0, (b"DEL", b"sturdis:migrate"), "a move that was under way was of the server that was archived"
+    0, (b"DEL", b"sturdis:migrate"), "a migration in progress belonged to the archived server"
 )
-"""`migrate` would else take the restored server for one of the two, and close the other."""
+"""`migrate` would otherwise take the restored server for one of the two, and close the other."""
 
 _MOVE = b"while redis.call('RPOPLPUSH', KEYS[1], KEYS[2]) do end"
 
@@ -24,16 +24,16 @@ def drop_staging(databases: Iterable[int]) -> list[Resolution]:
 
 
 def readied(queue: QueueSnapshot, db: int, *, pause: bool) -> Iterator[Resolution]:
-    """Yield the commands that ready a queue: no id is given out twice, and perhaps it is paused."""
+    """Yield the commands that keep a queue from reusing ids and, with `pause`, pause it."""
     base = queue.queue.base.encode()
-    why = "ids that were given out since that moment are not given out again"
+    why = "ids that were given out after the restore point are not given out again"
     yield Resolution(db, (b"INCRBY", base + b":id", b"%d" % SPARE_IDS), why)
     if pause and not queue.is_paused:
-        yield from _paused(queue, base, db)
+        yield from _pause_commands(queue, base, db)
 
 
-def _paused(queue: QueueSnapshot, base: bytes, db: int) -> Iterator[Resolution]:
-    """Yield what pauses a queue as its own BullMQ or Bull does."""
+def _pause_commands(queue: QueueSnapshot, base: bytes, db: int) -> Iterator[Resolution]:
+    """Yield the commands that pause a queue as its own BullMQ or Bull does."""
     major = queue.release.partition(".")[0]
     if queue.counts.get("waiting") and not (major.isdigit() and int(major) >= KEEPS_WAITING):
         # where releases before 6 look when a queue is resumed

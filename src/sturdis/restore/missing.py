@@ -33,21 +33,21 @@ SCHEDULED = b"repeat:"
 
 
 class Gap(Struct, frozen=True):
-    """A time behind which a server was not what it had been before."""
+    """An interval after which the server had other data than before."""
 
     since_ms: int
-    """The last moment before it."""
+    """The last restore point before it."""
     until_ms: int
     """When the server was back, or was followed again."""
 
 
 class Missing(Struct, frozen=True):
-    """Jobs of one state of a queue that are not there behind a gap."""
+    """Jobs of one state of a queue that are missing after a gap."""
 
     gap: Gap
     queue: Queue
     state: str
-    """Their last one."""
+    """Their last state."""
     ran: str
     """yes; no; perhaps: a worker had them; unknown: the server may have gone on in the gap."""
     jobs: Sequence[Job]
@@ -73,14 +73,14 @@ class Missing(Struct, frozen=True):
 
 
 class MissingRequest(Struct, frozen=True):
-    """What is searched for."""
+    """Where and how far back to search."""
 
     store: str
     """The address of the archive's store."""
     since_ms: int
     """Gaps that ended earlier are left out."""
     server: str | None = None
-    """The program that loads the archive; None: one at hand that reads the snapshots."""
+    """The program that loads the archive; None: an installed one that reads the snapshots."""
 
 
 def find(request: MissingRequest, live: Link | None, tell: Tell) -> Generator[Missing, None, None]:
@@ -90,7 +90,7 @@ def find(request: MissingRequest, live: Link | None, tell: Tell) -> Generator[Mi
         request: Where to look.
         live: The server as it is now: jobs that are back there are left out, and one whose id was
             given to another job meanwhile gets a new one. None: it is not asked.
-        tell: Called with how far a restore has come.
+        tell: Called with the progress of each restore.
 
     Raises:
         UsageError: `usage.store`.
@@ -99,8 +99,8 @@ def find(request: MissingRequest, live: Link | None, tell: Tell) -> Generator[Mi
     store = open_store(request.store)
     whole = [one for one in segments.chains(store) if one.snapshots]
 
-    def loading(moment: AtOffset) -> Restoring:
-        return Restoring(RestoreRequest(request.store, moment, request.server), tell)
+    def restoring(point: AtOffset) -> Restoring:
+        return Restoring(RestoreRequest(request.store, point, request.server), tell)
 
     for before, after in pairwise(whole):
         begin = after.snapshots[0]
@@ -110,17 +110,17 @@ def find(request: MissingRequest, live: Link | None, tell: Tell) -> Generator[Mi
         last, link = end
         record = segments.read_record(store, after, begin)
         with (
-            as_it_was(loading(AtOffset(link.offset, last.history))) as (ended, old),
-            as_it_was(loading(AtOffset(begin.offset, record.history))) as (begun, new),
+            as_it_was(restoring(AtOffset(link.offset, last.history))) as (ended, old),
+            as_it_was(restoring(AtOffset(begin.offset, record.history))) as (begun, new),
         ):
             gap = Gap(ended.time_ms, begun.time_ms)
-            for one in _compared(old.link, new.link, gap):
-                some = one.jobs if live is None else _not_back(live, one.queue, one.jobs)
+            for one in _compare(old.link, new.link, gap):
+                some = one.jobs if live is None else _still_missing(live, one.queue, one.jobs)
                 if some:
                     yield replace(one, jobs=some)
 
 
-def _compared(old: Link, new: Link, gap: Gap) -> Iterator[Missing]:
+def _compare(old: Link, new: Link, gap: Gap) -> Iterator[Missing]:
     """Yield the jobs that only the first server has, some at a time."""
     for _db, names in queues.every_queue(old):
         for one in queues.look(old, names):
@@ -133,28 +133,28 @@ def _compared(old: Link, new: Link, gap: Gap) -> Iterator[Missing]:
                     ran = "unknown" if is_older is None else RAN.get(state, "no")
                     for places in jobs.places(old, queue, state, AT_ONCE):
                         own = [job for job in places if not job.startswith(SCHEDULED)]
-                        gone = {job: places[job] for job in _without(old, new, queue, own)}
+                        gone = {job: places[job] for job in _missing_ids(old, new, queue, own)}
                         for some in jobs.read(old, queue, gone):
                             yield Missing(gap, queue, state, ran, some, release)
 
 
 def _is_older(old: Link, new: Link, queue: Queue) -> bool | None:
-    """Return whether a queue is in an earlier state on the second server; None: nobody knows.
+    """Return whether a queue is in an earlier state on the second server; None: unknown.
 
     BullMQ keeps the last events of a queue. If the last one is there, too, the queue went on from
     there, and its jobs were finished or removed meanwhile.
     """
     events = queue.key("events")
     (found,) = ask(old, [("XREVRANGE", events, "+", "-", "COUNT", 1)])
-    last = _first(found)
+    last = _first_id(found)
     if last is None:
         return None
     ends = (last, last), ("-", "+")
     same, begin = ask(new, [("XRANGE", events, *one, "COUNT", 1) for one in ends])
-    if _first(same) is not None:
+    if _first_id(same) is not None:
         return False
-    first = _first(begin)
-    if first is None or _moment(first) <= _moment(last):
+    first = _first_id(begin)
+    if first is None or _parse_entry_id(first) <= _parse_entry_id(last):
         return True
     (stream,) = ask(new, [("XINFO", "STREAM", events)])
     fields = stream if isinstance(stream, tuple) else ()
@@ -162,7 +162,7 @@ def _is_older(old: Link, new: Link, queue: Queue) -> bool | None:
     return True if known.get(b"length") == known.get(b"entries-added") else None  # some are removed
 
 
-def _first(entries: Reply) -> bytes | None:
+def _first_id(entries: Reply) -> bytes | None:
     """Return the id of the first entry of a stream; None: there is none."""
     match entries:
         case ((bytes() as found, _fields), *_more):
@@ -170,11 +170,11 @@ def _first(entries: Reply) -> bytes | None:
     return None
 
 
-def _moment(entry: bytes) -> tuple[int, ...]:
+def _parse_entry_id(entry: bytes) -> tuple[int, ...]:
     return tuple(map(int, entry.split(b"-")))
 
 
-def _without(old: Link, new: Link, queue: Queue, ids: Sequence[bytes]) -> list[bytes]:
+def _missing_ids(old: Link, new: Link, queue: Queue, ids: Sequence[bytes]) -> list[bytes]:
     """Return the jobs that the second server does not have: ids are given out again."""
     asked = [("HGET", queue.key(job), "timestamp") for job in ids]
     return [
@@ -183,7 +183,7 @@ def _without(old: Link, new: Link, queue: Queue, ids: Sequence[bytes]) -> list[b
     ]  # fmt: skip
 
 
-def _not_back(live: Link, queue: Queue, some: Sequence[Job]) -> list[Job]:
+def _still_missing(live: Link, queue: Queue, some: Sequence[Job]) -> list[Job]:
     """Return the jobs that a server lacks now; ids that others have there are replaced.
 
     An id that no counter gave is the job's name: whoever added it again meant the same job.
@@ -191,7 +191,7 @@ def _not_back(live: Link, queue: Queue, some: Sequence[Job]) -> list[Job]:
     with queues.selected(live, queue.db):
         times = ask(live, [("HGET", queue.key(job.id), "timestamp") for job in some])
         left = [
-            job if at is None or _is_of_flow(job) else _renamed(job)
+            job if at is None or _is_of_flow(job) else _with_new_id(job)
             for job, at in zip(some, times, strict=True)
             if at is None or (at != job.fields.get(b"timestamp") and job.id.isdigit())
         ]
@@ -201,10 +201,10 @@ def _not_back(live: Link, queue: Queue, some: Sequence[Job]) -> list[Job]:
 
 
 def _is_of_flow(job: Job) -> bool:
-    """Return whether other jobs name it."""
+    """Return whether a job is a parent or a child."""
     return b"parentKey" in job.fields or not {"dependencies", "processed"}.isdisjoint(job.more)
 
 
-def _renamed(job: Job) -> Job:
+def _with_new_id(job: Job) -> Job:
     """Return a job under the id that it gets each time, so that it is put back once."""
     return replace(job, id=job.id + b"-" + job.fields.get(b"timestamp", b""))

@@ -1,85 +1,88 @@
-"""Which objects of an archive make up a moment."""
+"""Parses restore points, and selects the objects of an archive that one needs."""
 
 import re
 from collections.abc import Callable, Collection, Sequence
-from datetime import UTC, datetime
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis import servers
 from sturdis.archive import layout
+from sturdis.archive.deletions import ACCIDENTS
 from sturdis.archive.layout import Chain, Place, SegmentObject, shown_time
 from sturdis.errors import ArchiveError, UsageError
+from sturdis.restore import times
 from sturdis.servers import Release, Server
-from sturdis.units import parse_duration
 
 FORMS = (
-    "latest, a time such as 2026-12-17T14:02:11Z, an age such as '90 min ago', before:flushall, "
-    "or a position"
+    "latest, a time such as 14:02 or '2026-12-17 14:02 UTC', '10m ago', epoch milliseconds, "
+    "before:obliterate (drain, clean, del, flushdb, flushall), or a position"
 )
-"""The forms of a moment, for help."""
+"""The forms of a restore point, for help texts."""
+
+EPOCH_SECONDS, EPOCH_MS = range(10**9, 10**10), range(10**12, 10**13)
+"""Numbers that can be Unix times: the years 2001 to 2286."""
 
 
 class Latest(Struct, frozen=True):
-    """The last moment that is stored."""
+    """The end of the archive."""
 
 
 class AtTime(Struct, frozen=True):
-    """What was there at a time."""
+    """A point in time."""
 
     time_ms: int
 
 
 class AtOffset(Struct, frozen=True):
-    """What was there at a replication offset."""
+    """A replication offset."""
 
     offset: int
     history: str = ""
-    """How the replication id begins; empty: only one history of the archive has the offset."""
+    """Prefix of the replication ID; may be empty if only one of them has the offset."""
 
 
 class UpTo(Struct, frozen=True):
-    """What there is of a server up to an offset.
-
-    That may be behind the end of its chain, where nothing was written in between.
-    """
+    """A server's data up to an offset, which lies past its chain if nothing was written since."""
 
     offset: int
     histories: tuple[str, str]
-    """The server's replication id, and the one that it had before it was promoted."""
+    """The server's replication ID, and the one that it had before it was promoted."""
 
 
 class BeforeFlush(Struct, frozen=True):
-    """What was there before the last FLUSHALL or FLUSHDB."""
+    """The point before a FLUSHALL or, if the archive has none, before a FLUSHDB."""
 
 
-Wanted = Latest | AtTime | AtOffset | UpTo | BeforeFlush
+class BeforeAccident(Struct, frozen=True):
+    """The point before an accident."""
+
+    kind: str = ""
+    """One of `deletions.ACCIDENTS`; empty: any."""
 
 
-_AGE = re.compile(r"-?\s*(?P<duration>(?:[0-9.]+\s*[a-z]+\s*)+?)(?:\s+ago)?")
-"""Numbers with units in lower case, which no date and no time of day has."""
+Wanted = Latest | AtTime | AtOffset | UpTo | BeforeFlush | BeforeAccident
 
 _POSITION = re.compile(r"(?:(?P<history>[0-9a-f]{4,40}):)?(?P<offset>[0-9]{1,18})")
 
 
 def parse_moment(text: str, now_ms: int | None = None) -> Wanted:
-    """Return the moment that a text names; a time without a zone is local, an age needs `now_ms`.
+    """Return the restore point that a text names; a bare number is an offset so far.
+
+    A time without a zone is local. An age, or a time without a date, needs `now_ms`.
 
     Raises:
         UsageError: `usage.moment`.
     """
-    if text == "latest":
+    word = text.strip().lower()
+    if word == "latest":
         return Latest()
-    if text.lower() == "before:flushall":
-        return BeforeFlush()
-    if position := _POSITION.fullmatch(text):
+    if position := _POSITION.fullmatch(word):
         return AtOffset(int(position["offset"]), position["history"] or "")
+    if word.startswith("before:") and (kind := word.removeprefix("before:")) in ACCIDENTS:
+        return BeforeFlush() if kind == "flushall" else BeforeAccident(kind)
     try:
-        if now_ms is not None and (age := _AGE.fullmatch(text.strip())):
-            return AtTime(now_ms - round(parse_duration(age["duration"]) * 1000))
-        moment = datetime.fromisoformat(text)
-        return AtTime(round(moment.astimezone(UTC).timestamp() * 1000))
+        return AtTime(times.parse(text, now_ms))
     except (ValueError, OverflowError) as error:
         raise UsageError(
             "usage.moment",
@@ -89,18 +92,42 @@ def parse_moment(text: str, now_ms: int | None = None) -> Wanted:
         ) from error
 
 
+def number_as_point(number: int, *, is_held: bool, times_ms: range) -> AtOffset | AtTime:
+    """Return whether a bare number is an offset or a Unix time.
+
+    Args:
+        number: As it was typed.
+        is_held: Whether the archive has that offset.
+        times_ms: From the start of the archive until now.
+
+    Raises:
+        UsageError: `usage.moment`: the archive has it as both.
+    """
+    if number not in EPOCH_SECONDS and number not in EPOCH_MS:
+        return AtOffset(number)
+    time_ms = number if number in EPOCH_MS else 1000 * number
+    if is_held and time_ms in times_ms:
+        raise UsageError(
+            "usage.moment",
+            f"{number} is ambiguous",
+            why="the archive has it both as a replication offset and as a Unix time",
+            do=f"--to {shown_time(time_ms)}, or the position as `sturdis archive log` shows it",
+        )
+    return AtOffset(number) if is_held else AtTime(time_ms)
+
+
 class Gap(Struct, frozen=True):
-    """A time of which the archive has nothing."""
+    """An interval between two chains, in which nothing was archived."""
 
     since_ms: int
-    """The last moment before it."""
+    """The last restore point before it."""
     until_ms: int
     keys: int | None
-    """How many keys the server had behind it; None: that is damaged."""
+    """Keys in the snapshot after it; None if its record is damaged."""
 
 
 class Selection(Struct, frozen=True):
-    """The objects that make up a moment; the last may have more than that."""
+    """The objects that a restore point needs; the last one may extend past it."""
 
     chain: Chain
     snapshot: Place
@@ -109,18 +136,18 @@ class Selection(Struct, frozen=True):
     reaches_end: bool
     """Whether the archive has no later object."""
     until_ms: int | None = None
-    """What was written later is left out; None: nothing is."""
+    """Later writes are left out; None: no limit."""
     until_offset: int | None = None
     """The same by replication offset."""
     gaps: tuple[Gap, ...] = ()
-    """Where a later FLUSHALL may be than the one that was looked for, the newest first."""
+    """Gaps after the accident that was found, newest first: they may hide another."""
 
 
 EndOf = Callable[[Chain], Place]
 """Returns where a chain ends: the place that its next segment would have."""
 
 HistoriesAt = Callable[[Chain, int], Collection[str]]
-"""Returns the replication ids that a chain has at an offset."""
+"""Returns the replication IDs that a chain has at an offset."""
 
 
 def select(
@@ -129,28 +156,30 @@ def select(
     end_of: EndOf,
     histories_at: HistoriesAt,
 ) -> Selection:
-    """Choose what makes up a moment.
+    """Select the snapshot and the segments of a restore point.
 
     Raises:
-        ArchiveError: `archive.moment`: it is not in the archive; the nearest moments are named.
+        ArchiveError: `archive.moment`: it is not in the archive; the nearest points are named.
     """
     whole = [chain for chain in chains if chain.snapshots]
     if not whole:
-        raise no_moment("the archive holds no complete snapshot yet", "wait for the first one")
+        raise no_snapshot()
     match wanted:
         case Latest():
-            return _made_up(whole[-1], whole[-1].snapshots[-1], whole[-1].segments, None)
+            return _selection(whole[-1], whole[-1].snapshots[-1], whole[-1].segments, None)
         case AtTime(time_ms=time_ms):
             return _at_time(whole, time_ms, end_of)
         case AtOffset(offset=offset):
-            chain = _having(whole, wanted, end_of, histories_at)
+            chain = _chain_with_position(whole, wanted, end_of, histories_at)
             return _at_offset(chain, offset, is_last=chain is whole[-1])
         case UpTo(offset=offset, histories=histories):
             for chain in reversed(whole):
                 end = min(offset, end_of(chain).offset)
                 if not set(histories).isdisjoint(histories_at(chain, end)):
                     return _at_offset(chain, end, is_last=chain is whole[-1])
-            raise no_moment("nothing there is of this server", "name the store of its archive")
+            raise no_moment(
+                "the archive has no data of this server", "name the store of its archive"
+            )
 
 
 def _at_time(whole: Sequence[Chain], time_ms: int, end_of: EndOf) -> Selection:
@@ -162,7 +191,7 @@ def _at_time(whole: Sequence[Chain], time_ms: int, end_of: EndOf) -> Selection:
     snapshot = [place for place in chain.snapshots if place.time_ms <= time_ms][-1]
     objects = [stored for stored in chain.segments if stored.place.time_ms < time_ms]
     following = next((one for one in chain.segments if one.place.time_ms >= time_ms), None)
-    selection = _made_up(chain, snapshot, objects, following)
+    selection = _selection(chain, snapshot, objects, following)
     if following is None and not is_last and time_ms > (end := end_of(chain)).time_ms:
         later = shown_time(whole[len(begun)].snapshots[0].time_ms)
         before = shown_time(end.time_ms)
@@ -173,7 +202,7 @@ def _at_time(whole: Sequence[Chain], time_ms: int, end_of: EndOf) -> Selection:
     return replace(selection, reaches_end=selection.reaches_end and is_last, until_ms=time_ms)
 
 
-def _having(
+def _chain_with_position(
     whole: Sequence[Chain], wanted: AtOffset, end_of: EndOf, histories_at: HistoriesAt
 ) -> Chain:
     """Return the newest chain that has a position.
@@ -189,7 +218,7 @@ def _having(
         and (offset <= chain.last.offset or offset <= end_of(chain).offset)
     ]
     if having and (wanted.history or len(having) > 1):
-        found = {chain.name: _matching(histories_at(chain, offset), wanted) for chain in having}
+        found = {chain.name: _with_prefix(histories_at(chain, offset), wanted) for chain in having}
         having = [chain for chain in having if found[chain.name]]
         if having and not set.intersection(*(found[chain.name] for chain in having)):
             named = sorted({layout.position(min(found[chain.name]), offset) for chain in having})
@@ -209,7 +238,7 @@ def _having(
     )
 
 
-def _matching(histories: Collection[str], wanted: AtOffset) -> set[str]:
+def _with_prefix(histories: Collection[str], wanted: AtOffset) -> set[str]:
     return {history for history in histories if history.startswith(wanted.history)}
 
 
@@ -217,14 +246,14 @@ def _at_offset(chain: Chain, offset: int, *, is_last: bool) -> Selection:
     snapshot = [place for place in chain.snapshots if place.offset <= offset][-1]
     objects = [stored for stored in chain.segments if stored.place.offset < offset]
     following = next((one for one in chain.segments if one.place.offset >= offset), None)
-    selection = _made_up(chain, snapshot, objects, following)
+    selection = _selection(chain, snapshot, objects, following)
     return replace(selection, reaches_end=selection.reaches_end and is_last, until_offset=offset)
 
 
-def _made_up(
+def _selection(
     chain: Chain, snapshot: Place, objects: Sequence[SegmentObject], following: SegmentObject | None
 ) -> Selection:
-    """Return a snapshot and the objects behind it, up to the one that follows the moment.
+    """Return a snapshot and the objects after it, up to `following`.
 
     Raises:
         ArchiveError: `archive.moment`: one of them is missing.
@@ -233,42 +262,56 @@ def _made_up(
     number, known = snapshot.number, snapshot
     for stored in (*needed, *((following,) if following else ())):
         if stored.number > number:
-            raise _missing(chain, number, known)
+            raise _missing_segment(chain, number, known)
         number, known = stored.behind, stored.place
     return Selection(chain, snapshot, needed, reaches_end=following is None)
 
 
-def _missing(chain: Chain, number: int, known: Place) -> ArchiveError:
+def _missing_segment(chain: Chain, number: int, known: Place) -> ArchiveError:
     return no_moment(
         f"segment {number} of {chain.name} is missing",
-        f"--to {shown_time(known.time_ms)} is the last moment before it",
+        f"--to {shown_time(known.time_ms)} is the last point before it",
     )
 
 
 def no_moment(why: str, do: str) -> ArchiveError:
-    """Return the error that a moment is not in the archive; `do` names the nearest."""
+    """Return the error that the archive lacks a restore point; `do` names the nearest."""
     return ArchiveError(
         "archive.moment",
-        "this moment cannot be restored",
+        "cannot restore to this point",
         why=why,
-        do=f"{do}; `sturdis archive list STORE` shows every moment",
+        do=f"{do}; `sturdis archive list STORE` shows what can be restored",
     )
 
 
 def no_flush(gaps: Sequence[Gap]) -> ArchiveError:
-    """Return the error that nobody deleted everything, unless that was in a gap."""
+    """Return the error that the archive has no flush, though a gap may hide one."""
     if not gaps:
-        return no_moment("nobody ran FLUSHALL or FLUSHDB", "--to takes a time as well")
+        return no_moment("the archive has no FLUSHALL or FLUSHDB", "--to takes a time as well")
     since, until = shown_time(gaps[0].since_ms), shown_time(gaps[0].until_ms)
     return no_moment(
         f"the archive has no FLUSHALL or FLUSHDB, and nothing between {since} and {until}",
-        f"if it was then, --to {since} is the last moment before it",
+        f"if it was then, --to {since} is the last point before it",
     )
 
 
+def no_accident(sought: str, gaps: Sequence[Gap]) -> ArchiveError:
+    """Return the error that the archive has no such accident, though a gap may hide it."""
+    why = f"the archive has no {sought}"
+    if gaps:
+        since, until = shown_time(gaps[0].since_ms), shown_time(gaps[0].until_ms)
+        why += f", and nothing between {since} and {until}"
+    return no_moment(why, "`sturdis archive log --accidents STORE` lists the accidents")
+
+
+def no_snapshot() -> ArchiveError:
+    """Return the error that nothing can be restored yet."""
+    return no_moment("the archive holds no complete snapshot yet", "wait for the first one")
+
+
 def before_damage(error: ArchiveError, time_ms: int) -> ArchiveError:
-    """Return the error that a moment is behind damage; `time_ms` is the last one before it."""
-    nearest = f"--to {shown_time(time_ms)} is the last moment before it"
+    """Return the error that a point comes after damage; `time_ms` is the last one before it."""
+    nearest = f"--to {shown_time(time_ms)} is the last point before it"
     return no_moment(f"{error.what}: {error.why}", nearest)
 
 

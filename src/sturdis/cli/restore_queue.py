@@ -1,0 +1,283 @@
+"""`sturdis restore --queue`: undo what an accident deleted from queues, on a running server."""
+
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from sturdis import replies, units
+from sturdis.archive import run as archive
+from sturdis.bullmq.queues import Queue
+from sturdis.cli import output as cli_output
+from sturdis.cli.output import Output
+from sturdis.cli.progress import show_copying
+from sturdis.cli.queue_changes import logged
+from sturdis.cli.queue_export import job_progress
+from sturdis.facts import Unseen
+from sturdis.local import clock, signals
+from sturdis.queues import scripts
+from sturdis.queues.restore import Restored
+from sturdis.queues.restore_conflicts import Conflict
+from sturdis.reach.reached import Reached
+from sturdis.redis import client
+from sturdis.redis.client import Link
+from sturdis.restore import put_back, times, undo
+from sturdis.restore.plan import AtTime
+from sturdis.restore.put_back import Plan
+from sturdis.restore.run import temporary_folder
+from sturdis.restore.undo import Recovered, UndoRequest
+
+SHOWN = 8
+"""Events or ids that are named; JSON has all."""
+
+CATCH_UP_SECONDS = 5.0
+
+
+@dataclass(frozen=True)
+class Choices:
+    """The options of the step that writes to the server."""
+
+    dry_run: bool = False
+    yes: bool = False
+    new_ids: bool = False
+    release: int = 0
+
+
+@dataclass(frozen=True)
+class Origin:
+    """Where the jobs of an export file came from, for the plan."""
+
+    heading: Sequence[str] = ()
+    """The first lines of the plan."""
+    values: Mapping[str, object] = field(default_factory=dict)
+    """Further fields for JSON."""
+    recovered: Recovered | None = None
+    """What the stream says about the jobs; None if the file is a plain export."""
+
+
+def wait_for_archiver(output: Output, link: Link) -> None:
+    """Wait until the archive has all that the server wrote, or warn that it does not."""
+    deadline, end = time.monotonic() + CATCH_UP_SECONDS, None
+    while not isinstance(info := client.info(link, "replication"), Unseen):
+        end = replies.number(info, "master_repl_offset") if end is None else end
+        stored = archive.stored_offset(info)
+        if stored is not None and stored >= end:
+            return
+        if stored is None or time.monotonic() > deadline:
+            break
+        clock.sleep(0.05)
+    output.warning(
+        "no archiver is seen to be up to date with this server: a job that was restored in"
+        " another way and has run since the end of the archive would run again"
+    )
+
+
+def run(output: Output, request: UndoRequest, server: Reached, choices: Choices) -> None:
+    """Recover the deleted jobs from the archive, show the plan, and restore them."""
+    with signals.unwinding(), temporary_folder("undo") as folder:
+        path = folder / "deleted.jsonl"
+        found = undo.recover(request, path, show_copying)
+        origin = Origin([*_heading(request, found)], _recovered_values(found), found)
+        if found.events and found.queues:
+            restore_file(output, server, path, origin, choices)
+        elif output.json:
+            counts = {"jobs": 0, "counts": {}, "queues": []}
+            output.value(
+                {"target": server.name, "dry_run": choices.dry_run, **counts, **origin.values}
+            )
+        else:
+            names = ", ".join(queue.base for queue in request.queues)
+            output.text("\n".join((*origin.heading, f"nothing  was deleted from {names} since")))
+
+
+def restore_file(
+    output: Output, server: Reached, path: Path, origin: Origin, choices: Choices
+) -> None:
+    """Show what an export file would restore, with counts by state; ask; and restore it."""
+    unlinked = origin.recovered.unlinked if origin.recovered else frozenset()
+    with server.link() as link, scripts.allowed(link, f"{server.name} refuses to show its queues"):
+        plan = put_back.plan(link, path, new_ids=choices.new_ids, unlinked=unlinked)
+    lines = [*origin.heading, *_plan(plan, origin, choices), f"into     {server.described}"]
+    values = {
+        "target": server.name,
+        "dry_run": choices.dry_run,
+        **origin.values,
+        **_plan_values(plan),
+    }
+    if choices.dry_run or plan.is_empty:
+        output.value(values) if output.json else output.text("\n".join(lines))
+        return
+    output.text("\n".join(lines), err=True)
+    do = "add --yes to the same command"
+    cli_output.ask("Restore them?", yes=choices.yes, refused="nothing was restored", do=do)
+    done: dict[str, object] = {"jobs": 0, "queues": [*map(str, plan.saved.releases)]}
+    template = f"restored {{:,}} of {plan.jobs.total():,} jobs; after Ctrl-C, run the command again"
+    with (
+        server.link() as link,
+        scripts.allowed(link, f"{server.name} refuses to show its queues"),
+        logged(output, "restore", server.name, done),
+        job_progress(output, template) as show,
+    ):
+
+        def tell(back: int) -> None:
+            done["jobs"] = back
+            show(back)
+
+        went_on = put_back.clear_remnants(link, path, plan, unlinked) if origin.recovered else 0
+        result = put_back.apply(
+            link, path, plan, tell, new_ids=choices.new_ids, release=choices.release
+        )
+    for warning in _warnings(result, went_on):
+        output.warning(warning)
+    if output.json:
+        output.value(values | _result_values(result) | {"parents_gone_on": went_on})
+    else:
+        output.text("\n".join(_summary(result)))
+
+
+def _heading(request: UndoRequest, found: Recovered) -> Iterator[str]:
+    if isinstance(request.since, AtTime):
+        yield f"since    {times.shown(request.since.time_ms)}"
+    accidents = [event for event in found.events if event.kind != "remove"]
+    for event in accidents[:SHOWN]:
+        yield f"undoes   {times.shown(event.time_ms)}  {event}"
+    if len(accidents) > SHOWN:
+        yield f"undoes   {len(accidents) - SHOWN:,} more; --json lists all"
+    for gap in found.gaps[:SHOWN]:
+        yield f"gap      {times.shown(gap.since_ms)} to {times.shown(gap.until_ms)}"
+    if found.gaps:
+        yield "         jobs deleted in a gap are unknown; `sturdis archive missing` looks there"
+    yield f"archive  {times.shown(found.start_ms)} to {times.shown(found.end_ms)}"
+
+
+def _plan(plan: Plan, origin: Origin, choices: Choices) -> Iterator[str]:
+    for queue, states in _by_queue(plan).items():
+        counted = ", ".join(f"{number:,} {state}" for state, number in states.items())
+        yield f"restores {queue}: {counted}"
+    if not plan.jobs:
+        yield "restores no jobs"
+    if plan.saved.schedulers:
+        yield f"         {_counted(plan.saved.schedulers, 'scheduler')}, unless registered again"
+    for queue in (queue for queue, line in plan.saved.settings.items() if line.is_paused):
+        yield f"         the pause of {queue}; `sturdis queues resume` ends it"
+    yield from _exceptions(plan, origin.recovered, choices)
+
+
+def _exceptions(plan: Plan, found: Recovered | None, choices: Choices) -> Iterator[str]:
+    """Yield the lines about jobs that do not return as they were."""
+    if found and found.interrupted:
+        yield f"running  {_ids(found.interrupted)} when deleted, and may have finished"
+        yield "         they return as failed; --rerun-active runs them again instead"
+    if there := plan.present + plan.before + (found.back if found else 0):
+        yield f"skips    {_counted(there, 'job')} that the server has, or that ran since"
+    if found and (found.removed or found.removed_schedulers):
+        some = (_ids(found.removed), _ids(found.removed_schedulers, "scheduler"))
+        yield f"skips    {' and '.join(filter(None, some))} that the application removed"
+        yield "         --include-removed restores them too"
+    if found and found.reused:
+        yield f"skips    {_ids(found.reused)} whose ids were used again; --new-ids restores them"
+    if plan.conflicts and choices.new_ids:
+        yield f"renames  {_conflicts(plan.conflicts)} whose ids other jobs have, to ID-TIMESTAMP"
+    elif plan.conflicts:
+        others = len(plan.left_out) - len(plan.conflicts)
+        flows = f", and {others:,} more of their flows" if others else ""
+        yield f"skips    {_conflicts(plan.conflicts)} whose ids other jobs have{flows}"
+        yield "         --new-ids restores them under new ids"
+
+
+def _by_queue(plan: Plan) -> dict[Queue, dict[str, int]]:
+    found: dict[Queue, dict[str, int]] = {}
+    for (queue, state), number in plan.jobs.most_common():
+        found.setdefault(queue, {})[state] = number
+    return found
+
+
+def _counted(number: int, noun: str) -> str:
+    return f"{number:,} {noun}{'s' * (number != 1)}"
+
+
+def _ids(by_queue: Mapping[Queue, Sequence[str]], noun: str = "job") -> str:
+    ids = [
+        units.printable(job if len(by_queue) == 1 else f"{queue.short} {job}")
+        for queue, some in by_queue.items()
+        for job in some
+    ]
+    return f"{_counted(len(ids), noun)} ({units.listed(ids, SHOWN)})" if ids else ""
+
+
+def _conflicts(conflicts: Sequence[Conflict]) -> str:
+    by_queue: dict[Queue, list[str]] = {}
+    for one in conflicts:
+        by_queue.setdefault(one.queue, []).append(one.id)
+    return _ids(by_queue)
+
+
+def _warnings(result: Restored, went_on: int) -> Iterator[str]:
+    for queue in result.not_paused:
+        yield f"{queue} was paused before; it is in use again, and has not been paused"
+    if result.stuck_parents:
+        yield (
+            f"{_counted(result.stuck_parents, 'parent')} wait for children that are not on the"
+            " server; if those were deleted too, restore their queues with --queue"
+        )
+    if went_on:
+        yield f"{_counted(went_on, 'parent')} of restored children ran without them, or are gone"
+
+
+def _summary(result: Restored) -> Iterator[str]:
+    schedulers = f" and {_counted(result.schedulers, 'scheduler')}" if result.schedulers else ""
+    renamed = f"; {len(result.renamed):,} have new ids" if result.renamed else ""
+    yield f"restored {_counted(result.back, 'job')}{schedulers}{renamed}"
+    if result.conflicts:
+        yield f"left out {_conflicts(result.conflicts)} whose ids other jobs have"
+        yield "         the same command with --new-ids restores them"
+
+
+def _queue_values(queue: Queue) -> dict[str, object]:
+    return {"prefix": queue.prefix, "queue": queue.name, "db": queue.db or 0}
+
+
+def _id_values(by_queue: Mapping[Queue, Sequence[str]]) -> list[dict[str, object]]:
+    return [_queue_values(queue) | {"id": one} for queue, some in by_queue.items() for one in some]
+
+
+def _conflict_values(conflicts: Sequence[Conflict]) -> list[dict[str, object]]:
+    return [_queue_values(one.queue) | {"id": one.id, "new_id": one.new_id} for one in conflicts]
+
+
+def _recovered_values(found: Recovered) -> dict[str, object]:
+    return {
+        "accidents": [one.values() for one in found.events if one.kind != "remove"],
+        "archive_end_ms": found.end_ms,
+        "gaps": [{"since_ms": gap.since_ms, "until_ms": gap.until_ms} for gap in found.gaps],
+        "back_already": found.back,
+        "interrupted": _id_values(found.interrupted),
+        "removed": _id_values(found.removed),
+        "removed_schedulers": _id_values(found.removed_schedulers),
+        "reused": _id_values(found.reused),
+    }
+
+
+def _plan_values(plan: Plan) -> dict[str, object]:
+    by_queue = _by_queue(plan)
+    return {
+        "jobs": plan.jobs.total(),
+        "counts": sum(map(Counter, by_queue.values()), Counter[str]()),
+        "queues": [_queue_values(queue) | {"counts": states} for queue, states in by_queue.items()],
+        "schedulers": plan.saved.schedulers,
+        "present": plan.present,
+        "before": plan.before,
+        "conflicts": _conflict_values(plan.conflicts),
+    }
+
+
+def _result_values(result: Restored) -> dict[str, object]:
+    return {
+        "jobs": result.back,
+        "schedulers": result.schedulers,
+        "conflicts": _conflict_values(result.conflicts),
+        "renamed": _conflict_values(result.renamed),
+        "stuck_parents": result.stuck_parents,
+    }

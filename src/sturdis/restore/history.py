@@ -1,0 +1,337 @@
+"""Follows each job of one queue through the replication stream, and decides which are lost.
+
+It starts from an export of the queue. Lists and sorted sets are not simulated: every command that
+puts a job into a state names it, so its last such command says where it was when it was deleted.
+"""
+
+import math
+from collections.abc import Iterable, Sequence
+from typing import Literal
+
+from msgspec import Struct, field
+
+from sturdis.archive.deletions import Kind
+from sturdis.archive.stream_commands import DELETES, Write, members_of
+from sturdis.bullmq import layout
+from sturdis.bullmq.layout import Role
+from sturdis.queues.export_format import (
+    LISTED,
+    ORPHANED,
+    SCORED,
+    JobLine,
+    KeyLine,
+    QueueLine,
+    QueuePart,
+    SchedulerLine,
+    to_bytes,
+    to_text,
+)
+
+Fate = Literal["lost", "removed", "back", "added again"]
+"""`removed`: by the application. `back`: it was restored since, and is there or has run; or its
+scheduler has moved on. `added again`: the application has added a job with the same custom id."""
+
+Words = Sequence[bytes]
+
+_STATES = {b"wait": "waiting", b"paused": "waiting", b"active": "active"} | {
+    name.encode(): name for name in SCORED
+}
+_HASH_WRITES = (b"HSET", b"HMSET")
+_NEVER_JOBS = (Role.DEDUPLICATION, Role.METRICS, Role.SETTINGS, Role.TRANSIENT)
+
+
+class Job(Struct, gc=False):
+    """One job. Its content is the exported line plus the writes since."""
+
+    id: bytes
+    timestamp: bytes
+    source: int | None = None
+    """The caller's reference to its exported line; None if it was added later."""
+    state: str = ""
+    """Empty while no list or sorted set names it."""
+    score: bytes = b""
+    rank: float = 0
+    """The order of waiting jobs, lowest first; for others, the order of their creation."""
+    writes: tuple[Words, ...] = ()
+    """Each with the job's part, such as `logs`, in place of the key."""
+    undoes: "Loss | None" = None
+    """The loss that ends once this job is in a state again."""
+
+
+class Loss(Struct, gc=False):
+    """A job as it was when it was deleted."""
+
+    job: Job
+    fate: Fate
+    time_ms: int
+    was_locked: bool
+    """Whether a worker may have been running it."""
+    has_hash: bool
+    """Whether only its state was deleted, and its hash is still on the server."""
+    new_id: bytes = b""
+    """The id under which it is back, if that is another."""
+
+
+class Scheduler(Struct):
+    """A member of `repeat`, with its template."""
+
+    next: bytes = b""
+    fields: dict[str, str] = field(default_factory=dict)
+
+
+class History:
+    """The jobs, schedulers and settings of one queue, and what deletions took from them.
+
+    Args:
+        undo_removals: Whether jobs that the application removed one by one count as lost.
+    """
+
+    def __init__(self, *, undo_removals: bool = False) -> None:
+        self._undo_removals = undo_removals
+        self.keeps_content = True
+        """May be switched off after the last deletion, to save memory."""
+        self.jobs: dict[bytes, Job] = {}
+        self.losses: list[Loss] = []
+        self._open: dict[bytes, list[Loss]] = {}
+        self._schedulers: dict[bytes, Scheduler] = {}
+        self.lost_schedulers: dict[bytes, Scheduler] = {}
+        self.removed_schedulers: set[bytes] = set()
+        self._settings: dict[str, str] = {}
+        self._was_paused = False
+        """Before the latest pause, which may be the first step of an obliterate."""
+        self.lost_settings: dict[str, str] = {}
+        self._keys: list[int] = []
+        self.lost_keys: list[int] = []
+        """References to the exported metrics and expiring deduplication keys."""
+        self.has_paused_list = False
+        self._counter = self.last_id = self.major = 0
+        self._first = self._last = 0
+
+    def begin(self, lines: Iterable[tuple[int, QueuePart]]) -> None:
+        """Continue from an export, given with a reference to each line; also after a gap."""
+        self.jobs, self._schedulers, self._settings, self._keys = {}, {}, {}, []
+        self._counter = 0
+        for reference, line in lines:
+            match line:
+                case JobLine():
+                    self._load_job(reference, line)
+                case SchedulerLine():
+                    self._schedule(to_bytes(line.id), to_bytes(line.next))
+                    self._schedulers[to_bytes(line.id)].fields = dict(line.fields)
+                case KeyLine() if line.expires or not line.key.startswith("de:"):
+                    self._keys.append(reference)
+                case QueueLine():
+                    self._settings = {
+                        **line.settings,
+                        **({"paused": "1"} if line.is_paused else {}),
+                    }
+                    self._was_paused, self.major = line.is_paused, line.major or self.major
+                    self._set_counter(line.last_id)
+
+    def _load_job(self, reference: int, line: JobLine) -> None:
+        job = self._create(to_bytes(line.id), to_bytes(line.fields["timestamp"]))
+        job.source = reference
+        self.has_paused_list |= line.state == "paused"
+        if line.state in LISTED:
+            self._place(job, "active" if line.state == "active" else "waiting")
+        elif line.state != ORPHANED:
+            self._place(job, line.state, to_bytes(line.place))
+
+    def write(self, writes: Sequence[Write]) -> None:
+        """Apply a unit of normal processing, as `Detector.by_queue` gives it."""
+        for _db, name, words in writes:
+            if name in DELETES:
+                for suffix in words[1:]:
+                    self._forget(suffix)
+            else:
+                self._write(name, words)
+        for _db, name, words in writes:  # a job's deduplication key is set before its hash
+            if name == b"SET" and words[1].startswith(b"de:") and (job := self.jobs.get(words[2])):
+                job.writes += ((name, b"de", words[1][3:], *words[3:]),)
+
+    def delete(self, kind: Kind, writes: Sequence[Write], time_ms: int) -> None:
+        """Apply a unit that deletes jobs or keys of the queue, or flushes its database."""
+        fate: Fate = "lost" if kind != "remove" or self._undo_removals else "removed"
+        deleted = [suffix for _db, name, words in writes if name in DELETES for suffix in words[1:]]
+        if kind in ("flushall", "flushdb"):
+            deleted = [*self.jobs, b"repeat", b"meta", b"id"]
+        keys = set(deleted)
+        gone = [*filter(None, (self.jobs.pop(suffix, None) for suffix in deleted))]
+        for job in gone:
+            was_locked = kind in ("del", "flushall", "flushdb") or job.id + b":lock" in keys
+            self._lose(job, Loss(job, fate, time_ms, was_locked, has_hash=False))
+        unlinked = self._trimmed_with(gone) if kind == "drain" else []
+        if states := {_STATES[suffix] for suffix in keys & _STATES.keys()}:
+            unlinked = [job for job in self.jobs.values() if job.state in states]
+        for job in unlinked:
+            loss = Loss(job, fate, time_ms, was_locked=True, has_hash=True)
+            self._lose(job, loss)
+            self.jobs[job.id] = Job(job.id, job.timestamp, undoes=loss)
+        ended = [m for _db, n, w in writes if n == b"ZREM" and w[1] == b"repeat" for m in w[2:]]
+        for name in [*self._schedulers] if b"repeat" in keys else ended:
+            self._lose_scheduler(name, fate)
+        if not keys.isdisjoint((b"meta", b"meta-paused")):
+            self._lose_settings(is_own_pause=kind == "obliterate")
+        if b"id" in keys:
+            self._counter = 0
+        if fate == "removed":  # else a parent keeps waiting for its children, which come back
+            self.write([write for write in writes if write[1] not in DELETES])
+
+    def _trimmed_with(self, drained: Sequence[Job]) -> list[Job]:
+        """Return the waiting jobs of schedulers that a drain has cut from the list.
+
+        BullMQ 5 and 6 spare their hashes, but then trim the list by count, from its newest end.
+        """
+        oldest = min((job.rank for job in drained if job.state == "waiting"), default=math.inf)
+        ids = (b"repeat:%b:%b" % (name, one.next) for name, one in self._schedulers.items())
+        spared = filter(None, map(self.jobs.get, ids))
+        return [job for job in spared if job.state == "waiting" and job.rank > oldest]
+
+    def _lose(self, job: Job, loss: Loss) -> None:
+        if job.state:
+            self.losses.append(loss)
+            self._open.setdefault(job.id, []).append(loss)
+        elif job.undoes:
+            job.undoes.has_hash = False
+
+    def _lose_scheduler(self, name: bytes, fate: Fate) -> None:
+        if (scheduler := self._schedulers.pop(name, None)) is None or not scheduler.next:
+            return
+        if fate == "lost":
+            self.lost_schedulers[name] = scheduler
+        else:
+            self.removed_schedulers.add(name)
+            self._supersede(name, scheduler, "removed")
+
+    def _lose_settings(self, *, is_own_pause: bool) -> None:
+        if is_own_pause and not self._was_paused:
+            self._settings.pop("paused", None)
+        self.lost_settings.pop("paused", None)
+        self.lost_settings |= self._settings
+        self.lost_keys += self._keys
+        self._settings, self._keys, self._was_paused = {}, [], False
+
+    def _forget(self, suffix: bytes) -> None:
+        if self.jobs.pop(suffix, None):
+            return
+        if suffix == b"meta-paused":
+            self._settings.pop("paused", None)
+        elif scheduler := self._schedulers.get(suffix.removeprefix(layout.SCHEDULED)):
+            scheduler.fields = {}
+        else:
+            self._write_job(b"DEL", (b"DEL", suffix))
+
+    def _write(self, name: bytes, words: Words) -> None:
+        suffix = words[1]
+        if state := _STATES.get(suffix):
+            self.has_paused_list |= b"paused" in words[1 : 3 if name == b"RENAME" else 2]
+            self._write_state(state, name, words)
+        elif suffix == b"id" and name in (b"INCR", b"INCRBY", b"SET"):
+            number = int(words[-1]) if words[-1].isdigit() else 1
+            self._set_counter(number if name == b"SET" else self._counter + number)
+        elif suffix == b"repeat" and name == b"ZADD":
+            for member, score in scored_members(words):
+                self._schedule(member, score)
+        elif suffix in (b"meta", b"meta-paused"):
+            self._write_settings(name, words)
+        elif suffix not in layout.QUEUE_KEYS:
+            self._write_job(name, words)
+
+    def _write_settings(self, name: bytes, words: Words) -> None:
+        if words[1] == b"meta-paused":
+            self._was_paused = "paused" in self._settings
+            self._settings["paused"] = "1"
+            return
+        # Bull 4 sets the field after its own key, which has recorded the pause already.
+        if name == b"HSET" and words[2] == b"paused" and self.major != 2:  # noqa: PLR2004
+            self._was_paused = "paused" in self._settings
+        update_hash(self._settings, name, words)
+
+    def _write_state(self, state: str, name: bytes, words: Words) -> None:
+        if name == b"ZADD":
+            for member, score in scored_members(words):
+                if job := self.jobs.get(member):
+                    self._place(job, state, score)
+        elif name in (b"LPUSH", b"RPUSH", b"LINSERT"):
+            for job in filter(None, map(self.jobs.get, members_of(name, words))):
+                self._place(job, state)
+                if name == b"RPUSH":
+                    job.rank = self._first = self._first - 1
+                elif name == b"LINSERT" and (pivot := self.jobs.get(words[3])):
+                    job.rank = pivot.rank + (words[2].upper() == b"BEFORE") - 0.5
+
+    def _write_job(self, name: bytes, words: Words) -> None:
+        suffix, names = words[1], words[2::2] if name in _HASH_WRITES else ()
+        job, part = self.jobs.get(suffix), b""
+        if b"timestamp" in names and layout.classify(suffix).role not in _NEVER_JOBS:
+            timestamp = words[3 + 2 * names.index(b"timestamp")]
+            if job is None or job.timestamp != timestamp:
+                job = self._create(suffix, timestamp)
+        elif job and b"processedOn" in names:
+            self._place(job, "active")
+        elif job is None:
+            owner, _colon, part = suffix.rpartition(b":")
+            job = self.jobs.get(owner) if to_text(part) in layout.JOB_PARTS else None
+        if job:
+            job.writes += ((name, part, *words[2:]),) if self.keeps_content else ()
+        elif suffix.startswith(layout.SCHEDULED) and (one := self._schedulers.get(suffix[7:])):
+            update_hash(one.fields, name, words)
+
+    def _create(self, name: bytes, timestamp: bytes) -> Job:
+        self._last += 1
+        job = self.jobs[name] = Job(name, timestamp, rank=self._last)
+        saved_id = name.removesuffix(b"-" + timestamp)  # as `--new-ids` names it
+        for loss in (one for known in {name, saved_id} for one in self._open.get(known, ())):
+            if loss.fate == "back":
+                continue
+            if loss.job.timestamp == timestamp:
+                job.undoes, loss.new_id = loss, b"" if name == loss.job.id else name
+            elif loss.fate == "lost" and not name.isdigit() and name == loss.job.id:
+                loss.fate = "back" if name.startswith(layout.SCHEDULED) else "added again"
+        return job
+
+    def _place(self, job: Job, state: str, score: bytes = b"") -> None:
+        if job.undoes:
+            if job.undoes.has_hash and job.source is None and not job.undoes.new_id:
+                job.source, job.writes = job.undoes.job.source, job.undoes.job.writes + job.writes
+            job.undoes.fate, job.undoes = "back", None
+        job.state, job.score = state, score
+        if state == "waiting":
+            job.rank = self._last = self._last + 1
+
+    def _schedule(self, name: bytes, due: bytes) -> None:
+        scheduler = self._schedulers.setdefault(name, Scheduler())
+        before = self.lost_schedulers.pop(name, scheduler)
+        if before.next and float(before.next) != float(due):
+            self._supersede(name, before, "back")
+        scheduler.next = due
+        self.removed_schedulers.discard(name)
+
+    def _supersede(self, name: bytes, scheduler: Scheduler, fate: Fate) -> None:
+        """Give up a scheduler's lost next job, which would run beside its successor."""
+        for job in layout.next_job_ids(name, int(float(scheduler.next))) if self._open else ():
+            for loss in self._open.get(job, ()):
+                if loss.fate == "lost":
+                    loss.fate = fate
+
+    def _set_counter(self, value: int) -> None:
+        self._counter, self.last_id = value, max(self.last_id, value)
+
+
+def scored_members(words: Words) -> Iterable[tuple[bytes, bytes]]:
+    """Return the members of a ZADD with their scores, whatever flags precede them."""
+    flags = (b"NX", b"XX", b"GT", b"LT", b"CH")
+    start = next(at for at in range(2, len(words)) if words[at].upper() not in flags)
+    return zip(words[start + 1 :: 2], words[start::2], strict=True)
+
+
+def update_hash(fields: dict[str, str], name: bytes, words: Words) -> None:
+    """Apply a command to the fields of a hash."""
+    texts = [*map(to_text, words[2:])]
+    if name in (*_HASH_WRITES, b"HSETNX"):  # HSETNX replicates only if it has set the field
+        fields.update(zip(texts[::2], texts[1::2], strict=True))
+    elif name == b"HINCRBY":
+        fields[texts[0]] = str(int(fields.get(texts[0], 0)) + int(texts[1]))
+    elif name == b"HDEL":
+        for text in texts:
+            fields.pop(text, None)

@@ -1,0 +1,182 @@
+"""Turns the losses of a `History` into the lines of an export."""
+
+from collections.abc import Callable, Iterator, Mapping
+from itertools import chain
+from typing import Any
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis.bullmq import layout
+from sturdis.bullmq.queues import FINISHED, Queue
+from sturdis.queues.export_format import (
+    WHOLE,
+    WHOLE_FORMAT,
+    JobLine,
+    KeyLine,
+    QueueLine,
+    QueuePart,
+    SchedulerLine,
+    to_text,
+)
+from sturdis.restore.history import History, Job, Loss, Words, scored_members, update_hash
+
+INTERRUPTED = "deleted while a worker was running it; its outcome is unknown"
+"""The `failedReason` of a job that is restored as failed, so that it does not run twice."""
+
+Load = Callable[[int], QueuePart]
+"""Returns the exported line of a reference that `History.begin` was given."""
+
+
+class Policy(Struct, frozen=True):
+    """The user's choices about doubtful jobs."""
+
+    removed: bool = False
+    """Also restore jobs and schedulers that the application removed one by one."""
+    new_ids: bool = False
+    """Also restore jobs whose ids have been used again."""
+    rerun_active: bool = False
+    """Restore jobs that a worker was running as waiting instead of failed."""
+
+
+class LostJobs:
+    """Decides which losses of a queue are undone, and in which state each job returns."""
+
+    def __init__(self, queue: Queue, history: History, policy: Policy) -> None:
+        self.queue, self._history, self._policy = queue, history, policy
+        fates = ("lost", "added again") if policy.new_ids else ("lost",)
+        self._newest = {one.job.id: one for one in history.losses if one.fate in fates}
+        self.restored: list[Loss] = []
+        self.reused: list[Loss] = []
+        """Left out, since the application or a later lost job has used their ids."""
+        for loss in history.losses:
+            if loss.fate in fates and (policy.new_ids or self._newest[loss.job.id] is loss):
+                self.restored.append(loss)
+            elif loss.fate in ("lost", "added again"):
+                self.reused.append(loss)
+        self._next_jobs = {
+            job
+            for name, scheduler in history.lost_schedulers.items()
+            for job in layout.next_job_ids(name, int(float(scheduler.next)))
+        }
+
+    def is_interrupted(self, loss: Loss) -> bool:
+        """Return whether a job returns as failed: deleting it did not stop its worker.
+
+        A scheduler's job that has no successor yet must run, or the scheduler would end.
+        """
+        is_running = loss.job.state == "active" and loss.was_locked
+        return is_running and not self._policy.rerun_active and loss.job.id not in self._next_jobs
+
+    def lines(self, load: Load, file: str) -> Iterator[QueuePart]:
+        """Yield the lines of an export named `file`, with children before their parents."""
+        history, queue = self._history, self.queue
+        common: dict[str, Any] = {"format": WHOLE_FORMAT, "file": file, "reason": WHOLE}
+        common |= {"prefix": queue.prefix, "queue": queue.name, "db": queue.db or 0}
+        empty = JobLine(state="", id="", fields={}, place="", **common)
+        ahead = self._jobs_ahead()
+        for loss in sorted(self.restored, key=_file_order):
+            saved = empty if loss.job.source is None else load(loss.job.source)
+            line = _with_writes(saved if isinstance(saved, JobLine) else empty, loss.job)
+            line = replace(line, id=self._id(loss), major=history.major, **common)
+            yield self._placed(line, loss, ahead)
+        for name, one in history.lost_schedulers.items():
+            values = {"id": to_text(name), "next": to_text(one.next), "fields": one.fields}
+            yield SchedulerLine(kind="scheduler", **(common | values))
+        for key in map(load, history.lost_keys):
+            if isinstance(key, KeyLine):
+                yield replace(key, **common)
+        yield QueueLine(
+            kind="queue",
+            major=history.major,
+            settings=history.lost_settings,
+            is_paused="paused" in history.lost_settings,
+            last_id=history.last_id,
+            **common,
+        )
+
+    def _id(self, loss: Loss) -> str:
+        job = loss.job
+        return to_text(job.id if self._newest[job.id] is loss else job.id + b"-" + job.timestamp)
+
+    def _jobs_ahead(self) -> dict[int, str]:
+        """Return the id of the job ahead of each that returns as waiting, by `id()` of its loss."""
+        listed = [
+            (loss.job.state == "waiting", loss.job.rank, self._id(loss), id(loss))
+            for loss in self.restored
+            if loss.job.state in ("waiting", "active") and not self.is_interrupted(loss)
+        ]
+        survivors = (job for job in self._history.jobs.values() if job.state == "waiting")
+        order = sorted(chain(listed, ((True, job.rank, to_text(job.id), 0) for job in survivors)))
+        names = ("", *(name for _waits, _rank, name, _loss in order))
+        return {entry[-1]: name for entry, name in zip(order, names, strict=False)}
+
+    def _placed(self, line: JobLine, loss: Loss, ahead: Mapping[int, str]) -> JobLine:
+        state, place = loss.job.state, ahead.get(id(loss), to_text(loss.job.score))
+        fields = dict(line.fields)
+        if self.is_interrupted(loss):
+            state, place, fields["failedReason"] = "failed", str(loss.time_ms), INTERRUPTED
+            if "parentKey" not in fields:  # a parent would act on the failure of a finished child
+                fields["finishedOn"] = place
+        elif state == "waiting" and self._history.has_paused_list:
+            state = "paused" if "paused" in self._history.lost_settings else state
+        is_released = state in FINISHED and line.deduplication[1:2] == ["-1"]
+        deduplication = () if is_released else line.deduplication
+        return replace(line, state=state, place=place, fields=fields, deduplication=deduplication)
+
+
+def _file_order(loss: Loss) -> tuple[bool, float]:
+    """An export has children first, but a flow is added parent first."""
+    job = loss.job
+    is_parent = job.state == "waiting-children"
+    return is_parent, -job.rank if is_parent and job.source is None else job.rank
+
+
+def _with_writes(line: JobLine, job: Job) -> JobLine:
+    """Return the content of a job after the writes that followed its export."""
+    if not job.writes:
+        return line
+    logs, deduplication = list(line.logs), line.deduplication
+    parts = {b"": dict(line.fields), b"dependencies": dict.fromkeys(line.dependencies, "")}
+    for name in layout.ENDED_CHILDREN:
+        pairs = getattr(line, name)
+        parts[name.encode()] = dict(zip(pairs[::2], pairs[1::2], strict=True))
+    for words in job.writes:
+        if words[1] == b"de":
+            expiry = words[words.index(b"PXAT") + 1] if b"PXAT" in words[3:] else None
+            if expiry or not words[3:] or words[3:] == (b"NX",):
+                deduplication = [to_text(words[2]), to_text(expiry or b"-1")]
+        elif words[1] == b"logs":
+            logs = _update_list(logs, words)
+        else:
+            _update_collection(parts[words[1]], words)
+    ended = {name: [*chain(*parts[name.encode()].items())] for name in layout.ENDED_CHILDREN}
+    return replace(
+        line,
+        fields=parts[b""],
+        logs=logs,
+        dependencies=[*parts[b"dependencies"]],
+        deduplication=deduplication,
+        **ended,
+    )
+
+
+def _update_list(entries: list[str], words: Words) -> list[str]:
+    if words[0] == b"RPUSH":
+        entries += map(to_text, words[2:])
+    elif words[0] == b"LTRIM":
+        return entries[int(words[2]) : int(words[3]) + 1 or None]
+    return [] if words[0] == b"DEL" else entries
+
+
+def _update_collection(members: dict[str, str], words: Words) -> None:
+    """Apply a command to a hash, or to a set or sorted set that is kept like one."""
+    match words[0]:
+        case b"DEL":
+            members.clear()
+        case b"SADD":
+            members.update(dict.fromkeys(map(to_text, words[2:]), ""))
+        case b"ZADD":
+            members.update((to_text(one), to_text(score)) for one, score in scored_members(words))
+        case name:
+            update_hash(members, b"HDEL" if name in (b"SREM", b"ZREM") else name, words)

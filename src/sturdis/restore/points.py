@@ -1,0 +1,186 @@
+"""Resolves what `--to` names, such as `before:drain` or a bare number, by reading the archive."""
+
+from collections.abc import Collection, Iterator, Sequence
+from itertools import pairwise
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis.aof.copying import CopyProgress
+from sturdis.archive import log, segments
+from sturdis.archive.deletions import ACCIDENTS, Event
+from sturdis.archive.layout import Chain, Place, Segment
+from sturdis.archive.store import Store
+from sturdis.bullmq.queues import Queue
+from sturdis.errors import ArchiveError, UsageError
+from sturdis.local import clock
+from sturdis.restore import plan, times
+from sturdis.restore.fetching import Tell
+from sturdis.restore.plan import (
+    AtOffset,
+    AtTime,
+    BeforeAccident,
+    BeforeFlush,
+    Gap,
+    Latest,
+    Selection,
+    UpTo,
+    Wanted,
+)
+
+Point = Latest | AtTime | AtOffset | UpTo
+
+SHOWN = 10
+"""Accidents that an error lists."""
+
+
+class Resolved(Struct, frozen=True):
+    """A restore point that needs no more searching."""
+
+    point: Point
+    accident: Event | None = None
+    """The accident that follows it, if one was asked for."""
+    gaps: tuple[Gap, ...] = ()
+    """The gaps after that accident, newest first: they may hide another."""
+
+
+class AmbiguousError(UsageError):
+    """Several accidents fit; `choices` has them, oldest first."""
+
+    def __init__(self, choices: Sequence[Resolved]) -> None:
+        found = [one.accident for one in choices if one.accident]
+        lines = [
+            f"--to {one.position}  {times.shown(one.time_ms)}  {one}" for one in found[-SHOWN:]
+        ]
+        earlier = ["`sturdis archive log --accidents` lists all"] if len(found) > SHOWN else []
+        super().__init__(
+            "usage.moment",
+            f"{len(found):,} accidents fit, so nothing was restored",
+            why="\n".join(lines + earlier),
+            do="run the command again with the --to of the one to undo",
+        )
+        self.choices = choices
+
+
+def resolve(
+    store: Store,
+    chains: Sequence[Chain],
+    wanted: Wanted,
+    queues: Collection[Queue] = (),
+    tell: Tell = lambda _step: None,
+) -> Resolved:
+    """Return the point that is meant. With `queues`, only accidents that can have hit them count.
+
+    Raises:
+        AmbiguousError: Several accidents fit.
+        UsageError: `usage.moment`: a number is both an offset and a time.
+        ArchiveError: `archive.moment`: no accident fits; `archive.damaged`; `archive.store`.
+    """
+    whole = [chain for chain in chains if chain.snapshots]
+    if isinstance(wanted, BeforeFlush | BeforeAccident):
+        return _before(store, whole, wanted, queues, tell)
+    if isinstance(wanted, AtOffset) and not wanted.history and whole:
+        is_held = any(
+            chain.snapshots[0].offset <= wanted.offset
+            and (wanted.offset <= chain.last.offset or wanted.offset <= _end(store, chain).offset)
+            for chain in whole
+        )
+        covered = range(whole[0].snapshots[0].time_ms, clock.now_ms() + 1)
+        return Resolved(plan.number_as_point(wanted.offset, is_held=is_held, times_ms=covered))
+    return Resolved(wanted)
+
+
+def choose(store: Store, chains: Sequence[Chain], wanted: Wanted) -> Selection:
+    """Return the objects that a restore point needs.
+
+    Raises:
+        SturdisError: As for `resolve`; `archive.moment` also if the archive lacks the point.
+    """
+
+    def histories_at(chain: Chain, offset: int) -> frozenset[str]:
+        try:
+            return segments.histories_at(store, chain, offset)
+        except ArchiveError as error:
+            if error.code != "archive.damaged":
+                raise
+            return frozenset((chain.history,))  # the one that it began with
+
+    found = resolve(store, chains, wanted)
+    selection = plan.select(chains, found.point, lambda chain: _end(store, chain), histories_at)
+    return replace(selection, gaps=found.gaps)
+
+
+def hits(event: Event, queues: Collection[Queue]) -> bool:
+    """Return whether an event can have hit one of the queues; a `db` of None means any."""
+    return any(
+        event.base in (b"", queue.base.encode())
+        and (None in (event.db, queue.db) or event.db == queue.db)
+        for queue in queues
+    )
+
+
+def with_progress(
+    found: Iterator[Segment], total: int, tell: Tell, doing: str
+) -> Iterator[Segment]:
+    """Yield the segments, and report how many of `total` have been read."""
+    for done, segment in enumerate(found):
+        tell(CopyProgress(doing, done, total))
+        yield segment
+
+
+def _before(
+    store: Store,
+    whole: Sequence[Chain],
+    wanted: BeforeFlush | BeforeAccident,
+    queues: Collection[Queue],
+    tell: Tell,
+) -> Resolved:
+    is_flush = isinstance(wanted, BeforeFlush)
+    kind = wanted.kind if isinstance(wanted, BeforeAccident) else "flushall"
+    kinds = ("flushall", "flushdb") if is_flush else (kind,) if kind else ACCIDENTS
+    gaps, bases = gaps_between(store, whole), [queue.base.encode() for queue in queues]
+    found = []
+    for number, chain in enumerate(whole):
+        total = sum(stored.count for stored in chain.segments)
+        read = segments.read_segments(store, chain, chain.segments)
+        read = with_progress(read, total, tell, "searching the archive")
+        found += [
+            Resolved(AtOffset(event.offset, event.history), event, tuple(reversed(gaps[number:])))
+            for event in log.find_events(read, kinds, bases)
+            if not queues or hits(event, queues)
+        ]
+    exact = [one for one in found if one.accident and one.accident.kind == kind] or found
+    if len(exact) > 1:
+        raise AmbiguousError(exact)
+    if exact:
+        return exact[0]
+    if is_flush:
+        raise plan.no_flush(gaps[::-1])
+    names = " or ".join(queue.base for queue in queues)
+    raise plan.no_accident(f"{kind or 'accident'}{f' of {names}' if names else ''}", gaps[::-1])
+
+
+def gaps_between(store: Store, whole: Sequence[Chain]) -> list[Gap]:
+    """Return the gap after each chain but the last; all chains have a snapshot."""
+    return [
+        Gap(_end(store, chain).time_ms, after.snapshots[0].time_ms, _first_keys(store, after))
+        for chain, after in pairwise(whole)
+    ]
+
+
+def _end(store: Store, chain: Chain) -> Place:
+    try:
+        return segments.end_place(store, chain)
+    except ArchiveError as error:
+        if error.code != "archive.damaged":
+            raise
+        raise plan.before_damage(error, chain.last.time_ms) from error
+
+
+def _first_keys(store: Store, chain: Chain) -> int | None:
+    try:
+        return segments.read_record(store, chain, chain.snapshots[0]).keys
+    except ArchiveError as error:
+        if error.code != "archive.damaged":
+            raise
+        return None

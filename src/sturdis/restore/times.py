@@ -1,0 +1,104 @@
+"""Reads times as people type them, and shows them in the local zone and in UTC."""
+
+import re
+from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+
+from sturdis.archive.layout import shown_time
+from sturdis.units import parse_duration
+
+_AGE = re.compile(r"-?\s*(?P<duration>(?:[0-9.]+\s*[a-z]+\s*)+?)(?:\s+ago)?")
+
+_TIME = re.compile(
+    r"""(?:(?P<day>\d{4}-\d\d-\d\d|today|yesterday)(?:T|\s+))?
+    (?P<hour>\d\d?)(?::(?P<minute>\d\d)(?::(?P<second>\d\d)(?:[.,](?P<fraction>\d+))?)?)?
+    \s*(?P<half>[ap]m\b)?
+    \s*(?P<zone>[a-z][a-z0-9_/+:-]*|[+-][\d:]+)?""",
+    re.VERBOSE | re.IGNORECASE | re.ASCII,
+)
+
+_OFFSET = re.compile(r"(?:UTC|GMT)?(?P<sign>[+-])(?P<hours>\d\d?)(?::?(?P<minutes>\d\d))?")
+
+_DOTTED = re.compile(r"(?:^|[T\s])\d\d?(?::\d\d)?[.,]\d")
+"""`14.02`, which `datetime.fromisoformat` reads as 14:00:00.02."""
+
+
+def parse(text: str, now_ms: int | None) -> int:
+    """Return the Unix time in ms that a text names.
+
+    A time of day without a date is its occurrence nearest to `now_ms`.
+
+    Raises:
+        ValueError: With the reason, for people.
+    """
+    text = text.strip()
+    found = _TIME.fullmatch(text)
+    if found and (found["minute"] or found["half"]):
+        return _to_ms(_resolve(found, now_ms))
+    if now_ms is not None and text.lower() == "now":
+        return now_ms
+    if now_ms is not None and (age := _AGE.fullmatch(text)):
+        return now_ms - round(parse_duration(age["duration"]) * 1000)
+    if _DOTTED.search(text):
+        raise ValueError("hours, minutes and seconds are separated by colons, as in 14:02:11")
+    try:
+        return _to_ms(datetime.fromisoformat(text))
+    except ValueError:
+        raise ValueError("it has none of the known forms") from None
+
+
+def _resolve(found: re.Match[str], now_ms: int | None) -> datetime:
+    hour, day = int(found["hour"]), (found["day"] or "").lower()
+    if found["half"]:
+        if hour not in range(1, 13):
+            raise ValueError("with am or pm the hour is 1 to 12")
+        hour = hour % 12 + 12 * (found["half"].lower() == "pm")
+    microsecond = int((found["fraction"] or "")[:6].ljust(6, "0"))
+    clock = time(hour, int(found["minute"] or 0), int(found["second"] or 0), microsecond)
+    if day[:1].isdigit():
+        return _in_zone(datetime.combine(date.fromisoformat(day), clock), found["zone"])
+    if now_ms is None:
+        raise ValueError("it has no date")
+    now = datetime.fromtimestamp(now_ms / 1000, _zone(found["zone"] or ""))
+    shifts = {"today": (0,), "yesterday": (-1,), "": (-1, 0, 1)}[day]
+    candidates = (datetime.combine(now.date() + timedelta(days), clock) for days in shifts)
+    nearest = min(candidates, key=lambda one: abs(one - now.replace(tzinfo=None)))
+    return _in_zone(nearest, found["zone"])
+
+
+def _in_zone(wall: datetime, name: str | None) -> datetime:
+    """Return a wall-clock time in a zone. An abbreviation must be that of the local zone."""
+    zone = _zone(name or "")
+    readings = {wall.replace(tzinfo=zone, fold=fold).astimezone(UTC) for fold in (0, 1)}
+    if name and zone is None:
+        readings = {one for one in readings if one.astimezone().tzname() == name.upper()}
+        if not readings:
+            raise ValueError(f"{name} is not the local zone; write UTC, +01:00 or Europe/Berlin")
+    if len(readings) > 1:
+        raise ValueError("the clocks changed at that time; add the offset, such as +01:00")
+    return readings.pop()
+
+
+def _zone(name: str) -> tzinfo | None:
+    """Return a zone; None for the local one."""
+    if name.upper() in ("Z", "UTC", "GMT"):
+        return UTC
+    if offset := _OFFSET.fullmatch(name.upper()):
+        shift = timedelta(hours=int(offset["hours"]), minutes=int(offset["minutes"] or 0))
+        return timezone(-shift if offset["sign"] == "-" else shift)
+    try:
+        return ZoneInfo(name) if "/" in name else None
+    except ZoneInfoNotFoundError:
+        raise ValueError(f"there is no time zone {name}") from None
+
+
+def _to_ms(point: datetime) -> int:
+    return round(point.astimezone(UTC).timestamp() * 1000)
+
+
+def shown(time_ms: int) -> str:
+    """Return a time in UTC and, unless that is the same, in the local zone."""
+    local = datetime.fromtimestamp(time_ms // 1000, UTC).astimezone()
+    if not local.utcoffset():
+        return shown_time(time_ms)
+    return f"{shown_time(time_ms)} ({local:%Y-%m-%d %H:%M:%S %Z})"

@@ -1,0 +1,199 @@
+"""`restore --queue` undoes accidents of real Bull and BullMQ, while the server keeps running."""
+
+import json
+import os
+import subprocess
+import time
+from collections import Counter
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from sturdis.address import Address
+from sturdis.archive.notices import Followed
+from sturdis.archive.store import open_store
+from sturdis.bullmq.queues import Queue
+from sturdis.queues import export_run
+from sturdis.redis.client import Link
+from tests.integration.archives import SETTINGS, archiving, wait_until_stored
+from tests.integration.running import sturdis
+from tests.integration.servers import LOOPBACK, start_server, wait_until
+
+pytestmark = [pytest.mark.tier("embedded"), pytest.mark.tier("node")]
+
+PACKAGES = os.environ.get("UNDO_PACKAGES", "bull bullmq-4 bullmq-5 bullmq").split()
+
+
+class Site:
+    """An archived server, and an application on it."""
+
+    def __init__(self, server, store, node, folder):
+        self.server, self.store, self._node, self._folder = server, str(store), node, folder
+        self.url = f"redis://{LOOPBACK}:{server.port}"
+
+    def app(self, code):
+        self._node.stdin.write(code + "\n")
+        self._node.stdin.flush()
+        return json.loads(self._node.stdout.readline())
+
+    def restore(self, *options, queue="mails"):
+        answer = self.try_restore("--queue", queue, "--json", *options)
+        assert answer.returncode == 0, answer.stderr
+        return json.loads(answer.stdout)
+
+    def try_restore(self, *options):
+        return sturdis("restore", self.store, "--into", self.url, "--yes", *options)
+
+    def now(self):
+        """Return a time that lies between all that was written so far and what follows."""
+        wait_until_stored(self.server)
+        now = time.time_ns() // 1_000_000
+        wait_until(lambda: time.time_ns() // 1_000_000 > now, "the clock has advanced")
+        return str(now)
+
+    def content(self, name="mails"):
+        """Return the jobs, schedulers and settings of a queue, with the order of its list."""
+        path = self._folder / "content.jsonl"
+        with Link(Address(LOOPBACK, self.server.port)) as link:
+            export_run.export(link, path, [Queue("bull", name)])
+        lines = [json.loads(line) for line in path.read_text().splitlines()[1:-1]]
+        path.unlink()
+        for line in lines:
+            del line["file"]
+            line.get("dependencies", []).sort()
+        waiting = self.server.call("LRANGE", f"bull:{name}:wait", 0, -1)
+        return (
+            {(line.get("kind"), line.get("id")): line for line in lines},
+            [job for job in waiting if not job.startswith(b"0:")],
+        )
+
+
+@contextmanager
+def site_of(folder, package="bullmq"):
+    store = open_store(f"file://{folder}/store")
+    with start_server(folder / "live", *SETTINGS) as server, archiving(server, store) as archiver:
+        archiver.next(Followed)
+        command = ["node", Path(__file__).with_name("undo.mjs"), str(server.port), package]
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+        with subprocess.Popen(command, **pipes) as node:
+            yield Site(server, store, node, folder)
+
+
+@pytest.fixture
+def site(tmp_path):
+    with site_of(tmp_path) as found:
+        yield found
+
+
+@pytest.mark.parametrize("package", PACKAGES)
+def test_each_accident_is_found_by_its_effects_and_undone(tmp_path, package):
+    with site_of(tmp_path, package) as site:
+        site.app("await fill('mails'); await fill('other')")
+        accidents = {
+            "obliterate": "await queue('mails').obliterate({ count: 3 })",
+            "drain": "await (isBull ? queue('mails').empty() : queue('mails').drain(true))",
+            "clean": "await queue('mails').clean(0, ...(isBull ? ['wait'] : [0, 'wait']))",
+        }
+        before, other = site.content(), site.content("other")
+        for kind, call in accidents.items():
+            site.app(call)
+            assert site.restore("--to", f"before:{kind}")["jobs"]
+            assert site.content() == before, kind
+        assert site.content("other") == other
+        site.server.call("FLUSHDB")
+        site.restore("--to", "before:flushdb", "--queue", "other")
+        assert (site.content(), site.content("other")) == (before, other)
+        wait_until_stored(site.server)
+        listed = sturdis("archive", "log", site.store, "--accidents", "--json").stdout.splitlines()
+        assert [json.loads(line)["accident"] for line in listed] == [*accidents, "flushdb"]
+
+
+def test_one_of_three_busy_queues_is_obliterated_and_nothing_is_lost_or_run_twice(site):
+    names = ("mails", "images", "reports")
+    site.app(
+        f"for (const one of {[*names]}) {{ produce(one); work(one, one == 'mails' ? 60 : 0) }}"
+    )
+    site.app("await schedule('mails', 500)")
+    wait_until(lambda: site.server.call("LLEN", "bull:mails:wait") > 20, "mails has a backlog")
+    since = site.now()
+    site.app("await addFlow('mails'); await (await add('mails', { delay: 2000 })).log('late')")
+    site.app("await add('mails', { jobId: 'order-7' })")
+    site.app("await queue('mails').obliterate({ force: true, count: 10 })")
+    site.app("await add('mails', { jobId: 'order-7', removeOnComplete: true })")
+    plan = site.restore("--to", since, "--dry-run")
+    assert [one["accident"] for one in plan["accidents"]] == ["obliterate"]
+    assert [one["id"] for one in plan["reused"]] == ["order-7"]
+    first = site.restore("--to", "before:obliterate")
+    second = site.restore("--to", since, "--new-ids")
+    assert (first["schedulers"], second["schedulers"], second["conflicts"]) == (1, 0, [])
+    site.app("await stopProducing(); for (let n = 0; n < 4; n++) work('mails')")
+
+    def has_run_all():
+        ledger = site.app("return ledger")
+        return all({*ledger["added"][one]} <= {*ledger["ran"][one]} for one in names)
+
+    wait_until(has_run_all, "every acknowledged job has run")
+    ticks = site.server.call("ZSCORE", "bull:mails:repeat", "tick")
+    wait_until(lambda: site.server.call("ZSCORE", "bull:mails:repeat", "tick") != ticks, "it ticks")
+    assert site.restore("--to", since, "--new-ids")["jobs"] == 0
+    ran = site.app("return ledger.ran")
+    assert [job for one in names for job, times in Counter(ran[one]).items() if times > 1] == []
+    wait_until_stored(site.server)
+    log = sturdis("archive", "log", site.store).stdout.splitlines()
+    assert [line for line in log if "paused" in line and "bull:mails" not in line] == []
+    assert sum("obliterate of bull:mails" in line for line in log) == 1
+    assert not any("bull:mails:delay " in line for line in log)  # one of its commands
+
+
+@pytest.mark.parametrize("keys", ["*", "wait", "[0-9]*", "[cd][oe][ml]*ed"])
+def test_keys_that_were_deleted_by_hand_return(site, keys):
+    site.app("await fill('mails')")
+    before = site.content()
+    for key in sorted(site.server.call("KEYS", f"bull:mails:{keys}"), reverse=True):
+        site.server.call("DEL", key)
+    assert site.restore()["accidents"][0]["accident"] == "del"
+    assert site.content() == before
+
+
+def test_removed_jobs_are_listed_and_return_only_on_request(site):
+    since = site.now()
+    site.app("await (await add('mails')).remove(); await schedule('mails', 3600000)")
+    site.app("await queue('mails').removeJobScheduler('tick'); await fill('mails')")
+    before = site.content()
+    site.app("await queue('mails').drain()")
+    answer = site.try_restore("--queue", "mails", "--to", since)
+    assert "skips    1 job (1) that the application removed" in answer.stderr
+    assert site.content() == before
+    assert site.restore("--to", since, "--include-removed")["counts"] == {"waiting": 1}
+
+
+def test_a_parent_in_another_queue_waits_for_its_children_again(site):
+    site.app("await add('mails'); await addFlow('reports', 'mails')")
+    before = site.content("reports"), site.content()
+    site.app("await queue('mails').drain()")
+    site.restore("--to", "before:drain")
+    assert (site.content("reports"), site.content()) == before
+
+
+def test_a_running_job_returns_as_failed_and_a_paused_queue_as_paused(site):
+    site.app("await add('mails'); await add('mails')")
+    site.app("await new library.Worker('mails', null, { connection }).getNextJob('token')")
+    site.app("await queue('mails').pause(); await queue('mails').obliterate({ force: true })")
+    assert site.restore("--rerun-active", "--dry-run")["counts"] == {"active": 1, "waiting": 1}
+    assert site.restore()["counts"] == {"failed": 1, "waiting": 1}
+    assert site.app("return queue('mails').isPaused()")
+    assert "outcome is unknown" in site.app(
+        "return (await queue('mails').getJob('1')).failedReason"
+    )
+
+
+def test_several_accidents_that_fit_are_listed_and_none_is_chosen(site):
+    site.app("await add('mails')")
+    site.server.call("FLUSHALL")
+    site.server.call_all([("SELECT", 1), ("SET", "cache", 1), ("FLUSHDB",)] * 2)
+    wait_until_stored(site.server)
+    whole = sturdis("restore", site.store, "--to", "before:flushall", "--dry-run").stdout
+    assert "bull:mails: 1 waiting" in whole
+    answer = sturdis("restore", site.store, "--to", "before:flushdb", "--dry-run")
+    assert (answer.returncode, answer.stderr.count("FLUSHDB of database 1")) == (2, 2)
