@@ -1,14 +1,13 @@
 """`archive log`: the commands and the accidents that an archive holds."""
 
-import itertools
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator
 
 from msgspec import Struct
 
 from sturdis.archive import deletions, layout, segments
 from sturdis.archive.deletions import Detector, Event
-from sturdis.archive.layout import Chain, Segment, SegmentObject
-from sturdis.archive.store import Store, open_store
+from sturdis.archive.layout import Segment
+from sturdis.archive.store import open_store
 from sturdis.archive.stream_commands import StreamCommand, commands, has_flush, units
 
 
@@ -66,7 +65,9 @@ def accidents(address: str) -> Iterator[Event]:
     """Yield the accidents of an archive, oldest first; errors as for `log`."""
     store = open_store(address)
     for chain in segments.chains(store):
-        yield from find_events(segments.read_segments(store, chain, chain.segments), deletions.ACCIDENTS)
+        yield from find_events(
+            segments.read_segments(store, chain, chain.segments), deletions.ACCIDENTS
+        )
 
 
 def summarised(address: str, wanted: Callable[[StreamCommand], bool]) -> Iterator[Logged | Event]:
@@ -76,7 +77,9 @@ def summarised(address: str, wanted: Callable[[StreamCommand], bool]) -> Iterato
     """
     store = open_store(address)
     for chain in segments.chains(store):
-        ahead = find_events(segments.read_segments(store, chain, chain.segments), deletions.ACCIDENTS)
+        ahead = find_events(
+            segments.read_segments(store, chain, chain.segments), deletions.ACCIDENTS
+        )
         event, detector = next(ahead, None), Detector()
         for segment in segments.read_segments(store, chain, chain.segments):
             hidden = {

@@ -182,7 +182,11 @@ def _restore_queues(output: Output, typed: _Typed, wanted: "Wanted") -> None:
     from sturdis.restore.lost_jobs import Policy
     from sturdis.restore.undo import UndoRequest
 
-    if typed.replace or typed.pause is not None or (typed.place is not None and not typed.is_server):
+    if (
+        typed.replace
+        or typed.pause is not None
+        or (typed.place is not None and not typed.is_server)
+    ):
         raise UsageError(
             "usage",
             "--queue cannot be combined with a folder, --replace or --pause",

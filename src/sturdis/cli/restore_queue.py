@@ -1,6 +1,5 @@
 """`sturdis restore --queue`: undo what an accident deleted from queues, on a running server."""
 
-import tempfile
 import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence

@@ -19,9 +19,9 @@ from sturdis.archive.layout import Chain, Segment
 from sturdis.archive.store import Store, open_store
 from sturdis.archive.stream_commands import Unit, units
 from sturdis.bullmq.queues import Queue, at_base
+from sturdis.errors import OutputError
 from sturdis.queues import export_format, export_run, jobs, restore_file
-from sturdis.queues.export_file import ExportFile
-from sturdis.queues.export_format import JobLine, QueuePart, Source, to_text
+from sturdis.queues.export_format import End, Header, JobLine, QueuePart, Source, encode, to_text
 from sturdis.queues.restore_conflicts import Conflict, JobKey, Renames
 from sturdis.redis import queues
 from sturdis.redis.client import Link
@@ -264,13 +264,28 @@ def _write(path: Path, name: str, lost: Sequence[LostJobs], replay: _Replay) -> 
         if loss.new_id and loss.fate == "back"
     )
     renames = Renames({one.key: one for one in earlier})
-    with ExportFile(path, Source(), name) as file:
-        for line in (line for one in lost for line in one.lines(replay.load, name)):
-            if isinstance(line, JobLine) and renames.conflicts:  # links to jobs that are back
-                file.write([replace(renames.apply(line), id=line.id, place=line.place)])
-            else:
-                file.write([line])
-        file.finish(())
+    count = 0
+    try:
+        with path.open("xb") as file:
+            file.write(encode(Header(file=name, source=Source(), started="")))
+            for line in (line for one in lost for line in one.lines(replay.load, name)):
+                file.write(encode(_relinked(line, renames)))
+                count += 1
+            file.write(encode(End(file=name, lines=count)))
+    except OSError as error:
+        raise OutputError(
+            "output.file",
+            f"{path} cannot be written, so nothing was restored",
+            why=error.strerror or str(error),
+            do="set TMPDIR to a folder with free space, and run this again",
+        ) from error
+
+
+def _relinked(line: QueuePart, renames: Renames) -> QueuePart:
+    """Return a line with the new ids of parents and children that an earlier run has renamed."""
+    if isinstance(line, JobLine) and renames.conflicts:
+        return replace(renames.apply(line), id=line.id, place=line.place)
+    return line
 
 
 def _summary(
