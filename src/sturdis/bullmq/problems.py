@@ -165,8 +165,9 @@ DESCRIPTIONS: Mapping[Kind, Description] = {
         "{count} scheduler|schedulers of {queue} has|have no next job",
         "Only its next job makes a scheduler fire again, so it has stopped.",
         (
-            (f"{_REPAIR} --dead-schedulers restart", "adds the next job from the template"),
-            (f"{_REPAIR} --dead-schedulers remove", "removes them; the application can add them"),
+            (f"{_REPAIR} --dead-schedulers restart", "adds the next job, due now if overdue"),
+            (f"{_REPAIR} --dead-schedulers remove", "removes them"),
+            ("", "a legacy repeatable has no template: only the application can add it again"),
         ),
     ),
     Kind.SCHEDULER_OVERDUE: Description(

@@ -5,6 +5,7 @@ it, so a scheduler without it never fires again. One that has reached its limit 
 in `repeat` too.
 """
 
+import itertools
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
@@ -135,3 +136,38 @@ def _repeat_options(options: bytes) -> Mapping[str, Any]:
 
 def _number(value: object) -> int:
     return value if isinstance(value, int) else 0
+
+
+def restart_times(scheduler: Scheduler) -> Iterator[int]:
+    """Yield times for the job that restarts a scheduler; finished jobs may have the first ids."""
+    return itertools.count(scheduler.due_ms, scheduler.every or 1)
+
+
+def next_job(
+    scheduler: Scheduler, stored: Mapping[bytes, bytes], due_ms: int, now_ms: int
+) -> dict[str, bytes | int]:
+    """Return the hash of the job that a scheduler would add; empty: its template is not stored.
+
+    Releases that count the runs in `ic` also store data and options; earlier ones may keep those
+    only in the jobs.
+    """
+    if not scheduler.runs or not (scheduler.every or scheduler.pattern):
+        return {}
+    try:
+        options = json.decode(stored.get(b"opts", b"{}"), type=dict[str, Any])
+        job_id = f"repeat:{scheduler.id.decode()}:{due_ms}"
+        repeat = {
+            "every": scheduler.every, "pattern": scheduler.pattern.decode(),
+            "tz": scheduler.tz.decode(), "limit": scheduler.limit, "endDate": scheduler.end_ms,
+            "offset": int(float(stored.get(b"offset", b"0"))), "count": scheduler.runs,
+        }  # fmt: skip
+    except (DecodeError, ValueError):
+        return {}
+    delay = max(0, due_ms - now_ms)
+    options |= {"jobId": job_id, "delay": delay, "timestamp": now_ms, "prevMillis": due_ms}
+    options["repeat"] = {name: value for name, value in repeat.items() if value}
+    return {
+        "name": scheduler.name, "data": scheduler.data or b"{}", "opts": json.encode(options),
+        "timestamp": now_ms, "delay": delay, "priority": _number(options.get("priority")),
+        "rjk": scheduler.id,
+    }  # fmt: skip

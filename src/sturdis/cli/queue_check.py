@@ -20,7 +20,7 @@ from sturdis.cli.targets import TargetCommand
 from sturdis.units import human_bytes
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Sequence
 
     from sturdis.bullmq.problems import Cure, Problem
     from sturdis.commands import Commands
@@ -58,7 +58,7 @@ def check(output: Output, target: str | None, queues: tuple[str, ...], place: Pl
     if output.json:
         output.value({"target": server, **report_values(report, commands)})
     else:
-        lines = problem_lines(report, commands, shows_all=bool(names))
+        lines = problem_lines(report.problems, commands, shows_all=bool(names))
         output.text("\n".join([*lines, *_summary(server, report)]))
     if report.has_problems:
         return errors.CHECK_FAILED
@@ -67,12 +67,14 @@ def check(output: Output, target: str | None, queues: tuple[str, ...], place: Pl
 
 @contextmanager
 def step_progress(output: Output) -> "Iterator[Callable[[str], None]]":
-    """Yield a function that shows the current step: live on a terminal, else now and then."""
+    """Yield a function that shows the current step on stderr; an empty step clears the line."""
     line, log_at = LiveLine(), time.monotonic() + LOG_SECONDS
 
     def show(doing: str) -> None:
         nonlocal log_at
-        if is_terminal(sys.stderr):
+        if not doing:
+            line.end()
+        elif is_terminal(sys.stderr):
             line.show(doing)
         elif time.monotonic() >= log_at:
             output.aside(doing)
@@ -84,11 +86,13 @@ def step_progress(output: Output) -> "Iterator[Callable[[str], None]]":
         line.end()
 
 
-def problem_lines(report: "Report", commands: "Commands", *, shows_all: bool) -> "Iterator[str]":
+def problem_lines(
+    found: "Sequence[Problem]", commands: "Commands", *, shows_all: bool = False
+) -> "Iterator[str]":
     """Yield the problems for people; effect and cure are given once for each kind."""
     from itertools import groupby
 
-    for _kind, same in groupby(report.problems, key=lambda problem: problem.kind):
+    for _kind, same in groupby(found, key=lambda problem: problem.kind):
         problems = [*same]
         shown = problems if shows_all else problems[:SHOWN]
         for problem in shown:

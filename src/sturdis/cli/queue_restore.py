@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from sturdis.cli import output as cli_output
-from sturdis.cli.options import json_option
+from sturdis.cli.options import dry_run_option, json_option, yes_option
 from sturdis.cli.output import Output
 from sturdis.cli.progress import shown_meanwhile
 from sturdis.cli.queue_changes import logged
@@ -38,8 +38,8 @@ OFTEN = 100
 )
 @click.option("--skip-damaged", is_flag=True, help="Restore what a damaged or partial file has.")
 @click.option("--again", is_flag=True, help="Restore jobs even if they may have run since.")
-@click.option("--dry-run", is_flag=True, help="Only show the plan.")
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@dry_run_option
+@yes_option
 @release_option
 @place_options
 @json_option
@@ -57,7 +57,7 @@ def restore(
     place: Place,
     **options: Any,
 ) -> None:
-    """Restore what export, clean or remove saved in FILE.
+    """Restore an export, or undo clean, remove or repair.
 
     Nothing on the server is overwritten. Each unfinished job is restored once, however often
     the file is. Queues return to their databases, unless the target names one.
@@ -148,6 +148,8 @@ def _plan(server: str, saved: "Saved", where: "Mapping[Queue, Queue]", db: int) 
     if more := found[SHOWN:]:
         jobs = sum(number for _queue, number in more)
         yield f"  {jobs:,} jobs in {len(more):,} more states and queues"
+    if saved.fixes:
+        yield f"  the state before {saved.fixes:,} fixes, unless their jobs have run since"
     if settings := where.keys() & saved.settings.keys():
         yield f"  missing settings of {len(settings):,} queues, and {saved.schedulers:,} schedulers"
     moved = {queue.db or 0 for queue, to in where.items() if to.db is None} - {db}
@@ -223,6 +225,7 @@ def _report(output: Output, server: str, saved: "Saved", found: "Restored", repe
             "renamed": _conflict_values(found.renamed),
             "schedulers": found.schedulers,
             "stuck_parents": found.stuck_parents,
+            "undone": found.undone,
         }
         output.value({"target": server, "jobs": found.back, **left, **_file_values(saved), **more})
     else:
@@ -234,6 +237,8 @@ def _summary(found: "Restored", repeat: str) -> "Iterator[str]":
     present = found.in_use - len(found.conflicts) - found.in_flows
     others = f"; {present:,} are there already" if present else ""
     yield f"put back {found.back:,} jobs{schedulers}{others}"
+    if found.undone:
+        yield f"undid {found.undone:,} fixes"
     if found.renamed:
         yield f"gave new ids to {_ids(found.renamed, renamed=True)}"
     if found.conflicts:

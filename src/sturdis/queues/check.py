@@ -71,6 +71,8 @@ class Checked(Struct, frozen=True):
     report: Report
     masters: Masters
     index: Index
+    known: tuple[Queue, ...]
+    """All queues, also those that were not checked."""
 
     def findings(self, problem: Problem) -> Iterator[Finding]:
         """Yield the cases of a problem."""
@@ -154,7 +156,7 @@ def checking(
                 checks.append(one)
         _require_keys(link, names, checks)
         report = _report(checks, problems, shares, search.updated(coverage, masters))
-        yield Checked(report, masters, index)
+        yield Checked(report, masters, index, tuple(q for one in checks for q in one.queues))
 
 
 _Databases = dict[int | None, tuple[list[QueueSnapshot], frozenset[Queue]]]

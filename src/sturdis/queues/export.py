@@ -11,7 +11,7 @@ from typing import Self
 from sturdis import formats
 from sturdis.bullmq.queues import Queue
 from sturdis.errors import OutputError
-from sturdis.queues.export_format import STAYS_IN_QUEUE, WHOLE_FORMAT, encode, to_text
+from sturdis.queues.export_format import FIX, STAYS_IN_QUEUE, WHOLE_FORMAT, encode, to_text
 from sturdis.queues.jobs import Job
 
 
@@ -24,7 +24,8 @@ class Export(contextlib.AbstractContextManager["Export"]):
         path: The file; None: nothing is saved.
         server: The name of the server that the jobs are read from, without credentials.
         db: The database of the connection, where queues without their own `db` are; None: unknown.
-        reason: The task that writes the file: `clean`, `remove`, `retry`, `promote`, `missing`.
+        reason: The task that writes the file: `clean`, `remove`, `retry`, `promote`, `repair`,
+            `missing`.
 
     Raises:
         OutputError: `output.file`: it exists, or cannot be written.
@@ -68,6 +69,15 @@ class Export(contextlib.AbstractContextManager["Export"]):
         self._write(
             values(queue, state, job) | {"place": to_text(job.place)} | shared for job in jobs
         )
+
+    def save_fixes(self, queue: Queue, fixes: Iterable[dict[str, object]], release: int) -> None:
+        """Write the fields of `FixLine`s; they are on the disk after `sync`.
+
+        Raises:
+            OutputError: `output.file`.
+        """
+        shared = {"format": WHOLE_FORMAT, "kind": FIX, "major": release, "file": self.name}
+        self._write(shared | _of(queue) | fix for fix in fixes)
 
     def keep(self, queue: Queue, state: str, ids: Collection[bytes]) -> None:
         """Write which of the saved jobs were not changed, so that they are never put back.

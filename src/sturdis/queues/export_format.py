@@ -3,7 +3,7 @@
 import json
 import re
 from collections.abc import Mapping, Sequence
-from typing import Annotated, TypeVar
+from typing import Annotated, Literal, TypeVar
 
 import msgspec
 from msgspec import Meta, Struct
@@ -25,6 +25,15 @@ STAYS_IN_QUEUE = ("promote", "retry")
 
 ORPHANED = "orphaned"
 """The state of a job that no list or sorted set of its queue names."""
+
+FIX = "fix"
+"""The kind of a `FixLine`. A `KeptLine` with the state `fix ACTION` names fixes not made."""
+
+_DETAILS = {
+    "collect": 0, "drop": 0, "fail": 0, "forget": 0, "move": 2, "release": 0, "requeue": 0,
+    "restart": 1, "single": 0, "unlist": 0, "unschedule": 0,
+}  # fmt: skip
+"""The actions that can be undone, and the fewest details of each."""
 
 LISTED = tuple(state.name for state in STATES if state.count == "LLEN")
 SCORED = tuple(state.name for state in STATES if state.count == "ZCARD")
@@ -140,7 +149,32 @@ class KeptLine(QueuePart, kw_only=True):
     kept: Sequence[str]
 
 
-Line = Header | End | QueueLine | SchedulerLine | KeyLine | JobLine | KeptLine
+class SavedKey(Struct, frozen=True):
+    """A key that a fix deletes."""
+
+    suffix: str
+    type: Literal["hash", "list", "set", "stream", "string", "zset"]
+    values: Sequence[str]
+    """As in `KeyLine`; of a sorted set, members and scores in turn."""
+
+
+class FixLine(QueuePart, kw_only=True):
+    """A change by `queues repair`, with what repair_undo.lua needs."""
+
+    action: str
+    id: str
+    """Of a job, scheduler or deduplication key."""
+    stamp: str
+    at: Natural
+    """When the repair began, Unix time in ms."""
+    major: Natural = 0
+    details: Sequence[str] = ()
+    entries: Sequence[tuple[str, str]] = ()
+    """The keys of states that had the id, each with its score; empty in a list."""
+    keys: Sequence[SavedKey] = ()
+
+
+Line = Header | End | QueueLine | SchedulerLine | KeyLine | JobLine | KeptLine | FixLine
 _L = TypeVar("_L")
 
 _KINDS: Mapping[str, type[Line]] = {
@@ -150,6 +184,7 @@ _KINDS: Mapping[str, type[Line]] = {
     "scheduler": SchedulerLine,
     "key": KeyLine,
     "job": JobLine,
+    FIX: FixLine,
 }
 
 
@@ -231,6 +266,26 @@ def _defect(line: Line) -> str:
             return "`next` is not a number"
         case KeyLine():
             return _key_defect(line)
+        case FixLine():
+            return _fix_defect(line)
+    return ""
+
+
+def _fix_defect(fix: FixLine) -> str:
+    if fix.action not in _DETAILS or len(fix.details) < _DETAILS[fix.action]:
+        return "its `action` is unknown, or lacks `details`"
+    if fix.action in ("collect", "release") and not fix.entries:
+        return "it lacks `entries`"
+    for part, score in fix.entries:
+        is_scored = part in (*SCORED, "repeat") and _SCORE.fullmatch(score)
+        if not (is_scored or (part in ("wait", "paused", "active") and not score)):
+            return "an entry is not one of a state"
+    for key in fix.keys:
+        size = len(key.values)
+        fits = {"string": size == 1, "list": size, "set": size, "hash": size and size % 2 == 0}
+        fits["zset"] = fits["hash"] and all(map(_SCORE.fullmatch, key.values[1::2]))
+        if not fits.get(key.type) or to_bytes(key.suffix) in layout.QUEUE_KEYS:
+            return f"its key {key.suffix[:40]!r} cannot be written"
     return ""
 
 

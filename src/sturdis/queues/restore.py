@@ -10,11 +10,12 @@ from msgspec import Struct, field
 
 from sturdis.bullmq.queues import FINISHED, Queue
 from sturdis.errors import UsageError
-from sturdis.queues import history, jobs, restore_file, restore_lists
+from sturdis.queues import history, jobs, repair_undo, restore_file, restore_lists
 from sturdis.queues.export_format import (
     LISTED,
     STAYS_IN_QUEUE,
     WHOLE,
+    FixLine,
     JobLine,
     KeyLine,
     QueuePart,
@@ -57,6 +58,8 @@ class Restored(Struct):
     """Queues that were paused in the export, and have been resumed since."""
     stuck_parents: int = 0
     """Restored parents that wait for a child which is neither in the file nor on the server."""
+    undone: int = 0
+    """Fixes of `queues repair` that were undone."""
 
 
 def destinations(link: Link, saved: Saved, source_db: int | None = None) -> dict[Queue, Queue]:
@@ -127,6 +130,8 @@ def restore(
         run.write_settings()  # first, so that producers take no id that is about to come back
         run.resolve_conflicts(new_ids=new_ids)
         run.write_all()
+        if saved.fixes:
+            run.undo_fixes()
         return run.result
 
 
@@ -278,6 +283,18 @@ class _Run:
                     [self._renames.apply_to_key(one) for one in keys if self._is_free(one)]
                 )
         self.result.stuck_parents = sum(self._is_stuck(self._load(at).line) for at in self._parents)
+
+    def undo_fixes(self) -> None:
+        """Undo the fixes of a repair, the last one first."""
+        made = (
+            offset
+            for offset, line in self._reader.lines()
+            if isinstance(line, FixLine)
+            and (queue_of(line), line.action, line.id) not in self._saved.unmade
+        )
+        offsets, path = reversed(array("q", made)), self._reader.path
+        fixes = (restore_file.line_at(self._file, offset, path, FixLine) for offset in offsets)
+        self.result.undone = repair_undo.undo(fixes, self._targets)
 
     def _finished_jobs(self) -> Iterator[Entry]:
         """Yield the finished jobs; note the parents, and count the jobs that are left out."""

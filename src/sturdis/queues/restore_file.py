@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import BinaryIO
+from typing import BinaryIO, TypeVar
 
 from msgspec import Struct, field
 
@@ -13,11 +13,13 @@ from sturdis.bullmq.queues import Queue
 from sturdis.errors import UsageError
 from sturdis.queues import export_format
 from sturdis.queues.export_format import (
+    FIX,
     LINE_LIMIT,
     LISTED,
     WHOLE,
     BadLineError,
     End,
+    FixLine,
     Header,
     JobLine,
     KeptLine,
@@ -27,6 +29,8 @@ from sturdis.queues.export_format import (
     SchedulerLine,
     to_bytes,
 )
+
+_L = TypeVar("_L")
 
 CHUNK = 1 << 20
 
@@ -77,6 +81,10 @@ class Saved(Struct):
     """The highest id that a queue's counter has handed out."""
     last_priorities: Counter[Queue] = field(default_factory=Counter)
     """The same for the counter that orders jobs of one priority."""
+    fixes: int = 0
+    """Changes by `queues repair`, other than deleted jobs."""
+    unmade: set[tuple[Queue, str, str]] = field(default_factory=set)
+    """The action and id of fixes that were saved, but then not made."""
 
 
 def database_of(line: QueuePart) -> int | None:
@@ -144,15 +152,27 @@ def _add(saved: Saved, line: Line) -> None:
     match line:
         case JobLine():
             _add_job(saved, queue, line)
+        case FixLine():
+            saved.fixes += 1
+            saved.releases[queue] = line.major
         case KeptLine():
-            kept = KeptJobs(queue, line.state, frozenset(map(to_bytes, line.kept)))
-            saved.jobs[queue, kept.state] -= len(kept.ids)
-            saved.kept |= {(queue, job) for job in kept.ids}
+            _add_kept(saved, queue, line)
         case QueueLine():
             saved.settings[queue], saved.releases[queue] = line, line.major
             saved.last_ids[queue] = max(saved.last_ids[queue], line.last_id)
         case SchedulerLine():
             saved.schedulers += 1
+
+
+def _add_kept(saved: Saved, queue: Queue, line: KeptLine) -> None:
+    kind, _space, action = line.state.partition(" ")
+    if kind == FIX:
+        saved.fixes -= len(line.kept)
+        saved.unmade |= {(queue, action, name) for name in line.kept}
+        return
+    kept = KeptJobs(queue, line.state, frozenset(map(to_bytes, line.kept)))
+    saved.jobs[queue, kept.state] -= len(kept.ids)
+    saved.kept |= {(queue, job) for job in kept.ids}
 
 
 def _add_job(saved: Saved, queue: Queue, job: JobLine) -> None:
@@ -225,9 +245,14 @@ def job_at(file: BinaryIO, offset: int, path: Path) -> JobLine:
     Raises:
         UsageError: `usage`: the file has changed since.
     """
+    return line_at(file, offset, path, JobLine)
+
+
+def line_at(file: BinaryIO, offset: int, path: Path, kind: type[_L]) -> _L:
+    """Return a line that `lines` has yielded; errors as for `job_at`."""
     file.seek(offset)
     try:
-        if isinstance(line := _decode(file.readline(), path), JobLine):
+        if isinstance(line := _decode(file.readline(), path), kind):
             return line
     except BadLineError:
         pass
@@ -260,5 +285,5 @@ def _raw_lines(file: BinaryIO) -> Iterator[tuple[int, bytes | BadLineError]]:
 
 
 def _unusable(what: str, why: str) -> UsageError:
-    do = "name a file that `sturdis queues export`, `clean` or `remove` wrote"
+    do = "name a file that `sturdis queues export`, `clean`, `remove` or `repair` wrote"
     return UsageError("usage", what, why=why, do=do)

@@ -14,7 +14,7 @@ from sturdis.redis.cluster import ClusterLink
 from sturdis.replies import ErrorReply, Reply, text
 from sturdis.slots import tag_of
 
-Name = Literal["change", "pause", "restore", "restore_merge", "restore_queue"]
+Name = Literal["change", "pause", "repair", "restore", "restore_merge", "restore_queue", "undo"]
 
 
 def _script(*names: str) -> bytes:
@@ -25,6 +25,8 @@ def _script(*names: str) -> bytes:
 SCRIPTS: Mapping[Name, bytes] = {
     "change": _script("change"),
     "pause": _script("pause"),
+    "repair": _script("repair_common", "repair"),
+    "undo": _script("restore_common", "repair_common", "repair_undo"),
     "restore": _script("restore_common", "restore"),
     "restore_merge": _script("restore_common", "restore_merge"),
     "restore_queue": _script("restore_common", "restore_queue"),
@@ -68,6 +70,23 @@ def run(link: Link, name: Name, queue: Queue, release: int, *arguments: str | by
     if isinstance(reply, ErrorReply) and (reply.withheld or reply.text.startswith("NOSCRIPT")):
         reply = link.call("EVAL", script, *rest)
     return reply
+
+
+def run_cases(
+    link: Link, name: Name, queue: Queue, release: int, *arguments: str | bytes | int
+) -> list[bool]:
+    """Run a script of `queues repair`, and return for each case whether it was applied.
+
+    Raises:
+        TargetError: `target.not_allowed`: the server refused a case; those before it are applied.
+    """
+    match reply := run(link, name, queue, release, *arguments):
+        case (tuple(outcomes),):
+            return [outcome == 1 for outcome in outcomes]
+        case (_outcomes, error):
+            reply = error
+    what = f"repair {queue}" if name == "repair" else f"undo the repair of {queue}"
+    raise refused(link, what, queue, reply)
 
 
 def _without_hash_tag(queue: Queue) -> TargetError:

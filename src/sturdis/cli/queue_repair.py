@@ -1,0 +1,195 @@
+"""`sturdis queues repair`: fixes what `queues check` finds."""
+
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from sturdis import errors
+from sturdis.cli import queue_check
+from sturdis.cli.options import json_option
+from sturdis.cli.output import Output
+from sturdis.cli.queue_changes import ChangeOptions, ask, change_options, logged
+from sturdis.cli.queue_check import queues_argument, step_progress
+from sturdis.cli.queue_options import Place, place_options, release_option
+from sturdis.cli.targets import TargetCommand
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+    from pathlib import Path
+
+    from sturdis.commands import Commands
+    from sturdis.queues.check import Checked, Report
+    from sturdis.queues.repair import Outcome
+    from sturdis.queues.repair_plan import Plan, Step
+
+SHOWN = 12
+"""Steps that are listed."""
+
+
+@click.command("repair", cls=TargetCommand)
+@click.option(
+    "--lost-jobs",
+    type=click.Choice(["requeue", "drop"]),
+    help="Run or delete unfinished jobs that are in no state.",
+)
+@click.option(
+    "--stuck-parents",
+    type=click.Choice(["release", "fail"]),
+    help="Run or fail parents whose child has failed or is gone.",
+)
+@click.option(
+    "--dead-schedulers",
+    type=click.Choice(["restart", "remove"]),
+    help="Add the next job of schedulers that have none, or remove them.",
+)
+@click.option(
+    "--displaced-jobs",
+    type=click.Choice(["move"]),
+    help="Move hashes that ioredis's keyPrefix has put under another name.",
+)
+@click.option("--abandoned", is_flag=True, help="Delete the named queues if idle for a week.")
+@change_options
+@release_option
+@place_options
+@json_option
+@queues_argument
+@click.pass_obj
+def repair(
+    output: Output,
+    /,
+    target: str | None,
+    queues: tuple[str, ...],
+    place: Place,
+    how: ChangeOptions,
+    release: int | None,
+    **choices: Any,
+) -> int:
+    """Fix what `queues check` finds.
+
+    Leaks and stale keys are deleted; what happens to jobs is your choice, by an option. Every fix
+    is exported first, and `queues restore` undoes it. Exits with 1 if a problem is left.
+    """
+    from sturdis.bullmq.queues import named
+    from sturdis.queues import check, repair_plan
+
+    chosen = repair_plan.Choices(**{name: value for name, value in choices.items() if value})
+    if chosen.abandoned and not queues:
+        raise errors.UsageError(
+            "usage",
+            "--abandoned names no queue",
+            why="a queue is deleted only if it is named",
+            do="`sturdis queues check` lists those that look abandoned; add their names",
+        )
+    names = [*map(named, queues)]
+    with (
+        place.opened(output, target, "queues repair", *queues) as (link, server, commands),
+        step_progress(output) as progress,
+        check.checking(link, names=names, measure=check.can_measure(link), progress=progress) as c,
+    ):
+        progress("")
+        plan, outcomes, file = repair_plan.plan(c.report.problems, chosen), None, None
+        if plan.steps and not how.dry_run:
+            file = how.file("repair")
+            output.text("\n".join(_plan_lines(server, plan, file)), err=True)
+            ask(how, "nothing was changed")
+            outcomes = _apply(output, c, plan, file, release=release, at=(server, commands))
+    _show(output, c.report, plan, outcomes, file, at=(server, commands))
+    if plan.left or any(outcome.skipped for outcome in outcomes or ()):
+        return errors.CHECK_FAILED
+    return errors.OK if c.report.is_complete else errors.UNDETERMINED
+
+
+def _apply(
+    output: Output,
+    checked: "Checked",
+    plan: "Plan",
+    file: "Path | None",
+    *,
+    release: int | None,
+    at: "tuple[str, Commands]",
+) -> "list[Outcome]":
+    from sturdis.queues.export import Export
+    from sturdis.queues.repair import repair as run
+
+    server, commands = at
+    done: dict[str, object] = {"jobs": 0, "export": file and str(file.absolute())}
+    with (
+        logged(output, "repair", server, done, f"\n{_undo(commands, file)}" if file else ""),
+        Export(file, server=server, db=checked.masters.entry.db, reason="repair") as export,
+        step_progress(output) as progress,
+    ):
+
+        def tell(fixed: int) -> None:
+            done["jobs"] = fixed
+            progress(f"fixed {fixed:,}; Ctrl-C ends it safely")
+
+        return run(checked, plan, export, release=release, done=tell)
+
+
+def _undo(commands: "Commands", file: "Path") -> str:
+    return f"{commands.sturdis('queues restore', str(file.absolute()))}    undoes it"
+
+
+def _plan_lines(server: str, plan: "Plan", file: "Path | None") -> "Iterator[str]":
+    yield f"repairs in {server}:" if plan.steps else f"nothing to repair in {server}"
+    for step in plan.steps[:SHOWN]:
+        yield f"  {queue_check.headline(step.problem)}: {step.description}"
+    if more := plan.steps[SHOWN:]:
+        yield f"  and {len(more):,} more; --dry-run --json lists all"
+    if file:
+        yield f"Each change is saved in {file} first."
+
+
+def _show(
+    output: Output,
+    report: "Report",
+    plan: "Plan",
+    outcomes: "Sequence[Outcome] | None",
+    file: "Path | None",
+    *,
+    at: "tuple[str, Commands]",
+) -> None:
+    """Print the plan, or what was done if there are outcomes; then the problems that are left."""
+    server, commands = at
+    files = [file, *(outcome.export for outcome in outcomes or ())]
+    exports = [path for path in files if path and path.exists()]
+    if output.json:
+        fixed = [outcome.fixed for outcome in outcomes] if outcomes else [0] * len(plan.steps)
+        output.value({
+            "target": server,
+            "dry_run": outcomes is None and bool(plan.steps),
+            "fixed": sum(fixed),
+            "steps": [_step_values(*one, commands) for one in zip(plan.steps, fixed, strict=True)],
+            "left": [queue_check.problem_values(problem, commands) for problem in plan.left],
+            "exports": [str(path.absolute()) for path in exports],
+            "gaps": report.gaps,
+        })  # fmt: skip
+        return
+    lines = [*(_plan_lines(server, plan, None) if outcomes is None else _results(outcomes))]
+    lines += [_undo(commands, path) for path in exports]
+    if plan.left:
+        lines += ["", "not repaired:", *queue_check.problem_lines(plan.left, commands)][:-1]
+    output.text("\n".join([*lines, *(f"incomplete: {gap}" for gap in report.gaps)]))
+
+
+def _step_values(step: "Step", fixed: int, commands: "Commands") -> dict[str, object]:
+    values = queue_check.problem_values(step.problem, commands)
+    return values | {"action": step.description, "fixed": fixed}
+
+
+def _results(outcomes: "Sequence[Outcome]") -> "Iterator[str]":
+    total = sum(outcome.step.problem.count for outcome in outcomes)
+    yield f"fixed {sum(outcome.fixed for outcome in outcomes):,} of {total:,}"
+    for outcome in [one for one in outcomes if one.skipped][:SHOWN]:
+        problem = outcome.step.problem
+        why = _WHY_SKIPPED.get(outcome.step.action, "")
+        yield f"  left {outcome.skipped:,} of {problem.kind.value} in {problem.queue}: changed{why}"
+
+
+_WHY_SKIPPED = {
+    "delete": " or in use; if a part is deleted, restore the queue and repair it",
+    "drop": ", or awaited by a parent",
+    "move": ", active, or in a flow",
+    "restart": ", or without a template, so that only the application can add them again",
+    "single": ", or active",
+}

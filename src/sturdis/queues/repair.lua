@@ -1,0 +1,285 @@
+-- Applies fixes of one action. Each checks its condition again, so a job that has moved is left alone.
+-- ARGV, after what queue.lua takes: the action; the time of the repair in ms; then for each case its
+-- name, its stamp, the number of its details, and these. Returns what `each_case` does.
+local action, now, cursor = ARGV[3], ARGV[4], 4
+local fixes = {}
+
+-- A script that has written may go on writing when memory is full, and DEL always passes.
+call("DEL", base .. "sturdis")
+
+-- The check has walked the whole lists. Since then an unchanged job can only have entered at an end.
+local END_ENTRIES, at_ends = 500, nil
+local function has_state(id)
+  if not at_ends then
+    at_ends = {}
+    for _, part in ipairs(LISTS) do
+      for _, range in ipairs({{0, END_ENTRIES - 1}, {-END_ENTRIES, -1}}) do
+        for _, entry in ipairs(call("LRANGE", base .. part, unpack(range))) do at_ends[entry] = true end
+      end
+    end
+  end
+  for _, part in ipairs(SORTED) do
+    if call("ZSCORE", base .. part, id) then return true end
+  end
+  return at_ends[id]
+end
+
+local function is_unchanged(id, stamp)
+  return stamp_of(base .. id) == stamp and call("EXISTS", base .. id .. ":lock") == 0
+end
+
+local function delete_job(id)
+  write("UNLINK", base .. id)
+  for _, part in ipairs(parts_of(base .. id)) do write("UNLINK", base .. id .. part) end
+end
+
+local function end_deduplication(id)
+  local name = call("HGET", base .. id, "deid")
+  local key = name and base .. "de:" .. name
+  if key and call("GET", key) == id and call("PTTL", key) == -1 then write("DEL", key) end
+end
+
+local function delay(id, due)
+  write("ZADD", base .. "delayed", string.format("%.0f", due * 0x1000), id)
+  local _, is_open = waiting_list()
+  if is_open and (release == 0 or release > 4) then write("ZADD", marker, 0, "0") end
+  tell("delayed", "jobId", id, "delay", string.format("%.0f", due))
+end
+
+-- Makes a job runnable from a time on. Before BullMQ 4 it waits in the list without its priority.
+local function enqueue(id, due)
+  if settings[1] and release == 0 and call("EXISTS", base .. "paused", base .. "wait") == 0 then
+    error("PAUSED and it is not known by which release of BullMQ", 0)
+  end
+  write("HSET", base .. id, "repairedOn", now)
+  if due > tonumber(now) then return delay(id, due) end
+  local list, is_open = waiting_list()
+  local priority = tonumber(call("HGET", base .. id, "priority")) or 0
+  if priority > 0 and release > 3 then
+    local count = (tonumber(call("GET", base .. "pc")) or 0) + 1
+    write("INCR", base .. "pc")
+    write("ZADD", base .. "prioritized", string.format("%.0f", priority * 0x100000000 + count % 0x100000000), id)
+    if is_open then wake(call("LLEN", list) == 0) end
+  else
+    write("LPUSH", list, id)
+    if is_open then wake(false) end
+  end
+  tell("waiting", "jobId", id)
+end
+
+-- Details: the number of fields that were exported.
+function fixes.drop(id, stamp, details)
+  local job = base .. id
+  if not is_unchanged(id, stamp) or call("HLEN", job) ~= tonumber(details[1]) or has_state(id) then return end
+  local parent, finished = unpack(call("HMGET", job, "parentKey", "finishedOn"))
+  if parent and finished and redis.pcall("SISMEMBER", parent .. ":dependencies", job) ~= 0 then
+    return  -- its parent has yet to get its result
+  end
+  end_deduplication(id)
+  delete_job(id)
+  return true
+end
+
+function fixes.requeue(id, stamp)
+  if not is_unchanged(id, stamp) or has_state(id) then return end
+  if call("SCARD", base .. id .. ":dependencies") > 0 then
+    write("HSET", base .. id, "repairedOn", now)
+    write("ZADD", base .. "waiting-children", now, id)
+  else
+    local added, wait_ms = unpack(call("HMGET", base .. id, "timestamp", "delay"))
+    enqueue(id, (tonumber(added) or 0) + (tonumber(wait_ms) or 0))
+  end
+  return true
+end
+
+-- Redis cannot delete by index. So the entries of a window get a value that is no id, and one LREM
+-- from the nearer end takes them all out when the script ends.
+local TOMBSTONE, window = "\0", nil
+local function offsets_in(part, first, last, id)
+  if not window then
+    window = {key = base .. part, first = first, offsets = {}, removed = 0}
+    local entries = call("LRANGE", window.key, -last - 1, -first - 1)
+    for index, entry in ipairs(entries) do
+      window.offsets[entry] = window.offsets[entry] or {}
+      table.insert(window.offsets[entry], first + #entries - index)
+    end
+    local refusal = missing_rights({{"LREM", window.key, 0, TOMBSTONE}})
+    if refusal then error(refusal, 0) end
+  end
+  return window.offsets[id]
+end
+
+-- Details: the number of fields that were exported; the state; of a list, two offsets from its tail.
+function fixes.unlist(id, stamp, details)
+  local part, first, last = details[2], tonumber(details[3]), tonumber(details[4])
+  if not is_unchanged(id, stamp) or call("HLEN", base .. id) ~= tonumber(details[1]) then return end
+  if first then
+    local offsets = offsets_in(part, first, last, id)
+    if not offsets then return end
+    for _, offset in ipairs(offsets) do write("LSET", window.key, -offset - 1, TOMBSTONE) end
+    window.removed = window.removed + #offsets
+    if call("TYPE", base .. "priority").ok == "zset" then write("ZREM", base .. "priority", id) end
+  elseif call("ZSCORE", base .. part, id) then
+    write("ZREM", base .. part, id)
+  else
+    return
+  end
+  delete_job(id)
+  return true
+end
+
+-- Keeps the entry that would run first. An active job may be another one whose id was reused.
+function fixes.single(id, stamp)
+  if not is_unchanged(id, stamp) or call("LPOS", base .. "active", id) then return end
+  local is_kept = false
+  local lists = is_paused and {"paused", "wait"} or {"wait", "paused"}
+  for _, part in ipairs(lists) do
+    local times = #call("LPOS", base .. part, id, "COUNT", 0)
+    local extra = is_kept and times or times - 1
+    if extra > 0 then write("LREM", base .. part, extra, id) end
+    is_kept = is_kept or times > 0
+  end
+  local has_result = call("HEXISTS", base .. id, "returnvalue") == 1
+  for _, part in ipairs(SORTED) do
+    if call("ZSCORE", base .. part, id) then
+      if is_kept or part == "completed" and not has_result and call("ZSCORE", base .. "failed", id) then
+        write("ZREM", base .. part, id)
+      else
+        is_kept = true
+      end
+    end
+  end
+  return #writes > 0
+end
+
+-- Details: the new value.
+function fixes.raise(id, _, details)
+  if (tonumber(call("GET", base .. "id")) or 0) >= tonumber(id) then return end
+  write("SET", base .. "id", details[1])
+  return true
+end
+
+-- Returns `completed`, `failed` or `gone` for a child that will never report, with its result or error.
+local function fate_of(child, parent)
+  local fields = redis.pcall("HMGET", child, "timestamp", "parentKey", "finishedOn", "returnvalue", "failedReason")
+  if fields.err or call("SISMEMBER", parent .. ":dependencies", child) == 0 then return end
+  if not fields[1] or fields[2] ~= parent then return "gone" end
+  if fields[3] then return fields[4] and "completed" or "failed", fields[4] or fields[5] or "" end
+end
+
+local function is_waiting(id, stamp)
+  return call("HGET", base .. id, "timestamp") == stamp and call("ZSCORE", base .. "waiting-children", id)
+end
+
+-- Ends the wait for these children, and runs the parent once none is left. Details: the children.
+local function stop_waiting(id, stamp, children, only)
+  local parent, ended = base .. id, 0
+  if not is_waiting(id, stamp) then return end
+  for _, child in ipairs(children) do
+    local fate, value = fate_of(child, parent)
+    if fate and fate == (only or fate) then
+      write("SREM", parent .. ":dependencies", child)
+      if value then write("HSET", parent .. (fate == "failed" and ":failed" or ":processed"), child, value) end
+      ended = ended + 1
+    end
+  end
+  if call("SCARD", parent .. ":dependencies") > ended or only and ended == 0 then return ended > 0 end
+  write("ZREM", base .. "waiting-children", id)
+  enqueue(id, now + (tonumber(call("HGET", parent, "delay")) or 0))
+  return true
+end
+
+function fixes.collect(id, stamp, children) return stop_waiting(id, stamp, children, "completed") end
+function fixes.release(id, stamp, children) return stop_waiting(id, stamp, children) end
+
+function fixes.fail(id, stamp, children)
+  local parent = base .. id
+  if not is_waiting(id, stamp) then return end
+  local reason = call("SCARD", parent .. ":dependencies") == 0 and "no child is pending"
+  for _, child in ipairs(children) do
+    local fate = fate_of(child, parent)
+    if fate == "failed" then reason = "child " .. child .. " failed" end
+    if fate == "gone" then reason = "child " .. child .. " is gone" end
+  end
+  if not reason then return end
+  write("ZREM", base .. "waiting-children", id)
+  write("ZADD", base .. "failed", now, id)
+  write("HSET", parent, "failedReason", reason, "finishedOn", now, "repairedOn", now)
+  end_deduplication(id)
+  tell("failed", "jobId", id, "failedReason", reason, "prev", "waiting-children")
+  return true
+end
+
+-- The stamp is the id of the job that the key names.
+function fixes.forget(name, id)
+  local key = base .. "de:" .. name
+  if call("GET", key) ~= id or call("PTTL", key) ~= -1 then return end
+  local job = redis.pcall("HMGET", base .. id, "timestamp", "finishedOn", "deid")
+  if job[1] and not job[2] and (job[3] or name) == name then return end
+  write("DEL", key)
+  return true
+end
+
+-- The stamp is the scheduler's time; `ids` are those that its next job could have.
+local function is_dead(scheduler, due, ids)
+  if tonumber(call("ZSCORE", base .. "repeat", scheduler)) ~= tonumber(due) then return false end
+  for _, id in ipairs(ids) do
+    local job = call("HMGET", base .. id, "timestamp", "finishedOn")
+    if job[1] and not job[2] then return false end
+  end
+  return true
+end
+
+function fixes.unschedule(scheduler, due, ids)
+  if not is_dead(scheduler, due, ids) then return end
+  write("ZREM", base .. "repeat", scheduler)
+  write("DEL", base .. "repeat:" .. scheduler)
+  return true
+end
+
+-- Details: the time of the new job, then its fields.
+function fixes.restart(scheduler, due, details)
+  local next_ms, stem = details[1], "repeat:" .. scheduler .. ":"
+  local id = stem .. next_ms
+  if not is_dead(scheduler, due, {stem .. due}) or call("EXISTS", base .. id) == 1 then return end
+  write("HSET", base .. id, "repairedOn", now, unpack(details, 2))
+  write("ZADD", base .. "repeat", next_ms, scheduler)
+  delay(id, tonumber(next_ms))
+  return true
+end
+
+-- Details: the beginning of the keys that the job has now.
+function fixes.move(id, stamp, details)
+  local from, to = details[1] .. id, base .. id
+  local job = call("HMGET", from, "timestamp", "parentKey")
+  if not job[1] or job[2] or not is_unchanged(id, stamp) or call("HEXISTS", to, "timestamp") == 1
+    or call("EXISTS", from .. ":lock", from .. ":dependencies") > 0 then
+    return  -- the keys of a flow name each other
+  end
+  write("RENAME", from, to)
+  for _, part in ipairs(parts_of(from)) do write("RENAMENX", from .. part, to .. part) end
+  return true
+end
+
+-- Deletes keys of an abandoned queue. The stamp is its counter and last event; details: the suffixes.
+function fixes.delete(_, stamp, suffixes)
+  local event = call("XREVRANGE", events, "+", "-", "COUNT", 1)[1]
+  if (call("GET", base .. "id") or "") .. "|" .. (event and event[1] or "") ~= stamp
+    or call("EXISTS", base .. "stalled-check") == 1 then
+    return
+  end
+  for _, suffix in ipairs(suffixes) do write("UNLINK", base .. suffix) end
+  return true
+end
+
+local result = each_case(function() return cursor < #ARGV end, function()
+  local name, stamp, size = ARGV[cursor + 1], ARGV[cursor + 2], tonumber(ARGV[cursor + 3])
+  local details = {unpack(ARGV, cursor + 4, cursor + 3 + size)}
+  cursor = cursor + 3 + size
+  return fixes[action](name, stamp, details)
+end)
+if window and window.removed > 0 then
+  local direction = 2 * window.first < call("LLEN", window.key) and -1 or 1
+  call("LREM", window.key, direction * window.removed, TOMBSTONE)
+end
+return result

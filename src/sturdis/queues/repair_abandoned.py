@@ -1,0 +1,80 @@
+"""Deletes a queue that the user has named as abandoned, after a whole export of it."""
+
+import re
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from sturdis.bullmq import invariants, layout
+from sturdis.bullmq.layout import Role
+from sturdis.bullmq.queues import Queue
+from sturdis.queues import export_run, scripts
+from sturdis.queues.check import Checked
+from sturdis.redis import queues
+from sturdis.redis.client import Link, ask, ask_each, steps
+from sturdis.replies import Reply
+
+AT_ONCE = 200
+
+
+def export_path(repair_export: Path | None, number: int) -> Path | None:
+    """Return the file for a deleted queue, beside that of the repair."""
+    if repair_export is None:
+        return None
+    return repair_export.with_name(f"{repair_export.stem}-queue-{number}.jsonl")
+
+
+def delete(checked: Checked, queue: Queue, export: Path | None) -> bool:
+    """Delete the keys that Sturdis understands; stop and return False if the queue comes to life.
+
+    Raises:
+        OutputError: The export cannot be written; nothing was deleted.
+        TargetError: `target.not_allowed`: the server refused it.
+    """
+    others = [other for other in checked.known if other.db == queue.db]
+    hosts = {other for other in others if queue in invariants.unprefixed(other)}
+    link = checked.masters.link_of(queue)
+    with queues.selected(link, queue.db):
+        if any(ask(link, [("EXISTS", host.key("wait"), host.key("delayed")) for host in hosts])):
+            return False  # with a `keyPrefix`, their jobs would be among these keys
+        stamp = _activity(link, queue)
+    if export is not None:
+        export_run.export(checked.masters.entry, export, [queue])
+    with queues.selected(link, queue.db):
+        for suffixes in _understood_keys(link, queue, layout.Owners(others)):
+            case: list[str | bytes | int] = ["", stamp, len(suffixes), *suffixes]
+            if not all(scripts.run_cases(link, "repair", queue, 0, "delete", 0, *case)):
+                return False
+    return True
+
+
+def _activity(link: Link, queue: Queue) -> bytes:
+    """Return the counter and the id of the last event, as repair.lua joins them."""
+    asked = [("GET", queue.key("id")), ("XREVRANGE", queue.key("events"), "+", "-", "COUNT", 1)]
+    counter, events = ask(link, asked)
+    last = events[0][0] if isinstance(events, tuple) and events else b""
+    return b"%s|%s" % (counter if isinstance(counter, bytes) else b"", last)
+
+
+def _understood_keys(link: Link, queue: Queue, owners: layout.Owners) -> Iterator[Sequence[bytes]]:
+    """Yield suffixes; those of the queue's own keys last, since they show any new activity."""
+    pattern = re.sub(r"([*?\[\]\\])", r"\\\1", queue.key("")) + "*"
+    for keys in steps(link, "MATCH", pattern, at_once=AT_ONCE):
+        places = filter(None, map(owners.locate, keys))
+        suffixes = [one for owner, one in places if owner == queue and one not in layout.QUEUE_KEYS]
+        if understood := _understood(link, queue, suffixes):
+            yield understood
+    yield _understood(link, queue, [*layout.QUEUE_KEYS])
+
+
+def _understood(link: Link, queue: Queue, suffixes: Sequence[bytes]) -> list[bytes]:
+    keys = map(queue.key, suffixes)
+    batches = ([("TYPE", k), ("HEXISTS", k, "timestamp"), ("HEXISTS", k, "opts")] for k in keys)
+    pairs = zip(suffixes, ask_each(link, batches), strict=True)
+    return [suffix for suffix, replies in pairs if _is_understood(suffix, *replies)]
+
+
+def _is_understood(suffix: bytes, kind: Reply, has_timestamp: Reply, has_options: Reply) -> bool:
+    role, expected, _owner = layout.classify(suffix)
+    if has_timestamp == has_options == 1:
+        return True
+    return role not in (Role.JOB, Role.UNKNOWN) and kind == (expected or "").encode()

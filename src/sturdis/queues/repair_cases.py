@@ -1,0 +1,154 @@
+"""Reads what each fix is about to change, which the export needs to undo it."""
+
+from collections.abc import Iterator, Sequence
+from itertools import chain, islice
+
+from msgspec import Struct, field
+
+from sturdis.bullmq import invariants, layout, schedulers
+from sturdis.bullmq.layout import RedisType
+from sturdis.bullmq.problems import Kind
+from sturdis.bullmq.queues import Queue
+from sturdis.queues import export_read
+from sturdis.queues.check_index import Finding
+from sturdis.queues.export_format import SCORED, SavedKey, to_bytes, to_text
+from sturdis.redis import flows
+from sturdis.redis.client import Link, ask
+from sturdis.replies import text
+
+CHILDREN_AT_ONCE = 50
+
+_REMNANT_FIELDS = frozenset(map(to_text, invariants.REMNANT_FIELDS))
+
+
+class Case(Struct):
+    """The input of one fix, and what its undo puts back."""
+
+    name: bytes
+    stamp: bytes
+    details: Sequence[bytes | int | str] = ()
+    keys: list[SavedKey] = field(default_factory=list)
+    entries: list[tuple[str, str]] = field(default_factory=list)
+    """The keys of states, each with the score; empty in a list."""
+    undo_details: Sequence[bytes] = ()
+
+
+def leftovers(link: Link, queue: Queue, found: Sequence[Finding]) -> list[Case]:
+    """Return ids without a job, with their remnants and parts."""
+    cases = [Case(one.name, one.stamp, [0]) for one in found]
+    _add_keys(link, queue, "hash", [(case, case.name) for case in cases])
+    names = {case.name: case.keys[0].values[::2] for case in cases if case.keys}
+    cases = [case for case in cases if _REMNANT_FIELDS.issuperset(names.get(case.name, ()))]
+    for case in cases:
+        case.details = [len(names.get(case.name, ()))]
+    for part, kind in layout.JOB_PARTS.items():
+        _add_keys(
+            link, queue, kind, [(case, b"%s:%s" % (case.name, part.encode())) for case in cases]
+        )
+    return cases
+
+
+def _add_keys(
+    link: Link, queue: Queue, kind: RedisType, wanted: Sequence[tuple[Case, bytes]]
+) -> None:
+    types = ask(link, [("TYPE", queue.key(suffix)) for _case, suffix in wanted])
+    present = [one for one, found in zip(wanted, types, strict=True) if found == kind.encode()]
+    contents = export_read.read_keys(link, kind, [queue.key(suffix) for _case, suffix in present])
+    for (case, suffix), values in zip(present, contents, strict=True):
+        if values:
+            case.keys.append(SavedKey(to_text(suffix), kind, values))
+
+
+def add_entries(link: Link, queue: Queue, cases: Sequence[Case], parts: Sequence[str]) -> None:
+    """Add the entries that the cases have in some sorted sets."""
+    names = [case.name for case in cases]
+    replies = ask(link, [("ZMSCORE", queue.key(part), *names) for part in parts if names])
+    for part, scores in zip(parts, replies, strict=False):
+        for case, score in zip(cases, scores if isinstance(scores, tuple) else (), strict=False):
+            if score is not None:
+                case.entries.append((part, text(score)))
+
+
+def listed_twice(link: Link, queue: Queue, found: Sequence[Finding]) -> list[Case]:
+    """Return jobs with all their entries."""
+    cases = [Case(one.name, one.stamp) for one in found]
+    add_entries(link, queue, cases, SCORED)
+    for part in ("wait", "paused"):
+        places = ask(link, [("LPOS", queue.key(part), case.name, "COUNT", 0) for case in cases])
+        for case, at in zip(cases, places, strict=True):
+            case.entries += [(part, "")] * (len(at) if isinstance(at, tuple) else 0)
+    return cases
+
+
+def parents(link: Link, queue: Queue, found: Sequence[Finding], *, fails: bool) -> Iterator[Case]:
+    """Yield stuck parents, each with children of the finding's kind; one with many, repeatedly."""
+    children: dict[bytes, list[bytes]] = {one.name: [] for one in found}
+    for one in flows.dead_ends(link, queue, [*children]):
+        if one.child and one.kind is found[0].kind:
+            children[one.parent].append(one.child)
+    cases = [Case(one.name, one.stamp) for one in found]
+    add_entries(link, queue, cases, ["waiting-children"])
+    if fails:
+        _add_deduplication(link, queue, cases)
+    for case in cases:
+        some = children[case.name][: 1 if fails else None]
+        if case.entries and (some or found[0].kind is Kind.NO_CHILDREN):
+            for start in range(0, len(some) or 1, CHILDREN_AT_ONCE):
+                batch = some[start : start + CHILDREN_AT_ONCE]
+                yield Case(case.name, case.stamp, batch, case.keys, case.entries, batch)
+
+
+def _add_deduplication(link: Link, queue: Queue, cases: Sequence[Case]) -> None:
+    names = ask(link, [("HGET", queue.key(case.name), "deid") for case in cases])
+    for case, name in zip(cases, names, strict=True):
+        if isinstance(name, bytes):
+            key = queue.key(b"de:" + name)
+            if ask(link, [("GET", key), ("PTTL", key)]) == [case.name, -1]:
+                case.keys.append(_deduplication_key(name, case.name))
+
+
+def _deduplication_key(name: bytes, job: bytes) -> SavedKey:
+    return SavedKey(to_text(b"de:" + name), "string", [to_text(job)])
+
+
+def deduplication_keys(found: Sequence[Finding]) -> list[Case]:
+    """Return stale deduplication keys; the stamp of each is its value."""
+    return [
+        Case(one.name, one.stamp, (), [_deduplication_key(one.name, one.stamp)]) for one in found
+    ]
+
+
+def dead_schedulers(link: Link, queue: Queue, found: Sequence[Finding]) -> list[Case]:
+    """Return schedulers with their hashes, and the ids that their next jobs could have."""
+    cases = [
+        Case(one.name, one.stamp, [*layout.next_job_ids(one.name, int(one.stamp))]) for one in found
+    ]
+    _add_keys(link, queue, "hash", [(case, layout.SCHEDULED + case.name) for case in cases])
+    add_entries(link, queue, cases, ["repeat"])
+    return cases
+
+
+def restarts(link: Link, queue: Queue, found: Sequence[Finding], now_ms: int) -> Iterator[Case]:
+    """Yield the next jobs of those dead schedulers whose hashes have all that a job needs."""
+    for case in dead_schedulers(link, queue, found):
+        values = [*map(to_bytes, chain(*(key.values for key in case.keys)))]
+        stored = dict(zip(values[::2], values[1::2], strict=True))
+        scheduler = schedulers.Scheduler.of(case.name, int(case.stamp), stored)
+        times = [*islice(schedulers.restart_times(scheduler), 100)]
+        asked = [("EXISTS", queue.key(b"repeat:%s:%d" % (case.name, due))) for due in times]
+        free = (due for due, exists in zip(times, ask(link, asked), strict=True) if exists == 0)
+        if (due := next(free, 0)) and (job := schedulers.next_job(scheduler, stored, due, now_ms)):
+            details = [due, *chain(*job.items())]
+            yield Case(case.name, case.stamp, details, undo_details=[b"%d" % due])
+
+
+def displaced(link: Link, queue: Queue, found: Sequence[Finding]) -> list[Case]:
+    """Return jobs under another name, with the remnants that their hashes will replace."""
+    bases = {one.name: one.related + b":" for one in found}
+    cases = leftovers(link, queue, found)
+    added = ask(link, [("HGET", bases[case.name] + case.name, "timestamp") for case in cases])
+    for case, timestamp in zip(cases, added, strict=True):
+        case.details = [bases[case.name]]
+        case.undo_details = [bases[case.name], to_bytes(text(timestamp))]
+        case.keys = [key for key in case.keys if to_bytes(key.suffix) == case.name]
+    return cases

@@ -1,0 +1,41 @@
+-- What repair.lua and repair_undo.lua share, after queue.lua.
+local LISTS = {"wait", "paused", "active"}
+local SORTED = {"prioritized", "delayed", "waiting-children", "completed", "failed"}  -- liveliest first
+local PARTS = {logs = "list", dependencies = "set", processed = "hash", failed = "hash", unsuccessful = "zset"}
+
+-- As `JobFields.stamp` in bullmq/invariants.py; nil: the key is no hash.
+local function stamp_of(job)
+  local fields = redis.pcall("HMGET", job, "timestamp", "processedOn", "finishedOn", "ats", "atm",
+    "attemptsMade", "parentKey", "gid", "repairedOn")
+  if fields.err then return end
+  for index = 1, #fields do fields[index] = fields[index] or "" end
+  return table.concat(fields, "|")
+end
+
+-- Returns the names of a job's other keys. One of another type, or with options, is somebody else's.
+local function parts_of(job)
+  local found = {}
+  for name, kind in pairs(PARTS) do
+    local key = job .. ":" .. name
+    if call("TYPE", key).ok == kind and not (kind == "hash" and call("HEXISTS", key, "opts") == 1) then
+      found[#found + 1] = ":" .. name
+    end
+  end
+  return found
+end
+
+-- Runs `apply` for each case, and commits each before the next is read. Returns 1 or 0 for each case
+-- that was tried, then the error that ended it early, if any.
+local function each_case(has_more, apply)
+  local outcomes = {}
+  local _, failure = pcall(function()
+    while has_more() do
+      local is_applied = apply()
+      if not is_applied then writes = {} end
+      local refusal = commit()
+      if refusal then return refusal end
+      outcomes[#outcomes + 1] = is_applied and 1 or 0
+    end
+  end)
+  return {outcomes, type(failure) == "table" and failure.err or failure}
+end

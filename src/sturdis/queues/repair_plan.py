@@ -1,0 +1,98 @@
+"""Decides which problems `queues repair` fixes, and how."""
+
+from collections.abc import Iterable, Mapping
+from typing import Literal, NamedTuple
+
+from msgspec import Struct
+
+from sturdis.bullmq.problems import Kind, Problem, Severity
+
+Action = Literal[
+    "collect", "delete", "drop", "fail", "forget", "move", "raise", "release", "requeue", "restart",
+    "single", "unlist", "unschedule",
+]  # fmt: skip
+"""A function of repair.lua."""
+
+
+class Choices(Struct, frozen=True):
+    """The decisions that are the user's; empty: such problems are left as they are."""
+
+    lost_jobs: Literal["", "requeue", "drop"] = ""
+    stuck_parents: Literal["", "release", "fail"] = ""
+    dead_schedulers: Literal["", "restart", "remove"] = ""
+    displaced_jobs: Literal["", "move"] = ""
+    abandoned: bool = False
+
+
+class Step(NamedTuple):
+    """The fix of one problem."""
+
+    problem: Problem
+    action: Action
+
+    @property
+    def description(self) -> str:
+        """What is done to each case, for people."""
+        return _DESCRIPTIONS[self.action]
+
+
+class Plan(NamedTuple):
+    """What a repair does, in order, and the problems that it leaves."""
+
+    steps: tuple[Step, ...]
+    left: tuple[Problem, ...]
+
+
+_DESCRIPTIONS: Mapping[Action, str] = {
+    "collect": "pass on the results",
+    "delete": "export and delete the queue",
+    "drop": "delete",
+    "fail": "fail",
+    "forget": "delete",
+    "move": "move beside the lists",
+    "raise": "raise the counter",
+    "release": "stop waiting",
+    "requeue": "enqueue again",
+    "restart": "add the next job",
+    "single": "keep one entry",
+    "unlist": "remove the ids",
+    "unschedule": "remove",
+}
+
+
+def plan(problems: Iterable[Problem], choices: Choices) -> Plan:
+    """Return the fixes for some problems."""
+    parents = choices.stuck_parents or None
+    # In this order: the counter protects what follows, and a parent takes the result of a finished
+    # child before that is deleted.
+    actions: Mapping[Kind, Action | None] = {
+        Kind.COUNTER_BEHIND: "raise",
+        Kind.JOB_DISPLACED: choices.displaced_jobs or None,
+        Kind.JOB_TWICE: "single",
+        Kind.JOB_MISSING: "unlist",
+        Kind.DANGLING: "unlist",
+        Kind.CHILD_COMPLETED: "collect",
+        Kind.CHILD_FAILED: parents,
+        Kind.CHILD_GONE: parents,
+        Kind.NO_CHILDREN: parents,
+        Kind.DEDUPLICATION_STALE: "forget",
+        Kind.JOB_LOST: choices.lost_jobs or None,
+        Kind.SCHEDULER_DEAD: (
+            "unschedule" if choices.dead_schedulers == "remove" else choices.dead_schedulers or None
+        ),
+        Kind.FINISHED_ORPHAN: "drop",
+        Kind.REMNANT: "drop",
+        Kind.JOB_PARTS: "drop",
+        Kind.QUEUE_ABANDONED: "delete" if choices.abandoned else None,
+    }
+    problems = [*problems]
+    opaque = {one.queue for one in problems if one.kind in (Kind.JOB_GROUPED, Kind.JOB_DISPLACED)}
+    steps, left = [], []
+    for problem in problems:
+        action = actions.get(problem.kind)
+        if action and not (action == "delete" and problem.queue in opaque):
+            steps.append(Step(problem, action))
+        elif action or problem.severity is not Severity.NOTE:
+            left.append(problem)
+    order = [*actions]
+    return Plan(tuple(sorted(steps, key=lambda step: order.index(step.problem.kind))), tuple(left))
