@@ -25,6 +25,9 @@ PROOFS = "proofs/"
 BEGUN = "begun"
 """Name of a chain's first object: without a snapshot behind it, something is not archived."""
 
+ACCEPTED = "accepted"
+"""Name of an empty object: that its chain began with far fewer keys needs no more attention."""
+
 HEAD = b"#STURDIS "
 """Begins each segment; servers pass over such a line."""
 

@@ -16,6 +16,12 @@ AT_ONCE = 60
 MOST_BYTES = 4 << 20
 """Bytes as stored from which fewer do."""
 
+MOST_STREAM_BYTES = 32 << 20
+"""The same for uncompressed bytes, which some readers hold in memory."""
+
+MOST_UNREMOVED = 20_000
+"""Merged segments that are remembered for removal; credentials may not allow it."""
+
 KEPT_SECONDS = 3600.0
 """How long the small objects stay: a restore that has begun may still read them."""
 
@@ -37,7 +43,7 @@ class Merging:
         self._kept_seconds = kept_seconds
         self._chain = Chain("", (), ())
         self._waiting: list[tuple[Place, bytes]] = []
-        self._merged: deque[tuple[float, str]] = deque()
+        self._merged: deque[tuple[float, str]] = deque(maxlen=MOST_UNREMOVED)
         """When a small object may go, and its name."""
 
     def add(self, chain: str, place: Place, content: bytes) -> None:
@@ -50,7 +56,8 @@ class Merging:
             self._chain, self._waiting = Chain(chain, (), ()), []
         self._waiting.append((place, content))
         size = sum(len(one) for _place, one in self._waiting)
-        if len(self._waiting) < self._at_once and size < MOST_BYTES:
+        is_large = size >= MOST_BYTES or place.offset - self._waiting[0][0].offset >= MOST_STREAM_BYTES
+        if len(self._waiting) < self._at_once and not is_large:
             return
         waiting, self._waiting = self._waiting, []
         with suppress(ArchiveError):

@@ -126,6 +126,37 @@ class RestoreFailed(Struct, frozen=True):
     why: str
 
 
+class Shrunk(Struct, frozen=True):
+    """The server came back with far fewer keys than the archive holds of it."""
+
+    what: str
+    why: str
+    do: str
+
+
+class Unbounded(Struct, frozen=True):
+    """The server has lost the settings that enforce `--max-loss`."""
+
+    what: str
+    why: str
+    do: str
+
+
+class Scheduled(Struct, frozen=True):
+    """Maintenance will prune the archive."""
+
+    every_seconds: float
+    keep_seconds: float
+
+
+class MaintenanceFailed(Struct, frozen=True):
+    """A scheduled proof, snapshot or prune did not happen; archiving goes on."""
+
+    what: str
+    why: str
+    do: str
+
+
 Notice = (
     Unguarded
     | RestoreLimited
@@ -141,4 +172,8 @@ Notice = (
     | Removed
     | NotRenewed
     | RestoreFailed
+    | Shrunk
+    | Unbounded
+    | Scheduled
+    | MaintenanceFailed
 )

@@ -1,7 +1,8 @@
-"""A server that takes us for its replica: its snapshot, and then all that it writes."""
+"""A replication link to a server: PSYNC, its snapshot, and then its stream of writes."""
 
+import re
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager
 from threading import Event
 
@@ -9,42 +10,82 @@ from msgspec import Struct
 
 from sturdis import replies, servers
 from sturdis.address import Address
-from sturdis.errors import ArchiveError, TargetError
+from sturdis.errors import ArchiveError, SturdisError, TargetError
 from sturdis.redis import client
 from sturdis.redis.client import Link
 
 CHUNK = 1 << 18
 MARK = 40
-"""Bytes that end a snapshot of unknown length."""
+"""Length of the mark that ends a diskless snapshot."""
 
 LOOK_SECONDS = 0.2
-"""How long to wait before looking whether to stop."""
+"""Poll interval for the stop event."""
 
 OVERFLOW = (
-    "before all of its snapshot was here: either it ended, or more was written meanwhile than its "
+    "before its snapshot was complete: either it stopped, or more was written meanwhile than its "
     "client-output-buffer-limit for replicas allows"
 )
-"""Why a server closes the connection in the middle of a snapshot; it does not say."""
+"""Why a server closes the connection in the middle of a snapshot; it gives no reason."""
 
 SYNC_SECONDS = 60.0
-"""Longest silence while a snapshot is made: the server sends a line feed every few seconds."""
+"""Longest silence on the link, as a replica's default `repl-timeout`."""
+
+QUIET_SECONDS = 15.0
+"""Silence after which a second connection checks the link: masters send PING every 10 s."""
+
+RDB_HEAD = 1024
+"""Bytes at the start of a snapshot that hold its auxiliary fields."""
+
+USE_EXPORTS = "sturdis archive run --exports TARGET STORE    stores periodic exports of the queues"
+"""Advice for a server that cannot be archived through replication."""
+
+_STREAM_DB = re.compile(rb"\xfa\x0erepl-stream-db(?:\xc0(.)|\xc1(..)|\xc2(....))", re.DOTALL)
 
 
 class Continued(Struct, frozen=True):
-    """The server goes on from where we are."""
+    """The server accepted a partial resync."""
 
     history: str
 
 
-class Anew(Struct, frozen=True):
+class FullResync(Struct, frozen=True):
     """The server sends a snapshot first."""
 
     history: str
     offset: int
 
 
+Anew = FullResync
+"""Its name in earlier releases."""
+
+
+def count_keys(info: Mapping[str, str]) -> int:
+    """Return the keys of all databases in INFO."""
+    sizes = (value for name, value in info.items() if name.startswith("db"))
+    return sum(replies.number(replies.parts(value), "keys") for value in sizes)
+
+
+def stream_db(rdb_head: bytes) -> int:
+    """Return the database that is selected after a snapshot: a replica sends no SELECT there."""
+    found = _STREAM_DB.search(rdb_head)
+    return max(0, int.from_bytes(b"".join(found.groups(b"")), "little", signed=True)) if found else 0
+
+
+def lost_master(info: Mapping[str, str]) -> str:
+    """Return why a replica does not get its master's writes; empty if it does, or is a master."""
+    if info.get("role") != "slave":
+        return ""
+    master = f"{info.get('master_host')}:{info.get('master_port')}"
+    if info.get("master_link_status") != "up":
+        return f"the server is a replica, and its link to the master {master} is down"
+    silent = replies.number(info, "master_last_io_seconds_ago")
+    if silent > QUIET_SECONDS:
+        return f"the server is a replica, and its master {master} has been silent for {silent} s"
+    return ""
+
+
 class Primary(AbstractContextManager["Primary"]):
-    """A connection on which a server sends what it writes.
+    """A connection on which the server treats us as its replica.
 
     Raises:
         TargetError: It cannot be reached.
@@ -58,53 +99,61 @@ class Primary(AbstractContextManager["Primary"]):
         info = client.info(self._link)  # Redis 6.2 takes one section at most
         self.info = info if isinstance(info, dict) else {}
         self._socket = self._link.detach()
-        self._left = b""
-        """What was received behind a line or a snapshot."""
+        self._unread = b""
+        """Bytes that were received after a line or a snapshot."""
+        self.stream_db = 0
+        """The selected database at the end of the snapshot, once that was read."""
 
     def __exit__(self, *_error: object) -> None:
         self._link.close()
 
     @property
     def server(self) -> str:
-        """Product and version, such as `valkey 9.1.2`; empty: it does not say."""
+        """Product and version, such as `valkey 9.1.2`; empty if INFO is refused."""
         return " ".join(servers.told(self.info)) if self.info else ""
 
     @property
     def histories(self) -> tuple[str, ...]:
-        """Its replication id, and the one that it had before it was promoted."""
+        """The replication ID, and the previous one if the server was promoted."""
         ids = (self.info.get(name, "") for name in ("master_replid", "master_replid2"))
         return tuple(one for one in ids if one.strip("0"))
 
     @property
     def keys(self) -> int:
-        """How many keys it had when it was asked."""
-        sizes = (value for name, value in self.info.items() if name.startswith("db"))
-        return sum(replies.number(replies.parts(value), "keys") for value in sizes)
+        """The key count when the connection was made."""
+        return count_keys(self.info)
 
-    def follow(self, history: str, offset: int) -> Continued | Anew:
-        """Ask for all that comes behind an offset of a history; `?` and -1 ask for a snapshot.
+    def follow(self, history: str, offset: int) -> Continued | FullResync:
+        """Send PSYNC for everything after `offset` of a replication ID; `?`, -1: full resync.
 
         Raises:
             ArchiveError: `archive.refused`.
             TargetError: `target.lost`, or `target.refused`: it is not ready.
         """
+        if self.info.get("cluster_enabled") == "1":
+            raise ArchiveError(
+                "archive.refused",
+                f"{self._address} is a node of a Redis Cluster",
+                why="its replication stream holds only a part of the keys",
+                do=USE_EXPORTS,
+            )
         self._ask(b"REPLCONF", b"capa", b"eof", b"capa", b"psync2")
         product, version = servers.told(self.info)
         if product == "valkey" and replies.fields_expire(self.info):
-            # it ends a snapshot at the first such hash, unless its replica is known to read that
+            # Valkey aborts a snapshot with expiring fields unless the replica states its version.
             self._ask(b"REPLCONF", b"version", version.encode())
         wanted = offset if offset < 0 else offset + 1
         reply = self._ask(b"PSYNC", history.encode(), b"%d" % wanted)
         match reply.split():
             case [b"+FULLRESYNC", found, at]:
-                return Anew(found.decode(), int(at))
+                return FullResync(found.decode(), int(at))
             case [b"+CONTINUE", *found]:
                 return Continued(found[0].decode() if found else history)
         if reply.startswith((b"-NOMASTERLINK", b"-LOADING", b"-MASTERDOWN")):
             raise TargetError(
                 "target.refused",
                 f"{self._address} cannot be followed yet",
-                why=reply[1:].decode(errors="replace"),
+                why=lost_master(self.info) or reply[1:].decode(errors="replace"),
                 do="wait until it has its data",
             )
         raise self._refused(reply)
@@ -112,10 +161,10 @@ class Primary(AbstractContextManager["Primary"]):
     def _refused(self, reply: bytes) -> ArchiveError:
         return ArchiveError(
             "archive.refused",
-            f"{self._address} does not let itself be followed",
+            f"{self._address} does not allow a replica",
             why=reply[1:].decode(errors="replace"),
-            do="name a user who may PSYNC, REPLCONF, PING and INFO; a managed server that allows "
-            "no replicas has snapshots of its provider instead",
+            do="name a user who may PSYNC, REPLCONF, PING and INFO; for a managed server: "
+            + USE_EXPORTS,
         )
 
     def snapshot(self) -> Iterator[bytes]:
@@ -124,43 +173,48 @@ class Primary(AbstractContextManager["Primary"]):
         Raises:
             TargetError: `target.lost`.
         """
+        head = b""
         try:
-            yield from self._snapshot()
+            for chunk in self._snapshot():
+                if len(head) < RDB_HEAD:
+                    head += chunk[: RDB_HEAD - len(head)]
+                    self.stream_db = stream_db(head)
+                yield chunk
         except TargetError as error:
             if self._stop.is_set():
                 raise
             raise self._lost(f"{error.why}, {OVERFLOW}") from error
 
     def _snapshot(self) -> Iterator[bytes]:
-        head = self._line()
+        head = self._read_line()
         if head.startswith(b"$EOF:"):
-            yield from self._until(head[5:])
+            yield from self._read_until(head[5:])
             return
         if not head.startswith(b"$"):
             raise self._lost(head.decode(errors="replace"))
         left = int(head[1:])
         while left:
-            chunk = self._more()
-            self._left = chunk[left:]
+            chunk = self._receive_more()
+            self._unread = chunk[left:]
             yield chunk[:left]
             left -= len(chunk[:left])
 
-    def _until(self, mark: bytes) -> Iterator[bytes]:
+    def _read_until(self, mark: bytes) -> Iterator[bytes]:
         held = b""
         while (at := held.find(mark)) < 0:
             yield held[:-MARK]
-            held = held[-MARK:] + self._more()
+            held = held[-MARK:] + self._receive_more()
         yield held[:at]
-        self._left = held[at + MARK :]
+        self._unread = held[at + MARK :]
 
     def receive(self, seconds: float) -> bytes:
-        """Return what comes within a time; empty: nothing.
+        """Return the bytes that arrive within `seconds`, if any.
 
         Raises:
             TargetError: `target.lost`.
         """
-        if self._left:
-            some, self._left = self._left, b""
+        if self._unread:
+            some, self._unread = self._unread, b""
             return some
         self._socket.settimeout(seconds)
         try:
@@ -173,8 +227,36 @@ class Primary(AbstractContextManager["Primary"]):
             raise self._lost("the server closed it")
         return received
 
+    def require_alive(self, received: int, silence: float) -> None:
+        """Find out on a second connection whether a silent link is dead, or the server only idle.
+
+        Args:
+            received: The offset up to which the stream has arrived.
+            silence: Seconds since its last byte.
+
+        Raises:
+            TargetError: `target.lost`.
+        """
+        try:
+            with Link(self._address) as link:
+                info = client.info(link, "replication")
+        except SturdisError as error:
+            why = f"and a new connection fails too: {error.why}"
+        else:
+            if not isinstance(info, Mapping):
+                why = "and INFO is refused" if silence >= SYNC_SECONDS else ""
+            elif cause := lost_master(info):
+                why = f"because {cause}"
+            else:
+                is_ahead = replies.number(info, "master_repl_offset") != received
+                why = "although the server has sent more" if is_ahead else ""
+        if why:
+            self._unread = self.receive(1.0)  # a PING may have been sent just now
+            if not self._unread:
+                raise self._lost(f"the replication link was silent for {silence:.0f} s, {why}")
+
     def acknowledge(self, offset: int) -> None:
-        """Say up to where all is stored.
+        """Send REPLCONF ACK for an offset.
 
         Raises:
             TargetError: `target.lost`.
@@ -183,7 +265,7 @@ class Primary(AbstractContextManager["Primary"]):
 
     def _ask(self, *words: bytes) -> bytes:
         self._send(*words)
-        return self._line()
+        return self._read_line()
 
     def _send(self, *words: bytes) -> None:
         try:
@@ -191,16 +273,16 @@ class Primary(AbstractContextManager["Primary"]):
         except OSError as error:
             raise self._lost(error.strerror or str(error)) from error
 
-    def _line(self) -> bytes:
-        """Return the next line; empty ones only say that the server is there."""
+    def _read_line(self) -> bytes:
+        """Return the next line, skipping the empty ones that keep the link alive."""
         held = b""
         while not (held := held.lstrip(b"\r\n")) or b"\n" not in held:
-            held += self._more()
-        line, _newline, self._left = held.partition(b"\n")
+            held += self._receive_more()
+        line, _newline, self._unread = held.partition(b"\n")
         return line.rstrip(b"\r")
 
-    def _more(self) -> bytes:
-        """Return the next bytes; what is awaited here must come."""
+    def _receive_more(self) -> bytes:
+        """Return the next bytes, or raise after `SYNC_SECONDS`."""
         end = time.monotonic() + SYNC_SECONDS
         while time.monotonic() < end:
             if self._stop.is_set():

@@ -33,6 +33,9 @@ def expired(names: Sequence[str], chains: Sequence[Chain], until_ms: int) -> tup
     removed = [name for name in proofs[:-1] if name < end]
     for name in names:
         part = layout.parse(name)
+        chain, _slash, leaf = name.partition("/")
+        if leaf == layout.ACCEPTED and chain < first.name:
+            removed.append(name)
         if part is None or part.chain > first.name:
             continue
         is_before = part.kind != BEGUN and part.stored.behind <= snapshot.number

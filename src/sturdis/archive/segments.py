@@ -352,29 +352,31 @@ def require_readable(store: Store, owner: str = "") -> None:
 
 
 def require_whole(store: Store, name: str) -> None:
-    """See by the names in a store, if it answers, that a chain can be restored up to its end.
+    """Check by a listing that a chain can be restored to its end, if the store answers.
 
     Raises:
         ArchiveError: `archive.damaged`.
     """
-    lacking = _lacking(store, name)
-    # What is pruned meanwhile may be seen half.
-    if lacking and (again := _lacking(store, name)):
-        raise stores.lacking(str(store), again)
+    for _attempt in range(2):  # a listing may overlap a prune
+        try:
+            missing = first_missing(store.objects(), name)
+        except ArchiveError:
+            return
+        if not missing:
+            return
+    raise stores.lacking(str(store), missing)
 
 
-def _lacking(store: Store, name: str) -> str:
-    """Return what a restore of a chain would miss; empty: nothing, or the store does not answer."""
-    try:
-        objects = store.objects()
-    except ArchiveError:
-        return ""
+def first_missing(objects: Sequence[tuple[str, int]], name: str, number: int = 0) -> str:
+    """Return what a restore of a chain would miss, also of the segments before `number`."""
     if not any(found == layout.MARKER for found, _size in objects):
         return layout.MARKER
-    chain = next((one for one in layout.chains(objects) if one.name == name), None)
-    if chain is None or not chain.snapshots:
+    own = layout.chains(one for one in objects if one[0].startswith(name))
+    if not own or not own[0].snapshots:
         return f"the snapshot of {name}"
-    missing = chain.missing()
+    chain = own[0]
+    following = max((chain.snapshots[-1].number, *(one.behind for one in chain.segments[-1:])))
+    missing = chain.missing() or range(following, number)
     return f"segment {missing[0]} of {name}" if missing else ""
 
 

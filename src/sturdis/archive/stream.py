@@ -5,7 +5,10 @@ import re
 from sturdis.aof import resp
 from sturdis.archive.stream_commands import NOISE, StreamCommand, StreamError, commands, last_flush
 
-__all__ = ["NOISE", "Pending", "StreamCommand", "StreamError", "commands", "last_flush", "select"]
+NOISE_BYTES = 256 << 10
+"""Bytes of commands that change no data, such as PING and PUBLISH, that make a segment anyway."""
+
+__all__ = ["NOISE", "NOISE_BYTES", "Pending", "StreamCommand", "StreamError", "commands", "last_flush", "select"]
 
 
 class Pending:

@@ -1,113 +1,43 @@
-"""`sturdis archive`: every moment of a server, in a folder or a bucket."""
+"""`sturdis archive`: continuous backup to a folder or an S3 bucket."""
 
 import sys
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
+import msgspec
 
 from sturdis import units
 from sturdis.cli import archive_missing
 from sturdis.cli import output as cli_output
 from sturdis.cli.archive_log import log_command
 from sturdis.cli.archive_options import Source, source_options, store_options
-from sturdis.cli.options import AGE, json_option
+from sturdis.cli.archive_run import run_command
+from sturdis.cli.options import AGE, dry_run_option, json_option, yes_option
 from sturdis.cli.output import Output, is_terminal, paint
-from sturdis.cli.progress import Days, LiveLine, Seconds, show_copying
+from sturdis.cli.progress import Days, LiveLine, show_copying
 from sturdis.cli.targets import TargetCommand
 from sturdis.commands import PLAIN
-from sturdis.errors import CHECK_FAILED, OK
+from sturdis.errors import CHECK_FAILED, OK, UsageError
 
 if TYPE_CHECKING:
     from sturdis.archive.layout import Proof
     from sturdis.archive.run import ArchivedChain, Expired, Status, Verified
 
 SHOWN = 10
-"""Chains that people see unasked; JSON has all."""
+"""Chains in the text output; JSON has all."""
 
 
 @click.group
 def command() -> None:
-    """Keep every moment of a server in a folder or bucket.
+    """Continuous backup to a folder or S3.
 
-    STORE is file:///FOLDER, or s3://BUCKET/PREFIX with the AWS_… variables set; default: where
-    the running `sturdis up` keeps its archive.
+    STORE is a folder, or s3://BUCKET/PREFIX (default: the store of the running `sturdis up`). A
+    bucket takes the AWS_… variables, AWS_PROFILE or a role; AWS_ENDPOINT_URL names another
+    provider, and AWS_CA_BUNDLE a private CA.
     """
 
 
-@command.command("run", cls=TargetCommand, needs_target=True)
-@click.option(
-    "--every",
-    type=Seconds(min=0.05, max=60),
-    default=1.0,
-    metavar="SECONDS",
-    help="Longest time that a write waits to be stored; default: 1.",
-)
-@click.option(
-    "--adopt", is_flag=True, help="TARGET has replaced the server that was archived there before."
-)
-@click.option(
-    "--serve",
-    type=click.IntRange(0, 65535),
-    metavar="PORT",
-    help="Let the server get its data back from here when its volume is lost (in a cluster).",
-)
-@click.option(
-    "--cluster-ca",
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    metavar="FILE",
-    help="With --serve: tells this cluster from others, whose archives are left alone.",
-)
-@click.option(
-    "--keep",
-    type=AGE,
-    metavar="AGE",
-    help="With --serve: after each proof, remove what only older moments need. Default: nothing.",
-)
-@click.option(
-    "--max-loss",
-    type=Seconds(min=5, max=999),
-    metavar="SECONDS",
-    help="Let the server refuse writes before the archive is further behind. Default: never.",
-)
-@source_options(needs_store=True)
-@json_option
-@click.pass_obj
-def run_command(
-    output: Output,
-    source: Source,
-    *,
-    every: float,
-    adopt: bool,
-    serve: int | None,
-    cluster_ca: Path | None,
-    keep: float | None,
-    max_loss: float | None,
-) -> None:
-    """Archive all that the server at TARGET writes, until Ctrl-C.
-
-    It follows the server as a replica does, needs no access to its files, and goes on where it
-    ended. What is written while it does not run is fetched later, as far as the server has it.
-    """
-    import threading
-
-    from sturdis.archive import run
-    from sturdis.cli.archive_notices import printing
-    from sturdis.local import signals
-
-    stop = threading.Event()
-    request, store = source.server(output, "run"), source.store
-    tell = printing(output, segments=True)
-    with signals.stopping(stop):
-        if serve is None:
-            run.run(request, store, tell, stop, every=every, adopt=adopt, max_loss=max_loss)
-        else:
-            from sturdis.restore import serving
-
-            serving.run(
-                request, store, tell, stop, port=serve, authority=cluster_ca, every=every,
-                keep=keep, max_loss=max_loss,
-            )  # fmt: skip
+command.add_command(run_command)
 
 
 @command.command("status", cls=TargetCommand)
@@ -115,26 +45,27 @@ def run_command(
 @json_option
 @click.pass_obj
 def status_command(output: Output, source: Source) -> int:
-    """Fail if the archive is not up to date, or could not be restored.
+    """Check that the archive is restorable and current.
 
-    Only with a TARGET can it be known whether the server wrote something since; without STORE it
-    is the running `sturdis up`.
+    Exit status 1: objects are missing, the store lacks writes of TARGET, TARGET is a replica without
+    its master, the server came back with far fewer keys, or the last proof failed. Without TARGET
+    only the store is checked.
     """
     from sturdis.archive import run
 
-    found = run.status(source.store, source.server_if_known(output, "status"))
+    server = source.server_if_known(output, "status")
+    found = run.status(source.store, server)
     if output.json:
         chain = None if found.chain is None else _chain_values(found.chain)
         proof = None if found.proof is None else _proof_values(found.proof)
-        output.value(
-            {"chain": chain, "behind": found.behind, "proof": proof, "problems": found.problems}
-        )
+        values = {"chain": chain, "behind": found.behind, "proof": proof}
+        output.value(values | {"problems": found.problems, "server_checked": server is not None})
     else:
-        output.text(_status_text(found))
+        output.text(_status_text(found, has_server=server is not None))
     return CHECK_FAILED if found.problems else OK
 
 
-def _status_text(found: "Status") -> str:
+def _status_text(found: "Status", *, has_server: bool) -> str:
     from sturdis.archive import run
     from sturdis.archive.layout import shown_time
 
@@ -144,6 +75,8 @@ def _status_text(found: "Status") -> str:
         lines.append(f"stored   up to {shown_time(found.chain.end_ms)}, {age} ago")
     if found.behind is not None:
         lines.append(f"behind   {units.human_bytes(found.behind)} that the server wrote since")
+    elif not has_server:
+        lines.append("behind   unknown; name the server to compare: sturdis archive status TARGET STORE")
     if found.proof is None:
         lines.append("proven   never; `sturdis archive prove` restores it and compares")
     elif not found.proof.differences:
@@ -152,12 +85,30 @@ def _status_text(found: "Status") -> str:
     return "\n".join(lines)
 
 
+@command.command("accept")
+@json_option
+@store_options
+@click.pass_obj
+def accept_command(output: Output, store: str) -> None:
+    """Accept that the server came back with far fewer keys.
+
+    `status` and `prove` pass again, and the earlier chain is pruned when it leaves the retention.
+    """
+    from sturdis.archive import run
+
+    found = run.accept(store)
+    if output.json:
+        output.value({"accepted": msgspec.to_builtins(found)})
+    else:
+        output.text(f"accepted {found}" if found else "nothing to accept")
+
+
 @command.command("list")
 @json_option
 @store_options
 @click.pass_obj
 def list_command(output: Output, store: str) -> None:
-    """Show the times of which every moment can be restored."""
+    """List the time ranges that can be restored."""
     from sturdis.archive import run
 
     chains = run.list_chains(store)
@@ -180,8 +131,6 @@ def _chain_text(chain: "ArchivedChain") -> str:
 
 
 def _chain_values(chain: "ArchivedChain") -> dict[str, object]:
-    import msgspec
-
     values: dict[str, object] = msgspec.to_builtins(chain)
     return values
 
@@ -191,7 +140,7 @@ def _chain_values(chain: "ArchivedChain") -> dict[str, object]:
 @store_options
 @click.pass_obj
 def verify_command(output: Output, store: str) -> int:
-    """Read the whole archive, and fail if anything in it is damaged or missing."""
+    """Read every object, and fail on damage or gaps."""
     from sturdis.archive import run
 
     line, is_whole, results = LiveLine(), True, []
@@ -226,16 +175,16 @@ def _verified_text(found: "Verified") -> str:
 @click.option(
     "--server",
     metavar="PATH",
-    help="Server to load it with; default: one at hand that reads the snapshot.",
+    help="Scratch server program (default: an installed one that reads the snapshot).",
 )
 @source_options(needs_store=True)
 @json_option
 @click.pass_obj
 def prove_command(output: Output, source: Source, server: str | None) -> int:
-    """Restore the archive into a scratch server, and compare it with the live one.
+    """Test-restore the archive and compare it with the server.
 
-    Both are counted at the same position: keys without an expiry, and jobs by queue and state. The
-    result is kept in the archive, where `archive status` finds it.
+    Both are counted at the same replication offset: keys without an expiry, and jobs by queue and
+    state. Exit status 1: they differ. The result is stored for `archive status`.
     """
     from sturdis.restore.prove import prove
 
@@ -252,8 +201,6 @@ def prove_command(output: Output, source: Source, server: str | None) -> int:
 
 
 def _proof_values(proof: "Proof") -> dict[str, object]:
-    import msgspec
-
     values: dict[str, object] = msgspec.to_builtins(proof)
     return values
 
@@ -262,15 +209,15 @@ def _proof_values(proof: "Proof") -> dict[str, object]:
 @click.option(
     "--server",
     metavar="PATH",
-    help="Server to make it with; default: one at hand of the release that was archived.",
+    help="Scratch server program (default: an installed one of the archived release).",
 )
 @json_option
 @store_options
 @click.pass_obj
 def snapshot_command(output: Output, store: str, server: str | None) -> None:
-    """Add a snapshot of the last moment, so that restores take less time.
+    """Add a snapshot, so that restores are faster.
 
-    It is made on this machine, from the archive: the live server is not asked.
+    It is made on this machine from the archive; the live server is not involved.
     """
     from sturdis.archive.layout import shown_time
     from sturdis.restore import snapshot
@@ -287,33 +234,51 @@ def snapshot_command(output: Output, store: str, server: str | None) -> None:
 
 @command.command("prune")
 @click.option(
-    "--days",
-    type=Days(min=0, min_open=True),
-    required=True,
-    metavar="DAYS",
-    help="Keep every moment of the last DAYS, and all that they need.",
+    "--keep", type=AGE, metavar="AGE", help="Keep every restore point of the last AGE, such as 30d."
 )
-@click.option("--yes", is_flag=True, help="Remove the rest without being asked.")
+@click.option(
+    "--days", type=Days(min=0, min_open=True), metavar="N", help="The same, as a number of days."
+)
+@dry_run_option
+@yes_option
 @json_option
 @store_options
 @click.pass_obj
-def prune_command(output: Output, store: str, *, days: float, yes: bool) -> None:
-    """Remove moments that are older than some days."""
+def prune_command(
+    output: Output, store: str, *, keep: float | None, days: float | None, dry_run: bool, yes: bool
+) -> None:
+    """Remove restore points that are older than the retention.
+
+    The snapshot that the oldest kept point starts from stays, with everything after it.
+    """
     from sturdis.archive import run
     from sturdis.archive.layout import shown_time
 
+    if (keep is None) == (days is None) or keep == 0:
+        why = "exactly one of --keep and --days is needed, with a time above zero"
+        do = PLAIN.sturdis("archive", "prune", "--keep", "30d", "--dry-run", store)
+        raise UsageError("usage", "the retention is not clear", why=why, do=do)
+    typed = ("--days", f"{days:g}") if keep is None else ("--keep", f"{keep:f}".rstrip("0").rstrip(".") + "s")
+
+    def plan(found: "Expired") -> str:
+        size, since = units.human_bytes(found.size), shown_time(found.since_ms)
+        return f"{len(found.objects)} objects, {size}, only serve restore points before {since}"
+
     def agree(found: "Expired") -> None:
-        size = units.human_bytes(found.size)
-        since = shown_time(found.since_ms)
-        output.aside(f"{len(found.objects)} objects, {size}, are only of moments before {since}")
-        do = PLAIN.sturdis("archive", "prune", "--days", f"{days:g}", "--yes", store)
+        output.aside(plan(found))
+        do = PLAIN.sturdis("archive", "prune", *typed, "--yes", store)
         cli_output.ask("Remove them?", yes=yes, refused="nothing was removed", do=do)
 
-    removed = run.prune(store, days, agree)
+    found = run.prune(store, days or (keep or 0) * 1000 / run.DAY_MS, agree, dry_run=dry_run)
+    if found.held_by is not None:
+        output.warning(f"more is kept, since {found.held_by}: {found.held_by.advice(store)}")
     if output.json:
-        output.value({"removed": len(removed.objects), "bytes": removed.size})
+        removed = {"removed": len(found.objects), "bytes": found.size}
+        output.value(removed | {"since_ms": found.since_ms, "dry_run": dry_run})
+    elif dry_run:
+        output.text(f"{plan(found)}; nothing was removed")
     else:
-        output.text(f"removed  {len(removed.objects)} objects, {units.human_bytes(removed.size)}")
+        output.text(f"removed  {len(found.objects)} objects, {units.human_bytes(found.size)}")
 
 
 command.add_command(archive_missing.command)

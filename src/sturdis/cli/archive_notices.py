@@ -1,4 +1,4 @@
-"""What an archiver tells, for people and as JSON."""
+"""Prints an archiver's notices, as text or JSON."""
 
 import sys
 from collections.abc import Callable, Mapping
@@ -26,18 +26,22 @@ EVENTS: Mapping[type[Notice], str] = {
     notices.Removed: "archive-removed",
     notices.NotRenewed: "archive-not-renewed",
     notices.RestoreFailed: "archive-restore-failed",
+    notices.Shrunk: "archive-shrunk",
+    notices.Unbounded: "archive-unbounded",
+    notices.Scheduled: "archive-scheduled",
+    notices.MaintenanceFailed: "archive-maintenance-failed",
 }
-"""Notice to the name of its event in JSON; its fields are the rest."""
+"""The `event` of each notice in JSON; the notice's fields are the other keys."""
 
 
 def printing(
     output: Output, *, segments: bool = False, err: bool = False
 ) -> Callable[[Notice], None]:
-    """Return what prints notices.
+    """Return a function that prints notices.
 
     Args:
-        output: Where to.
-        segments: Whether JSON tells of each segment.
+        output: The destination.
+        segments: Whether JSON has an event for each segment.
         err: Whether JSON goes to standard error too, as text always does.
     """
 
@@ -58,8 +62,8 @@ def _sentence(notice: Notice) -> str:  # noqa: PLR0911  one for each notice
     match notice:
         case notices.Unguarded(store=store):
             return (
-                f"{store} ignores If-None-Match: see that no second archiver writes there, since "
-                "they would overwrite each other"
+                f"{store} does not support If-None-Match: make sure that no second archiver writes "
+                "there, since they could overwrite each other"
             )
         case notices.SnapshotBegun(server=server, keys=keys):
             return f"storing a snapshot of {server} with {keys} keys"
@@ -73,25 +77,37 @@ def _sentence(notice: Notice) -> str:  # noqa: PLR0911  one for each notice
         case notices.Recovered(seconds=seconds):
             again = paint("up to date", "green", sys.stderr)
             return f"{again} again, after {units.lasting(seconds)}"
-        case notices.Failed() | notices.RestoreLimited():
+        case (
+            notices.Failed()
+            | notices.RestoreLimited()
+            | notices.Shrunk()
+            | notices.Unbounded()
+            | notices.MaintenanceFailed()
+        ):
             return _with_advice(notice)
         case notices.ServerRestored() | notices.Proven() | notices.RestoreFailed():
             return _of_restore(notice)
-        case notices.Renewed() | notices.Removed() | notices.NotRenewed():
+        case notices.Renewed() | notices.Removed() | notices.NotRenewed() | notices.Scheduled():
             return _of_renewal(notice)
         case _:
             raise TypeError(f"no sentence for {notice}")
 
 
-def _with_advice(notice: notices.Failed | notices.RestoreLimited) -> str:
+def _with_advice(notice: notices.Failed | notices.RestoreLimited | notices.Shrunk | notices.Unbounded | notices.MaintenanceFailed) -> str:
     has_ended = isinstance(notice, notices.Failed)
     label = paint("ended", "red", sys.stderr) if has_ended else "warning"
+    label = "maintenance" if isinstance(notice, notices.MaintenanceFailed) else label
     lines = (labelled("why:", notice.why, " " * 9), labelled("do:", notice.do, " " * 9))
     return "\n".join((f"{label}: {notice.what}", *lines))
 
 
-def _of_renewal(notice: notices.Renewed | notices.Removed | notices.NotRenewed) -> str:
+def _of_renewal(notice: notices.Renewed | notices.Removed | notices.NotRenewed | notices.Scheduled) -> str:
     match notice:
+        case notices.Scheduled(every_seconds=every, keep_seconds=keep):
+            return (
+                f"every {units.lasting(every)}: a proof, a snapshot, and pruning of what is older "
+                f"than {units.lasting(keep)} (--keep)"
+            )
         case notices.Renewed(time_ms=time_ms, size=size):
             return (
                 f"a new snapshot is stored: {units.human_bytes(size)}, as of {shown_time(time_ms)}"
@@ -100,7 +116,7 @@ def _of_renewal(notice: notices.Renewed | notices.Removed | notices.NotRenewed) 
             since = shown_time(since_ms)
             return f"removed {objects} objects, {units.human_bytes(size)}, older than {since}"
         case notices.NotRenewed(what=what, why=why):
-            return f"proven, but not renewed: {what}\n{labelled('why:', why, ' ' * 9)}"
+            return f"proven, but the snapshot or pruning failed: {what}\n{labelled('why:', why, ' ' * 9)}"
 
 
 def _of_restore(notice: notices.ServerRestored | notices.Proven | notices.RestoreFailed) -> str:

@@ -1,0 +1,63 @@
+"""Samples the key count of the archived server for the header of each segment."""
+
+import time
+from concurrent import futures
+from concurrent.futures import Future, ThreadPoolExecutor
+
+from msgspec import UNSET, UnsetType
+
+from sturdis.address import Address
+from sturdis.archive.primary import count_keys
+from sturdis.errors import SturdisError
+from sturdis.facts import Unseen
+from sturdis.redis import client
+from sturdis.redis.client import Link
+
+WAIT_SECONDS = 0.05
+"""Longest that a segment waits for a fresh count; then it gets the previous one."""
+
+
+class KeyCount:
+    """Asks the process `run_id` for INFO on a connection of its own, at most once in `seconds`."""
+
+    def __init__(self, address: Address, run_id: str | None, seconds: float) -> None:
+        self._address, self._run_id, self._seconds = address, run_id, seconds
+        self._thread = ThreadPoolExecutor(1, "key-count")
+        self._link: Link | None = None
+        self._request: Future[None] | None = None
+        self._next = 0.0
+        self._keys: int | UnsetType = UNSET
+
+    def sample(self) -> int | UnsetType:
+        """Return the latest count; UNSET if the server has not given one."""
+        if time.monotonic() >= self._next and (self._request is None or self._request.done()):
+            self._next = time.monotonic() + self._seconds
+            self._request = self._thread.submit(self._ask)
+            futures.wait([self._request], WAIT_SECONDS)
+        return self._keys
+
+    def close(self) -> None:
+        """Close the connection, without waiting for a reply that is under way."""
+        self._thread.submit(self._disconnect)
+        self._thread.shutdown(wait=False)
+
+    def _ask(self) -> None:
+        was_open = self._link is not None
+        try:
+            self._link = self._link or Link(self._address)
+            info = client.info(self._link)
+        except SturdisError:
+            self._disconnect()
+            if was_open:  # the server may have closed it as idle
+                self._ask()
+            return
+        # After a restart, or while it loads, the server does not count the keys of this chain.
+        if isinstance(info, Unseen) or info.get("run_id") != self._run_id:
+            return
+        if info.get("loading", "0") == "0":
+            self._keys = count_keys(info)
+
+    def _disconnect(self) -> None:
+        if self._link is not None:
+            self._link.close()
+            self._link = None

@@ -1,0 +1,82 @@
+"""`archive prune`: remove the objects that no restore point within the retention needs."""
+
+import time
+from collections.abc import Callable
+
+from msgspec import Struct
+
+from sturdis.archive import retention, segments, shrinkage
+from sturdis.archive.shrinkage import Shrinkage
+from sturdis.archive.store import Store, open_store
+
+DAY_MS = 86_400_000
+
+
+class Expired(Struct, frozen=True):
+    """The objects that only restore points before the retention need."""
+
+    since_ms: int
+    """Every restore point from this time on stays."""
+    objects: tuple[str, ...]
+    size: int
+    held_by: Shrinkage | None = None
+    """The reason why more stays than was asked for."""
+
+
+def prune(
+    address: str, days: float, agree: Callable[[Expired], None], *, dry_run: bool = False
+) -> Expired:
+    """Remove what only restore points before the last `days` need.
+
+    Args:
+        address: The store's address.
+        days: The retention.
+        agree: Called with the plan; raises to cancel.
+        dry_run: Return the plan, and remove nothing.
+
+    Raises:
+        UsageError: `usage.store`.
+        ArchiveError: As for `remove_expired`.
+    """
+    since = time.time_ns() // 1_000_000 - round(days * DAY_MS)
+    return remove_expired(open_store(address), since, agree, dry_run=dry_run)
+
+
+def remove_expired(
+    store: Store, since: int, agree: Callable[[Expired], None], *, dry_run: bool = False
+) -> Expired:
+    """Remove what only restore points before `since`, in ms since 1970, need.
+
+    Chains of a server at another address stay, and so does the last point before a shrinkage.
+    Nothing is removed if the oldest snapshot that would remain is damaged.
+
+    Raises:
+        ArchiveError: `archive.none`, `archive.foreign`, `archive.damaged`; `archive.store`.
+    """
+    chains, sizes = segments.chains(store), dict(store.objects())
+    held_by = shrinkage.find(store, chains)
+    if held_by is not None and held_by.time_ms < since:
+        since = held_by.time_ms
+    else:
+        held_by = None
+    oldest = retention.needed(chains, since)
+    if oldest is None:
+        return Expired(since, (), 0, held_by)
+    chain, snapshot = oldest
+    record = segments.read_record(store, chain, snapshot)
+    others = tuple(
+        f"{one.name}/"
+        for one in chains
+        if one.snapshots
+        and segments.read_record(store, one, one.snapshots[0]).address != record.address
+    )
+    expired = retention.expired(tuple(sizes), chains, since)
+    names = tuple(name for name in expired if not name.startswith(others))
+    found = Expired(since, names, sum(map(sizes.__getitem__, names)), held_by)
+    if names and not dry_run:
+        for _chunk in segments.read_snapshot(store, chain, snapshot, record):
+            pass  # checks its hash
+        agree(found)
+        for name in names:
+            store.remove(name)
+    return found

@@ -1,0 +1,113 @@
+"""One round of maintenance: prove an archive, add a snapshot, and prune.
+
+archive/maintenance.py runs this module as a child process.
+"""
+
+import os
+import pickle
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from sturdis import replies, units
+from sturdis.archive import segments
+from sturdis.archive.maintenance import Outcome, Round
+from sturdis.archive.notices import MaintenanceFailed, Proven, Removed, Renewed
+from sturdis.archive.prune import remove_expired
+from sturdis.archive.store import Store, open_store
+from sturdis.errors import ServerError, SturdisError
+from sturdis.facts import Unseen
+from sturdis.redis import client
+from sturdis.redis.client import Link
+from sturdis.restore import prove, snapshot
+
+MEMORY_MARGIN = 1.25
+"""Available memory that a scratch server needs, as a multiple of the live server's."""
+
+NO_SCRATCH_SERVER = ("server.missing", "data.newer_server")
+"""Codes of errors that say that this machine cannot load the archive or write its snapshot."""
+
+
+def maintain(request: Round) -> Outcome:
+    """Run a round. Only a proof that passes is followed by a snapshot and by pruning."""
+    outcome, store = Outcome(), open_store(request.store)
+    try:
+        proven_ms = [one for one in segments.chains(store) if one.snapshots][-1].snapshots[-1].time_ms
+        with Link(request.server) as link:
+            _require_memory(link)
+            now_ms = prove.earlier_clock(link)
+        proof = prove.prove_at(request.server, request.store, request.policy.server)
+        outcome.proven = Proven(proof)
+        if proof.differences:
+            return outcome
+        try:
+            made = snapshot.make(request.store, request.policy.server)
+            outcome.renewed = Renewed(made.time_ms, made.size) if made.size else None
+        finally:
+            if request.policy.keep is not None:  # the snapshot that was proven always stays
+                since = min(now_ms - round(1000 * request.policy.keep), proven_ms)
+                outcome.removed = _prune(store, since)
+    except SturdisError as error:
+        outcome.failed = MaintenanceFailed(error.what, error.why, error.do)
+        if error.code in NO_SCRATCH_SERVER:
+            with suppress(SturdisError):
+                outcome.needs_full_resync = _has_writes_since_snapshot(store)
+    return outcome
+
+
+def _prune(store: Store, since_ms: int) -> Removed | None:
+    found = remove_expired(store, since_ms, lambda _plan: None)
+    return Removed(len(found.objects), found.size, found.since_ms) if found.objects else None
+
+
+def _has_writes_since_snapshot(store: Store) -> bool:
+    chain = segments.chains(store)[-1]
+    return bool(chain.snapshots) and segments.end_place(store, chain) > chain.snapshots[-1]
+
+
+def _require_memory(live: Link) -> None:
+    """Refuse to start a scratch server that could get the live one killed.
+
+    Raises:
+        ServerError: `server.missing`.
+    """
+    info, available = client.info(live, "memory"), _available_memory()
+    used = 0 if isinstance(info, Unseen) else replies.number(info, "used_memory")
+    if available is not None and MEMORY_MARGIN * used > available:
+        raise ServerError(
+            "server.missing",
+            "there is no memory for a test restore",
+            why=f"the data takes {units.human_bytes(used)}, and {units.human_bytes(available)} "
+            "are available; nothing is pruned without a proof",
+            do="add memory, or run `sturdis archive prove` and `prune` on another machine",
+        )
+
+
+def _available_memory() -> int | None:
+    """Return the bytes that the machine has available, within a container's limit; None: unknown."""
+    found = []
+    with suppress(OSError, KeyError, ValueError):
+        fields = replies.parse(Path("/proc/meminfo").read_text().replace("\n", "\r\n"))
+        found.append(int(fields["MemAvailable"].split()[0]) << 10)
+    with suppress(OSError, KeyError, ValueError):  # `max`: no limit
+        group = Path("/sys/fs/cgroup")
+        usage = dict(line.split() for line in (group / "memory.stat").read_text().splitlines())
+        found.append(max(0, int((group / "memory.max").read_text()) - int(usage["anon"])))
+    return min(found, default=None)
+
+
+def main() -> None:
+    """Read a `Round` from standard input, and print its `Outcome`."""
+    request = pickle.load(sys.stdin.buffer)  # noqa: S301  from the parent process
+    os.nice(10)
+    with suppress(OSError):  # if memory runs out, the kernel kills this and not the live server
+        Path("/proc/self/oom_score_adj").write_text("1000")
+    with suppress(KeyboardInterrupt, BrokenPipeError):
+        sys.stdout.buffer.write(msgspec.json.encode(maintain(request)))
+        sys.stdout.buffer.flush()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,78 @@
+"""The archiver of `up --archive`, its maintenance and its metrics."""
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from sturdis import spec as specs
+from sturdis.address import Address
+from sturdis.archive.archiver import Archiver, beside
+from sturdis.archive.limits import with_limits
+from sturdis.archive.maintenance import Maintenance, Policy
+from sturdis.archive.notices import Followed, Notice
+from sturdis.archive.store import Store
+from sturdis.local import archives
+from sturdis.metrics.archive import ARCHIVE_HEALTHY, ARCHIVE_PROVEN, ARCHIVE_STORED
+from sturdis.metrics.samples import Sample
+
+if TYPE_CHECKING:
+    from sturdis.up.deployment import UpRequest
+
+
+@contextmanager
+def archiving(
+    request: "UpRequest",
+    folder: Path,
+    store: Store,
+    address: Address,
+    notify: Callable[[Notice], None],
+    *,
+    program: str | None = None,
+    find_server: Callable[[], Address] | None = None,
+    recorded_as: str = "",
+) -> Iterator[Callable[[], list[Sample]]]:
+    """Archive a server during the block, and yield a function that returns the archive's metrics.
+
+    Args:
+        request: Gives the retention, the bound on loss, and whether to prove.
+        folder: The data folder, for which the archive is remembered.
+        store: The destination.
+        address: The server.
+        notify: Called with each notice, from other threads.
+        program: The server's program, for scratch servers.
+        find_server: As for `Archiver`.
+        recorded_as: As for `Archiver`.
+    """
+
+    @with_limits
+    def note(notice: Notice) -> None:
+        if isinstance(notice, Followed):
+            archives.remember(folder, archives.KnownArchive(str(store), notice.chain))
+        notify(notice)
+
+    known = claimed = ""
+    before = archives.recall(folder)
+    if before is not None and before.store == str(store):
+        known, claimed = ("", before.chain) if before.is_source else (before.chain, "")
+    archiver = Archiver(
+        address, store, note, known=known, claimed=claimed, max_loss=specs.max_loss(request.spec),
+        find_server=find_server, recorded_as=recorded_as,
+    )  # fmt: skip
+    maintenance = Maintenance(archiver, Policy(request.keep, server=program))
+    with ExitStack() as stack:
+        stack.enter_context(beside(archiver))
+        if request.spec.archive.prove:
+            stack.enter_context(maintenance.running())
+        yield lambda: _samples(archiver, maintenance)
+
+
+def _samples(archiver: Archiver, maintenance: Maintenance) -> list[Sample]:
+    stored, proof = archiver.stored, maintenance.last_proof
+    differs = proof is not None and bool(proof.differences)
+    samples = [ARCHIVE_HEALTHY(int(archiver.is_healthy and not differs))]
+    if stored is not None:
+        samples.append(ARCHIVE_STORED(stored.time_ms / 1000))
+    if proof is not None and not differs:
+        samples.append(ARCHIVE_PROVEN(proof.time_ms / 1000))
+    return samples
