@@ -84,6 +84,7 @@ def archiving(
     whole = [chain.name for chain in segments.begin_archive(store) if chain.snapshots]
     last = whole[-1] if whole else ""
     port = server if isinstance(server, int) else server.port
+    others.setdefault("watch", 600)  # tests remove objects, and look before it is repaired
     names = {"known": last * known, "claimed": last * claimed}
     archiver = Archiving(port, store, kept_seconds, every=every, **names, **others)
     archiver.thread.start()

@@ -6,7 +6,6 @@ from contextlib import suppress
 from sturdis.archive import layout, segments, shrinkage
 from sturdis.archive import store as stores
 from sturdis.archive.layout import Chain, Place
-from sturdis.archive.shrinkage import Shrinkage
 from sturdis.archive.store import Store
 from sturdis.errors import ArchiveError
 
@@ -33,7 +32,7 @@ class ChainWatch:
         self._seconds = seconds
         self._list_at = 0.0
         self._has_compared = False
-        self.shrinkage: Shrinkage | None = None
+        self.shrinkage: shrinkage.Shrinkage | None = None
         self.is_reachable = True
         """Whether the store answered the last periodic check."""
 

@@ -56,7 +56,9 @@ class Merging:
             self._chain, self._waiting = Chain(chain, (), ()), []
         self._waiting.append((place, content))
         size = sum(len(one) for _place, one in self._waiting)
-        is_large = size >= MOST_BYTES or place.offset - self._waiting[0][0].offset >= MOST_STREAM_BYTES
+        is_large = (
+            size >= MOST_BYTES or place.offset - self._waiting[0][0].offset >= MOST_STREAM_BYTES
+        )
         if len(self._waiting) < self._at_once and not is_large:
             return
         waiting, self._waiting = self._waiting, []

@@ -68,7 +68,9 @@ def count_keys(info: Mapping[str, str]) -> int:
 def stream_db(rdb_head: bytes) -> int:
     """Return the database that is selected after a snapshot: a replica sends no SELECT there."""
     found = _STREAM_DB.search(rdb_head)
-    return max(0, int.from_bytes(b"".join(found.groups(b"")), "little", signed=True)) if found else 0
+    return (
+        max(0, int.from_bytes(b"".join(found.groups(b"")), "little", signed=True)) if found else 0
+    )
 
 
 def lost_master(info: Mapping[str, str]) -> str:

@@ -97,7 +97,7 @@ def status_of(store: Store, link: Link | None) -> Status:
 
 
 def stored_offset(info: Mapping[str, str]) -> int | None:
-    """Return the offset that the archiver in INFO replication has acknowledged; None: no archiver."""
+    """Return the archiver's acknowledged offset in INFO replication; None: no archiver."""
     return max((replies.number(one, "offset") for one in replies.archivers(info)), default=None)
 
 

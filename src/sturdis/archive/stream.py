@@ -8,7 +8,16 @@ from sturdis.archive.stream_commands import NOISE, StreamCommand, StreamError, c
 NOISE_BYTES = 256 << 10
 """Bytes of commands that change no data, such as PING and PUBLISH, that make a segment anyway."""
 
-__all__ = ["NOISE", "NOISE_BYTES", "Pending", "StreamCommand", "StreamError", "commands", "last_flush", "select"]
+__all__ = [
+    "NOISE",
+    "NOISE_BYTES",
+    "Pending",
+    "StreamCommand",
+    "StreamError",
+    "commands",
+    "last_flush",
+    "select",
+]
 
 
 class Pending:

@@ -47,9 +47,9 @@ command.add_command(run_command)
 def status_command(output: Output, source: Source) -> int:
     """Check that the archive is restorable and current.
 
-    Exit status 1: objects are missing, the store lacks writes of TARGET, TARGET is a replica without
-    its master, the server came back with far fewer keys, or the last proof failed. Without TARGET
-    only the store is checked.
+    Exit status 1: objects are missing, the store lacks writes of TARGET, TARGET is a replica
+    without its master, the server came back with far fewer keys, or the last proof failed. Without
+    TARGET only the store is checked.
     """
     from sturdis.archive import run
 
@@ -76,7 +76,9 @@ def _status_text(found: "Status", *, has_server: bool) -> str:
     if found.behind is not None:
         lines.append(f"behind   {units.human_bytes(found.behind)} that the server wrote since")
     elif not has_server:
-        lines.append("behind   unknown; name the server to compare: sturdis archive status TARGET STORE")
+        lines.append(
+            "behind   unknown; name the server to compare: sturdis archive status TARGET STORE"
+        )
     if found.proof is None:
         lines.append("proven   never; `sturdis archive prove` restores it and compares")
     elif not found.proof.differences:
@@ -258,7 +260,11 @@ def prune_command(
         why = "exactly one of --keep and --days is needed, with a time above zero"
         do = PLAIN.sturdis("archive", "prune", "--keep", "30d", "--dry-run", store)
         raise UsageError("usage", "the retention is not clear", why=why, do=do)
-    typed = ("--days", f"{days:g}") if keep is None else ("--keep", f"{keep:f}".rstrip("0").rstrip(".") + "s")
+    typed = (
+        ("--days", f"{days:g}")
+        if keep is None
+        else ("--keep", f"{keep:f}".rstrip("0").rstrip(".") + "s")
+    )
 
     def plan(found: "Expired") -> str:
         size, since = units.human_bytes(found.size), shown_time(found.since_ms)

@@ -93,7 +93,13 @@ def _sentence(notice: Notice) -> str:  # noqa: PLR0911  one for each notice
             raise TypeError(f"no sentence for {notice}")
 
 
-def _with_advice(notice: notices.Failed | notices.RestoreLimited | notices.Shrunk | notices.Unbounded | notices.MaintenanceFailed) -> str:
+def _with_advice(
+    notice: notices.Failed
+    | notices.RestoreLimited
+    | notices.Shrunk
+    | notices.Unbounded
+    | notices.MaintenanceFailed,
+) -> str:
     has_ended = isinstance(notice, notices.Failed)
     label = paint("ended", "red", sys.stderr) if has_ended else "warning"
     label = "maintenance" if isinstance(notice, notices.MaintenanceFailed) else label
@@ -101,7 +107,9 @@ def _with_advice(notice: notices.Failed | notices.RestoreLimited | notices.Shrun
     return "\n".join((f"{label}: {notice.what}", *lines))
 
 
-def _of_renewal(notice: notices.Renewed | notices.Removed | notices.NotRenewed | notices.Scheduled) -> str:
+def _of_renewal(
+    notice: notices.Renewed | notices.Removed | notices.NotRenewed | notices.Scheduled,
+) -> str:
     match notice:
         case notices.Scheduled(every_seconds=every, keep_seconds=keep):
             return (
@@ -116,7 +124,8 @@ def _of_renewal(notice: notices.Renewed | notices.Removed | notices.NotRenewed |
             since = shown_time(since_ms)
             return f"removed {objects} objects, {units.human_bytes(size)}, older than {since}"
         case notices.NotRenewed(what=what, why=why):
-            return f"proven, but the snapshot or pruning failed: {what}\n{labelled('why:', why, ' ' * 9)}"
+            reason = labelled("why:", why, " " * 9)
+            return f"proven, but the snapshot or pruning failed: {what}\n{reason}"
 
 
 def _of_restore(notice: notices.ServerRestored | notices.Proven | notices.RestoreFailed) -> str:

@@ -62,7 +62,7 @@ from sturdis.errors import UsageError
     metavar="ADDRESS",
     help="With --serve: follow a replica of the master that these sentinels name.",
 )
-@source_options(needs_store=True)
+@source_options(needs_store=True, in_cluster=False)
 @json_option
 @click.pass_obj
 def run_command(
@@ -125,7 +125,9 @@ EXCLUDES = {
 
 def _refuse_ineffective(values: Mapping[str, object]) -> None:
     given = {name for name, value in values.items() if value is not None and value is not False}
-    reasons = {one: f"it needs {_flag(other)}" for one, other in NEEDS.items() if other not in given}
+    reasons = {
+        one: f"it needs {_flag(other)}" for one, other in NEEDS.items() if other not in given
+    }
     for name in given & EXCLUDES.keys():
         reasons |= dict.fromkeys(EXCLUDES[name], f"{_flag(name)} is given too")
     reasons |= {name: "it is zero" for name in ("keep", "snapshot_every") if values[name] == 0}

@@ -1,7 +1,5 @@
 """The diagnosis `archive`: the server's backup is not current, or not restorable."""
 
-from pathlib import Path
-
 from msgspec.structs import replace
 
 from sturdis import replies
@@ -12,16 +10,15 @@ from sturdis.commands import PLAIN
 from sturdis.doctor.diagnosis import Diagnoses, Diagnosis, ranked
 from sturdis.errors import ArchiveError, SturdisError
 from sturdis.facts import Unseen
-from sturdis.local import archives
 from sturdis.reach.reached import Reached
 from sturdis.redis import client
 from sturdis.redis.client import Link
 from sturdis.report import Severity
 
 
-def with_archive(found: Diagnoses, server: Reached) -> Diagnoses:
-    """Add what `archive status` finds for a running `up`, or else what the server shows."""
-    address = _store_of(server)
+def with_archive(found: Diagnoses, server: Reached, store: str | None = None) -> Diagnoses:
+    """Add what `archive status` finds in `store`, or in that of `up`, or else what INFO shows."""
+    address = store or (server.running.archive if server.running else "")
     try:
         with Link(server.address) as link:
             problems = _check_store(address, link) if address else _check_server(link)
@@ -42,14 +39,6 @@ def with_archive(found: Diagnoses, server: Reached) -> Diagnoses:
         f"read the archiver's messages, then {ask}",
     )
     return replace(found, found=ranked([*found.found, diagnosis]))
-
-
-def _store_of(server: Reached) -> str:
-    """Return the store that the running `up` archives to; empty if there is none."""
-    if server.running is None or not server.running.is_archived:
-        return ""
-    known = archives.recall(Path(server.running.at.data))
-    return known.store if known else ""
 
 
 def _check_store(address: str, link: Link) -> tuple[str, ...]:

@@ -34,7 +34,9 @@ def maintain(request: Round) -> Outcome:
     """Run a round. Only a proof that passes is followed by a snapshot and by pruning."""
     outcome, store = Outcome(), open_store(request.store)
     try:
-        proven_ms = [one for one in segments.chains(store) if one.snapshots][-1].snapshots[-1].time_ms
+        proven_ms = (
+            [one for one in segments.chains(store) if one.snapshots][-1].snapshots[-1].time_ms
+        )
         with Link(request.server) as link:
             _require_memory(link)
             now_ms = prove.earlier_clock(link)
@@ -86,7 +88,7 @@ def _require_memory(live: Link) -> None:
 
 
 def _available_memory() -> int | None:
-    """Return the bytes that the machine has available, within a container's limit; None: unknown."""
+    """Return the available bytes, within a container's limit; None: unknown."""
     found = []
     with suppress(OSError, KeyError, ValueError):
         fields = replies.parse(Path("/proc/meminfo").read_text().replace("\n", "\r\n"))

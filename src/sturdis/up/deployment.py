@@ -12,9 +12,8 @@ import platformdirs
 from msgspec.structs import replace
 
 from sturdis import address, replies, servers
-from sturdis import spec as specs
 from sturdis.address import LOOPBACK, PASSWORD_VARIABLE, TARGET_VARIABLE, Address
-from sturdis.archive.notices import Followed, Notice
+from sturdis.archive.notices import Notice
 from sturdis.commands import PLAIN, shell_command
 from sturdis.errors import AccessError, CommandError, DataError, SpecError, UsageError
 from sturdis.local import archives, binaries, data_folder, ports, programs, running, signals
@@ -30,6 +29,7 @@ from sturdis.up.host import LocalHost
 
 if TYPE_CHECKING:
     from sturdis.archive.store import Store
+    from sturdis.metrics.samples import Sample
 
 
 @dataclass(frozen=True)
@@ -61,6 +61,8 @@ class UpRequest:
     """Address of the store that gets every write; None: there is no archive."""
     promote: str | None = None
     """With sentinels: the server that becomes master, such as `server-2`; None: it is elected."""
+    keep: float | None = None
+    """The retention of the archive in seconds; None: nothing is pruned."""
 
 
 def refuse_open(request: UpRequest) -> None:
@@ -184,6 +186,8 @@ class Deployment:
     stack: ExitStack
     archived: "tuple[Store, Address] | None" = None
     """Where the archive is, and how its archiver reaches the server."""
+    more_metrics: "list[Callable[[], list[Sample]]]" = field(default_factory=list)
+    """Sources of metrics beside the server's, which the endpoint reads at each scrape."""
 
     def announce(self, notify: Callable[[Notice], None]) -> UpServer:
         """Record the server in its data folder, publish it, and return how to reach it.
@@ -191,27 +195,8 @@ class Deployment:
         From now on its writes are archived, if that was asked for.
         """
         remember(self.folder, self.offer)
-        if self.archived is not None:
-            from sturdis.archive.archiver import Archiver, beside
-            from sturdis.archive.limits import with_limits
-
-            store, address = self.archived
-
-            @with_limits
-            def note(notice: Notice) -> None:
-                if isinstance(notice, Followed):
-                    known = archives.KnownArchive(str(store), notice.chain)
-                    archives.remember(self.folder.path, known)
-                notify(notice)
-
-            known = claimed = ""
-            before = archives.recall(self.folder.path)
-            if before is not None and before.store == str(store):
-                known, claimed = ("", before.chain) if before.is_source else (before.chain, "")
-            bound = specs.max_loss(self.request.spec)
-            archiver = Archiver(address, store, note, known=known, claimed=claimed, max_loss=bound)
-            self.stack.enter_context(beside(archiver))
-        entry = RunningUp(self.planned, self.request.spec)
+        archive = "" if self.archived is None else self._start_archiver(*self.archived, notify)
+        entry = RunningUp(self.planned, self.request.spec, archive=archive)
         notes = [note for note in (self._full(), self.host.note) if note]
         if self.folder.is_open:
             close = shell_command("chmod", "700", str(self.folder.path))
@@ -221,6 +206,19 @@ class Deployment:
         except OSError as error:
             notes.append(f"other commands need the address: {error.filename}: {error.strerror}")
         return replace(self.planned, note="; ".join(notes))
+
+    def _start_archiver(
+        self, store: "Store", address: Address, notify: Callable[[Notice], None]
+    ) -> str:
+        """Start the archiver, and return the address of its store."""
+        from sturdis.up.archiving import archiving
+
+        program = self.offer.server.path
+        samples = self.stack.enter_context(
+            archiving(self.request, self.folder.path, store, address, notify, program=program)
+        )
+        self.more_metrics.append(samples)
+        return str(store)
 
     def _full(self) -> str:
         """Say that the server refuses new jobs, if its data leave no room; else nothing."""
