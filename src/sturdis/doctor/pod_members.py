@@ -76,7 +76,7 @@ def with_members(found: Diagnoses, pods: Mapping[str, PodMember], commands: Comm
     return structs.replace(found, found=ranked(problems), notes=(*found.notes, *copies))
 
 
-def promote(cluster: Cluster, spec: Spec, pod: str) -> None:
+def promote(cluster: Cluster, spec: Spec, pod: str, *, dry_run: bool = False) -> None:
     """Let the server of `pod` become master of a deployment that has none.
 
     Raises:
@@ -92,7 +92,8 @@ def promote(cluster: Cluster, spec: Spec, pod: str) -> None:
             why=_describe(pods) or "the spec does not have topology: sentinel",
             do=f"{cluster.commands.sturdis('doctor')}    says whether a choice is needed",
         )
-    _ask(cluster, spec, list(pods).index(pod), "promote")
+    if not dry_run:
+        _ask(cluster, spec, list(pods).index(pod), "promote")
 
 
 def _loadable(pods: Mapping[str, PodMember]) -> list[str]:
