@@ -100,7 +100,10 @@ def refuse_for_several(request: UpRequest, *, board: bool = False) -> None:
         )
     reasons = {
         "--adopt": (request.adopt, "its processes end with the `up` that started them"),
-        "--archive": (request.archive is not None, "an archive follows one server"),
+        "--archive with archive.maxLoss": (
+            request.archive is not None and request.spec.archive.max_loss is not None,
+            "the master accepts writes while any replica answers, whatever the archive has",
+        ),
         "--bind": (request.bind is not None, "its sentinels name servers by 127.0.0.1"),
         "--board": (board, "the page does not follow a failover"),
         "--drills": (
@@ -114,7 +117,7 @@ def refuse_for_several(request: UpRequest, *, board: bool = False) -> None:
                 "usage",
                 f"{option} does not apply to a spec with topology: sentinel",
                 why=why,
-                do=f"leave out {option}",
+                do=f"leave out {option.split()[-1]}",
             )
 
 

@@ -57,6 +57,8 @@ class Group:
     stopping: threading.Event
     """Set when the deployment ends: a server that ended needs no new master then."""
     watch: MasterWatch = field(default_factory=lambda: MasterWatch(Address(LOOPBACK)))
+    program: str | None = None
+    """The path of the members' server program."""
 
     def address(self, member: Member) -> Address:
         """Return where a member answers, with the password."""
@@ -114,7 +116,7 @@ def prepare(request: UpRequest, stack: ExitStack, site: Site | None = None, why:
     master = next(member for member in servers if member.at.port == watch.master.port)
     return Group(
         servers, sentinels, master, addresses, links, password, site.path / layout.PASSWORD,
-        site.events, making.stopping, watch,
+        site.events, making.stopping, watch, offer.server.path,
     )  # fmt: skip
 
 
@@ -233,7 +235,8 @@ class _Making:
         server.elected.set()
 
     def _replicated(self, folder: DataFolder, port: int) -> ReplicatedServer:
-        setup = ServerSetup(str(folder.path), LOOPBACK, port, self.password)
+        archived = self.request.archive is not None
+        setup = ServerSetup(str(folder.path), LOOPBACK, port, self.password, archived=archived)
         return ReplicatedServer(
             self.request.spec, self.offer.server, folder, setup, self.links, self.stopping,
             self.watch, lambda copy: self.site.notify(OfMember(folder.path.name, copy)),

@@ -1,6 +1,7 @@
 """How others find the master of a Sentinel deployment, whoever that is."""
 
 from contextlib import ExitStack, suppress
+from typing import TYPE_CHECKING
 
 from msgspec import structs
 
@@ -12,6 +13,9 @@ from sturdis.up.deployment import UpRequest
 from sturdis.up.sentinel.group import Group
 from sturdis.up.sentinel.member import Member
 
+if TYPE_CHECKING:
+    from sturdis.up.sentinel.archiving import GroupArchive
+
 
 class Publication:
     """The master's metrics, and its entry among the running `up`.
@@ -20,7 +24,8 @@ class Publication:
         PortError: The port of the metrics cannot be listened on.
     """
 
-    def __init__(self, request: UpRequest) -> None:
+    def __init__(self, request: UpRequest, archive: "GroupArchive | None" = None) -> None:
+        self.archive = archive
         self._request = request
         self._metrics = deployment.listen_for_metrics(request)
         self._entry = ExitStack()
@@ -41,8 +46,10 @@ class Publication:
         # The old entry goes last, so that no command finds none; one of the same port is its file.
         if self._last is not None and self._last.port == at.port:
             self._entry.close()
+        store = "" if self.archive is None else str(self.archive.store)
+        entry = RunningUp(at, self._request.spec, archive=store)
         with self._entry.pop_all(), suppress(OSError):  # other commands then need the address
-            self._entry.enter_context(running.announced(RunningUp(at, self._request.spec)))
+            self._entry.enter_context(running.announced(entry))
         self._last = at
         self._metrics.serve(group.address(master))
         return at

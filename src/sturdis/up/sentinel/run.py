@@ -8,6 +8,7 @@ from dataclasses import replace
 from queue import Empty
 
 from sturdis.address import MASTER_NAME_VARIABLE, SENTINELS_VARIABLE
+from sturdis.archive.notices import Notice as ArchiveNotice
 from sturdis.errors import SturdisError
 from sturdis.local import signals
 from sturdis.up import deployment, host
@@ -32,6 +33,8 @@ from sturdis.up.supervisor import (
     StopRequested,
 )
 
+Notify = Callable[[Notice | ArchiveNotice], None]
+
 RETRY_SECONDS = 5.0
 """Time until a member that could not run is tried again."""
 
@@ -42,7 +45,7 @@ EVERY = 0.5
 """Seconds between two looks at them later."""
 
 
-def up(request: UpRequest, notify: Callable[[Notice], None]) -> int:
+def up(request: UpRequest, notify: Notify) -> int:
     """Run the deployment on this machine until a signal stops it or its command ends.
 
     Returns:
@@ -54,11 +57,19 @@ def up(request: UpRequest, notify: Callable[[Notice], None]) -> int:
     """
     deployment.refuse_for_several(request)
     deployment.require_command(request)
+    notify = _one_at_a_time(notify)
     with signals.unwinding(), ExitStack() as stack:
-        site = Site(groups.folder_of(request, stack), notify=_one_at_a_time(notify), locks=stack)
+        site = Site(groups.folder_of(request, stack), notify=notify, locks=stack)
+        archive = None
+        if request.archive is not None:
+            from sturdis.up.sentinel.archiving import GroupArchive
+
+            archive = GroupArchive(request, request.archive, site, notify)
         held = stack.enter_context(ExitStack())
         group = groups.prepare(request, held, site)
-        publication = stack.enter_context(closing(Publication(request)))
+        publication = stack.enter_context(closing(Publication(request, archive)))
+        if archive is not None:
+            stack.callback(archive.close)  # after the members, whose last writes it stores
         stack.callback(signals.ignore)
 
         def elect(why: str) -> Group:
@@ -69,10 +80,10 @@ def up(request: UpRequest, notify: Callable[[Notice], None]) -> int:
             return _Run(group, publication, request.command, site, elect).run()
 
 
-def _one_at_a_time(notify: Callable[[Notice], None]) -> Callable[[Notice], None]:
+def _one_at_a_time(notify: Notify) -> Notify:
     turn = threading.Lock()
 
-    def locked(notice: Notice) -> None:
+    def locked(notice: Notice | ArchiveNotice) -> None:
         with turn:
             notify(notice)
 
@@ -141,6 +152,8 @@ class _Run:
         if self._goes_on:
             monitor.start()
         self._until(monitor.is_replicated)
+        if self._goes_on and (archive := self._publication.archive):
+            archive.start(group, lambda: self._group.watch.master)
         self._start(group.sentinels)
         self._until(monitor.sentinels_agree)
         if not self._goes_on:

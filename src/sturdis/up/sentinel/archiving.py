@@ -1,0 +1,57 @@
+"""`up --archive` with sentinels: one archiver for the group, which follows a replica."""
+
+from collections.abc import Callable
+from contextlib import ExitStack
+
+from sturdis.address import Address
+from sturdis.archive import segments
+from sturdis.archive.notices import Notice
+from sturdis.archive.replicas import ReplicaChoice
+from sturdis.archive.store import open_store
+from sturdis.local import archives, members
+from sturdis.local.data_folder import AOF_FOLDER
+from sturdis.metrics.samples import Sample
+from sturdis.up.archiving import archiving
+from sturdis.up.deployment import UpRequest
+from sturdis.up.sentinel.group import Group, Site
+
+
+class GroupArchive:
+    """The archive of a group, across failovers and elections; the first server stands for all.
+
+    Raises:
+        UsageError: `usage.store`.
+        ArchiveError: The store cannot be used, and no server has data.
+    """
+
+    def __init__(
+        self, request: UpRequest, address: str, site: Site, notify: Callable[[Notice], None]
+    ) -> None:
+        self._request, self._notify = request, notify
+        self._folder = site.path / members.SERVERS[0]
+        self._running = ExitStack()
+        self._samples: Callable[[], list[Sample]] | None = None
+        self.store = open_store(address)
+        archives.recall(self._folder)  # refuses a newer record before a server starts
+        if not any((site.path / name / AOF_FOLDER).exists() for name in members.SERVERS):
+            segments.begin_archive(self.store)
+
+    def start(self, group: Group, find_master: Callable[[], Address]) -> None:
+        """Start the archiver, unless it runs."""
+        if self._samples is not None:
+            return
+        first = group.address(group.servers[0])
+        running = archiving(
+            self._request, self._folder, self.store, first, self._notify,
+            program=group.program, find_server=ReplicaChoice(find_master),
+            recorded_as=str(first.without_login()),
+        )  # fmt: skip
+        self._samples = self._running.enter_context(running)
+
+    def samples(self) -> list[Sample]:
+        """Return the archive's metrics."""
+        return [] if self._samples is None else self._samples()
+
+    def close(self) -> None:
+        """Store what has arrived, and stop."""
+        self._running.close()
