@@ -3,6 +3,7 @@
 Its own archive keeps what is replaced, so a second restore undoes the first.
 """
 
+import dataclasses
 import secrets
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
@@ -15,7 +16,7 @@ from msgspec.structs import replace
 from sturdis import replies
 from sturdis.address import Address
 from sturdis.aof.copying import CopyProgress
-from sturdis.archive import layout, replicas, segments
+from sturdis.archive import layout, segments, status
 from sturdis.archive.store import Store, open_store
 from sturdis.commands import PLAIN
 from sturdis.errors import ArchiveError, SturdisError, TargetError
@@ -90,6 +91,8 @@ def replace_data(
         live.require_no_eviction(server.link, address)
         server.require_archived()
         release = live.release_at(server.link)
+        if request.pause is None and server.keys():  # workers go on while the archive is loaded
+            request = dataclasses.replace(request, pause=True)
     with run.temporary_restore(request, tell, release) as (found, scratch), run.about_target():
         restored = replace(found, place=str(address), described=reached.described)
         dialect = live.dialect_for(scratch.link, release, address)
@@ -240,33 +243,27 @@ class _LiveServer:
         offset, due = 0, 0.0
         while True:
             if time.monotonic() >= due:
-                if self._stored() is not None:
+                if status.await_stored(self.link, 0, 0) is not None:  # it has an archiver
                     self._await_archiver(offset)
                 offset = replies.number(_info(self.link, "replication"), "master_repl_offset")
                 due = time.monotonic() + PACE_SECONDS
             yield
 
-    def _stored(self) -> int | None:
-        """Return the offset that its archiver has acknowledged; None: it has none."""
-        found = replicas.archivers(_info(self.link, "replication"), self._address)
-        return max((replies.number(one, "offset") for one in found), default=None)
-
     def _await_archiver(self, offset: int) -> None:
-        end = time.monotonic() + ARCHIVED_SECONDS
-        while (stored := self._stored()) is not None and stored < offset:
-            if time.monotonic() > end:
-                raise self._not_archived(f"nothing was stored for {ARCHIVED_SECONDS:.0f} s")
-            Event().wait(POLL_SECONDS)
+        stored = status.await_stored(self.link, offset, ARCHIVED_SECONDS)
         if stored is None:
             raise self._not_archived("no archiver follows the server")
+        if stored < offset:
+            late = f"{offset - stored} bytes were not stored within {ARCHIVED_SECONDS:.0f} s"
+            raise self._not_archived(late)
 
     def _not_archived(self, why: str) -> ArchiveError:
-        status = PLAIN.sturdis("archive status", str(self._address), str(self._store))
+        check = PLAIN.sturdis("archive status", str(self._address), str(self._store))
         return ArchiveError(
             "archive.behind",
             f"the data of {self._address} is not in {self._store}, so it is not replaced",
             why=f"{why}; the restore could not be undone",
-            do=f"{status}    says what the archiver lacks",
+            do=f"{check}    says what the archiver lacks",
         )
 
 
