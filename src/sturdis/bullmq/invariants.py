@@ -84,8 +84,6 @@ def judge_job(job: JobFacts) -> Kind | None:
         return _judge_unlisted(job)
     if job.is_foreign or not job.names <= REMNANT_FIELDS:
         return Kind.UNKNOWN_KEYS
-    if not job.are_lists_known:
-        return None
     return Kind.REMNANT if job.names else Kind.JOB_PARTS if job.parts else None
 
 

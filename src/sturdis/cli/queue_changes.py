@@ -13,7 +13,7 @@ import click
 
 from sturdis.cli import completion
 from sturdis.cli import output as cli_output
-from sturdis.cli.options import AGE, Command, json_option
+from sturdis.cli.options import AGE, Command, dry_run_option, json_option, yes_option
 from sturdis.cli.output import Output, is_terminal
 from sturdis.cli.progress import LiveLine
 from sturdis.cli.queue_coverage import changing_status, search_progress
@@ -46,8 +46,11 @@ class ChangeOptions:
         return self.export or Path(f"queues-{task}-{datetime.now(UTC):%Y%m%dT%H%M%S.%f}.jsonl")
 
 
-def change_options(command: Command) -> Command:
-    """Add the options of `ChangeOptions` to a command, which takes them as `how`."""
+def change_options(command: Command, *, deletes: bool = True) -> Command:
+    """Add the options of `ChangeOptions` to a command, which takes them as `how`.
+
+    A command that `deletes` nothing still accepts the options of the export, but hides them.
+    """
 
     @functools.wraps(command)
     def gathered(
@@ -66,11 +69,12 @@ def change_options(command: Command) -> Command:
             "--export",
             type=click.Path(path_type=Path),
             metavar="FILE",
-            help="Save the jobs in this new file first; default: one in this folder.",
+            help="Save the jobs in this new file first (default: one in this folder).",
+            hidden=not deletes,
         ),
-        click.option("--no-export", is_flag=True, help="Do not save the jobs."),
-        click.option("--dry-run", is_flag=True, help="Only show the plan."),
-        click.option("--yes", is_flag=True, help="Do not ask for confirmation."),
+        click.option("--no-export", is_flag=True, help="Do not save the jobs.", hidden=not deletes),
+        dry_run_option,
+        yes_option,
     )
     return functools.reduce(lambda inner, option: option(inner), reversed(options), gathered)
 
@@ -101,17 +105,24 @@ def logged(
     """
     from sturdis.queues import log
 
+    with (
+        log.recording(task, target, details, output.warning),
+        reporting_interrupt(output, task, details, undoing),
+    ):
+        yield
+
+
+@contextmanager
+def reporting_interrupt(
+    output: Output, task: str, details: dict[str, object], undoing: str
+) -> Iterator[None]:
+    """Say after Ctrl-C how many jobs the block has changed."""
     try:
         yield
     except KeyboardInterrupt:
         if done := details.get("jobs"):
             output.aside(f"{task}: {done:,} jobs or a few more{undoing}")
         raise
-    finally:
-        try:
-            log.write(task, target, **details)
-        except OSError as error:
-            output.warning(f"the change is not in the log of changes: {error.strerror}")
 
 
 @click.command("clean", cls=TargetCommand)
@@ -120,13 +131,13 @@ def logged(
     type=AGE,
     default="1h",
     metavar="AGE",
-    help="Keep jobs that were completed within this time; default: 1h.",
+    help="Keep jobs that were completed within this time (default: 1h).",
 )
 @click.option(
     "--keep-failed",
     type=AGE,
     metavar="AGE",
-    help="Also delete failed jobs, but keep those of this time; default: keep all.",
+    help="Also delete failed jobs, but keep those of this time (default: keep all).",
 )
 @click.option("--until-free", is_flag=True, help="Stop as soon as 70 % of memory are in use.")
 @place_options
@@ -144,10 +155,10 @@ def clean(
     place: Place,
     how: ChangeOptions,
 ) -> int:
-    """Delete old completed jobs and events, also when memory is full.
+    """Delete old completed jobs and events.
 
-    Without a QUEUE it cleans all queues. Jobs that wait, run or are delayed are never deleted, nor
-    are children that their parent waits for.
+    Works when memory is full. Without a QUEUE it cleans all queues. Unfinished jobs are never
+    deleted, nor are children that their parent waits for.
     """
     from sturdis.bullmq.queues import named
     from sturdis.queues import clean as cleaning
@@ -225,6 +236,8 @@ def _show_plan(output: Output, target: str, wanted: "CleanPlan") -> None:
     if output.json:
         parts = [
             {
+                "prefix": part.queue.prefix,
+                "name": part.queue.name,
                 "queue": part.queue.base,
                 "db": part.queue.db,
                 "kind": part.kind,

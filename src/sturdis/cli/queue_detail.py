@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from msgspec import to_builtins
 
-from sturdis.queues.detail import LATEST, SHOWN, Detail
+from sturdis.queues.detail import LATEST, SHOWN, Detail, Scheduler
 from sturdis.units import lasting, printable, shortened
 
 
@@ -18,7 +18,10 @@ def _lines(found: Detail) -> Iterator[str]:
     states = ", ".join(f"{number:,} {state}" for state, number in one.counts.items() if number)
     paused = f"; paused {one.paused_by}".rstrip() if one.is_paused else ""
     release = f", BullMQ {one.release}" if one.release else ""
-    yield f"{one.queue}{release}: {states or 'no jobs'}{paused}"
+    empty = "nothing outside groups" if found.has_groups else "no jobs"
+    yield f"{one.queue}{release}: {states or empty}{paused}"
+    if found.has_groups:
+        yield "it has groups of BullMQ Pro; `sturdis queues check` counts the jobs in them"
     if one.is_limited:
         yield "a rate limit holds it back"
     if found.failures:
@@ -35,7 +38,16 @@ def _lines(found: Detail) -> Iterator[str]:
     if found.scheduled:
         yield f"\n{found.scheduled} schedulers; next"
     for scheduler in found.schedulers:
-        yield f"  in {lasting(scheduler.seconds)}  {printable(scheduler.id)}"
+        yield f"  {_when(scheduler)}  {scheduler.label}"
+
+
+def _when(scheduler: Scheduler) -> str:
+    span = lasting(abs(scheduler.seconds))
+    if scheduler.status == "ended":
+        return "has ended"
+    if scheduler.status == "dead":
+        return "has no next job"
+    return f"in {span}" if scheduler.seconds >= 0 else f"due {span} ago"
 
 
 def _of_workers(found: Detail) -> Iterator[str]:
@@ -58,6 +70,7 @@ def values(found: Detail) -> dict[str, object]:
         "release": one.release,
         "paused": one.is_paused,
         "pause": one.paused_by,
+        "has_groups": found.has_groups,
         "limited": one.is_limited,
         "jobs": dict(one.counts),
         "failures": [to_builtins(group) for group in found.failures],

@@ -84,19 +84,22 @@ def repair(
     with (
         place.opened(output, target, "queues repair", *queues) as (link, server, commands),
         step_progress(output) as progress,
-        check.checking(link, names=names, measure=check.can_measure(link), progress=progress) as c,
+        check.checking(
+            link, names=names, measure=check.can_measure(link), progress=progress
+        ) as checked,
     ):
         progress("")
-        plan, outcomes, file = repair_plan.plan(c.report.problems, chosen), None, None
+        plan = repair_plan.plan(checked.report.problems, chosen, checked.report.partial)
+        outcomes = file = None
         if plan.steps and not how.dry_run:
             file = how.file("repair")
             output.text("\n".join(_plan_lines(server, plan, file)), err=True)
             ask(how, "nothing was changed")
-            outcomes = _apply(output, c, plan, file, release=release, at=(server, commands))
-    _show(output, c.report, plan, outcomes, file, at=(server, commands))
+            outcomes = _apply(output, checked, plan, file, release=release, at=(server, commands))
+    _show(output, checked.report, plan, outcomes, file, at=(server, commands))
     if plan.left or any(outcome.skipped for outcome in outcomes or ()):
         return errors.CHECK_FAILED
-    return errors.OK if c.report.is_complete else errors.UNDETERMINED
+    return errors.OK if checked.report.is_complete else errors.UNDETERMINED
 
 
 def _apply(

@@ -12,7 +12,7 @@ from sturdis.bullmq.coverage import Coverage
 from sturdis.bullmq.queues import MemoryShare
 from sturdis.commands import Commands
 from sturdis.doctor import memory
-from sturdis.queues import clean, scripts
+from sturdis.queues import clean, log, scripts
 from sturdis.queues.clean import Part, Retention
 from sturdis.queues.export import Export
 from sturdis.queues.memory import ENOUGH_PERCENT, MemoryUse, memory_use
@@ -124,14 +124,15 @@ def free_memory(
             return Freed(name, before, before, coverage=wanted.coverage)
         agreed = commands.sturdis("doctor", "--free-memory", "--yes")
         agree(CleanupPlan(name, before, [*map(_share, wanted.parts)], agreed))
-        done = clean.clean(
-            link,
-            wanted,
-            Export(None),
-            done=lambda cleaned: deleted(cleaned.jobs, cleaned.events),
-            until_free=True,
-        )
-        deleted(done.jobs, done.events)
+        entry: dict[str, object] = {"jobs": 0, "events": 0, "export": None}
+
+        def tell(cleaned: clean.Cleaned) -> None:
+            entry.update(jobs=cleaned.jobs, events=cleaned.events)
+            deleted(cleaned.jobs, cleaned.events)
+
+        with log.recording("clean", name, entry):
+            done = clean.clean(link, wanted, Export(None), done=tell, until_free=True)
+            tell(done)
         return Freed(name, before, memory_use(link), done.jobs, done.events, wanted.coverage)
 
 

@@ -1,14 +1,14 @@
 """The check of one database on one master."""
 
 import math
-import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
 from msgspec import Struct
 
 from sturdis.bullmq import invariants, layout
-from sturdis.bullmq.queues import Queue, QueueSnapshot, holding
+from sturdis.bullmq.queues import Queue, QueueSnapshot, holding, unfinished
+from sturdis.local import clock
 from sturdis.queues import check_jobs, check_links
 from sturdis.queues.check_index import Finding, Index, Topic
 from sturdis.queues.check_keys import Census
@@ -18,8 +18,8 @@ from sturdis.replies import count
 
 LAST_ROUND = 1
 
-SETTLE_SECONDS = 1.0
-"""Pause between the two looks at a suspect: some clients need two calls for one change."""
+ALWAYS_READ = 10
+"""Queues, the busiest first, that are read even if the budget is spent."""
 
 KEYS_A_STEP = 500
 """Other clients wait about 1 ms for the commands about so many keys."""
@@ -31,14 +31,16 @@ Progress = Callable[[str], None]
 
 
 class Budget(Struct, frozen=True):
-    """When a check stops reading. It always reads the first page of each state and database."""
+    """When a check stops reading. It always reads a first page of keys, and of each state."""
 
     seconds: float = math.inf
     keys: float = math.inf
+    settle_seconds: float = 1.0
+    """Pause between the two looks at a suspect: some clients need two calls for one change."""
 
     def share(self, parts: int) -> "Budget":
         """Return the budget of one of several databases."""
-        return Budget(self.seconds / parts, self.keys / parts)
+        return Budget(self.seconds / parts, self.keys / parts, self.settle_seconds)
 
 
 class DatabaseCheck:
@@ -67,7 +69,8 @@ class DatabaseCheck:
     ) -> None:
         self.link, self.db, self.index = link, db, index
         self.measure, self.is_whole = measure, not names
-        self.queues = {one.queue: CheckedQueue(link, index, one) for one in snapshots}
+        busiest = sorted(snapshots, key=lambda one: -unfinished(one.counts))
+        self.queues = {one.queue: CheckedQueue(link, index, one) for one in busiest}
         bases = {name.base for name in names}
         self.chosen = {q: one for q, one in self.queues.items() if not names or q.base in bases}
         self.census = Census(link, db, self.queues, self.chosen, possible, measure=measure)
@@ -90,7 +93,7 @@ class DatabaseCheck:
         self._scan(budget, tell)
         for round_ in range(LAST_ROUND + 1):
             if round_:
-                threading.Event().wait(SETTLE_SECONDS)
+                clock.sleep(budget.settle_seconds)
             if not self._inspect(round_, budget, tell):
                 break
 
@@ -110,7 +113,11 @@ class DatabaseCheck:
             tell(f"reading states: {entries:,} jobs")
 
         exists = ask(self.link, [("EXISTS", queue.key("repeat")) for queue in self.chosen])
-        for (queue, checked), has_schedulers in zip(self.chosen.items(), exists, strict=True):
+        pairs = zip(self.chosen.items(), exists, strict=True)
+        for number, ((queue, checked), has_schedulers) in enumerate(pairs):
+            if number >= ALWAYS_READ and time.monotonic() > deadline:
+                checked.is_covered = not (has_schedulers or any(checked.snapshot.counts.values()))
+                continue
             checked.walk(deadline, step)
             if has_schedulers == 1 or next(self.index.scheduled(queue, 0), None):
                 self.index.suspect(queue, Topic.SCHEDULERS, [(b"", 0)])
@@ -137,8 +144,12 @@ class DatabaseCheck:
         found_in = round_ - 1 if round_ else None
         deadline = time.monotonic() + budget.seconds / 8
         is_sample, found, seen = budget.seconds < math.inf, 0, 0
-        for queue, checked in self.chosen.items():
+        end = time.monotonic() + budget.seconds / 2
+        for number, (queue, checked) in enumerate(self.chosen.items()):
             for topic in self.index.topics(queue, found_in):
+                if not round_ and number >= ALWAYS_READ and time.monotonic() > end:
+                    checked.is_covered = False
+                    break
                 if topic is Topic.JOB:
                     hosts = (host for host, _prefix in checked.hosts)
                     for one in (checked, *hosts, *checked.twins.values()):
@@ -155,7 +166,7 @@ class DatabaseCheck:
     def _findings(
         self, checked: CheckedQueue, topic: Topic, names: Sequence[bytes], *, is_sample: bool
     ) -> Iterable[Finding]:
-        now_ms = time.time_ns() // 1_000_000
+        now_ms = clock.now_ms()
         match topic:
             case Topic.JOB:
                 return check_jobs.inspect(checked, names, now_ms)

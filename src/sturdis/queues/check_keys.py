@@ -65,6 +65,7 @@ class _Owned(NamedTuple):
     is_job: bool = False
     is_remnant: bool = False
     parent: bytes | None = None
+    is_finished: bool = False
 
 
 class Census:
@@ -163,13 +164,16 @@ class Census:
         """Read the keys of all queues together, so that many small queues cost few round trips."""
         keys = [(queue, key) for queue, some in by_queue.items() for key in some]
         asked = [
-            (b"HMGET", queue.key(key.suffix), b"timestamp", b"parentKey") for queue, key in keys
+            (b"HMGET", queue.key(key.suffix), b"timestamp", b"parentKey", b"finishedOn")
+            for queue, key in keys
         ]
         owned: dict[Queue, list[_Owned]] = defaultdict(list)
         others = []
         for (queue, key), fields in zip(keys, ask(self._link, asked), strict=True):
             if isinstance(fields, tuple) and fields[0] and key.suffix not in layout.QUEUE_KEYS:
-                owned[queue].append(_Owned(*key, is_job=True, parent=fields[1]))
+                owned[queue].append(
+                    _Owned(*key, is_job=True, parent=fields[1], is_finished=bool(fields[2]))
+                )
             else:
                 others.append((queue, key))
         reads = [
@@ -212,11 +216,12 @@ class Census:
     def _add_owned(
         self, queue: Queue, keys: Sequence[_Owned], states: Mapping[bytes, Sequence[str]]
     ) -> None:
-        counter = self._queues[queue].snapshot.counter
+        checked = self._queues[queue]
+        counter, unread = checked.snapshot.counter, checked.unread_list
         suspects, high = [], []
         children: dict[bytes, list[bytes]] = defaultdict(list)
-        for job, size, is_job, is_remnant, parent in keys:
-            if not (held := states.get(job)):
+        for job, size, is_job, is_remnant, parent, is_finished in keys:
+            if not (held := states.get(job, unread if is_job and not is_finished else ())):
                 suspects.append((job, size))
                 continue
             share = self.shares[queue, held[0]]

@@ -1,7 +1,6 @@
 """Turns the findings and tallies of a database into problems and shares of memory."""
 
 import math
-import time
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 
@@ -12,6 +11,7 @@ from sturdis.bullmq.keys import STATES
 from sturdis.bullmq.problems import Kind, Problem
 from sturdis.bullmq.queues import DELAY_UNIT, FINISHED, MemoryShare, Queue, at_base
 from sturdis.bullmq.text import escaped
+from sturdis.local import clock
 from sturdis.queues.check_database import LAST_ROUND, DatabaseCheck
 from sturdis.queues.check_keys import EXAMPLES, OTHER, SAMPLES, Tally
 from sturdis.queues.memory import NORMAL
@@ -99,7 +99,7 @@ def _abandoned(check: DatabaseCheck, connected: Sequence[WorkerConnection]) -> I
         ]
         for queue in idle
     )
-    now_ms = time.time_ns() // 1_000_000
+    now_ms = clock.now_ms()
     for queue, (has_worker, event, newest, delayed, *ended) in zip(
         idle, ask_each(check.link, batches), strict=True
     ):

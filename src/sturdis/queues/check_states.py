@@ -44,6 +44,13 @@ class CheckedQueue:
         """Its name."""
         return self.snapshot.queue
 
+    @property
+    def unread_list(self) -> tuple[str, ...]:
+        """The state of unfinished jobs that the index lacks, if there was no time for the lists."""
+        counts = self.snapshot.counts
+        longest = max(LISTS, key=lambda state: counts.get(state, 0))
+        return () if self.is_walked or not counts.get(longest) else (longest,)
+
     def walk(self, deadline: float, step: Callable[[int], None]) -> None:
         """Index the lists, and suspect ids without a hash and parents that are stuck."""
         counts = self.snapshot.counts

@@ -1,24 +1,27 @@
 """`queues show`: one queue, with its latest failures, slowest jobs, workers and schedulers."""
 
 import re
-import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec import Struct
 
 from sturdis.bullmq.queues import Queue, QueueSnapshot
+from sturdis.bullmq.schedulers import judge
+from sturdis.local import clock
 from sturdis.queues import jobs
-from sturdis.redis import search
+from sturdis.redis import schedulers, search
 from sturdis.redis.client import Link, ask
 from sturdis.redis.masters import Masters
 from sturdis.redis.queues import WorkerConnection
-from sturdis.replies import Reply, count, text, texts
+from sturdis.replies import Reply, count, strings, text, texts
 
 LATEST = 1_000
 """Finished jobs of each kind that are read, the newest."""
 
 SHOWN = 5
 """Groups of failures, slow jobs, workers and schedulers that are shown."""
+
+GROUP_KEYS = ("groups", "groups:max", "groups:limit", "groups:paused", "groups:active:count")
 
 _VARYING = re.compile(r"[0-9a-f]{8,}(?:-[0-9a-f]{4,})*|\d+", re.IGNORECASE)
 """Numbers and ids, by which errors of one cause differ."""
@@ -49,7 +52,11 @@ class Scheduler(Struct, frozen=True):
 
     id: str
     seconds: float
-    """Until the next job is due."""
+    """Until the next job is due; negative: since then."""
+    label: str = ""
+    """Its name and schedule, for people."""
+    status: str = "scheduled"
+    """Or `overdue`, `dead` without a next job, or `ended` at its limit or end date."""
 
 
 class Detail(Struct, frozen=True):
@@ -64,6 +71,8 @@ class Detail(Struct, frozen=True):
     schedulers: tuple[Scheduler, ...]
     scheduled: int
     """How many schedulers there are."""
+    has_groups: bool = False
+    """Whether it has keys of BullMQ Pro's groups, whose jobs are not counted."""
 
 
 def look(link: Link, queue: Queue) -> Detail:
@@ -74,18 +83,20 @@ def look(link: Link, queue: Queue) -> Detail:
         RefusedError: The user may not read its keys.
     """
     snapshot = jobs.existing(link, queue)
-    now_ms = time.time_ns() // 1_000_000
+    now_ms = clock.now_ms()
     repeat = queue.key("repeat")
-    next_runs, scheduled = ask(
-        link, [("ZRANGE", repeat, 0, SHOWN - 1, "WITHSCORES"), ("ZCARD", repeat)]
+    groups = ("EXISTS", *(queue.key(part) for part in GROUP_KEYS))
+    next_runs, scheduled, has_groups = ask(
+        link, [("ZRANGE", repeat, 0, SHOWN - 1), ("ZCARD", repeat), groups]
     )
     return Detail(
         snapshot,
         failures(_finished(link, queue, "failed", "failedReason", "finishedOn"), now_ms),
         slowest(_finished(link, queue, "completed", "name", "processedOn", "finishedOn")),
         _workers(link, queue),
-        _schedulers(next_runs, now_ms),
+        tuple(_schedulers(link, queue, strings(next_runs), now_ms)),
         count(scheduled),
+        has_groups=count(has_groups) > 0,
     )
 
 
@@ -137,7 +148,15 @@ def _workers(link: Link, queue: Queue) -> tuple[WorkerConnection, ...] | None:
     return tuple(one for one in found if one.name in queue.worker_names and one.db == link.db)
 
 
-def _schedulers(reply: Reply, now_ms: int) -> tuple[Scheduler, ...]:
-    entries = texts(reply)
-    pairs = zip(entries[::2], entries[1::2], strict=True)
-    return tuple(Scheduler(name, (float(at) - now_ms) / 1000) for name, at in pairs)
+def _schedulers(
+    link: Link, queue: Queue, members: Sequence[bytes], now_ms: int
+) -> Iterator[Scheduler]:
+    for scheduler, job in schedulers.read(link, queue, members):
+        kind, late_ms = judge(scheduler, job, now_ms), now_ms - scheduler.due_ms
+        if job and not job.is_finished:
+            status = "overdue" if kind else "scheduled"
+        elif kind:
+            status = "dead" if late_ms > 0 or scheduler.has_template else "scheduled"
+        else:
+            status = "ended"
+        yield Scheduler(text(scheduler.id), -late_ms / 1000, str(scheduler), status)

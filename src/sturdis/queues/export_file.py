@@ -16,14 +16,12 @@ from sturdis.queues.export_format import End, Header, QueuePart, Source, encode
 class ExportFile(AbstractContextManager["ExportFile"]):
     """A new file, readable by its user alone. Without `finish`, nothing is left of it.
 
-    A server restores each job once for each `name`, which is random unless it is given.
-
     Raises:
         OutputError: `output.file`, also from each method: it exists, or cannot be written.
     """
 
-    def __init__(self, path: Path, source: Source, name: str = "") -> None:
-        self.path, self.name = path, name or secrets.token_hex(6)
+    def __init__(self, path: Path, source: Source) -> None:
+        self.path, self.name = path, secrets.token_hex(6)
         self._lines = 0
         with self._reported():
             self._require_free()

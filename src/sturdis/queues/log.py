@@ -2,6 +2,8 @@
 
 import getpass
 import os
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -46,3 +48,20 @@ def write(task: str, target: str, **details: object) -> None:
     descriptor = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW, 0o600)
     with os.fdopen(descriptor, "ab") as opened:
         opened.write(line + b"\n")
+
+
+@contextmanager
+def recording(
+    task: str,
+    target: str,
+    details: Mapping[str, object],
+    warn: Callable[[str], None] = lambda _message: None,
+) -> Iterator[None]:
+    """Log the details as they are when the block ends, however it ends; `warn` if that fails."""
+    try:
+        yield
+    finally:
+        try:
+            write(task, target, **details)
+        except OSError as error:
+            warn(f"the change is not in the log of changes: {error.strerror}")

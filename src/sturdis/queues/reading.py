@@ -9,12 +9,13 @@ from msgspec import Struct
 
 from sturdis.bullmq.coverage import Coverage
 from sturdis.bullmq.queues import PAUSE_FIELD, Queue, QueueFigures, QueueSnapshot, paused_by
+from sturdis.local import clock
 from sturdis.metrics import queues as figures
 from sturdis.queues.table import Sight
 from sturdis.redis import queues, search
 from sturdis.redis.client import Link, RefusedError, ask
 from sturdis.redis.masters import Masters
-from sturdis.replies import ErrorReply
+from sturdis.replies import ErrorReply, count
 
 SAMPLE = 500
 """Keys of a database that are looked at first, and show queues with many jobs."""
@@ -65,9 +66,10 @@ def look(link: Link, names: Names) -> Sight:
 
 def look_on(masters: Masters, names: Names) -> Sight:
     """Return the figures of all queues now, over open connections."""
-    now_ms = time.time_ns() // 1_000_000
+    now_ms = clock.now_ms()
     found: dict[Queue, QueueFigures] = {}
     pauses: dict[Queue, str] = {}
+    started: dict[Queue, int] = {}
     unreadable = 0
     for db, of_db in names.by_db:
         for name, link, some in masters.with_queues(of_db):
@@ -79,11 +81,21 @@ def look_on(masters: Masters, names: Names) -> Sight:
                         found[one.queue] = one
                 held = [queue for queue in some if queue in found and found[queue].is_paused]
                 pauses |= _pauses(link, held)
+                busy = [q for q in some if q in found and found[q].counts.get("active")]
+                started |= _oldest_starts(link, busy)
     connected = search.workers(masters)
     workers = None if connected is None else Counter((one.name, one.db) for one in connected)
     coverage = search.updated(names.coverage, masters, unread=unreadable)
     at = time.monotonic()
-    return Sight(at, now_ms, found, workers, masters.entry.db, pauses, unreadable, coverage)
+    db = masters.entry.db
+    return Sight(at, now_ms, found, workers, db, pauses, unreadable, coverage, started)
+
+
+def _oldest_starts(link: Link, busy: Sequence[Queue]) -> dict[Queue, int]:
+    tails = ask(link, (("LINDEX", queue.key("active"), -1) for queue in busy))
+    oldest = {queue: job for queue, job in zip(busy, tails, strict=True) if isinstance(job, bytes)}
+    starts = ask(link, (("HGET", queue.key(job), "processedOn") for queue, job in oldest.items()))
+    return {queue: count(at) for queue, at in zip(oldest, starts, strict=True) if count(at)}
 
 
 def _pauses(link: Link, held: Sequence[Queue]) -> dict[Queue, str]:

@@ -1,6 +1,5 @@
 """`queues repair`: applies a plan in small steps, each saved in the export before it is made."""
 
-import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, islice
 from pathlib import Path
@@ -9,6 +8,7 @@ from msgspec import Struct
 
 from sturdis.bullmq.problems import Kind
 from sturdis.bullmq.queues import SPARE_IDS, Queue
+from sturdis.local import clock
 from sturdis.queues import jobs, repair_abandoned, repair_cases, scripts
 from sturdis.queues.check import Checked
 from sturdis.queues.check_index import Finding
@@ -72,7 +72,7 @@ def repair(
         UsageError: `usage`: a queue is of a newer BullMQ.
     """
     outcomes: list[Outcome] = []
-    now_ms = time.time_ns() // 1_000_000
+    now_ms = clock.now_ms()
     for step in plan.steps:
         queue = step.problem.queue
         link = checked.masters.link_of(queue)

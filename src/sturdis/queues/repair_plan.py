@@ -1,11 +1,12 @@
 """Decides which problems `queues repair` fixes, and how."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from typing import Literal, NamedTuple
 
 from msgspec import Struct
 
 from sturdis.bullmq.problems import Kind, Problem, Severity
+from sturdis.bullmq.queues import Queue
 
 Action = Literal[
     "collect", "delete", "drop", "fail", "forget", "move", "raise", "release", "requeue", "restart",
@@ -60,8 +61,8 @@ _DESCRIPTIONS: Mapping[Action, str] = {
 }
 
 
-def plan(problems: Iterable[Problem], choices: Choices) -> Plan:
-    """Return the fixes for some problems."""
+def plan(problems: Iterable[Problem], choices: Choices, partial: Container[Queue] = ()) -> Plan:
+    """Return the fixes for some problems; none in `partial` queues, whose states are not known."""
     parents = choices.stuck_parents or None
     # In this order: the counter protects what follows, and a parent takes the result of a finished
     # child before that is deleted.
@@ -90,7 +91,8 @@ def plan(problems: Iterable[Problem], choices: Choices) -> Plan:
     steps, left = [], []
     for problem in problems:
         action = actions.get(problem.kind)
-        if action and not (action == "delete" and problem.queue in opaque):
+        is_unknown = problem.queue in partial or (action == "delete" and problem.queue in opaque)
+        if action and not is_unknown:
             steps.append(Step(problem, action))
         elif action or problem.severity is not Severity.NOTE:
             left.append(problem)

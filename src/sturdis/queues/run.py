@@ -1,6 +1,5 @@
 """`queues`: look at all queues of a server twice, so that rates are known, or again and again."""
 
-import threading
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -11,6 +10,7 @@ from sturdis.address import Address
 from sturdis.bullmq.coverage import Coverage
 from sturdis.commands import PLAIN
 from sturdis.errors import TargetError
+from sturdis.local import clock
 from sturdis.queues import reading, scripts, table
 from sturdis.queues.table import Row, Sight
 from sturdis.reach import failover
@@ -96,7 +96,7 @@ def watch_server(
             if interrupted:
                 interrupted(error)
             watcher.before = None
-            threading.Event().wait(every)
+            clock.sleep(every)
         address = failover.current_address(server)
 
 
@@ -121,7 +121,7 @@ class _Watcher:
                     self.has_shown = True
                     yield _table(sight, before, str(link.address))
                 costs_little = SHARE * (time.process_time() - used) if before else 0.0
-                threading.Event().wait(max(self.every, costs_little))
+                clock.sleep(max(self.every, costs_little))
                 if masters.failures:  # its replica may have taken over
                     search_at = min(search_at, began + RETRY_SECONDS)
                 if before is not None and time.monotonic() >= search_at:

@@ -34,6 +34,8 @@ class Row(Struct, frozen=True):
     is_paused: bool = False
     pause: str = ""
     """Who paused it and why, if it was Sturdis."""
+    running: float = 0.0
+    """Seconds since the oldest active job was started; 0: none is active."""
 
     @property
     def state(self) -> str:
@@ -68,6 +70,8 @@ class Sight(Struct, frozen=True):
     unreadable: int = 0
     """Names that may be those of queues, whose keys the user may not read."""
     coverage: Coverage = Coverage()
+    started_ms: Mapping[Queue, int] = {}
+    """When the oldest active job of each queue was started, Unix time."""
 
 
 def rows(sight: Sight, before: Sight | None = None) -> list[Row]:
@@ -109,6 +113,7 @@ def _row(sight: Sight, one: QueueFigures, earlier: QueueFigures | None, seconds:
         workers=_workers(sight, one.queue),
         is_paused=one.is_paused,
         pause=sight.pauses.get(one.queue, ""),
+        running=max(0, sight.now_ms - sight.started_ms.get(one.queue, sight.now_ms)) / 1000,
     )
 
 

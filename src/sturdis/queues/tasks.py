@@ -1,6 +1,7 @@
 """The rules of `queues retry`, `remove`, `promote` and `pause`: which jobs, and when to refuse."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
 
 from msgspec import Struct
 
@@ -135,6 +136,38 @@ def carry_out(link: Link, wanted: Plan, export: Export) -> Iterator[int]:
     return find.change(
         link, wanted.queue, wanted.action, wanted.selected, export, release=wanted.release
     )
+
+
+def is_exported(action: Action, *, is_requested: bool) -> bool:
+    """Return whether jobs are saved first: unless asked for, only those that are deleted."""
+    return action == "remove" or is_requested
+
+
+def execute(
+    link: Link,
+    wanted: Plan,
+    file: Path | None,
+    *,
+    server: str,
+    changed: Callable[[int], None] = lambda _total: None,
+    warn: Callable[[str], None] = lambda _message: None,
+) -> int:
+    """Save the jobs of a plan in `file`, change them, and log that; return how many changed.
+
+    Raises:
+        SturdisError: As for `require_release` and `find.change`.
+    """
+    require_release(link, wanted)
+    total, saved = 0, file and str(file.absolute())
+    entry: dict[str, object] = {"queue": wanted.queue.base, "jobs": 0, "export": saved}
+    with (
+        log.recording(wanted.action, server, entry, warn),
+        Export(file, server=server, db=link.db, reason=wanted.action) as export,
+    ):
+        for total in carry_out(link, wanted, export):
+            entry["jobs"] = total
+            changed(total)
+    return total
 
 
 def pause(link: Link, queue: Queue, why: str, release: int | None = None) -> bool:

@@ -1,0 +1,96 @@
+"""`make bench ARGS=check`: how the cost of `queues check` and `repair` grows with a queue.
+
+Half of the jobs wait, half are completed, and every hundredth has leaked or lost its hash.
+`python -m bench.check 3000 30000` measures other sizes.
+
+`python -m bench.check alarms 200 [PACKAGE…]` checks and repairs busy, healthy queues so many times.
+Further packages, such as `bull-4@npm:bull@4`, are found through NODE_PATH.
+"""
+
+import contextlib
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from tests.integration import healthy
+from tests.integration.servers import Server, start_server
+
+from bench import queues
+from bench.figures import at_most
+from bench.queue_export import client_cost
+from sturdis.queues import check, repair_plan
+from sturdis.queues.export import Export
+from sturdis.queues.repair import repair
+
+GROWTH = 1.2
+"""Most that a job may cost in the large queue, over the small one."""
+
+
+def fill(link: queues.Measured, size: int) -> None:
+    """Write a damaged queue."""
+    key, half = queues.QUEUE.key, size // 2
+    link.call("FLUSHALL", "SYNC")
+    for state, start in (("completed", 0), ("wait", half)):
+        for first in range(start + 1, start + half + 1, queues.FILLED_AT_ONCE):
+            last = min(start + half, first + queues.FILLED_AT_ONCE - 1)
+            link.call("EVAL", queues.FILL, 0, key(""), state, first, last)
+    link.call("SET", key("id"), size)
+    link.call("ZREM", key("completed"), *range(100, half + 1, 100))
+    link.call("DEL", *(key(str(job)) for job in range(half + 100, size + 1, 100)))
+
+
+def measure(server: Server, folder: Path, size: int) -> tuple[bool, float, float]:
+    """Return whether no step is too long, the CPU time of a check in ms, and its memory in MB."""
+    with contextlib.closing(queues.Measured(server)) as link:
+        fill(link, size)
+        link.steps, before = [], time.process_time()
+        with check.checking(link, measure=True) as checked:
+            cost = 1000 * (time.process_time() - before) + sum(link.steps)
+            kept = queues.longest_step(f"check of {size:,}", link)
+            link.steps = []
+            plan = repair_plan.plan(checked.report.problems, repair_plan.Choices())
+            with Export(folder / f"repair-{size}") as export:
+                assert sum(one.fixed for one in repair(checked, plan, export)) == size // 100
+            kept &= queues.longest_step(f"repair of {size:,}", link)
+        command = (Path(sys.executable).with_name("sturdis"), "queues", "check")
+        _ms, memory = client_cost(server, *command, f"--target={link.address}")
+    return kept, cost, memory
+
+
+def run(sizes: Sequence[int] = queues.SIZES) -> bool:
+    """Measure and print; return whether all limits are kept."""
+    with _server() as (server, folder):
+        small, large = (measure(server, folder, size) for size in sizes)
+    name = f"check: CPU, {sizes[1]:,} over {sizes[0]:,} jobs ({large[1]:,.0f} / {small[1]:,.0f} ms)"
+    kept = at_most(name, large[1] / small[1], GROWTH * sizes[1] / sizes[0], "x")
+    name = f"check: peak memory, large over small ({large[2]:.0f} MB / {small[2]:.0f} MB)"
+    return at_most(name, large[2] / small[2], 1.5, "x") and kept and small[0] and large[0]
+
+
+def alarms(runs: int, packages: Sequence[str]) -> bool:
+    """Print the false alarms of so many runs; return whether there were none."""
+    packages = (*healthy.PACKAGES, *packages)
+    with _server() as (server, folder), contextlib.closing(queues.Measured(server)) as link:
+        found = healthy.false_alarms(link, runs, folder, packages)
+    for problem in found:
+        print(problem.summary, problem.examples, problem.evidence)
+    return at_most(f"false alarms in {runs} runs on {', '.join(packages)}", len(found), 0, "")
+
+
+@contextlib.contextmanager
+def _server() -> Iterator[tuple[Server, Path]]:
+    with (
+        tempfile.TemporaryDirectory() as name,
+        start_server(Path(name, "data"), "--save", "", "--appendonly", "no") as server,
+    ):
+        yield server, Path(name)
+
+
+if __name__ == "__main__":
+    match sys.argv[1:]:
+        case ["alarms", runs, *packages]:
+            sys.exit(not alarms(int(runs), packages))
+        case sizes:
+            sys.exit(not run([*map(int, sizes)] or queues.SIZES))
