@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping
 from bench import (
     aof_scan,
     archive,
+    check,
     look,
     pod_restart,
     queues,
@@ -32,6 +33,7 @@ BENCHES: Mapping[str, Callable[[], bool]] = {
     "pod_restart": pod_restart.run,
     "archive": archive.run,
     "queues": queues.run,
+    "check": check.run,
 }
 
 

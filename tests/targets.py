@@ -173,6 +173,16 @@ def clean_and_restore(site):
     assert site.count("completed") == [1, 1]
 
 
+def check_and_repair(site):
+    for queue in QUEUES:
+        site.call(queue, "RPUSH", f"bull:{queue}:removed:logs", "a line")
+    found, _said = site.ask("queues check")
+    leaks = [one["queue"] for one in found["problems"] if one["kind"] == "leak.parts"]
+    assert sorted(leaks) == sorted(QUEUES)
+    site.change("queues repair", "--no-export", "--yes")
+    assert not any(site.call(queue, "EXISTS", f"bull:{queue}:removed:logs") for queue in QUEUES)
+
+
 def pause_and_resume(site):
     for task, paused in (("pause", 1), ("resume", 0)):
         for queue in QUEUES:
@@ -283,6 +293,8 @@ VERBS = {
     "advise": lambda site: site.ask("advise", "--seconds", "1s"),
     "queues list": names_both("queues list"),
     "queues memory": names_both("queues memory"),
+    "queues check": check_and_repair,
+    "queues repair": check_and_repair,
     "queues show": show,
     "queues find": find,
     "queues export": export,
