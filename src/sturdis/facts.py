@@ -279,7 +279,7 @@ class ServerFacts(Struct, frozen=True):
     writes_paused: bool = False
     """Whether it was seen to hold back writes."""
     is_watched: bool | None = None
-    """Of a replica, whether a sentinel is connected to it; None: not known."""
+    """Whether a sentinel is connected to it; None: not known, or no advice depends on it."""
 
 
 LiveObject = Manifest | None | Unseen | NotVisible

@@ -191,6 +191,20 @@ def test_a_replica_whose_master_is_gone_is_promoted_unless_a_sentinel_watches(
     assert_jobs_flow(url_of(server))
 
 
+def test_a_lone_server_that_waits_for_replicas(server):
+    server.call("CONFIG", "SET", "min-replicas-to-write", 1)
+    with repeating(lambda: server.call("SET", "a", "b")):
+        found = only_critical(examined(server))
+    type_command(found.do, "config set")
+    assert_jobs_flow(url_of(server))
+
+
+def test_a_cluster_without_slots_is_not_told_to_start_its_masters(tmp_path):
+    bus = ("--cluster-port", str(ports.free_port()))
+    with start_server(tmp_path, *SETTINGS, "--cluster-enabled", "yes", *bus) as node:
+        assert "--cluster fix" in told(examined(node), "slots.served").do
+
+
 def test_a_server_without_a_free_connection(server):
     with Link(Address(LOOPBACK, server.port)) as application:
         application.call("CONFIG", "SET", "maxclients", 1)
@@ -221,7 +235,7 @@ def test_a_client_without_a_password_is_found_and_a_health_check_is_not(server):
         with socket.create_connection((LOOPBACK, server.port)) as client:
             client.sendall(b"INFO\r\n")  # the ready check of ioredis
             assert client.recv(100).startswith(b"-NOAUTH")
-    assert "no password" in told(examined(url), "clients.denied").what
+    assert "NOAUTH errors" in told(examined(url), "clients.denied").seen
     assert_jobs_flow(url)
 
 

@@ -180,9 +180,9 @@ def _has_bullmq_client(activity: ServerActivity) -> bool:
 
 def diagnose_denied(facts: ServerFacts, activity: ServerActivity) -> Iterator[Diagnosis]:
     """Yield diagnoses of clients that send no password, send a wrong one, or lack a permission."""
-    yield from _no_password(activity)
     recent = [one for one in activity.denials if one.age <= RECENT_SECONDS]
-    yield from _wrong_password(activity, [one for one in recent if one.reason == "auth"])
+    wrong = [*_wrong_password(activity, [one for one in recent if one.reason == "auth"])]
+    yield from wrong or _no_password(activity)  # commands after a failed login get NOAUTH, too
     yield from _no_permission(facts, [one for one in recent if one.command in BULLMQ_COMMANDS])
 
 
@@ -203,7 +203,10 @@ def _no_password(activity: ServerActivity) -> Iterator[Diagnosis]:
         severity, what = Severity.CRITICAL, "clients are refused: they send no password"
         seen = _rate(activity, "NOAUTH", count)
     elif not _has_bullmq_client(activity):  # one that backs off may miss both samples
-        severity, what = Severity.SERIOUS, "clients were refused: they sent no password"
+        severity, what = (
+            Severity.SERIOUS,
+            "clients were refused: they sent no password, or a wrong one",
+        )
         seen = f"{total} NOAUTH errors since the server started, none in the last "
         seen += f"{activity.seconds:.1f} s; no producer or worker is connected"
     else:
@@ -215,7 +218,7 @@ def denial_notes(activity: ServerActivity) -> Iterator[str]:
     """Yield for people that clients sent no password, where that is no diagnosis."""
     total = _without_login(activity.after)
     if total and not any(_no_password(activity)):
-        yield f"NOAUTH errors since the server started: {total}; a client sent no password"
+        yield f"NOAUTH errors since the server started: {total}; a client was not logged in"
 
 
 def _wrong_password(activity: ServerActivity, logins: Sequence[Denial]) -> Iterator[Diagnosis]:
@@ -247,7 +250,7 @@ def _last(denial: Denial) -> str:
 def _no_permission(facts: ServerFacts, denials: Sequence[Denial]) -> Iterator[Diagnosis]:
     for user in dict.fromkeys(one.user for one in denials if one.reason in ("command", "key")):
         own = [one for one in denials if one.user == user and one.reason in ("command", "key")]
-        rules = list(dict.fromkeys(map(_rule, own)))
+        rules = list(dict.fromkeys(rule for one in own for rule in _rules(one)))
         grant = facts.commands.redis("acl", "setuser", user, *rules)
         yield Diagnosis(
             "clients.denied",
@@ -264,9 +267,10 @@ def _no_permission(facts: ServerFacts, denials: Sequence[Denial]) -> Iterator[Di
         )
 
 
-def _rule(denial: Denial) -> str:
-    """Return the ACL rule that allows what was denied: a command, or the keys of one queue."""
+def _rules(denial: Denial) -> tuple[str, ...]:
+    """Return the ACL rules that allow what was denied: a command, or the keys of one queue."""
     if denial.reason == "command":
-        return f"+{denial.name}"
+        is_script = denial.name in ("eval", "evalsha")  # clients fall back from one to the other
+        return ("+eval", "+evalsha", "+script|load") if is_script else (f"+{denial.name}",)
     parts = denial.name.split(":")
-    return f"~{':'.join(parts[:2])}:*" if parts[2:] else f"~{denial.name}"
+    return (f"~{':'.join(parts[:2])}:*" if parts[2:] else f"~{denial.name}",)

@@ -353,7 +353,6 @@ class RedisTarget:
             seen_machine = _machine(address, info, config, changes)  # at once: goes by the uptime
             keys = read_keys(connection, self._search_seconds)  # before any key of this run exists
             slots = _slots(connection, info)
-            is_replica = not isinstance(info, Unseen) and "master_host" in info
             paused = server_state.are_writes_paused(connection)
             round_trip, features, job = self._test_writes(connection, ping, slots, paused=paused)
             return ServerFacts(
@@ -377,7 +376,7 @@ class RedisTarget:
                 slots=slots,
                 sentinels=sentinels.observe(self._watched_by, address),
                 writes_paused=paused,
-                is_watched=server_state.is_watched(connection) if is_replica else None,
+                is_watched=server_state.is_watched(connection) if _replicates(info) else None,
             )
 
     def plan_restart(self) -> RestartPlan | NotVisible:
@@ -458,6 +457,12 @@ def _ping(connection: Link) -> Pinged | Unseen:
     reply = connection.call("PING")
     milliseconds = (time.perf_counter() - started) * 1000
     return Unseen(text(reply)) if _withheld(reply) else Pinged(text(reply), milliseconds)
+
+
+def _replicates(info: Mapping[str, str] | Unseen) -> bool:
+    """Return whether the server has a master, or needs replicas for writes."""
+    fields = ("master_host", "min_slaves_good_slaves")
+    return not isinstance(info, Unseen) and any(field in info for field in fields)
 
 
 def _slots(connection: Link, info: Mapping[str, str] | Unseen) -> SlotMap | Unseen | None:

@@ -38,7 +38,7 @@ from sturdis.verify.checks.server_errors import (
     judge_replica,
     restore_replicas,
 )
-from sturdis.verify.checks.settings import SAVE_FIRST, safe_restart, setting
+from sturdis.verify.checks.settings import SAVE_FIRST, change, has_our_file, safe_restart, setting
 
 NETWORK = ("redis://", "rediss://")
 """Prefixes of addresses that have a host."""
@@ -95,7 +95,12 @@ def _replicas(spec: Spec, facts: ServerFacts) -> Judgement:
         return passed(seen)
     if spec.archive.max_loss is not None or replies.archivers(told):
         return failed("the archive is too far behind, or its archiver is gone", AWAIT_ARCHIVE)
-    return failed(seen, restore_replicas(facts.commands))
+    do = restore_replicas(facts.commands)
+    is_alone = facts.is_watched is False and facts.sentinels is None and facts.slots is None
+    if is_alone and told.get("connected_slaves") == "0" and not has_our_file(facts):
+        do += "\nonly if it is meant to run alone, without any replica or archiver: "
+        do += change(facts, {"min-replicas-to-write": "0"})
+    return failed(seen, do)
 
 
 AWAIT_ARCHIVE = (

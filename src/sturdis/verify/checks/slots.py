@@ -29,7 +29,7 @@ def _served(_spec: Spec, facts: ServerFacts) -> Judgement:
         return failed(
             f"{SLOTS - found.served} of {SLOTS} slots are not served; by default no node accepts "
             "writes then",
-            f"{nodes}    shows which masters are down: start them again, on their own data",
+            _serve_slots(facts, found),
         )
     seen = f"{len(found.masters)} masters serve all slots"
     if not found.alone:
@@ -39,6 +39,18 @@ def _served(_spec: Spec, facts: ServerFacts) -> Judgement:
         f"{seen}; without a replica: {alone}",
         "give each master a replica on another machine, with an empty server at NEW:PORT: "
         "redis-cli --cluster add-node NEW:PORT OLD:PORT --cluster-slave",
+    )
+
+
+def _serve_slots(facts: ServerFacts, found: slots.SlotMap) -> str:
+    """Return how to end CLUSTERDOWN; a slot's owner is never replaced while it may come back."""
+    nodes = facts.commands.redis("cluster", "nodes")
+    if any(node.is_failed for node in found.nodes):
+        return f"{nodes}    shows which masters are down: start them again, on their own data"
+    return (
+        "no node is down, but these slots were never assigned, or were removed: `redis-cli "
+        "--cluster fix HOST:PORT` assigns them, without the keys of any node that was removed. If "
+        "this server was not meant to be a cluster, start it without `cluster-enabled yes`"
     )
 
 
