@@ -19,13 +19,14 @@ class BadLink(TcpProxy):
     def __init__(self, target, fault="", *, after=0, times=1, rate=1 << 20):
         super().__init__(target)
         self.fault, self.after, self.times, self.rate = fault, after, times, rate
-        self.hits = 0
+        self.hits = self.connections = 0
         self.answered = 0
         """Bytes that the server sent."""
         self._carried = threading.local()
         self._closing = threading.Event()
 
     def finish_request(self, request, address):
+        self.connections += 1
         self._carried.client = request
         super().finish_request(request, address)
 

@@ -72,6 +72,8 @@ def test_a_snapshot_from_the_archive_lets_older_moments_go(store, tmp_path):
         assert sturdis("archive", "prune", "--days", "1", str(store)).stdout.startswith(
             "removed  0"
         )
+        plan = sturdis("archive", "prune", "--keep", "0.01s", str(store), "--dry-run", "--json")
+        assert json.loads(plan.stdout)["removed"] == 8
         gone = sturdis("archive", "prune", "--days", "0.0000001", str(store), "--yes", "--json")
         # five segments, four of them merged too, a snapshot and its record
         assert json.loads(gone.stdout)["removed"] == 8
