@@ -187,7 +187,14 @@ def test_keys_that_are_put_back_end_the_problem_for_good(server, store):
 
 @pytest.mark.parametrize(
     ("after", "before", "expected"),
-    [(0, 0, False), (0, 1, True), (2, 9, False), (3, 500, True), (249, 500, True), (250, 500, False)],
+    [
+        (0, 0, False),
+        (0, 1, True),
+        (2, 9, False),
+        (3, 500, True),
+        (249, 500, True),
+        (250, 500, False),
+    ],
 )
 def test_far_less_is_none_or_under_half(after, before, expected):
     assert shrinkage.is_far_less(after, before) is expected

@@ -105,7 +105,8 @@ def test_rounds_are_daily_or_follow_the_retention_and_the_stream():
 
 
 @pytest.mark.parametrize(
-    "options", [("--keep", "1d", "--no-snapshots"), ("--sentinel", "x"), ("--serve", "0", "--adopt")]
+    "options",
+    [("--keep", "1d", "--no-snapshots"), ("--sentinel", "x"), ("--serve", "0", "--adopt")],
 )
 def test_an_option_without_effect_is_refused(options, store):
     answer = sturdis("archive", "run", *options, f"redis://{LOOPBACK}:1", str(store))

@@ -31,13 +31,14 @@ from sturdis.archive.notices import (
     Stored,
     Unguarded,
 )
-from sturdis.archive.primary import CHUNK, QUIET_SECONDS, FullResync, Primary
+from sturdis.archive.primary import QUIET_SECONDS, FullResync, Primary
 from sturdis.archive.segments import SnapshotUpload
 from sturdis.archive.shrinkage import Shrinkage
 from sturdis.archive.store import ExistsError, Store, is_guarded
 from sturdis.archive.stream import NOISE_BYTES, Pending, StreamError
 from sturdis.archive.succession import Successor
 from sturdis.errors import ArchiveError, SturdisError, TargetError
+from sturdis.local import clock
 from sturdis.redis import client
 
 EVERY = 1.0
@@ -47,10 +48,13 @@ BUSY_BYTES = 32 << 10
 """A segment of this size, about ten jobs, waits half as long."""
 
 SEGMENT_BYTES = 4 << 20
-"""A segment of this size is uploaded at once."""
+"""A segment of this size is uploaded at once; no more is read during a healthy upload."""
 
-MOST_PENDING = 12 << 20
-"""Bytes that are buffered while an upload is under way; beyond that the server buffers them."""
+MOST_PENDING = 32 << 20
+"""Bytes that are buffered while an upload fails or hangs; beyond that the server buffers them."""
+
+STALLED_SECONDS = 2.0
+"""Time after which an upload is taken to hang."""
 
 ACK_SECONDS = 1.0
 LOOK_SECONDS = 0.2
@@ -225,7 +229,7 @@ class Archiver:
 
     def now_ms(self) -> int:
         """Return the time in ms since 1970, strictly increasing even if the clock is set back."""
-        self._last_ms = max(self._last_ms + 1, time.time_ns() // 1_000_000)
+        self._last_ms = max(self._last_ms + 1, clock.now_ms())
         return self._last_ms
 
     def _recreate_marker(self) -> None:
@@ -397,13 +401,15 @@ class _Session:
         ack_seconds = LOOK_SECONDS if archiver.most_behind < math.inf else ACK_SECONDS
         self._heard_at = time.monotonic()
         while not (self._stop.is_set() or master.has_changed() or archiver.wants_snapshot.is_set()):
-            if len(pending) < MOST_PENDING or not pending.has_data:  # one command may be larger
-                self._receive(server, pending)
-            elif self._upload is not None:
+            is_stalled = time.monotonic() - self._cut_at > STALLED_SECONDS
+            room = MOST_PENDING if is_stalled else SEGMENT_BYTES
+            if len(pending) < room or not pending.has_data or self._upload is None:
+                self._receive(server, pending)  # one command may be larger
+            else:
+                self._heard_at = time.monotonic()
                 if self._upload.retry_at:
                     self._stop.wait(LOOK_SECONDS)
                 futures.wait([self._upload.attempt], LOOK_SECONDS)
-                self._heard_at = time.monotonic()
             if self._pending_since is None and pending.has_data:
                 self._pending_since = time.monotonic()
             self._poll_upload()
@@ -423,7 +429,7 @@ class _Session:
         if received:
             self._heard_at = now
             pending.feed(received)
-            if len(received) < CHUNK:
+            if len(received) < BUSY_BYTES:
                 self._stop.wait(REST_SECONDS)
         elif now - max(self._heard_at, self._probed_at) >= self._archiver.quiet:
             self._probed_at = now

@@ -74,8 +74,9 @@ class FolderStore:
         path = self._root / name
         with self._translated(name):
             path.unlink(missing_ok=True)
-            with contextlib.suppress(OSError):  # not empty
-                path.parent.rmdir()
+            if path.parent != self._root:
+                with contextlib.suppress(OSError):  # not empty
+                    path.parent.rmdir()
 
     @contextlib.contextmanager
     def _temporary_file(self, path: Path, chunks: Iterable[bytes]) -> Iterator[Path]:

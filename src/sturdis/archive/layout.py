@@ -16,6 +16,9 @@ VERSION = 1
 MARKER = "sturdis-archive.json"
 """The object that tells an archive from other things in a bucket."""
 
+EXPORTS_MARKER = "sturdis-exports.json"
+"""The same for a store of `archive run --exports`, which has no snapshots or segments."""
+
 SEGMENT, SNAPSHOT, RECORD = ".aof.zst", ".rdb.zst", ".json.zst"
 """How names end: a part of the stream, a snapshot, and the record that says it is complete."""
 

@@ -1,4 +1,4 @@
-"""Merging small segments: one a second would be 86,400 objects a day."""
+"""Merges small segments: one a second would be 86,400 objects a day."""
 
 import time
 from collections import deque
@@ -14,25 +14,25 @@ AT_ONCE = 60
 """Segments that become one object."""
 
 MOST_BYTES = 4 << 20
-"""Bytes as stored from which fewer do."""
+"""Compressed bytes at which fewer segments are merged. A quarter of it is no small segment."""
 
 MOST_STREAM_BYTES = 32 << 20
-"""The same for uncompressed bytes, which some readers hold in memory."""
+"""The same limit for uncompressed bytes, which some readers hold in memory."""
 
 MOST_UNREMOVED = 20_000
 """Merged segments that are remembered for removal; credentials may not allow it."""
 
 KEPT_SECONDS = 3600.0
-"""How long the small objects stay: a restore that has begun may still read them."""
+"""How long merged segments stay: a running restore may still read them."""
 
 
 class Merging:
     """Merges the segments of one archiver, in the order in which they were stored.
 
     Args:
-        store: Where they are.
+        store: The store of the segments.
         at_once: Segments that become one object.
-        kept_seconds: How long the small objects stay.
+        kept_seconds: How long merged segments stay.
     """
 
     def __init__(
@@ -44,13 +44,16 @@ class Merging:
         self._chain = Chain("", (), ())
         self._waiting: list[tuple[Place, bytes]] = []
         self._merged: deque[tuple[float, str]] = deque(maxlen=MOST_UNREMOVED)
-        """When a small object may go, and its name."""
+        """The time at which each merged segment may be removed, and its name."""
 
     def add(self, chain: str, place: Place, content: bytes) -> None:
-        """Take note of a segment that is stored, and merge it with others when there are enough.
+        """Add a stored segment, and merge when there are enough.
 
-        Where that fails, they stay as they are.
+        If the merge fails, the segments stay as they are.
         """
+        if 4 * len(content) >= MOST_BYTES:
+            self._flush()
+            return
         follows = self._waiting and self._waiting[-1][0].number + 1 == place.number
         if chain != self._chain.name or not follows:
             self._chain, self._waiting = Chain(chain, (), ()), []
@@ -59,8 +62,10 @@ class Merging:
         is_large = (
             size >= MOST_BYTES or place.offset - self._waiting[0][0].offset >= MOST_STREAM_BYTES
         )
-        if len(self._waiting) < self._at_once and not is_large:
-            return
+        if len(self._waiting) >= self._at_once or is_large:
+            self._flush()
+
+    def _flush(self) -> None:
         waiting, self._waiting = self._waiting, []
         with suppress(ArchiveError):
             self._merge(waiting)

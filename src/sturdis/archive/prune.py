@@ -1,6 +1,5 @@
 """`archive prune`: remove the objects that no restore point within the retention needs."""
 
-import time
 from collections.abc import Callable
 
 from msgspec import Struct
@@ -8,6 +7,7 @@ from msgspec import Struct
 from sturdis.archive import retention, segments, shrinkage
 from sturdis.archive.shrinkage import Shrinkage
 from sturdis.archive.store import Store, open_store
+from sturdis.local import clock
 
 DAY_MS = 86_400_000
 
@@ -38,7 +38,7 @@ def prune(
         UsageError: `usage.store`.
         ArchiveError: As for `remove_expired`.
     """
-    since = time.time_ns() // 1_000_000 - round(days * DAY_MS)
+    since = clock.now_ms() - round(days * DAY_MS)
     return remove_expired(open_store(address), since, agree, dry_run=dry_run)
 
 

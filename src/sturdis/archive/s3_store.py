@@ -17,6 +17,7 @@ from obstore.store import S3Store as Bucket
 from sturdis.archive import aws, store
 from sturdis.archive.store import ExistsError
 from sturdis.errors import ArchiveError
+from sturdis.local import clock
 
 if TYPE_CHECKING:
     from obstore import GetOptions, PutMode
@@ -144,7 +145,7 @@ class S3Store:
                     waited = time.monotonic() - waiting_since
                     if not _is_transient(error) or waited > RESUME_SILENCES * self._silence:
                         raise
-                    time.sleep(min(failures / 2, RETRY_SECONDS))
+                    clock.sleep(min(failures / 2, RETRY_SECONDS))
                 failures += 1
 
     def exists(self, name: str) -> bool:

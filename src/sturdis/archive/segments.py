@@ -298,6 +298,7 @@ def chains(store: Store) -> tuple[Chain, ...]:
         ArchiveError: `archive.none`, `archive.foreign`, `archive.damaged`; `archive.store`.
     """
     objects = store.objects()
+    _refuse_exports(store, objects)
     found = layout.chains(objects)
     if any(name == layout.MARKER for name, _size in objects):
         try:
@@ -314,6 +315,17 @@ def chains(store: Store) -> tuple[Chain, ...]:
             do=f"sturdis archive run TARGET {store}    begins one",
         )
     return found
+
+
+def _refuse_exports(store: Store, objects: Sequence[tuple[str, int]]) -> None:
+    if any(name == layout.EXPORTS_MARKER for name, _size in objects):
+        raise ArchiveError(
+            "archive.foreign",
+            f"{store} holds periodic exports, and this needs an archive of every write",
+            why="exports have only the queues, and nothing of the time between two of them",
+            do=f"sturdis restore {store} --queue QUEUE --into TARGET    restores a queue; "
+            "`archive list` shows the exports, and `archive run --exports` adds to them",
+        )
 
 
 def require_readable(store: Store, owner: str = "") -> None:
@@ -392,6 +404,7 @@ def begin_archive(store: Store, owner: str = "") -> tuple[Chain, ...]:
             `archive.store`.
     """
     objects = store.objects()
+    _refuse_exports(store, objects)
     if not objects:
         with contextlib.suppress(ExistsError):  # another was faster, and is found below
             store.create(layout.MARKER, packed_marker(owner))

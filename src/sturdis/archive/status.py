@@ -17,6 +17,7 @@ from sturdis.archive.store import Store, open_store
 from sturdis.archive.stream import NOISE_BYTES, Pending, StreamError
 from sturdis.errors import SturdisError
 from sturdis.facts import Unseen
+from sturdis.local import clock
 from sturdis.reach.server import at_address
 from sturdis.redis import client
 from sturdis.redis.client import Link
@@ -113,7 +114,7 @@ def await_stored(link: Link, offset: int, seconds: float) -> int | None:
         stored = max((replies.number(one, "offset") for one in found), default=None)
         if stored is None or stored >= offset or time.monotonic() > deadline:
             return stored
-        time.sleep(LOOK_SECONDS)
+        clock.sleep(LOOK_SECONDS)
 
 
 def _compare(

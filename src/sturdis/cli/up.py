@@ -8,7 +8,7 @@ import click
 from click.core import ParameterSource
 
 from sturdis.cli.help import FoldingCommand
-from sturdis.cli.options import json_option, spec_option
+from sturdis.cli.options import AGE, json_option, spec_option
 from sturdis.cli.output import Output
 from sturdis.cli.progress import show_copying, shown_meanwhile
 from sturdis.errors import OK, UsageError
@@ -58,7 +58,10 @@ PORT = click.IntRange(0, 65535)
 @click.option(
     "--archive",
     metavar="STORE",
-    help="Back up continuously to file:///DIR or s3://BUCKET/PREFIX; restore if the data is gone.",
+    help="Back up continuously to a folder or s3://BUCKET/PREFIX; restore if the data is gone.",
+)
+@click.option(
+    "--keep", type=AGE, metavar="AGE", help="Retention of the archive (default: keep everything)."
 )
 @click.option("-d", "--detach", is_flag=True, help="Run in the background, until `sturdis down`.")
 @click.option("--adopt", is_flag=True, help="Take over the server that a killed `up` left running.")
@@ -91,6 +94,7 @@ def command(
     board: bool,
     command_line: tuple[str, ...],
     promote: str | None = None,
+    keep: float | None = None,
 ) -> int:
     """Start a local Redis configured for BullMQ.
 
@@ -118,6 +122,7 @@ def command(
         bind=bind,
         password=passwords.read_new_password(str(password_file)) if password_file else None,
         adopt=adopt, command=command_line, drills=drills, archive=archive, promote=promote,
+        keep=keep,
     )  # fmt: skip
     return _run(output, request, board=board)
 
@@ -128,6 +133,10 @@ def _run(output: Output, request: "UpRequest", *, board: bool) -> int:
     from sturdis.up import deployment, run
 
     deployment.refuse_for_several(request, board=board)
+    if request.keep is not None:
+        from sturdis.up.archiving import refuse_idle_keep
+
+        refuse_idle_keep(request)
     _heal(output, request)
     beside_command = bool(request.command)
     notify = up_notices.printing(output, beside_command=beside_command)

@@ -64,6 +64,8 @@ def of_running_up() -> str:
         ArchiveError: `archive.none`.
     """
     found = running.resolve().running
+    if found and found.archive:
+        return found.archive
     known = found and recall(Path(found.at.data))
     if known:
         return known.store

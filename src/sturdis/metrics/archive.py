@@ -18,3 +18,5 @@ ARCHIVE_PROVEN = Metric(
     "gauge",
     "Time of the last test restore, if it passed",
 )
+
+METRICS = (ARCHIVE_HEALTHY, ARCHIVE_STORED, ARCHIVE_PROVEN)

@@ -12,12 +12,30 @@ from sturdis.archive.limits import with_limits
 from sturdis.archive.maintenance import Maintenance, Policy
 from sturdis.archive.notices import Followed, Notice
 from sturdis.archive.store import Store
+from sturdis.errors import UsageError
 from sturdis.local import archives
 from sturdis.metrics.archive import ARCHIVE_HEALTHY, ARCHIVE_PROVEN, ARCHIVE_STORED
 from sturdis.metrics.samples import Sample
 
 if TYPE_CHECKING:
     from sturdis.up.deployment import UpRequest
+
+
+def refuse_idle_keep(request: "UpRequest") -> None:
+    """Refuse the retention of a request if it would have no effect.
+
+    Raises:
+        UsageError: `usage`.
+    """
+    if request.archive is None:
+        why, do = "there is no archive", "add --archive STORE"
+    elif not request.spec.archive.prove:
+        why, do = "only a proven archive is pruned", "remove `archive.prove: false` from the spec"
+    elif not request.keep:
+        why, do = "it is zero", "name an age such as 30d"
+    else:
+        return
+    raise UsageError("usage", "--keep would have no effect", why=why, do=do)
 
 
 @contextmanager
