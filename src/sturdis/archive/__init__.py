@@ -1,1 +1,1 @@
-"""The archive: every moment of a server, in a folder or a bucket; see run.py."""
+"""Continuous backup of a server to a folder or a bucket; start at run.py."""

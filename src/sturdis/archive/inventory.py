@@ -11,29 +11,29 @@ from sturdis.errors import ArchiveError
 
 
 class ArchivedChain(Struct, frozen=True):
-    """A time without a gap, of which every moment can be restored."""
+    """A time range without a gap, any point of which can be restored."""
 
     name: str
     begin_ms: int
-    """When its snapshot was begun."""
+    """The time of its first snapshot."""
     end_ms: int
-    """When the last that is stored was written."""
+    """The time of its last stored write."""
     positions: tuple[str, str]
-    """Where it begins and ends; `restore --to` takes them."""
+    """Its first and last position, as `restore --to` takes them."""
     history: str
-    """The server's replication id at its end, or how that began."""
+    """The replication ID at its end; shortened if only the chain's name is known."""
     server: str
     keys: int
-    """How many keys there were at its beginning."""
+    """The key count at its start."""
     segments: int
     size: int
     """Bytes of its segments, as stored."""
     problems: tuple[str, ...] = ()
-    """What prevents a restore of its last moment; empty: nothing that shows in its names."""
+    """Why its last point cannot be restored; empty: the listing shows no reason."""
 
 
 def list_chains(address: str) -> tuple[ArchivedChain, ...]:
-    """Return what an archive holds, the oldest first.
+    """Return the chains of an archive, the oldest first.
 
     Raises:
         UsageError: `usage.store`.
@@ -50,7 +50,7 @@ def describe(store: Store, chain: Chain) -> ArchivedChain:
     first = chain.snapshots[0] if chain.snapshots else Place(1, 0, chain.begun_ms)
     begin = layout.position(chain.history, first.offset)
     if not chain.snapshots:
-        why = "its snapshot is not complete: it is being stored, or the archiver was ended"
+        why = "its snapshot is not complete: it is being stored, or the archiver was stopped"
         begun = chain.begun_ms
         return ArchivedChain(
             chain.name, begun, begun, (begin, begin), chain.history, "", 0, 0, size, (why,)
@@ -82,15 +82,15 @@ class Verified(Struct, frozen=True):
     size: int
     """Bytes that were read, uncompressed."""
     damage: tuple[str, ...]
-    """Each object that is not what it was, and why."""
+    """Each damaged object, with the reason."""
 
 
 def verify(address: str, tell: Callable[[int, int], None]) -> Iterator[Verified]:
     """Read every object of an archive, and check each by its hash and its neighbours.
 
     Args:
-        address: That of the store.
-        tell: Called with how many segments of a chain were read, of how many.
+        address: The store's address.
+        tell: Called with the objects of a chain that were read, and their total.
 
     Raises:
         UsageError: `usage.store`.
@@ -108,15 +108,15 @@ def verify(address: str, tell: Callable[[int, int], None]) -> Iterator[Verified]
 
 
 class _ChainVerifier:
-    """A chain that is read as a whole."""
+    """Reads every object of a chain, and collects the damage."""
 
     def __init__(self, store: Store, chain: Chain) -> None:
         self._store = store
         self._chain = chain
         self._links: dict[int, ChainEnd] = {}
-        """Number of a segment to what its snapshot says that it continues."""
+        """By segment number, the end that a snapshot's record says it continues."""
         self._before: ChainEnd | None = None
-        """None: behind damage, up to the next snapshot."""
+        """The end of the previous segment; None after damage."""
         self.size = 0
         self.damage: list[str] = []
 
@@ -128,7 +128,7 @@ class _ChainVerifier:
             chunks = segments.read_snapshot(self._store, self._chain, place, record)
             self.size += sum(map(len, chunks))
         except ArchiveError as error:
-            self._note(error)
+            self._record_damage(error)
 
     def segments(self, stored: SegmentObject) -> None:
         """Read the next object with segments."""
@@ -144,9 +144,9 @@ class _ChainVerifier:
                 self._before = ChainEnd(segment.head.end, segment.sha256)
         except ArchiveError as error:
             self._before = None
-            self._note(error)
+            self._record_damage(error)
 
-    def _note(self, error: ArchiveError) -> None:
+    def _record_damage(self, error: ArchiveError) -> None:
         if error.code != "archive.damaged":
             raise error
         self.damage.append(f"{error.what}: {error.why}")

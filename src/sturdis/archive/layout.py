@@ -1,6 +1,6 @@
-"""What an archive is made of: names, the line that begins a segment, and the record of a snapshot.
+"""The archive format: object names, segment headers and snapshot records.
 
-docs/archive-format.md describes it for those who read an archive without Sturdis.
+docs/archive-format.md describes it for readers other than Sturdis.
 """
 
 import re
@@ -14,28 +14,28 @@ from sturdis.errors import ArchiveError
 
 VERSION = 1
 MARKER = "sturdis-archive.json"
-"""The object that tells an archive from other things in a bucket."""
+"""Name of the object that identifies an archive and its format."""
 
 EXPORTS_MARKER = "sturdis-exports.json"
 """The same for a store of `archive run --exports`, which has no snapshots or segments."""
 
 SEGMENT, SNAPSHOT, RECORD = ".aof.zst", ".rdb.zst", ".json.zst"
-"""How names end: a part of the stream, a snapshot, and the record that says it is complete."""
+"""Name suffixes of a stream segment, a snapshot, and the record that completes a snapshot."""
 
 PROOFS = "proofs/"
-"""Begins the names of proofs: what a restore of the archive was found to be."""
+"""Key prefix of the results of test restores."""
 
 BEGUN = "begun"
-"""Name of a chain's first object: without a snapshot behind it, something is not archived."""
+"""Name of a chain's first object. With no snapshot after it, some writes are not archived."""
 
 ACCEPTED = "accepted"
 """Name of an empty object: that its chain began with far fewer keys needs no more attention."""
 
 HEAD = b"#STURDIS "
-"""Begins each segment; servers pass over such a line."""
+"""Prefix of a segment's header line, which servers skip as an AOF annotation."""
 
 LONGEST_HEAD = 1023
-"""Bytes of a line that servers pass over."""
+"""Longest annotation line that servers skip, in bytes."""
 
 
 class Marker(Struct, frozen=True):
@@ -43,75 +43,75 @@ class Marker(Struct, frozen=True):
 
     format: int = VERSION
     server: str | UnsetType = UNSET
-    """The only server that may archive there; without: any."""
+    """The only server that may be archived there; unset: any."""
 
 
 class SegmentHead(Struct, frozen=True):
-    """What the first line of a segment says."""
+    """The header line of a segment."""
 
     number: int
-    """From 1 on in each chain."""
+    """Sequence number in its chain, from 1."""
     history: str
-    """The server's replication id."""
+    """The server's replication ID."""
     start: int
-    """Replication offset behind the last byte of the one before."""
+    """Replication offset at the end of the previous segment."""
     end: int
-    """Offset behind its own last byte."""
+    """Replication offset at its own end."""
     db: int
     """The database that is selected at its end."""
     time_ms: int
     """When its last byte arrived, in ms since 1970."""
     previous: str
-    """SHA-256 of the segment before, of the snapshot for the first, uncompressed."""
+    """SHA-256 of the uncompressed previous segment, or of the snapshot for the first."""
     size: int
     """Bytes after this line."""
     keys: int | UnsetType = UNSET
     """The server's key count, sampled shortly before. Earlier releases did not record it."""
 
     def line(self) -> bytes:
-        """Return the line that begins the segment."""
+        """Return the encoded header line."""
         return HEAD + msgspec.json.encode(self) + b"\r\n"
 
 
 class SnapshotRecord(Struct, frozen=True):
-    """What a snapshot is, written when all of it is stored."""
+    """The metadata of a snapshot, written once the snapshot is stored."""
 
     history: str
     offset: int
-    """The replication offset that it is the state of."""
+    """The replication offset at which it was taken."""
     time_ms: int
     server: str
     """Product and version that wrote it: `valkey 9.1.2`."""
     keys: int
-    """How many keys the server had at about that moment."""
+    """The server's key count at about that time."""
     size: int
     """Bytes, uncompressed."""
     sha256: str
-    """Of its bytes, uncompressed."""
+    """Of the uncompressed snapshot."""
     chained: str
-    """What the segment behind it names as `previous`: the hash of the segment before, and for the
-    first snapshot of a chain its own."""
+    """The `previous` of the next segment: the hash of the preceding segment, or the snapshot's own
+    if it starts the chain."""
     db: int = 0
     """The database that is selected there."""
     address: str = ""
-    """Where the server was, without its login: others may archive to the same place."""
+    """The server's address without its login; another server may later adopt the archive."""
 
     @property
     def link(self) -> "ChainEnd":
-        """What the segment behind it continues."""
+        """The end that the next segment continues."""
         return ChainEnd(self.offset, self.chained)
 
 
 class Proof(Struct, frozen=True):
-    """A restore that was compared with the live server."""
+    """The result of a test restore that was compared with the live server."""
 
     time_ms: int
     position: str
-    """Where both were counted."""
+    """The position at which both were counted."""
     keys: int
-    """Those without an expiry."""
+    """Keys without an expiry."""
     jobs: int
-    """In the queues that were counted."""
+    """Jobs in the queues that were counted."""
     queues: int
     differences: tuple[str, ...]
     """Empty: the archive holds what the server had."""
@@ -123,13 +123,13 @@ class Proof(Struct, frozen=True):
 
 
 class Place(Struct, frozen=True, order=True):
-    """Where a segment begins, or what a snapshot is the state of; each name tells it."""
+    """The start of a segment or the position of a snapshot, as encoded in object names."""
 
     number: int
     """Number of the segment that begins there."""
     offset: int
     time_ms: int
-    """The moment: when the last byte before it arrived."""
+    """When the last byte before it arrived."""
 
     def __str__(self) -> str:
         return f"{self.number:08}-{self.offset:015}-{compact(self.time_ms)}"
@@ -145,14 +145,14 @@ _NAME = re.compile(
 
 
 def compact(time_ms: int) -> str:
-    """Return a moment as names have it, which sort by time."""
-    moment = datetime.fromtimestamp(time_ms / 1000, UTC)
-    return f"{moment:%Y%m%dT%H%M%S}.{time_ms % 1000:03}Z"
+    """Return a time in the sortable form of object names."""
+    utc = datetime.fromtimestamp(time_ms / 1000, UTC)
+    return f"{utc:%Y%m%dT%H%M%S}.{time_ms % 1000:03}Z"
 
 
 def _milliseconds(compact: str) -> int:
-    moment = datetime.strptime(compact[:15], "%Y%m%dT%H%M%S").replace(tzinfo=UTC)
-    return int(moment.timestamp()) * 1000 + int(compact[16:19])
+    utc = datetime.strptime(compact[:15], "%Y%m%dT%H%M%S").replace(tzinfo=UTC)
+    return int(utc.timestamp()) * 1000 + int(compact[16:19])
 
 
 def chain_name(history: str, time_ms: int) -> str:
@@ -161,35 +161,35 @@ def chain_name(history: str, time_ms: int) -> str:
 
 
 SHOWN_HISTORY = 8
-"""Digits of a replication id that names of chains and positions have."""
+"""Length of the shortened replication ID in chain names and positions."""
 
 
 def position(history: str, offset: int) -> str:
-    """Return a position as people read it, and as `--to` takes it: `3f9a1b2c:1234`.
+    """Return a position as it is printed, and as `--to` takes it: `3f9a1b2c:1234`.
 
-    An offset alone is none: a server that is restarted begins a new history.
+    An offset alone is ambiguous: a restarted server gets a new replication ID.
     """
     return f"{history[:SHOWN_HISTORY]}:{offset}"
 
 
 def shown_time(time_ms: int) -> str:
-    """Return a moment as people read it, and as `--to` takes it."""
-    moment = datetime.fromtimestamp(time_ms // 1000, UTC)
-    return f"{moment:%Y-%m-%dT%H:%M:%S}.{time_ms % 1000:03}Z"
+    """Return a time as it is printed, and as `--to` takes it."""
+    utc = datetime.fromtimestamp(time_ms // 1000, UTC)
+    return f"{utc:%Y-%m-%dT%H:%M:%S}.{time_ms % 1000:03}Z"
 
 
 class SegmentObject(Struct, frozen=True, order=True):
     """An object with one segment, or with several that were merged."""
 
     place: Place
-    """Where the first begins."""
+    """The start of its first segment."""
     count: int = 1
     size: int = 0
     """Bytes as stored."""
 
     @property
     def number(self) -> int:
-        """That of the first."""
+        """The number of its first segment."""
         return self.place.number
 
     @property
@@ -202,22 +202,22 @@ class SegmentObject(Struct, frozen=True, order=True):
 
 
 class Chain(Struct, frozen=True):
-    """A snapshot and the segments behind it, without a gap as far as their names tell."""
+    """A full resync and everything after it: its segments, and later snapshots."""
 
     name: str
     snapshots: tuple[Place, ...]
-    """Those that are complete, in order."""
+    """The complete snapshots, in order."""
     segments: tuple[SegmentObject, ...]
-    """In order; none is in two of them."""
+    """The objects with segments, in order and without duplicates."""
 
     @property
     def begun_ms(self) -> int:
-        """When it was begun."""
+        """The time of its full resync."""
         return _milliseconds(self.name)
 
     @property
     def history(self) -> str:
-        """How the replication id began with which the server began it."""
+        """The shortened replication ID at its start."""
         return self.name.rpartition("-")[2]
 
     def segment(self, stored: SegmentObject) -> str:
@@ -234,11 +234,11 @@ class Chain(Struct, frozen=True):
 
     @property
     def last(self) -> Place:
-        """The last place that a name tells: of a snapshot, or of the beginning of a segment."""
+        """The last place in any name: of a snapshot, or of the start of a segment."""
         return max((*self.snapshots, *(stored.place for stored in self.segments)))
 
     def missing(self) -> tuple[int, ...]:
-        """Return the numbers of segments that are not there, though later ones are."""
+        """Return the numbers of missing segments before the last stored one."""
         gaps: list[int] = []
         following = self.snapshots[0].number if self.snapshots else 1
         for stored in self.segments:
@@ -248,7 +248,7 @@ class Chain(Struct, frozen=True):
 
 
 class Part(Struct, frozen=True):
-    """What the name of an object in a chain says."""
+    """The parsed name of an object in a chain."""
 
     chain: str
     kind: str
@@ -257,7 +257,7 @@ class Part(Struct, frozen=True):
 
 
 def parse(name: str, size: int = 0) -> Part | None:
-    """Return what a name says; None: it is that of no object in a chain."""
+    """Parse an object's name; None if it is not part of a chain."""
     if begun := _BEGUN.fullmatch(name):
         return Part(begun[1], BEGUN, SegmentObject(Place(0, 0, 0)))
     if not (match := _NAME.fullmatch(name)):
@@ -270,7 +270,7 @@ def chains(objects: Iterable[tuple[str, int]]) -> tuple[Chain, ...]:
     """Return the chains among objects, the oldest first.
 
     Args:
-        objects: Name and size of each, in any order. What is no part of an archive is passed over.
+        objects: Name and size of each, in any order. Other objects are ignored.
     """
     found: dict[str, list[Part]] = {}
     for name, size in objects:
@@ -280,9 +280,9 @@ def chains(objects: Iterable[tuple[str, int]]) -> tuple[Chain, ...]:
 
 
 def _chain(name: str, parts: Iterable[Part]) -> Chain:
-    """Return a chain from its first complete snapshot on: what is before it restores nothing.
+    """Return a chain from its first complete snapshot on; earlier segments are useless.
 
-    Segments are left out that are in a merged object too.
+    Segments that are also in a merged object are left out.
     """
     kinds: dict[str, list[SegmentObject]] = {SEGMENT: [], SNAPSHOT: [], RECORD: [], BEGUN: []}
     for part in parts:
@@ -299,7 +299,7 @@ def _chain(name: str, parts: Iterable[Part]) -> Chain:
 
 
 class Segment(Struct, frozen=True):
-    """A segment as it was read: its head, and the commands behind it."""
+    """A segment that was read: its header and its commands."""
 
     head: SegmentHead
     body: bytes
@@ -308,12 +308,12 @@ class Segment(Struct, frozen=True):
 
     @property
     def prefix(self) -> int:
-        """How many bytes stand before those of the stream."""
+        """The length of the leading SELECT."""
         return len(self.body) - (self.head.end - self.head.start)
 
 
 def split(name: str, content: bytes) -> Iterator[tuple[SegmentHead, bytes, bytes]]:
-    """Yield each segment of an object: its head, what is behind that, and both as they are.
+    """Yield each segment of an object: its header, its body, and the raw bytes of both.
 
     Raises:
         ArchiveError: `archive.damaged`.
@@ -354,7 +354,7 @@ def split_stream(name: str, chunks: Iterable[bytes]) -> Iterator[tuple[bytes, Se
 
 
 def require_successor(name: str, head: SegmentHead, number: int, before: "ChainEnd") -> None:
-    """Refuse a segment that does not continue what is before it.
+    """Refuse a segment that does not continue its predecessor.
 
     Raises:
         ArchiveError: `archive.damaged`.
@@ -384,10 +384,10 @@ Link = ChainEnd
 
 
 def damaged(name: str, why: str) -> ArchiveError:
-    """Return the error that an object is not what it was when it was stored."""
+    """Return the error for a corrupted object."""
     return ArchiveError(
         "archive.damaged",
         f"{name} is damaged",
         why=why,
-        do="sturdis archive verify STORE    shows every moment that can still be restored",
+        do="sturdis archive verify STORE    shows what can still be restored",
     )

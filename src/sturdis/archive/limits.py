@@ -1,4 +1,4 @@
-"""Limits of a later restore, which the user must hear of when archiving starts."""
+"""Warnings about a later restore, given when archiving starts."""
 
 from collections.abc import Callable, Iterator, Sequence
 
@@ -9,7 +9,7 @@ from sturdis.servers import Release
 
 
 def limits(archived: Release, installed: Sequence[Release]) -> Iterator[RestoreLimited]:
-    """Yield what keeps an archive from being restored here to its own release as it was."""
+    """Yield the reasons why an exact restore of a release is not possible on this machine."""
     if not any(servers.can_follow(server, archived) for server in installed):
         here = ", ".join(map(str, installed)) or "none"
         yield RestoreLimited(

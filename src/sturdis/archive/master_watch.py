@@ -9,7 +9,7 @@ from sturdis.address import Address
 from sturdis.errors import SturdisError
 
 EVERY = 1.0
-"""Seconds between two questions for the master."""
+"""Seconds between two lookups of the master."""
 
 
 class MasterWatch:

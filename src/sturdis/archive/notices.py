@@ -1,4 +1,4 @@
-"""What an archiver tells of itself."""
+"""The events that an archiver reports."""
 
 from msgspec import Struct
 
@@ -6,12 +6,12 @@ from sturdis.archive.layout import Proof
 
 
 class Position(Struct, frozen=True):
-    """Up to where all is stored."""
+    """The end of what is stored."""
 
     chain: str
     history: str
     number: int
-    """That of the next segment."""
+    """The number of the next segment."""
     offset: int
     db: int
     time_ms: int
@@ -19,14 +19,14 @@ class Position(Struct, frozen=True):
 
 
 class SnapshotBegun(Struct, frozen=True):
-    """The server sends all that it has; until that is stored, the archive falls behind."""
+    """A full resync has started; the archive lags until its snapshot is stored."""
 
     server: str
     keys: int
 
 
 class Unguarded(Struct, frozen=True):
-    """The store cannot keep two archivers from overwriting what the other wrote."""
+    """The store has no atomic create, so two archivers could overwrite each other."""
 
     store: str
 
@@ -40,28 +40,28 @@ class RestoreLimited(Struct, frozen=True):
 
 
 class Followed(Struct, frozen=True):
-    """The server is followed; all that it writes from now on gets into the archive."""
+    """The archiver is in sync: every write from now on is archived."""
 
     server: str
     anew: bool
-    """Whether a snapshot was needed, rather than what came since."""
+    """Whether it took a full resync."""
     time_ms: int
     chain: str
-    """Where its writes go."""
+    """The chain that gets the writes."""
 
 
 class Interrupted(Struct, frozen=True):
-    """The archive falls behind until this is over; it is tried again."""
+    """The archive lags because of an error that is being retried."""
 
     what: str
     why: str
 
 
 class Recovered(Struct, frozen=True):
-    """All is stored again up to now."""
+    """The archive has caught up after an interruption."""
 
     seconds: float
-    """How long it was not."""
+    """The length of the interruption."""
 
 
 class Stored(Struct, frozen=True):
@@ -71,7 +71,7 @@ class Stored(Struct, frozen=True):
 
 
 class Failed(Struct, frozen=True):
-    """The archive is not continued: this does not pass by itself."""
+    """The archiver has stopped because of an error that a retry does not fix."""
 
     what: str
     why: str
@@ -79,48 +79,48 @@ class Failed(Struct, frozen=True):
 
 
 class ServerRestored(Struct, frozen=True):
-    """A server that had lost its data has them again."""
+    """A server that had lost its data was restored."""
 
     keys: int
     """In database 0."""
     time_ms: int
-    """When the last of them was written."""
+    """The restore point."""
     paused: bool
-    """Whether its queues are paused: it wrote more, which is lost with its volume."""
+    """Whether its queues are paused: later writes were lost with its volume."""
 
 
 class Proven(Struct, frozen=True):
-    """What the archive holds was restored and compared with the live server."""
+    """The archive was restored and compared with the live server."""
 
     proof: Proof
 
 
 class Renewed(Struct, frozen=True):
-    """A new snapshot is stored; restores begin there."""
+    """A new snapshot is stored; restores start from it."""
 
     time_ms: int
-    """The moment that it is the state of."""
+    """The point in time that it holds."""
     size: int
 
 
 class Removed(Struct, frozen=True):
-    """What is older than the archive is to keep is removed."""
+    """Objects older than the retention were pruned."""
 
     objects: int
     size: int
     since_ms: int
-    """Every moment from here on stays."""
+    """Every restore point from this time on stays."""
 
 
 class NotRenewed(Struct, frozen=True):
-    """No new snapshot could be stored, or nothing old removed."""
+    """The snapshot or the pruning after a proof failed."""
 
     what: str
     why: str
 
 
 class RestoreFailed(Struct, frozen=True):
-    """What replicates the archive did not get all; it asks again."""
+    """A server that replicates the archive did not get all of it, and will retry."""
 
     what: str
     why: str

@@ -59,7 +59,7 @@ def remove_expired(
         since = held_by.time_ms
     else:
         held_by = None
-    oldest = retention.needed(chains, since)
+    oldest = retention.oldest_snapshot_to_keep(chains, since)
     if oldest is None:
         return Expired(since, (), 0, held_by)
     chain, snapshot = oldest

@@ -1,4 +1,4 @@
-"""What of an archive may be removed: no moment that is kept may need it."""
+"""Decides which objects no restore point within the retention needs."""
 
 from collections.abc import Sequence
 
@@ -6,8 +6,8 @@ from sturdis.archive import layout
 from sturdis.archive.layout import BEGUN, RECORD, Chain, Place
 
 
-def needed(chains: Sequence[Chain], until_ms: int) -> tuple[Chain, Place] | None:
-    """Return the snapshot with which every moment from `until_ms` on begins; None: it is later."""
+def oldest_snapshot_to_keep(chains: Sequence[Chain], until_ms: int) -> tuple[Chain, Place] | None:
+    """Return the snapshot that a restore to `until_ms` starts from; None if all are later."""
     begun = [one for one in chains if one.snapshots and one.snapshots[0].time_ms <= until_ms]
     if not begun:
         return None
@@ -15,17 +15,21 @@ def needed(chains: Sequence[Chain], until_ms: int) -> tuple[Chain, Place] | None
     return first, [place for place in first.snapshots if place.time_ms <= until_ms][-1]
 
 
-def expired(names: Sequence[str], chains: Sequence[Chain], until_ms: int) -> tuple[str, ...]:
-    """Return the objects that no moment from `until_ms` on needs, in the order of removal.
+needed = oldest_snapshot_to_keep
+"""Its name in earlier releases."""
 
-    Records come first: what is half removed is not taken for something that can be restored.
+
+def expired(names: Sequence[str], chains: Sequence[Chain], until_ms: int) -> tuple[str, ...]:
+    """Return the objects that no restore point from `until_ms` on needs, in the order of removal.
+
+    Records come first: a half-removed snapshot must not look restorable.
 
     Args:
-        names: Those of all objects, in order.
-        chains: What they make up, the oldest first.
-        until_ms: The earliest moment that is kept, in ms since 1970.
+        names: The names of all objects, sorted.
+        chains: Their chains, the oldest first.
+        until_ms: The earliest restore point that is kept, in ms since 1970.
     """
-    if (found := needed(chains, until_ms)) is None:
+    if (found := oldest_snapshot_to_keep(chains, until_ms)) is None:
         return ()
     first, snapshot = found
     proofs = [name for name in names if name.startswith(layout.PROOFS)]

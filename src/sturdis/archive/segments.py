@@ -1,4 +1,4 @@
-"""Reading and writing the objects of an archive, each checked by what it says of itself."""
+"""Reads and writes the objects of an archive, and verifies their checksums and hashes."""
 
 import contextlib
 import hashlib
@@ -29,7 +29,7 @@ from sturdis.archive.store import ExistsError, Store
 from sturdis.errors import ArchiveError
 
 LEVEL = 3
-"""Of zstd: at about 300 MB/s a core, BullMQ's stream becomes a tenth."""
+"""The zstd level: at about 300 MB/s a core, BullMQ's stream becomes a tenth."""
 
 
 SLICE = 8 << 10
@@ -50,22 +50,22 @@ def compress_segment(head: SegmentHead, body: Iterable[bytes]) -> tuple[bytes, s
 
 
 def packed_record(record: SnapshotRecord) -> bytes:
-    """Return what is said of a snapshot as it is stored."""
-    return _packed(msgspec.json.encode(record))
+    """Return a compressed snapshot record."""
+    return _compress(msgspec.json.encode(record))
 
 
 def packed_marker(owner: str = "") -> bytes:
-    """Return the first object of an archive; `owner` is the only server that may write there."""
+    """Return the marker object; `owner` is the only server that may be archived there."""
     return msgspec.json.encode(Marker(server=owner or UNSET))
 
 
 def store_proof(store: Store, proof: Proof) -> None:
-    """Store what a restore was found to be.
+    """Store the result of a test restore.
 
     Raises:
         ArchiveError: `archive.store`.
     """
-    store.create(proof.name, _packed(msgspec.json.encode(proof)))
+    store.create(proof.name, _compress(msgspec.json.encode(proof)))
 
 
 def last_proof(store: Store) -> Proof | None:
@@ -78,19 +78,19 @@ def last_proof(store: Store) -> Proof | None:
     if not names:
         return None
     try:
-        content = b"".join(_unpacked(names[-1], store.read(names[-1])))
+        content = b"".join(_decompress(names[-1], store.read(names[-1])))
         return msgspec.json.decode(content, type=Proof)
     except msgspec.MsgspecError as error:
         raise layout.damaged(names[-1], str(error)) from error
 
 
-def _packed(content: bytes) -> bytes:
+def _compress(content: bytes) -> bytes:
     return zstandard.ZstdCompressor(LEVEL, write_checksum=True).compress(content)
 
 
 def packed_together(contents: Iterable[bytes]) -> bytes:
     """Return compressed segments as one compressed object."""
-    chunks = (chunk for one in contents for chunk in _unpacked("a segment", (one,)))
+    chunks = (chunk for one in contents for chunk in _decompress("a segment", (one,)))
     return b"".join(SnapshotUpload(chunks))
 
 
@@ -116,7 +116,7 @@ def read_last(store: Store, chain: Chain, stored: SegmentObject) -> Segment:
 
 def _parse_object(name: str, stored: SegmentObject, content: Iterable[bytes]) -> Iterator[Segment]:
     count = 0
-    for line, head, body in layout.split_stream(name, _unpacked(name, content)):
+    for line, head, body in layout.split_stream(name, _decompress(name, content)):
         digest = hashlib.sha256(line)
         digest.update(body)
         count += 1
@@ -185,7 +185,7 @@ def _parse_verified(name: str, stored: SegmentObject, content: list[bytes]) -> I
         held.append(segment)
         size += len(segment.body)
         if size > SMALL_OBJECT and len(held) < stored.count:
-            deque(_unpacked(name, content), maxlen=0)
+            deque(_decompress(name, content), maxlen=0)
             break
     while held:
         yield held.pop(0)
@@ -198,11 +198,11 @@ def read_chained(
     """Yield segments from a number on, each checked against the one before it.
 
     Args:
-        store: Where they are.
-        chain: Theirs.
-        objects: Those that have them, in order.
-        number: That of the first; those before it in a merged object are passed over.
-        before: What it continues.
+        store: The archive's store.
+        chain: The chain of the segments.
+        objects: The objects that hold them, in order.
+        number: The first segment; earlier ones in a merged object are skipped.
+        before: The end that the first segment must continue.
 
     Raises:
         ArchiveError: `archive.damaged`; `archive.store`.
@@ -218,14 +218,16 @@ def read_chained(
 
 
 def read_record(store: Store, chain: Chain, place: Place) -> SnapshotRecord:
-    """Return what is said of a snapshot.
+    """Return the record of a snapshot.
 
     Raises:
         ArchiveError: `archive.damaged`; `archive.store`.
     """
     name = chain.record(place)
     try:
-        return msgspec.json.decode(b"".join(_unpacked(name, store.read(name))), type=SnapshotRecord)
+        return msgspec.json.decode(
+            b"".join(_decompress(name, store.read(name))), type=SnapshotRecord
+        )
     except msgspec.MsgspecError as error:
         raise layout.damaged(name, str(error)) from error
 
@@ -233,20 +235,20 @@ def read_record(store: Store, chain: Chain, place: Place) -> SnapshotRecord:
 def read_snapshot(
     store: Store, chain: Chain, place: Place, record: SnapshotRecord
 ) -> Iterator[bytes]:
-    """Yield a snapshot, and raise at its end if it is not what was stored.
+    """Yield a snapshot, and raise at its end if its hash does not match.
 
     Raises:
         ArchiveError: `archive.damaged`; `archive.store`.
     """
     name, seen = chain.snapshot(place), hashlib.sha256()
-    for chunk in _unpacked(name, store.read(name)):
+    for chunk in _decompress(name, store.read(name)):
         seen.update(chunk)
         yield chunk
     if seen.hexdigest() != record.sha256:
-        raise layout.damaged(name, "its hash is not that of its record")
+        raise layout.damaged(name, "its hash does not match its record")
 
 
-def _unpacked(name: str, chunks: Iterable[bytes]) -> Iterator[bytes]:
+def _decompress(name: str, chunks: Iterable[bytes]) -> Iterator[bytes]:
     """Yield the content of one zstd frame, in chunks of about `CHUNK` at most."""
     decompressor = zstandard.ZstdDecompressor().decompressobj()
     try:
@@ -269,7 +271,7 @@ def _unpacked(name: str, chunks: Iterable[bytes]) -> Iterator[bytes]:
 
 
 class SnapshotUpload:
-    """A snapshot on its way to the store: its size and hash are known when all has passed."""
+    """Compresses a stream while it is iterated; its size and hash are known at the end."""
 
     def __init__(self, chunks: Iterable[bytes]) -> None:
         self._chunks = chunks
@@ -277,22 +279,22 @@ class SnapshotUpload:
         self.size = 0
 
     def __iter__(self) -> Iterator[bytes]:
-        packing = zstandard.ZstdCompressor(LEVEL, write_checksum=True).compressobj()
+        compressor = zstandard.ZstdCompressor(LEVEL, write_checksum=True).compressobj()
         for chunk in self._chunks:
             self._hash.update(chunk)
             self.size += len(chunk)
-            if packed := packing.compress(chunk):
+            if packed := compressor.compress(chunk):
                 yield packed
-        yield packing.flush()
+        yield compressor.flush()
 
     @property
     def sha256(self) -> str:
-        """The hash of what has passed."""
+        """The hash of the uncompressed bytes so far."""
         return self._hash.hexdigest()
 
 
 def chains(store: Store) -> tuple[Chain, ...]:
-    """Return the chains of an archive, the oldest first, also where its first object is gone.
+    """Return the chains of an archive, the oldest first, even if its marker is lost.
 
     Raises:
         ArchiveError: `archive.none`, `archive.foreign`, `archive.damaged`; `archive.store`.
@@ -312,7 +314,7 @@ def chains(store: Store) -> tuple[Chain, ...]:
             f"there is no archive at {store}",
             why=f"it has no object {layout.MARKER}"
             + (f", but {len(objects)} others" if objects else ""),
-            do=f"sturdis archive run TARGET {store}    begins one",
+            do=f"sturdis archive run TARGET {store}    starts one",
         )
     return found
 
@@ -354,11 +356,11 @@ def require_readable(store: Store, owner: str = "") -> None:
             do="use the release that wrote it, or a newer one",
         )
     if owner and marker.server != owner:
-        told = f"it is that of {marker.server}" if marker.server else "it does not say whose it is"
+        whose = f"it is that of {marker.server}" if marker.server else "it does not say whose it is"
         raise ArchiveError(
             "archive.not_ours",
             f"the archive at {store} is not known to be that of this server",
-            why=f"{told}, and this is {owner}: its jobs would run twice",
+            why=f"{whose}, and this is {owner}: its jobs would run twice",
             do="name an empty place; if the other is gone, `sturdis restore` brings its jobs over",
         )
 
@@ -393,11 +395,11 @@ def first_missing(objects: Sequence[tuple[str, int]], name: str, number: int = 0
 
 
 def begin_archive(store: Store, owner: str = "") -> tuple[Chain, ...]:
-    """Return the chains of an archive that is to be written; an empty store becomes one.
+    """Open an archive for writing and return its chains; an empty store gets a marker.
 
     Args:
-        store: Where it is.
-        owner: The only server that may archive there; empty: any.
+        store: The archive's store.
+        owner: The only server that may be archived there; empty: any.
 
     Raises:
         ArchiveError: `archive.foreign`: something else is there; `archive.not_ours`;
@@ -406,7 +408,7 @@ def begin_archive(store: Store, owner: str = "") -> tuple[Chain, ...]:
     objects = store.objects()
     _refuse_exports(store, objects)
     if not objects:
-        with contextlib.suppress(ExistsError):  # another was faster, and is found below
+        with contextlib.suppress(ExistsError):  # another archiver was faster
             store.create(layout.MARKER, packed_marker(owner))
             return ()
         objects = store.objects()
@@ -423,7 +425,7 @@ def begin_archive(store: Store, owner: str = "") -> tuple[Chain, ...]:
 
 
 def end_of(store: Store, chain: Chain) -> tuple[SegmentHead | SnapshotRecord, ChainEnd] | None:
-    """Return the last of a chain, and what the next segment must name; None: it has no snapshot.
+    """Return a chain's last header or record, and its end; None if it has no snapshot.
 
     Raises:
         ArchiveError: `archive.damaged`; `archive.store`.
@@ -438,7 +440,7 @@ def end_of(store: Store, chain: Chain) -> tuple[SegmentHead | SnapshotRecord, Ch
 
 
 def histories_at(store: Store, chain: Chain, offset: int) -> frozenset[str]:
-    """Return the replication ids of a chain at an offset: two where a replica was promoted.
+    """Return the replication IDs of a chain at an offset: two where a replica was promoted.
 
     Raises:
         ArchiveError: `archive.damaged`; `archive.store`.

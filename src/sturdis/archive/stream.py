@@ -1,4 +1,4 @@
-"""The replication stream: where its units end, and what they are."""
+"""Splits the replication stream into units: single commands, and MULTI to EXEC."""
 
 import re
 
@@ -21,7 +21,7 @@ __all__ = [
 
 
 class Pending:
-    """What has come and is not stored yet.
+    """Buffer of replication bytes that are not uploaded yet.
 
     Args:
         start: The offset of its first byte.
@@ -31,81 +31,81 @@ class Pending:
     def __init__(self, start: int, db: int) -> None:
         self.start = start
         self.first_db = self.db = self._next_db = db
-        """The databases that are selected at `start`, and at the end of the last whole unit."""
+        """The databases that are selected at `start`, and at the end of the last complete unit."""
         self.has_data = False
-        """Whether a whole unit in it changes data."""
+        """Whether a complete unit in it changes data."""
         self.is_awaited = False
-        """Whether a client waits until it is stored: the server asked for our position last."""
-        self._held = bytearray()
-        self._whole = 0
-        """Bytes up to the end of the last whole unit: a command, or MULTI to EXEC."""
+        """Whether a client is in WAIT: the last command was REPLCONF GETACK."""
+        self._buffer = bytearray()
+        self._complete = 0
+        """Bytes up to the end of the last complete unit."""
         self._at = 0
         self._missing = 0
         self._words: list[bytes] = []
-        """The first two of the command at hand, as far as they are short."""
+        """The first two words of the current command, truncated."""
         self._in_transaction = self._transaction_has_data = False
 
     def __len__(self) -> int:
-        return len(self._held)
+        return len(self._buffer)
 
     @property
     def end(self) -> int:
-        """The offset behind the last whole unit."""
-        return self.start + self._whole
+        """End offset of the last complete command or transaction."""
+        return self.start + self._complete
 
     def feed(self, chunk: bytes) -> None:
-        """Take the next bytes.
+        """Append bytes of the stream.
 
         Raises:
-            StreamError: They are no commands.
+            StreamError: They are not commands.
         """
-        self._held += chunk
-        while self._command():
-            self._complete()
+        self._buffer += chunk
+        while self._skip_command():
+            self._end_command()
 
     def take(self) -> bytes:
-        """Return all whole units, and go on behind them."""
-        taken = bytes(memoryview(self._held)[: self._whole])
-        del self._held[: self._whole]
-        self.start += self._whole
+        """Remove and return the complete units from the buffer."""
+        taken = bytes(memoryview(self._buffer)[: self._complete])
+        del self._buffer[: self._complete]
+        self.start += self._complete
         self.first_db = self.db
-        self._at -= self._whole
-        self._whole = 0
+        self._at -= self._complete
+        self._complete = 0
         self.has_data = self.is_awaited = False
         return taken
 
-    def _command(self) -> bool:
-        """Pass over the rest of the command at hand; return whether it is whole."""
-        held, at = self._held, self._at
+    def _skip_command(self) -> bool:
+        """Skip the rest of the current command; return whether it is complete."""
+        buffer, at = self._buffer, self._at
         if not self._missing:
-            count = resp.COUNT.match(held, at)
+            count = resp.COUNT.match(buffer, at)
             if count is None:
-                self._require_beginning(resp.COUNT, at)
+                self._require_prefix(resp.COUNT, at)
                 return False
             self._missing, self._words, at = int(count[1]), [], count.end()
-        missing, length_at, size = self._missing, resp.LENGTH.match, len(held)
+        missing, length_at, size = self._missing, resp.LENGTH.match, len(buffer)
         while missing:
-            length = length_at(held, at)
+            length = length_at(buffer, at)
             if length is None:
-                self._require_beginning(resp.LENGTH, at)
+                self._require_prefix(resp.LENGTH, at)
                 break
             begin = length.end()
             end = begin + int(length[1])
             if end + 2 > size:
                 break
             if len(self._words) < 2:  # noqa: PLR2004  the name, and the database of a SELECT
-                self._words.append(bytes(held[begin : min(end, begin + 20)]))
+                self._words.append(bytes(buffer[begin : min(end, begin + 20)]))
             at = end + 2
             missing -= 1
         self._at, self._missing = at, missing
         return not missing
 
-    def _require_beginning(self, kind: re.Pattern[bytes], at: int) -> None:
-        match = resp.BEGINNINGS[kind].match(self._held, at)
-        if match is None or match.end() != len(self._held):
+    def _require_prefix(self, kind: re.Pattern[bytes], at: int) -> None:
+        match = resp.BEGINNINGS[kind].match(self._buffer, at)
+        if match is None or match.end() != len(self._buffer):
             raise StreamError(self.start + at)
 
-    def _complete(self) -> None:
+    def _end_command(self) -> None:
         name = self._words[0].upper()
         if name == b"SELECT":
             self._next_db = int(self._words[1])
@@ -118,7 +118,7 @@ class Pending:
         elif self._in_transaction:
             self._transaction_has_data |= name not in NOISE
         if not self._in_transaction:
-            self._whole, self.db = self._at, self._next_db
+            self._complete, self.db = self._at, self._next_db
             self.has_data |= name not in NOISE
             self.is_awaited = name == b"REPLCONF"
 

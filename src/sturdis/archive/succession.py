@@ -1,4 +1,4 @@
-"""Which server may begin the next chain of an archive: docs/decisions/archive.md#one-server."""
+"""Decides which server may start the next chain: docs/decisions/archive.md#one-server."""
 
 from threading import Event
 
@@ -13,26 +13,26 @@ from sturdis.commands import PLAIN
 from sturdis.errors import ArchiveError
 
 WATCH_SECONDS = 5.0
-"""How long an archive must not grow before a server goes on there that only seems to be the one of
-before: a copy of it has its history, and `redis://redis:6379` is another one in each namespace."""
+"""How long an archive must not grow before a server that only seems to be the same may continue
+it: a copy has the same replication ID, and `redis://redis:6379` differs in each namespace."""
 
 
 class Successor(Struct, frozen=True):
-    """A server that is to be archived, and what shows that it was before."""
+    """A server that is to be archived, with the evidence that it was archived there before."""
 
     address: str
     histories: tuple[str, ...]
-    """The replication ids that it has and had."""
+    """Its current and previous replication IDs."""
     known: str = ""
     """The chain that it is known to have written last."""
     claimed: str = ""
-    """The chain behind which somebody says that it belongs."""
+    """The last chain of the server that it is said to replace."""
     ended: Position | None = None
-    """Behind the end that this archiver has given to a chain, if it could not begin the next."""
+    """The position after the end marker of an earlier attempt, so that it is written once."""
 
 
 def position_at_end(store: Store, chains: tuple[Chain, ...]) -> Position | None:
-    """Return where an archive ends; None: it has no end from which one could go on.
+    """Return the position to resume from; None if a full resync is needed.
 
     Raises:
         ArchiveError: `archive.store`.
@@ -43,7 +43,7 @@ def position_at_end(store: Store, chains: tuple[Chain, ...]) -> Position | None:
     try:
         found = segments.end_of(store, chain)
     except ArchiveError as error:
-        if error.code == "archive.damaged":  # a snapshot follows, and what is there stays
+        if error.code == "archive.damaged":  # a new chain follows, and this one stays
             return None
         raise
     if found is None:
@@ -56,31 +56,31 @@ def position_at_end(store: Store, chains: tuple[Chain, ...]) -> Position | None:
 
 
 def end_last(store: Store, server: Successor, stop: Event) -> Position | None:
-    """End the last chain, so that no other archiver can add to it; return the place behind its end.
+    """Write an end marker, so that no other archiver extends the last chain.
 
-    None: there is none, or it cannot be continued anyway.
+    Return the position after it; None if there is no chain that could be extended.
 
     Raises:
         ArchiveError: `archive.other_writer`: another server or archiver writes there.
     """
-    whole = tuple(chain for chain in segments.chains(store) if chain.snapshots)
-    if not whole:
+    complete = tuple(chain for chain in segments.chains(store) if chain.snapshots)
+    if not complete:
         return None
-    at = position_at_end(store, whole)
-    if server.known != whole[-1].name:
-        _require_same(store, whole[-1], at, server, stop)
-    return at if at is None or at == server.ended else _ended(store, at)
+    at = position_at_end(store, complete)
+    if server.known != complete[-1].name:
+        _require_same(store, complete[-1], at, server, stop)
+    return at if at is None or at == server.ended else _write_end_marker(store, at)
 
 
 def require_alone(store: Store, chain: Chain, before: frozenset[str]) -> None:
-    """Refuse to complete a chain if somebody else has begun one meanwhile.
+    """Refuse to complete a chain if another archiver has started one meanwhile.
 
     Raises:
         ArchiveError: `archive.other_writer`.
     """
     others = {one.name for one in segments.chains(store)} - before - {chain.name}
     if others:
-        raise other_writer(store, f"{min(others)} was begun meanwhile")
+        raise other_writer(store, f"{min(others)} was started meanwhile")
 
 
 def _require_same(
@@ -95,7 +95,7 @@ def _require_same(
 
 
 def require_silent(store: Store, stop: Event) -> None:
-    """Refuse an archive that somebody else writes to now.
+    """Refuse an archive that another archiver is writing to.
 
     Raises:
         ArchiveError: `archive.other_writer`.
@@ -106,7 +106,7 @@ def require_silent(store: Store, stop: Event) -> None:
         raise other_writer(store, "it grew while nothing of this server was stored")
 
 
-def _ended(store: Store, at: Position) -> Position:
+def _write_end_marker(store: Store, at: Position) -> Position:
     """Store an empty segment where the next one would be."""
     body = stream.select(at.db)
     head = SegmentHead(
@@ -117,17 +117,17 @@ def _ended(store: Store, at: Position) -> Position:
     try:
         store.create(name, content)
     except ExistsError as error:
-        raise other_writer(store, f"{name} is there already, with another content") from error
+        raise other_writer(store, f"{name} already exists with other content") from error
     return replace(at, number=at.number + 1, previous=sha256)
 
 
 def other_writer(store: Store, why: str) -> ArchiveError:
-    """Return the error that somebody else writes to an archive."""
+    """Return the error that another archiver writes to the store."""
     return ArchiveError(
         "archive.other_writer",
         f"another archiver writes to {store}",
         why=why,
-        do="end one of them, or give each a folder or prefix of its own",
+        do="stop one of them, or give each a folder or prefix of its own",
     )
 
 
@@ -136,6 +136,6 @@ def _another_server(store: Store, before: str, now: str) -> ArchiveError:
     return ArchiveError(
         "archive.other_writer",
         f"{store} is the archive of another server",
-        why=f"{before} wrote there last, and {now} has none of its history",
+        why=f"{before} wrote there last, and {now} does not share its replication history",
         do=f"name a folder or prefix of its own; or, if it has replaced that server, {adopt}",
     )

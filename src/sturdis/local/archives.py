@@ -1,6 +1,6 @@
-"""Which archive a data folder has, as this user's own state folder remembers it.
+"""Remembers the archive of each data folder, in the user's state folder.
 
-An empty folder gets its data back from there unasked, and from no other archive: that may be of a
+An empty folder is restored automatically from that archive only. Another may belong to a
 server that runs elsewhere, whose jobs would then run twice.
 """
 
@@ -21,11 +21,11 @@ class KnownArchive(Struct, frozen=True):
     """The archive of a data folder."""
 
     store: str
-    """Its address."""
+    """The store's address."""
     chain: str
-    """Where the last server on the folder wrote; a later one is of another server."""
+    """The chain that the folder's last server wrote; a later chain is of another server."""
     is_source: bool = False
-    """Whether the folder only got its data from there, and no server on it wrote there yet."""
+    """Whether the folder was restored from the archive, and has not written to it yet."""
     format: int = formats.FIRST
 
 
@@ -73,7 +73,7 @@ def of_running_up() -> str:
         "archive.none",
         "no archive is named",
         why="the running server has none that is known",
-        do="name its address: file:///FOLDER or s3://BUCKET/PREFIX",
+        do="name its store: a folder, or s3://BUCKET/PREFIX",
     )
 
 
