@@ -53,7 +53,9 @@ def test_a_legacy_repeatable_is_read_from_its_key(member, shown, end_ms):
 def test_the_limit_of_a_legacy_repeatable_is_read_from_its_last_job():
     scheduler = Scheduler.of(b"sync::::5000", 1, {})
     for count, expected in ((3, None), (2, Kind.SCHEDULER_DEAD)):
-        last = ScheduledJob(b"", True, options=b'{"repeat":{"limit":3,"count":%d}}' % count)
+        last = ScheduledJob(
+            b"", is_finished=True, options=b'{"repeat":{"limit":3,"count":%d}}' % count
+        )
         assert judge(scheduler, last, 10**6) is expected
 
 

@@ -43,6 +43,19 @@ const tasks = {
     });
   },
 
+  async repeatable() {
+    await open('mails').add('tick', { n: 7 }, { repeat: { every: 300 } });
+  },
+
+  // Prints a value from the data of three jobs.
+  async ticks() {
+    let ticks = 0;
+    const report = async (job) => console.log(job.data.n) ?? ticks++;
+    if (isBull) open('mails').process('*', report);
+    else new library.Worker('mails', report, { connection });
+    await until(() => ticks >= 3);
+  },
+
   // Five parents with a child each under another prefix; one child completes and one fails.
   async flows() {
     const producer = new library.FlowProducer({ connection });

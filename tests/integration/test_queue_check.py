@@ -129,6 +129,17 @@ def test_damage_is_found_fixed_and_undone_and_then_each_job_runs_once(link, pack
     assert ran.count("tick") >= (2 if is_new else 0)
 
 
+@pytest.mark.parametrize("package", ["bullmq-5", "bullmq-4", "bull"])
+def test_a_repeatable_is_restarted_from_its_last_job(link, package, tmp_path):
+    node(link, package, "repeatable")
+    (job,) = link.call("ZRANGE", "bull:mails:delayed", 0, -1)
+    link.call("DEL", "bull:mails:delayed")
+    link.call("ZADD", "bull:mails:failed", now_ms(), job)
+    link.call("HSET", b"bull:mails:" + job, "finishedOn", now_ms(), "failedReason", "stalled")
+    assert fix(link, tmp_path / "file") == {Kind.SCHEDULER_DEAD: 1}
+    assert node(link, package, "ticks").split()[:3] == ["7"] * 3
+
+
 @pytest.mark.parametrize("package", ["bullmq", "bullmq-4"])
 def test_stuck_parents_are_released_or_failed(link, package, tmp_path):
     node(link, package, "flows")

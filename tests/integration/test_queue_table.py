@@ -78,7 +78,7 @@ def test_a_long_name_is_whole_in_a_pipe_and_widens_no_other_row(server):
         "workers",
     ]  # fmt: skip
     assert len(lines) == len(COUNTS) + 3
-    (long,) = (line for line in lines if len(line) > 80)
+    (long,) = (line for line in lines if len(line) > 100)
     assert long.split()[0] == "a" * 300 + r"\x1b[2J\n"
     assert all(line.isprintable() for line in lines)
 

@@ -167,7 +167,7 @@ DESCRIPTIONS: Mapping[Kind, Description] = {
         (
             (f"{_REPAIR} --dead-schedulers restart", "adds the next job, due now if overdue"),
             (f"{_REPAIR} --dead-schedulers remove", "removes them"),
-            ("", "a legacy repeatable has no template: only the application can add it again"),
+            ("", "without its last job, only the application can restart a legacy repeatable"),
         ),
     ),
     Kind.SCHEDULER_OVERDUE: Description(

@@ -20,6 +20,9 @@ from sturdis.units import lasting, printable
 OVERDUE_MS = 60_000
 """How late a next job may be fetched."""
 
+STORES_TEMPLATES = (5, 34)
+"""The oldest release that is known to keep the data of a scheduler's jobs in its hash."""
+
 _LEGACY = re.compile(
     rb"(?P<name>[^:]*):(?P<id>.*?):(?P<end>[^:]*):(?:(?P<every>\d+)|(?P<tz>[^:]*):(?P<cron>\S+ .*))"
 )
@@ -143,19 +146,16 @@ def restart_times(scheduler: Scheduler) -> Iterator[int]:
     return itertools.count(scheduler.due_ms, scheduler.every or 1)
 
 
-def next_job(
-    scheduler: Scheduler, stored: Mapping[bytes, bytes], due_ms: int, now_ms: int
-) -> dict[str, bytes | int]:
-    """Return the hash of the job that a scheduler would add; empty: its template is not stored.
-
-    Releases that count the runs in `ic` also store data and options; earlier ones may keep those
-    only in the jobs.
-    """
-    if not scheduler.runs or not (scheduler.every or scheduler.pattern):
+def template_job(
+    scheduler: Scheduler, stored: Mapping[bytes, bytes], release: str
+) -> dict[bytes, bytes]:
+    """Return name, data and options of a scheduler's jobs; empty: its hash may lack some."""
+    version = tuple(int(part) for part in release.split(".")[:2] if part.isdecimal())
+    is_whole = scheduler.runs or b"data" in stored or version >= STORES_TEMPLATES
+    if not (scheduler.has_template and is_whole and (scheduler.every or scheduler.pattern)):
         return {}
     try:
         options = json.decode(stored.get(b"opts", b"{}"), type=dict[str, Any])
-        job_id = f"repeat:{scheduler.id.decode()}:{due_ms}"
         repeat = {
             "every": scheduler.every, "pattern": scheduler.pattern.decode(),
             "tz": scheduler.tz.decode(), "limit": scheduler.limit, "endDate": scheduler.end_ms,
@@ -163,11 +163,21 @@ def next_job(
         }  # fmt: skip
     except (DecodeError, ValueError):
         return {}
-    delay = max(0, due_ms - now_ms)
-    options |= {"jobId": job_id, "delay": delay, "timestamp": now_ms, "prevMillis": due_ms}
     options["repeat"] = {name: value for name, value in repeat.items() if value}
-    return {
-        "name": scheduler.name, "data": scheduler.data or b"{}", "opts": json.encode(options),
-        "timestamp": now_ms, "delay": delay, "priority": _number(options.get("priority")),
-        "rjk": scheduler.id,
-    }  # fmt: skip
+    fields = {b"name": scheduler.name, b"data": scheduler.data or b"{}", b"rjk": scheduler.id}
+    return fields | {b"opts": json.encode(options)}
+
+
+def next_job(like: Mapping[bytes, bytes], job_id: bytes, now_ms: int) -> dict[bytes, bytes]:
+    """Return the hash of a scheduled job that is like another; empty: that cannot be read."""
+    due_ms = time_of(job_id)
+    delay = max(0, due_ms - now_ms)
+    try:
+        options = json.decode(like[b"opts"], type=dict[str, Any])
+        options |= {"jobId": job_id.decode(), "delay": delay, "prevMillis": due_ms}
+    except (DecodeError, KeyError, UnicodeDecodeError):
+        return {}
+    numbers = {b"timestamp": now_ms, b"delay": delay, b"priority": _number(options.get("priority"))}
+    fields = {name: like[name] for name in (b"name", b"data", b"rjk") if name in like}
+    fields[b"opts"] = json.encode(options | {"timestamp": now_ms})
+    return fields | {name: b"%d" % number for name, number in numbers.items()}

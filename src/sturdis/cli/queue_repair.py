@@ -193,6 +193,6 @@ _WHY_SKIPPED = {
     "delete": " or in use; if a part is deleted, restore the queue and repair it",
     "drop": ", or awaited by a parent",
     "move": ", active, or in a flow",
-    "restart": ", or without a template, so that only the application can add them again",
+    "restart": ", or with neither template nor last job: add them again in the application",
     "single": ", or active",
 }

@@ -154,7 +154,8 @@ def _why_dead(scheduler: Scheduler, last: ScheduledJob | None, now_ms: int) -> s
     due = f"due in {span}" if scheduler.due_ms > now_ms else f"that was due {span} ago"
     if last:
         return f"the job {due} has finished without adding the next"
-    doubt = "" if scheduler.runs else "; if it had a limit, it may have ended as planned"
+    is_certain = scheduler.runs or scheduler.due_ms > now_ms
+    doubt = "" if is_certain else "; if it had a limit, it may have ended as planned"
     return f"the job {due} does not exist{doubt}"
 
 

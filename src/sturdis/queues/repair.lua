@@ -237,12 +237,11 @@ function fixes.unschedule(scheduler, due, ids)
   return true
 end
 
--- Details: the time of the new job, then its fields.
+-- Details: the id of the new job, that of the last one, then the new job's fields.
 function fixes.restart(scheduler, due, details)
-  local next_ms, stem = details[1], "repeat:" .. scheduler .. ":"
-  local id = stem .. next_ms
-  if not is_dead(scheduler, due, {stem .. due}) or call("EXISTS", base .. id) == 1 then return end
-  write("HSET", base .. id, "repairedOn", now, unpack(details, 2))
+  local id, next_ms = details[1], details[1]:match("%d+$")
+  if not is_dead(scheduler, due, {details[2]}) or call("EXISTS", base .. id) == 1 then return end
+  write("HSET", base .. id, "repairedOn", now, unpack(details, 3))
   write("ZADD", base .. "repeat", next_ms, scheduler)
   delay(id, tonumber(next_ms))
   return true

@@ -14,7 +14,7 @@ from sturdis.queues.check_index import Finding
 from sturdis.queues.export_format import SCORED, SavedKey, to_bytes, to_text
 from sturdis.redis import flows
 from sturdis.redis.client import Link, ask
-from sturdis.replies import text
+from sturdis.replies import Reply, strings, text
 
 CHILDREN_AT_ONCE = 50
 
@@ -129,17 +129,28 @@ def dead_schedulers(link: Link, queue: Queue, found: Sequence[Finding]) -> list[
 
 
 def restarts(link: Link, queue: Queue, found: Sequence[Finding], now_ms: int) -> Iterator[Case]:
-    """Yield the next jobs of those dead schedulers whose hashes have all that a job needs."""
-    for case in dead_schedulers(link, queue, found):
-        values = [*map(to_bytes, chain(*(key.values for key in case.keys)))]
-        stored = dict(zip(values[::2], values[1::2], strict=True))
-        scheduler = schedulers.Scheduler.of(case.name, int(case.stamp), stored)
-        times = [*islice(schedulers.restart_times(scheduler), 100)]
-        asked = [("EXISTS", queue.key(b"repeat:%s:%d" % (case.name, due))) for due in times]
-        free = (due for due, exists in zip(times, ask(link, asked), strict=True) if exists == 0)
-        if (due := next(free, 0)) and (job := schedulers.next_job(scheduler, stored, due, now_ms)):
-            details = [due, *chain(*job.items())]
-            yield Case(case.name, case.stamp, details, undo_details=[b"%d" % due])
+    """Yield next jobs for dead schedulers: like their last jobs, or else from their templates."""
+    (version,) = ask(link, [("HGET", queue.key("meta"), "version")])
+    for one in found:
+        ids = [*layout.next_job_ids(one.name, int(one.stamp))]
+        keys = (queue.key(suffix) for suffix in (layout.SCHEDULED + one.name, *ids))
+        stored, *jobs = map(_mapping, ask(link, [("HGETALL", key) for key in keys]))
+        scheduler = schedulers.Scheduler.of(one.name, int(one.stamp), stored)
+        template = schedulers.template_job(scheduler, stored, text(version).partition("bullmq:")[2])
+        existing = ((job, fields) for job, fields in zip(ids, jobs, strict=True) if fields)
+        last_id, like = next(existing, (ids[0], template))
+        stem = last_id.rpartition(b":")[0]
+        new_ids = [b"%s:%d" % (stem, at) for at in islice(schedulers.restart_times(scheduler), 100)]
+        taken = ask(link, [("EXISTS", queue.key(job)) for job in new_ids])
+        new_id = next((job for job, exists in zip(new_ids, taken, strict=True) if not exists), b"")
+        if new_id and (fields := schedulers.next_job(like, new_id, now_ms)):
+            details = [new_id, last_id, *chain(*fields.items())]
+            yield Case(one.name, one.stamp, details, undo_details=[new_id])
+
+
+def _mapping(reply: Reply) -> dict[bytes, bytes]:
+    values = strings(reply)
+    return dict(zip(values[::2], values[1::2], strict=True))
 
 
 def displaced(link: Link, queue: Queue, found: Sequence[Finding]) -> list[Case]:

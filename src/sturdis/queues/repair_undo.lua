@@ -98,12 +98,12 @@ function undo.fail(fix)
   return put_back(fix)
 end
 
--- Details: the time of the job that was added.
+-- Details: the id of the job that was added.
 function undo.restart(fix)
-  local id = "repeat:" .. fix.name .. ":" .. fix.details[1]
+  local id = fix.details[1]
   if not take_back(id, fix.at) then return end
   write("DEL", base .. id)
-  if call("ZSCORE", base .. "repeat", fix.name) == fix.details[1] then
+  if call("ZSCORE", base .. "repeat", fix.name) == id:match("%d+$") then
     write("ZADD", base .. "repeat", fix.stamp, fix.name)
   end
   return true
