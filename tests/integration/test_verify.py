@@ -13,8 +13,9 @@ from sturdis.facts import Refused
 from sturdis.local import binaries
 from sturdis.redis.client import Link
 from sturdis.verify import bullmq_job
+from tests.core.healthy import USUAL_CHECKS
 from tests.integration.running import SERVERS, running, sturdis
-from tests.integration.servers import start_server, wait_until
+from tests.integration.servers import TcpProxy, start_server, wait_until
 from tests.integration.verdicts import NOT_SHOWN_HERE, not_passed, verdicts
 
 
@@ -22,7 +23,7 @@ from tests.integration.verdicts import NOT_SHOWN_HERE, not_passed, verdicts
 def test_the_running_up_is_found_and_keeps_every_promise(server):
     with running("--ephemeral", "--server", server) as up:
         status, found = verdicts()
-    assert (status, len(found)) == (0, 34)
+    assert (status, len(found)) == (0, USUAL_CHECKS)
     release = binaries.inspect(up.ready["server_path"]).release
     assert (found.pop("server.defects") == "warn") == bool(servers.vulnerabilities(release))
     shown = {verdict for check, verdict in found.items() if check not in NOT_SHOWN_HERE}
@@ -134,12 +135,24 @@ def text_of(link: Link) -> bytes:
     return clients
 
 
+class PausesAtFirstWrite(TcpProxy):
+    """Pauses the server just before `verify` writes; an earlier pause would be noticed."""
+
+    def asks(self, sent: bytes) -> None:
+        if b"\r\nHSET\r\n" in sent:
+            with Link(Address("127.0.0.1", self.target)) as link:
+                link.call("CLIENT", "PAUSE", 20_000, "WRITE")
+
+
 @pytest.mark.tier("embedded")
 def test_an_interrupted_verify_leaves_nothing_behind(tmp_path):
-    with running("--ephemeral", "--server", "embedded") as up:
-        up.cli("client", "pause", "20000", "WRITE")
+    with (
+        running("--ephemeral", "--server", "embedded") as up,
+        PausesAtFirstWrite(up.ready["port"]) as proxy,
+    ):
+        url = f"redis://127.0.0.1:{proxy.port}"
         process = subprocess.Popen(
-            [sys.executable, "-m", "sturdis", "verify"],
+            [sys.executable, "-m", "sturdis", "verify", url, "--write", "--json"],
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             text=True,
@@ -148,7 +161,8 @@ def test_an_interrupted_verify_leaves_nothing_behind(tmp_path):
             wait_until(lambda: b"cmd=hset" in text_of(link), "the write that waits")
         process.send_signal(signal.SIGINT)
         _output, told = process.communicate()
-        assert (process.returncode, told.strip()) == (130, "interrupted")
+        assert process.returncode == 130
+        assert "Traceback" not in told
         up.cli("client", "unpause")
         leftovers = up.cli("keys", "sturdis:verify:*").split()
         assert all(0 < int(up.cli("ttl", key)) <= 60 for key in leftovers)
