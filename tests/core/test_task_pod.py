@@ -1,16 +1,19 @@
 """The archiver's pod in each kind of deployment, and the pod that runs a command for --context."""
 
+import click
 import pytest
 
-from sturdis.cli.in_cluster import local_zone, localized
+from sturdis.cli import main
+from sturdis.cli.in_cluster import implied_words, localized, posix_zone, typed_words
 from sturdis.commands import Commands
-from sturdis.errors import SpecError
+from sturdis.errors import SpecError, UsageError
 from sturdis.render import objects, task_pod
 from sturdis.restore.in_cluster import failure
 from sturdis.spec import file as specfile
 
 STORE = "s3://jobs/redis"
 TARGET = "redis://sturdis@redis-headless.redis.svc:26379"
+OWN = "--server=/engine/server --target=URL"
 OF_A_ROLE = "serviceAccount: backup, region: eu-west-1, endpoint: 'https://s3.corp', caSecret: corp"
 
 
@@ -81,9 +84,48 @@ def test_advice_from_the_pod_can_be_typed_on_this_machine(printed, shown):
     assert localized(printed, Commands(context="prod"), (STORE, TARGET)) == (shown or printed)
 
 
-def test_the_pod_gets_the_local_zone_with_its_summer_time(monkeypatch):
-    monkeypatch.setenv("TZ", "Europe/Berlin")
-    assert local_zone() == "CET-1CEST,M3.5.0,M10.5.0/3"
+def in_the_pod(line):
+    """Return the command line that the pod gets for one that is typed with --context."""
+    ctx, words = click.Context(main.group), [*line.split(), "--context", "prod", "-n", "jobs"]
+    while isinstance(group := ctx.command, click.Group):
+        name = words.pop(0)
+        command = group.get_command(ctx, name)
+        ctx = click.Context(command, ctx, name)
+    command.parse_args(ctx, words)
+    return " ".join([*typed_words(ctx), *implied_words(ctx, task_pod.Archived(STORE, "URL"))])
+
+
+@pytest.mark.parametrize(
+    ("line", "sent"),
+    [
+        ("archive list --json", f"archive list --json -- {STORE}"),
+        ("archive prove", f"archive prove {OWN} -- {STORE}"),
+        (
+            "archive missing --since 1h",
+            f"archive missing --since=3600.000000s {OWN} -- {STORE}",
+        ),
+        (
+            "restore s3://old --to 2026-12-17T14:02+01:00 --no-pause -y",
+            f"restore --to=2026-12-17T13:02:00.000Z --no-pause --yes {OWN} --replace -- s3://old",
+        ),
+        (
+            "restore --queue a --queue b",
+            f"restore --queue=a --queue=b {OWN} -- {STORE}",
+        ),
+    ],
+)
+def test_the_pod_gets_what_was_typed_and_the_deployments_own_places(line, sent):
+    assert in_the_pod(line) == sent
+
+
+@pytest.mark.parametrize("line", ["restore --into here", "archive missing --export jobs.jsonl"])
+def test_files_of_this_machine_are_refused(line):
+    with pytest.raises(UsageError, match="cannot be combined with --context"):
+        in_the_pod(line)
+
+
+def test_the_pod_gets_the_local_zone_with_its_summer_time():
+    assert posix_zone(":Europe/Berlin") == "CET-1CEST,M3.5.0,M10.5.0/3"
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,7 @@
 """A lost volume: the scripts of a pod get back what the archive has, in the server's image."""
 
 import contextlib
+import os
 import queue
 import shutil
 import subprocess
@@ -34,7 +35,8 @@ from sturdis.render.pod_scripts import ArchivePlace, ScriptPaths
 from sturdis.restore import serving
 from sturdis.spec import Archive, Spec
 from sturdis.target import TargetRequest
-from tests.integration import shells
+from tests.integration import buckets, shells
+from tests.integration.bad_links import BadLink
 from tests.integration.servers import LOOPBACK, wait_until
 from tests.integration.shells import IMAGES, Shell
 from tests.integration.started import PASSWORDS, WITH_PASSWORDS, started, write_script
@@ -53,6 +55,7 @@ class Pod:
     spec: Spec
     port: int = field(default_factory=ports.free_port)
     archive_port: int = field(default_factory=ports.free_port)
+    bucket: str = ""
 
     @property
     def environ(self) -> dict[str, str]:
@@ -61,7 +64,7 @@ class Pod:
 
     @property
     def store(self) -> str:
-        return (self.folder / "archive").as_uri()
+        return self.bucket or (self.folder / "archive").as_uri()
 
     @contextlib.contextmanager
     def archived(self, **options: Any) -> Iterator[queue.SimpleQueue[Notice]]:
@@ -154,6 +157,27 @@ def pod(tmp_path):
     """Return a pod without a password, of this machine's Redis."""
     server = str(shutil.which("redis-server"))
     return Pod(shells.shell("dash", server, tmp_path / "image", client=True), tmp_path, Spec())
+
+
+@pytest.mark.tier("redis-server")
+@pytest.mark.tier("s3")
+def test_a_lost_volume_comes_back_over_a_link_that_drops_connections(pod, tmp_path):
+    value, pod.bucket = os.urandom(2 << 20), f"s3://{buckets.BUCKET}/pod"
+    with buckets.s3_server(tmp_path / "s3") as bucket, BadLink(bucket.port) as link:
+        os.environ["AWS_ENDPOINT_URL"] = f"http://{LOOPBACK}:{link.port}"
+        with pod.running() as server:
+            server.call("SET", "in the snapshot", value)
+            with pod.archived() as notices:
+                next_of(Followed, notices)
+                server.call("SET", "in the stream", value)
+                await_stored(pod, b"in the stream")
+        shutil.rmtree(tmp_path / "data")
+        link.fault, link.after, link.times = "dropping", 1 << 20, 100
+        with pod.archived():
+            assert "the data is back" in pod.restore()
+    assert link.hits >= 2
+    with pod.running() as server:
+        assert server.call("MGET", "in the snapshot", "in the stream") == (value, value)
 
 
 @pytest.mark.tier("redis-server")

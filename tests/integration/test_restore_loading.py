@@ -70,7 +70,7 @@ def archived(tmp_path_factory):
     ("kind", "doing", "code"),
     [
         (layout.SNAPSHOT, "fetching the snapshot", "archive.damaged"),
-        (layout.SEGMENT, "fetching what came behind it", "archive.moment"),
+        (layout.SEGMENT, "fetching later writes", "archive.moment"),
     ],
 )
 def test_damage_that_is_found_while_a_server_loads_ends_it(archived, tmp_path, kind, doing, code):
@@ -88,7 +88,7 @@ def test_damage_that_is_found_while_a_server_loads_ends_it(archived, tmp_path, k
     assert restoring.left_nothing()
 
 
-@pytest.mark.parametrize("doing", ["fetching the snapshot", "fetching what came behind it"])
+@pytest.mark.parametrize("doing", ["fetching the snapshot", "fetching later writes"])
 def test_an_interrupt_while_a_server_loads_leaves_nothing(archived, tmp_path, doing):
     store, _place, _digest = archived
     restoring = Restoring(store, tmp_path / "back")

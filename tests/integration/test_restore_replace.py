@@ -2,11 +2,15 @@
 
 import contextlib
 import os
+import select
+import socket
 import subprocess
+import threading
 
 import pytest
 
 from sturdis.address import Address
+from sturdis.archive.notices import Followed
 from sturdis.archive.store import open_store
 from sturdis.bullmq.queues import SPARE_IDS
 from sturdis.errors import ArchiveError
@@ -15,11 +19,12 @@ from sturdis.redis.client import Link
 from sturdis.render import pod_scripts
 from sturdis.restore import plan
 from sturdis.restore.replacing import replace_data
-from sturdis.restore.run import RestoreRequest
+from sturdis.restore.run import RestoreRequest, restore_into
 from sturdis.restore.transfer import KeyLog, Transfer
 from sturdis.target import TargetRequest
 from tests.integration.archives import SETTINGS, archiving, digest, wait_until_stored
-from tests.integration.servers import LOOPBACK, start_server
+from tests.integration.running import STURDIS, error_code
+from tests.integration.servers import LOOPBACK, TcpProxy, start_server
 
 LIBRARY = "#!lua name=%s\nredis.register_function('%s', function() return 1 end)"
 
@@ -34,6 +39,13 @@ def serving(folder, *settings):
         yield server, link
 
 
+@contextlib.contextmanager
+def followed(server, store):
+    with archiving(server, store) as archiver:
+        archiver.next(Followed)
+        yield
+
+
 def replaced(server, store, to, **options):
     request = RestoreRequest(str(store), plan.parse_moment(str(to)))
     target = TargetRequest(f"redis://{LOOPBACK}:{server.port}")
@@ -46,7 +58,7 @@ def store(tmp_path):
 
 
 def test_all_databases_and_functions_are_replaced_and_a_second_restore_undoes_it(store, tmp_path):
-    with serving(tmp_path / "live") as (server, link), archiving(server, store):
+    with serving(tmp_path / "live") as (server, link), followed(server, store):
         link.call("FUNCTION", "LOAD", LIBRARY % ("old", "old"))
         link.call_all([("SET", "a", 1), ("SELECT", 15), ("SET", "b", 1, "EX", 9999)])
         early, point = digest(server), wait_until_stored(server)
@@ -65,7 +77,7 @@ def test_all_databases_and_functions_are_replaced_and_a_second_restore_undoes_it
 
 def test_a_full_server_is_emptied_first_and_its_queues_come_back_paused(store, tmp_path):
     settings = ("--maxmemory", "24mb", "--repl-backlog-size", "1mb")
-    with serving(tmp_path / "live", *settings) as (server, link), archiving(server, store):
+    with serving(tmp_path / "live", *settings) as (server, link), followed(server, store):
         link.call_all([("HSET", "bull:q:meta", "version", "bullmq:6.0.0"), ("SET", "bull:q:id", 7)])
         link.call_all([("SET", f"k{n}", os.urandom(3900)) for n in range(2500)])
         point, told = wait_until_stored(server), []
@@ -82,7 +94,7 @@ def test_an_interrupt_while_staging_changes_nothing(store, tmp_path):
         if step.doing == "copying keys":
             raise KeyboardInterrupt
 
-    with serving(tmp_path / "live") as (server, link), archiving(server, store):
+    with serving(tmp_path / "live") as (server, link), followed(server, store):
         link.call("SET", "a", 1)
         point = wait_until_stored(server)
         link.call("SET", "a", 2)
@@ -94,7 +106,7 @@ def test_an_interrupt_while_staging_changes_nothing(store, tmp_path):
 
 def test_data_that_the_archive_lacks_is_never_replaced(store, tmp_path):
     with serving(tmp_path / "live") as (server, link):
-        with archiving(server, store):
+        with followed(server, store):
             link.call("SET", "a", 1)
             wait_until_stored(server)
         link.call("SET", "a", "only here")
@@ -102,7 +114,7 @@ def test_data_that_the_archive_lacks_is_never_replaced(store, tmp_path):
             replaced(server, store, "latest")
         assert link.call("GET", "a") == b"only here"
     another = open_store((tmp_path / "another").as_uri())
-    with serving(tmp_path / "stage") as (server, link), archiving(server, another):
+    with serving(tmp_path / "stage") as (server, link), followed(server, another):
         link.call("SET", "of", "the stage")
         wait_until_stored(server)
         with pytest.raises(ArchiveError, match="not replaced"):
@@ -110,6 +122,42 @@ def test_data_that_the_archive_lacks_is_never_replaced(store, tmp_path):
         link.call("FLUSHALL")
         assert replaced(server, store, "latest").undo is None
         assert link.call("GET", "a") == b"1"
+
+
+class Lingering(TcpProxy):
+    """Closes the server's side of a connection late, as `kubectl port-forward` does."""
+
+    def finish_request(self, request, _address):
+        with socket.create_connection((LOOPBACK, self.target)) as far:
+            while data := (ready := select.select([request, far], [], [])[0][0]).recv(1 << 16):
+                (far if ready is request else request).sendall(data)
+            threading.Event().wait(0.3)
+
+
+def test_connections_of_our_own_that_linger_are_not_other_clients(store, tmp_path):
+    with serving(tmp_path / "live") as (server, link), followed(server, store):
+        link.call("SET", "a", 1)
+        wait_until_stored(server)
+    with start_server(tmp_path) as target, Lingering(target.port) as proxy:
+        request = RestoreRequest(str(store), plan.Latest())
+        restore_into(request, TargetRequest(f"redis://{LOOPBACK}:{proxy.port}"), lambda _plan: None)
+        assert target.call("EXISTS", "a") == 1
+
+
+@pytest.mark.tier("mounts")
+@pytest.mark.parametrize("verb", [("restore", "--dry-run"), ("archive", "snapshot")])
+def test_a_read_only_root_is_an_error_that_names_tmpdir(verb, store, tmp_path):
+    with serving(tmp_path / "live") as (server, link), followed(server, store):
+        link.call("SET", "a", 1)
+        wait_until_stored(server)
+    read_only = (
+        "for one in /tmp /var/tmp; do mount --rbind $one $one; mount -o remount,bind,ro $one"
+    )
+    script = f'{read_only}; done; cd /proc; unset TMPDIR TEMP TMP; exec "$@"'
+    inside = ("unshare", "--map-root-user", "--mount", "sh", "-c", script, "sh")
+    command = [*inside, *STURDIS, *verb, str(store)]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (error_code(done), "TMPDIR" in done.stderr) == ("data.not_writable", True)
 
 
 def test_a_key_that_scan_repeats_is_no_conflict(tmp_path):

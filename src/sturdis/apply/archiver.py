@@ -1,4 +1,4 @@
-"""The archiver beside the server: why it does not store what the server writes."""
+"""Finds out from the archiver's pod and log why it stores nothing."""
 
 import re
 import threading
@@ -17,7 +17,7 @@ from sturdis.render import archive, pod_scripts
 from sturdis.spec import Spec
 
 SECONDS = 30.0
-"""How long to wait for an archiver to say that it is well: it tries twice before it complains."""
+"""How long to wait for an archiver to report: it tries twice before it logs a failure."""
 
 LOOK_SECONDS = 1.0
 
@@ -29,15 +29,15 @@ UP_TO_DATE = "up to date again"
 
 
 class Archiving(Struct, frozen=True):
-    """Whether an archiver does its work."""
+    """The state of an archiver."""
 
     is_known: bool
-    """Whether it has said anything yet."""
+    """Whether it has logged anything yet."""
     trouble: Trouble | None = None
 
 
 def look(cluster: Cluster, spec: Spec) -> Archiving:
-    """Return what an archiver's pod and its log tell.
+    """Return the state of a deployment's archiver.
 
     Raises:
         ClusterError: The API server does not answer.
@@ -70,7 +70,7 @@ def _not_created(cluster: Cluster, spec: Spec) -> Trouble | None:
 
 
 def judge(spec: Spec, pod: Manifest, log: str, commands: Commands) -> Archiving:
-    """Return what an archiver's pod and the end of its log tell."""
+    """Return an archiver's state, given its pod and the end of its log."""
     found = troubles(DeploymentState(pod=pod, logs={archive.COMPONENT: log}), commands)
     if found:
         first = found[0]
@@ -90,7 +90,7 @@ def judge(spec: Spec, pod: Manifest, log: str, commands: Commands) -> Archiving:
 
 
 def wait(cluster: Cluster, spec: Spec) -> Trouble | None:
-    """Return what is wrong with an archiver, and still is after a while; None: nothing.
+    """Return a problem of the archiver that persists for `SECONDS`; None: there is none.
 
     Raises:
         ClusterError: The API server does not answer.
@@ -98,7 +98,7 @@ def wait(cluster: Cluster, spec: Spec) -> Trouble | None:
     end, pause = time.monotonic() + SECONDS, threading.Event()
     while True:
         found = look(cluster, spec)
-        is_well = found.is_known and found.trouble is None
-        if is_well or time.monotonic() > end:
+        is_healthy = found.is_known and found.trouble is None
+        if is_healthy or time.monotonic() > end:
             return found.trouble
         pause.wait(LOOK_SECONDS)

@@ -21,6 +21,7 @@ from sturdis.commands import Commands
 from sturdis.errors import UsageError
 
 if TYPE_CHECKING:
+    from sturdis.render.task_pod import Archived
     from sturdis.restore.in_cluster import Task
 
 OWN_OPTIONS = ("--context", "--namespace", "--spec", "--env")
@@ -78,34 +79,39 @@ def _run(
     from sturdis.spec.load import load_spec
     from sturdis.target import ClusterRequest
 
-    output, typed = ctx.ensure_object(Output), list(_typed_options(ctx))
+    output, typed = ctx.ensure_object(Output), typed_words(ctx)
     named = options.typed_spec(spec_file, environment)
     request = ClusterRequest(where.context, where.namespace, None, named)
-    environ = {"TZ": local_zone(), "COLUMNS": str(columns(sys.stdout))}
+    zone = posix_zone(os.environ.get("TZ", "/etc/localtime"))
+    environ = {"TZ": zone, "COLUMNS": str(columns(sys.stdout))}
     environ |= {"NO_COLOR": "1"} if os.environ.get("NO_COLOR") else {}
     with contextlib.ExitStack() as stack:
         cluster, spec = stack.enter_context(connect(request, load_spec(spec_file, environment)))
         with shown_meanwhile("starting a pod for the command"):
             starting = in_cluster.task(cluster, spec, environ, with_server="server" in ctx.params)
             task = stack.enter_context(starting)
-        words = [*_verb(ctx), *typed, *(["--json"] if output.json else []), *_place(ctx, task)]
         relay = _Relay(task, cluster.commands, rewrites=ctx.info_name not in WITH_DATA_IN_OUTPUT)
-        status = relay.run(words)
+        status = relay.run([*typed, *implied_words(ctx, task.archived)])
     if status == errors.USAGE and relay.saw_unknown_option:
         output.aside(f"{task.image} is an older Sturdis: update tools.image, and apply")
     return status
 
 
+def typed_words(ctx: click.Context) -> list[str]:
+    """Return the command and its typed options, as the pod is to get them.
+
+    Raises:
+        UsageError: An option has no meaning there; `usage.moment`.
+    """
+    json = ["--json"] if ctx.ensure_object(Output).json else []
+    return [*_verb(ctx), *_typed_options(ctx), *json]
+
+
 def _verb(ctx: click.Context) -> list[str]:
-    return [] if ctx.parent is None else [*_verb(ctx.parent), str(ctx.command.name)]
+    return [] if ctx.parent is None else [*_verb(ctx.parent), str(ctx.info_name)]
 
 
 def _typed_options(ctx: click.Context) -> Iterator[str]:
-    """Yield the options that were typed, as the pod is to get them.
-
-    Raises:
-        UsageError: One of them has no meaning there; `usage.moment`.
-    """
     for option in ctx.command.params:
         name, flag = str(option.name), max(option.opts, key=len)
         is_typed = ctx.get_parameter_source(name) is ParameterSource.COMMANDLINE
@@ -143,25 +149,24 @@ def _absolute(point: str) -> str:
     return shown_time(wanted.time_ms) if isinstance(wanted, plan.AtTime) else point
 
 
-def _place(ctx: click.Context, task: "Task") -> Iterator[str]:
+def implied_words(ctx: click.Context, archived: "Archived") -> Iterator[str]:
     """Yield the words that name the server program, the running server and the store."""
     from sturdis.render import task_pod
 
     if "server" in ctx.params:
         yield f"--server={task_pod.SERVER}"
     if "target" in ctx.params:
-        yield f"--target={task.archived.target}"
+        yield f"--target={archived.target}"
     if ctx.params.get("replace") is False and not ctx.params.get("queue"):
         yield "--replace"
     is_typed = ctx.get_parameter_source("store") is ParameterSource.COMMANDLINE
-    yield from ("--", ctx.params["store"] if is_typed else task.archived.store)
+    yield from ("--", ctx.params["store"] if is_typed else archived.store)
 
 
-def local_zone() -> str:
-    """Return this machine's time zone as a POSIX rule, which needs no zone files in the pod."""
-    name = os.environ.get("TZ", "/etc/localtime").removeprefix(":")
+def posix_zone(name: str) -> str:
+    """Return a time zone as a POSIX rule, which needs no zone files; else our present offset."""
     with contextlib.suppress(OSError, ValueError):
-        content = Path("/usr/share/zoneinfo", name).read_bytes()
+        content = Path("/usr/share/zoneinfo", name.removeprefix(":")).read_bytes()
         if content.startswith(b"TZif") and (rule := content.rsplit(b"\n", 2)[-2]):
             return rule.decode("ascii")  # the file's footer, RFC 8536
     now = time.localtime()

@@ -3,7 +3,7 @@
 The archiver has a pod of its own, so that its failures do not affect the server.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from sturdis import manifests
 from sturdis import spec as specs
@@ -52,7 +52,7 @@ def objects(spec: Spec, store: str) -> dict[str, Manifest]:
 
 
 def _archiver(spec: Spec, store: str) -> Manifest:
-    """Return the Deployment. Of two archivers one would end, so the old one goes first."""
+    """Return the Deployment. Two archivers would conflict, so the old one stops first."""
     labels = selector(spec) | metadata.client_label(spec) | spec.labels
     notes = {"annotations": spec.annotations} if spec.annotations else {}
     return {
@@ -108,25 +108,12 @@ def _proof(spec: Spec) -> Manifest:
     """Return the CronJob that restores the archive daily, and compares it with the server."""
     config = workload.name(spec)
     volumes = workload.own_volumes(spec, config)
-    kept = {volume["name"] for volume in volumes}
-    container = workload.restore_container(spec)
-    mounts = [mount for mount in container["volumeMounts"] if mount["name"] in kept]
-    # A proof is no member of a Sentinel group, and has no Service links to expand.
-    members = {variable["name"] for variable in replication.variables(spec)}
-    logins = [one for one in container.get("env", ()) if one["name"] not in members]
-    address = {"name": "POD_IP", "valueFrom": {"fieldRef": {"fieldPath": "status.podIP"}}}
-    trial = container | {
-        "name": "proof",
-        "command": [*container["command"], "prove"],
-        "env": [*logins, address],
-        "volumeMounts": mounts,
-    }
     pod = {
         "automountServiceAccountToken": False,
         "enableServiceLinks": False,
         "restartPolicy": "Never",
         "securityContext": workload.run_as(workload.USER, owns_volume=True),
-        "containers": [trial],
+        "containers": [_proof_container(spec, volumes)],
         "volumes": volumes,
         **workload.placement(spec.pod),
     }
@@ -153,6 +140,22 @@ def _proof(spec: Spec) -> Manifest:
             "failedJobsHistoryLimit": 1,
             "jobTemplate": {"spec": job},
         },
+    }
+
+
+def _proof_container(spec: Spec, volumes: Sequence[Manifest]) -> Manifest:
+    kept = {volume["name"] for volume in volumes}
+    container = workload.restore_container(spec)
+    mounts = [mount for mount in container["volumeMounts"] if mount["name"] in kept]
+    # A proof is no member of a Sentinel group, and has no Service links to expand.
+    members = {variable["name"] for variable in replication.variables(spec)}
+    logins = [one for one in container.get("env", ()) if one["name"] not in members]
+    address = {"name": "POD_IP", "valueFrom": {"fieldRef": {"fieldPath": "status.podIP"}}}
+    return container | {
+        "name": "proof",
+        "command": [*container["command"], "prove"],
+        "env": [*logins, address],
+        "volumeMounts": mounts,
     }
 
 

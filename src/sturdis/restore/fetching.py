@@ -1,4 +1,4 @@
-"""Fetching what makes up a moment into the files of a server, each object checked.
+"""Downloads and verifies the objects of a restore point, as the files of an append-only folder.
 
 The server loads them meanwhile: docs/decisions/archive.md#loading-while-it-is-fetched.
 """
@@ -6,6 +6,7 @@ The server loads them meanwhile: docs/decisions/archive.md#loading-while-it-is-f
 import contextlib
 import os
 import time
+from collections import deque
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -35,47 +36,47 @@ LOADED = Manifest(
         ManifestEntry(INCREMENT, 2, FileKind.INCREMENT),
     )
 )
-"""What leads the files while they are fetched: the server waits at the gate for the last one."""
+"""The manifest during the download: the server waits at the gate for the incremental file."""
 
 FASTEST = 300_000_000
-"""Bytes of a snapshot that a server loads in a second: 250 MB of jobs of 1 kB, more of larger ones.
-One that is faster than the rest comes is started again, so nothing is lost by trying."""
+"""Bytes per second at which a server loads a snapshot: 250 MB for jobs of 1 kB, more for larger
+ones. A server that overtakes the download is restarted, so a wrong guess only costs time."""
 
 HEAD_START = 1 << 25
-"""Bytes that are there before it begins, as neither of the two is steady."""
+"""Bytes to download before the server starts, since neither rate is steady."""
 
 Tell = Callable[[CopyProgress], None]
 
 
 class Fetched(Struct, frozen=True):
-    """Up to where a moment reaches."""
+    """How far a download has come."""
 
     record: SnapshotRecord
-    """Of the snapshot that it begins with."""
+    """The record of its snapshot."""
     position: str
     time_ms: int
-    """When the last of it was written."""
+    """The time of its last write."""
     segments: int
     is_latest: bool
     """Whether the archive has nothing later."""
 
 
 class Fetching:
-    """A moment on its way into files that a server can begin to load.
+    """A download into files that a server can start to load before they are complete.
 
     Raises:
-        ArchiveError: An object is damaged; `archive.moment` names the moment before it.
+        ArchiveError: An object is damaged; `archive.moment` names the last point before it.
         OSError: The files cannot be written.
     """
 
     def __init__(self, store: Store, selection: Selection, parts: Path, tell: Tell) -> None:
-        """Fetch as much of the snapshot as a server can begin with.
+        """Download enough of the snapshot for a server to start.
 
         Args:
-            store: Where the archive is.
-            selection: The objects that make up the moment.
+            store: The archive's store.
+            selection: The objects of the restore point.
             parts: The folder of the files, which is empty.
-            tell: Called with how far it has come.
+            tell: Called with the progress.
         """
         self._store, self._selection, self._parts, self._tell = store, selection, parts, tell
         self.record = segments.read_record(store, selection.chain, selection.snapshot)
@@ -94,11 +95,11 @@ class Fetching:
         with (self._parts / os.fsdecode(INCREMENT)).open("wb") as increment:
             for body, fetched in follow(self._store, self._selection, self.record):
                 increment.write(body)
-                self._tell(CopyProgress("fetching what came behind it", fetched.segments, total))
+                self._tell(CopyProgress("fetching later writes", fetched.segments, total))
         return fetched
 
     def _write_snapshot(self) -> Iterator[int]:
-        """Write the base, and yield how much of it is there."""
+        """Write the base file, and yield its size after each chunk."""
         chain, place, done = self._selection.chain, self._selection.snapshot, 0
         with (self._parts / os.fsdecode(BASE)).open("xb") as base:
             for chunk in segments.read_snapshot(self._store, chain, place, self.record):
@@ -109,19 +110,19 @@ class Fetching:
 
 
 def is_ahead(done: int, size: int, seconds: float) -> bool:
-    """Return whether the rest of a snapshot will be there before a server has loaded the rest.
+    """Return whether the download of a snapshot will end before a server could load it.
 
     Args:
-        done: Bytes that are there.
-        size: All of them.
-        seconds: What they took.
+        done: Bytes downloaded.
+        size: Bytes in all.
+        seconds: Time so far.
     """
     return done >= HEAD_START and (size - done) * seconds / done <= size / FASTEST
 
 
 @contextlib.contextmanager
 def gate(path: Path) -> Iterator[Callable[[], None]]:
-    """Let a server wait where it opens a file, until what is yielded is called.
+    """Block a server that opens `path` until the yielded function is called.
 
     The file is a pipe, which has no size: a server takes it for an empty increment.
     """
@@ -134,42 +135,42 @@ def gate(path: Path) -> Iterator[Callable[[], None]]:
                 held.callback(os.close, os.open(path, flags | os.O_CLOEXEC))
 
         yield let_pass
-    path.unlink(missing_ok=True)  # a server that writes its files anew removes it
+    path.unlink(missing_ok=True)  # an AOF rewrite removes it
 
 
 def follow(
     store: Store, selection: Selection, record: SnapshotRecord
 ) -> Iterator[tuple[bytes, Fetched]]:
-    """Yield what came behind the snapshot of a moment, and up to where that reaches.
+    """Yield the stream from the snapshot to the restore point, each part with its end.
 
-    The first part is empty: it reaches as far as the snapshot.
+    The first part is empty, and ends at the snapshot.
 
     Raises:
-        ArchiveError: `archive.moment`: an object is damaged; the moment before it is named.
+        ArchiveError: `archive.moment`: an object is damaged; the last point before it is named.
     """
     position = layout.position(record.history, record.offset)
     fetched = Fetched(record, position, record.time_ms, 0, selection.reaches_end)
     yield b"", fetched
     for segment in _segments(store, selection, record):
-        body, fetched = _wanted(segment, selection, fetched)
+        body, fetched = _up_to_point(segment, selection, fetched)
         yield body, fetched
         if not fetched.is_latest and not body:
             return
 
 
 def rest(store: Store, selection: Selection) -> tuple[Segment, bytes]:
-    """Return the last segment that a moment has something of, and what follows in it.
+    """Return the segment that contains the restore point, and its bytes after that point.
 
     Args:
-        store: Where the archive is.
-        selection: The objects that make up the moment, which is an offset behind the snapshot.
+        store: The archive's store.
+        selection: The objects of a restore point that is an offset after the snapshot.
 
     Raises:
         ArchiveError: `archive.damaged`; `archive.store`.
     """
     until = selection.until_offset or 0
-    found = segments.read_object(store, selection.chain, selection.segments[-1])
-    last = [segment for segment in found if segment.head.start < until][-1]
+    found = segments.read_segments(store, selection.chain, selection.segments[-1:])
+    (last,) = deque((segment for segment in found if segment.head.start < until), maxlen=1)
     return last, last.body[last.prefix + until - last.head.start :]
 
 
@@ -188,8 +189,8 @@ def _segments(store: Store, selection: Selection, record: SnapshotRecord) -> Ite
         raise plan.before_damage(error, last_ms) from error
 
 
-def _wanted(segment: Segment, selection: Selection, before: Fetched) -> tuple[bytes, Fetched]:
-    """Return the part of a segment that is of the moment, up to the end of a whole unit."""
+def _up_to_point(segment: Segment, selection: Selection, before: Fetched) -> tuple[bytes, Fetched]:
+    """Return a segment up to the restore point, ending with a complete command or transaction."""
     head, until = segment.head, selection.until_offset
     is_later = selection.until_ms is not None and head.time_ms > selection.until_ms
     if is_later or (until is not None and head.start >= until):

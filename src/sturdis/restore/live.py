@@ -94,7 +94,7 @@ def staging_databases(link: Link) -> set[int]:
 
 
 def count_libraries(link: Link) -> int:
-    """Return how many libraries of functions a server shows, but for Sturdis' position stamp."""
+    """Return the number of a server's function libraries, without Sturdis' position stamp."""
     found = link.call("FUNCTION", "LIST")
     return len(found) - _has_stamp(link) if isinstance(found, tuple) else 0
 
@@ -216,7 +216,7 @@ class Copying:
     def _copy_functions(self) -> None:
         if not count_libraries(self._source):
             return
-        if self._dialect is not None or _has_stamp(self._source):  # the target has its own
+        if self._dialect is not None or _has_stamp(self._source):  # no stamp is copied
             self._load_functions()
         elif isinstance(payload := self._source.call("FUNCTION", "DUMP"), bytes):
             restored = self._target.call("FUNCTION", "RESTORE", payload, "APPEND")

@@ -75,8 +75,7 @@ def replace_data(
         target: The server, or one of its sentinels.
         agree: Called with the plan before anything is written; False returns the plan.
         tell: Called with the progress.
-        on_undo: Called with `Replacement.undo` if the server is emptied first, since an error may
-            follow.
+        on_undo: Called with `Replacement.undo` at once if the server is emptied first.
 
     Raises:
         ArchiveError: `archive.behind`: its present data is not in the archive.
@@ -102,12 +101,7 @@ def replace_data(
         if not agree(replacement):
             return replacement
         with _connected(address, store) as server:
-            undo = None
-            if planned.empties_first:
-                server.require_archived()
-                with signals.deferred():
-                    on_undo(undo := server.empty())
-                server.await_freed()
+            undo = server.empty(on_undo) if planned.empties_first else None
             with server.staging(planned):
                 server.stage(planned, scratch.link, dialect, _counting(tell, found.keys))
                 before = server.swap_in(planned, scratch.link)
@@ -167,17 +161,17 @@ class _LiveServer:
             return False
         return True
 
-    def empty(self) -> str:
-        """Delete all keys, and return the position before that."""
-        # No transaction, which a full server refuses; ASYNC, or sentinels would take it for dead.
-        info, flushed = self.link.call_all([("INFO", "replication"), ("FLUSHALL", "ASYNC")])
-        require(flushed, "FLUSHALL", self._address)
-        return _position(info)
-
-    def await_freed(self) -> None:
-        """Wait until the memory of the deleted keys is free."""
+    def empty(self, on_undo: Callable[[str], None]) -> str:
+        """Delete all keys, and report and return the position before that."""
+        self.require_archived()
+        with signals.deferred():
+            # No MULTI, which a full server refuses; ASYNC, or sentinels would take it for dead.
+            info, flushed = self.link.call_all([("INFO", "replication"), ("FLUSHALL", "ASYNC")])
+            require(flushed, "FLUSHALL", self._address)
+            on_undo(_position(info))
         while replies.number(_info(self.link, "memory"), "lazyfree_pending_objects"):
             Event().wait(POLL_SECONDS)
+        return _position(info)
 
     @contextmanager
     def staging(self, planned: Swap) -> Iterator[None]:

@@ -1,10 +1,10 @@
 """New snapshots from the archive itself: the live server is not asked, and does not fork.
 
-`archive snapshot` makes one on this machine. In a cluster it is that of the server that has proven
-the archive.
+`archive snapshot` makes one on this machine. In a cluster the server of the nightly proof does.
 """
 
 import os
+from collections import deque
 from collections.abc import Iterable
 
 from msgspec import Struct
@@ -25,45 +25,45 @@ from sturdis.restore.run import RestoreRequest, Restoring, is_release, loaded, t
 from sturdis.servers import Server
 
 KEEPS_EXPIRED = ("--replicaof", "127.0.0.1 0")
-"""A replica deletes no key that expires; nothing listens on port 0. The keys are those of a moment
-that is past, and what follows may make them last: PERSIST, or a later expiry."""
+"""A replica deletes no key that expires; nothing listens on port 0. The data is from the past, and
+a later command may extend a key's life: PERSIST, or a new expiry."""
 
 
 class Made(Struct, frozen=True):
     """A snapshot that was stored."""
 
     time_ms: int
-    """The moment that it is the state of."""
+    """The point in time whose state it holds."""
     size: int
     """Bytes, uncompressed."""
     segments: int
-    """How many segments a restore of later moments no longer needs; 0: none was made."""
+    """How many segments a restore to a later point no longer needs; 0: none was made."""
 
 
 def make(address: str, server: str | None, tell: Tell = lambda _step: None) -> Made:
-    """Load the last moment of an archive, and store its snapshot behind the last segment.
+    """Load the latest point of an archive, and store its snapshot after the last segment.
 
     Args:
-        address: That of the archive's store.
-        server: The program that makes it; None: one at hand of the release that was archived.
-        tell: Called with how far it has come.
+        address: The store's address.
+        server: The program that makes it; None: an installed one of the release that was archived.
+        tell: Called with the progress.
 
     Raises:
-        ServerError: `server.missing`: no program of that release is at hand.
+        ServerError: `server.missing`: no program of that release is installed.
         SturdisError: As for `restore`.
     """
     restoring = Restoring(RestoreRequest(address, Latest(), server), tell)
     store, selection = restoring.store, restoring.selection
     if not selection.segments:
         return Made(selection.snapshot.time_ms, 0, 0)
-    last = segments.read_object(store, selection.chain, selection.segments[-1])[-1]
+    (last,) = deque(segments.read_segments(store, selection.chain, selection.segments[-1:]), 1)
     with signals.unwinding(), temporary_folder("snapshot") as folder:
         files = CopyFolder(folder / "data")
         with files.unfinished():
-            coming, program = restoring.fetch(files)
-            archived = _snapshot_release(program, coming.record.server)
-            with loaded(files, coming, program, *KEEPS_EXPIRED) as (fetched, life):
-                keys, manifest = sum(life.keys().values()), life.rewrite()
+            download, program = restoring.fetch(files)
+            archived = _snapshot_release(program, download.record.server)
+            with loaded(files, download, program, *KEEPS_EXPIRED) as (fetched, scratch):
+                keys, manifest = sum(scratch.keys().values()), scratch.rewrite()
             if manifest is None or manifest.base is None:
                 raise _not_made(archived)
             content = chunks(files.parts / os.fsdecode(manifest.base.name))
@@ -77,8 +77,8 @@ def take(server: Primary, store: Store, chain: Chain, last: Segment, archived: s
 
     Args:
         server: The server. While it is a replica, it deletes no key that expires.
-        store: Where the archive is.
-        chain: The one that the segment is of.
+        store: The archive's store.
+        chain: The segment's chain.
         last: The segment.
         archived: The address of the server that was archived.
 
@@ -93,21 +93,21 @@ def take(server: Primary, store: Store, chain: Chain, last: Segment, archived: s
 
 
 class Origin(Struct, frozen=True):
-    """What a snapshot was made of."""
+    """The source of a snapshot."""
 
     server: str
     """Product and version that can read it."""
     keys: int
     address: str
-    """Where the archived server is."""
+    """The archived server's address."""
 
 
 def _store(
     store: Store, chain: Chain, last: Segment, origin: Origin, content: Iterable[bytes]
 ) -> int:
-    """Store the snapshot of the state behind a segment, and return its size; 0: there is one.
+    """Store the snapshot of the state after a segment, and return its size; 0: there is one.
 
-    Another would replace it, and not be what its record says.
+    A second upload would overwrite it, and no longer match its record.
     """
     head = last.head
     place = Place(head.number + 1, head.end, head.time_ms)
@@ -131,7 +131,7 @@ def _snapshot_release(program: Server, wanted: str) -> str:
     if not is_release(program, wanted):
         raise ServerError(
             "server.missing",
-            f"no {wanted or 'server of the archived release'} is at hand to write the snapshot",
+            f"no {wanted or 'server of the archived release'} is installed to write the snapshot",
             why=f"{release} may write one that it cannot read",
             do="sturdis archive snapshot --server PATH STORE, with that release",
         )
