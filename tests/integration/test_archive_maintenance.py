@@ -96,6 +96,23 @@ def test_nothing_is_pruned_without_a_retention_or_after_a_failed_proof(server, s
     assert outcome.renewed is None
 
 
+def test_a_user_who_may_only_replicate_gets_snapshots_by_full_resync(server, store):
+    rights = ("+psync", "+replconf", "+ping", "+info")
+    server.call("ACL", "SETUSER", "backup", "on", ">secret", *rights)
+    with archiving(server, store) as archiver:
+        archiver.next(Followed)
+        server.call("SET", "key", 1)
+        wait_until_stored(server)
+        login = Address(LOOPBACK, server.port, username="backup", password="secret")
+        outcome = maintain(Round(str(store), login, Policy()))
+        assert "+@read" in outcome.failed.do
+        assert outcome.needs_full_resync
+        advised = ("+@read", "+@transaction", "+select", "+time", "%R~*")
+        server.call("ACL", "SETUSER", "backup", *advised)
+        outcome = maintain(Round(str(store), login, Policy()))
+    assert (outcome.failed, outcome.proven.proof.keys) == (None, 1)
+
+
 def test_rounds_are_daily_or_follow_the_retention_and_the_stream():
     assert Policy().interval == Policy(keep=30 * DAY_SECONDS).interval == DAY_SECONDS
     assert (Policy(keep=3600).interval, Policy(keep=3600, every=60).interval) == (3600, 60)

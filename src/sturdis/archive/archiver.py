@@ -56,6 +56,9 @@ MOST_PENDING = 32 << 20
 STALLED_SECONDS = 2.0
 """Time after which an upload is taken to hang."""
 
+SLOW_SECONDS = 15.0
+"""Lag at which an upload that has not failed yet is reported."""
+
 ACK_SECONDS = 1.0
 LOOK_SECONDS = 0.2
 """Timeout of one read of the stream."""
@@ -252,6 +255,12 @@ class Archiver:
         self._failing_since = self._failing_since or time.monotonic()
         if self._failures == TOLD_FAILURE:
             self.tell(Interrupted(what, why))
+
+    def report_delay(self, what: str, why: str) -> None:
+        """Report at once that the archive lags, unless that is known already."""
+        if self._failures < TOLD_FAILURE:
+            self._failures = TOLD_FAILURE - 1
+            self.trouble(what, why)
 
     def well(self, notice: Notice) -> None:
         """Report progress, and the recovery if a failure was reported before."""
@@ -501,8 +510,11 @@ class _Session:
         Raises:
             ArchiveError: `archive.other_writer`, `archive.damaged`.
         """
-        upload = self._upload
-        if upload is None or not upload.attempt.done() or time.monotonic() < upload.retry_at:
+        upload, now = self._upload, time.monotonic()
+        if upload is not None and now - upload.since > SLOW_SECONDS:
+            why = f"a write has waited {now - upload.since:.0f} s for its upload"
+            self._archiver.report_delay(f"the archive at {self._archiver.store} is slow", why)
+        if upload is None or not upload.attempt.done() or now < upload.retry_at:
             return
         if upload.retry_at:
             upload.retry_at = 0.0

@@ -78,7 +78,7 @@ def last_proof(store: Store) -> Proof | None:
     if not names:
         return None
     try:
-        content = b"".join(_decompress(names[-1], store.read(names[-1])))
+        content = b"".join(decompress(names[-1], store.read(names[-1])))
         return msgspec.json.decode(content, type=Proof)
     except msgspec.MsgspecError as error:
         raise layout.damaged(names[-1], str(error)) from error
@@ -90,7 +90,7 @@ def _compress(content: bytes) -> bytes:
 
 def packed_together(contents: Iterable[bytes]) -> bytes:
     """Return compressed segments as one compressed object."""
-    chunks = (chunk for one in contents for chunk in _decompress("a segment", (one,)))
+    chunks = (chunk for one in contents for chunk in decompress("a segment", (one,)))
     return b"".join(SnapshotUpload(chunks))
 
 
@@ -116,7 +116,7 @@ def read_last(store: Store, chain: Chain, stored: SegmentObject) -> Segment:
 
 def _parse_object(name: str, stored: SegmentObject, content: Iterable[bytes]) -> Iterator[Segment]:
     count = 0
-    for line, head, body in layout.split_stream(name, _decompress(name, content)):
+    for line, head, body in layout.split_stream(name, decompress(name, content)):
         digest = hashlib.sha256(line)
         digest.update(body)
         count += 1
@@ -185,7 +185,7 @@ def _parse_verified(name: str, stored: SegmentObject, content: list[bytes]) -> I
         held.append(segment)
         size += len(segment.body)
         if size > SMALL_OBJECT and len(held) < stored.count:
-            deque(_decompress(name, content), maxlen=0)
+            deque(decompress(name, content), maxlen=0)
             break
     while held:
         yield held.pop(0)
@@ -226,7 +226,7 @@ def read_record(store: Store, chain: Chain, place: Place) -> SnapshotRecord:
     name = chain.record(place)
     try:
         return msgspec.json.decode(
-            b"".join(_decompress(name, store.read(name))), type=SnapshotRecord
+            b"".join(decompress(name, store.read(name))), type=SnapshotRecord
         )
     except msgspec.MsgspecError as error:
         raise layout.damaged(name, str(error)) from error
@@ -241,14 +241,14 @@ def read_snapshot(
         ArchiveError: `archive.damaged`; `archive.store`.
     """
     name, seen = chain.snapshot(place), hashlib.sha256()
-    for chunk in _decompress(name, store.read(name)):
+    for chunk in decompress(name, store.read(name)):
         seen.update(chunk)
         yield chunk
     if seen.hexdigest() != record.sha256:
         raise layout.damaged(name, "its hash does not match its record")
 
 
-def _decompress(name: str, chunks: Iterable[bytes]) -> Iterator[bytes]:
+def decompress(name: str, chunks: Iterable[bytes]) -> Iterator[bytes]:
     """Yield the content of one zstd frame, in chunks of about `CHUNK` at most."""
     decompressor = zstandard.ZstdDecompressor().decompressobj()
     try:

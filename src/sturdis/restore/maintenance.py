@@ -26,8 +26,8 @@ from sturdis.restore import prove, snapshot
 MEMORY_MARGIN = 1.25
 """Available memory that a scratch server needs, as a multiple of the live server's."""
 
-NO_SCRATCH_SERVER = ("server.missing", "data.newer_server")
-"""Codes of errors that say that this machine cannot load the archive or write its snapshot."""
+NO_SCRATCH_SERVER = ("server.missing", "data.newer_server", "target.not_allowed")
+"""Codes of errors that say that this machine or user can never make a proven snapshot."""
 
 
 def maintain(request: Round) -> Outcome:
