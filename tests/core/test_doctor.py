@@ -164,6 +164,15 @@ def test_kills_by_a_liveness_probe_are_counted():
     assert ids(with_scene(events=[killing("liveness", "2026-11-25T10:00:00Z")])) == []
 
 
+def test_a_killed_sidecar_is_not_blamed_on_the_server():
+    about = {"uid": "uid-of-pod", "fieldPath": "spec.containers{redis-exporter}"}
+    message = "Container redis-exporter failed liveness probe, will be restarted"
+    event = killing("liveness") | {"involvedObject": about, "message": message}
+    told = only(with_scene(events=[event]))
+    assert (told.id, told.severity) == ("probe.liveness", Severity.MINOR)
+    assert "-c redis-exporter --previous" in told.do
+
+
 def test_kills_by_a_startup_probe_explain_the_crash_that_they_look_like():
     last = {"terminated": {"reason": "Error", "exitCode": 137, "finishedAt": "x"}}
     dying = container(ready=False, started=False, lastState=last, restartCount=2)

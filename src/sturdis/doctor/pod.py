@@ -3,6 +3,8 @@
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 
+from msgspec.structs import replace
+
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import DeploymentFacts
 from sturdis.facts import ServerFacts
@@ -91,9 +93,24 @@ def ended(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
     """Yield why containers were killed within the last hour, even if they are running again."""
     pod = deployment.state.pod
     for status in container_statuses(pod) if pod else ():
-        if status.get("ready"):
-            yield from _killed_for_memory(deployment, status)
-        yield from _killed_by_probe(deployment, status)
+        found = [*_killed_for_memory(deployment, status)] if status.get("ready") else []
+        found += _killed_by_probe(deployment, status)
+        if status["name"] == CONTAINER:
+            yield from found
+        else:
+            yield from (_of_sidecar(deployment, status["name"], one) for one in found)
+
+
+def _of_sidecar(deployment: DeploymentFacts, container: str, kill: Diagnosis) -> Diagnosis:
+    """Keep the evidence of a kill; the causes and the cost of a server's do not apply."""
+    pod = deployment.state.pod["metadata"]["name"] if deployment.state.pod else ""
+    logs = deployment.commands.kubectl("logs", pod, "-c", container, "--previous")
+    return replace(
+        kill,
+        severity=Severity.MINOR,
+        why="It is not the server's container, and holds no jobs.",
+        do=f"{logs}    shows its last messages",
+    )
 
 
 def _killed_for_memory(deployment: DeploymentFacts, status: Manifest) -> Iterator[Diagnosis]:
