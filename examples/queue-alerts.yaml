@@ -37,6 +37,20 @@ groups:
         annotations:
           summary: "delayed jobs of {{ $labels.queue }} are overdue"
           description: "Delayed jobs that are due: {{ $value }}. Only workers move them on."
+      - alert: RedisFlowParentsStuck
+        expr: max by (job, prefix, queue) (bullmq_stuck_parents) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "parents of flows in {{ $labels.queue }} will never run"
+          description: "Parents that wait for a child that has failed or is gone: at least {{ $value }}."
+      - alert: RedisSchedulerDead
+        expr: max by (job, prefix, queue) (bullmq_dead_schedulers) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "a job scheduler of {{ $labels.queue }} has stopped"
+          description: "Schedulers that are overdue and have no next job: {{ $value }}."
       - alert: RedisQueuesNotWatched
         expr: max by (job) (bullmq_queues_left_out) > 0
         for: 5m

@@ -136,6 +136,7 @@ VOLUME = (
 
 OF_EVERY_QUEUE = (
     "RedisQueueNotServed", "RedisQueueBehind", "RedisQueueFailing", "RedisDelayedJobsOverdue",
+    "RedisFlowParentsStuck", "RedisSchedulerDead",
 )  # fmt: skip
 """Alerts on queues that nobody names."""
 
@@ -155,6 +156,9 @@ EVERY_QUEUE = (
     Case("a backlog of 59 minutes", every("waiting", "5x200"), 59),
     Case("most jobs fail", every("failing", "50x200"), 6, ("RedisQueueFailing",)),
     Case("delayed jobs are late", every("overdue", "1x200"), 6, ("RedisDelayedJobsOverdue",)),
+    Case("parents are stuck", every("stuck", "2x200"), 6, ("RedisFlowParentsStuck",)),
+    Case("parents are stuck for 4 minutes", every("stuck", "2x200"), 4),
+    Case("a scheduler is dead", every("dead", "1x200"), 6, ("RedisSchedulerDead",)),
     Case(
         "too many keys",
         {f'redis_script_values{{{EVERY},key="unsearched"}}': "300000x200"},

@@ -45,12 +45,17 @@ def fill_a_queue(server: Server) -> None:
 
 
 def fail_jobs(server: Server) -> None:
-    """Let 12 jobs fail, and leave one that is overdue."""
+    """Let 12 jobs fail, and leave one overdue, a parent stuck and a scheduler dead."""
     now_ms = int(time.time() * 1000)
     failed = [word for job in range(12) for word in (now_ms, job)]
     server.call("ZADD", f"bull:{ODD}:failed", *failed)
     server.call("HSET", f"bull:{ODD}:meta", "version", "bullmq:6.7.0")
     server.call("ZADD", f"bull:{ODD}:delayed", (now_ms - 120_000) * 4096, "13")
+    server.call("HSET", f"bull:{ODD}:14", "timestamp", now_ms)
+    server.call("ZADD", f"bull:{ODD}:waiting-children", now_ms, "14")
+    server.call("SADD", f"bull:{ODD}:14:dependencies", f"bull:{ODD}:0")
+    server.call("HSET", f"bull:{ODD}:repeat:tick", "every", 1000, "ic", 7)
+    server.call("ZADD", f"bull:{ODD}:repeat", now_ms - 120_000, "tick")
 
 
 def fill_the_memory(server: Server) -> None:
@@ -158,7 +163,15 @@ def die(server: Server) -> None:
 
 FAULTS: dict[str, tuple[Callable[[Server], None], tuple[str, ...]]] = {
     "a-queue-fills": (fill_a_queue, ("RedisQueueDepthHigh", "RedisQueueNotServed")),
-    "jobs-fail": (fail_jobs, ("RedisQueueFailing", "RedisDelayedJobsOverdue")),
+    "jobs-fail": (
+        fail_jobs,
+        (
+            "RedisQueueFailing",
+            "RedisDelayedJobsOverdue",
+            "RedisFlowParentsStuck",
+            "RedisSchedulerDead",
+        ),
+    ),
     "the-memory-is-full": (fill_the_memory, ("RedisOutOfMemoryErrors", "RedisMemoryHigh")),
     "the-memory-fills": (use_most_of_the_memory, ("RedisMemoryHigh",)),
     "no-limit": (have_no_limit, ("RedisMaxmemoryUnset",)),

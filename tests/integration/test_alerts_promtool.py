@@ -212,6 +212,8 @@ UP_CASES: tuple[tuple[dict[str, str], str | None], ...] = (
     (WAITING | {"bullmq_queue_paused": "1x200"}, None),
     ({"bullmq_oldest_waiting_job_age_seconds": "4000x200"}, "RedisQueueBehind"),
     ({"bullmq_overdue_delayed_jobs": "1x200"}, "RedisDelayedJobsOverdue"),
+    ({"bullmq_stuck_parents": "1x200"}, "RedisFlowParentsStuck"),
+    ({"bullmq_dead_schedulers": "1x200"}, "RedisSchedulerDead"),
     ({'bullmq_recent_jobs{state="failed"}': "21x200"}, "RedisQueueFailing"),
     ({'bullmq_recent_jobs{state="failed"}': "20x200"}, None),
 )

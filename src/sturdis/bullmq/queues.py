@@ -175,6 +175,12 @@ class QueueFigures(NamedTuple):
     """Jobs that were ever added."""
     counts: dict[str, int]
     """Jobs by state, without keys of another type."""
+    late_schedulers: int = 0
+    """Schedulers whose time has passed, which may be dead."""
+    stuck_parents: int | None = None
+    """Parents that no child will release, among the oldest; None: not examined."""
+    dead_schedulers: int | None = None
+    """Schedulers without a next job; None: not examined."""
 
 
 FINISHED = ("completed", "failed")

@@ -81,6 +81,7 @@ local function look(key)
   local line = {
     paused and 1 or 0, ask("XLEN", key .. "events") or 0, due, added or 0,
     since("failed", recent), since("completed", recent), ask("GET", key .. "id") or 0,
+    ask("ZCOUNT", key .. "repeat", "-inf", ARGV[1]) or 0,
   }
   for _, part in ipairs(lists) do line[#line + 1] = counts[part] or "-" end
   for _, part in ipairs(sorted) do line[#line + 1] = counts[part] or "-" end

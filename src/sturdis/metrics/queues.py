@@ -1,10 +1,13 @@
 """What metrics say about BullMQ's queues, read by a script that looks at a hundred at once."""
 
 import pkgutil
+import time
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 
 from sturdis.bullmq.queues import RECENT_SECONDS, Queue, QueueFigures
-from sturdis.redis.client import Connection, ask
+from sturdis.redis import flows, schedulers
+from sturdis.redis.client import Connection, RefusedError, ask
 from sturdis.replies import Reply, text
 
 SCRIPT = (pkgutil.get_data("sturdis.metrics", "queues.lua") or b"").decode()
@@ -48,6 +51,24 @@ def look_at_all(
                 yield _figures(name, text(line).split(" ")) if is_read else name
 
 
+EXAMINED, EXAMINE_SECONDS = 20, 0.25
+"""Parents and late schedulers that are examined of a queue, and the time for all queues."""
+
+
+def examine(link: Connection, found: Sequence[QueueFigures], now_ms: int) -> Iterator[QueueFigures]:
+    """Yield the figures with stuck parents and dead schedulers, as far as there is time."""
+    end = time.monotonic() + EXAMINE_SECONDS
+    for one in found:
+        parents = None if one.counts.get("waiting-children") else 0
+        dead = None if one.late_schedulers else 0
+        with suppress(RefusedError):  # they stay unknown
+            if parents is None and time.monotonic() < end:
+                parents = flows.count_stuck_parents(link, one.queue, EXAMINED)
+            if dead is None and time.monotonic() < end:
+                dead = schedulers.count_dead(link, one.queue, now_ms, EXAMINED)
+        yield one._replace(stuck_parents=parents, dead_schedulers=dead)
+
+
 def _lines(link: Connection, batches: Iterable[Sequence[Queue]], now_ms: int) -> list[Reply]:
     """Return the script's line for each queue; it runs once for each batch."""
     recent = now_ms - RECENT_SECONDS * 1000
@@ -58,11 +79,11 @@ def _lines(link: Connection, batches: Iterable[Sequence[Queue]], now_ms: int) ->
 
 def _figures(queue: Queue, fields: Sequence[str]) -> QueueFigures:
     paused, *numbers = fields[: -len(STATES)]
-    events, due, added, failed, completed, counter = (
+    events, due, added, failed, completed, counter, late = (
         int(number) if number.isdecimal() else 0 for number in numbers
     )
     pairs = zip(STATES, fields[-len(STATES) :], strict=True)
     counts = {state: int(count) for state, count in pairs if count != "-"}
     return QueueFigures(
-        queue, paused == "1", events, due, added, failed, completed, counter, counts
+        queue, paused == "1", events, due, added, failed, completed, counter, counts, late
     )

@@ -20,7 +20,7 @@ class Metric:
     labels: tuple[str, ...] = ()
 
     def __call__(self, value: float, *labels: str) -> "Sample":
-        """Return a value of it, with the values of its labels in their order."""
+        """Return a sample of this metric; `labels` are in the declared order."""
         return Sample(self, value, labels)
 
 
@@ -103,6 +103,18 @@ RECENT = Metric(
     "Jobs that finished within the last 10 minutes and are kept, by state.",
     (*QUEUE, "state"),
 )
+STUCK_PARENTS = Metric(
+    "bullmq_stuck_parents",
+    "gauge",
+    "Parents that no child will release, among the 20 oldest; absent if not examined.",
+    QUEUE,
+)
+DEAD_SCHEDULERS = Metric(
+    "bullmq_dead_schedulers",
+    "gauge",
+    "Schedulers without a next job, among 20 overdue ones; absent if not examined.",
+    QUEUE,
+)
 LEFT_OUT = Metric(
     "bullmq_queues_left_out", "gauge", "Queues found beyond those that metrics are given of."
 )
@@ -117,11 +129,23 @@ UNSEARCHED = Metric(
     "Keys of this server that were not searched for queues, those of other databases included.",
 )
 
-QUEUE_METRICS = (JOBS, PAUSED, EVENTS, OVERDUE, OLDEST, RECENT, LEFT_OUT, SEARCHED, UNSEARCHED)
+QUEUE_METRICS = (
+    JOBS,
+    PAUSED,
+    EVENTS,
+    OVERDUE,
+    OLDEST,
+    RECENT,
+    STUCK_PARENTS,
+    DEAD_SCHEDULERS,
+    LEFT_OUT,
+    SEARCHED,
+    UNSEARCHED,
+)
 """All that are served of queues, in the order of docs/metrics.md."""
 
 MOST_QUEUES = 1_000
-"""Most queues that metrics are given of: 14,000 series."""
+"""Most queues that metrics are given of: 16,000 series."""
 
 
 def chosen(found: Sequence[QueueFigures]) -> list[QueueFigures]:
@@ -160,6 +184,10 @@ def queue_samples(
         yield OLDEST(max(0, now_ms - one.added_ms) / 1000 if one.added_ms else 0, *labels)
         yield RECENT(one.completed, *labels, "completed")
         yield RECENT(one.failed, *labels, "failed")
+        if one.stuck_parents is not None:
+            yield STUCK_PARENTS(one.stuck_parents, *labels)
+        if one.dead_schedulers is not None:
+            yield DEAD_SCHEDULERS(one.dead_schedulers, *labels)
     yield LEFT_OUT(left_out)
     yield SEARCHED(int(is_searched))
     yield UNSEARCHED(unsearched)

@@ -12,7 +12,7 @@ from sturdis.bullmq.queues import QueueFigures
 from sturdis.errors import SturdisError
 from sturdis.metrics import samples as metrics_samples
 from sturdis.metrics import server
-from sturdis.metrics.queues import look
+from sturdis.metrics.queues import examine, look
 from sturdis.metrics.samples import Sample
 from sturdis.redis import queues, search
 from sturdis.redis.client import KEYS_A_STEP, RefusedError
@@ -163,7 +163,7 @@ class MetricsSource:
         names = [one.queue for one in metrics_samples.chosen(found)]
         is_searched, examined = self._search.is_complete, self._search.examined
         try:
-            seen = list(look(self._link, names, now_ms))
+            seen = list(examine(self._link, list(look(self._link, names, now_ms)), now_ms))
         except RefusedError:  # the user may not look
             seen, is_searched, examined = [], False, 0
         sizes = search.database_sizes(info)

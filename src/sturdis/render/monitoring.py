@@ -140,6 +140,7 @@ def alerts(spec: Spec) -> Iterator[Alert]:
     if spec.archive.store and spec.archive.prove:
         yield _unproven(spec, where)
     yield from _every_queue(spec, where)
+    yield from _stopped_work(spec, where)
     yield from _uncounted_queues(spec, where)
     if spec.monitoring.queues:
         yield _named_queues(spec, where)
@@ -408,6 +409,26 @@ def _every_queue(spec: Spec, where: str) -> Iterator[Alert]:
         f"delayed jobs in a queue of {where} are overdue",
         "Delayed jobs of {{ $labels.queue }} that were due over a minute ago: {{ $value }}. Only "
         "its workers move them on.",
+    )
+
+
+def _stopped_work(spec: Spec, where: str) -> Iterator[Alert]:
+    yield Alert(
+        "RedisFlowParentsStuck",
+        f"{needing_attention(spec, 'stuck')} > 0",
+        5,
+        "warning",
+        f"parents of flows in a queue of {where} will never run",
+        "Parents in {{ $labels.queue }} that wait for a child that has failed or is gone: at "
+        "least {{ $value }}.",
+    )
+    yield Alert(
+        "RedisSchedulerDead",
+        f"{needing_attention(spec, 'dead')} > 0",
+        5,
+        "warning",
+        f"a job scheduler in a queue of {where} has stopped",
+        "Schedulers of {{ $labels.queue }} that are overdue and have no next job: {{ $value }}.",
     )
 
 

@@ -397,9 +397,10 @@ EXPORTER_READS: tuple[str, ...] = (
     "+latency|histogram", "+client|setname", "+client|list", "+cluster|info",
     "+select", "+scan", "+type", "+strlen", "+pfcount", "+llen", "+scard", "+zcard", "+hlen",
     "+xlen", "+memory|usage", "+eval", "+evalsha", "+dbsize", "+exists", "+hexists", "+time",
-    "+zcount",
+    "+zcount", "+zrange", "+srandmember",
 )  # fmt: skip
-"""Commands of redis_exporter. None reads the value of a key, and its scripts may use no others."""
+"""Commands of redis_exporter. Its scripts may use no others. They read the members of sets, which
+are ids, but no hash, string, list or stream: those hold the data of jobs."""
 
 APPLICATION = User(
     "default",

@@ -1,9 +1,11 @@
 #!lua flags=no-writes
 -- Written by sturdis. Counts jobs of every queue that need somebody's attention, for the alerts.
--- It reads no job: counts and the existence of keys are enough.
+-- It reads no job: counts, ids and the existence of keys and fields are enough.
 local MOST_KEYS, MOST_QUEUES = 100000, 1000  -- other clients wait for up to 50 ms
 local LATE, RECENT, FEWEST = 60, 600, 10
+local EXAMINED = 20  -- parents or schedulers of a queue, and children of a parent
 local values, looked_at, left_out = {}, 0, 0
+local budget = 2000  -- children and schedulers of all queues
 
 local function count(...)
   local reply = redis.pcall(...)
@@ -15,10 +17,57 @@ local function add(kind, queue, value)
   values[#values + 1] = tostring(value)
 end
 
+local function members(...)
+  if budget <= 0 then return {} end
+  local reply = redis.pcall(...)
+  if reply.err then return {} end
+  budget = budget - #reply
+  return reply
+end
+
+local function lacks(...)
+  return redis.pcall(...) == 0  -- an error is no evidence
+end
+
+local function has_ended(job)
+  return lacks("HEXISTS", job, "timestamp") or count("HEXISTS", job, "finishedOn") == 1
+end
+
+-- A child that ends releases its parent in the same script, or never: bullmq/invariants.py.
+local function stuck_parents(key)
+  local stuck = 0
+  for _, id in ipairs(members("ZRANGE", key .. "waiting-children", 0, EXAMINED - 1)) do
+    local awaited = key .. id .. ":dependencies"
+    local is_stuck = lacks("SCARD", awaited) and count("EXISTS", key .. id) == 1
+    for _, child in ipairs(members("SRANDMEMBER", awaited, EXAMINED)) do
+      is_stuck = is_stuck or has_ended(child)
+    end
+    if is_stuck then stuck = stuck + 1 end
+  end
+  return stuck
+end
+
+-- Only a scheduler's next job makes it fire again: bullmq/schedulers.py. One with a limit or an
+-- end date may have ended as meant, and releases that store `ic` also store the limit.
+local function dead_schedulers(key, now)
+  local late = members("ZRANGE", key .. "repeat", string.format("%.0f", (now - LATE) * 1000),
+                       "-inf", "BYSCORE", "REV", "LIMIT", 0, EXAMINED, "WITHSCORES")
+  local dead = 0
+  for at = 1, #late, 2 do
+    local scheduler = key .. "repeat:" .. late[at]
+    local job = scheduler .. ":" .. late[at + 1]
+    if count("HEXISTS", scheduler, "ic") == 1 and lacks("HEXISTS", scheduler, "limit")
+      and lacks("HEXISTS", scheduler, "endDate") and has_ended(job) then
+      dead = dead + 1
+    end
+  end
+  return dead
+end
+
 local function look(queue, now)
   local key = queue .. ":"
   if count("EXISTS", key .. "wait", key .. "prioritized", key .. "paused", key .. "delayed",
-           key .. "failed") == 0 then
+           key .. "failed", key .. "waiting-children", key .. "repeat") == 0 then
     return
   end
   if looked_at == MOST_QUEUES then left_out = left_out + 1 return end
@@ -41,6 +90,9 @@ local function look(queue, now)
     local overdue = count("ZCOUNT", key .. "delayed", "-inf", due)
     if overdue > 0 then add("overdue", queue, overdue) end
   end
+  local stuck, dead = stuck_parents(key), dead_schedulers(key, now)
+  if stuck > 0 then add("stuck", queue, stuck) end
+  if dead > 0 then add("dead", queue, dead) end
   if count("ZCARD", key .. "failed") < FEWEST then return end
   local since = string.format("%.0f", (now - RECENT) * 1000)
   local failed = count("ZCOUNT", key .. "failed", since, "+inf")
