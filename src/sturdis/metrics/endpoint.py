@@ -7,8 +7,14 @@ import selectors
 import socket
 import threading
 from contextlib import closing
+from typing import TYPE_CHECKING
 
 from sturdis.address import Address
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from sturdis.metrics.samples import Sample
 
 
 class MetricsEndpoint:
@@ -23,6 +29,8 @@ class MetricsEndpoint:
         self._listener.settimeout(0)  # a client may hang up before it is accepted
         self._thread: threading.Thread | None = None
         self.port = int(self._listener.getsockname()[1])
+        self.more: list[Callable[[], list[Sample]]] = []
+        """Further sources of samples, such as the archiver."""
 
     def serve(self, address: Address) -> None:
         """Serve the metrics of the server at `address` at /metrics, and no longer another's."""
@@ -51,7 +59,10 @@ class MetricsEndpoint:
         from sturdis.metrics.source import MetricsSource
 
         with closing(MetricsSource(address)) as source:
-            server = MetricsServer(self._listener, source.read)
+            server = MetricsServer(
+                self._listener,
+                lambda: [one for read in (source.read, *self.more) for one in read()],
+            )
             server.handle_request()
             while self._is_scraped():
                 server.handle_request()

@@ -265,7 +265,7 @@ def prepare(request: UpRequest) -> Iterator[Deployment]:
         environ = environment(planned, request.password)
         host = LocalHost(offer.server, folder, place, request.command, environ)
         archiver = None if archive is None else (archive, address)
-        yield Deployment(host, planned, request, folder, offer, stack, archiver)
+        yield Deployment(host, planned, request, folder, offer, stack, archiver, metrics.more)
 
 
 def _archive(request: UpRequest, folder: DataFolder) -> "Store | None":
