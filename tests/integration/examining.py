@@ -1,6 +1,11 @@
 """What `doctor` finds wrong with a server, beside what this machine may have."""
 
 import asyncio
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
 
 from bullmq import Queue
 
@@ -32,6 +37,20 @@ def ids(found: Diagnoses) -> set[str]:
 
 def told(found: Diagnoses, name: str) -> Diagnosis:
     return next(one for one in found.found if one.id == name)
+
+
+def type_commands(advice: str, folder: Path) -> None:
+    """Run each command of some advice in a shell, and agree to what it asks."""
+    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    for command in re.findall(r"sturdis .*?(?= {4}|$)", advice, re.MULTILINE):
+        asks = re.match(r"sturdis queues (retry|remove|promote|repair) ", command)
+        typed = f"{command} --yes" if asks else command
+        done = subprocess.run(
+            ["sh", "-c", typed], cwd=folder, env=os.environ | {"PATH": path},
+            capture_output=True, text=True, check=False,
+        )  # fmt: skip
+        allowed = (0, 1) if " repair " in command else (0,)  # 1: other problems remain
+        assert done.returncode in allowed, f"{typed}\n{done.stdout}{done.stderr}"
 
 
 async def add(url: str, count: int, queue: str = "mails") -> None:

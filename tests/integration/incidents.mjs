@@ -189,6 +189,49 @@ const incidents = {
     await redis.pexpire(it.key(1), HOUR);
     return () => it.queue.promoteJobs();
   },
+  async looping(name) {
+    const it = incident(name);
+    let [isBroken, fetched] = [true, 0];
+    await it.add(3);
+    await it.work(async (job) => {
+      if (!isBroken) return it.done(job);
+      await it.queue.rateLimit(++fetched < 12 ? 10 : 1500);
+      throw v6.Worker.RateLimitError();
+    }, { limiter: { max: 100, duration: 100 } });
+    await until(() => fetched >= 12);
+    return () => { isBroken = false; };
+  },
+  async flow(name) {
+    const it = incident(name);
+    let isBroken = true;
+    await it.work(async (job) => { if (isBroken) throw new Error('bad part'); await it.done(job); });
+    const children = [{ name: 'part', queueName: name, data: { n: 1 } }];
+    await new v6.FlowProducer({ connection }).add({ name: 'whole', queueName: name, data: { n: 0 }, children });
+    ledger[name].added = 2;
+    await until(() => it.count('failed'));
+    return () => { isBroken = false; };
+  },
+  async scheduler(name) { // its next job was lost two hours ago
+    const it = incident(name);
+    const next = await it.queue.upsertJobScheduler('tick', { pattern: '0 0 1 1 *' }, { data: { n: 0 } });
+    await redis.multi().zrem(it.key('delayed'), next.id).del(it.key(next.id)).zadd(it.key('repeat'), Date.now() - 2 * HOUR, 'tick').exec();
+    ledger[name].added = 1;
+    await it.work();
+  },
+  async deduplicated(name) {
+    const it = incident(name);
+    const deduplication = { id: 'user1' };
+    await it.queue.add('job', {}, { deduplication });
+    await redis.del(it.key(1), it.key('wait'));
+    await it.work();
+    return () => it.add(1, { deduplication });
+  },
+  async displaced(name) {
+    const entry = (ledger[name] = { added: 3, done: [] });
+    const queue = new v5.Queue(name, { connection: { ...connection, keyPrefix: 'shop:' } });
+    for (const n of [0, 1, 2]) await queue.add('job', { n });
+    return () => void new v5.Worker(name, async (job) => void entry.done.push(job.data.n), { connection, prefix: 'shop:bull' });
+  },
   async healthy(name) {
     const it = incident(name);
     const flaky = async (job) => { if (job.data.n % 7 === 6 && !job.attemptsMade) throw new Error('again'); await it.done(job); };

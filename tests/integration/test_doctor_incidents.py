@@ -1,19 +1,24 @@
 """Incidents on real releases of BullMQ and Bull: the diagnosis, its advice, and the ledger."""
 
 import json
-import os
 import re
 import subprocess
-import sys
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import pytest
 
+from sturdis.address import Address
+from sturdis.bullmq.queues import Queue
 from sturdis.doctor.diagnosis import Diagnoses, Diagnosis
-from tests.integration.examining import SETTINGS, examined
-from tests.integration.servers import start_server, wait_until
+from sturdis.local import clock
+from sturdis.metrics import queues
+from sturdis.redis.client import Link
+from sturdis.render import pod_scripts, redis_conf
+from sturdis.replies import texts
+from tests.integration.examining import SETTINGS, examined, type_commands
+from tests.integration.servers import LOOPBACK, Server, start_server, wait_until
 
 pytestmark = [pytest.mark.tier(part) for part in ("node", "older-bullmq", "embedded")]
 
@@ -32,7 +37,7 @@ INCIDENTS = {
     "capped": ("queue.concurrency", "1 of 1 workers have free slots"),
     "manual-limit": ("queue.limited", "rateLimit()"),
     "paused": ("queue.paused", "3 jobs are waiting"),
-    "stranded": ("jobs.stranded", "3 jobs are in that list"),
+    "stranded": ("jobs.stranded", "3 jobs of"),
     "starved": ("jobs.starved", "job 2 for"),
     "hanging": ("jobs.overlong", "1 of 1 active jobs"),
     "long-lock": ("jobs.locked", "lockDuration"),
@@ -45,17 +50,27 @@ INCIDENTS = {
     "postponed": ("jobs.postponed", "milliseconds from now"),
     "fast-clock": ("clients.clock", "a producer wrote"),
     "expiring": ("jobs.expiring", "have a TTL"),
+    "looping": ("jobs.looping", "job 1 was fetched"),
+    "flow": ("flows.stuck", "child that has failed"),
+    "scheduler": ("schedulers.dead", "tick"),
+    "deduplicated": ("deduplication.stale", "user1"),
+    "displaced": ("jobs.displaced", "keyPrefix"),
 }
 """By queue: the only diagnosis that it may get, and words of its evidence or cause."""
 
-TYPED_FIRST = {"manual-limit", "same-id", "long-lock", "expiring"}
+TYPED_FIRST = {"manual-limit", "same-id", "long-lock", "expiring", "deduplicated", "displaced"}
 """Queues whose advice has the command before the change to the application."""
+
+CHOICES = {"flows.stuck", "schedulers.dead"}
+"""Diagnoses whose commands are alternatives; the first is typed."""
 
 
 @dataclass
 class Scene:
     process: subprocess.Popen[str]
     found: Diagnoses
+    metrics: dict[str, list[str]]
+    """The queues with stuck parents and dead schedulers, by exporter and kind."""
 
     def tell(self, line: str) -> dict[str, dict[str, list[int]]]:
         assert self.process.stdin is not None
@@ -66,7 +81,8 @@ class Scene:
 
 
 def about(found: Diagnoses, queue: str) -> list[Diagnosis]:
-    told = (one for one in found.found if re.search(rf"(?m)^bull:{queue}: ", one.seen))
+    subject = rf"(?m)^(\d+ [a-z ]+ (shop:)?)?bull:{queue}[: ]"
+    told = (one for one in found.found if re.search(subject, one.seen))
     return [one for one in told if one.id != "bullmq.formats"]
 
 
@@ -74,6 +90,22 @@ def is_diagnosed(found: Diagnoses, queue: str) -> bool:
     name, words = INCIDENTS[queue]
     told = about(found, queue)
     return [one.id for one in told] == [name] and words in told[0].what + told[0].seen + told[0].why
+
+
+def stopped_work(server: Server) -> dict[str, list[str]]:
+    """Ask our exporter, and run the script of redis_exporter as its user."""
+    address = Address(LOOPBACK, server.port)
+    server.call("ACL", "SETUSER", "exporter", "on", ">secret", *redis_conf.EXPORTER.rules)
+    with Link(replace(address, username="exporter", password="secret")) as link:
+        keys = texts(link.call("EVAL", pod_scripts.every_queue_script(), 0))[::2]
+        found = {kind: [key for key in keys if key.startswith(kind)] for kind in ("stuck", "dead")}
+    with Link(address) as link:
+        names, now_ms = [Queue("bull", name) for name in (*INCIDENTS, "healthy")], clock.now_ms()
+        ours = list(queues.examine(link, list(queues.look(link, names, now_ms)), now_ms))
+    return found | {
+        "parents": [one.queue.name for one in ours if one.stuck_parents],
+        "schedulers": [one.queue.name for one in ours if one.dead_schedulers],
+    }
 
 
 @pytest.fixture(scope="module")
@@ -88,22 +120,9 @@ def scene(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Scene]:
                     found = examined(server)
                     if all(is_diagnosed(found, queue) for queue in INCIDENTS):
                         break
-                yield Scene(process, found)
+                yield Scene(process, found, stopped_work(server))
             finally:
                 process.kill()
-
-
-def type_commands(advice: str, folder: Path) -> None:
-    """Run each command of some advice in a shell, and agree to what it asks."""
-    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-    for command in re.findall(r"sturdis .*?(?= {4}|$)", advice, re.MULTILINE):
-        asks = re.match(r"sturdis queues (retry|remove|promote|repair) ", command)
-        typed = f"{command} --yes" if asks else command
-        done = subprocess.run(
-            ["sh", "-c", typed], cwd=folder, env=os.environ | {"PATH": path},
-            capture_output=True, text=True, check=False,
-        )  # fmt: skip
-        assert done.returncode == 0, f"{typed}\n{done.stdout}{done.stderr}"
 
 
 def await_each_job_once(scene: Scene, queue: str) -> None:
@@ -122,13 +141,20 @@ def test_a_busy_queue_that_is_well_gets_no_diagnosis(scene):
     await_each_job_once(scene, "healthy")
 
 
+def test_both_exporters_find_the_stuck_parent_and_the_dead_scheduler(scene):
+    assert scene.metrics == {
+        "stuck": ["stuck bull:flow"], "parents": ["flow"],
+        "dead": ["dead bull:scheduler"], "schedulers": ["scheduler"],
+    }  # fmt: skip
+
+
 @pytest.mark.parametrize("queue", INCIDENTS)
 def test_after_the_advice_each_job_completes_once(scene, queue, tmp_path):
     assert is_diagnosed(scene.found, queue), (about(scene.found, queue), scene.found.notes)
     (told,) = about(scene.found, queue)
     if queue not in TYPED_FIRST:
         scene.tell(queue)
-    type_commands(told.do, tmp_path)
+    type_commands(told.do.splitlines()[0] if told.id in CHOICES else told.do, tmp_path)
     if queue in TYPED_FIRST:
         scene.tell(queue)
     await_each_job_once(scene, queue)

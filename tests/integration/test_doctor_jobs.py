@@ -1,13 +1,14 @@
 """What `doctor` finds out of place among BullMQ's jobs on a real server."""
 
 import asyncio
-import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from tests.integration.examining import SETTINGS, add, examined, ids, told
+from sturdis.replies import texts
+from sturdis.report import Severity
+from tests.integration.examining import SETTINGS, add, examined, ids, told, type_commands
 from tests.integration.faults import url_of
 from tests.integration.servers import Server, start_server
 
@@ -20,7 +21,7 @@ def server(tmp_path: Path) -> Iterator[Server]:
         yield server
 
 
-def test_jobs_of_a_queue_that_was_rolled_back_are_found_and_put_right(server):
+def test_jobs_of_a_queue_that_was_rolled_back_are_found_and_put_right(server, tmp_path):
     asyncio.run(add(url_of(server), 9))
     for command in (
         ("SET", "bull:mails:id", 3),
@@ -36,22 +37,16 @@ def test_jobs_of_a_queue_that_was_rolled_back_are_found_and_put_right(server):
     found = examined(server)
     assert ids(found) == {
         "ids.behind", "jobs.orphaned", "jobs.missing", "jobs.twice", "repeat.legacy",
-        "bullmq.formats", "jobs.stalled", "queue.paused",
+        "bullmq.formats", "jobs.stalled", "queue.paused", "schedulers.dead",
     }  # fmt: skip
-    assert [one.id for one in found.found][:2] == ["ids.behind", "jobs.stalled"]
-    assert "sampled jobs: 1" in told(found, "jobs.orphaned").seen
-    words = told(found, "ids.behind").do.split(" cli ")[1].split()
-    server.call(*words[words.index("incrby") :])
+    assert told(found, "ids.behind").severity is Severity.CRITICAL
+    type_commands(told(found, "jobs.orphaned").do.splitlines()[0], tmp_path)
     for _time in range(2):  # as people do who are not sure that it worked
-        type_removal(server, told(found, "jobs.twice").do)
-        type_removal(server, told(found, "jobs.missing").do)
-        server.call("HSET", "bull:mails:6", "data", "{}")
-        server.call("LREM", "bull:mails:wait", 0, "6")
-        server.call("LPUSH", "bull:mails:wait", "6")
-    waiting = server.call("LRANGE", "bull:mails:wait", 0, -1)
-    assert isinstance(waiting, tuple)
-    assert [waiting.count(job) for job in (b"5", b"6")] == [1, 1]
-    assert not {"ids.behind", "jobs.twice", "jobs.missing"} & set(ids(examined(server)))
+        type_commands(told(found, "jobs.twice").do, tmp_path)
+    waiting = texts(server.call("LRANGE", "bull:mails:wait", 0, -1))
+    held = texts(server.call("LRANGE", "bull:mails:paused", 0, -1))
+    assert sorted((*waiting, *held)) == ["1", "2", "4", "5", "7", "8", "9"]
+    assert not {"ids.behind", "jobs.twice", "jobs.missing", "jobs.orphaned"} & ids(examined(server))
 
 
 def test_a_numeric_id_that_a_client_chose_sets_no_counter_back(server):
@@ -62,11 +57,6 @@ def test_a_numeric_id_that_a_client_chose_sets_no_counter_back(server):
     assert "ids.behind" not in ids(examined(server))
     server.call("HSET", "bull:mails:6000001", "opts", "{}")
     assert "ids.behind" in ids(examined(server))
-
-
-def type_removal(server: Server, advice: str) -> None:
-    words = shlex.split(advice.partition("    ")[0])
-    server.call(*words[words.index("eval") :])
 
 
 def test_ids_that_no_counter_gave_are_no_reason_to_raise_it(server):
@@ -81,4 +71,4 @@ def test_ids_that_no_counter_gave_are_no_reason_to_raise_it(server):
     ):
         server.call(*command)
     found = examined(server)
-    assert ids(found) == {"workers.none"}
+    assert ids(found) == {"workers.none", "groups.idle"}

@@ -24,6 +24,10 @@ def test_completed_jobs_of_every_queue_go_where_that_frees_too_little(tmp_path):
         used = int(server.info("memory")["used_memory"])
         server.call("CONFIG", "SET", "maxmemory", used - 5_000_000)
         address = f"redis://{LOOPBACK}:{server.port}"
+        planned = sturdis("doctor", address, "--free-memory", "--dry-run", "-y", "--json")
+        (plan,) = json.loads(planned.stdout)["plans"]
+        assert (planned.returncode, "completed jobs of bull:mails" in plan) == (0, True)
+        assert server.call("ZCARD", "bull:reports:completed") == JOBS
         done = sturdis("doctor", address, "--free-memory", "--yes", "--json")
         assert done.returncode == 1, done.stderr  # it is still full
         assert json.loads(done.stdout)["jobs"] == 2 * JOBS

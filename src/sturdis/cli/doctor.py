@@ -13,12 +13,14 @@ from sturdis.cli.options import (
     ClusterOptions,
     ReachOptions,
     cluster_options,
+    dry_run_option,
     json_option,
     named_spec,
     reach_options,
     spec_option,
     typed_spec,
     verbose_option,
+    yes_option,
 )
 from sturdis.cli.output import Output
 from sturdis.cli.progress import WaitingLine, shown_meanwhile
@@ -34,42 +36,40 @@ if TYPE_CHECKING:
 
 
 @click.command(cls=TargetCommand)
-@spec_option("that of the running up; with --context, as for up")
+@spec_option("that of the running up")
 @click.option(
     "--data",
     type=click.Path(path_type=Path),
     metavar="DIR",
-    help="Check only this data folder, whether a server runs on it or not.",
+    help="Check only the files in this data folder.",
 )
+@click.option("--archive", metavar="STORE", help="Also check that this backup is current.")
 @click.option(
     "--append-only",
     is_flag=True,
-    help="Turn the append-only file on; what the server would replace is copied first.",
+    help="Turn the append-only file on.",
 )
-@click.option(
-    "--heal", is_flag=True, help="Make a server accept writes again after a failed fsync."
-)
+@click.option("--heal", is_flag=True, help="End MISCONF after a failed fsync.")
 @click.option(
     "--free-memory",
     is_flag=True,
-    help="Delete completed jobs and old events until memory is no longer full.",
+    help="Delete completed jobs and old events if full.",
 )
 @cluster_options
 @click.option(
     "--node-is-off",
     metavar="NODE",
-    help="Confirm that this node is switched off, and move the pod to another.",
+    help="Move the pod off a node that is switched off.",
 )
 @click.option("--node-returned", metavar="NODE", help="Let a node that is back take pods again.")
-@click.option(
-    "--promote", metavar="POD", help="With sentinels and no master: make this pod's server master."
-)
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@click.option("--promote", metavar="POD", help="Choose the master if Sentinel has none.")
+@yes_option
+@dry_run_option
 @reach_options
 @verbose_option
 @json_option
 @click.pass_obj
-def command(  # noqa: PLR0911  one for each task
+def command(
     output: Output,
     spec_file: Path | None,
     environment: str | None,
@@ -85,12 +85,14 @@ def command(  # noqa: PLR0911  one for each task
     target: str | None,
     reach: ReachOptions,
     promote: str | None = None,
+    *,
+    dry_run: bool = False,
+    archive: str | None = None,
 ) -> int:
-    """Say what is wrong, why, and what to type next.
+    """Explain why jobs are stuck, and what to type next.
 
-    TARGET is an address as for verify; without it the running `sturdis up` is found. With --context
-    it is the deployment of the spec in that cluster. It looks twice, 2 s apart, and changes
-    nothing. What is wrong is shown with its evidence, the worst last.
+    It samples the server and its queues twice, 2 s apart, and shows each problem with its evidence,
+    the worst last. Only the options below change anything.
 
     Exit status: 0 without problems, 1 with, 3 when that could not be determined.
     """
@@ -102,19 +104,16 @@ def command(  # noqa: PLR0911  one for each task
     typed = typed_spec(spec_file, environment)
     request = reach.anywhere(output, target, where, "doctor", typed=typed)
     if node_is_off is not None:
-        return _declare_off(output, _cluster(request), spec, node_is_off, yes=yes)
+        return _declare_off(output, _cluster(request), spec, node_is_off, yes=yes, dry_run=dry_run)
     if node_returned is not None:
-        return _declare_returned(output, _cluster(request), spec, node_returned)
+        return _declare_returned(output, _cluster(request), spec, node_returned, dry_run=dry_run)
     if promote is not None:
-        return _promote(output, _cluster(request), spec, promote)
-    if append_only:
-        return doctor_mend.switch_on(output, request, spec, yes=yes)
-    if heal:
-        return doctor_mend.heal(output, request, spec, yes=yes)
-    if free_memory:
-        return doctor_mend.free_memory(output, request, spec, yes=yes)
+        return _promote(output, _cluster(request), spec, promote, dry_run=dry_run)
+    if append_only or heal or free_memory:
+        mend = doctor_mend.switch_on if append_only else doctor_mend.free_memory
+        return (doctor_mend.heal if heal else mend)(output, request, spec, yes=yes, dry_run=dry_run)
     with shown_meanwhile("looking; this takes a few seconds"):
-        found = run.doctor(request, spec, data=asked.folder(target, where))
+        found = run.doctor(request, spec, data=asked.folder(target, where), store=archive)
     output.value(_values(found)) if output.json else output.text(_text(found, verbose=verbose))
     return found.exit_status
 
@@ -199,21 +198,31 @@ def _cluster(request: "TargetRequest | ClusterRequest") -> "ClusterRequest":
 
 
 def _declare_off(
-    output: Output, request: "ClusterRequest", spec: "Spec | None", node: str, *, yes: bool
+    output: Output,
+    request: "ClusterRequest",
+    spec: "Spec | None",
+    node: str,
+    *,
+    yes: bool,
+    dry_run: bool,
 ) -> int:
     from sturdis.doctor import run
 
     line, agreed = WaitingLine(output), []
 
     def agree(plan: "NodeOffPlan") -> None:
-        _agree(output, plan, yes=yes)
+        _agree(output, plan, yes=yes or dry_run)
         agreed.append(plan)
+        if dry_run:
+            raise run.PlanOnly
 
     try:
         moved = run.declare_off(
             request, spec, node=node, agree=agree, waiting=line.show,
             done=lambda step: output.aside(f"done      {step}"),
         )  # fmt: skip
+    except run.PlanOnly:
+        return doctor_mend.report_dry_run(output, agreed[0].target, [str(agreed[0])])
     except KeyboardInterrupt:
         line.end()
         for plan in agreed:
@@ -252,11 +261,13 @@ def _agree(output: Output, plan: "NodeOffPlan", *, yes: bool) -> None:
 
 
 def _declare_returned(
-    output: Output, request: "ClusterRequest", spec: "Spec | None", node: str
+    output: Output, request: "ClusterRequest", spec: "Spec | None", node: str, *, dry_run: bool
 ) -> int:
     from sturdis.doctor import run
 
-    changed = run.declare_returned(request, spec, node=node)
+    changed = run.declare_returned(request, spec, node=node, dry_run=dry_run)
+    if dry_run and changed:
+        return _planned(output, request, f"doctor --node-returned removes the taint of node {node}")
     if output.json:
         output.value({"node": node, "changed": changed})
     elif changed:
@@ -266,15 +277,24 @@ def _declare_returned(
     return OK
 
 
-def _promote(output: Output, request: "ClusterRequest", spec: "Spec | None", pod: str) -> int:
+def _promote(
+    output: Output, request: "ClusterRequest", spec: "Spec | None", pod: str, *, dry_run: bool
+) -> int:
     from sturdis.doctor import run
 
-    run.promote(request, spec, pod=pod)
+    run.promote(request, spec, pod=pod, dry_run=dry_run)
+    if dry_run:
+        return _planned(output, request, f"doctor --promote makes {pod} master")
     if output.json:
         output.value({"chosen": pod})
     else:
         output.text(f"{pod} becomes master within a minute; the others keep a copy of their data")
     return OK
+
+
+def _planned(output: Output, request: "ClusterRequest", plan: str) -> int:
+    output.text(plan, err=True)
+    return doctor_mend.report_dry_run(output, request.context or "", [plan])
 
 
 def _moved(moved: "MovedPod") -> dict[str, object]:

@@ -1,6 +1,7 @@
 """The options of `sturdis doctor` that change a server: --append-only, --heal, --free-memory."""
 
 import sys
+from collections.abc import Sequence
 from contextlib import ExitStack
 from typing import TYPE_CHECKING
 
@@ -28,10 +29,16 @@ class Change(ExitStack):
         task: The change's name in the log.
         option: The option of `doctor` that makes it.
         yes: Whether the user has agreed in advance.
+        dry_run: Raise `PlanOnly` after showing a plan.
     """
 
-    def __init__(self, output: Output, task: str, option: str, *, yes: bool) -> None:
+    def __init__(
+        self, output: Output, task: str, option: str, *, yes: bool, dry_run: bool = False
+    ) -> None:
         super().__init__()
+        self._dry_run = dry_run
+        self.plans: list[str] = []
+        """Those that a dry run has shown."""
         self._output, self._task, self._option, self._yes = output, task, option, yes
         self._server: Reached | None = None
         self._line = LiveLine()
@@ -67,6 +74,12 @@ class Change(ExitStack):
         if self._server and not self._is_announced:
             announce(self._output, self._server)
         self._output.text(str(plan), err=True)
+        if self._dry_run:
+            from sturdis.doctor.run import PlanOnly
+
+            self._is_announced = True
+            self.plans.append(str(plan))
+            raise PlanOnly
         done = "deleted" if self._task == "clean" else "changed"
         refused = f"nothing was {done}" + (f" on {plan.target}" if self._is_announced else "")
         self._is_announced = True
@@ -74,6 +87,11 @@ class Change(ExitStack):
         self._steps = []
         self._details = {"command": f"doctor {self._option}", "origin": self.origin}
         self.enter_context(logged(self._output, self._task, plan.target, self._details))
+
+    def only_planned(self) -> int:
+        """Print the result of a dry run, and return the exit status."""
+        target = self._server.name if self._server else ""
+        return report_dry_run(self._output, target, self.plans)
 
     def done(self, step: str, label: str = "") -> None:
         """Show and log a completed step."""
@@ -86,16 +104,33 @@ class Change(ExitStack):
         self._details.update(jobs=jobs, events=events)
 
 
+def report_dry_run(output: Output, target: str, plans: Sequence[str]) -> int:
+    """Print that plans were only shown, and return the exit status."""
+    if output.json:
+        output.value({"target": target, "dry_run": True, "changed": False, "plans": list(plans)})
+    else:
+        output.text("dry run: nothing was changed")
+    return OK
+
+
 def switch_on(
-    output: Output, request: "TargetRequest | ClusterRequest", spec: "Spec | None", *, yes: bool
+    output: Output,
+    request: "TargetRequest | ClusterRequest",
+    spec: "Spec | None",
+    *,
+    yes: bool,
+    dry_run: bool = False,
 ) -> int:
     """Run `--append-only`, and return the exit status."""
     from sturdis.doctor import run
 
-    with Change(output, "append-only", "--append-only", yes=yes) as change:
-        on = run.switch_on(
-            request, spec, agree=change.agree, done=change.done, reached=change.reached
-        )
+    with Change(output, "append-only", "--append-only", yes=yes, dry_run=dry_run) as change:
+        try:
+            on = run.switch_on(
+                request, spec, agree=change.agree, done=change.done, reached=change.reached
+            )
+        except run.PlanOnly:
+            return change.only_planned()
     if output.json:
         output.value(
             {
@@ -127,16 +162,24 @@ def switch_on(
 
 
 def heal(
-    output: Output, request: "TargetRequest | ClusterRequest", spec: "Spec | None", *, yes: bool
+    output: Output,
+    request: "TargetRequest | ClusterRequest",
+    spec: "Spec | None",
+    *,
+    yes: bool,
+    dry_run: bool = False,
 ) -> int:
     """Run `--heal`, and return the exit status."""
     from sturdis.doctor import run
 
-    with Change(output, "heal", "--heal", yes=yes) as change:
-        healed = run.heal(
-            request, spec, agree=change.agree, reached=change.reached,
-            done=lambda step: change.done(step, "done      "),
-        )  # fmt: skip
+    with Change(output, "heal", "--heal", yes=yes, dry_run=dry_run) as change:
+        try:
+            healed = run.heal(
+                request, spec, agree=change.agree, reached=change.reached,
+                done=lambda step: change.done(step, "done      "),
+            )  # fmt: skip
+        except run.PlanOnly:
+            return change.only_planned()
     if output.json:
         output.value(
             {
@@ -163,16 +206,24 @@ def heal(
 
 
 def free_memory(
-    output: Output, request: "TargetRequest | ClusterRequest", spec: "Spec | None", *, yes: bool
+    output: Output,
+    request: "TargetRequest | ClusterRequest",
+    spec: "Spec | None",
+    *,
+    yes: bool,
+    dry_run: bool = False,
 ) -> int:
     """Run `--free-memory`, and return the exit status."""
     from sturdis.doctor import run
 
-    with Change(output, "clean", "--free-memory", yes=yes) as change:
-        freed = run.free_memory(
-            request, spec, agree=change.agree, reached=change.reached,
-            searching=change.searching, deleted=change.deleted,
-        )  # fmt: skip
+    with Change(output, "clean", "--free-memory", yes=yes, dry_run=dry_run) as change:
+        try:
+            freed = run.free_memory(
+                request, spec, agree=change.agree, reached=change.reached,
+                searching=change.searching, deleted=change.deleted,
+            )  # fmt: skip
+        except run.PlanOnly:
+            return change.only_planned()
     if output.json:
         output.value(
             _freed_values(freed)

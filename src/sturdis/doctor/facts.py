@@ -305,6 +305,11 @@ class ServerActivity(Struct, frozen=True, dict=True):
         """In how many samples an fsync was running."""
         return sum(sample.is_syncing for sample in self.disk_samples)
 
+    @cached_property
+    def script_errors(self) -> tuple[int, int]:
+        """How many scripts had failed by each sample, for other reasons than the server's state."""
+        return _script_errors(self.before), _script_errors(self.after)
+
     def risen(self, name: str) -> int:
         """Return how much a counter of INFO rose; 0 if it is no number, or was reset."""
         before, after = self.before.get(name, "0"), self.after.get(name, "0")
@@ -315,6 +320,14 @@ class ServerActivity(Struct, frozen=True, dict=True):
     def number(self, name: str) -> int:
         """Return a number of the second INFO; 0 if it is missing."""
         return replies.number(self.after, name)
+
+
+def _script_errors(info: Mapping[str, str]) -> int:
+    calls = (replies.parts(info.get(f"cmdstat_{name}", "")) for name in ("eval", "evalsha"))
+    failed = sum(replies.number(one, "failed_calls") for one in calls)
+    by_state = ("NOSCRIPT", "OOM", "READONLY", "MISCONF", "NOREPLICAS", "NOPERM")
+    unexplained = failed - sum(replies.errors(info, word) for word in by_state)
+    return max(0, min(unexplained, replies.errors(info, "WRONGTYPE") + replies.errors(info, "ERR")))
 
 
 VOLUME_ATTACHMENT = Kind(

@@ -1,15 +1,15 @@
 """Finds jobs that no worker will get to: locked, stalled, postponed or expiring."""
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from sturdis.commands import Commands
 from sturdis.doctor import memory
 from sturdis.doctor.advice import jobs_are, on_key, possible, queue_task, some
 from sturdis.doctor.diagnosis import Diagnosis
-from sturdis.doctor.facts import QueueSamples, ServerActivity
-from sturdis.doctor.history import History
-from sturdis.doctor.workers import CHECK_SECONDS, CLOCK_SECONDS, NOT_NOW
+from sturdis.doctor.facts import Client, QueueSamples, ServerActivity
+from sturdis.doctor.history import History, Job
+from sturdis.doctor.workers import CHECK_SECONDS, CLOCK_SECONDS, NOT_NOW, RECONNECT_SECONDS
 from sturdis.facts import Unseen
 from sturdis.report import Severity
 from sturdis.units import lasting, printable
@@ -89,20 +89,30 @@ def _is_unchecked(queue: QueueSamples) -> bool:
     return queue.history is not None and not any(marks)
 
 
+def _has_outlived_workers(
+    job: Job, history: History, workers: Sequence[Client], uptime: int
+) -> bool:
+    """Return whether a job was fetched before each of these connections was opened."""
+    fetched = [event.age for event in history.of_kind("active") if event.job == job.id]
+    predates_server = min(fetched, default=job.started or 0) > uptime
+    for worker in workers:
+        if worker.age is None or worker.age + 1 >= (job.started or 0):
+            return False
+        if predates_server and worker.age >= uptime - RECONNECT_SECONDS:
+            return False  # it may have held the job across the server's restart
+    return True
+
+
 def _locked(
     queue: QueueSamples, history: History, activity: ServerActivity, commands: Commands
 ) -> Iterator[Diagnosis]:
     """Yield a diagnosis for long locks that are older than every connection of a worker."""
-    if isinstance(activity.clients, Unseen):
+    long = [job for job in history.active if (job.lock or 0) > LOCK_SECONDS]
+    if not long or isinstance(activity.clients, Unseen):
         return
-    workers = activity.workers_of(queue.queue)
-    unnamed = [client for client in activity.clients if not client.name]
-    ages = [math.inf if one.age is None else one.age + 2 for one in workers or unnamed]
-    jobs = [
-        job
-        for job in history.active
-        if (job.lock or 0) > LOCK_SECONDS and (job.started or 0) > max(ages, default=0)
-    ]
+    workers = activity.workers_of(queue.queue) or activity.workers.get("", ())
+    uptime = activity.number("uptime_in_seconds")
+    jobs = [job for job in long if _has_outlived_workers(job, history, workers, uptime)]
     if not jobs:
         return
     longest = max(job.lock or 0 for job in jobs)

@@ -42,8 +42,9 @@ class Job(Struct, frozen=True):
     """Seconds until the lock of an active job expires; None: it has none."""
     expiry: float | None = None
     """Seconds until its hash expires; None: never."""
-    keeps_custom_id: bool = False
-    """Whether the producer chose its id, and it is kept when it has completed."""
+    has_custom_id: bool = False
+    is_kept: bool = True
+    """Whether it stays when it has completed."""
 
     @property
     def waited(self) -> float:

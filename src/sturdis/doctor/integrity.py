@@ -2,6 +2,8 @@
 
 from collections.abc import Iterator, Mapping
 
+from msgspec.structs import replace
+
 from sturdis.bullmq.problems import Kind, Problem
 from sturdis.commands import Commands
 from sturdis.doctor.advice import SHOWN, in_database, possible, queue_task
@@ -56,6 +58,25 @@ def report(problem: Problem, commands: Commands) -> Diagnosis | str:
         return " ".join((f"{seen}. {problem.effect}", *steps[:1]))
     name, severity, what = DIAGNOSES[problem.kind]
     return Diagnosis(name, severity, what, seen, problem.effect, "\n".join(steps))
+
+
+def with_causes(
+    problem: Problem, queue: QueueSamples, activity: ServerActivity, commands: Commands
+) -> Diagnosis | str:
+    """Return `report`, with what may have lost jobs, so that a repair is not undone by it."""
+    found = report(problem, commands)
+    if problem.kind is not Kind.JOB_LOST or isinstance(found, str):
+        return found
+    bounces = queue.after.is_of_bull and (queue.before.is_limited or queue.after.is_limited)
+    causes = (
+        (bounces, "limiter.bounceBack, with which Bull drops each job above the limit"),
+        (queue.after.is_of_bull, "queue.empty(), which also takes the next job of a repeatable"),
+        (activity.number("evicted_keys") > 0, "a list was evicted"),
+        (True, "a client deleted a list or its entries"),
+    )
+    why = f"{found.why} {possible(cause for applies, cause in causes if applies)}"
+    first = "remove bounceBack from the limiter if it is set, and then:\n" if bounces else ""
+    return replace(found, why=why, do=first + found.do)
 
 
 def _seen(problem: Problem) -> str:

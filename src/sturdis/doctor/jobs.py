@@ -5,10 +5,11 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
+from sturdis import replies
 from sturdis.bullmq.problems import Kind, Problem
 from sturdis.bullmq.queues import SPARE_IDS, Queue
 from sturdis.commands import Commands
-from sturdis.doctor import held, integrity, outcomes, trends, waiting
+from sturdis.doctor import held, integrity, outcomes, trends, waiting, workers
 from sturdis.doctor.advice import SHOWN, on_key, possible, queue_task, some
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import Client, KeyCheck, QueueSamples, ServerActivity
@@ -45,6 +46,7 @@ def diagnose_queues(activity: ServerActivity, commands: Commands) -> Iterator[Di
             do=f"for each of them, as for the first: {first.do}",
         )
     yield from _flushed(activity, commands)
+    yield from _failing_scripts(activity, commands)
 
 
 def _merged(diagnoses: Iterable[Diagnosis]) -> Iterator[Diagnosis]:
@@ -71,6 +73,15 @@ def queue_notes(activity: ServerActivity, commands: Commands) -> tuple[str, ...]
     if isinstance(activity.check, KeyCheck) and queues:
         notes += integrity.coverage_note(activity.check, commands)
     return tuple(notes)
+
+
+def is_only_paused(activity: ServerActivity) -> bool:
+    """Return whether all keys of older releases are just how those releases pause a queue."""
+    queues = activity.queues if isinstance(activity.queues, Sequence) else ()
+    older = [one.after for one in queues if one.after.older]
+    return bool(older) and all(
+        one.is_paused and (one.is_of_bull or one.major in range(1, 6)) for one in older
+    )
 
 
 def _findings(
@@ -102,7 +113,7 @@ def _of_queue(
             idle = list(integrity.idle_groups(problem, queue, activity, commands))
             checked += idle or [integrity.report(problem, commands)]
         elif problem.kind is not Kind.SCHEDULER_OVERDUE or not flow:  # else that is its cause
-            checked.append(integrity.report(problem, commands))
+            checked.append(integrity.with_causes(problem, queue, activity, commands))
     yield from checked
     known = {one.id for one in checked if isinstance(one, Diagnosis)}
     if Kind.JOB_DISPLACED in kinds:
@@ -130,7 +141,33 @@ def _of_flow(
         yield from filter(None, (backlog if isinstance(backlog, Diagnosis) else why or backlog,))
         yield from overlong
         yield from trends.starved(queue, commands)
+        yield from workers.odd_ones(queue, activity)
     yield from holding
+
+
+def _failing_scripts(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
+    """Yield a diagnosis if scripts fail now, or have failed and a queue is not served."""
+    before, after = activity.script_errors
+    queues = activity.queues if isinstance(activity.queues, Sequence) else ()
+    wrong_type = replies.errors(activity.after, "WRONGTYPE")
+    is_stopped = any(one.stands_still and not one.after.is_worked_on for one in queues)
+    if not queues or not (after > before or (after and wrong_type and is_stopped)):
+        return
+    causes = (
+        "different releases of BullMQ or Bull use one queue, and disagree on a key's type",
+        "another program or a jobId has taken a key of a queue",
+        "the scripts are another application's",
+    )
+    yield Diagnosis(
+        "scripts.failing",
+        Severity.SERIOUS,
+        "Lua scripts fail on the server",
+        f"{after} have failed, {max(0, after - before)} of them within {activity.seconds:.1f} s; "
+        f"WRONGTYPE errors: {wrong_type}",
+        f"A job is then not added, fetched or finished, and its worker may end. {possible(causes)}",
+        "the error event of workers and queues has the message; run one release everywhere\n"
+        f"{commands.sturdis('queues check')}    names keys that do not belong",
+    )
 
 
 def _flushed(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:

@@ -10,7 +10,8 @@ from msgspec.structs import replace
 
 from sturdis.bullmq.keys import is_marker
 from sturdis.bullmq.queues import DELAY_UNIT, Queue, QueueSnapshot
-from sturdis.doctor.history import Event, History, Job, Limits
+from sturdis.doctor.history import Event, History, Job, Limits, is_scheduled
+from sturdis.local import clock
 from sturdis.redis.client import Link, ask_each
 from sturdis.replies import Command, Reply, count, strings, text, texts
 from sturdis.units import shortened
@@ -72,7 +73,7 @@ def server_ms(link: Link) -> int:
     match link.call("TIME"):
         case (seconds, microseconds) if count(seconds):
             return count(seconds) * 1000 + count(microseconds) // 1000
-    return time.time_ns() // 1_000_000
+    return clock.now_ms()
 
 
 def seconds_left(reply: Reply) -> float | None:
@@ -227,7 +228,8 @@ def _job(job: str, replies: Sequence[Reply], now_ms: int, due: float | None) -> 
         error=shortened(text(fields["failedReason"])),
         lock=seconds_left(lock),
         expiry=None if left == math.inf else left,
-        keeps_custom_id=options.job_id is not None and not options.remove_on_complete,
+        has_custom_id=options.job_id is not None and not is_scheduled(job),
+        is_kept=options.remove_on_complete is not True,
     )
 
 

@@ -218,7 +218,7 @@ def _failures(link: Link, found: Sequence[QueueSnapshot]) -> dict[Queue, Failure
     some = [snapshot for snapshot in found if snapshot.counts.get("failed", 0) >= FAILED]
     some.sort(key=lambda snapshot: -snapshot.counts["failed"])
     last = ask(link, (("ZREVRANGE", one.queue.key("failed"), 0, 0, "WITHSCORES") for one in some))
-    now_ms = time.time_ns() // 1_000_000
+    now_ms = observe_history.server_ms(link)
     ended = [entry if isinstance(entry, tuple) and entry else (b"", b"0") for entry in last]
     more = ask_each(
         link,
@@ -261,7 +261,7 @@ def _explained(link: Link, samples: Sequence[QueueSamples]) -> list[QueueSamples
     started = ask_each(
         link, ([("HGET", queue.key(job), "processedOn") for job in ids] for queue, ids in newest)
     )
-    now_ms = time.time_ns() // 1_000_000
+    now_ms = observe_history.server_ms(link)
     found = {
         one.queue: _standstill(one, reply, begun, now_ms)
         for one, reply, begun in zip(still, replies, started, strict=True)

@@ -16,6 +16,7 @@ from sturdis.doctor.facts import (
     Client,
     Denial,
     DiskSample,
+    KeyCheck,
     Latency,
     QueueSamples,
     ServerActivity,
@@ -24,7 +25,6 @@ from sturdis.doctor.server import RunningServer
 from sturdis.errors import TargetError
 from sturdis.facts import Machine, NotVisible, ServerFacts, Unseen, not_searched
 from sturdis.local import data_folder, process
-from sturdis.queues.memory import measure
 from sturdis.reach.server import Reached, enter
 from sturdis.redis import client
 from sturdis.redis.client import LINK_SECONDS, Link
@@ -84,13 +84,14 @@ def _sample(link: Link, seconds: float, turns: Callable[[], int | None]) -> Serv
     found = client.seen(lambda: observe_queues.search(link))
     queues: Sequence[QueueSamples] | Unseen
     memory: Sequence[MemoryShare] | Unseen
+    check: KeyCheck | Unseen
     if isinstance(found, Unseen):
-        queues = memory = found
+        queues = memory = check = found
         coverage = not_searched(found)
         wait()
     else:
         coverage = found.coverage
-        memory = client.seen(lambda: measure(link, found.databases))
+        check, memory = observe_queues.check_sample(link, found)
         queues = client.seen(lambda: observe_queues.watch_queues(link, found.databases, wait))
     after = _counters(link)
     return ServerActivity(
@@ -102,6 +103,7 @@ def _sample(link: Link, seconds: float, turns: Callable[[], int | None]) -> Serv
         clients=_clients(link.call("CLIENT", "LIST"), link.db),
         queues=queues,
         memory=memory,
+        check=check,
         skipped=""
         if isinstance(found, Unseen) or isinstance(queues, Unseen)
         else observe_queues.left_out(found.databases, queues, coverage),
@@ -190,7 +192,7 @@ def _clients(reply: Reply, own_db: int) -> tuple[Client, ...] | Unseen:
             db=None if fields.get("db") in {None, str(own_db)} else infos.number(fields, "db"),
         )
         for fields in connections
-        if not fields.get("cmd", "").lower().startswith("client")  # our own
+        if fields.get("name") or not fields.get("cmd", "").lower().startswith("client")  # our own
     )
 
 

@@ -91,6 +91,7 @@ def diagnose(
     if not explained or 2 * len(others) > len(failures):
         yield from _failing(queue, history, failures, commands)
     yield from _retrying(queue, history, commands)
+    yield from _looping(queue, history, commands)
     yield from _ignored(queue, history, commands)
     yield from _dropped(queue, history)
 
@@ -115,7 +116,14 @@ def _current(failures: Sequence[Failure], sign: str) -> list[Failure]:
 def _retry(queue: QueueSamples, commands: Commands, *filters: str) -> str:
     if not queue.after.counts.get("failed"):
         return "failed jobs are not kept (removeOnFail), so their producer has to add them again"
-    return f"{queue_task(commands, 'retry', queue.queue, *filters)}    then processes them again"
+    retry = f"{queue_task(commands, 'retry', queue.queue, *filters)}    then processes them again"
+    if queue.history and any(job.has_custom_id for job in queue.history.failed):
+        retry += "; while they are kept as failed, an add with their jobId is ignored"
+    return retry
+
+
+ONE_INCIDENT_SECONDS = 90
+"""Time within which the stalls of one restart are found: a lock's life, and two checks."""
 
 
 def _stalling(
@@ -126,50 +134,65 @@ def _stalling(
     commands: Commands,
 ) -> Iterator[Diagnosis | str]:
     failed = _current(failures, STALLED)
-    jobs = (*history.completed, *history.pending)
-    stalls = {job.id: job.started for job in jobs if job.stalls and job.started is not None}
-    stalls |= {event.job: event.age for event in history.of_kind("stalled")}
-    stalls = {job: age for job, age in stalls.items() if age < HOUR}
-    stalls |= {one.job: one.age for one in failed}
+    stalls = _stalls(history) | {one.job: one.age for one in failed}
     if not stalls:
         return
     newest = min(stalls.values())
+    fetched = newest + _ran(history)
     seen = f"{queue.name}: {len(stalls)} recent jobs stalled, the last one {lasting(newest)} ago"
-    # Jobs that lose their worker or server together are found by one or two checks.
-    is_one_incident = max(stalls.values()) - newest < ONE_INCIDENT_SECONDS
     workers = activity.workers_of(queue.queue)
-    survived = bool(workers) and all((one.age or 0) > newest + _ran(history) for one in workers)
-    if not failed and (len(stalls) < FEW or (is_one_incident and not survived)):
+    survived = bool(workers) and all((one.age or 0) + 1 > fetched for one in workers)
+    # Jobs that lose their worker or server together stall once, and at about the same time.
+    is_repeated = any(job.stalls > 1 for job in (*history.completed, *history.pending))
+    is_one_incident = max(stalls.values()) - newest < ONE_INCIDENT_SECONDS and not survived
+    if not (failed or is_repeated) and (len(stalls) < FEW or is_one_incident):
         yield f"{seen}, and were fetched again: a worker stopped, or did not renew their locks"
         return
     if failed:
         seen += f"; {len(failed)} failed with `{STALLED}`"
     if survived:
         seen += "; its workers have been connected since before that"
-    causes = _stall_causes(activity, newest, survived=survived)
-    do = (
-        "move CPU-bound work to a sandboxed processor, or raise lockDuration above the longest "
-        "time that the event loop is blocked"
+    restarted = bool(history.events) and newest < activity.number("uptime_in_seconds") < fetched - 1
+    causes = (
+        (activity.number("evicted_keys") > 0, "the server has evicted keys, such as locks"),
+        (restarted, "the server was restarted during the job"),
+        (True, "the job blocks the worker's event loop"),
+        (True, "the worker gets no CPU, or no reply from the server, for that long"),
+        (not survived, "workers crash or are killed during jobs"),
+        (True, "nothing renews the lock (getNextJob, skipLockRenewal)"),
     )
-    if not survived:
-        do += "; await worker.close() on SIGTERM, and look for crashes and OOM kills"
+    do = LONGER_LOCKS if survived else f"{LONGER_LOCKS}; {CLOSE_WORKERS}"
     yield Diagnosis(
         "jobs.stalling",
-        Severity.SERIOUS if failed else Severity.MINOR,
-        "jobs fail by stalling" if failed else "jobs stall, and run twice",
+        Severity.SERIOUS if failed or is_repeated else Severity.MINOR,
+        "jobs fail by stalling" if failed else "jobs stall, and run again",
         seen,
-        "A job stalls when its lock is not renewed within lockDuration (30 s). It then runs "
-        f"again, and fails at its second stall, whatever its attempts. {possible(causes)}",
+        f"{STALLING} {possible(cause for applies, cause in causes if applies)}",
         f"{do}\n{_retry(queue, commands, '--reason', 'stalled')}" if failed else do,
     )
 
 
-ONE_INCIDENT_SECONDS = 90
-"""Time within which the stalls of one restart are found: a lock's life, and two checks."""
+STALLING = (
+    "A job stalls when its lock is not renewed within lockDuration (30 s). It then runs again, "
+    "and fails at its second stall (maxStalledCount)."
+)
+LONGER_LOCKS = (
+    "move CPU-bound work to a sandboxed processor, or raise lockDuration above the longest time "
+    "without a renewal"
+)
+CLOSE_WORKERS = "await worker.close() on SIGTERM, and look for crashes and OOM kills"
+
+
+def _stalls(history: History) -> dict[str, float]:
+    """Return when each job stalled last, within an hour."""
+    jobs = (*history.completed, *history.pending)
+    stalls = {job.id: job.started for job in jobs if job.stalls and job.started is not None}
+    stalls |= {event.job: event.age for event in history.of_kind("stalled")}
+    return {job: age for job, age in stalls.items() if age < HOUR}
 
 
 def _ran(history: History) -> float:
-    """Return how long the last stalled job had been active; without events, a lock's life."""
+    """Return how long the last stalled job had been active; without events, the usual time."""
     started: dict[str, float] = {}
     ran = float(ONE_INCIDENT_SECONDS)
     for event in history.events:
@@ -178,17 +201,6 @@ def _ran(history: History) -> float:
         elif event.kind == "stalled" and event.job in started:
             ran = started[event.job] - event.age
     return ran
-
-
-def _stall_causes(activity: ServerActivity, age: float, *, survived: bool) -> Iterator[str]:
-    if activity.number("evicted_keys"):
-        yield "the server has evicted keys, and locks are the first to go"
-    if 0 <= activity.number("uptime_in_seconds") - age < ONE_INCIDENT_SECONDS and not survived:
-        yield "the server was restarted just before"
-    yield "the job blocks the worker's event loop"
-    yield "the worker gets no CPU, or no reply from the server, for that long"
-    if not survived:
-        yield "workers crash or are killed during jobs"
 
 
 def _known(
@@ -240,6 +252,7 @@ MANY_ATTEMPTS = 10
 
 def _retrying(queue: QueueSamples, history: History, commands: Commands) -> Iterator[Diagnosis]:
     jobs = [job for job in history.pending if job.error and job.attempts and job.finished is None]
+    jobs = [job for job in jobs if job.error != STALLED]
     if not jobs:
         return
     worst = max(jobs, key=lambda job: (job.attempts, job.due or 0))
@@ -253,14 +266,14 @@ def _retrying(queue: QueueSamples, history: History, commands: Commands) -> Iter
         return
     seen = (
         f"{queue.name}: {len(jobs)} of {len(history.pending)} sampled unfinished jobs have failed "
-        f"before; job {printable(worst.id)} {worst.attempts} times"
+        f"before; job {printable(worst.id)} in attempt {worst.attempts}"
     )
     if worst.due is not None and worst.due > 0:
         seen += f", and its next attempt is in {lasting(worst.due)}"
     do = f"{queue_task(commands, 'show', queue.queue, worst.id)}    shows it; remove the cause"
     if worst.due is not None:
         promote = queue_task(commands, "promote", queue.queue, worst.id)
-        do += f"\n{promote}    then skips its backoff"
+        do += f"\n{promote}    then skips its backoff; without the id, every delay of the queue"
     yield Diagnosis(
         "jobs.retrying",
         Severity.SERIOUS if all_fail else Severity.MINOR,
@@ -270,6 +283,38 @@ def _retrying(queue: QueueSamples, history: History, commands: Commands) -> Iter
         "failed. An exponential backoff doubles the delay each time.",
         do,
     )
+
+
+def _looping(
+    queue: QueueSamples, history: History, commands: Commands
+) -> Iterator[Diagnosis | str]:
+    """Yield a diagnosis if a job is put back again and again, and nothing else completes."""
+    ended = {one.job for one in history.of_kind("completed", "failed", "removed", "stalled")}
+    throwing = {job.id for job in history.pending if job.error}
+    fetched = [one for one in history.of_kind("active") if one.age < HOUR]
+    others = ended | throwing
+    counts = Counter(one.job for one in fetched if one.job not in others)
+    for job, times in counts.most_common(1):
+        if times < MANY_ATTEMPTS:
+            return
+        since = next(one.age for one in fetched if one.job == job)
+        seen = (
+            f"{queue.name}: job {printable(job)} was fetched and put back {times} times in "
+            f"{lasting(since)}"
+        )
+        if queue.after.waiting <= 1 or any(one.age < since for one in history.of_kind("completed")):
+            yield seen
+            return
+        yield Diagnosis(
+            "jobs.looping",
+            Severity.SERIOUS,
+            "a job is put back again and again, and no other completes",
+            f"{seen}; {queue.after.waiting} jobs are waiting",
+            "RateLimitError, DelayedError and moveToWait use up no attempt, and a rate-limited "
+            "job returns to the head of the queue.",
+            f"{queue_task(commands, 'show', queue.queue, job)}    shows it; let the processor "
+            "give up by job.attemptsStarted, or set maxStartedAttempts",
+        )
 
 
 LAST_ADDS = 10
@@ -313,7 +358,7 @@ def _unaccounted(queue: QueueSamples, history: History) -> Iterator[str]:
     """Yield a note if Bull, which records no duplicates, has counted more adds than it has jobs."""
     finished = [job for job in (*history.completed, *history.failed) if not job.is_scheduled]
     missing = min(one.counter - sum(one.counts.values()) for one in (queue.before, queue.after))
-    if missing > 0 and finished and all(job.keeps_custom_id for job in finished):
+    if missing > 0 and finished and all(job.has_custom_id and job.is_kept for job in finished):
         yield (
             f"{queue.name}: {missing} of {queue.after.counter} adds left no job. They were "
             "removed, or ignored because a finished job is kept under the same jobId "

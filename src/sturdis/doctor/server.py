@@ -290,6 +290,8 @@ def diagnose_running(
     if isinstance(activity, Unseen):
         yield from found
     else:
+        if jobs.is_only_paused(activity):
+            found = [one for one in found if one.id != "bullmq.formats"]
         yield from refusals.with_error_rates(found, activity, facts.commands)
         yield from refusals.diagnose_denied(facts, activity)
         of_queues = jobs.diagnose_queues(activity, facts.commands)
@@ -366,7 +368,7 @@ def _unseen_running(
     if isinstance(activity, Unseen):
         yield from () if activity == NOT_SAMPLED else (activity,)
         return
-    for fact in (activity.clients, activity.queues, activity.memory):
+    for fact in (activity.clients, activity.queues, activity.memory, activity.check):
         if isinstance(fact, Unseen):
             yield fact
     if activity.skipped:

@@ -211,7 +211,7 @@ def starved(queue: QueueSamples, commands: Commands) -> Iterator[Diagnosis]:
     )
 
 
-OVERLONG_SECONDS, OVERLONG_FACTOR, FEWEST_DURATIONS = 60, 10, 5
+OVERLONG_SECONDS, OVERLONG_FACTOR, FEWEST_DURATIONS = 60, 10, 3
 """An active job is overlong from this age, at this many times the longest of recent ones."""
 
 UNUSUAL_SECONDS = 3600

@@ -102,6 +102,13 @@ def _refused(queue: QueueSamples, activity: ServerActivity) -> Diagnosis:
     )
 
 
+HANGS = (
+    "they hang: in a request without a timeout, a promise that never settles, a done() that is "
+    "never called, or waiting for a job of the same queue"
+)
+
+FREE_SLOTS = "If the workers' concurrency is higher, they are stuck: restart and upgrade them"
+
 RESTART = (
     "If they hang, set timeouts in the job and restart the workers: the jobs are then processed "
     "again, but one that stalls twice fails (maxStalledCount)"
@@ -150,14 +157,13 @@ def _busy(
     if not connected:
         seen += "; no connection has a worker's name, so they may have just stopped"
     if still.busy < LONG_SECONDS:
-        return seen
+        return f"{seen}. If they should be done by now, {HANGS}. {FREE_SLOTS}"
     return Diagnosis(
         "workers.busy",
         Severity.SERIOUS,
         "jobs are waiting, and all workers are busy with long jobs",
         seen,
-        "These jobs are locked. The server cannot show whether they make progress, hang in a "
-        "request without a timeout, never call done(), or wait for a job of the same queue."
+        f"These jobs are locked. Unless they are meant to take so long, {HANGS}. {FREE_SLOTS}."
         if queue.after.is_worked_on
         else "The locks of these jobs have expired, and the workers are connected: they compute "
         "without a pause, or hang.",

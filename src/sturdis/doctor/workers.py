@@ -3,6 +3,7 @@
 from collections.abc import Iterator, Sequence
 
 from sturdis.bullmq import releases, suggest
+from sturdis.bullmq.queues import WORKERS_WAIT_IN
 from sturdis.commands import Commands
 from sturdis.doctor import memory
 from sturdis.doctor.advice import jobs_are, possible, queue_task, some
@@ -58,12 +59,16 @@ def explain(queue: QueueSamples, activity: ServerActivity, commands: Commands) -
     if workers:
         return _idle(queue, activity, commands)
     uptime = activity.number("uptime_in_seconds")
-    if queue.standstill.checked is not None and 0 < uptime <= RECONNECT_SECONDS:
+    is_ignored = _ignores_jobs(queue)
+    may_reconnect = 0 < uptime <= RECONNECT_SECONDS and not (
+        is_ignored and _defects(queue, activity)
+    )
+    if queue.standstill.checked is not None and may_reconnect:
         return (
             f"{queue.name}: {jobs_are(queue.after.waiting)} waiting for its workers, which may "
             f"take {RECONNECT_SECONDS} s to reconnect to a server that was restarted {uptime} s ago"
         )
-    if _ignores_jobs(queue):
+    if is_ignored:
         return _idle(queue, activity, commands)
     return _elsewhere(queue, activity) or _none(queue, activity, commands)
 
@@ -200,12 +205,19 @@ def _idle(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> 
         "a reply was lost when its connection was cut",
         *_defect_causes(queue, activity),
     ]
+    if queue.after.is_of_bull:
+        causes[0] = (
+            "queue.pause(true) was called; the connection has lazyConnect, which Bull does not "
+            "support; createClient returns a shared connection for bclient"
+        )
     if not workers:  # a worker that is paused or suspended keeps its connection
         causes = [*_defect_causes(queue, activity), "it did not reconnect after losing the server"]
         if isinstance(activity.clients, Unseen) or activity.nameless_workers:
             causes.append("it is paused, or its event loop is blocked")
     do = f"restart the workers{_upgrade(queue, activity)}"
-    if workers:
+    if queue.after.is_of_bull:
+        do = f"remove lazyConnect, give bclient a connection of its own, and {do}"
+    elif workers:
         do = f"if they were paused on purpose, call worker.resume(); otherwise {do}"
     if blocked := [worker for worker in workers[:WORKERS_SHOWN] if worker.blocks]:
         kills = (commands.redis("client", "kill", "addr", worker.address) for worker in blocked)
@@ -297,3 +309,24 @@ def _absence(queue: QueueSamples, activity: ServerActivity) -> str:
     elif isinstance(activity.clients, Unseen):
         parts.append(f"no worker looked for stalled jobs within the last {CHECK_SECONDS} s")
     return "; ".join(parts)
+
+
+LEFTOVER_SECONDS, LEFTOVER_FACTOR = 600, 10
+"""A worker may be a leftover from this age, at this many times the age of every other one."""
+
+
+def odd_ones(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
+    """Yield a note on workers that differ from the rest: they may take jobs unnoticed."""
+    workers = sorted(activity.workers_of(queue.queue), key=lambda one: -(one.age or 0))
+    if len(workers) <= 1:
+        return
+    oldest, second = (one.age or 0 for one in workers[:2])
+    reads = {one.command for one in workers if one.command in WORKERS_WAIT_IN}
+    if "bzpopmin" in reads and len(reads) > 1:
+        yield f"{queue.name}: workers of BullMQ 5 or later share it with older ones, or Bull's"
+    elif oldest >= max(LEFTOVER_SECONDS, LEFTOVER_FACTOR * second):
+        yield (
+            f"{queue.name}: its worker at {workers[0].address} has been connected for "
+            f"{lasting(oldest)}, the others for at most {lasting(second)}; if it is a leftover, it "
+            "takes a share of the jobs"
+        )
