@@ -25,9 +25,12 @@ def pod(cluster, tmp_path_factory):
             yield found, Address("", path=forward.path, **login)
 
 
-# test_migrate.py moves jobs into a pod.
+ELSEWHERE = {"migrate", "restore", "archive status", "archive prove", "archive missing"}
+"""They need a second server or a bucket: test_migrate.py and test_restore.py run them on pods."""
+
+
 @pytest.mark.parametrize(
-    "verb", [one for one in targets.parameters() if "migrate" not in one.values]
+    "verb", [one for one in targets.parameters() if ELSEWHERE.isdisjoint(one.values)]
 )
 def test_a_verb_covers_the_pod_or_refuses_it(pod, verb, tmp_path):
     deployed, address = pod
