@@ -163,7 +163,7 @@ def test_removed_jobs_are_listed_and_return_only_on_request(site):
     before = site.content()
     site.app("await queue('mails').drain()")
     answer = site.try_restore("--queue", "mails", "--to", since)
-    assert "skips    1 job (1) that the application removed" in answer.stderr
+    assert "skips    1 job (id 1) that the application removed" in answer.stderr
     assert site.content() == before
     assert site.restore("--to", since, "--include-removed")["counts"] == {"waiting": 1}
 
@@ -197,3 +197,46 @@ def test_several_accidents_that_fit_are_listed_and_none_is_chosen(site):
     assert "bull:mails: 1 waiting" in whole
     answer = sturdis("restore", site.store, "--to", "before:flushdb", "--dry-run")
     assert (answer.returncode, answer.stderr.count("FLUSHDB of database 1")) == (2, 2)
+
+
+def test_a_restore_names_an_earlier_chain_that_holds_far_more(tmp_path):
+    store = open_store(f"file://{tmp_path}/store")
+    with start_server(tmp_path / "live", *SETTINGS) as server:
+        server.call_all([("SET", number, 1) for number in range(50)])
+        for is_known in (False, True):
+            with archiving(server, store, known=is_known) as archiver:
+                archiver.next(Followed)
+            server.call_all([("FLUSHALL",), ("DEBUG", "CHANGE-REPL-ID")])  # as an empty restart
+    answer = sturdis("restore", str(store), "--dry-run", "--json")
+    position = json.loads(answer.stdout)["earlier"]["position"]
+    assert f"--to {position}" in answer.stderr
+    earlier = sturdis("restore", str(store), "--dry-run", "--json", "--to", position)
+    assert (json.loads(earlier.stdout)["keys"], earlier.stderr) == (50, "")
+
+
+def test_a_job_that_came_back_in_a_gap_and_ran_is_not_restored_again(tmp_path):
+    store, file = open_store(f"file://{tmp_path}/store"), str(tmp_path / "saved.jsonl")
+    with start_server(tmp_path / "live", *SETTINGS) as server:
+        url = f"redis://{LOOPBACK}:{server.port}"
+
+        def add(job):
+            server.call("HSET", f"bull:mails:{job}", "name", "x", "opts", "{}", "timestamp", job)
+            server.call_all([("LPUSH", "bull:mails:wait", job), ("INCR", "bull:mails:id")])
+
+        with archiving(server, store) as archiver:
+            archiver.next(Followed)
+            add(1)
+            sturdis("queues", "export", url, "--output", file)
+            add(2)
+            server.call("FLUSHDB")
+            wait_until_stored(server)
+        assert sturdis("queues", "restore", url, file, "--yes").returncode == 0
+        server.call("DEBUG", "CHANGE-REPL-ID")
+        with archiving(server, store, known=True) as archiver:
+            archiver.next(Followed)
+            take = ("RPOPLPUSH", "bull:mails:wait", "bull:mails:active")
+            finish = ("LREM", "bull:mails:active", -1, 1), ("DEL", "bull:mails:1")
+            server.call_all([take, ("MULTI",), *finish, ("EXEC",)])
+            answer = sturdis("restore", str(store), url, "--queue", "mails", "--yes")
+        assert "gap " in answer.stderr
+        assert server.call("LRANGE", "bull:mails:wait", 0, -1) == (b"2",)

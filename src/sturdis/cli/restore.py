@@ -152,13 +152,16 @@ def _resolve(
     output: Output, typed: _Typed, wanted: "Wanted", queues: "Sequence[Queue]"
 ) -> "Resolved":
     """Return the restore point; on a terminal, ask which of several accidents is meant."""
+    from msgspec.structs import replace
+
     from sturdis.archive import segments
     from sturdis.archive.store import open_store
     from sturdis.restore import plan, points, times
 
     store = open_store(typed.store)
+    chains = segments.chains(store)
     try:
-        found = points.resolve(store, segments.chains(store), wanted, queues, show_copying)
+        found = points.resolve(store, chains, wanted, queues, show_copying)
     except points.AmbiguousError as error:
         if typed.yes or output.json or not cli_output.can_ask():
             raise
@@ -171,6 +174,11 @@ def _resolve(
     if isinstance(found.point, plan.AtTime) and found.point.time_ms > clock.now_ms():
         effect = "nothing was deleted after it" if queues else "this is the same as --to latest"
         output.warning(f"{times.shown(found.point.time_ms)} is in the future: {effect}")
+    if not queues and (earlier := points.shrinkage_before(store, chains, found.point)):
+        output.warning(
+            f"an earlier point has far more data: {earlier}; see --to {earlier.position}"
+        )
+        return replace(found, earlier=earlier)
     return found
 
 
@@ -198,7 +206,7 @@ def _restore_queues(output: Output, typed: _Typed, wanted: "Wanted") -> None:
     server.require_master("restore")
     server.require_one_server("restore --queue", "name the single server that was archived")
     with server.link() as link:
-        restore_queue.wait_for_archiver(output, link)
+        restore_queue.wait_for_archiver(output, typed.store, link)
         queues = [Queue(one.prefix, one.name, link.db if link.is_of_db else None) for one in names]
     wanted = plan.BeforeAccident() if isinstance(wanted, plan.Latest) else wanted
     since = _resolve(output, typed, wanted, queues).point
@@ -260,15 +268,16 @@ def _restore_all(output: Output, typed: _Typed, wanted: "Wanted") -> None:
         restored = run.restore_into(request, asked, agree, show_copying)
     restored = replace(restored, gaps=found.gaps)
     if output.json:
-        output.value(_values(restored) | {"accident": found.accident and found.accident.values()})
+        more = {"accident": found.accident and found.accident.values(), "earlier": found.earlier}
+        output.value(_values(restored) | _values(more))
     else:
         output.text(_text(restored, found))
 
 
-def _values(restored: "Restored") -> dict[str, object]:
+def _values(result: object) -> dict[str, object]:
     import msgspec
 
-    values: dict[str, object] = msgspec.to_builtins(restored)
+    values: dict[str, object] = msgspec.to_builtins(result)
     return values
 
 
@@ -305,7 +314,7 @@ def _text(restored: "Restored", asked: "Resolved | None" = None) -> str:
     functions = f", functions of {restored.libraries} libraries" if restored.libraries else ""
     lines.append(f"keys     {restored.keys}{functions}")
     if restored.place and restored.paused and restored.jobs:
-        lines.append("paused   all queues; `sturdis queues resume QUEUE` lets workers go on")
+        lines.append("paused   all queues; `sturdis queues resume QUEUE` resumes one")
     if restored.place:
         lines.append(f"to       {restored.described or restored.place}")
     if "://" in restored.place:

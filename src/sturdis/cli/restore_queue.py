@@ -1,26 +1,24 @@
 """`sturdis restore --queue`: undo what an accident deleted from queues, on a running server."""
 
-import time
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from sturdis import replies, units
-from sturdis.archive import run as archive
+from sturdis import units
+from sturdis.archive.status import status_of
+from sturdis.archive.store import open_store
 from sturdis.bullmq.queues import Queue
 from sturdis.cli import output as cli_output
 from sturdis.cli.output import Output
 from sturdis.cli.progress import show_copying
 from sturdis.cli.queue_changes import logged
 from sturdis.cli.queue_export import job_progress
-from sturdis.facts import Unseen
-from sturdis.local import clock, signals
+from sturdis.local import signals
 from sturdis.queues import scripts
 from sturdis.queues.restore import Restored
 from sturdis.queues.restore_conflicts import Conflict
 from sturdis.reach.reached import Reached
-from sturdis.redis import client
 from sturdis.redis.client import Link
 from sturdis.restore import put_back, times, undo
 from sturdis.restore.plan import AtTime
@@ -30,8 +28,6 @@ from sturdis.restore.undo import Recovered, UndoRequest
 
 SHOWN = 8
 """Events or ids that are named; JSON has all."""
-
-CATCH_UP_SECONDS = 5.0
 
 
 @dataclass(frozen=True)
@@ -54,23 +50,22 @@ class Origin:
     """Further fields for JSON."""
     recovered: Recovered | None = None
     """What the stream says about the jobs; None if the file is a plain export."""
+    notes: Sequence[str] = ()
+    """The last lines of the plan."""
+    prepare: Callable[[Link], None] = lambda _link: None
+    """Called after the user has agreed, before the first job is written."""
+    closing: Sequence[str] = ()
+    """The last lines of the result."""
 
 
-def wait_for_archiver(output: Output, link: Link) -> None:
-    """Wait until the archive has all that the server wrote, or warn that it does not."""
-    deadline, end = time.monotonic() + CATCH_UP_SECONDS, None
-    while not isinstance(info := client.info(link, "replication"), Unseen):
-        end = replies.number(info, "master_repl_offset") if end is None else end
-        stored = archive.stored_offset(info)
-        if stored is not None and stored >= end:
-            return
-        if stored is None or time.monotonic() > deadline:
-            break
-        clock.sleep(0.05)
-    output.warning(
-        "no archiver is seen to be up to date with this server: a job that was restored in"
-        " another way and has run since the end of the archive would run again"
-    )
+def wait_for_archiver(output: Output, store: str, link: Link) -> None:
+    """Wait until the archive has all that the server wrote, or warn that it may not."""
+    found = status_of(open_store(store), link)
+    if found.behind != 0:
+        output.warning(
+            f"the archive may lack the latest writes: {found.problems[0]}. Later deletions are not"
+            " undone, and a job that was restored in another way since may run again"
+        )
 
 
 def run(output: Output, request: UndoRequest, server: Reached, choices: Choices) -> None:
@@ -98,7 +93,8 @@ def restore_file(
     unlinked = origin.recovered.unlinked if origin.recovered else frozenset()
     with server.link() as link, scripts.allowed(link, f"{server.name} refuses to show its queues"):
         plan = put_back.plan(link, path, new_ids=choices.new_ids, unlinked=unlinked)
-    lines = [*origin.heading, *_plan(plan, origin, choices), f"into     {server.described}"]
+    lines = [*origin.heading, *_plan(plan, origin, choices), *origin.notes]
+    lines.append(f"into     {server.described}")
     values = {
         "target": server.name,
         "dry_run": choices.dry_run,
@@ -124,6 +120,7 @@ def restore_file(
             done["jobs"] = back
             show(back)
 
+        origin.prepare(link)
         went_on = put_back.clear_remnants(link, path, plan, unlinked) if origin.recovered else 0
         result = put_back.apply(
             link, path, plan, tell, new_ids=choices.new_ids, release=choices.release
@@ -133,7 +130,7 @@ def restore_file(
     if output.json:
         output.value(values | _result_values(result) | {"parents_gone_on": went_on})
     else:
-        output.text("\n".join(_summary(result)))
+        output.text("\n".join((*_summary(result), *origin.closing)))
 
 
 def _heading(request: UndoRequest, found: Recovered) -> Iterator[str]:
@@ -148,7 +145,9 @@ def _heading(request: UndoRequest, found: Recovered) -> Iterator[str]:
         yield f"gap      {times.shown(gap.since_ms)} to {times.shown(gap.until_ms)}"
     if found.gaps:
         yield "         jobs deleted in a gap are unknown; `sturdis archive missing` looks there"
-    yield f"archive  {times.shown(found.start_ms)} to {times.shown(found.end_ms)}"
+    if isinstance(request.since, AtTime) and request.since.time_ms < found.start_ms:
+        yield f"archive  begins at {times.shown(found.start_ms)}"
+    yield f"archive  ends at {times.shown(found.end_ms)}"
 
 
 def _plan(plan: Plan, origin: Origin, choices: Choices) -> Iterator[str]:
@@ -167,8 +166,8 @@ def _plan(plan: Plan, origin: Origin, choices: Choices) -> Iterator[str]:
 def _exceptions(plan: Plan, found: Recovered | None, choices: Choices) -> Iterator[str]:
     """Yield the lines about jobs that do not return as they were."""
     if found and found.interrupted:
-        yield f"running  {_ids(found.interrupted)} when deleted, and may have finished"
-        yield "         they return as failed; --rerun-active runs them again instead"
+        yield f"unknown  the outcome of {_ids(found.interrupted)} that workers were running"
+        yield "         such jobs return as failed; --rerun-active runs them again instead"
     if there := plan.present + plan.before + (found.back if found else 0):
         yield f"skips    {_counted(there, 'job')} that the server has, or that ran since"
     if found and (found.removed or found.removed_schedulers):
@@ -203,7 +202,11 @@ def _ids(by_queue: Mapping[Queue, Sequence[str]], noun: str = "job") -> str:
         for queue, some in by_queue.items()
         for job in some
     ]
-    return f"{_counted(len(ids), noun)} ({units.listed(ids, SHOWN)})" if ids else ""
+    return (
+        f"{_counted(len(ids), noun)} (id{'s' * (len(ids) > 1)} {units.listed(ids, SHOWN)})"
+        if ids
+        else ""
+    )
 
 
 def _conflicts(conflicts: Sequence[Conflict]) -> str:
@@ -218,16 +221,16 @@ def _warnings(result: Restored, went_on: int) -> Iterator[str]:
         yield f"{queue} was paused before; it is in use again, and has not been paused"
     if result.stuck_parents:
         yield (
-            f"{_counted(result.stuck_parents, 'parent')} wait for children that are not on the"
+            f"children of {_counted(result.stuck_parents, 'restored parent')} are not on the"
             " server; if those were deleted too, restore their queues with --queue"
         )
     if went_on:
-        yield f"{_counted(went_on, 'parent')} of restored children ran without them, or are gone"
+        yield f"restored children find no waiting parent: {went_on:,} already ran, or are gone"
 
 
 def _summary(result: Restored) -> Iterator[str]:
     schedulers = f" and {_counted(result.schedulers, 'scheduler')}" if result.schedulers else ""
-    renamed = f"; {len(result.renamed):,} have new ids" if result.renamed else ""
+    renamed = f"; new ids: {len(result.renamed):,}" if result.renamed else ""
     yield f"restored {_counted(result.back, 'job')}{schedulers}{renamed}"
     if result.conflicts:
         yield f"left out {_conflicts(result.conflicts)} whose ids other jobs have"

@@ -7,9 +7,10 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.aof.copying import CopyProgress
-from sturdis.archive import log, segments
+from sturdis.archive import log, segments, shrinkage
 from sturdis.archive.deletions import ACCIDENTS, Event
 from sturdis.archive.layout import Chain, Place, Segment
+from sturdis.archive.shrinkage import Shrinkage
 from sturdis.archive.store import Store
 from sturdis.bullmq.queues import Queue
 from sturdis.errors import ArchiveError, UsageError
@@ -42,6 +43,8 @@ class Resolved(Struct, frozen=True):
     """The accident that follows it, if one was asked for."""
     gaps: tuple[Gap, ...] = ()
     """The gaps after that accident, newest first: they may hide another."""
+    earlier: Shrinkage | None = None
+    """An earlier chain that holds far more, if that was looked for."""
 
 
 class AmbiguousError(UsageError):
@@ -108,6 +111,16 @@ def choose(store: Store, chains: Sequence[Chain], wanted: Wanted) -> Selection:
     found = resolve(store, chains, wanted)
     selection = plan.select(chains, found.point, lambda chain: _end(store, chain), histories_at)
     return replace(selection, gaps=found.gaps)
+
+
+def shrinkage_before(store: Store, chains: Sequence[Chain], point: Point) -> Shrinkage | None:
+    """Return the end of an earlier chain with far more keys than the chain of a point.
+
+    Raises:
+        SturdisError: As for `choose`.
+    """
+    name = choose(store, chains, point).chain.name
+    return shrinkage.find(store, [chain for chain in chains if chain.name <= name])
 
 
 def hits(event: Event, queues: Collection[Queue]) -> bool:

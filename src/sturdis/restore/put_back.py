@@ -43,8 +43,8 @@ class Plan(Struct):
 
     @property
     def is_empty(self) -> bool:
-        """Whether there is no job, scheduler or setting to restore."""
-        settings = any(line.settings for line in self.saved.settings.values())
+        """Whether nothing is to be restored; settings count only in a file without jobs."""
+        settings = not self.saved.jobs and any(one.settings for one in self.saved.settings.values())
         return not (self.jobs or self.saved.schedulers or settings)
 
 
