@@ -18,8 +18,11 @@ from sturdis.cli.progress import Days, LiveLine, show_copying
 from sturdis.cli.targets import TargetCommand
 from sturdis.commands import PLAIN
 from sturdis.errors import CHECK_FAILED, OK, UsageError
+from sturdis.exports.detect import store_of_exports
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from sturdis.archive.layout import Proof
     from sturdis.archive.run import ArchivedChain, Expired, Status, Verified
 
@@ -50,10 +53,16 @@ def status_command(output: Output, source: Source) -> int:
     Exit status 1: objects are missing, the store lacks writes of TARGET, TARGET is a replica
     without its master, the server came back with far fewer keys, or the last proof failed. Without
     TARGET only the store is checked.
+
+    With exports: the last one is missing, the next is overdue, or the server has lost its queues.
     """
     from sturdis.archive import run
 
     server = source.server_if_known(output, "status")
+    if exports := store_of_exports(source.store):
+        from sturdis.cli import archive_exports
+
+        return archive_exports.status(output, exports, server)
     found = run.status(source.store, server)
     if output.json:
         chain = None if found.chain is None else _chain_values(found.chain)
@@ -98,6 +107,11 @@ def accept_command(output: Output, store: str) -> None:
     """
     from sturdis.archive import run
 
+    if exports := store_of_exports(store):
+        from sturdis.cli import archive_exports
+
+        archive_exports.accept(output, exports)
+        return
     found = run.accept(store)
     if output.json:
         output.value({"accepted": msgspec.to_builtins(found)})
@@ -113,6 +127,11 @@ def list_command(output: Output, store: str) -> None:
     """List the time ranges that can be restored."""
     from sturdis.archive import run
 
+    if exports := store_of_exports(store):
+        from sturdis.cli import archive_exports
+
+        archive_exports.list_exports(output, exports)
+        return
     chains = run.list_chains(store)
     if output.json:
         output.value([_chain_values(chain) for chain in chains])
@@ -145,6 +164,10 @@ def verify_command(output: Output, store: str) -> int:
     """Read every object, and fail on damage or gaps."""
     from sturdis.archive import run
 
+    if exports := store_of_exports(store):
+        from sturdis.cli import archive_exports
+
+        return archive_exports.list_exports(output, exports, verify=True)
     line, is_whole, results = LiveLine(), True, []
 
     def tell(done: int, total: int) -> None:
@@ -186,11 +209,17 @@ def prove_command(output: Output, source: Source, server: str | None) -> int:
     """Test-restore the archive and compare it with the server.
 
     Both are counted at the same replication offset: keys without an expiry, and jobs by queue and
-    state. Exit status 1: they differ. The result is stored for `archive status`.
+    state. Exit status 1: they differ. The result is stored for `archive status`. Of exports, the
+    last is restored and compared with its own counts.
     """
     from sturdis.restore.prove import prove
 
-    proof = prove(source.server(output, "prove"), source.store, server, show_copying)
+    target = source.server(output, "prove")
+    if exports := store_of_exports(source.store):
+        from sturdis.cli import archive_exports
+
+        return archive_exports.prove(output, exports, target, server)
+    proof = prove(target, source.store, server, show_copying)
     if output.json:
         output.value(_proof_values(proof))
     elif proof.differences:
@@ -275,9 +304,7 @@ def prune_command(
         do = PLAIN.sturdis("archive", "prune", *typed, "--yes", store)
         cli_output.ask("Remove them?", yes=yes, refused="nothing was removed", do=do)
 
-    found = run.prune(store, days or (keep or 0) * 1000 / run.DAY_MS, agree, dry_run=dry_run)
-    if found.held_by is not None:
-        output.warning(f"more is kept, since {found.held_by}: {found.held_by.advice(store)}")
+    found = _prune(output, store, days or (keep or 0) * 1000 / run.DAY_MS, agree, dry_run=dry_run)
     if output.json:
         removed = {"removed": len(found.objects), "bytes": found.size}
         output.value(removed | {"since_ms": found.since_ms, "dry_run": dry_run})
@@ -285,6 +312,21 @@ def prune_command(
         output.text(f"{plan(found)}; nothing was removed")
     else:
         output.text(f"removed  {len(found.objects)} objects, {units.human_bytes(found.size)}")
+
+
+def _prune(
+    output: Output, store: str, days: float, agree: "Callable[[Expired], None]", *, dry_run: bool
+) -> "Expired":
+    from sturdis.archive import run
+
+    if exports := store_of_exports(store):
+        from sturdis.cli import archive_exports
+
+        return archive_exports.prune(output, exports, days, agree, dry_run=dry_run)
+    found = run.prune(store, days, agree, dry_run=dry_run)
+    if found.held_by is not None:
+        output.warning(f"more is kept, since {found.held_by}: {found.held_by.advice(store)}")
+    return found
 
 
 command.add_command(archive_missing.command)

@@ -2,8 +2,10 @@
 
 from collections.abc import Mapping
 from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
 import click
+from click.core import ParameterSource
 
 from sturdis.cli.archive_options import Source, source_options
 from sturdis.cli.options import AGE, json_option
@@ -12,14 +14,41 @@ from sturdis.cli.progress import Seconds
 from sturdis.cli.targets import TargetCommand
 from sturdis.errors import UsageError
 
+if TYPE_CHECKING:
+    from sturdis.archive.maintenance import Policy
+
+LONGEST_WAIT_SECONDS = 60.0
+"""The upper limit of `--every` for the replication stream."""
+
+
+def _listen_address(
+    ctx: click.Context, option: click.Parameter, value: str | None
+) -> tuple[str, int] | None:
+    if value is None:
+        return None
+    host, _colon, port = value.rpartition(":")
+    return host or "127.0.0.1", click.IntRange(0, 65535).convert(port, option, ctx)
+
 
 @click.command("run", cls=TargetCommand, needs_target=True)
 @click.option(
+    "--exports",
+    is_flag=True,
+    help="Store periodic exports of the queues instead: for a managed server or a Redis Cluster.",
+)
+@click.option(
     "--every",
-    type=Seconds(min=0.05, max=60),
+    type=Seconds(min=0.05, max=86_400),
     default=1.0,
     metavar="SECONDS",
-    help="Longest time that a write waits to be stored (default: 1).",
+    help="Longest time that a write waits to be stored (default: 1, at most 60); with --exports, "
+    "the time between two exports (default: 60).",
+)
+@click.option(
+    "--metrics",
+    callback=_listen_address,
+    metavar="[HOST:]PORT",
+    help="With --exports: serve the archive's metrics there (default HOST: 127.0.0.1).",
 )
 @click.option(
     "--keep",
@@ -65,41 +94,60 @@ from sturdis.errors import UsageError
 @source_options(needs_store=True, in_cluster=False)
 @json_option
 @click.pass_obj
-def run_command(
+def run_command(output: Output, source: Source, *, exports: bool, **options: Any) -> None:
+    """Back up every write of a server, until Ctrl-C.
+
+    It follows the server as a replica, and resumes where it stopped if the backlog allows. The user
+    needs +psync +replconf +ping +info, and read access for proofs. Daily, and after many writes, it
+    test-restores the archive into a scratch server on this machine and adds a snapshot.
+
+    With --exports it only reads, and covers the queues alone, on all masters. Jobs that were added
+    since the last export can be lost, and only `restore --queue` restores from exports.
+    """
+    from sturdis.archive.maintenance import Policy
+
+    ctx = click.get_current_context()
+    _refuse_ineffective(ctx.params)
+    policy = Policy(options.pop("keep"), options.pop("snapshot_every"), options.pop("server"))
+    maintenance, metrics = None if options.pop("no_snapshots") else policy, options.pop("metrics")
+    if not exports:
+        _follow(output, source, maintenance, **options)
+        return
+    from sturdis.cli import archive_exports
+
+    is_default = ctx.get_parameter_source("every") is ParameterSource.DEFAULT
+    archive_exports.run(
+        output, source.server(output, "run"), source.store, adopt=options["adopt"],
+        every=None if is_default else options["every"], maintenance=maintenance, metrics=metrics,
+    )  # fmt: skip
+
+
+def _follow(
     output: Output,
     source: Source,
+    policy: "Policy | None",
     *,
     every: float,
-    keep: float | None,
-    snapshot_every: float | None,
-    no_snapshots: bool,
-    server: str | None,
     max_loss: float | None,
     adopt: bool,
     serve: int | None,
     cluster_ca: Path | None,
     sentinel: str | None,
 ) -> None:
-    """Back up every write of a server, until Ctrl-C.
-
-    It follows the server as a replica, and resumes where it stopped if the backlog allows. The user
-    needs +psync +replconf +ping +info, and read access for proofs. Daily, and after many writes, it
-    test-restores the archive into a scratch server on this machine and adds a snapshot.
-    """
     import threading
 
     from sturdis.archive import run
-    from sturdis.archive.maintenance import Policy
     from sturdis.cli.archive_notices import printing
     from sturdis.local import signals
 
-    _refuse_ineffective(click.get_current_context().params)
+    if every > LONGEST_WAIT_SECONDS:
+        why = f"writes are held in memory for at most {LONGEST_WAIT_SECONDS:.0f} s"
+        raise UsageError("usage", "--every is too long", why=why, do="lower it, or add --exports")
     stop = threading.Event()
     request, store = source.server(output, "run"), source.store
     tell = printing(output, segments=True)
     with signals.stopping(stop):
         if serve is None:
-            policy = None if no_snapshots else Policy(keep, snapshot_every, server)
             run.run(
                 request, store, tell, stop, every=every, adopt=adopt, max_loss=max_loss,
                 maintenance=policy,
@@ -109,14 +157,15 @@ def run_command(
 
             serving.run(
                 request, store, tell, stop, port=serve, authority=cluster_ca, every=every,
-                keep=keep, max_loss=max_loss, sentinel=sentinel,
+                keep=policy.keep if policy else None, max_loss=max_loss, sentinel=sentinel,
             )  # fmt: skip
 
 
-NEEDS = {"cluster_ca": "serve", "sentinel": "serve"}
+NEEDS = {"cluster_ca": "serve", "sentinel": "serve", "metrics": "exports"}
 """Options that have no effect without another."""
 
 EXCLUDES = {
+    "exports": ("serve",),
     "serve": ("adopt", "snapshot_every", "no_snapshots", "server"),
     "no_snapshots": ("keep", "snapshot_every", "server"),
 }
@@ -125,6 +174,13 @@ EXCLUDES = {
 
 def _refuse_ineffective(values: Mapping[str, object]) -> None:
     given = {name for name, value in values.items() if value is not None and value is not False}
+    if {"exports", "max_loss"} <= given:
+        raise UsageError(
+            "usage",
+            "--max-loss cannot be combined with --exports",
+            why="only a replica can make the server refuse writes; exports bound no loss",
+            do="leave --max-loss out, and set the time between two exports with --every",
+        )
     reasons = {
         one: f"it needs {_flag(other)}" for one, other in NEEDS.items() if other not in given
     }

@@ -1,0 +1,223 @@
+"""The `archive` commands for a store of periodic exports."""
+
+import socket
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+
+import msgspec
+
+from sturdis import units
+from sturdis.archive import notices
+from sturdis.archive.layout import Proof, shown_time
+from sturdis.archive.maintenance import Policy
+from sturdis.archive.prune import Expired
+from sturdis.archive.store import Store, open_store
+from sturdis.cli.archive_notices import printing
+from sturdis.cli.output import Output, paint
+from sturdis.errors import CHECK_FAILED, OK
+from sturdis.exports import inventory, storage
+from sturdis.exports.inventory import Status, Stored
+from sturdis.exports.prove import prove as prove_export
+from sturdis.exports.records import Record
+from sturdis.exports.run import EVERY, Exported, Exporter, Lost, Notice
+from sturdis.local import clock, ports, signals
+from sturdis.reach.server import at_address
+from sturdis.target import TargetRequest
+
+SHOWN = 10
+"""Exports in the text of `archive list`; JSON has all."""
+
+
+def run(
+    output: Output,
+    target: TargetRequest,
+    address: str,
+    *,
+    every: float | None,
+    adopt: bool,
+    maintenance: Policy | None,
+    metrics: tuple[str, int] | None,
+) -> None:
+    """Export a server until a signal comes; `metrics` is the host and port to serve them at."""
+    store, server = open_store(address), at_address(target, reads_only=True)
+    stop = threading.Event()
+    exporter = Exporter(
+        server, store, _printing(output), every=every or EVERY, adopt=adopt, maintenance=maintenance
+    )
+    with signals.stopping(stop), _serving(output, exporter, *metrics) if metrics else nullcontext():
+        exporter.run(stop)
+
+
+@contextmanager
+def _serving(output: Output, exporter: Exporter, host: str, port: int) -> Iterator[None]:
+    from sturdis.metrics.http import MetricsServer
+
+    try:
+        listener = socket.create_server((host, port))
+    except OSError as error:
+        raise ports.refusal(port, error, option="--metrics", address=host) from error
+    with MetricsServer(listener, exporter.samples) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        url = f"http://{host}:{listener.getsockname()[1]}/metrics"
+        if output.json:
+            output.value({"event": "archive-metrics", "url": url})
+        else:
+            output.aside(f"archive: metrics at {url}")
+        try:
+            yield
+        finally:
+            server.shutdown()
+
+
+def _printing(output: Output) -> Callable[[Notice], None]:
+    show_other = printing(output)
+
+    def show(notice: Notice) -> None:
+        match notice:
+            case Exported(record=record) if output.json:
+                output.value({"event": "archive-exported", **_record_values(record)})
+            case Exported(record=record, is_first=is_first):
+                if is_first:
+                    lines = (f"archive: an export is stored: {_content(record)}", *_limits(record))
+                    output.aside("\n".join(lines))
+            case Lost(what=what) if output.json:
+                output.value({"event": "archive-lost", "what": what})
+            case Lost(what=what):
+                output.warning(what)
+            case notices.Proven(proof=proof) if not output.json:
+                output.aside(f"archive: {_proof_text(proof)}")
+            case _:
+                show_other(notice)
+
+    return show
+
+
+def _content(record: Record) -> str:
+    masters = f" on {record.masters} masters" if record.masters > 1 else ""
+    queues = f"{len(record.queues):,} queue{'s' * (len(record.queues) != 1)}"
+    return f"{record.jobs:,} jobs in {queues}{masters}"
+
+
+def _limits(record: Record) -> Iterator[str]:
+    every, window = (units.lasting(ms / 1000) for ms in (record.every_ms, record.window_ms + 499))
+    yield f"covers   the queues' jobs, schedulers and settings, every {every}; no other keys"
+    yield f"can lose the jobs added in the last {window}; jobs that ran in that time may run again"
+
+
+def _record_values(record: Record) -> dict[str, object]:
+    return {
+        "time_ms": record.time_ms,
+        "took_ms": record.took_ms,
+        "max_loss_ms": record.window_ms,
+        "masters": record.masters,
+        "jobs": record.jobs,
+        "queues": [
+            {"prefix": one.prefix, "queue": one.queue, "db": one.db, "counts": one.counts}
+            for one in record.queues
+        ],
+    }
+
+
+def status(output: Output, store: Store, target: TargetRequest | None) -> int:
+    """Print whether the exports are restorable and current, and return the exit status."""
+    found = inventory.status(store, None if target is None else at_address(target, reads_only=True))
+    if output.json:
+        newest = found.newest and _record_values(found.newest)
+        values = {"chain": None, "behind": None, "proof": msgspec.to_builtins(found.proof)}
+        checked = {"problems": found.problems, "server_checked": target is not None}
+        output.value({"export": newest, **values, **checked})
+    else:
+        output.text("\n".join(_status_lines(found, has_server=target is not None)))
+    return CHECK_FAILED if found.problems else OK
+
+
+def _status_lines(found: Status, *, has_server: bool) -> Iterator[str]:
+    if record := found.newest:
+        yield f"exported {shown_time(record.time_ms)}, {_age(record.time_ms)}: {_content(record)}"
+        yield from _limits(record)
+    if not has_server:
+        yield "server   not compared; name it: sturdis archive status TARGET STORE"
+    if found.proof is None:
+        yield "proven   never; `sturdis archive prove` restores the last export and counts"
+    elif not found.proof.differences:
+        yield f"proven   {_age(found.proof.time_ms)}"
+    for loss in (one for one in found.held if one.is_made_up):
+        yield f"kept     the export of {shown_time(loss.export_ms)}, until `sturdis archive accept`"
+    yield from (f"{paint('problem', 'red')}  {problem}" for problem in found.problems)
+
+
+def _age(time_ms: int) -> str:
+    return f"{units.lasting((clock.now_ms() - time_ms) / 1000)} ago"
+
+
+def list_exports(output: Output, store: Store, *, verify: bool = False) -> int:
+    """Print the exports, each read in full with `verify`, and return the exit status."""
+    values, is_whole = [], True
+    last = 0 if output.json or verify else SHOWN
+    if last and (earlier := len(storage.listing(store).times) - last) > 0:
+        output.text(f"{earlier} earlier; --json shows all")
+    for one in inventory.list_exports(store, last, verify=verify):
+        is_whole &= not one.problems
+        if output.json:
+            known = _record_values(one.record) if one.record else {"time_ms": one.time_ms}
+            values.append(known | {"size": one.size, "problems": one.problems})
+        else:
+            verdict = paint("damaged", "red") if one.problems else paint("whole  ", "green")
+            output.text(f"{verdict}  {_stored_text(one)}" if verify else _stored_text(one))
+    if output.json:
+        output.value(values)
+    return CHECK_FAILED if verify and not is_whole else OK
+
+
+def _stored_text(one: Stored) -> str:
+    content = f", {_content(one.record)}" if one.record else ""
+    head = f"{shown_time(one.time_ms)}  export, {units.human_bytes(one.size)}{content}"
+    return "\n".join((head, *(f"  {paint('problem', 'red')}  {text}" for text in one.problems)))
+
+
+def prove(output: Output, store: Store, target: TargetRequest, program: str | None) -> int:
+    """Test-restore the newest export, print the result, and return the exit status."""
+    server = at_address(target, reads_only=True)
+    newest, proof = inventory.status(store).newest, None
+    if newest is not None:
+        with signals.unwinding():
+            proof = prove_export(store, newest, program)
+    problems = inventory.status(store, server).problems
+    if output.json:
+        output.value((msgspec.to_builtins(proof) or {}) | {"differences": problems})
+    elif problems or proof is None:
+        output.text("\n".join((paint("not proven", "red"), *(f"  {one}" for one in problems))))
+    else:
+        output.text(_proof_text(proof))
+    return CHECK_FAILED if problems else OK
+
+
+def _proof_text(proof: Proof) -> str:
+    if proof.differences:
+        return f"the export of {proof.position} does not restore: {'; '.join(proof.differences)}"
+    return f"proven: the export of {proof.position} restores all its {proof.jobs:,} jobs"
+
+
+def prune(
+    output: Output, store: Store, days: float, agree: Callable[[Expired], None], *, dry_run: bool
+) -> Expired:
+    """Remove the exports that are older than `days`, and warn of those that stay."""
+    since = clock.now_ms() - round(days * 86_400_000)
+    found, held = inventory.prune(store, since, agree, dry_run=dry_run)
+    for loss in held:
+        output.warning(f"an older export is kept, since {inventory.describe_loss(loss, store)}")
+    return found
+
+
+def accept(output: Output, store: Store) -> None:
+    """Accept the loss of queues, so that their last exports are pruned like the others."""
+    found = inventory.accept(store)
+    if output.json:
+        output.value({"accepted": msgspec.to_builtins(found) or None})
+        return
+    for loss in found:
+        names = units.listed([queue.short for queue in loss.queues], 3)
+        output.text(f"accepted the loss of {names} after {shown_time(loss.export_ms)}")
+    if not found:
+        output.text("nothing to accept; a loss counts once the next export is stored")

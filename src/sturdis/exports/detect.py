@@ -1,0 +1,20 @@
+"""Tells a store of exports from an archive of every write. It is cheap to import."""
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from sturdis.archive.store import Store
+
+
+def store_of_exports(address: str) -> "Store | None":
+    """Return the store at an address if `archive run --exports` has written there.
+
+    Raises:
+        UsageError: `usage.store`.
+        ArchiveError: `archive.store`.
+    """
+    from sturdis.archive import store as stores
+    from sturdis.archive.layout import EXPORTS_MARKER
+
+    store = stores.open_store(address)
+    return store if stores.exists(store, EXPORTS_MARKER) else None

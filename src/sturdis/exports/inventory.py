@@ -1,0 +1,166 @@
+"""`archive list`, `verify`, `status`, `prune` and `accept` for a store of exports."""
+
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+from msgspec import Struct
+
+from sturdis import units
+from sturdis.archive import segments
+from sturdis.archive.layout import Proof, shown_time
+from sturdis.archive.prune import Expired
+from sturdis.archive.store import ExistsError, Store
+from sturdis.commands import PLAIN
+from sturdis.errors import ArchiveError
+from sturdis.exports import live, records, retention, storage
+from sturdis.exports.records import ACCEPTED, DATA, Listing, Loss, Record
+from sturdis.local import clock
+from sturdis.queues import scripts
+from sturdis.reach.reached import Reached
+from sturdis.redis.masters import Masters
+
+GRACE_MS = 15_000
+"""By how much an export may be later than the one before it suggests."""
+
+
+class Stored(Struct, frozen=True):
+    """An export in the store."""
+
+    time_ms: int
+    size: int
+    """Compressed."""
+    record: Record | None
+    problems: tuple[str, ...]
+
+
+class Status(Struct, frozen=True):
+    """Whether the exports of a server are restorable and current."""
+
+    newest: Record | None
+    proof: Proof | None
+    problems: tuple[str, ...]
+    held: tuple[Loss, ...] = ()
+    """Losses whose exports are kept beyond the retention."""
+
+
+def list_exports(store: Store, last: int = 0, *, verify: bool = False) -> Iterator[Stored]:
+    """Yield the `last` exports, or all, the oldest first; with `verify`, each is read in full."""
+    listing = storage.listing(store)
+    times = listing.times[-last:]
+    if verify:
+        yield from (_describe(store, listing, one, verify=True) for one in times)
+        return
+    pool = ThreadPoolExecutor(segments.AT_ONCE)
+    try:
+        yield from pool.map(lambda one: _describe(store, listing, one), times)
+    finally:
+        pool.shutdown(wait=False, cancel_futures=True)
+
+
+def _describe(store: Store, listing: Listing, time_ms: int, *, verify: bool = False) -> Stored:
+    name, record = records.object_name(time_ms, DATA), None
+    problems = [] if listing.sizes.get(name) else [f"{name} is missing"]
+    try:
+        record = storage.read_record(store, time_ms)
+        if verify and not problems:
+            deque(storage.read(store, record), maxlen=0)
+    except ArchiveError as error:
+        if error.code != "archive.damaged":
+            raise
+        problems.append(f"{error.what}: {error.why}")
+    return Stored(time_ms, listing.sizes.get(name, 0), record, tuple(problems))
+
+
+def status(store: Store, server: Reached | None = None) -> Status:
+    """Return whether the newest export is in the store, is recent, and is of `server`.
+
+    Raises:
+        ArchiveError: `archive.store`.
+        TargetError: Not all queues of the server can be read.
+    """
+    listing, proof = storage.listing(store), segments.last_proof(store)
+    if not listing.times:
+        return Status(None, proof, ("no export is stored yet",))
+    newest = _describe(store, listing, listing.times[-1])
+    problems, record = [*newest.problems], newest.record
+    if record is None:
+        return Status(None, proof, tuple(problems))
+    if is_overdue(record, clock.now_ms()):
+        due = shown_time(record.time_ms + record.window_ms)
+        problems.append(f"the next export was due by {due}: `archive run --exports` stores none")
+    queues = record.queues
+    if server is not None:
+        with (
+            server.link() as link,
+            scripts.allowed(link, f"{server.name} refuses to show its queues"),
+            Masters(link) as masters,
+        ):
+            if {*live.sources(server, masters)} & {*record.sources}:
+                queues = tuple(live.survey(masters).values())
+            else:
+                problems.append(f"the exports are of {record.sources[0]}, not of this server")
+    held = tuple(one for one in retention.losses(record, queues, listing) if one.is_major)
+    problems += [describe_loss(one, store) for one in held if not one.is_made_up]
+    if proof is not None and proof.differences:
+        problems.append(f"the last test restore failed: {proof.differences[0]}")
+    return Status(record, proof, tuple(problems), held)
+
+
+def is_overdue(newest: Record, now_ms: int) -> bool:
+    """Return whether a later export should have been stored, even if it took twice as long."""
+    return now_ms > newest.time_ms + newest.window_ms + newest.took_ms + GRACE_MS
+
+
+def describe_loss(loss: Loss, store: Store) -> str:
+    """Return a loss with the commands that restore it, or accept it."""
+    names, when = [queue.short for queue in loss.queues], shown_time(loss.export_ms)
+    restore = ("--queue", loss.queues[0].base, "--to", when, "--into", "TARGET")
+    return (
+        f"the server has lost {units.listed(names, 3)}, with {loss.jobs:,} jobs in the export of "
+        f"{when}: {PLAIN.sturdis('restore', str(store), *restore)}; once they are back, or if the "
+        f"loss is intended, {PLAIN.sturdis('archive', 'accept', str(store))}"
+    )
+
+
+def accept(store: Store) -> Sequence[Loss]:
+    """Record that the losses which the newest export knows of need no more attention."""
+    listing = storage.listing(store)
+    newest = next(storage.newest_first(store, listing.times), None)
+    found = retention.losses(newest, newest.queues, listing) if newest else ()
+    for loss in found:
+        with suppress(ExistsError):
+            store.create(records.object_name(loss.export_ms, ACCEPTED), b"")
+    return found
+
+
+def prune(
+    store: Store,
+    since_ms: int,
+    agree: Callable[[Expired], None] = lambda _plan: None,
+    *,
+    dry_run: bool = False,
+) -> tuple[Expired, tuple[Loss, ...]]:
+    """Remove the exports before the one that was the newest at `since_ms`.
+
+    Return them, and the losses for which an earlier one stays. Nothing is removed unless the oldest
+    export that remains is intact.
+
+    Raises:
+        ArchiveError: `archive.damaged`; `archive.store`.
+    """
+    listing = storage.listing(store)
+    earlier = [one for one in listing.times if one <= since_ms]
+    if not earlier:
+        return Expired(since_ms, (), 0), ()
+    losses = retention.held(storage.read_record(store, listing.times[-1]), listing)
+    held = tuple(one for one in losses if one.export_ms < earlier[-1])
+    names = retention.expired(listing, since_ms, [one.export_ms for one in held])
+    found = Expired(since_ms, names, sum(listing.sizes[name] for name in names))
+    if names and not dry_run:
+        deque(storage.read(store, storage.read_record(store, earlier[-1])), maxlen=0)
+        agree(found)
+        for name in names:
+            store.remove(name)
+    return found, held

@@ -1,0 +1,94 @@
+"""Reads the queues of the live server with plain read commands, on all masters or not at all."""
+
+from collections.abc import Iterator, Sequence
+
+from sturdis import slots
+from sturdis.bullmq.queues import Queue
+from sturdis.errors import TargetError
+from sturdis.exports.records import Progress, QueueState
+from sturdis.reach.reached import Reached
+from sturdis.redis import queues, search
+from sturdis.redis.client import Link, ask
+from sturdis.redis.masters import Masters
+from sturdis.replies import Reply, count, text
+
+
+def survey(masters: Masters) -> dict[Queue, QueueState]:
+    """Return the state of every queue, by its name on these connections.
+
+    Raises:
+        TargetError: `target.unreachable`: a master or database could not be searched.
+        RefusedError: The user may not read a queue.
+    """
+    searched = search.search_names(masters, own_db_only=masters.entry.is_of_db)
+    require_complete(search.updated(searched.coverage, masters).gaps)
+    found = {}
+    for db, possible in searched.databases.items():
+        for master, link, some in masters.with_queues(possible.names):
+            with queues.selected(link, db):
+                for one in queues.look(link, some):
+                    queue, number = one.queue, link.db if db is None else db
+                    read = progress(link, queue)
+                    state = QueueState(queue.prefix, queue.name, number, master, one.counts, read)
+                    found[queue] = state
+    return found
+
+
+def require_complete(gaps: Sequence[str]) -> None:
+    """Refuse a result that covers only a part of the queues.
+
+    Raises:
+        TargetError: `target.unreachable`.
+    """
+    if gaps:
+        raise TargetError(
+            "target.unreachable",
+            "only a part of the queues can be read, and a part is never taken for a backup",
+            why="; ".join(gaps),
+            do="`sturdis queues TARGET` shows what can be read; for one database, end the "
+            "address with its number",
+        )
+
+
+def progress(link: Link, queue: Queue) -> Progress:
+    """Return the counters of a queue, whose database is selected."""
+    events = queue.key("events")
+    ends = (("XRANGE", events, "-", "+", "COUNT", 1), ("XREVRANGE", events, "+", "-", "COUNT", 1))
+    counter, first, last = ask(link, [("GET", queue.key("id")), *ends])
+    reply = link.call("XINFO", "STREAM", events)  # an error if there is no stream
+    info = dict(zip(reply[::2], reply[1::2], strict=True)) if isinstance(reply, tuple) else {}
+    added = count(info[b"entries-added"]) if b"entries-added" in info else None
+    last_id = int(counter) if isinstance(counter, bytes) and counter.isdigit() else 0
+    is_untrimmed = added is not None and added == info.get(b"length")
+    return Progress(last_id, _event_id(first), _event_id(last), added, is_untrimmed)
+
+
+def _event_id(reply: Reply) -> str:
+    match reply:
+        case ((bytes(event), _fields),):
+            return event.decode()
+    return ""
+
+
+def moving(masters: Masters, names: Sequence[Queue]) -> Iterator[str]:
+    """Yield why a scan of the masters may miss keys: a queue's slot is moving, or has moved."""
+    if not masters.is_cluster:
+        return
+    for master, link, some in masters.with_queues(names):
+        (reply,) = ask(link, [("CLUSTER", "NODES")])
+        nodes, listed = text(reply), slots.parse(text(reply))
+        for queue in (one for one in some if slots.tag_of(one.base)):
+            key = queue.key("meta")
+            if f"[{slots.slot_of(key)}-" in nodes or not listed.is_here(key):
+                yield f"{queue} is moving from {master} to another master"
+
+
+def sources(server: Reached, masters: Masters) -> tuple[str, ...]:
+    """Return the names of a server; it keeps at least one through a failover or resharding."""
+    addresses = (one.address.without_login() for one in (masters.entry, *masters.links.values()))
+    names = [one.partition("://")[2] for one in map(str, addresses)]
+    if server.sentinels:
+        group = server.sentinels
+        names = [f"{group.master_name} of {at.host}:{at.port}" for at in group.addresses]
+    scope = f" (database {masters.entry.db})" if masters.entry.is_of_db else ""
+    return tuple(f"{name}{scope}" for name in dict.fromkeys(names))

@@ -1,0 +1,92 @@
+"""`archive prove` for exports: restores one into a scratch server, and counts its jobs."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from sturdis import scratch, servers
+from sturdis.archive import segments
+from sturdis.archive.layout import Proof, shown_time
+from sturdis.archive.store import Store
+from sturdis.bullmq.queues import Queue
+from sturdis.errors import ArchiveError, ServerError
+from sturdis.exports import storage
+from sturdis.exports.records import Record
+from sturdis.exports.taking import Checkpoint
+from sturdis.local import binaries, clock
+from sturdis.queues import restore
+from sturdis.queues.export_format import ORPHANED
+from sturdis.redis import queues
+from sturdis.redis.client import Link
+from sturdis.restore.run import temporary_folder
+
+ANY_RELEASE = 5
+"""For queues that do not name their BullMQ: the release affects only the order of jobs."""
+
+
+def prove(
+    store: Store, record: Record, program: str | None = None, checkpoint: Checkpoint = lambda: None
+) -> Proof:
+    """Restore an export, compare each queue with its record, and store the result.
+
+    The live server cannot be compared: it has moved on, and an export is not of one moment.
+
+    Raises:
+        ArchiveError: `archive.store`.
+        ServerError: There is no scratch server, or it ended.
+    """
+    with temporary_folder("prove") as folder:
+        path = folder / "export.jsonl"
+        try:
+            storage.write_file(path, _interruptible(storage.read(store, record), checkpoint))
+        except ArchiveError as error:
+            if error.code != "archive.damaged":
+                raise
+            differences = [f"{error.what}: {error.why}"]
+        else:
+            databases = 1 + max((one.db for one in record.queues), default=0)
+            with _scratch_server(program, folder, databases) as link:
+                differences = [*_differences(link, path, record, checkpoint)]
+    at = shown_time(record.time_ms)
+    proof = Proof(clock.now_ms(), at, 0, record.jobs, len(record.queues), tuple(differences))
+    segments.store_proof(store, proof)
+    return proof
+
+
+def _interruptible(chunks: Iterator[bytes], checkpoint: Checkpoint) -> Iterator[bytes]:
+    for chunk in chunks:
+        checkpoint()
+        yield chunk
+
+
+@contextmanager
+def _scratch_server(program: str | None, folder: Path, databases: int) -> Iterator[Link]:
+    server = servers.choose(binaries.offers(program, None)).server
+    settings = ("--save", "", "--databases", str(databases))
+    try:
+        with scratch.serving(server.path, folder, settings) as (link, _address):
+            yield link
+    except (scratch.EndedError, OSError) as error:
+        raise ServerError(
+            "server.exited",
+            f"the export could not be restored into {server}",
+            why=str(error) or "it ended",
+            do="check that this machine has memory for all jobs, or name another --server",
+        ) from error
+
+
+def _differences(link: Link, path: Path, record: Record, checkpoint: Checkpoint) -> Iterator[str]:
+    saved = restore.read(path)
+    yield from saved.gaps
+    yield from (f"line {number}: {cause}" for number, cause in saved.causes.items())
+    release = 0 if all(saved.releases.values()) else ANY_RELEASE
+    restore.restore(link, path, saved, lambda _jobs: checkpoint(), release=release)
+    for one in record.queues:
+        with queues.selected(link, one.db):
+            queue = Queue(one.prefix, one.queue)
+            link.call("LREM", queue.key("wait"), 0, "0:0")  # the marker that wakes BullMQ 4
+            found = queues.look(link, [queue])
+        # Only totals can be compared: a job that was active returns as waiting.
+        restored = sum(found[0].counts.values()) if found else 0
+        if restored != (exported := one.jobs - one.counts.get(ORPHANED, 0)):
+            yield f"{one.name}: {restored:,} of {exported:,} jobs were restored"

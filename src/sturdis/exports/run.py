@@ -1,0 +1,170 @@
+"""`archive run --exports`: stores an export of all queues at an interval, and maintains them."""
+
+import math
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from threading import Event
+
+from msgspec import Struct
+
+from sturdis.archive import notices
+from sturdis.archive.maintenance import DAY_SECONDS, RETRY_SECONDS, Policy
+from sturdis.archive.store import Store
+from sturdis.errors import SturdisError
+from sturdis.exports import inventory, prove, taking
+from sturdis.exports.records import Record
+from sturdis.local import clock
+from sturdis.metrics.archive import ARCHIVE_HEALTHY, ARCHIVE_PROVEN, ARCHIVE_STORED
+from sturdis.metrics.samples import Sample
+from sturdis.reach import failover
+from sturdis.reach.reached import Reached
+
+EVERY = 60.0
+"""Default seconds between two exports."""
+
+RETRY_EXPORT_SECONDS = 10.0
+
+FATAL = ("archive.foreign", "format.newer")
+"""Errors that no retry ends."""
+
+
+class Exported(Struct, frozen=True):
+    """An export is stored."""
+
+    record: Record
+    is_first: bool
+    """Of this run."""
+
+
+class Lost(Struct, frozen=True):
+    """The server has lost most of its jobs since the export before."""
+
+    what: str
+
+
+Notice = Exported | Lost | notices.Notice
+
+
+class _StoppedError(Exception):
+    """Ends an export or a proof early."""
+
+
+class Exporter:
+    """Exports a server until it is stopped.
+
+    Args:
+        server: A single server, the master of a Sentinel group, or any node of a Redis Cluster.
+        store: The destination.
+        notify: Called with each notice.
+        every: Seconds from the start of one export to that of the next.
+        adopt: Whether the server has replaced the one that was exported there.
+        maintenance: When to prove and prune; None: never.
+    """
+
+    def __init__(
+        self,
+        server: Reached,
+        store: Store,
+        notify: Callable[[Notice], None],
+        *,
+        every: float = EVERY,
+        adopt: bool = False,
+        maintenance: Policy | None = None,
+    ) -> None:
+        self._server, self._store, self._notify = server, store, notify
+        self._every, self._adopt, self._policy = every, adopt, maintenance
+        self._stop = Event()
+        self._newest: Record | None = None
+        self._proof: notices.Proven | None = None
+        self._failing_since: float | None = None
+        self._maintenance_due = -math.inf
+
+    def run(self, stop: Event) -> None:
+        """Export until `stop` is set. After the first export, failures are reported and retried.
+
+        Raises:
+            SturdisError: As for `taking.take`.
+        """
+        self._stop = stop
+        while not stop.is_set():
+            began = time.monotonic()
+            try:
+                record = self._export()
+                self._maintain(record)
+                pause = (record.next_ms - record.time_ms) / 1000 - (time.monotonic() - began)
+            except _StoppedError:
+                return
+            except SturdisError as error:
+                if stop.is_set():  # the S3 client wraps what cancels an upload
+                    return
+                if self._newest is None or error.code in FATAL:
+                    raise
+                self._failing_since = self._failing_since or began
+                self._notify(notices.Interrupted(error.what, error.why))
+                pause = max(min(self._every, RETRY_EXPORT_SECONDS), time.monotonic() - began)
+            stop.wait(max(0, pause))
+
+    def samples(self) -> list[Sample]:
+        """Return the archive's metrics; any thread may call this."""
+        newest, proof = self._newest, self._proof.proof if self._proof else None
+        is_healthy = (
+            newest is not None
+            and self._failing_since is None
+            and not inventory.is_overdue(newest, clock.now_ms())
+            and not any(one.is_major and not one.is_made_up for one in newest.losses)
+            and not (proof and proof.differences)
+        )
+        found = [ARCHIVE_HEALTHY(int(is_healthy))]
+        if newest is not None:
+            found.append(ARCHIVE_STORED(newest.time_ms / 1000))
+        if proof is not None and not proof.differences:
+            found.append(ARCHIVE_PROVEN(proof.time_ms / 1000))
+        return found
+
+    def _checkpoint(self) -> None:
+        if self._stop.is_set():
+            raise _StoppedError
+
+    def _export(self) -> Record:
+        server = self._server = replace(
+            self._server, address=failover.current_address(self._server)
+        )
+        before, every_ms = self._newest, round(1000 * self._every)
+        adopt = self._adopt and before is None
+        record = self._newest = taking.take(
+            server, self._store, every_ms, self._checkpoint, adopt=adopt
+        )
+        self._notify(Exported(record, is_first=before is None))
+        if self._failing_since is not None:
+            self._notify(notices.Recovered(time.monotonic() - self._failing_since))
+            self._failing_since = None
+        known = {one.export_ms for one in before.losses} if before else set()
+        for loss in record.losses:
+            if loss.is_major and not loss.is_made_up and loss.export_ms not in known:
+                self._notify(Lost(inventory.describe_loss(loss, self._store)))
+        return record
+
+    def _maintain(self, record: Record) -> None:
+        """Prove the export if that is due, and prune only after a proof has passed."""
+        policy = self._policy
+        if policy is None or time.monotonic() < self._maintenance_due:
+            return
+        interval = policy.every or min(DAY_SECONDS, policy.keep or DAY_SECONDS)
+        self._maintenance_due = time.monotonic() + min(interval, RETRY_SECONDS)
+        try:
+            proof = prove.prove(self._store, record, policy.server, self._checkpoint)
+            self._proof = notices.Proven(proof)
+            self._notify(self._proof)
+            if not proof.differences:
+                self._prune(policy.keep)
+                self._maintenance_due = time.monotonic() + interval
+        except SturdisError as error:
+            self._checkpoint()
+            self._notify(notices.MaintenanceFailed(error.what, error.why, error.do))
+
+    def _prune(self, keep: float | None) -> None:
+        if keep is not None:
+            found, _held = inventory.prune(self._store, clock.now_ms() - round(1000 * keep))
+            if found.objects:
+                self._notify(notices.Removed(len(found.objects), found.size, found.since_ms))

@@ -1,0 +1,142 @@
+"""Reads and writes the objects of a store of exports.
+
+Every function raises `ArchiveError` with the code `archive.store` if the store fails.
+"""
+
+import hashlib
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from sturdis import formats, units
+from sturdis.archive import layout, segments
+from sturdis.archive import store as stores
+from sturdis.archive.layout import EXPORTS_MARKER
+from sturdis.archive.store import ExistsError, Store
+from sturdis.errors import ArchiveError, OutputError
+from sturdis.exports.records import DATA, FOLDER, RECORD, VERSION, Listing, Record, object_name
+
+_LEFTOVERS = (layout.MARKER, stores.PROBE)
+"""All that `archive run` has stored when the server refuses it a replica."""
+
+
+def require_usable(store: Store) -> Listing:
+    """Return the objects of a store that holds exports, or nothing.
+
+    Raises:
+        ArchiveError: `archive.foreign`: it holds something else.
+        FormatError: `format.newer`.
+    """
+    found = Listing.of(store.objects())
+    if EXPORTS_MARKER in found.sizes:
+        return _readable(store, found)
+    ours = (FOLDER, layout.PROOFS) if found.times else ()
+    if others := [one for one in found.sizes if not (one in _LEFTOVERS or one.startswith(ours))]:
+        is_archive = layout.MARKER in found.sizes
+        raise ArchiveError(
+            "archive.foreign",
+            f"{store} holds {'an archive of every write' if is_archive else 'something else'}",
+            why=f"found {units.listed(others, 3)}, and no {EXPORTS_MARKER}",
+            do="name an empty folder or prefix for the exports",
+        )
+    return found
+
+
+def mark(store: Store) -> None:
+    """Make a store one of exports."""
+    with suppress(ExistsError):
+        store.create(EXPORTS_MARKER, msgspec.json.encode({"format": VERSION}))
+
+
+def listing(store: Store) -> Listing:
+    """Return the objects of a store of exports.
+
+    Raises:
+        FormatError: `format.newer`.
+    """
+    return _readable(store, Listing.of(store.objects()))
+
+
+def _readable(store: Store, found: Listing) -> Listing:
+    formats.require_readable(str(store), b"".join(store.read(EXPORTS_MARKER)), VERSION)
+    return found
+
+
+def upload(store: Store, time_ms: int, chunks: Iterable[bytes]) -> tuple[int, str]:
+    """Store an export file, and return its size and hash. It counts once `complete` is called."""
+    stream = segments.SnapshotUpload(chunks)
+    store.upload(object_name(time_ms, DATA), stream)
+    return stream.size, stream.sha256
+
+
+def complete(store: Store, record: Record) -> None:
+    """Store the record of an uploaded export."""
+    store.upload(object_name(record.time_ms, RECORD), (msgspec.json.encode(record),))
+
+
+def read_record(store: Store, time_ms: int) -> Record:
+    """Return the record of an export.
+
+    Raises:
+        ArchiveError: `archive.damaged`.
+        FormatError: `format.newer`.
+    """
+    name = object_name(time_ms, RECORD)
+    content = b"".join(store.read(name))
+    formats.require_readable(name, content, VERSION)
+    try:
+        record = msgspec.json.decode(content, type=Record)
+    except (msgspec.MsgspecError, UnicodeError) as error:
+        raise layout.damaged(name, str(error)) from error
+    if record.time_ms != time_ms:
+        raise layout.damaged(name, "it describes another export")
+    return record
+
+
+def newest_first(store: Store, times: Iterable[int]) -> Iterator[Record]:
+    """Yield the records of exports, without the damaged ones."""
+    for time_ms in sorted(times, reverse=True):
+        try:
+            yield read_record(store, time_ms)
+        except ArchiveError as error:
+            if error.code != "archive.damaged":
+                raise
+
+
+def read(store: Store, record: Record) -> Iterator[bytes]:
+    """Yield an export file, and raise at its end if it is not what was stored.
+
+    Raises:
+        ArchiveError: `archive.damaged`.
+    """
+    name, digest = object_name(record.time_ms, DATA), hashlib.sha256()
+    for chunk in segments.decompress(name, store.read(name)):
+        digest.update(chunk)
+        yield chunk
+    if digest.hexdigest() != record.sha256:
+        raise layout.damaged(name, "its hash is not that of its record")
+
+
+def write_file(path: Path, chunks: Iterable[bytes]) -> None:
+    """Write a temporary file.
+
+    Raises:
+        OutputError: `output.file`.
+    """
+    try:
+        with path.open("xb") as file:
+            file.writelines(chunks)
+    except OSError as error:
+        raise no_room(error.strerror or str(error)) from error
+
+
+def no_room(why: str) -> OutputError:
+    """Return the error that the temporary copy of an export cannot be written."""
+    return OutputError(
+        "output.file",
+        "the temporary file of an export cannot be written",
+        why=why,
+        do="set TMPDIR to a folder with room for all jobs, and run this again",
+    )
