@@ -27,7 +27,8 @@ def _listen_address(
     if value is None:
         return None
     host, _colon, port = value.rpartition(":")
-    return host or "127.0.0.1", click.IntRange(0, 65535).convert(port, option, ctx)
+    number = click.INT.convert(port, option, ctx)
+    return host or "127.0.0.1", click.IntRange(0, 65535).convert(number, option, ctx)
 
 
 @click.command("run", cls=TargetCommand, needs_target=True)
@@ -94,7 +95,7 @@ def _listen_address(
 @source_options(needs_store=True, in_cluster=False)
 @json_option
 @click.pass_obj
-def run_command(output: Output, source: Source, *, exports: bool, **options: Any) -> None:
+def run_command(output: Output, /, source: Source, *, exports: bool, **options: Any) -> None:
     """Back up every write of a server, until Ctrl-C.
 
     It follows the server as a replica, and resumes where it stopped if the backlog allows. The user
