@@ -115,12 +115,14 @@ def test_one_of_three_busy_queues_is_obliterated_and_nothing_is_lost_or_run_twic
         f"for (const one of {[*names]}) {{ produce(one); work(one, one == 'mails' ? 60 : 0) }}"
     )
     site.app("await schedule('mails', 500)")
-    wait_until(lambda: site.server.call("LLEN", "bull:mails:wait") > 20, "mails has a backlog")
+    wait_until(lambda: site.server.call("LLEN", "bull:mails:wait") > 40, "mails has a backlog")
     since = site.now()
-    site.app("await addFlow('mails'); await (await add('mails', { delay: 2000 })).log('late')")
-    site.app("await add('mails', { jobId: 'order-7' })")
-    site.app("await queue('mails').obliterate({ force: true, count: 10 })")
-    site.app("await add('mails', { jobId: 'order-7', removeOnComplete: true })")
+    site.app(
+        "await addFlow('mails'); await (await add('mails', { delay: 2000 })).log('late');"
+        "await add('mails', { jobId: 'order-7' });"
+        "await queue('mails').obliterate({ force: true, count: 10 });"
+        "await add('mails', { jobId: 'order-7', removeOnComplete: true })"
+    )
     plan = site.restore("--to", since, "--dry-run")
     assert [one["accident"] for one in plan["accidents"]] == ["obliterate"]
     assert [one["id"] for one in plan["reused"]] == ["order-7"]
@@ -138,7 +140,8 @@ def test_one_of_three_busy_queues_is_obliterated_and_nothing_is_lost_or_run_twic
     wait_until(lambda: site.server.call("ZSCORE", "bull:mails:repeat", "tick") != ticks, "it ticks")
     assert site.restore("--to", since, "--new-ids")["jobs"] == 0
     ran = site.app("return ledger.ran")
-    assert [job for one in names for job, times in Counter(ran[one]).items() if times > 1] == []
+    runs = Counter(job for one in names for job in ran[one] if isinstance(job, int))  # no ticks
+    assert max(runs.values()) == 1
     wait_until_stored(site.server)
     log = sturdis("archive", "log", site.store).stdout.splitlines()
     assert [line for line in log if "paused" in line and "bull:mails" not in line] == []
@@ -240,3 +243,18 @@ def test_a_job_that_came_back_in_a_gap_and_ran_is_not_restored_again(tmp_path):
             answer = sturdis("restore", str(store), url, "--queue", "mails", "--yes")
         assert "gap " in answer.stderr
         assert server.call("LRANGE", "bull:mails:wait", 0, -1) == (b"2",)
+
+
+def test_a_queue_is_found_in_its_database_under_its_prefix(site):
+    options = "{ connection: { ...connection, db }, prefix: '{app}' }"
+    site.app(
+        f"for (const db of [1, 2]) {{ const one = new library.Queue('mails', {options});"
+        "await one.add('job', { db }); await one.drain() }"
+    )
+    wait_until_stored(site.server)
+    words = ("restore", site.store, "--queue", "{app}:mails", "--json")
+    alone = json.loads(sturdis(*words, "--to", "1h ago", "--dry-run").stdout)
+    assert (alone["target"], [one["db"] for one in alone["queues"]]) == (None, [1, 2])
+    assert sturdis(*words, "--to", "before:drain", f"{site.url}/2", "-y").returncode == 0
+    lengths = [(("SELECT", db), ("LLEN", "{app}:mails:wait")) for db in (1, 2)]
+    assert [site.server.call_all(one)[1] for one in lengths] == [0, 1]

@@ -10,6 +10,8 @@ from sturdis.archive.layout import Segment
 from sturdis.archive.store import open_store
 from sturdis.archive.stream_commands import StreamCommand, commands, has_flush, units
 
+LONGEST_OBLITERATE_MS = 1_800_000
+
 
 class Logged(Struct, frozen=True):
     """A command that a server executed."""
@@ -56,9 +58,20 @@ def find_events(
             return True
         return has_flush(body)
 
+    found = _after_pauses(found) if {*kinds} == {"obliterate"} else found
     stream = (unit for segment in found if may_have_one(segment.body) for unit in units(segment))
     events = deletions.events((unit for unit in stream if unit.offset >= start), Detector(bases))
     return (event for event in events if event.kind in kinds)
+
+
+def _after_pauses(found: Iterable[Segment]) -> Iterator[Segment]:
+    """Yield the segments that can be part of an obliterate, which begins by pausing its queue."""
+    until_ms = 0
+    for segment in found:
+        if b"paused" in segment.body or b":delay\r\n" in segment.body:  # its first or last step
+            until_ms = segment.head.time_ms + LONGEST_OBLITERATE_MS
+        if segment.head.time_ms <= until_ms:
+            yield segment
 
 
 def accidents(address: str) -> Iterator[Event]:

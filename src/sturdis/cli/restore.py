@@ -21,13 +21,14 @@ from sturdis.cli.output import Output
 from sturdis.cli.progress import show_copying
 from sturdis.cli.targets import TargetCommand, refuse_addresses, several_targets
 from sturdis.commands import PLAIN
-from sturdis.errors import UsageError
+from sturdis.errors import TargetError, UsageError
 from sturdis.local import clock
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from sturdis.bullmq.queues import Queue
+    from sturdis.reach.reached import Reached
     from sturdis.restore.plan import Wanted
     from sturdis.restore.points import Resolved
     from sturdis.restore.run import Restored
@@ -182,10 +183,23 @@ def _resolve(
     return found
 
 
+def _live_server(output: Output, typed: _Typed) -> "Reached | None":
+    """Return the master that queues are restored into; a dry run may do without."""
+    from sturdis.reach.server import at_address
+
+    try:
+        server = at_address(typed.reach.server(output, typed.place, "restore", typed.store))
+    except TargetError as error:
+        if typed.dry_run and error.code == "target.none":
+            return None
+        raise
+    server.require_master("restore")
+    return server
+
+
 def _restore_queues(output: Output, typed: _Typed, wanted: "Wanted") -> None:
     from sturdis.bullmq.queues import Queue, named
     from sturdis.cli import restore_queue
-    from sturdis.reach.server import at_address
     from sturdis.restore import plan
     from sturdis.restore.lost_jobs import Policy
     from sturdis.restore.undo import UndoRequest
@@ -201,13 +215,13 @@ def _restore_queues(output: Output, typed: _Typed, wanted: "Wanted") -> None:
             why="it restores into the running server, whose workers go on",
             do="sturdis restore STORE --queue QUEUE --to TIME --into redis://HOST:PORT",
         )
-    names = [*map(named, dict.fromkeys(typed.queue))]
-    server = at_address(typed.reach.server(output, typed.place, "restore", typed.store))
-    server.require_master("restore")
-    server.require_one_server("restore --queue", "name the single server that was archived")
-    with server.link() as link:
-        restore_queue.wait_for_archiver(output, typed.store, link)
-        queues = [Queue(one.prefix, one.name, link.db if link.is_of_db else None) for one in names]
+    queues = [*map(named, dict.fromkeys(typed.queue))]
+    if server := _live_server(output, typed):
+        server.require_one_server("restore --queue", "name the single server that was archived")
+        with server.link() as link:
+            restore_queue.wait_for_archiver(output, typed.store, link)
+        if server.address.is_of_db:
+            queues = [Queue(one.prefix, one.name, server.address.db) for one in queues]
     wanted = plan.BeforeAccident() if isinstance(wanted, plan.Latest) else wanted
     since = _resolve(output, typed, wanted, queues).point
     assert isinstance(since, plan.AtTime | plan.AtOffset)  # noqa: S101  nothing else can be typed
@@ -269,7 +283,8 @@ def _restore_all(output: Output, typed: _Typed, wanted: "Wanted") -> None:
     restored = replace(restored, gaps=found.gaps)
     if output.json:
         more = {"accident": found.accident and found.accident.values(), "earlier": found.earlier}
-        output.value(_values(restored) | _values(more))
+        target_name = restored.place if typed.is_server and restored.place else None
+        output.value(_values(restored) | _values(more) | {"target": target_name})
     else:
         output.text(_text(restored, found))
 

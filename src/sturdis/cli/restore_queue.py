@@ -16,7 +16,7 @@ from sturdis.cli.queue_changes import logged
 from sturdis.cli.queue_export import job_progress
 from sturdis.local import signals
 from sturdis.queues import scripts
-from sturdis.queues.restore import Restored
+from sturdis.queues.restore import Restored, Saved, read
 from sturdis.queues.restore_conflicts import Conflict
 from sturdis.reach.reached import Reached
 from sturdis.redis.client import Link
@@ -68,22 +68,28 @@ def wait_for_archiver(output: Output, store: str, link: Link) -> None:
         )
 
 
-def run(output: Output, request: UndoRequest, server: Reached, choices: Choices) -> None:
-    """Recover the deleted jobs from the archive, show the plan, and restore them."""
+def run(output: Output, request: UndoRequest, server: Reached | None, choices: Choices) -> None:
+    """Recover the deleted jobs from the archive, show the plan, and restore them.
+
+    Without a server it only shows what the archive has.
+    """
     with signals.unwinding(), temporary_folder("undo") as folder:
         path = folder / "deleted.jsonl"
         found = undo.recover(request, path, show_copying)
         origin = Origin([*_heading(request, found)], _recovered_values(found), found)
-        if found.events and found.queues:
+        if found.queues and server:
             restore_file(output, server, path, origin, choices)
-        elif output.json:
-            counts = {"jobs": 0, "counts": {}, "queues": []}
-            output.value(
-                {"target": server.name, "dry_run": choices.dry_run, **counts, **origin.values}
-            )
-        else:
-            names = ", ".join(queue.base for queue in request.queues)
-            output.text("\n".join((*origin.heading, f"nothing  was deleted from {names} since")))
+            return
+        saved = read(path) if found.queues else Saved()
+    plan, names = Plan(saved, saved.jobs), ", ".join(queue.base for queue in request.queues)
+    if output.json:
+        run_values = {"target": server and server.name, "dry_run": choices.dry_run}
+        output.value({**run_values, **origin.values, **_plan_values(plan)})
+    elif found.queues:
+        unseen = "unknown  which of them the server has, and which ids are in use: add --into"
+        output.text("\n".join((*origin.heading, *_plan(plan, origin, choices), unseen)))
+    else:
+        output.text("\n".join((*origin.heading, f"nothing  was deleted from {names} since")))
 
 
 def restore_file(
@@ -167,7 +173,7 @@ def _exceptions(plan: Plan, found: Recovered | None, choices: Choices) -> Iterat
     """Yield the lines about jobs that do not return as they were."""
     if found and found.interrupted:
         yield f"unknown  the outcome of {_ids(found.interrupted)} that workers were running"
-        yield "         such jobs return as failed; --rerun-active runs them again instead"
+        yield "         they return as failed, for `sturdis queues retry`; --rerun-active runs them"
     if there := plan.present + plan.before + (found.back if found else 0):
         yield f"skips    {_counted(there, 'job')} that the server has, or that ran since"
     if found and (found.removed or found.removed_schedulers):
