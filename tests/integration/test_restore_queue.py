@@ -9,8 +9,11 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from sturdis.address import Address
+from sturdis.archive import log, segments
+from sturdis.archive.layout import Place, SegmentObject
 from sturdis.archive.notices import Followed
 from sturdis.archive.store import open_store
 from sturdis.bullmq.queues import Queue
@@ -143,10 +146,10 @@ def test_one_of_three_busy_queues_is_obliterated_and_nothing_is_lost_or_run_twic
     runs = Counter(job for one in names for job in ran[one] if isinstance(job, int))  # no ticks
     assert max(runs.values()) == 1
     wait_until_stored(site.server)
-    log = sturdis("archive", "log", site.store).stdout.splitlines()
-    assert [line for line in log if "paused" in line and "bull:mails" not in line] == []
-    assert sum("obliterate of bull:mails" in line for line in log) == 1
-    assert not any("bull:mails:delay " in line for line in log)  # one of its commands
+    lines = sturdis("archive", "log", site.store).stdout.splitlines()
+    assert [line for line in lines if "paused" in line and "bull:mails" not in line] == []
+    assert sum("obliterate of bull:mails" in line for line in lines) == 1
+    assert not any("bull:mails:delay " in line for line in lines)  # one of its commands
 
 
 @pytest.mark.parametrize("keys", ["*", "wait", "[0-9]*", "[cd][oe][ml]*ed"])
@@ -258,3 +261,17 @@ def test_a_queue_is_found_in_its_database_under_its_prefix(site):
     assert sturdis(*words, "--to", "before:drain", f"{site.url}/2", "-y").returncode == 0
     lengths = [(("SELECT", db), ("LLEN", "{app}:mails:wait")) for db in (1, 2)]
     assert [site.server.call_all(one)[1] for one in lengths] == [0, 1]
+
+
+def test_old_damage_does_not_end_the_search_for_an_accident(site):
+    for code in ("await add('mails')", "await queue('mails').drain()", "await add('mails')"):
+        site.app(code)
+        wait_until_stored(site.server)
+    store = open_store(site.store)
+    (chain,) = segments.chains(store)
+    skipped, damaged = [], SegmentObject(Place(0, 0, 0))  # listed, and gone
+    read = log.read_intact(
+        store, replace(chain, segments=(damaged, *chain.segments)), skipped.append
+    )
+    assert [event.kind for event in log.find_events(read, ["drain"])] == ["drain"]
+    assert skipped == [damaged]

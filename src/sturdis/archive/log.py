@@ -6,9 +6,10 @@ from msgspec import Struct
 
 from sturdis.archive import deletions, layout, segments
 from sturdis.archive.deletions import Detector, Event
-from sturdis.archive.layout import Segment
-from sturdis.archive.store import open_store
+from sturdis.archive.layout import Chain, Segment, SegmentObject
+from sturdis.archive.store import Store, open_store
 from sturdis.archive.stream_commands import StreamCommand, commands, has_flush, units
+from sturdis.errors import ArchiveError
 
 LONGEST_OBLITERATE_MS = 1_800_000
 
@@ -42,6 +43,30 @@ def _logged(segment: Segment) -> Iterator[tuple[int, Logged]]:
         if command.start >= prefix:
             offset = head.start + command.start - prefix
             yield offset, Logged(head.time_ms, layout.position(head.history, offset), command)
+
+
+def read_intact(
+    store: Store, chain: Chain, skipped: Callable[[SegmentObject], None] = lambda _object: None
+) -> Iterator[Segment]:
+    """Yield the segments of a chain; an object that is damaged is passed to `skipped`.
+
+    Raises:
+        ArchiveError: `archive.store`.
+    """
+    left, number = chain.segments, 0
+    while left:
+        try:
+            for segment in segments.read_segments(store, chain, left):
+                number = segment.head.number + 1
+                yield segment
+        except ArchiveError as error:
+            if error.code != "archive.damaged":
+                raise
+            unread = tuple(stored for stored in left if stored.behind > number) or left[-1:]
+            skipped(unread[0])
+            left = unread[1:]
+        else:
+            return
 
 
 def find_events(
@@ -90,9 +115,7 @@ def summarised(address: str, wanted: Callable[[StreamCommand], bool]) -> Iterato
     """
     store = open_store(address)
     for chain in segments.chains(store):
-        ahead = find_events(
-            segments.read_segments(store, chain, chain.segments), deletions.ACCIDENTS
-        )
+        ahead = find_events(read_intact(store, chain), deletions.ACCIDENTS)
         event, detector = next(ahead, None), Detector()
         for segment in segments.read_segments(store, chain, chain.segments):
             hidden = {

@@ -22,11 +22,13 @@ from sturdis.cli.progress import show_copying
 from sturdis.cli.targets import TargetCommand, refuse_addresses, several_targets
 from sturdis.commands import PLAIN
 from sturdis.errors import TargetError, UsageError
+from sturdis.exports.detect import store_of_exports
 from sturdis.local import clock
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from sturdis.archive.store import Store
     from sturdis.bullmq.queues import Queue
     from sturdis.reach.reached import Reached
     from sturdis.restore.plan import Wanted
@@ -106,7 +108,8 @@ class _Typed:
 @click.option(
     "--pause/--no-pause",
     default=None,
-    help="Pause the restored queues (default: if the archive has later writes).",
+    help="Pause the restored queues (default: if the archive has later writes; from exports, if"
+    " jobs may have run since).",
 )
 @click.option(
     "--server",
@@ -137,7 +140,9 @@ def command(output: Output, /, target: str | None, place: str | None, **options:
     is_server = target is not None or "://" in (place or "")
     typed = _Typed(place=place if target is None else target, is_server=is_server, **options)
     wanted = plan.parse_moment(typed.moment, clock.now_ms())
-    if typed.queue:
+    if typed.queue and (exports := store_of_exports(typed.store)):
+        _restore_from_exports(output, typed, wanted, exports)
+    elif typed.queue:
         _restore_queues(output, typed, wanted)
     elif unused := [name for name in _QUEUE_OPTIONS if options[name]]:
         option = f"--{unused[0].replace('_', '-')}"
@@ -229,6 +234,28 @@ def _restore_queues(output: Output, typed: _Typed, wanted: "Wanted") -> None:
     choices = restore_queue.Choices(typed.dry_run, typed.yes, typed.new_ids, typed.release or 0)
     request = UndoRequest(typed.store, since, queues, policy, typed.server)
     restore_queue.run(output, request, server, choices)
+
+
+def _restore_from_exports(output: Output, typed: _Typed, wanted: "Wanted", store: "Store") -> None:
+    from sturdis.bullmq.queues import named
+    from sturdis.cli import restore_exports, restore_queue
+    from sturdis.reach.server import at_address
+    from sturdis.restore.lost_jobs import Policy
+
+    if typed.replace or typed.server or (typed.place is not None and not typed.is_server):
+        raise UsageError(
+            "usage",
+            "a restore from exports cannot be combined with a folder, --replace or --server",
+            why="it adds the missing jobs to the running server, and needs no other",
+            do="sturdis restore STORE --queue QUEUE --into redis://HOST:PORT",
+        )
+    names = [*dict.fromkeys(map(named, typed.queue))]
+    server = at_address(typed.reach.server(output, typed.place, "restore", typed.store))
+    server.require_master("restore")
+    policy = Policy(typed.include_removed, typed.new_ids, typed.rerun_active)
+    choices = restore_queue.Choices(typed.dry_run, typed.yes, typed.new_ids, typed.release or 0)
+    request = restore_exports.Request(store, names, wanted, policy, typed.pause)
+    restore_exports.run(output, request, server, choices)
 
 
 def _require_destination(typed: _Typed) -> None:

@@ -162,6 +162,8 @@ def _plan(plan: Plan, origin: Origin, choices: Choices) -> Iterator[str]:
         yield f"restores {queue}: {counted}"
     if not plan.jobs:
         yield "restores no jobs"
+    if damaged := plan.saved.damaged:
+        yield f"skips    {_counted(len(damaged), 'invalid job')}: {plan.saved.causes[damaged[0]]}"
     if plan.saved.schedulers:
         yield f"         {_counted(plan.saved.schedulers, 'scheduler')}, unless registered again"
     for queue in (queue for queue, line in plan.saved.settings.items() if line.is_paused):

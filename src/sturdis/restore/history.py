@@ -36,6 +36,8 @@ Words = Sequence[bytes]
 _STATES = {b"wait": "waiting", b"paused": "waiting", b"active": "active"} | {
     name.encode(): name for name in SCORED
 }
+_BULL = 2
+"""The `major` of Bull in an export."""
 _HASH_WRITES = (b"HSET", b"HMSET")
 _NEVER_JOBS = (Role.DEDUPLICATION, Role.METRICS, Role.SETTINGS, Role.TRANSIENT)
 
@@ -183,7 +185,7 @@ class History:
         BullMQ 5 and 6 spare their hashes, but then trim the list by count, from its newest end.
         """
         oldest = min((job.rank for job in drained if job.state == "waiting"), default=math.inf)
-        ids = (b"repeat:%b:%b" % (name, one.next) for name, one in self._schedulers.items())
+        ids = (b"repeat:%b:%d" % (name, float(one.next)) for name, one in self._schedulers.items())
         spared = filter(None, map(self.jobs.get, ids))
         return [job for job in spared if job.state == "waiting" and job.rank > oldest]
 
@@ -243,7 +245,7 @@ class History:
             self._settings["paused"] = "1"
             return
         # Bull 4 sets the field after its own key, which has recorded the pause already.
-        if name == b"HSET" and words[2] == b"paused" and self.major != 2:  # noqa: PLR2004
+        if name == b"HSET" and words[2] == b"paused" and self.major != _BULL:
             self._was_paused = "paused" in self._settings
         update_hash(self._settings, name, words)
 
@@ -320,7 +322,7 @@ class History:
 
 def scored_members(words: Words) -> Iterable[tuple[bytes, bytes]]:
     """Return the members of a ZADD with their scores, whatever flags precede them."""
-    flags = (b"NX", b"XX", b"GT", b"LT", b"CH")
+    flags = (b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR")
     start = next(at for at in range(2, len(words)) if words[at].upper() not in flags)
     return zip(words[start + 1 :: 2], words[start::2], strict=True)
 

@@ -1,6 +1,7 @@
 """Resolves what `--to` names, such as `before:drain` or a bare number, by reading the archive."""
 
 from collections.abc import Collection, Iterator, Sequence
+from functools import cache
 from itertools import pairwise
 
 from msgspec import Struct
@@ -9,7 +10,7 @@ from msgspec.structs import replace
 from sturdis.aof.copying import CopyProgress
 from sturdis.archive import log, segments, shrinkage
 from sturdis.archive.deletions import ACCIDENTS, Event
-from sturdis.archive.layout import Chain, Place, Segment
+from sturdis.archive.layout import Chain, Place, Segment, SegmentObject
 from sturdis.archive.shrinkage import Shrinkage
 from sturdis.archive.store import Store
 from sturdis.bullmq.queues import Queue
@@ -151,26 +152,50 @@ def _before(
     is_flush = isinstance(wanted, BeforeFlush)
     kind = wanted.kind if isinstance(wanted, BeforeAccident) else "flushall"
     kinds = ("flushall", "flushdb") if is_flush else (kind,) if kind else ACCIDENTS
-    gaps, bases = gaps_between(store, whole), [queue.base.encode() for queue in queues]
-    found = []
-    for number, chain in enumerate(whole):
-        total = sum(stored.count for stored in chain.segments)
-        read = segments.read_segments(store, chain, chain.segments)
-        read = with_progress(read, total, tell, "searching the archive")
-        found += [
-            Resolved(AtOffset(event.offset, event.history), event, tuple(reversed(gaps[number:])))
-            for event in log.find_events(read, kinds, bases)
-            if not queues or hits(event, queues)
-        ]
-    exact = [one for one in found if one.accident and one.accident.kind == kind] or found
-    if len(exact) > 1:
-        raise AmbiguousError(exact)
-    if exact:
-        return exact[0]
+    found, damaged = _search(store, whole, kinds, queues, tell)
+
+    between = cache(lambda number: gaps_between(store, whole[number:]))
+
+    def gaps_after(number: int, time_ms: int) -> tuple[Gap, ...]:
+        gaps = (*between(number), *(g for g in damaged if g.since_ms >= time_ms))
+        return tuple(sorted(gaps, key=lambda gap: -gap.since_ms))
+
+    choices = [
+        Resolved(AtOffset(event.offset, event.history), event, gaps_after(number, event.time_ms))
+        for number, event in [pair for pair in found if pair[1].kind == kind] or found
+    ]
+    if len(choices) > 1:
+        raise AmbiguousError(choices)
+    if choices:
+        return choices[0]
     if is_flush:
-        raise plan.no_flush(gaps[::-1])
+        raise plan.no_flush(gaps_after(0, 0))
     names = " or ".join(queue.base for queue in queues)
-    raise plan.no_accident(f"{kind or 'accident'}{f' of {names}' if names else ''}", gaps[::-1])
+    sought = f"{kind or 'accident'}{f' of {names}' if names else ''}"
+    raise plan.no_accident(sought, gaps_after(0, 0))
+
+
+def _search(
+    store: Store,
+    whole: Sequence[Chain],
+    kinds: Collection[str],
+    queues: Collection[Queue],
+    tell: Tell,
+) -> tuple[list[tuple[int, Event]], list[Gap]]:
+    """Return the events with the index of their chain, and the intervals that are damaged."""
+    found, damaged, bases = [], [], [queue.base.encode() for queue in queues]
+    for number, chain in enumerate(whole):
+        skipped: list[SegmentObject] = []
+        total = sum(stored.count for stored in chain.segments)
+        read = log.read_intact(store, chain, skipped.append)
+        events = log.find_events(
+            with_progress(read, total, tell, "searching the archive"), kinds, bases
+        )
+        found += [(number, event) for event in events if not queues or hits(event, queues)]
+        for stored in skipped:
+            after = (one.place for one in chain.segments if one.number > stored.number)
+            damaged.append(Gap(stored.place.time_ms, next(after, stored.place).time_ms, None))
+    return found, damaged
 
 
 def gaps_between(store: Store, whole: Sequence[Chain]) -> list[Gap]:
