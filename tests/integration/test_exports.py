@@ -1,5 +1,6 @@
 """`archive run --exports` and the commands for its store, on servers that allow no replica."""
 
+import itertools
 import json
 import signal
 import subprocess
@@ -213,6 +214,23 @@ def test_after_a_drain_the_events_say_what_has_run(site, package):
 
 
 @node
+def test_a_drain_is_found_after_later_exports_but_work_is_no_accident(site):
+    with application(site) as app:
+        app(add(30))
+        site.export()
+        app(finish(10))
+        before = site.export()
+        assert before.losses == ()
+        app(finish(2) + "await queue('mails').drain();")
+        site.export()
+        site.export()
+    assert site.restore("--to", "before:drain", "--dry-run")["export_ms"] == before.time_ms
+    assert site.restore()["jobs"] == 18
+    assert not is_paused(site.server)
+    site.archive("status")
+
+
+@node
 @pytest.mark.parametrize("package", ["bull", "bullmq-4", "bullmq"])
 def test_after_an_obliterate_the_queue_returns_paused(site, package):
     with application(site, package) as app:
@@ -353,6 +371,20 @@ def test_an_export_is_taken_again_if_a_queue_is_deleted_meanwhile(site):
         steps.append(1)
 
     assert taking.take(at_address(site.url), site.store, HOUR_MS, recreate_once).jobs == 2
+
+
+def test_short_lived_queues_do_not_prevent_an_export(site):
+    plant(site.server, "mails", 3)
+    numbers = itertools.count()
+
+    def replace_temporary_queue():
+        for key in site.server.call("KEYS", "bull:temporary-*"):
+            site.server.call("DEL", key)
+        plant(site.server, f"temporary-{next(numbers)}", 1)
+
+    replace_temporary_queue()
+    record = taking.take(at_address(site.url), site.store, HOUR_MS, replace_temporary_queue)
+    assert [(one.queue, one.jobs) for one in record.queues] == [("mails", 3)]
 
 
 def test_a_cluster_is_exported_whole_or_not_at_all(tmp_path):

@@ -2,26 +2,28 @@
 
 from collections.abc import Sequence
 
+from msgspec.structs import replace
+
 from sturdis import units
 from sturdis.archive.layout import shown_time
 from sturdis.archive.store import Store
 from sturdis.bullmq.queues import Queue
 from sturdis.errors import ArchiveError
 from sturdis.exports import live, retention, storage
-from sturdis.exports.records import Listing, QueueState, Record
+from sturdis.exports.records import Listing, Loss, QueueState, Record
 from sturdis.redis import queues
 from sturdis.redis.client import Link
 from sturdis.redis.masters import Masters
 from sturdis.restore import plan
 
-DELETING = ("obliterate", "del", "flushdb")
-"""Accidents that exports show, though not which of them it was: the queue's counters start anew."""
+DRAINING = ("drain", "clean")
+"""Accidents that leave the queue itself. Exports tell them from the others, but not apart."""
 
 
 def choose(store: Store, link: Link, names: Sequence[Queue], wanted: plan.Wanted) -> Record:
-    """Return the last export that ended before a time, or before the queues were deleted.
+    """Return the last export that ended before a time, or before an accident in the queues.
 
-    `Latest` means the one before their last deletion, and the newest if none is known.
+    `Latest` means the one before their last accident, and the newest if none is known.
 
     Raises:
         ArchiveError: `archive.moment`, `archive.damaged`; `archive.store`.
@@ -31,20 +33,21 @@ def choose(store: Store, link: Link, names: Sequence[Queue], wanted: plan.Wanted
         raise _not_held(store, "no export is stored yet", "none has been completed")
     if isinstance(wanted, plan.AtTime):
         return _before_time(store, listing, wanted.time_ms)
-    is_deletion = isinstance(wanted, plan.BeforeFlush) or (
-        isinstance(wanted, plan.BeforeAccident) and wanted.kind in DELETING
-    )
-    if not (is_deletion or isinstance(wanted, plan.Latest)):
-        why = "they have no positions, and a drain or clean looks like jobs that were worked off"
-        raise _not_held(store, "that point cannot be found in exports", why)
+    if isinstance(wanted, plan.AtOffset | plan.UpTo):
+        raise _not_held(store, "exports have no positions", "they are not taken by replication")
     newest = storage.read_record(store, listing.times[-1])
-    times = _before_deletions(link, newest, listing, names)
-    if is_deletion and len(times) != 1:
-        shown = units.listed([shown_time(one) for one in reversed(times)], 5)
-        why = f"after each of the exports of {shown}" if times else "its counters never went back"
-        what = "the queue was deleted several times" if times else "the queue was not deleted"
-        raise _not_held(store, what, why)
-    return storage.read_record(store, times[-1]) if times else newest
+    found = _losses(link, newest, listing, names)
+    if isinstance(wanted, plan.Latest):
+        return storage.read_record(store, max(one.export_ms for one in found)) if found else newest
+    is_drain = isinstance(wanted, plan.BeforeAccident) and wanted.kind in DRAINING
+    times = sorted({one.export_ms for one in found if one.is_drain == is_drain}, reverse=True)
+    if not times:
+        why = "the events explain the counts" if is_drain else "the counters never went back"
+        raise _not_held(store, "the exports show no such accident in the queue", why)
+    if times[1:]:
+        shown = units.listed([*map(shown_time, times)], 5)
+        raise _not_held(store, "several accidents fit", f"one follows each export of {shown}")
+    return storage.read_record(store, times[0])
 
 
 def _before_time(store: Store, listing: Listing, time_ms: int) -> Record:
@@ -57,23 +60,19 @@ def _before_time(store: Store, listing: Listing, time_ms: int) -> Record:
     raise _not_held(store, f"no export was complete at {shown_time(time_ms)}", why)
 
 
-def _before_deletions(
-    link: Link, newest: Record, listing: Listing, names: Sequence[Queue]
-) -> list[int]:
-    """Return the times of the last exports before each deletion of the queues."""
-    bases = {one.base for one in names}
-    times = {
-        loss.export_ms
-        for loss in retention.losses(newest, newest.queues, listing)
-        if any(queue.base in bases for queue in loss.queues)
-    }
+def _losses(link: Link, newest: Record, listing: Listing, names: Sequence[Queue]) -> list[Loss]:
+    """Return the losses of the queues between two exports, and since the newest."""
+    exported, now = matching(newest, link, names), list[QueueState]()
     with Masters(link) as masters:
-        for one in (one for one in matching(newest, link, names) if one.jobs):
+        for one in exported:
             queue = destination(link, one.name)
             with queues.selected(master := masters.link_of(queue), queue.db):
-                if retention.was_deleted(one.progress, live.progress(master, queue)):
-                    times.add(newest.time_ms)
-    return sorted(times)
+                now += (
+                    replace(state, db=one.db) for state in live.states(master, [queue]).values()
+                )
+    found = retention.losses(replace(newest, queues=tuple(exported)), now, listing)
+    bases = {one.base for one in names}
+    return [one for one in found if any(queue.base in bases for queue in one.queues)]
 
 
 def matching(record: Record, link: Link, names: Sequence[Queue]) -> list[QueueState]:

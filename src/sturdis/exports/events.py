@@ -60,9 +60,9 @@ class Events:
         self._was_cleaned = False
         # A new queue reuses ids, and only the `added` events tell its jobs from the exported ones.
         if now.last_event and (now.is_untrimmed or not self.was_deleted):
-            for event, fields in _entries(link, key, exported.event_before, now.last_event):
+            for event, fields in _entries(link, key, exported.before.last_event, now.last_event):
                 self._note(event, fields)
-        ends = (exported.event_before, exported.progress.last_event)
+        ends = (exported.before.last_event, exported.progress.last_event)
         # Checked last, since the stream is trimmed while it is read.
         is_complete = all(ends) and all(ask(link, [("XRANGE", key, at, at) for at in ends]))
         self.evidence = Evidence(is_complete, self._was_cleaned, clock.now_ms())

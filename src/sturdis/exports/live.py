@@ -26,11 +26,17 @@ def survey(masters: Masters) -> dict[Queue, QueueState]:
     for db, possible in searched.databases.items():
         for master, link, some in masters.with_queues(possible.names):
             with queues.selected(link, db):
-                for one in queues.look(link, some):
-                    queue, number = one.queue, link.db if db is None else db
-                    read = progress(link, queue)
-                    state = QueueState(queue.prefix, queue.name, number, master, one.counts, read)
-                    found[queue] = state
+                found |= states(link, some, master)
+    return found
+
+
+def states(link: Link, names: Sequence[Queue], master: str = "") -> dict[Queue, QueueState]:
+    """Return the states of those queues that exist; their database is selected."""
+    found = {}
+    for one in queues.look(link, names):
+        queue, now = one.queue, progress(link, one.queue)
+        db = link.db if queue.db is None else queue.db
+        found[queue] = QueueState(queue.prefix, queue.name, db, master, one.counts, now, now)
     return found
 
 

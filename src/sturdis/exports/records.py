@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from sturdis import formats
 from sturdis.archive import layout
-from sturdis.bullmq.queues import Queue
+from sturdis.bullmq.queues import Queue, unfinished
 
 VERSION = formats.FIRST
 
@@ -44,8 +44,8 @@ class QueueState(Struct, frozen=True):
     counts: Mapping[str, int]
     progress: Progress
     """After it was read."""
-    event_before: str = ""
-    """Its last event before it was read: what happened to its jobs later follows that one."""
+    before: Progress
+    """Before it was read: whatever happened to its jobs later follows this last event."""
 
     @property
     def name(self) -> Queue:
@@ -57,9 +57,14 @@ class QueueState(Struct, frozen=True):
         """Its jobs in all states."""
         return sum(self.counts.values())
 
+    @property
+    def unfinished(self) -> int:
+        """Its jobs that are still to run."""
+        return unfinished(self.counts) - self.counts.get("orphaned", 0)
+
 
 class Loss(Struct, frozen=True):
-    """Queues with jobs that were deleted after an export."""
+    """Queues that lost jobs after an export."""
 
     export_ms: int
     """The last export that has them."""
@@ -67,6 +72,8 @@ class Loss(Struct, frozen=True):
     jobs: int
     is_major: bool
     """Whether they held most jobs of the server, or of one master: it came back empty."""
+    is_drain: bool = False
+    """Whether only jobs were deleted, and not the queues."""
     is_made_up: bool = False
     """Whether they have held a similar number of jobs since."""
 

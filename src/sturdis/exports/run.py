@@ -133,7 +133,7 @@ class Exporter:
         before, every_ms = self._newest, round(1000 * self._every)
         adopt = self._adopt and before is None
         record = self._newest = taking.take(
-            server, self._store, every_ms, self._checkpoint, adopt=adopt
+            server, self._store, every_ms, self._checkpoint, adopt=adopt, previous=before
         )
         self._notify(Exported(record, is_first=before is None))
         if self._failing_since is not None:

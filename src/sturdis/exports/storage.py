@@ -16,7 +16,16 @@ from sturdis.archive import store as stores
 from sturdis.archive.layout import EXPORTS_MARKER
 from sturdis.archive.store import ExistsError, Store
 from sturdis.errors import ArchiveError, OutputError
-from sturdis.exports.records import DATA, FOLDER, RECORD, VERSION, Listing, Record, object_name
+from sturdis.exports.records import (
+    ACCEPTED,
+    DATA,
+    FOLDER,
+    RECORD,
+    VERSION,
+    Listing,
+    Record,
+    object_name,
+)
 
 _LEFTOVERS = (layout.MARKER, stores.PROBE)
 """All that `archive run` has stored when the server refuses it a replica."""
@@ -57,6 +66,20 @@ def listing(store: Store) -> Listing:
         FormatError: `format.newer`.
     """
     return _readable(store, Listing.of(store.objects()))
+
+
+def listing_for(store: Store, record: Record) -> Listing | None:
+    """Return the objects that the export after `record` depends on; None: some are gone.
+
+    Sizes are left out, and minor losses are assumed to stand: readers check them in a full listing.
+    """
+    names = [EXPORTS_MARKER, object_name(record.time_ms, RECORD)]
+    if not all(stores.exists(store, name) for name in names):
+        return None
+    for loss in record.losses:
+        own = [object_name(loss.export_ms, ending) for ending in (RECORD, ACCEPTED)]
+        names += [name for name in own if stores.exists(store, name)] if loss.is_major else own[:1]
+    return Listing.of((name, 0) for name in names)
 
 
 def _readable(store: Store, found: Listing) -> Listing:

@@ -38,8 +38,11 @@ def take(
     checkpoint: Checkpoint = lambda: None,
     *,
     adopt: bool = False,
+    previous: Record | None = None,
 ) -> Record:
     """Store an export of all queues, and return its record.
+
+    With `previous`, the record that the last call returned, a large store need not be listed.
 
     Raises:
         ArchiveError: `archive.not_ours`: the last export is of another server, and `adopt` is not
@@ -47,8 +50,9 @@ def take(
         TargetError: Not all queues could be read.
         OutputError: `output.file`.
     """
-    listing = storage.require_usable(store)
-    previous = next(storage.newest_first(store, listing.times), None)
+    if not (previous and (listing := storage.listing_for(store, previous))):
+        listing = storage.require_usable(store)
+        previous = next(storage.newest_first(store, listing.times), None)
     with temporary_folder("export") as folder:
         path = folder / "export.jsonl"
         with server.link() as link, scripts.allowed(link, f"{server.name} cannot be exported"):
@@ -82,7 +86,7 @@ def _require_same_server(store: Store, previous: Record, sources: tuple[str, ...
 
 
 def _export(link: Link, name: str, path: Path, checkpoint: Checkpoint) -> tuple[QueueState, ...]:
-    for _attempt in range(ATTEMPTS):
+    for attempts_left in reversed(range(ATTEMPTS)):
         path.unlink(missing_ok=True)
         with Masters(link) as masters:
             _require_current(link)
@@ -99,7 +103,9 @@ def _export(link: Link, name: str, path: Path, checkpoint: Checkpoint) -> tuple[
                 raise storage.no_room(error.why) from error
             live.require_complete([*done.coverage.gaps, *live.moving(masters, [*before])])
             after = _exported_states(masters, before, done)
-        changed = {*done.queues} ^ {*after}
+            changed = {*done.queues} ^ {*after}
+            if changed and not attempts_left:  # some applications delete queues all the time
+                changed &= {*live.survey(masters)}
         if not changed:
             return tuple(after.values())
         cause = f"{min(map(str, changed))} was deleted or created meanwhile"
@@ -131,10 +137,7 @@ def _exported_states(
         with queues.selected(link := masters.link_of(queue), queue.db):
             now = live.progress(link, queue)
         if not retention.was_deleted(old.progress, now):
-            event = old.progress.last_event
-            found[queue] = replace(
-                old, counts=counts.get(queue, {}), progress=now, event_before=event
-            )
+            found[queue] = replace(old, counts=counts.get(queue, {}), progress=now)
     return found
 
 
