@@ -3,7 +3,7 @@
 import sys
 from collections.abc import Callable, Mapping
 
-from msgspec import structs
+from msgspec import structs, to_builtins
 
 from sturdis import units
 from sturdis.archive import notices
@@ -51,7 +51,7 @@ def printing(
                 stored = structs.asdict(notice.position)
                 output.value({"event": EVENTS[type(notice)]} | stored, err=err)
         elif output.json:
-            output.value({"event": EVENTS[type(notice)]} | structs.asdict(notice), err=err)
+            output.value({"event": EVENTS[type(notice)]} | to_builtins(notice), err=err)
         else:
             output.aside(f"archive: {_sentence(notice)}")
 
