@@ -3,6 +3,7 @@
 import contextlib
 import queue
 import threading
+import urllib.request
 
 import pytest
 
@@ -11,10 +12,11 @@ from sturdis.archive import run, segments
 from sturdis.archive.maintenance import DAY_SECONDS, REPLAY_BYTES, Baseline, Policy, Round
 from sturdis.archive.notices import Followed, MaintenanceFailed, Proven, Removed, Renewed
 from sturdis.archive.store import open_store
+from sturdis.doctor.run import doctor
 from sturdis.restore.maintenance import maintain
 from tests.integration.archives import SETTINGS, archiving, digest, restored, wait_until_stored
-from tests.integration.running import error_code, sturdis
-from tests.integration.servers import LOOPBACK, start_server
+from tests.integration.running import error_code, running, sturdis
+from tests.integration.servers import LOOPBACK, start_server, wait_until
 
 pytestmark = pytest.mark.tier("embedded")
 
@@ -96,6 +98,18 @@ def test_nothing_is_pruned_without_a_retention_or_after_a_failed_proof(server, s
     assert outcome.renewed is None
 
 
+def test_damage_that_a_proof_finds_fails_status_and_asks_for_a_new_chain(server, store, tmp_path):
+    with archiving(server, store) as archiver:
+        archiver.next(Followed)
+        (snapshot,) = (tmp_path / "archive").glob("*/*.rdb.zst")
+        snapshot.write_bytes(snapshot.read_bytes()[:-8])
+        assert run.status(str(store), None).problems == ()
+        outcome = maintain(Round(str(store), Address(LOOPBACK, server.port), Policy()))
+    assert outcome.needs_full_resync
+    assert outcome.is_worth_a_retry
+    assert "is damaged" in run.status(str(store), None).problems[0]
+
+
 def test_a_user_who_may_only_replicate_gets_snapshots_by_full_resync(server, store):
     rights = ("+psync", "+replconf", "+ping", "+info")
     server.call("ACL", "SETUSER", "backup", "on", ">secret", *rights)
@@ -129,3 +143,23 @@ def test_an_option_without_effect_is_refused(options, store):
     answer = sturdis("archive", "run", *options, f"redis://{LOOPBACK}:1", str(store))
     assert error_code(answer) == "usage"
     assert "would have no effect" in answer.stderr
+
+
+def test_up_maintains_its_archive_and_doctor_and_metrics_see_the_store(store, tmp_path):
+    with running("--data", str(tmp_path / "data"), "--archive", str(store), "--keep", "1s") as up:
+
+        def metrics():
+            with urllib.request.urlopen(up.ready["metrics_url"]) as reply:
+                return reply.read().decode()
+
+        def diagnoses():
+            return [one.seen for one in doctor(up.url).found if one.id == "archive"]
+
+        up.cli("set", "key", "1")
+        assert up.next_event("archive-proven")["proof"]["keys"] == 1
+        wait_until(lambda: "\nsturdis_archive_healthy 1" in metrics(), "the archive is healthy")
+        assert diagnoses() == []
+        (tmp_path / "archive").rename(tmp_path / "unmounted")
+        assert "there is no archive" in diagnoses()[0]
+        wait_until(lambda: "\nsturdis_archive_healthy 0" in metrics(), "the loss is noticed")
+        (tmp_path / "unmounted").rename(tmp_path / "archive")

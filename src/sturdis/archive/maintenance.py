@@ -85,6 +85,8 @@ class Outcome(Struct):
     failed: MaintenanceFailed | None = None
     needs_full_resync: bool = False
     """Whether this machine cannot make the snapshot that is due, so that the server must."""
+    is_damaged: bool = False
+    """Whether the proof met a damaged object; the new chain is then proven soon."""
 
     @property
     def notices(self) -> list[Notice]:
@@ -96,7 +98,9 @@ class Outcome(Struct):
     def is_worth_a_retry(self) -> bool:
         """Whether the round should be repeated before its next regular time."""
         differs = self.proven is not None and bool(self.proven.proof.differences)
-        return differs or (self.failed is not None and not self.needs_full_resync)
+        return (
+            differs or self.is_damaged or (self.failed is not None and not self.needs_full_resync)
+        )
 
 
 class Baseline(Struct, frozen=True):

@@ -53,7 +53,9 @@ def maintain(request: Round) -> Outcome:
                 outcome.removed = _prune(store, since)
     except SturdisError as error:
         outcome.failed = MaintenanceFailed(error.what, error.why, error.do)
-        if error.code in NO_SCRATCH_SERVER:
+        if error.code in prove.DAMAGE:
+            outcome.is_damaged = outcome.needs_full_resync = True
+        elif error.code in NO_SCRATCH_SERVER:
             with suppress(SturdisError):
                 outcome.needs_full_resync = _has_writes_since_snapshot(store)
     return outcome

@@ -28,6 +28,8 @@ class Publication:
         self.archive = archive
         self._request = request
         self._metrics = deployment.listen_for_metrics(request)
+        if archive is not None:
+            self._metrics.more.append(archive.samples)
         self._entry = ExitStack()
         self._last: UpServer | None = None
 
