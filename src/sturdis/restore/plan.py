@@ -278,7 +278,7 @@ def no_moment(why: str, do: str) -> ArchiveError:
     """Return the error that the archive lacks a restore point; `do` names the nearest."""
     return ArchiveError(
         "archive.moment",
-        "cannot restore to this point",
+        "this point cannot be restored",
         why=why,
         do=f"{do}; `sturdis archive list STORE` shows what can be restored",
     )
