@@ -66,6 +66,7 @@ function addJobs(n) {
   ]);
 }
 
+await parts.add('kept', {}); // without any job, Bull's queue would not always be found
 await schedule('often', { every: 700 });
 await schedule('legacy', { every: 900 });
 await schedule('nightly', { pattern: '0 3 * * *', tz: 'Europe/Berlin' });

@@ -27,7 +27,7 @@ def false_alarms(link, runs, folder, packages=PACKAGES):
             with check.checking(link) as checked, Export(folder / f"repair-{run}") as export:
                 report = checked.report
                 repair(checked, repair_plan.plan(report.problems, EVERY_FIX), export)
-            assert len(report.queues) == QUEUES_OF_A_LOAD * len(loads)
+            assert len(report.queues) == QUEUES_OF_A_LOAD * len(loads), report.queues
             alarms += report.problems
         assert all(load.poll() is None for load in loads)
     assert not [*folder.glob("repair-*")] or alarms

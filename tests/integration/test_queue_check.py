@@ -210,6 +210,27 @@ def test_a_child_that_this_user_may_not_read_is_unknown(link):
     )
     with Link(Address(LOOPBACK, link.address.port, username="reader", password="word")) as reader:
         assert found(reader) == {}
+        add(link, 1, base="secret:parts")
+        report = check.check(reader, QUICK)
+        assert (report.problems, report.gaps) == ((), ("1 possible queue was not read",))
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        {"action": "explode"},
+        {"entries": [["meta", ""]]},
+        {"keys": [{"suffix": "wait", "type": "list", "values": ["x"]}]},
+        {"keys": [{"suffix": "7", "type": "hash", "values": ["odd"]}]},
+    ],
+)
+def test_a_damaged_fix_is_not_undone(link, tmp_path, damage):
+    add(link, 1)
+    link.call("RPUSH", "bull:q:7:logs", "line")
+    fix(link, path := tmp_path / "file")
+    line = path.read_text()
+    path.write_text(line + json.dumps(json.loads(line) | damage) + "\n")
+    assert (restore.read(path).damaged, restore.read(path).fixes) == ([2], 1)
 
 
 def test_a_job_that_moves_after_the_check_is_left_alone(link, tmp_path):

@@ -18,7 +18,7 @@ from sturdis.queues.check_index import Finding, Index
 from sturdis.queues.check_report import merge_shares, problems_of, shares_of
 from sturdis.queues.spill import spill
 from sturdis.redis import queues, search
-from sturdis.redis.client import Link
+from sturdis.redis.client import Link, RefusedError
 from sturdis.redis.masters import Masters
 from sturdis.redis.search import QueueSearch
 from sturdis.replies import ErrorReply
@@ -179,13 +179,27 @@ def _search(masters: Masters, budget: Budget, tell: Progress) -> tuple[_Database
         progress=searching,
     )
     databases: _Databases = {}
+    unread: list[Queue] = []
     for db, possible in found.databases.items():
         snapshots: list[QueueSnapshot] = []
         for name, link, some in masters.with_queues(possible.names):
             with masters.using(name), queues.selected(link, db):
-                snapshots += queues.look(link, some)
+                snapshots += _look(link, some, unread)
         databases[db] = snapshots, frozenset(possible.names) - {one.queue for one in snapshots}
-    return databases, found.coverage
+    return databases, search.updated(found.coverage, masters, unread=len(unread))
+
+
+def _look(link: Link, names: Sequence[Queue], unread: list[Queue]) -> list[QueueSnapshot]:
+    """Return the queues that this user may read, and add the other names to `unread`."""
+    try:
+        return queues.look(link, names)
+    except RefusedError as error:
+        if not ErrorReply(str(error)).withheld:
+            raise
+    if len(names) == 1:
+        unread += names
+        return []
+    return [snapshot for name in names for snapshot in _look(link, [name], unread)]
 
 
 def _add_named(databases: _Databases, names: Sequence[Queue]) -> None:

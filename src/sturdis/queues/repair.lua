@@ -99,9 +99,11 @@ local function offsets_in(part, first, last, id)
   if not window then
     window = {key = base .. part, first = first, offsets = {}, removed = 0}
     local entries = call("LRANGE", window.key, -last - 1, -first - 1)
+    for _, argument in ipairs(ARGV) do window.offsets[argument] = {} end  -- the ids are among them
+    local beyond = first + #entries
     for index, entry in ipairs(entries) do
-      window.offsets[entry] = window.offsets[entry] or {}
-      table.insert(window.offsets[entry], first + #entries - index)
+      local offsets = window.offsets[entry]
+      if offsets then offsets[#offsets + 1] = beyond - index end
     end
     local refusal = missing_rights({{"LREM", window.key, 0, TOMBSTONE}})
     if refusal then error(refusal, 0) end
@@ -115,7 +117,7 @@ function fixes.unlist(id, stamp, details)
   if not is_unchanged(id, stamp) or call("HLEN", base .. id) ~= tonumber(details[1]) then return end
   if first then
     local offsets = offsets_in(part, first, last, id)
-    if not offsets then return end
+    if #offsets == 0 then return end
     for _, offset in ipairs(offsets) do write("LSET", window.key, -offset - 1, TOMBSTONE) end
     window.removed = window.removed + #offsets
     if call("TYPE", base .. "priority").ok == "zset" then write("ZREM", base .. "priority", id) end

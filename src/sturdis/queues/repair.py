@@ -22,10 +22,10 @@ from sturdis.redis import queues
 from sturdis.redis.client import Link, ask
 from sturdis.replies import count
 
-SAVED_AT_ONCE = 200
+SAVED_AT_ONCE = 100
 """Cases that share one write to the disk."""
 
-AT_ONCE = 25
+AT_ONCE = 12
 """Cases, or children, that one run of the script takes: other clients wait about 2 ms."""
 
 COMPARISONS = 100_000
