@@ -149,7 +149,7 @@ def test_up_maintains_its_archive_and_doctor_and_metrics_see_the_store(store, tm
     with running("--data", str(tmp_path / "data"), "--archive", str(store), "--keep", "1s") as up:
 
         def metrics():
-            with urllib.request.urlopen(up.ready["metrics_url"]) as reply:
+            with urllib.request.urlopen(up.ready["metrics"]) as reply:
                 return reply.read().decode()
 
         def diagnoses():

@@ -11,9 +11,11 @@ import pytest
 
 from sturdis.archive import run as archive
 from sturdis.archive.notices import Followed
+from sturdis.archive.status import await_stored
 from sturdis.drill import ledger
 from sturdis.drill.events import Acknowledged, Done
 from sturdis.local import binaries
+from sturdis.redis.client import Link
 from sturdis.render.redis_conf import MOST_LAG
 from sturdis.restore import run as restore
 from sturdis.restore.plan import Latest
@@ -266,5 +268,6 @@ def test_archive_status_and_down_follow_a_failover(tmp_path):
 
 
 def _is_archived_at(deployed) -> bool:
-    info = deployed.info("replication")
-    return (archive.stored_offset(info) or 0) >= int(info["master_repl_offset"])
+    end = int(deployed.info("replication")["master_repl_offset"])
+    with Link(deployed.master) as link:  # the archiver follows one of its replicas
+        return (await_stored(link, end, 0) or 0) >= end
