@@ -85,7 +85,7 @@ def test_each_request_survives_a_broken_connection(fault, link, store):
 
 
 @pytest.mark.parametrize(
-    ("fault", "size"), [("slow", len(LARGE)), ("dropping", len(LARGE)), ("dropping", PART + 1)]
+    ("fault", "size"), [*((fault, len(LARGE)) for fault in FAULTS), ("dropping", PART + 1)]
 )
 def test_an_upload_is_stored_whole(fault, size, link, store):
     content = (LARGE * 3)[:size]
@@ -93,6 +93,14 @@ def test_an_upload_is_stored_whole(fault, size, link, store):
     store.upload("large", [content[:100], content[100:]])
     link.fault = ""
     assert b"".join(store.read("large")) == content
+
+
+def test_an_upload_that_is_slower_than_usual_gets_more_time(link, tmp_path):
+    link.fault, link.rate = "slow", 100_000
+    impatient = S3Store(buckets.BUCKET, tmp_path.name, silence=0.5)
+    impatient.upload("slow", [LARGE[:200_000]])
+    link.fault = ""
+    assert b"".join(open_store(str(impatient)).read("slow")) == LARGE[:200_000]
 
 
 def test_a_store_that_stays_silent_is_an_error(link, tmp_path):

@@ -35,8 +35,9 @@ ATTEMPTS = 3
 RESUME_SILENCES = 8
 """A download that has begun is given up after this many `REQUEST_SECONDS` without a byte."""
 
-SLOWEST_UPLOAD = 32 << 10
-"""Bytes per second that an upload is first given time for: obstore does not show its progress."""
+USUAL_UPLOAD, SLOWEST_UPLOAD = 1 << 20, 32 << 10
+"""Bytes per second that an upload gets time for, since obstore does not show its progress: a first
+attempt that is cheap to repeat gets the former, and any other the latter."""
 
 PART = 8 << 20
 """Part size of a multipart upload. S3 allows 10,000 parts, which makes 80 GB."""
@@ -63,6 +64,7 @@ class S3Store:
         self._name, self._prefix, self._silence = bucket, prefix, silence
         self._clients: dict[tuple[float, float], Bucket] = {}
         self._upload_rate: float = SLOWEST_UPLOAD
+        self._is_slow = False
         self._no_credentials = ""
         """Why the profile gave none; obstore passes the error on as a refusal."""
         self.is_atomic = True
@@ -104,10 +106,15 @@ class S3Store:
         return False
 
     def _put(self, name: str, content: bytes, *, only_new: bool) -> None:
+        mode: PutMode = "create" if only_new else "overwrite"
+        rates = iter(() if self._is_slow else (USUAL_UPLOAD,))
+
         def attempt() -> None:
-            with self._uploader(len(content)) as client:
-                mode: PutMode = "create" if only_new else "overwrite"
+            began = time.monotonic()
+            with self._uploader(len(content), next(rates, self._upload_rate)) as client:
                 obstore.put(client, name, content, mode=mode, use_multipart=False)
+            if len(content) > SLOWEST_UPLOAD:
+                self._is_slow = time.monotonic() - began > self._silence / 2
 
         self._retry(attempt)
 
@@ -121,7 +128,7 @@ class S3Store:
                 self._put(name, bytes(first), only_new=False)
                 return
             parts = itertools.chain(_drain(first), rest)
-            with self._uploader(PART, retries_timeouts=True) as client:
+            with self._uploader(PART, self._upload_rate, retries_timeouts=True) as client:
                 obstore.put(client, name, parts, chunk_size=PART, max_concurrency=PARTS_AT_ONCE)
 
     def read(self, name: str) -> Iterator[bytes]:
@@ -216,14 +223,16 @@ class S3Store:
         return provide
 
     @contextlib.contextmanager
-    def _uploader(self, size: int, *, retries_timeouts: bool = False) -> Iterator[Bucket]:
+    def _uploader(
+        self, size: int, rate: float, *, retries_timeouts: bool = False
+    ) -> Iterator[Bucket]:
         """Yield a client with time to send `size` bytes; after a timeout the next gets more."""
-        needed = 0.75 + size / self._upload_rate / self._silence
+        needed = 0.75 + size / rate / self._silence
         timeout = self._silence * 2 ** math.ceil(math.log2(needed))  # few distinct clients
         try:
             yield self._client(timeout, 2 * timeout if retries_timeouts else RETRY_SECONDS)
         except exceptions.GenericError as error:
-            if _timed_out(error) and timeout > self._silence:
+            if _timed_out(error) and timeout > self._silence and rate <= SLOWEST_UPLOAD:
                 self._upload_rate = max(self._upload_rate / 2, SLOWEST_UPLOAD / 16)
             raise
 
