@@ -49,7 +49,7 @@ up: .venv/runtime.stamp
 	@exec $(RUN)/sturdis up $(ARGS)
 
 # Compiled code is kept: many tests start another Python.
-test: .venv/dev.stamp examples/bullmq/node_modules/.stamp tests/bullmq/node_modules/.stamp
+test: .venv/dev.stamp $(addsuffix /node_modules/.stamp,examples/bullmq examples/testing tests/bullmq)
 	@PYTHONDONTWRITEBYTECODE= $(RUN)/python -m pytest $(PARALLEL) -n auto --ignore=tests/cluster $(if $(TURN),--turn $(TURN)) $(TESTS) $(ARGS)
 
 # A cluster of four nodes from Go modules; docs/cluster-tier.md.
@@ -121,4 +121,4 @@ lock:
 	@scripts/lock
 
 clean:
-	rm -rf .venv examples/bullmq/node_modules tests/bullmq/node_modules .mypy_cache .pytest_cache .ruff_cache .import_linter_cache .hypothesis
+	rm -rf .venv examples/*/node_modules tests/bullmq/node_modules .mypy_cache .pytest_cache .ruff_cache .import_linter_cache .hypothesis

@@ -91,6 +91,12 @@ def _older_bullmq() -> str:
     return ""
 
 
+def _test_runners() -> str:
+    if not (ROOT / "examples/testing/node_modules/vitest").is_dir():
+        return "the packages of examples/testing are not installed (cd examples/testing && npm ci)"
+    return _node()
+
+
 def _cel() -> str:
     is_there = importlib.util.find_spec("cel_expr_python") is not None
     return "" if is_there else "cel-expr-python has no wheel for this machine and Python"
@@ -217,6 +223,7 @@ TIERS: dict[str, tuple[str, Callable[[], str]]] = {
     "promtool": ("Prometheus' promtool, for the alerts", _promtool),
     "node": ("Node with BullMQ and ioredis", _node),
     "older-bullmq": ("older releases of BullMQ and Bull", _older_bullmq),
+    "test-runners": ("Jest and Vitest, for the testing guide", _test_runners),
     "cel": ("CEL, for --where", _cel),
     "curl": ("curl, for the commands as documented", _curl),
     "haproxy": ("HAProxy, which leads to the master", _haproxy),
