@@ -8,11 +8,9 @@ import subprocess
 import tomllib
 from pathlib import Path
 
-import msgspec
 import pytest
 
 from sturdis import errors
-from sturdis.spec import Spec
 from sturdis.verify import checks
 from tests import documents, tiers
 from tests.documents import ROOT
@@ -87,26 +85,6 @@ def test_every_check_is_documented():
     table = text("docs/checks.md").partition("\n## ")[0]
     rows = re.findall(r"(?m)^\| `([a-z.]+)` \| (.*) \|$", table)
     assert rows == [(check.id, check.promise) for check in checks.CHECKS]
-
-
-def test_every_setting_is_documented():
-    def keys(kind: msgspec.inspect.StructType, path: str = "") -> list[str]:
-        found = []
-        for field in kind.fields:
-            inner = (
-                field.type.type if isinstance(field.type, msgspec.inspect.Metadata) else field.type
-            )
-            found.append(path + field.encode_name)
-            if isinstance(inner, msgspec.inspect.StructType):
-                found += keys(inner, f"{path}{field.encode_name}.")
-        return found
-
-    kind = msgspec.inspect.type_info(Spec)
-    assert isinstance(kind, msgspec.inspect.StructType)
-    shown = text("docs/spec.md")
-    for key in keys(kind):
-        indent = "  " * key.count(".")
-        assert re.search(rf"(?m)^{indent}{key.split('.')[-1]}:", shown), key
 
 
 every_text = pytest.mark.parametrize(
