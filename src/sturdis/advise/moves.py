@@ -47,8 +47,8 @@ MOVES: Sequence[Move] = (
         frozenset({"restart"}),
         "a replica takes over in seconds instead of loading; no more jobs a second",
         "those that no replica had: 11 of 1,567 after a link that froze for 0.5 s",
-        "topology: sentinel in the spec, under another name: three servers and three Sentinels; "
-        "clients that ask Sentinel for the address",
+        "topology: sentinel in the spec, and sturdis apply: three servers and three Sentinels; "
+        "clients keep their address",
     ),
     Move(
         "Valkey or Redis Cluster",
@@ -68,7 +68,7 @@ MOVES: Sequence[Move] = (
         "name",
     ),
 )
-"""Measured: docs/advise.md#where-the-figures-come-from."""
+"""Measured: docs/move-or-scale.md#alternatives."""
 
 
 class Verdict(Struct, frozen=True):
