@@ -61,8 +61,8 @@ def verify_a_stock_server() -> str:
     return shown.replace(f":{port}", ":6379")
 
 
-def main() -> None:
-    """Draw what `sturdis verify` prints about a stock server."""
+def draw() -> str:
+    """Return an SVG of what `sturdis verify` prints about a stock server."""
     shown = verify_a_stock_server()
     console = Console(record=True, width=WIDTH + 4, file=io.StringIO(), force_terminal=True)
     console.print(
@@ -71,9 +71,8 @@ def main() -> None:
     svg = console.export_svg(title="sturdis verify")
     svg = re.sub(r"@font-face \{.*?\}\s*", "", svg, flags=re.DOTALL)  # no fonts from elsewhere
     svg = re.sub(r"\s*<!--.*?-->", "", svg)
-    svg = re.sub(r"terminal-\d+", "terminal", svg)  # the same run draws the same bytes
-    Path(sys.argv[1]).write_text(svg)
+    return re.sub(r"terminal-\d+", "terminal", svg)  # the same run draws the same bytes
 
 
 if __name__ == "__main__":
-    main()
+    Path(sys.argv[1]).write_text(draw())

@@ -124,7 +124,7 @@ def test_one_server_becomes_three_and_one_again(cluster, namespace, tmp_path, te
 
 def runbook() -> dict[str, list[str]]:
     """Give the commands of each part of the runbook, by the comment that begins it."""
-    page = (ROOT / "docs/topology.md").read_text().partition("## With Git and Argo CD")[2]
+    page = (ROOT / "docs/move-or-scale.md").read_text().partition("## With Git and Argo CD")[2]
     blocks = (block.splitlines() for block in re.findall(r"```sh\n# (.*?)```", page, re.DOTALL))
     return {title: commands for title, *commands in blocks}
 

@@ -96,13 +96,13 @@ def test_a_folder_for_temporary_files_may_have_a_long_path(guarded, tmp_path):
     assert list(folder.iterdir()) == []
 
 
-DOCUMENT = Path(__file__).parents[2] / "docs" / "apply.md"
+DOCUMENT = Path(__file__).parents[2] / "docs" / "kubernetes.md"
 
 
 def documented(namespace: str, kubectl: str) -> str:
     """Give the documented commands that make the Secret, for another namespace."""
     found = re.search(r"```sh\n(kubectl apply .*?)```", DOCUMENT.read_text(), re.DOTALL)
-    assert found, "docs/apply.md does not say how the Secret is made"
+    assert found, "docs/kubernetes.md does not say how the Secret is made"
     return found[1].replace("-n redis ", f"-n {namespace} ").replace("kubectl ", f"{kubectl} ")
 
 

@@ -1,7 +1,7 @@
 """Makes the first of several servers master for good, and takes that back.
 
 Servers and sentinels are asked from inside their pods, which have the password:
-docs/topology.md#how-it-works.
+docs/move-or-scale.md#how-it-works.
 """
 
 import threading

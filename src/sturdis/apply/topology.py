@@ -1,4 +1,4 @@
-"""A change of `topology`: what forbids it, and what it adds to a plan. See docs/topology.md."""
+"""A change of `topology`: what forbids it, and what it adds to a plan: docs/move-or-scale.md."""
 
 from collections.abc import Iterator, Sequence
 
@@ -58,7 +58,7 @@ def foreign_objections(spec: Spec, facts: Facts) -> Iterator[SpecError]:
         yield _refusal(
             spec,
             "it has sentinels of its own, and any of its servers may have the newest jobs",
-            "use another name in the spec, apply it, and move the jobs: docs/commands.md#migrate",
+            "use another name in the spec, apply it, and move the jobs: docs/move-or-scale.md",
         )
     elif metadata.is_replicated(spec):
         yield _refusal(
@@ -77,7 +77,7 @@ def objections(spec: Spec, facts: Facts) -> Iterator[SturdisError]:
         yield _refusal(
             spec,
             f"with storage.existingClaim {metadata.pod_name(spec)} would get another volume",
-            "use another name in the spec, apply it, and move the jobs: docs/commands.md#migrate",
+            "use another name in the spec, apply it, and move the jobs: docs/move-or-scale.md",
         )
     if scales_in(spec, facts):
         yield from _scale_in_objections(spec, facts)

@@ -1,4 +1,4 @@
-"""What must happen before a rendered change of `topology` is pushed: docs/topology.md."""
+"""What must happen before a rendered change of `topology` is pushed: docs/move-or-scale.md."""
 
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -12,7 +12,7 @@ from sturdis.render import downtime, hand_over, metadata, objects
 from sturdis.spec import Spec
 from sturdis.spec.file import SpecFile
 
-RUNBOOK = "docs/topology.md#with-git-and-argo-cd"
+RUNBOOK = "docs/move-or-scale.md#with-git-and-argo-cd"
 
 
 def warnings(file: SpecFile, found: Mapping[str, str], commands: Commands) -> Iterator[str]:

@@ -1,4 +1,4 @@
-"""How long writes wait when pods are replaced, in the words of a plan: docs/topology.md#waiting."""
+"""Estimates how long writes wait while pods are replaced: docs/move-or-scale.md#downtime."""
 
 import math
 

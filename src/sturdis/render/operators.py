@@ -399,7 +399,7 @@ def _probe(script: str, failures: int) -> Manifest:
 
 
 DRAGONFLY_IMAGE = "docker.dragonflydb.io/dragonflydb/dragonfly:v1.40.1"
-"""The release that was measured: docs/advise.md#where-the-figures-come-from."""
+"""The release that was measured: docs/move-or-scale.md#alternatives."""
 
 LEAST_MEMORY = 256 * 2**20
 """Smallest maxmemory with which a thread of Dragonfly starts."""

@@ -1,5 +1,5 @@
 # shellcheck shell=sh disable=SC2154 # render/pod_scripts.py assigns what is not assigned here
-# The first start of a single server after a time with sentinels: docs/topology.md#how-it-works
+# The first start of a single server after a time with sentinels: docs/move-or-scale.md#how-it-works
 
 # A single server takes a member's volume only if no other member can have newer jobs.
 leave_sentinels() {
@@ -8,8 +8,8 @@ leave_sentinels() {
       grep -qs '^replicaof ' "$data/redis.conf"; then
       refuse data.foreign "the volume at $data is that of one of several servers" \
         "another of them may have been master last, and have newer jobs" \
-        "set topology: sentinel in the spec again, and follow docs/topology.md; or, if this one \
-was master last, remove $data/sentinel: $offline"
+        "set topology: sentinel in the spec again, and follow docs/move-or-scale.md; or, if \
+this one was master last, remove $data/sentinel: $offline"
     fi
     rm -rf "$data/sentinel.ended"
     mv "$data/sentinel" "$data/sentinel.ended"

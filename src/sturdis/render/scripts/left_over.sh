@@ -1,5 +1,5 @@
 # shellcheck shell=sh disable=SC2154 # render/pod_scripts.py assigns what is not assigned here
-# A volume from an earlier time with sentinels never counts: docs/topology.md#how-it-works
+# A volume from an earlier time with sentinels never counts: docs/move-or-scale.md#how-it-works
 
 # ask_first_pod PORT WORD...: the reply in one line, or nothing.
 ask_first_pod() {

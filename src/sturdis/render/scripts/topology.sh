@@ -1,5 +1,5 @@
 # shellcheck shell=sh disable=SC2154 # render/pod_scripts.py assigns what is not assigned here
-# Volumes that were used with the other topology: docs/topology.md#how-it-works
+# Volumes that were used with the other topology: docs/move-or-scale.md#how-it-works
 
 handed_over=$data/handed-over
 suspended_down_after=2000000000

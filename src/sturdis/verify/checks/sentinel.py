@@ -62,7 +62,7 @@ def _quorum(_spec: Spec, facts: ServerFacts) -> Judgement:
     if held := [one.address for one in found.sentinels if one.down_after >= SUSPENDED_DOWN_AFTER]:
         return warned(
             f"failover is suspended on {', '.join(held)}, as during a change of topology",
-            "finish that change, or take it back (docs/topology.md)",
+            "finish that change, or take it back (docs/move-or-scale.md)",
         )
     silent = [f"{view.address}: {view.trouble}" for view in found.sentinels if view.trouble]
     alone = [

@@ -1,0 +1,40 @@
+"""What the manual shows outside its `console` blocks: the library's examples, and the picture."""
+
+import html
+import re
+import runpy
+import shlex
+
+from tests import documents
+from tests.documents import ROOT, Example
+
+PICTURE = runpy.run_path(str(ROOT / "scripts/picture.py"))
+
+
+def test_the_library_examples_print_what_their_comments_say(tmp_path):
+    page = (ROOT / "docs/library.md").read_text()
+    program = "".join(re.findall(r"(?ms)^```python\n(.*?)^```", page))
+    expected = re.findall(r"(?m)^ *print\(.*\)  # (.*)$", program)
+    assert len(expected) == program.count("print(") > 0
+    (tmp_path / "program.py").write_text(program)
+    (up,) = re.findall(r"under `(sturdis up .*?)`", page)
+    # WAIT returns once the archiver has its first snapshot.
+    script = shlex.quote("sturdis cli wait 1 0 >&2 && python program.py > printed")
+    with documents.work_folder(tmp_path) as environ:
+        example = Example(f"{up} -- sh -c {script}", "", frozenset())
+        messages = documents.run(example, tmp_path, environ)
+    printed = (tmp_path / "printed").read_text()
+    assert documents.matches(printed, "\n".join(expected)), printed + messages
+
+
+def findings(svg: str) -> list[str]:
+    """Return the words of the picture's failed checks, without what depends on the machine."""
+    text = html.unescape("".join(re.findall(r"(?s)<text [^>]*clip-path[^>]*>(.*?)</text>", svg)))
+    failed = " ".join(re.findall(r"(?ms)^fail\[.*?(?=^\s*$|\Z)", text))
+    return re.sub(r"\b\d+[kmg]b\b|127\.0\.0\.1:\d+", "…", failed).split()
+
+
+def test_the_picture_shows_what_verify_prints():
+    shown = findings((ROOT / "docs/picture.svg").read_text())
+    assert "do:" in shown
+    assert shown == findings(PICTURE["draw"]()), "run `make picture`"
