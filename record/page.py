@@ -6,6 +6,7 @@ from pathlib import Path
 from record import plan, results, tables
 from record.results import ROOT, Batch
 from sturdis.drill.configurations import CONFIGURATIONS, DEPLOYMENT
+from sturdis.report import Verdict
 
 PAGE = ROOT / "docs/drill-record.md"
 
@@ -19,12 +20,14 @@ def render(page: str, batches: Sequence[Batch]) -> str:
     ours = [one for one in batches if one.configuration == DEPLOYMENT and one.guarded]
     names = {many.drill for many in plan.RECORD}
     many = [one for one in ours if one.drill in names and is_of_the_record(one)]
-    once = [one for one in ours if one.drill not in names]
+    failovers = [one for one in ours if one.drill.startswith("failover")]
+    others = [one for one in ours if one.drill not in names and one not in failovers]
     compared = [one for one in batches if is_compared(one)]
-    page = between(page, "record", tables.record_rows(many))
-    page = between(page, "others", tables.once_rows(once))
+    page = between(page, "record", tables.summary_rows(many, tables.RECORD_COLUMNS))
+    page = between(page, "failovers", tables.summary_rows(failovers, tables.FAILOVER_COLUMNS))
+    page = between(page, "others", tables.summary_rows(others, tables.OTHER_COLUMNS))
     page = between(page, "comparison", tables.comparison_rows(compared, list(CONFIGURATIONS)))
-    page = between(page, "host", [host_line(many)])
+    page = between(page, "host", [host_line(ours)])
     return between(page, "reasons", reasons(batches))
 
 
@@ -55,30 +58,26 @@ def between(page: str, name: str, lines: Sequence[str]) -> str:
 
 
 def reasons(batches: Sequence[Batch]) -> list[str]:
-    """List each of our own batches that is no pass, with its reason."""
+    """List our own batches that did not pass: a failure with its reason."""
     ours = (one for one in batches if one.configuration == DEPLOYMENT and one.reasons)
-    rows = [
-        (one.drill, one.server, str(one.seed), one.verdict.value, one.reasons[0])
+    lines = [
+        f"- {one.verdict.value}: {one.drill} on {one.server}, seed {one.seed}"
+        + (f": {one.reasons[0]}" if one.verdict is Verdict.FAIL else "")
         for one in sorted(ours, key=lambda one: one.key)
     ]
-    if not rows:
-        return ["None."]
-    return tables.table(("drill", "server", "seed", "verdict", "why"), rows)
+    return lines or ["None."]
 
 
 def host_line(batches: Sequence[Batch]) -> str:
-    """Say where the record was taken, and what else the machine had to do."""
+    """Say when and where the record was taken, and on which servers."""
     hosts = [one.host for one in batches if one.host]
     if not hosts:
         return "Nothing is on record yet."
     loads, days = [one.load for one in hosts], sorted({one.day for one in batches if one.day})
-    commits = sorted({one.commit for one in batches if one.commit})
-    seconds = sum(one.seconds for one in batches)
-    first = hosts[0]
+    servers = ", ".join(sorted({one.server for one in batches}))
     return (
-        f"Taken {days[0]} to {days[-1]} on {first.cpus} cores ({first.machine}, {first.kernel}), "
-        f"load average {min(loads):.1f} to {max(loads):.1f}, in {seconds / 60:.0f} minutes of all "
-        f"servers together; {len(commits)} commits, the batches' lines name theirs."
+        f"Taken {days[0]} to {days[-1]} on {hosts[0].cpus} cores ({hosts[0].machine}), at load "
+        f"averages of {min(loads):.1f} to {max(loads):.1f}, with {servers}."
     )
 
 

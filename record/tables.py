@@ -1,12 +1,10 @@
 """The tables of the drill record, and the upper bound of a share that they state."""
 
-from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import exp, lgamma, log, log1p
 
 from record.results import Batch
-from sturdis.drill.ledger import Cause
-from sturdis.report import tally
+from sturdis.report import Verdict, tally
 
 CONFIDENCE = 0.95
 """One-sided: in 95 of 100 records the share is below the bound."""
@@ -68,60 +66,22 @@ def table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> list[str]:
 
 
 RECORD_COLUMNS = (
-    "drill", "server", "rounds", "acknowledged", "LOST", "95 % bound", "excused", "oldest",
-    "given again", "doubled", "verdicts", "again by",
+    "rounds", "acknowledged", "LOST", "95 % bound", "excused", "oldest", "duplicates", "verdicts",
 )  # fmt: skip
+FAILOVER_COLUMNS = ("servers", "rounds", "acknowledged", "LOST", "excused", "downtime", "verdicts")
+OTHER_COLUMNS = ("acknowledged", "LOST", "excused")
 
 
-def record_rows(batches: Sequence[Batch]) -> list[str]:
-    """Return the table of the record, a row for each drill and server."""
-    groups: dict[tuple[str, str], list[Batch]] = {}
+def summary_rows(batches: Sequence[Batch], columns: Sequence[str]) -> list[str]:
+    """Return a table with one row for each drill, summed over all servers."""
+    groups: dict[str, list[Batch]] = {}
     for batch in batches:
-        groups.setdefault((batch.drill, batch.server), []).append(batch)
-    return table(RECORD_COLUMNS, (_record_cells(group) for _key, group in sorted(groups.items())))
-
-
-def _record_cells(group: Sequence[Batch]) -> Sequence[str]:
-    drill, server = group[0].drill, group[0].server
-    rounds, hit = sum(one.met for one in group), sum(one.rounds_lost for one in group)
-    return (
-        drill,
-        server,
-        f"{rounds:,}",
-        f"{sum(one.acknowledged for one in group):,}",
-        f"{sum(one.lost for one in group):,}",
-        percent(upper_bound(hit, rounds)),
-        _excused(group),
-        _oldest(group),
-        *_duplicates(group),
-        _verdicts(group),
-        f'`make drill-record ARGS="{drill} --server {release_of(server)} --fresh"`',
+        groups.setdefault(batch.drill, []).append(batch)
+    rows = (
+        [drill, *(CELLS[column](group) for column in columns)]
+        for drill, group in sorted(groups.items())
     )
-
-
-ONCE_COLUMNS = (
-    "drill", "server", "rounds", "acknowledged", "LOST", "excused", "given again", "doubled",
-    "verdict",
-)  # fmt: skip
-
-
-def once_rows(batches: Sequence[Batch]) -> list[str]:
-    """Return the table of drills that were run once on each server, a row for each run."""
-    ordered = sorted(batches, key=lambda batch: (batch.drill, batch.server))
-    return table(ONCE_COLUMNS, map(_once_cells, ordered))
-
-
-def _once_cells(batch: Batch) -> Sequence[str]:
-    return (
-        batch.drill,
-        batch.server,
-        str(batch.rounds),
-        f"{batch.acknowledged:,}",
-        str(batch.lost),
-        _excused([batch]),
-        *_duplicates([batch]),
-        batch.verdict.value,
-    )
+    return table(["drill", *columns], rows)
 
 
 def release_of(server: str) -> str:
@@ -130,18 +90,14 @@ def release_of(server: str) -> str:
     return f"{product}-{'.'.join(version.split('.')[:2])}"
 
 
-def _duplicates(group: Sequence[Batch]) -> tuple[str, str]:
-    """Count the jobs that a worker was given again, and those that were added twice."""
-    counts = Counter[str]()
-    for batch in group:
-        counts.update(batch.duplicates)
-    again = counts[Cause.REDELIVERY.value] + counts[Cause.REPLAY.value]
-    return f"{again:,}", f"{counts[Cause.DOUBLE_ADD.value]:,}"
+def _bound(group: Sequence[Batch]) -> str:
+    lost, rounds = sum(one.rounds_lost for one in group), sum(one.met for one in group)
+    return percent(upper_bound(lost, rounds))
 
 
-def _excused(group: Sequence[Batch]) -> str:
-    jobs, rounds = sum(one.excused for one in group), sum(one.rounds_excused for one in group)
-    return f"{jobs:,} in {rounds:,}" if jobs else "0"
+def _downtime(group: Sequence[Batch]) -> str:
+    seconds = [value for one in group if (value := one.figures.get("downtime")) is not None]
+    return f"{max(seconds):.1f} s" if seconds else "unknown"
 
 
 def _oldest(group: Sequence[Batch]) -> str:
@@ -151,6 +107,23 @@ def _oldest(group: Sequence[Batch]) -> str:
 
 def _verdicts(group: Sequence[Batch]) -> str:
     return tally(batch.verdict for batch in group)
+
+
+Cell = Callable[[Sequence[Batch]], str]
+
+CELLS: Mapping[str, Cell] = {
+    "servers": lambda group: ", ".join(sorted({release_of(one.server) for one in group})),
+    "rounds": lambda group: f"{sum(one.met for one in group):,}",
+    "acknowledged": lambda group: f"{sum(one.acknowledged for one in group):,}",
+    "LOST": lambda group: f"{sum(one.lost for one in group):,}",
+    "95 % bound": _bound,
+    "excused": lambda group: f"{sum(one.excused for one in group):,}",
+    "oldest": _oldest,
+    "duplicates": lambda group: f"{sum(sum(one.duplicates.values()) for one in group):,}",
+    "downtime": _downtime,
+    "verdicts": _verdicts,
+}
+"""Each column's title, and how it sums up the batches of one drill."""
 
 
 def comparison_rows(batches: Sequence[Batch], columns: Sequence[str]) -> list[str]:
@@ -166,23 +139,9 @@ def comparison_rows(batches: Sequence[Batch], columns: Sequence[str]) -> list[st
 
 
 def _comparison_cell(group: Sequence[Batch]) -> str:
-    """Return the jobs lost and the verdict; of a drill without load its figures, or its reason."""
+    """Return lost and acknowledged jobs, if any were counted, and each verdict but a pass."""
     lost = sum(batch.lost + batch.excused for batch in group)
-    if added := sum(batch.acknowledged for batch in group):
-        return f"{lost:,} of {added:,} lost; {_verdicts(group)}"
-    reasons = [reason for batch in group for reason in batch.reasons]
-    return f"{shorten(reasons[0]) if reasons else _figures(group[-1])}; {_verdicts(group)}"
-
-
-CELL = 80
-"""Most characters of a reason in a table's cell."""
-
-
-def shorten(reason: str) -> str:
-    """Return as many whole words of a reason as a cell holds."""
-    return reason if len(reason) <= CELL else reason[:CELL].rpartition(" ")[0].rstrip(":,") + " …"
-
-
-def _figures(batch: Batch) -> str:
-    seen = {name: value for name, value in batch.figures.items() if value is not None}
-    return ", ".join(f"{name} {value:g}" for name, value in seen.items())
+    added = sum(batch.acknowledged for batch in group)
+    verdicts = sorted({batch.verdict.value for batch in group if batch.verdict is not Verdict.PASS})
+    counted = [f"{lost:,}/{added:,}"] if added else []
+    return " ".join([*counted, *verdicts]) or Verdict.PASS.value

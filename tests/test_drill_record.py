@@ -6,6 +6,8 @@ from record import page, plan, results
 from record.results import Batch
 
 from sturdis.report import Verdict
+from tests.repair import record as repair_record
+from tests.repair import table
 
 KILLS = Batch("kill-9", "redis 7.0.15", 1, 50, Verdict.PASS, 1000, 0, 0, 0, 0)
 
@@ -13,6 +15,11 @@ KILLS = Batch("kill-9", "redis 7.0.15", 1, 50, Verdict.PASS, 1000, 0, 0, 0, 0)
 def test_the_page_is_what_the_record_makes_of_it():
     written = page.PAGE.read_text()
     assert page.render(written, results.read()) == written
+
+
+def test_the_repair_table_is_that_of_the_repair_record():
+    lines = table.decode(repair_record.LINES.read_bytes())
+    assert "\n".join(table.for_page(lines)) in page.PAGE.read_text()
 
 
 def test_a_page_without_its_markers_is_refused():
@@ -34,8 +41,8 @@ def test_a_batch_that_is_no_pass_is_told_with_its_reason():
         KILLS, seed=2, verdict=Verdict.FAIL, reasons=("1 acknowledged job LOST",)
     )
     made = page.render(page.PAGE.read_text(), [KILLS, bad])
-    assert "| kill-9 | redis 7.0.15 | 2 | fail | 1 acknowledged job LOST |" in made
-    assert "| kill-9 | redis 7.0.15 | 100 | 2,000 | 0 |" in made
+    assert "- fail: kill-9 on redis 7.0.15, seed 2: 1 acknowledged job LOST" in made
+    assert "| kill-9 | 100 | 2,000 | 0 |" in made
 
 
 def test_a_batch_is_appended_whole_behind_a_line_that_was_torn(tmp_path):

@@ -1,4 +1,4 @@
-# What drills may do to the nodes of `make cluster`: docs/drills-cluster.md.
+# What drills may do to the nodes of `make cluster`: docs/drills.md#in-a-cluster.
 kill: [./hand, kill, "{container-id}"]
 node-crash: [./hand, fail, "{node}"]
 node-return: [./hand, power-on, "{node}"]

@@ -77,9 +77,8 @@ def _told(row: Row, outcomes: Iterator[Outcome]) -> Iterator[Outcome]:
 
 def _draw() -> None:
     told = table.decode(LINES.read_bytes())
-    rows = [table.taken(told), "", *table.by_kind(told), "", *table.by_server(told)]
-    sys.stdout.write("".join(f"{row}\n" for row in rows))
-    page.PAGE.write_text(page.between(page.PAGE.read_text(), "repair", rows))
+    sys.stdout.write("".join(f"{row}\n" for row in table.by_kind(told)))
+    page.PAGE.write_text(page.between(page.PAGE.read_text(), "repair", table.for_page(told)))
 
 
 if __name__ == "__main__":

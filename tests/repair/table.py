@@ -88,8 +88,11 @@ def _line(server: str, some: Sequence[Outcome]) -> Line:
 
 COLUMNS = (
     "cases", "jobs", "kept by `--fix`", "kept by `repair`", "harmed by a bare start", "by `--fix`",
-    "by `repair`", "more harm", "strictly more", "due", "two states", "limits", "again by",
+    "by `repair`", "more harm", "strictly more", "due", "two states", "limits",
 )  # fmt: skip
+
+PAGE_COLUMNS = 8
+"""How many of them the page shows; `make repair-record` prints all."""
 
 
 def summary(told: Sequence[Line]) -> str:
@@ -121,25 +124,23 @@ def taken(told: Sequence[Line]) -> str:
 
 
 def by_kind(told: Sequence[Line]) -> list[str]:
-    """Give a row for each kind of damage, all servers together."""
-    rows = _groups(told, lambda one: one.kind, lambda kind: f"--kind {kind}")
-    return tables.table(("damage", *COLUMNS), rows)
+    """Return a row for each kind of damage, summed over all servers."""
+    return tables.table(("damage", *COLUMNS), _groups(told, lambda one: one.kind))
 
 
-def by_server(told: Sequence[Line]) -> list[str]:
-    """Give a row for each server, all kinds of damage together."""
-    rows = _groups(told, lambda one: one.server, lambda name: f"--server {tables.release_of(name)}")
-    return tables.table(("server", *COLUMNS), rows)
+def for_page(told: Sequence[Line]) -> list[str]:
+    """Return the summary in the drill record: a row for each server, and the total."""
+    rows = [("server", *COLUMNS), *_groups(told, lambda one: one.server), ("all", *_cells(told))]
+    head, *body = (row[: 1 + PAGE_COLUMNS] for row in rows)
+    return [taken(told), "", *tables.table(head, body)]
 
 
-def _groups(
-    told: Iterable[Line], name: Callable[[Line], str], options: Callable[[str], str]
-) -> Iterator[Sequence[str]]:
+def _groups(told: Iterable[Line], name: Callable[[Line], str]) -> Iterator[Sequence[str]]:
     groups: dict[str, list[Line]] = {}
     for one in told:
         groups.setdefault(name(one), []).append(one)
     for key, some in groups.items():
-        yield (key, *_cells(some), f'`make repair-record ARGS="--fresh {options(key)}"`')
+        yield (key, *_cells(some))
 
 
 def _cells(some: Sequence[Line]) -> Sequence[str]:
@@ -158,4 +159,4 @@ def _cells(some: Sequence[Line]) -> Sequence[str]:
 
 
 def _share(kept: int, all_: int) -> str:
-    return f"{kept:,} ({100 * kept / all_:.1f} %)" if all_ else "0"
+    return f"{100 * kept / all_:.1f}%" if all_ else "0"

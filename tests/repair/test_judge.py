@@ -163,4 +163,4 @@ def test_outcomes_are_added_up_by_kind(some, tmp_path):
     assert table.summary([line]).startswith("2 cases, ")
     assert table.taken([line]).startswith("2 cases of each kind on redis 7.0.15 (`make ")
     assert table.by_kind([line, line])[-1].startswith("| byte | 4 | ")
-    assert "--fresh --server redis-7.0" in table.by_server([line])[-1]
+    assert table.for_page([line])[-2].startswith("| redis 7.0.15 | 2 | ")

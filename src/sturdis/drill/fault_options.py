@@ -171,7 +171,7 @@ class MemoryKernel(Options, frozen=True, tag="memory-kernel"):
     """Bytes; the default is the least that a deployment may have."""
     churn: Part = 0.4
     """The share of the data that is written again during the rewrite, and is then in memory twice.
-    From 0.75 on the kernel ends Valkey 8.1 and 9.1; docs/decisions/drills.md#damage."""
+    From 0.75 on the kernel ends Valkey 8.1 and 9.1; docs/decisions/persistence.md#memory-limit."""
 
 
 class CutConnections(Options, frozen=True, tag="cut-connections"):

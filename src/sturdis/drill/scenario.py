@@ -208,7 +208,7 @@ class Expected(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     lost: AllowedLoss = AllowedLoss.NONE
     """The ledger's other rules (orphans, order) always apply."""
     figures: Mapping[str, Expectation] = {}
-    """What the fault measures beside the ledger; docs/drills.md lists the figures of each kind."""
+    """Expected figures of the ledger and the fault; docs/drills.md#figures."""
 
 
 class Scenario(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

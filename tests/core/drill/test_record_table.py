@@ -18,15 +18,14 @@ def cells(row: str) -> list[str]:
     return [one.strip() for one in row.strip("|").split("|")]
 
 
-def test_the_batches_of_a_drill_and_a_server_are_one_row():
+def test_the_batches_of_a_drill_are_one_row():
     some = [msgspec.structs.replace(KILLS, seed=seed) for seed in range(20)]
-    head, line, row = tables.record_rows(some)
+    head, line, row = tables.summary_rows(some, tables.RECORD_COLUMNS)
     seen = dict(zip(cells(head), cells(row), strict=True))
     assert set(cells(line)) == {"---"}
     assert (seen["rounds"], seen["acknowledged"], seen["LOST"]) == ("1,000", "20,000", "0")
     assert seen["95 % bound"] == "0.30 %"
     assert seen["verdicts"] == "20 pass"
-    assert seen["again by"] == '`make drill-record ARGS="kill-9 --server redis-7.0 --fresh"`'
 
 
 def test_a_round_that_cost_a_job_widens_the_bound_and_an_excused_one_is_told():
@@ -34,27 +33,24 @@ def test_a_round_that_cost_a_job_widens_the_bound_and_an_excused_one_is_told():
         KILLS, seed=2, verdict=Verdict.FAIL, lost=3, rounds_lost=1, excused=2, rounds_excused=1,
         oldest=1200, duplicates={"redelivery": 4, "replay": 1, "double add": 2},
     )  # fmt: skip
-    head, _line, row = tables.record_rows([KILLS, bad])
+    head, _line, row = tables.summary_rows([KILLS, bad], tables.RECORD_COLUMNS)
     seen = dict(zip(cells(head), cells(row), strict=True))
-    assert (seen["LOST"], seen["excused"], seen["oldest"]) == ("3", "2 in 1", "1.20 s")
+    assert (seen["LOST"], seen["excused"], seen["oldest"]) == ("3", "2", "1.20 s")
     assert seen["95 % bound"] == "4.66 %"
-    assert (seen["given again"], seen["doubled"]) == ("5", "2")
+    assert seen["duplicates"] == "7"
     assert seen["verdicts"] == "1 pass, 1 fail"
 
 
-def test_each_drill_and_server_has_a_row_of_its_own_in_a_fixed_order():
+def test_each_drill_has_one_row_for_all_servers_in_a_fixed_order():
     servers = ("valkey 9.1.2", "redis 8.0.2")
     some = [
         msgspec.structs.replace(KILLS, drill=drill, server=server)
         for server in servers
         for drill in ("power-cut", "kill-9")
     ]
-    rows = tables.record_rows(some)[2:]
-    assert rows == tables.record_rows(some[::-1])[2:]
-    assert [cells(row)[:2] for row in rows] == [
-        ["kill-9", "redis 8.0.2"], ["kill-9", "valkey 9.1.2"],
-        ["power-cut", "redis 8.0.2"], ["power-cut", "valkey 9.1.2"],
-    ]  # fmt: skip
+    rows = tables.summary_rows(some, tables.RECORD_COLUMNS)[2:]
+    assert rows == tables.summary_rows(some[::-1], tables.RECORD_COLUMNS)[2:]
+    assert [cells(row)[:2] for row in rows] == [["kill-9", "100"], ["power-cut", "100"]]
 
 
 def test_configurations_stand_beside_each_other_and_what_was_not_run_is_said():
@@ -71,17 +67,9 @@ def test_configurations_stand_beside_each_other_and_what_was_not_run_is_said():
     )  # fmt: skip
     rows = tables.comparison_rows([KILLS, seed, torn, ours], ("deployment", "seed", "c"))
     assert rows[2:] == [
-        "| kill-9 | 0 of 1,000 lost; 1 pass | 6 of 1,000 lost; 1 fail | not run |",
-        "| torn-multi | a 88, b 0; 1 pass | lost 69 of 88 cuts; expected 0; 1 fail | not run |",
+        "| kill-9 | 0/1,000 | 6/1,000 fail | not run |",
+        "| torn-multi | pass | fail | not run |",
     ]
-
-
-def test_a_long_reason_is_cut_between_words():
-    long = "after fault 6: the server ended with status 1: " + "and a word more " * 9
-    cut = tables.shorten(long)
-    assert long.startswith(cut.removesuffix(" …"))
-    assert 60 < len(cut) <= tables.CELL + 2
-    assert tables.shorten("short") == "short"
 
 
 BATCHES = st.builds(
@@ -129,13 +117,10 @@ def test_a_server_is_known_by_its_release(server):
     assert re.fullmatch(r"(redis|valkey)-\d\.\d", tables.release_of(server))
 
 
-def test_a_drill_that_was_run_once_is_a_row_with_its_verdict():
-    other = msgspec.structs.replace(
-        KILLS, drill="cut-connections", rounds=3, lost=0, excused=2, rounds_excused=1,
-        duplicates={"double add": 14, "redelivery": 3},
-    )  # fmt: skip
-    head, _line, first, second = tables.once_rows([KILLS, other])
-    seen = dict(zip(cells(head), cells(first), strict=True))
-    assert (seen["drill"], seen["excused"], seen["doubled"]) == ("cut-connections", "2 in 1", "14")
-    assert (seen["given again"], seen["verdict"]) == ("3", "pass")
-    assert cells(second)[0] == "kill-9"
+def test_the_downtime_is_the_longest_of_any_server_and_unknown_if_none_was_measured():
+    short = msgspec.structs.replace(KILLS, drill="failover", figures={"downtime": 3.44})
+    long = msgspec.structs.replace(short, server="valkey 9.1.2", figures={"downtime": 6.0})
+    assert tables.summary_rows([short, long, KILLS], ("servers", "downtime"))[2:] == [
+        "| failover | redis-7.0, valkey-9.1 | 6.0 s |",
+        "| kill-9 | redis-7.0 | unknown |",
+    ]

@@ -187,7 +187,7 @@ class NodeCrashed(ClusterFault):
             "drill.hook_failed",
             "the hook `node-crash` succeeded, and the node is still on",
             why=f"node {server.node} still reports",
-            do="docs/drills-cluster.md describes what each hook has to do before it returns",
+            do="docs/drills.md#in-a-cluster describes what each hook has to do",
         )
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:

@@ -165,7 +165,7 @@ def _invalid(path: str, why: str) -> DrillError:
         "drill.invalid",
         f"the hooks in {path} are invalid",
         why=why,
-        do="docs/drills-cluster.md shows the file",
+        do="docs/drills.md#in-a-cluster shows the file",
     )
 
 
@@ -179,7 +179,7 @@ def read(path: Path | None) -> Hooks:
     """
     if path is None:
         return NONE
-    do = "name a YAML file in UTF-8; docs/drills-cluster.md shows one"
+    do = "name a YAML file in UTF-8; docs/drills.md#in-a-cluster shows one"
     hooks = parse_hooks(scenario_files.read_yaml(path, "file of hooks", do=do), str(path))
     folder = path.resolve().parent
     commands = {name: _resolved(getattr(hooks, name), folder) for name in COMMANDS}

@@ -9,6 +9,6 @@ expect:
   lost: damage
   figures:
     unmet: {equals: 0}
-    untold: {equals: 0}
-    cut_whole_units: {equals: 0}
+    untold: {equals: 0}  # the server started without an error
+    cut_whole_units: {equals: 0}  # cut by the guard, besides the damaged one
 rounds: 1

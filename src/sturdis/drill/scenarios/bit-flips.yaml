@@ -9,8 +9,8 @@ needs: [data files, restart]
 load: null
 expect:
   figures:
-    flips: {at_least: 100}
-    unflipped_alike: {at_least: 1}
-    frame_flips: {at_least: 1, of: flips}
-    untold_in_frame: {equals: 0, of: frame_flips}
+    flips: {at_least: 100}  # flipped bits that were tried
+    unflipped_alike: {at_least: 1}  # unchanged copies that gave the same data
+    frame_flips: {at_least: 1, of: flips}  # flips in the framing
+    untold_in_frame: {equals: 0, of: frame_flips}  # flips in the framing that silently changed data
 rounds: 1

@@ -9,7 +9,7 @@ expect:
   lost: none
   figures:
     unmet: {equals: 0}
-    refused_connections: {at_least: 1}
-    silent_connections: {equals: 0}
-    unserved: {equals: 0}
+    refused_connections: {at_least: 1}  # refused with an error
+    silent_connections: {equals: 0}  # no reply within 5 s
+    unserved: {equals: 0}  # existing clients got no add acknowledged
 rounds: 1

@@ -13,6 +13,6 @@ expect:
   figures:
     unmet: {equals: 0}
     steps: {at_least: 2}
-    fsyncs_stopped_ahead: {equals: 0}
-    fsyncs_not_mended: {equals: 0}
+    fsyncs_stopped_ahead: {equals: 0}  # forward steps that stopped fsyncs
+    fsyncs_not_mended: {equals: 0}  # steps after which setting appendfsync did not help
 rounds: 2

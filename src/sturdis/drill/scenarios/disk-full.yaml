@@ -12,7 +12,7 @@ expect:
   figures:
     unmet: {equals: 0}
     reads_refused: {equals: 0}
-    longest_heal: {at_most: 10}
-    unhealed: {equals: 0}
-    most_unwritten: {at_most: 50}
+    longest_heal: {at_most: 10}  # seconds until writes were accepted again
+    unhealed: {equals: 0}  # rounds in which writes did not come back
+    most_unwritten: {at_most: 50}  # acknowledged jobs unwritten at one kill
 rounds: 2

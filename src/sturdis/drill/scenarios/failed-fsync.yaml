@@ -14,6 +14,6 @@ expect:
     unmet: {equals: 0}
     reads_refused: {equals: 0}
     refused_there: {equals: 0}
-    longest_heal: {at_most: 10}
+    longest_heal: {at_most: 10}  # seconds until writes were accepted again
 observe: 0.5
 rounds: 2

@@ -9,6 +9,6 @@ needs: [kill, restart]
 expect:
   lost: window
   figures:
-    failovers: {at_least: 1}
+    failovers: {at_least: 1}  # rounds in which a replica took over and the old master followed
     downtime: {at_most: 15}
 rounds: 3

@@ -12,6 +12,6 @@ expect:
   lost: window
   figures:
     unmet: {equals: 0}
-    broken_chains: {equals: 0}
+    broken_chains: {equals: 0}  # base and increments that differ from the next base
     temporary_files_left: {equals: 0}
 rounds: 3

@@ -15,5 +15,5 @@ expect:
     unmet: {equals: 0}
     refused: {at_least: 1}
     refused_there: {equals: 0, of: refused}
-    unfreed: {equals: 0}
+    unfreed: {equals: 0}  # rounds in which `clean` freed no memory
 rounds: 2

@@ -8,7 +8,7 @@ needs: [memory limit, set configuration]
 expect:
   lost: none
   figures:
-    peak_of_limit: {at_least: 0.5}
+    peak_of_limit: {at_least: 0.5}  # peak memory as a share of the limit
     kernel_kills: {equals: 0}
     failed_rewrites: {equals: 0}
 rounds: 1

@@ -9,6 +9,6 @@ needs: [kill, restart, data files]
 expect:
   lost: damage
   figures:
-    bytes_behind_the_last_unit: {at_least: 1}
-    left_torn: {equals: 0}
+    bytes_behind_the_last_unit: {at_least: 1}  # bytes after the last complete unit
+    left_torn: {equals: 0}  # the guard left an incomplete unit
 rounds: 3

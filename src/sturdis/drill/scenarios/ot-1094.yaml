@@ -9,6 +9,6 @@ needs: [kill, restart]
 load: null
 expect:
   figures:
-    left_by_operator: {equals: 0, of: keys}
-    left_by_sturdis: {equals: 1000, of: keys}
+    left_by_operator: {equals: 0, of: keys}  # keys that clients of the master still have
+    left_by_sturdis: {equals: 1000, of: keys}  # the same under `up`
 rounds: 1

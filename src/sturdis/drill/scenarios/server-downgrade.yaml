@@ -9,7 +9,7 @@ expect:
   lost: none
   figures:
     unmet: {equals: 0}
-    turned_away: {at_least: 2}
-    untold: {equals: 0}
-    changed_files: {equals: 0}
+    turned_away: {at_least: 2}  # refused starts, two a round
+    untold: {equals: 0}  # the server started without an error
+    changed_files: {equals: 0}  # by the refused server
 rounds: 1

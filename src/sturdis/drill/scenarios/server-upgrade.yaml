@@ -10,5 +10,5 @@ expect:
   figures:
     unmet: {equals: 0}
     moved: {at_least: 1}
-    not_loaded: {equals: 0}
+    not_loaded: {equals: 0}  # the new server did not load the data
 rounds: 1

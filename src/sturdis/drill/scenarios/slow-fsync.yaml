@@ -12,7 +12,7 @@ expect:
   lost: window
   figures:
     unmet: {equals: 0}
-    delayed_fsyncs: {at_least: 1}
-    longest_fsync: {at_least: 1.5}
+    delayed_fsyncs: {at_least: 1}  # the rise of aof_delayed_fsync
+    longest_fsync: {at_least: 1.5}  # seconds
     lost_to_reused_ids: {at_most: 10}
 rounds: 2

@@ -9,8 +9,8 @@ needs: [data files, restart]
 load: null
 expect:
   figures:
-    cuts: {at_least: 88}
-    cuts_with_nuls: {at_least: 11}
+    cuts: {at_least: 88}  # truncated copies that were tried
+    cuts_with_nuls: {at_least: 11}  # cuts followed by zero bytes
     lost: {equals: 0, of: cuts}
     lost_with_nuls: {equals: 0, of: cuts_with_nuls}
 rounds: 1

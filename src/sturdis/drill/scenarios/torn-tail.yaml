@@ -9,5 +9,5 @@ expect:
   lost: damage
   figures:
     unmet: {equals: 0}
-    left_torn: {equals: 0}
+    left_torn: {equals: 0}  # the guard left an incomplete unit
 rounds: 3
