@@ -1,16 +1,19 @@
-"""What an archive costs its server, and a restore over the bare server that loads the same files.
+"""What an archive costs its server, and restores against the bare server loading the same data.
 
-`python -m bench.archive MEGABYTES` restores another amount of data.
+`python -m bench.archive MEGABYTES…` restores other amounts of data.
 """
 
 import contextlib
 import os
+import re
 import shutil
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
+from threading import Event
+from typing import NamedTuple
 
 from tests.integration.servers import wait_until
 
@@ -32,25 +35,34 @@ MOST_CPU = 115
 MOST_TIME = 120
 """Per cent of the time in which the server loads the same files."""
 
+MOST_RESTORE_CPU = 200
+"""Per cent of the CPU time of that load, for Sturdis and its scratch server."""
+
+MOST_MEMORY, MOST_ARCHIVER_MEMORY = 150, 100
+"""Peak resident megabytes of `restore` or `archive log`, and of the archiver in a burst."""
+
 PAIRS = 200
 TURN_SECONDS = 0.3
 RESTORES = 3
-MEGABYTES = 1000
+MEGABYTES = (100, 1000)
 JOB_BYTES = 1000
 AT_ONCE = 1000
 
 ROOMY = Spec(memory=Memory(limit="8Gi"))
 
 
-def run(megabytes: int = MEGABYTES) -> bool:
+def run(*megabytes: int) -> bool:
     """Measure and print; tell whether all limits are kept."""
     server = shutil.which("redis-server") or binaries.find_embedded()
     if server is None:
         print("archive: no server on this machine")
         return True
     print(f"archive: a server that is archived over the same one alone, {PAIRS} times;")
-    print(f"then {RESTORES} restores of {megabytes} MB, half of it behind the snapshot")
-    return all([cpu(server), restores(server, megabytes)])
+    kept = [cpu(server)]
+    for size in megabytes or MEGABYTES:
+        print(f"archive: {RESTORES} restores of {size} MB, half of it after the snapshot")
+        kept.append(restores(server, size))
+    return all(kept)
 
 
 def cpu(server: str) -> bool:
@@ -76,14 +88,14 @@ def cpu(server: str) -> bool:
 
 
 @contextlib.contextmanager
-def archiving(server: Bare, store: str) -> Iterator[None]:
-    """Archive a server until the block ends."""
+def archiving(server: Bare, store: str) -> Iterator[int]:
+    """Archive a server until the block ends; yield the archiver's process ID."""
     command = [*STURDIS, "archive", "run", str(server.address), store]
     with subprocess.Popen(command, stderr=subprocess.DEVNULL) as process:
         try:
             with Link(server.address) as link:
                 wait_until(lambda: stored(link) is not None, "the archiver follows")
-            yield
+            yield process.pid
         finally:
             process.terminate()
 
@@ -113,29 +125,106 @@ def used(server: Bare) -> float:
     return float(info["used_cpu_user"]) + float(info["used_cpu_sys"])
 
 
+class Cost(NamedTuple):
+    """What a process took."""
+
+    wall: float
+    cpu: float
+    """Seconds, with its children."""
+    megabytes: float = 0.0
+    """Its peak resident memory, without its children."""
+
+
+class Trial(NamedTuple):
+    """The costs of one round, side by side."""
+
+    loading: Cost
+    to_folder: Cost
+    to_server: Cost
+    target_cpu: float
+
+
 def restores(server: str, megabytes: int) -> bool:
-    """Compare a restore with the start of the same server on the files that it made."""
+    """Compare restores with the start of the same server on the files that one has made."""
     with tempfile.TemporaryDirectory() as folder:
         store = Path(folder, "archive").as_uri()
-        with bare.serving(server, ROOMY) as live, Link(live.address) as link:
-            fill(link, "before", megabytes // 2)
-            with archiving(live, store):
-                fill(link, "behind", megabytes // 2)
-                end = replies.number(replies.parse(replies.text(link.call("INFO", "replication"))),
-                    "master_repl_offset")  # fmt: skip
-                wait_until(lambda: (stored(link) or 0) >= end, "all is archived")
-        ratios = [restored(server, store, Path(folder, str(one))) for one in range(RESTORES)]
-    shown = "a restore into a folder, over the server loading the same files, mean"
-    return at_most(shown, 100 * geometric_mean(ratios), MOST_TIME, "%")
+        burst = make_archive(server, store, megabytes)
+        trials = [trial(server, store, Path(folder, str(one))) for one in range(RESTORES)]
+        log = measured([*STURDIS, "archive", "log", "--job", "7", store])
+
+    def percent(ratio: Callable[[Trial], float]) -> float:
+        return 100 * geometric_mean([ratio(one) for one in trials])
+
+    wall = percent(lambda one: one.to_folder.wall / one.loading.wall)
+    ours = percent(lambda one: one.to_server.cpu / one.loading.cpu)
+    theirs = percent(lambda one: one.target_cpu / one.loading.cpu)
+    peak = max(cost.megabytes for one in trials for cost in (one.to_folder, one.to_server))
+    into = f"CPU of a restore into a server (which itself takes {theirs:.0f} %), over that load"
+    return all([
+        at_most("time of a restore into a folder, over the load alone", wall, MOST_TIME, "%"),
+        at_most(into, ours, MOST_RESTORE_CPU, "%"),
+        at_most("peak memory of restore", peak, MOST_MEMORY, "MB"),
+        at_most("peak memory of archive log", log.megabytes, MOST_MEMORY, "MB"),
+        at_most("peak memory of the archiver in a burst", burst, MOST_ARCHIVER_MEMORY, "MB"),
+    ])  # fmt: skip
 
 
-def restored(server: str, store: str, place: Path) -> float:
-    """Restore an archive into a folder, and return the ratio to a start of the server there."""
-    command = [*STURDIS, "restore", "--into", str(place), "--server", server, store]
-    restoring = wall_ms(lambda: subprocess.run(command, capture_output=True, check=True))
-    loading = wall_ms(lambda: load(server, place))
+def make_archive(server: str, store: str, megabytes: int) -> float:
+    """Archive a server while it is filled; return the archiver's peak memory in megabytes."""
+    with bare.serving(server, ROOMY) as live, Link(live.address) as link:
+        link.call("CONFIG", "SET", "client-output-buffer-limit", "replica 0 0 0")
+        fill(link, "before", megabytes // 2)
+        with archiving(live, store) as pid:
+            fill(link, "after", megabytes // 2)
+            info = replies.parse(replies.text(link.call("INFO", "replication")))
+            end = replies.number(info, "master_repl_offset")
+            wait_until(lambda: (stored(link) or 0) >= end, "all is archived")
+            return peak_megabytes(pid)
+
+
+def trial(server: str, store: str, place: Path) -> Trial:
+    """Restore into a folder, start a server there, and restore into a running server."""
+    restore = [*STURDIS, "restore", "--server", server, "--yes", store, "--into"]
+    to_folder = measured([*restore, str(place)])
+    loading = load(server, place)
     shutil.rmtree(place)
-    return restoring / loading
+    with bare.serving(server, ROOMY) as target:
+        to_server = measured([*restore, str(target.address)])
+        return Trial(loading, to_folder, to_server, used(target))
+
+
+def measured(command: Sequence[str]) -> Cost:
+    """Run a command, which must succeed."""
+    peak = 0.0
+
+    def run_it() -> None:
+        nonlocal peak
+        quiet = subprocess.DEVNULL
+        with subprocess.Popen(command, stdout=quiet, stderr=quiet) as process:
+            while process.poll() is None:
+                peak = max(peak, peak_megabytes(process.pid))
+                Event().wait(bare.RESOLUTION)
+        if process.returncode:
+            raise subprocess.CalledProcessError(process.returncode, command)
+
+    return timed(run_it)._replace(megabytes=peak)
+
+
+def timed(work: Callable[[], None]) -> Cost:
+    """Return the time of some work, and the CPU time of the processes that it waits for."""
+    before = os.times()
+    wall = wall_ms(work) / 1000
+    after = os.times()
+    user = after.children_user - before.children_user
+    return Cost(wall, user + after.children_system - before.children_system)
+
+
+def peak_megabytes(pid: int) -> float:
+    """Return a process's peak resident memory so far; 0 where the system does not say."""
+    with contextlib.suppress(OSError):
+        if found := re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text()):
+            return int(found[1]) * 1024 / 1e6
+    return 0.0
 
 
 def fill(link: Link, prefix: str, megabytes: int) -> None:
@@ -146,14 +235,18 @@ def fill(link: Link, prefix: str, megabytes: int) -> None:
         link.call_all([("HSET", f"bull:{prefix}:{job}", "data", one) for job, one in jobs])
 
 
-def load(server: str, folder: Path) -> None:
-    """Start a server on a folder, and return when it has loaded all."""
+def load(server: str, folder: Path) -> Cost:
+    """Start a server on a folder, and return what it took until it had loaded all."""
     port = ports.claim(0, option="")
     where = ("--dir", str(folder), "--port", str(port))
     command = [server, *where, "--appendonly", "yes", "--save", ""]
-    with subprocess.Popen(command, stdout=subprocess.DEVNULL) as process:
-        wait_until(lambda: bare.answers(port), "PONG", seconds=600, every=bare.RESOLUTION)
-        process.kill()
+
+    def start() -> None:
+        with subprocess.Popen(command, stdout=subprocess.DEVNULL) as process:
+            wait_until(lambda: bare.answers(port), "PONG", seconds=600, every=bare.RESOLUTION)
+            process.kill()
+
+    return timed(start)
 
 
 if __name__ == "__main__":
