@@ -81,10 +81,14 @@ def test_a_server_whose_claim_is_deleted_comes_back_with_its_jobs(archived: Depl
     _prove(archived, store)
 
 
-def _prove(archived: Deployed, store: str) -> None:
+def prove_now(archived: Deployed) -> None:
     """Let the nightly job run now."""
     archived.kubectl("create", "job", "now", "--from=cronjob/redis-proof")
     archived.kubectl("wait", "job/now", "--for=condition=Complete", "--timeout=180s")
+
+
+def _prove(archived: Deployed, store: str) -> None:
+    prove_now(archived)
     proof = segments.last_proof(open_store(store))
     assert proof is not None
     assert (proof.keys, proof.differences) == (1, ())

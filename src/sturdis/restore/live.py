@@ -179,14 +179,16 @@ class Copying:
             TargetError: `target.refused`; `target.in_use`; `target.lost`.
         """
         with ForeignChanges(self._target, self._address) as foreign, KeyLog() as log:
+            is_settled = False
             try:
                 self._copy_all(databases, total, foreign, log)
+                is_settled = True
             except TargetError as error:
-                why = f"{error.why}\n{self._undo(foreign, log)}"
+                is_settled, why = True, f"{error.why}\n{self._undo(foreign, log)}"
                 raise TargetError(error.code, error.what, why=why, do=error.do) from error
-            except BaseException:
-                self._undo(foreign, log)
-                raise
+            finally:
+                if not is_settled:  # interrupted
+                    self._undo(foreign, log)
 
     def _copy_all(
         self, databases: Sequence[int], total: int, foreign: ForeignChanges, log: KeyLog

@@ -175,7 +175,7 @@ class _LiveServer:
 
     @contextmanager
     def staging(self, planned: Swap) -> Iterator[None]:
-        """Mark the spare databases, and empty them again if the block fails."""
+        """Mark the spare databases, and empty those that are still marked afterwards."""
         spares = set(planned.spares.values())
         if spares & set(self.keys()):
             raise _spare_taken(self._address)
@@ -184,10 +184,9 @@ class _LiveServer:
         try:
             self._commit([*swap.flushes(live.staging_databases(self.link)), *marks])
             yield
-        except BaseException:
+        finally:  # after the swap no mark is left
             with signals.ignored(), suppress(SturdisError), Link(self._address) as link:
                 link.call_all(swap.flushes(self._watch_own(link, spares)))
-            raise
 
     def stage(
         self, planned: Swap, source: Link, dialect: Dialect | None, tell: Callable[[int], None]
