@@ -1,0 +1,241 @@
+"""Point-in-time restore with --context: the runbook of docs/backup.md, and a Sentinel group."""
+
+import contextlib
+import json
+import os
+import pty
+import re
+import select
+import shlex
+import socket
+import socketserver
+import ssl
+import subprocess
+import threading
+
+import pytest
+
+from sturdis.archive import run as archive
+from sturdis.archive import segments
+from sturdis.archive.store import open_store
+from sturdis.errors import ArchiveError, SturdisError
+from sturdis.reach.server import reach
+from sturdis.replies import ErrorReply, parse, text
+from sturdis.target import ClusterRequest
+from tests.cluster import deployments
+from tests.cluster.test_archive import SPEC, bucket, prove_now  # noqa: F401  a fixture
+from tests.integration.running import STURDIS, sturdis
+from tests.integration.servers import wait_until
+from tests.integration.tls_servers import Authority
+from tests.tiers import ROOT
+
+pytestmark = [pytest.mark.tier("s3"), pytest.mark.xdist_group("archive")]
+
+PODS = ("redis-0", "redis-1", "redis-2")
+
+
+@contextlib.contextmanager
+def behind_tls(bucket, authority):  # noqa: F811
+    """Yield the URL of a proxy that serves the bucket with a certificate of a private CA."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(*authority.certificate("s3", bucket.host))
+
+    class Terminator(socketserver.BaseRequestHandler):
+        def handle(self):
+            with (
+                contextlib.suppress(OSError),
+                context.wrap_socket(self.request, server_side=True) as near,
+                socket.create_connection((bucket.host, bucket.port)) as far,
+            ):
+                while True:
+                    ready = [near] if near.pending() else select.select([near, far], [], [])[0]
+                    if not (data := ready[0].recv(1 << 16)):
+                        return
+                    (far if ready[0] is near else near).sendall(data)
+
+    with socketserver.ThreadingTCPServer((bucket.host, 0), Terminator) as server:
+        server.daemon_threads = True
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        yield f"https://{bucket.host}:{server.server_address[1]}"
+        server.shutdown()
+
+
+@contextlib.contextmanager
+def archived(cluster, bucket, folder, more, pods):  # noqa: F811
+    """Yield a deployment with a service account, whose pods reach the bucket over TLS."""
+    authority = Authority(folder / "authority")
+    with contextlib.ExitStack() as stack:
+        endpoint = stack.enter_context(behind_tls(bucket, authority))
+        keys = f"serviceAccount: backup, caSecret: ca, endpoint: '{endpoint}', secret:"
+        lines = (SPEC % f"of-{len(pods)}").replace("secret:", keys) + more
+        how = {"lines": lines, "password": True, "ready": False}
+        found = stack.enter_context(deployments.deployed(cluster, folder, **how))
+        words = [f"--from-literal={name}={value}" for name, value in bucket.environ().items()]
+        found.kubectl("create", "secret", "generic", "bucket", *words)
+        found.kubectl("create", "secret", "generic", "ca", f"--from-file=ca.crt={authority.ca}")
+        found.kubectl("create", "serviceaccount", "backup")
+        cluster.wait_ready(found.namespace, *pods)
+        yield found
+
+
+def call(deployed, *commands):
+    """Return the last reply of the master; one that fails over is waited for."""
+    request, answers = ClusterRequest(deployed.cluster.context, None), []
+
+    def is_answered():
+        with contextlib.suppress(SturdisError), reach(request, deployed.spec) as server:
+            with server.link() as link:
+                answers[:] = link.call_all(commands)
+            return not any(isinstance(one, ErrorReply) for one in answers)
+        return False
+
+    wait_until(is_answered, "the master answers", every=1)
+    return answers[-1]
+
+
+def write(deployed, *commands):
+    """Run commands, and return when the archive has them."""
+    mark = os.urandom(8).hex().encode()
+    call(deployed, *commands, ("SET", "mark", mark))
+
+    def is_stored():
+        with contextlib.suppress(ArchiveError):
+            return any(archive.log(deployed.spec.archive.store, lambda one: mark in one.words))
+        return False
+
+    wait_until(is_stored, "the archive has it", every=0.5)
+
+
+def await_archiver(deployed):
+    def has_snapshot():
+        with contextlib.suppress(ArchiveError):
+            return any(chain.server for chain in archive.list_chains(deployed.spec.archive.store))
+        return False
+
+    wait_until(has_snapshot, "the first snapshot is stored", every=0.5)
+
+
+def add_jobs(queue, *ids):
+    yield "HSET", f"bull:{queue}:meta", "version", "bullmq:6.3.2", "opts.maxLenEvents", 100
+    for job in ids:
+        fields = ("name", "mail", "data", "{}", "opts", "{}", "timestamp", job)
+        yield "HSET", f"bull:{queue}:{job}", *fields
+        yield "LPUSH", f"bull:{queue}:wait", job
+    yield "SET", f"bull:{queue}:id", max(ids)
+
+
+def obliterate(queue, *ids):
+    """Yield what BullMQ's script replicates."""
+    key = f"bull:{queue}:"
+    yield "HSET", f"{key}meta", "paused", 1
+    yield ("MULTI",)
+    for job in ids:
+        yield "DEL", f"{key}{job}", f"{key}{job}:logs", f"{key}{job}:dependencies"
+    yield "LTRIM", f"{key}wait", len(ids), -1
+    yield "DEL", *(key + part for part in ("events", "delay", "stalled-check", "id", "meta"))
+    yield ("EXEC",)
+
+
+def waiting(deployed):
+    return [call(deployed, ("LLEN", f"bull:{queue}:wait")) for queue in ("mails", "other")]
+
+
+def runbook(deployed):
+    """Yield the words of each command in the runbook, for this deployment."""
+    section = (ROOT / "docs/backup.md").read_text().partition("## In a cluster")[2]
+    place = f"--context {deployed.cluster.context} --spec {deployed.file}"
+    for line in re.search(r"```sh\n(.*?)```", section, re.DOTALL)[1].splitlines():
+        yield shlex.split(line.replace("--context prod", place), comments=True)[1:]
+
+
+def typed(words, answer=b""):
+    """Run a command on a terminal, answer its question, and return what it showed."""
+    leader, follower = pty.openpty()
+    shown, ends = b"", dict.fromkeys(("stdin", "stdout", "stderr"), follower)
+    with subprocess.Popen([*STURDIS, *words], **ends) as process:
+        os.close(follower)
+        with contextlib.suppress(OSError):  # how Linux tells that the other side is closed
+            while part := os.read(leader, 4096):
+                shown += part
+                if answer and b"[y/N]" in shown:
+                    os.write(leader, answer)
+                    answer = b""
+    os.close(leader)
+    assert process.returncode == 0, shown.decode()
+    return shown.decode()
+
+
+def piped(words):
+    done = sturdis(*words, timeout=300)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def test_the_runbook_restores_a_queue_and_the_server_and_undoes_that(cluster, bucket, tmp_path):  # noqa: F811
+    # The image of Sturdis has no server that reads the data of the deployment's Redis 8.0.
+    with archived(cluster, bucket, tmp_path, "", PODS[:1]) as deployed:
+        status, log, one_queue, plan, whole, resume = runbook(deployed)
+        await_archiver(deployed)
+        write(deployed, *add_jobs("mails", 1, 2, 3), *add_jobs("other", 1))
+        write(deployed, *obliterate("mails", 1, 2, 3), *add_jobs("other", 2))
+        assert "stored" in piped(status)
+        assert "obliterate" in piped(log)
+        piped([*one_queue, "--yes"])
+        assert waiting(deployed) == [3, 2]
+
+        write(deployed, ("FLUSHALL",), *add_jobs("other", 9))
+        assert "mails: 3 waiting" in piped(plan)
+        assert waiting(deployed) == [0, 1]
+        shown = typed(whole, b"y\r")
+        assert waiting(deployed) == [3, 2]
+        assert call(deployed, ("HEXISTS", "bull:mails:meta", "paused")) == 1
+        piped(resume)
+        assert call(deployed, ("HEXISTS", "bull:mails:meta", "paused")) == 0
+
+        undo = re.findall(r"undo +sturdis (restore .*)", shown)[-1]
+        piped([*shlex.split(undo), "--yes"])
+        assert waiting(deployed) == [0, 1]
+        assert "db15" not in text(call(deployed, ("INFO", "keyspace")))
+        assert "proven" in piped(["archive", "prove", *status[2:]])
+        assert not json.loads(piped(["archive", "missing", "--json", *status[2:]]))
+        tasks = ("get", "pods", "-l", "app.kubernetes.io/name=redis-archive-task", "-o", "name")
+        wait_until(lambda: not deployed.kubectl(*tasks), "no pod is left", every=1)
+
+
+@pytest.mark.sentinels
+def test_a_group_is_archived_across_a_failover_and_restores_all_volumes(cluster, bucket, tmp_path):  # noqa: F811
+    lines = "topology: sentinel\nproxy: {image: null}\n"
+    with archived(cluster, bucket, tmp_path, lines, PODS) as deployed:
+        store = open_store(deployed.spec.archive.store)
+        await_archiver(deployed)
+        write(deployed, *add_jobs("mails", 1, 2))
+        before = parse(text(call(deployed, ("INFO", "replication"))))
+        assert before["connected_slaves"] == "2", "the archiver is not among them"
+        sentinel = ("exec", "redis-1", "-c", "sentinel", "--", "sh", "-c")
+        cli = "REDISCLI_AUTH=$STURDIS_PASSWORD redis-cli -p 26379 --user sturdis sentinel"
+        name = deployed.kubectl(*sentinel, f"{cli} masters").split()[1]
+        wait_until(
+            lambda: "OK" in deployed.kubectl(*sentinel, f"{cli} failover {name}"), "a failover",
+            every=1,
+        )  # fmt: skip
+        cluster.wait_ready(deployed.namespace, *PODS)
+
+        def has_new_master():
+            now = parse(text(call(deployed, ("INFO", "replication"))))
+            return now["master_replid2"] == before["master_replid"] and now["role"] == "master"
+
+        wait_until(has_new_master, "another server is master", every=1)
+        write(deployed, *add_jobs("mails", 3))
+        write(deployed, ("FLUSHALL",))
+        done = deployed.sturdis("restore", "--to", "before:flushall", "--yes", "--json")
+        assert json.loads(done.stdout)["jobs"] == {"bull:mails": {"waiting": 3}}, done.stderr
+        write(deployed, *add_jobs("other", 1))
+        prove_now(deployed)
+        assert segments.last_proof(store).differences == ()
+
+        deployed.kubectl("scale", "statefulset", "redis", "--replicas=0")
+        deployed.kubectl("delete", "pvc", "--all")
+        deployed.kubectl("scale", "statefulset", "redis", "--replicas=3")
+        cluster.wait_ready(deployed.namespace, *PODS)
+        assert waiting(deployed) == [3, 1]
+        write(deployed, *add_jobs("other", 2))
