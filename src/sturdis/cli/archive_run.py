@@ -22,13 +22,14 @@ LONGEST_WAIT_SECONDS = 60.0
 
 
 def _listen_address(
-    ctx: click.Context, option: click.Parameter, value: str | None
+    _ctx: click.Context, _option: click.Parameter, value: str | None
 ) -> tuple[str, int] | None:
     if value is None:
         return None
     host, _colon, port = value.rpartition(":")
-    number = click.INT.convert(port, option, ctx)
-    return host or "127.0.0.1", click.IntRange(0, 65535).convert(number, option, ctx)
+    if not port.isdecimal() or int(port) >= 1 << 16:
+        raise click.BadParameter(f"{port!r} is not a port from 0 to 65535.")
+    return host or "127.0.0.1", int(port)
 
 
 @click.command("run", cls=TargetCommand, needs_target=True)

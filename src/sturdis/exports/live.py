@@ -22,7 +22,7 @@ def survey(masters: Masters) -> dict[Queue, QueueState]:
     """
     searched = search.search_names(masters, own_db_only=masters.entry.is_of_db)
     require_complete(search.updated(searched.coverage, masters).gaps)
-    found = {}
+    found: dict[Queue, QueueState] = {}
     for db, possible in searched.databases.items():
         for master, link, some in masters.with_queues(possible.names):
             with queues.selected(link, db):
