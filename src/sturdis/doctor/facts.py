@@ -267,7 +267,7 @@ class ServerActivity(Struct, frozen=True, dict=True):
         return [client for name in queue.worker_names for client in self.workers.get(name, ())]
 
     @cached_property
-    def listened_to(self) -> frozenset[Queue]:
+    def listened_to(self) -> Sequence[Queue]:
         """The queues that the names of workers' connections stand for."""
         found: set[Queue] = set()
         for name, clients in self.workers.items():
@@ -275,14 +275,14 @@ class ServerActivity(Struct, frozen=True, dict=True):
                 named = of_connection(name, client.db)
                 decoded = {one for one in named if one.base != name and one.name.isprintable()}
                 found |= decoded or (named if client.command in WORKERS_WAIT_IN else set())
-        return frozenset(found)
+        return sorted(found, key=str)
 
     @cached_property
     def unused_by_producers(self) -> Sequence[Queue]:
         """The queues that workers listen to, and to which no job was ever added."""
         queues = self.queues if isinstance(self.queues, Sequence) else ()
-        used = (one for one in queues if one.after.counter or any(one.after.counts.values()))
-        return sorted(self.listened_to - {one.queue for one in used}, key=str)
+        used = {one.queue for one in queues if one.after.counter or any(one.after.counts.values())}
+        return [queue for queue in self.listened_to if queue not in used]
 
     @cached_property
     def has_unnamed_clients(self) -> bool:

@@ -63,9 +63,14 @@ def report(problem: Problem, commands: Commands) -> Diagnosis | str:
 def with_causes(
     problem: Problem, queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Diagnosis | str:
-    """Return `report`, with what may have lost jobs, so that a repair is not undone by it."""
+    """Return `report`, with what the samples of the queue add to its cause and cure."""
     found = report(problem, commands)
-    if problem.kind is not Kind.JOB_LOST or isinstance(found, str):
+    if isinstance(found, str):
+        return found
+    if problem.kind is Kind.SCHEDULER_DEAD and queue.after.legacy:
+        legacy = "a legacy repeatable cannot be restarted: remove it, and add it again"
+        return replace(found, do=f"{found.do}\n{legacy}")
+    if problem.kind is not Kind.JOB_LOST:
         return found
     bounces = queue.after.is_of_bull and (queue.before.is_limited or queue.after.is_limited)
     causes = (

@@ -137,8 +137,11 @@ def _of_flow(
         yield from (one for one in overlong if isinstance(one, Diagnosis))
     else:
         hangs = queue.stands_still and any(isinstance(one, Diagnosis) for one in overlong)
-        backlog = None if hangs or is_locked else trends.backlog(queue, activity, commands)
-        yield from filter(None, (backlog if isinstance(backlog, Diagnosis) else why or backlog,))
+        if not (hangs or is_locked):
+            backlog = trends.backlog(queue, activity, commands)
+            why = backlog if isinstance(backlog, Diagnosis) else why or backlog
+        if why and not (hangs and not queue.is_at_concurrency):
+            yield why
         yield from overlong
         yield from trends.starved(queue, commands)
         yield from workers.odd_ones(queue, activity)
@@ -160,10 +163,9 @@ def _failing_scripts(activity: ServerActivity, commands: Commands) -> Iterator[D
     )
     yield Diagnosis(
         "scripts.failing",
-        Severity.SERIOUS,
+        Severity.SERIOUS if after > before else Severity.MINOR,
         "Lua scripts fail on the server",
-        f"{after} have failed, {max(0, after - before)} of them within {activity.seconds:.1f} s; "
-        f"WRONGTYPE errors: {wrong_type}",
+        f"{after} have failed, {max(0, after - before)} of them within {activity.seconds:.1f} s",
         f"A job is then not added, fetched or finished, and its worker may end. {possible(causes)}",
         "the error event of workers and queues has the message; run one release everywhere\n"
         f"{commands.sturdis('queues check')}    names keys that do not belong",
@@ -230,7 +232,7 @@ def _misplaced(queue: QueueSamples, commands: Commands) -> Iterator[Diagnosis]:
 
 
 def _legacy(queue: QueueSamples) -> Iterator[Diagnosis]:
-    if not queue.after.legacy:
+    if not queue.after.legacy or queue.after.is_of_bull:
         return
     yield Diagnosis(
         "repeat.legacy",

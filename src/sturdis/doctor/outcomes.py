@@ -152,7 +152,9 @@ def _stalling(
         seen += f"; {len(failed)} failed with `{STALLED}`"
     if survived:
         seen += "; its workers have been connected since before that"
-    restarted = bool(history.events) and newest < activity.number("uptime_in_seconds") < fetched - 1
+    uptime = activity.number("uptime_in_seconds")
+    starts = (one.age for one in history.of_kind("active") if one.job in stalls)
+    restarted = newest < uptime < max(starts, default=0) - 1
     causes = (
         (activity.number("evicted_keys") > 0, "the server has evicted keys, such as locks"),
         (restarted, "the server was restarted during the job"),

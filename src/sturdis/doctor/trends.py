@@ -242,6 +242,12 @@ def overlong(queue: QueueSamples, commands: Commands) -> Iterator[Diagnosis | st
         f"completed took at most {_duration(max(durations))}",
         "A job has no timeout: it keeps its lock and its worker's slot until the processor "
         "returns. "
-        + possible(("it awaits something that never answers", "it is a longer kind of job")),
+        + possible(
+            (
+                "it awaits something that never answers",
+                "it never calls done()",
+                "it is a longer kind of job",
+            )
+        ),
         f"{show}    shows the oldest. {RESTART}",
     )

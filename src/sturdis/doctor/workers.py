@@ -6,7 +6,7 @@ from sturdis.bullmq import releases, suggest
 from sturdis.bullmq.queues import WORKERS_WAIT_IN
 from sturdis.commands import Commands
 from sturdis.doctor import memory
-from sturdis.doctor.advice import jobs_are, possible, queue_task, some
+from sturdis.doctor.advice import SHOWN, jobs_are, possible, queue_task, some
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import Client, QueueSamples, ServerActivity
 from sturdis.facts import Unseen
@@ -24,6 +24,9 @@ POLL_SECONDS = 12
 
 CLOCK_SECONDS = 90
 """Difference between two clocks that is reported."""
+
+SPELLINGS = 20
+"""Names that a queue's is compared with, which is slow."""
 
 WORKERS_SHOWN = 3
 """Connections that a message names."""
@@ -248,7 +251,9 @@ def _connections(workers: Sequence[Client]) -> str:
 
 def _elsewhere(queue: QueueSamples, activity: ServerActivity) -> Diagnosis | None:
     """Explain a queue by workers of a similar one, to which no job was ever added."""
-    ours, theirs = queue.queue, suggest.nearest(queue.queue, activity.unused_by_producers)
+    ours, unused = queue.queue, activity.unused_by_producers
+    namesakes = [one for one in unused if one.name == ours.name]
+    theirs = suggest.nearest(ours, (namesakes or unused)[:SPELLINGS])
     if theirs is None:
         return None
     differences = (
@@ -301,7 +306,8 @@ def _absence(queue: QueueSamples, activity: ServerActivity) -> str:
     else:
         parts = ["nobody is connected"]
     if others := activity.listened_to:
-        parts.append(f"workers listen to {some(map(str, others))}")
+        more = f" and {len(others) - SHOWN} more" if len(others) > SHOWN else ""
+        parts.append(f"workers listen to {some(map(str, others[:SHOWN]))}{more}")
     if activity.nameless_workers:
         parts.append(f"{activity.nameless_workers} without a name wait for jobs of some queue")
     if queue.standstill.checked is not None:
