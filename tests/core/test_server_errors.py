@@ -24,7 +24,11 @@ MANAGED = NotVisible("CONFIG GET is refused")
         ({}, {"is_watched": False}, True),
         ({}, {"is_watched": True}, False),
         ({}, {"is_watched": None}, False),
-        ({}, {"is_watched": False, "sentinels": SentinelFacts("main", (SentinelView("a:1"),), ())}, False),
+        (
+            {},
+            {"is_watched": False, "sentinels": SentinelFacts("main", (SentinelView("a:1"),), ())},
+            False,
+        ),
         ({"master_link_status": "up"}, {"is_watched": False}, False),
         ({"master_sync_in_progress": 1}, {"is_watched": False}, False),
     ],

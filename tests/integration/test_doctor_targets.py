@@ -35,7 +35,7 @@ def test_changes_to_the_server_of_redis_url_say_so_and_are_logged(tmp_path):
         "REDIS_URL", deleted, True,
     )  # fmt: skip
     entries = [json.loads(line) for line in log.path().read_text().splitlines()]
-    switched, cleaned = (entry for entry in entries if entry["target"] == url)
+    *_of_earlier_tests, switched, cleaned = (one for one in entries if one["target"] == url)
     assert (switched["task"], switched["origin"]) == ("append-only", "REDIS_URL")
     assert (cleaned["task"], cleaned["jobs"]) == ("clean", deleted)
 

@@ -115,7 +115,7 @@ class TestTheWayBackToAnOlderRelease:
         old, new = moved
         new.call("HSETEX", "h", "EX", 9000, "FIELDS", 1, "token", "v")
         for options in ((), ("--copy",)):
-            assert "fields of hashes expire" in migrate(old, new, "--abort", *options).stderr
+            assert "such as h, expire" in migrate(old, new, "--abort", *options).stderr
         new.call("HPERSIST", "h", "FIELDS", 1, "token")
         refused = migrate(old, new, "--abort")
         assert "clients have used HPERSIST, HSETEX" in refused.stderr
