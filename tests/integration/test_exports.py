@@ -2,7 +2,9 @@
 
 import itertools
 import json
+import os
 import signal
+import socket
 import subprocess
 import sys
 import threading
@@ -25,12 +27,14 @@ from sturdis.reach.server import at_address
 from sturdis.replies import text
 from tests.integration import buckets
 from tests.integration.clusters import clustered, owner
-from tests.integration.running import error_code, sturdis
+from tests.integration.running import error_code, sturdis, type_line
 from tests.integration.servers import LOOPBACK, start_server, wait_until
 
 pytestmark = pytest.mark.tier("embedded")
 
 node = pytest.mark.tier("node")
+
+STURDIS = Path(sys.executable).with_name("sturdis")
 
 HOUR_MS = 3_600_000
 
@@ -146,13 +150,13 @@ def test_the_refusal_names_the_flag_which_then_works_with_a_read_only_user(site)
     assert "--exports" in refused.stderr
     bounded = sturdis("archive", "run", "--exports", "--max-loss", "10", site.url, site.address)
     assert error_code(bounded) == "usage"
+    occupied = sturdis("archive", "run", "--exports", site.url, str(Path(site.address).parent))
+    assert error_code(occupied) == "archive.foreign"
 
     site.server.call("ACL", "SETUSER", "r", "on", ">pw", "~*", "+@read", "+@connection", "+info")
     url = site.url.replace("//", "//r:pw@")
     command = ["archive", "run", "--exports", "--metrics", "0", url, site.address]
-    with subprocess.Popen(
-        [Path(sys.executable).with_name("sturdis"), *command], stderr=subprocess.PIPE, text=True
-    ) as process:
+    with subprocess.Popen([STURDIS, *command], stderr=subprocess.PIPE, text=True) as process:
         try:
             said = []
             for line in process.stderr:
@@ -170,6 +174,25 @@ def test_the_refusal_names_the_flag_which_then_works_with_a_read_only_user(site)
     assert "can lose the jobs added in the last" in "".join(said)
     assert [one["jobs"] for one in site.archive("list")] == [3]
     assert site.archive("status")["proof"]["jobs"] == 3
+
+
+def test_a_signal_ends_the_wait_for_a_silent_bucket(site):
+    with socket.create_server((LOOPBACK, 0)) as silent:
+        endpoint = buckets.S3Server(silent.getsockname()[1], Path()).environ()
+        command = [STURDIS, "archive", "run", "--exports", site.url, "s3://jobs/backup"]
+        with subprocess.Popen(command, env=os.environ | endpoint) as process, silent.accept()[0]:
+            process.terminate()
+            assert process.wait(timeout=40) == 0  # the request alone would take longer
+
+
+def test_the_advice_resumes_a_queue_of_another_database(site):
+    plant(site.server, "mails", 2)
+    site.server.call("SWAPDB", 0, 3)
+    site.export()
+    site.server.call("FLUSHALL")
+    type_line(site.try_restore("--queue", "mails").stdout.partition("workers go on: ")[2])
+    site.server.call("SWAPDB", 0, 3)
+    assert (waiting(site.server), is_paused(site.server)) == (["1", "2"], False)
 
 
 def test_what_exports_cannot_do_is_refused(site, tmp_path):

@@ -28,6 +28,11 @@ from sturdis.target import TargetRequest
 SHOWN = 10
 """Exports in the text of `archive list`; JSON has all."""
 
+POLL_SECONDS = 0.2
+
+STOP_SECONDS = 5.0
+"""Longest wait for a request that is under way when a signal comes."""
+
 
 def run(
     output: Output,
@@ -46,7 +51,29 @@ def run(
         server, store, _printing(output), every=every or EVERY, adopt=adopt, maintenance=maintenance
     )
     with signals.stopping(stop), _serving(output, exporter, *metrics) if metrics else nullcontext():
-        exporter.run(stop)
+        _run_in_thread(exporter, stop)
+
+
+def _run_in_thread(exporter: Exporter, stop: threading.Event) -> None:
+    """Keep the main thread free for signals: a request to a silent bucket blocks their handlers.
+
+    Abandoning that request is safe, since an export counts only once its record is stored.
+    """
+    failures: list[Exception] = []
+
+    def work() -> None:
+        try:
+            exporter.run(stop)
+        except Exception as error:  # noqa: BLE001  raised below
+            failures.append(error)
+
+    thread = threading.Thread(target=work, daemon=True)
+    thread.start()
+    while thread.is_alive() and not stop.is_set():
+        thread.join(POLL_SECONDS)
+    thread.join(STOP_SECONDS)
+    if failures:
+        raise failures[0]
 
 
 @contextmanager

@@ -11,6 +11,7 @@ from sturdis.cli import restore_queue
 from sturdis.cli.output import Output
 from sturdis.cli.progress import shown_meanwhile
 from sturdis.cli.restore_queue import Choices, Origin
+from sturdis.doctor.advice import in_database
 from sturdis.exports import choice, recover
 from sturdis.exports.records import Record
 from sturdis.exports.recover import Outcome
@@ -64,14 +65,14 @@ def run(output: Output, request: Request, server: Reached, choices: Choices) -> 
             options = recover.Options(request.policy, request.pause, choices.release)
             with shown_meanwhile(f"reading the export ({units.human_bytes(record.size)})"):
                 found = recover.recover(store, record, chosen, link, path, options=options)
-        resume = partial(server.commands.sturdis, "queues resume")
         origin = Origin(
             [*_heading(record)],
             _values(record, found),
             notes=[line for one in found for line in _notes(one)],
             prepare=partial(recover.pause, outcomes=found),
             closing=[
-                f"paused   {one.queue}; to let workers go on: {resume(one.queue.base)}"
+                f"paused   {one.queue}; to let workers go on: "
+                + in_database(server.commands, one.queue.db, "queues resume", one.queue.base)
                 for one in found
                 if one.pause_as
             ],
