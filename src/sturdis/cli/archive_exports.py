@@ -15,7 +15,7 @@ from sturdis.archive.prune import Expired
 from sturdis.archive.store import Store, open_store
 from sturdis.cli.archive_notices import printing
 from sturdis.cli.output import Output, paint
-from sturdis.errors import CHECK_FAILED, OK
+from sturdis.errors import CHECK_FAILED, OK, SturdisError
 from sturdis.exports import inventory, storage
 from sturdis.exports.inventory import Status, Stored
 from sturdis.exports.prove import prove as prove_export
@@ -59,12 +59,12 @@ def _run_in_thread(exporter: Exporter, stop: threading.Event) -> None:
 
     Abandoning that request is safe, since an export counts only once its record is stored.
     """
-    failures: list[Exception] = []
+    failures: list[SturdisError] = []
 
     def work() -> None:
         try:
             exporter.run(stop)
-        except Exception as error:  # noqa: BLE001  raised below
+        except SturdisError as error:
             failures.append(error)
 
     thread = threading.Thread(target=work, daemon=True)
@@ -74,6 +74,8 @@ def _run_in_thread(exporter: Exporter, stop: threading.Event) -> None:
     thread.join(STOP_SECONDS)
     if failures:
         raise failures[0]
+    if not stop.is_set():  # the thread has printed its traceback
+        raise RuntimeError("the exporter has crashed")
 
 
 @contextmanager
