@@ -4,7 +4,6 @@ import sys
 from typing import TYPE_CHECKING
 
 import click
-import msgspec
 
 from sturdis import units
 from sturdis.cli import archive_missing
@@ -23,7 +22,8 @@ from sturdis.exports.detect import store_of_exports
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from sturdis.archive.layout import Proof
+    from msgspec import Struct
+
     from sturdis.archive.run import ArchivedChain, Expired, Status, Verified
 
 SHOWN = 10
@@ -65,8 +65,8 @@ def status_command(output: Output, source: Source) -> int:
         return archive_exports.status(output, exports, server)
     found = run.status(source.store, server)
     if output.json:
-        chain = None if found.chain is None else _chain_values(found.chain)
-        proof = None if found.proof is None else _proof_values(found.proof)
+        chain = None if found.chain is None else _fields(found.chain)
+        proof = None if found.proof is None else _fields(found.proof)
         values = {"chain": chain, "behind": found.behind, "proof": proof}
         output.value(values | {"problems": found.problems, "server_checked": server is not None})
     else:
@@ -114,7 +114,7 @@ def accept_command(output: Output, store: str) -> None:
         return
     found = run.accept(store)
     if output.json:
-        output.value({"accepted": msgspec.to_builtins(found)})
+        output.value({"accepted": _fields(found) if found else None})
     else:
         output.text(f"accepted {found}" if found else "nothing to accept")
 
@@ -134,7 +134,7 @@ def list_command(output: Output, store: str) -> None:
         return
     chains = run.list_chains(store)
     if output.json:
-        output.value([_chain_values(chain) for chain in chains])
+        output.value([_fields(chain) for chain in chains])
         return
     if len(chains) > SHOWN:
         output.text(f"{len(chains) - SHOWN} earlier; --json shows all")
@@ -151,8 +151,10 @@ def _chain_text(chain: "ArchivedChain") -> str:
     return "\n".join((text, *(f"  {paint('problem', 'red')}  {one}" for one in chain.problems)))
 
 
-def _chain_values(chain: "ArchivedChain") -> dict[str, object]:
-    values: dict[str, object] = msgspec.to_builtins(chain)
+def _fields(found: "Struct") -> dict[str, object]:
+    import msgspec
+
+    values: dict[str, object] = msgspec.to_builtins(found)
     return values
 
 
@@ -187,7 +189,7 @@ def verify_command(output: Output, store: str) -> int:
 
 
 def _verified_values(found: "Verified") -> dict[str, object]:
-    return _chain_values(found.chain) | {"read": found.size, "damage": list(found.damage)}
+    return _fields(found.chain) | {"read": found.size, "damage": list(found.damage)}
 
 
 def _verified_text(found: "Verified") -> str:
@@ -221,7 +223,7 @@ def prove_command(output: Output, source: Source, server: str | None) -> int:
         return archive_exports.prove(output, exports, target, server)
     proof = prove(target, source.store, server, show_copying)
     if output.json:
-        output.value(_proof_values(proof))
+        output.value(_fields(proof))
     elif proof.differences:
         head = paint("not what the server has", "red")
         output.text("\n".join((head, *(f"  {one}" for one in proof.differences))))
@@ -229,11 +231,6 @@ def prove_command(output: Output, source: Source, server: str | None) -> int:
         counted = f"{proof.keys} keys, {proof.jobs} jobs in {proof.queues} queues"
         output.text(f"{paint('proven', 'green')}   {counted}, at {proof.position}")
     return CHECK_FAILED if proof.differences else OK
-
-
-def _proof_values(proof: "Proof") -> dict[str, object]:
-    values: dict[str, object] = msgspec.to_builtins(proof)
-    return values
 
 
 @command.command("snapshot")
