@@ -145,6 +145,8 @@ BROKEN = {
     **alert_cases.every("waiting", "5x200"),
     **alert_cases.every("failing", "50x200"),
     **alert_cases.every("overdue", "5x200"),
+    **alert_cases.every("stuck", "5x200"),
+    **alert_cases.every("dead", "5x200"),
     f'redis_script_values{{{alert_cases.EVERY},key="unsearched"}}': "300000x200",
     alert_cases.ARCHIVER: "100x200",
     alert_cases.WRITTEN: "100+50x200",

@@ -170,7 +170,10 @@ def _watch(link: Link, found: FoundQueues) -> Iterator[Sequence[QueueSamples]]:
     seconds = dict.fromkeys(moving, time.monotonic() - began)
     after |= _look(link, tuple(again))
     used = sorted(filter(_is_used, after.values()), key=lambda one: -unfinished(one.counts))
-    histories = observe_history.read(link, used)
+    try:
+        histories = observe_history.read(link, used)
+    except RefusedError:  # `left_out` says so; the samples are still worth judging
+        histories = {}
     after |= _sample_jobs(link, after, {queue: jobs[queue] for queue in jobs if queue in after})
     samples = [
         QueueSamples(
