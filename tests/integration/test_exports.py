@@ -17,6 +17,7 @@ import pytest
 
 from sturdis import slots
 from sturdis.archive import notices
+from sturdis.archive.layout import shown_time
 from sturdis.archive.maintenance import Policy
 from sturdis.archive.store import open_store
 from sturdis.errors import SturdisError
@@ -237,20 +238,28 @@ def test_after_a_drain_the_events_say_what_has_run(site, package):
 
 
 @node
-def test_a_drain_is_found_after_later_exports_but_work_is_no_accident(site):
+def test_drains_are_found_by_their_jobs_although_producers_refill_the_queue(site):
     with application(site) as app:
-        app(add(30))
+        app(add(8))
         site.export()
-        app(finish(10))
-        before = site.export()
-        assert before.losses == ()
-        app(finish(2) + "await queue('mails').drain();")
+        app(finish(3))
+        first = site.export()
+        assert error_code(site.try_restore("--queue", "mails")) == "archive.moment"
+        app(finish(1) + "await queue('mails').drain();" + add(9))
         site.export()
+        second = site.export()
+        assert site.restore("--dry-run")["export_ms"] == first.time_ms
+        assert site.restore("--to", "before:drain", "--dry-run")["jobs"] == 4
+
+        app("await queue('mails').drain();" + add(20))
         site.export()
-    assert site.restore("--to", "before:drain", "--dry-run")["export_ms"] == before.time_ms
-    assert site.restore()["jobs"] == 18
+    refused = site.try_restore("--queue", "mails", "--to", "before:drain")
+    assert error_code(refused) == "archive.moment"
+    said = " ".join(refused.stderr.split())
+    assert f"{shown_time(second.time_ms)} (brings back 9 jobs)" in said
+    assert f"{shown_time(first.time_ms)} (brings back 4 jobs)" in said
+    assert site.restore("--to", shown_time(second.time_ms))["jobs"] == 9
     assert not is_paused(site.server)
-    site.archive("status")
 
 
 @node

@@ -25,7 +25,12 @@ from sturdis.restore.run import temporary_folder
 
 _LINES = {
     "present": ("skips", "that the server has", ""),
-    "ran": ("skips", "that ran since, or were restored before", ""),
+    "ran": ("skips", "that ran since", ""),
+    "restored_before": (
+        "skips",
+        "that were restored before, and may have run since",
+        "--again restores them anyway",
+    ),
     "expired": ("skips", "that had finished, and that the queue has dropped since", ""),
     "removed": ("skips", "that the application removed", "--include-removed restores them too"),
     "reused": ("skips", "whose ids were used again", "--new-ids restores them"),
@@ -48,6 +53,7 @@ class Request:
     policy: Policy
     pause: bool | None
     """None: only queues with jobs that may have run."""
+    again: bool = False
 
 
 def run(output: Output, request: Request, server: Reached, choices: Choices) -> None:
@@ -59,10 +65,11 @@ def run(output: Output, request: Request, server: Reached, choices: Choices) -> 
             server.link() as link,
             scripts.allowed(link, f"{server.name} refuses to show its queues"),
         ):
-            record = choice.choose(store, link, names, request.wanted)
+            options = recover.Options(request.policy, request.pause, choices.release, request.again)
+            with shown_meanwhile("searching the exports"):
+                record = choice.choose(store, link, names, request.wanted, options)
             choice.require_queues(store, record, names)
             chosen = choice.matching(record, link, names)
-            options = recover.Options(request.policy, request.pause, choices.release)
             with shown_meanwhile(f"reading the export ({units.human_bytes(record.size)})"):
                 found = recover.recover(store, record, chosen, link, path, options=options)
         origin = Origin(

@@ -1,32 +1,62 @@
 """Chooses the export that `restore --queue` takes queues from."""
 
-from collections.abc import Sequence
+import sqlite3
+from collections.abc import Iterator, Sequence
+from itertools import islice
+from pathlib import Path
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis import units
 from sturdis.archive.layout import shown_time
 from sturdis.archive.store import Store
-from sturdis.bullmq.queues import Queue
+from sturdis.bullmq.queues import FINISHED, Queue
 from sturdis.errors import ArchiveError
-from sturdis.exports import live, retention, storage
+from sturdis.exports import live, recover, retention, storage
 from sturdis.exports.records import Listing, Loss, QueueState, Record
+from sturdis.exports.recover import Options, destination
+from sturdis.queues import restore_file
+from sturdis.queues.export_format import ORPHANED, JobLine, to_bytes
+from sturdis.queues.spill import spill
 from sturdis.redis import queues
 from sturdis.redis.client import Link
 from sturdis.redis.masters import Masters
 from sturdis.restore import plan
+from sturdis.restore.lost_jobs import INTERRUPTED
+from sturdis.restore.run import temporary_folder
 
 DRAINING = ("drain", "clean")
-"""Accidents that leave the queue itself. Exports tell them from the others, but not apart."""
+"""Accidents that leave the queue and its events; the others reset its counters."""
+
+SEARCHED_EXPORTS, SEARCHED_BYTES = 120, 64 << 20
+"""Limits of the search for a drain, which compares each export's jobs with the server."""
 
 
-def choose(store: Store, link: Link, names: Sequence[Queue], wanted: plan.Wanted) -> Record:
-    """Return the last export that ended before a time, or before an accident in the queues.
+class Candidate(Struct, frozen=True):
+    """The last export before an accident."""
 
-    `Latest` means the one before their last accident, and the newest if none is known.
+    time_ms: int
+    unfinished: int = 0
+    """Jobs that it brings back, and no later export does."""
+    finished: int = 0
+    is_deletion: bool = False
+
+    def __str__(self) -> str:
+        jobs = f"{self.unfinished + self.finished:,} jobs"
+        detail = "then the queue was deleted" if self.is_deletion else f"brings back {jobs}"
+        return f"{shown_time(self.time_ms)} ({detail})"
+
+
+def choose(
+    store: Store, link: Link, names: Sequence[Queue], wanted: plan.Wanted, options: Options
+) -> Record:
+    """Return the last export that ended before a time, or before the one accident that fits.
+
+    `Latest` means an accident of any kind, or the only export.
 
     Raises:
-        ArchiveError: `archive.moment`, `archive.damaged`; `archive.store`.
+        ArchiveError: `archive.moment`: none fits, or several; `archive.damaged`; `archive.store`.
     """
     listing = storage.listing(store)
     if not listing.times:
@@ -36,18 +66,71 @@ def choose(store: Store, link: Link, names: Sequence[Queue], wanted: plan.Wanted
     if isinstance(wanted, plan.AtOffset | plan.UpTo):
         raise _not_held(store, "exports have no positions", "they are not taken by replication")
     newest = storage.read_record(store, listing.times[-1])
-    found = _losses(link, newest, listing, names)
-    if isinstance(wanted, plan.Latest):
-        return storage.read_record(store, max(one.export_ms for one in found)) if found else newest
-    is_drain = isinstance(wanted, plan.BeforeAccident) and wanted.kind in DRAINING
-    times = sorted({one.export_ms for one in found if one.is_drain == is_drain}, reverse=True)
-    if not times:
-        why = "the events explain the counts" if is_drain else "the counters never went back"
-        raise _not_held(store, "the exports show no such accident in the queue", why)
-    if times[1:]:
-        shown = units.listed([*map(shown_time, times)], 5)
-        raise _not_held(store, "several accidents fit", f"one follows each export of {shown}")
-    return storage.read_record(store, times[0])
+    is_any = isinstance(wanted, plan.Latest)
+    if is_any and not listing.times[1:]:
+        return newest
+    kind = wanted.kind if isinstance(wanted, plan.BeforeAccident) else ""
+    found, why = list[Candidate](), "its counters never went back"
+    if kind not in DRAINING:
+        losses = _losses(link, newest, listing, names)
+        found += (Candidate(one.export_ms, is_deletion=True) for one in losses)
+    if is_any or kind in DRAINING:
+        compared = [*_compare(store, listing, link, names, options)]
+        found += (one for one in compared if one.unfinished)
+        if kind == "clean" or (is_any and not found):
+            found += (one for one in compared if one.finished and not one.unfinished)
+        why = _searched(compared, listing)
+    if not found:
+        require_queues(store, newest, names)
+        raise _not_held(store, "it is not known which export comes before the accident", why)
+    if len({one.time_ms for one in found}) > 1:
+        shown = [str(one) for one in sorted(found, key=lambda one: -one.time_ms)]
+        raise _not_held(store, "several accidents fit", f"the exports: {units.listed(shown, 5)}")
+    return storage.read_record(store, found[0].time_ms)
+
+
+def _compare(
+    store: Store, listing: Listing, link: Link, names: Sequence[Queue], options: Options
+) -> Iterator[Candidate]:
+    """Yield what each export would bring back, the newest first, as far as the events reach.
+
+    Counts would not do: producers refill a drained queue.
+    """
+    options, size = replace(options, pause=False), 0
+    schema = "CREATE TABLE seen (job BLOB PRIMARY KEY) WITHOUT ROWID;"
+    with temporary_folder("search") as folder, spill(schema) as seen:
+        for time_ms in islice(reversed(listing.times), SEARCHED_EXPORTS):
+            record, path = storage.read_record(store, time_ms), folder / "lost.jsonl"
+            if size > SEARCHED_BYTES or not (chosen := matching(record, link, names)):
+                return
+            outcomes = recover.recover(store, record, chosen, link, path, options=options)
+            if not all(one.has_all_events for one in outcomes):
+                return
+            yield Candidate(time_ms, *_count_new(path, seen))
+            path.unlink()
+            size += record.size
+
+
+def _count_new(path: Path, seen: sqlite3.Connection) -> tuple[int, int]:
+    """Return how many unfinished and finished jobs of a file were in no file before."""
+    unfinished = finished = 0
+    for _offset, job in restore_file.lines(path):
+        if isinstance(job, JobLine):
+            key = to_bytes(f"{job.db}:{job.prefix}:{job.queue}:{job.id}@{job.fields['timestamp']}")
+            is_new = seen.execute("INSERT OR IGNORE INTO seen VALUES (?)", (key,)).rowcount
+            if job.state in (*FINISHED, ORPHANED) and job.fields.get("failedReason") != INTERRUPTED:
+                finished += is_new
+            else:
+                unfinished += is_new
+    return unfinished, finished
+
+
+def _searched(compared: Sequence[Candidate], listing: Listing) -> str:
+    if not compared:
+        return "the queue's events do not reach back to an export, so deleted jobs look like done"
+    since = shown_time(compared[-1].time_ms)
+    rest = "; earlier ones were not compared" if len(compared) < len(listing.times) else ""
+    return f"no job of the {len(compared)} exports since {since} is gone without having run{rest}"
 
 
 def _before_time(store: Store, listing: Listing, time_ms: int) -> Record:
@@ -61,7 +144,7 @@ def _before_time(store: Store, listing: Listing, time_ms: int) -> Record:
 
 
 def _losses(link: Link, newest: Record, listing: Listing, names: Sequence[Queue]) -> list[Loss]:
-    """Return the losses of the queues between two exports, and since the newest."""
+    """Return the deletions of the queues between two exports, and since the newest."""
     exported, now = matching(newest, link, names), list[QueueState]()
     with Masters(link) as masters:
         for one in exported:
@@ -83,11 +166,6 @@ def matching(record: Record, link: Link, names: Sequence[Queue]) -> list[QueueSt
         own = [one for one in same if one.db == link.db]
         found += own if own and (link.is_of_db or link.db) else same
     return found
-
-
-def destination(link: Link, queue: Queue) -> Queue:
-    """Return where an exported queue goes: into its database, or the one that the target names."""
-    return Queue(queue.prefix, queue.name) if link.is_of_db or link.db else queue
 
 
 def require_queues(store: Store, record: Record, names: Sequence[Queue]) -> None:

@@ -65,6 +65,8 @@ class Events:
         ends = (exported.before.last_event, exported.progress.last_event)
         # Checked last, since the stream is trimmed while it is read.
         is_complete = all(ends) and all(ask(link, [("XRANGE", key, at, at) for at in ends]))
+        self.covers_restores = is_complete or now.is_untrimmed
+        """Whether the stream has every event since jobs of the export were first restored."""
         self.evidence = Evidence(is_complete, self._was_cleaned, clock.now_ms())
 
     def last(self, job: str) -> LastEvent:

@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from sturdis import formats
 from sturdis.archive import layout
-from sturdis.bullmq.queues import Queue, unfinished
+from sturdis.bullmq.queues import Queue
 
 VERSION = formats.FIRST
 
@@ -57,14 +57,9 @@ class QueueState(Struct, frozen=True):
         """Its jobs in all states."""
         return sum(self.counts.values())
 
-    @property
-    def unfinished(self) -> int:
-        """Its jobs that are still to run."""
-        return unfinished(self.counts) - self.counts.get("orphaned", 0)
-
 
 class Loss(Struct, frozen=True):
-    """Queues that lost jobs after an export."""
+    """Queues with jobs that were deleted after an export."""
 
     export_ms: int
     """The last export that has them."""
@@ -72,8 +67,6 @@ class Loss(Struct, frozen=True):
     jobs: int
     is_major: bool
     """Whether they held most jobs of the server, or of one master: it came back empty."""
-    is_drain: bool = False
-    """Whether only jobs were deleted, and not the queues."""
     is_made_up: bool = False
     """Whether they have held a similar number of jobs since."""
 

@@ -15,9 +15,8 @@ from msgspec.structs import replace
 
 from sturdis.archive.store import Store
 from sturdis.bullmq import layout
-from sturdis.bullmq.queues import Pause, Queue
+from sturdis.bullmq.queues import FINISHED, Pause, Queue
 from sturdis.exports import events, fates, storage
-from sturdis.exports.choice import destination
 from sturdis.exports.events import Events
 from sturdis.exports.records import QueueState, Record
 from sturdis.queues import jobs, log, pausing, restore_file
@@ -34,6 +33,7 @@ from sturdis.queues.export_format import (
     to_bytes,
     to_text,
 )
+from sturdis.queues.restore_conflicts import Conflict
 from sturdis.queues.restore_file import queue_of
 from sturdis.queues.restore_target import BATCH, Destination, Entry, batches
 from sturdis.queues.spill import spill
@@ -62,6 +62,8 @@ class Options(Struct, frozen=True):
     """None: only queues with jobs that may have run."""
     release: int = 0
     """Of BullMQ; 0: as the queue says, or the export."""
+    again: bool = False
+    """Also restore jobs that were restored before, where the events cannot tell if they ran."""
 
 
 class Outcome(Struct):
@@ -72,12 +74,19 @@ class Outcome(Struct):
     pause_as: int = 0
     """The release of BullMQ in whose way it is to be paused; 0: it is not to be paused."""
     jobs: Counter[str] = field(default_factory=Counter)
-    """By `fates.Fate`, or `present`."""
+    """By `fates.Fate`, `present`, or `restored_before`."""
+    has_repeats: bool = False
+    """Whether jobs return that were restored before."""
     examples: dict[str, list[str]] = field(default_factory=dict)
     """The first ids of each fate."""
     removed_schedulers: list[str] = field(default_factory=list)
     was_deleted: bool = False
     has_all_events: bool = False
+
+
+def destination(link: Link, queue: Queue) -> Queue:
+    """Return where an exported queue goes: into its database, or the one that the target names."""
+    return Queue(queue.prefix, queue.name) if link.is_of_db or link.db else queue
 
 
 def recover(
@@ -212,8 +221,11 @@ class _Recovery:
     def _job(self, offset: int, job: JobLine) -> JobLine | None:
         name, query = queue_of(job), "SELECT verdict FROM verdicts WHERE at = ?"
         (verdict,) = self._database.execute(query, (offset,)).fetchone() or ("back",)
-        fate: str = "ran" if verdict == "before" else verdict
-        if verdict in ("back", "conflict"):
+        fate: str = verdict
+        if verdict == "before":
+            fate, job = self._decide_again(name, job)
+            self.outcomes[name].has_repeats |= fate in fates.RESTORED
+        elif verdict != "present":
             fate, job = self._decide(name, job)
         is_listed = job.state in LISTED and (fate in fates.RESTORED or fate == "present")
         if is_listed:  # the job that was ahead of it may be left out
@@ -224,6 +236,19 @@ class _Recovery:
             if len(ids := self.outcomes[name].examples.setdefault(fate, [])) < EXAMPLES:
                 ids.append(job.id)
         return job if fate in fates.RESTORED else None
+
+    def _decide_again(self, name: Queue, job: JobLine) -> tuple[str, JobLine]:
+        """Decide about a job that was restored before, and is gone again."""
+        found, new_id = self._events[name], Conflict.of(job).new_id
+        if found.last(new_id).kind in FINISHED:
+            return "ran", job
+        fate, decided = self._decide(name, job)
+        # Under a reused id the events are another job's, and this one may be there as `new_id`.
+        if fate in fates.RESTORED and (not found.covers_restores or found.last(job.id).is_reused):
+            if not self._options.again:
+                return "restored_before", job
+            fate = "unknown" if fate == "lost" else fate
+        return fate, decided
 
     def _decide(self, name: Queue, job: JobLine) -> tuple[fates.Fate, JobLine]:
         found = self._events[name]

@@ -34,35 +34,6 @@ def was_deleted(before: Progress, after: Progress) -> bool:
     )
 
 
-def drained_jobs(before: QueueState, after: QueueState) -> int:
-    """Return how many unfinished jobs at least have left a queue without an event.
-
-    BullMQ writes an event for each job that ends, but none for each that `drain` or `clean` takes.
-    """
-    first, last = before.before, after.progress
-    if first.events_added is not None and last.events_added is not None:
-        events = last.events_added - first.events_added
-    elif first.last_event and first.last_event == last.last_event:
-        events = 0
-    else:
-        return 0
-    return max(0, before.unfinished - after.unfinished - events)
-
-
-def drain_since(record: Record, queues: Sequence[QueueState]) -> Loss | None:
-    """Return the queues that are known to have been drained since an export."""
-    now = {one.name: one for one in queues}
-    drained = {
-        one.name: jobs
-        for one in record.queues
-        if one.name in now
-        and not was_deleted(one.progress, now[one.name].progress)
-        and (jobs := drained_jobs(one, now[one.name]))
-    }
-    loss = Loss(record.time_ms, (*drained,), sum(drained.values()), is_major=False, is_drain=True)
-    return loss if drained else None
-
-
 def loss_since(record: Record, queues: Sequence[QueueState]) -> Loss | None:
     """Return the queues with jobs in an export that have been deleted since; None: there is none.
 
@@ -92,7 +63,7 @@ def losses(record: Record, queues: Sequence[QueueState], listing: Listing) -> tu
         replace(one, is_made_up=True)
         if not is_far_less(sum(jobs.get(queue, 0) for queue in one.queues), one.jobs)
         else one
-        for one in (*record.losses, loss_since(record, queues), drain_since(record, queues))
+        for one in (*record.losses, loss_since(record, queues))
         if one and listing.has(one.export_ms, RECORD) and not listing.has(one.export_ms, ACCEPTED)
     ]
     minor = [one for one in found if not one.is_major]
