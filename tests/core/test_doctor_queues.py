@@ -129,6 +129,27 @@ def test_a_long_lock_is_only_blamed_if_its_worker_cannot_be_connected(age, uptim
     assert ids(sight(queues=working, clients=[replace(WORKER, age=age)], **live)) == names
 
 
+def test_the_locks_of_a_worker_that_may_have_been_replaced_at_once_are_a_note():
+    history = History(active=[Job(job, started=70.4, lock=3000) for job in "56"])
+    working = queue(replace(CALM, counts={"active": 2}), history=history)
+    live = risen(uptime_in_seconds="9000")
+    seen = sight(queues=working, clients=[replace(WORKER, age=70)], **live)
+    assert ids(seen) == []
+    assert "del bull:mails:5:lock bull:mails:6:lock" in notes(seen)[0]
+
+
+def test_only_jobs_with_the_prevailing_error_are_to_be_retried():
+    errors = ("no route", "no route", "no route", "cancelled")
+    history = History([Event(5, "failed", str(job), why) for job, why in enumerate(errors)])
+    failing = queue(replace(CALM, counts=CALM.counts | {"failed": 4}), history=history)
+    assert "retry bull:mails --reason 'no route'" in only(sight(queues=failing, clients=[BUSY])).do
+
+
+def test_a_repeatable_of_bull_is_not_in_an_older_format():
+    of_bull = replace(CALM, has_settings=False, legacy=("a::::0 1 * * *",))
+    assert ids(sight(queues=queue(of_bull), clients=[BUSY])) == []
+
+
 @pytest.mark.parametrize(("age", "names"), [(20, []), (5000, ["jobs.stalling"])])
 def test_the_stalls_of_one_restart_are_a_note(age, names):
     fetched = [Event(80, "active", job) for job in "123"]

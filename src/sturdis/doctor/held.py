@@ -17,14 +17,17 @@ from sturdis.units import lasting, printable
 LOCK_SECONDS = 120
 """Remaining life of a lock from which waiting for it is a problem."""
 
+SAME_TIME_SECONDS = 2
+"""How far apart a fetch and a connection may be without their order being known."""
+
 POSTPONED_SECONDS = 10 * 365 * 86_400
 """Delay that nobody means."""
 
 
 def diagnose(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
-) -> Iterator[Diagnosis]:
-    """Yield the diagnoses of a queue's jobs that are held where they are."""
+) -> Iterator[Diagnosis | str]:
+    """Yield diagnoses and notes on a queue's jobs that are held where they are."""
     history = queue.history or History()
     yield from _stalled(queue, activity, commands)
     yield from _locked(queue, history, activity, commands)
@@ -89,45 +92,52 @@ def _is_unchecked(queue: QueueSamples) -> bool:
     return queue.history is not None and not any(marks)
 
 
-def _has_outlived_workers(
-    job: Job, history: History, workers: Sequence[Client], uptime: int
-) -> bool:
-    """Return whether a job was fetched before each of these connections was opened."""
+def _head_start(job: Job, history: History, workers: Sequence[Client], uptime: int) -> float:
+    """Return by how many seconds a job was fetched before the oldest of these connections."""
     fetched = [event.age for event in history.of_kind("active") if event.job == job.id]
     predates_server = min(fetched, default=job.started or 0) > uptime
-    for worker in workers:
-        if worker.age is None or worker.age + 1 >= (job.started or 0):
-            return False
-        if predates_server and worker.age >= uptime - RECONNECT_SECONDS:
-            return False  # it may have held the job across the server's restart
-    return True
+    oldest = max((math.inf if one.age is None else one.age for one in workers), default=-math.inf)
+    if predates_server and oldest >= uptime - RECONNECT_SECONDS:
+        return -math.inf  # its worker may have held it across the server's restart
+    return (job.started or 0) - oldest
 
 
 def _locked(
     queue: QueueSamples, history: History, activity: ServerActivity, commands: Commands
-) -> Iterator[Diagnosis]:
+) -> Iterator[Diagnosis | str]:
     """Yield a diagnosis for long locks that are older than every connection of a worker."""
     long = [job for job in history.active if (job.lock or 0) > LOCK_SECONDS]
     if not long or isinstance(activity.clients, Unseen):
         return
-    workers = activity.workers_of(queue.queue) or activity.workers.get("", ())
-    uptime = activity.number("uptime_in_seconds")
-    jobs = [job for job in long if _has_outlived_workers(job, history, workers, uptime)]
+    named = activity.workers_of(queue.queue)
+    workers, uptime = named or activity.workers.get("", ()), activity.number("uptime_in_seconds")
+    leads = {job: _head_start(job, history, workers, uptime) for job in long}
+    # Ages are whole seconds, so a replacement that starts at once looks like the first worker.
+    is_clear = any(lead > 1 for lead in leads.values())
+    jobs = [job for job, lead in leads.items() if lead > (1 if is_clear else -SAME_TIME_SECONDS)]
     if not jobs:
         return
     longest = max(job.lock or 0 for job in jobs)
     until = "for ever" if longest == math.inf else f"for up to {lasting(longest)} more"
-    unlock = on_key(commands, queue.queue, "del", f"{jobs[0].id}:lock")
+    seen = f"{queue.name}: {jobs_are(len(jobs))} locked {until} ({some(job.id for job in jobs)})"
+    locks = (queue.queue.key(f"{job.id}:lock") for job in jobs)
+    unlock = commands.redis("del", *locks, db=queue.queue.db)
+    if not is_clear:
+        yield (
+            f"{seen}, and no worker's connection is older than that. If the worker that fetched "
+            f"them has been replaced, {unlock}    lets them run again; otherwise they run twice"
+        )
+        return
+    since = "every connected worker came after they were fetched"
     yield Diagnosis(
         "jobs.locked",
         Severity.SERIOUS,
         "active jobs are locked by a worker that seems to be gone",
-        f"{queue.name}: {jobs_are(len(jobs))} locked {until} ({some(job.id for job in jobs)}); no "
-        "worker has been connected since they were fetched",
+        f"{seen}; {since if named else 'no worker is connected'}",
         "A job only counts as stalled when its lock has expired, so a long lockDuration delays "
         "the recovery after a crash or restart. A worker that only reconnected looks the same.",
-        f"lower lockDuration: locks are renewed while a job runs\n{unlock}    lets the first run "
-        "again; only if its worker is gone, or it runs twice",
+        f"lower lockDuration: locks are renewed while a job runs\n{unlock}    lets a worker run "
+        "them again; only if theirs is gone, or they run twice",
     )
 
 

@@ -128,7 +128,7 @@ def _of_flow(
     """Yield why the jobs of a queue do not move, or too slowly; a cause replaces its symptoms."""
     holding = list(held.diagnose(queue, activity, commands))
     why = waiting.explain(queue, activity, commands)
-    is_locked = any(one.id == "jobs.locked" for one in holding)
+    is_locked = any(isinstance(one, Diagnosis) and one.id == "jobs.locked" for one in holding)
     if is_locked and isinstance(why, Diagnosis) and why.id == "workers.busy":
         why = None
     overlong = [] if is_locked else list(trends.overlong(queue, commands))

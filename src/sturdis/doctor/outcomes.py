@@ -243,7 +243,10 @@ def _failing(
     do = f"remove the cause; {_retry(queue, commands)}"
     if queue.after.counts.get("failed"):
         find = queue_task(commands, "find", queue.queue, "--state", "failed")
-        do = f"{find}    shows them with their errors; remove the cause\n{_retry(queue, commands)}"
+        # Other jobs may have been failed on purpose.
+        same = ("--reason", error.partition("\n")[0].removesuffix("…")) if error else ()
+        retry = _retry(queue, commands, *same)
+        do = f"{find}    shows them with their errors; remove the cause\n{retry}"
     why = "They have used up their attempts, and are not processed again by themselves."
     yield Diagnosis("jobs.failing", Severity.CRITICAL, "most jobs fail", seen, why, do)
 
@@ -275,7 +278,7 @@ def _retrying(queue: QueueSamples, history: History, commands: Commands) -> Iter
     do = f"{queue_task(commands, 'show', queue.queue, worst.id)}    shows it; remove the cause"
     if worst.due is not None:
         promote = queue_task(commands, "promote", queue.queue, worst.id)
-        do += f"\n{promote}    then skips its backoff; without the id, every delay of the queue"
+        do += f"\n{promote}    then skips its backoff"
     yield Diagnosis(
         "jobs.retrying",
         Severity.SERIOUS if all_fail else Severity.MINOR,
