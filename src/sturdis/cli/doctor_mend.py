@@ -68,7 +68,7 @@ class Change(ExitStack):
         Raises:
             UsageError: `usage.not_agreed`.
         """
-        from sturdis.cli.queue_changes import logged
+        from sturdis.cli.queue_changes import logged, reporting_interrupt
 
         self._line.end()
         if self._server and not self._is_announced:
@@ -86,7 +86,10 @@ class Change(ExitStack):
         cli_output.ask("Continue?", yes=self._yes, refused=refused, do=plan.agreed)
         self._steps = []
         self._details = {"command": f"doctor {self._option}", "origin": self.origin}
-        self.enter_context(logged(self._output, self._task, plan.target, self._details))
+        if self._task == "clean":  # `cleanup.free_memory` writes the log itself
+            self.enter_context(reporting_interrupt(self._output, self._task, self._details, ""))
+        else:
+            self.enter_context(logged(self._output, self._task, plan.target, self._details))
 
     def only_planned(self) -> int:
         """Print the result of a dry run, and return the exit status."""
