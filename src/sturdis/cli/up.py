@@ -61,7 +61,10 @@ PORT = click.IntRange(0, 65535)
     help="Back up continuously to a folder or s3://BUCKET/PREFIX; restore if the data is gone.",
 )
 @click.option(
-    "--keep", type=AGE, metavar="AGE", help="Retention of the archive (default: keep everything)."
+    "--keep",
+    type=AGE,
+    metavar="AGE",
+    help="Retention of the archive (default: archive.keep if the spec sets it, else everything).",
 )
 @click.option("-d", "--detach", is_flag=True, help="Run in the background, until `sturdis down`.")
 @click.option("--adopt", is_flag=True, help="Take over the server that a killed `up` left running.")
@@ -112,8 +115,11 @@ def command(
         _refuse_input(command_line, password_file, spec_file)
         _refuse_board(board)
         return _detached(output)
+    spec, retention = load.load_with_retention(spec_file, environment)
+    if keep is None and archive is not None and spec.archive.prove:
+        keep = retention
     request = UpRequest(
-        spec=load.load_spec(spec_file, environment),
+        spec=spec,
         data=data,
         ephemeral=ephemeral,
         server=server,

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from sturdis.errors import SpecError
 from sturdis.spec import Spec
+from sturdis.units import parse_duration
 
 if TYPE_CHECKING:
     from sturdis.spec.file import SpecFile
@@ -34,10 +35,23 @@ def load_spec(path: Path | None = None, environment: str | None = None) -> Spec:
         UsageError: `usage`: there is no such environment.
         FormatError: `format.newer`.
     """
+    return load_with_retention(path, environment)[0]
+
+
+def load_with_retention(
+    path: Path | None = None, environment: str | None = None
+) -> tuple[Spec, float | None]:
+    """Do as `load_spec`, and also return `archive.keep` in seconds if the file itself sets it.
+
+    Raises:
+        SturdisError: As for `load_spec`.
+    """
     path = path or _from_environment() or _in_this_folder()
     if path is None and environment is None:
-        return Spec()  # the usual case, without importing YAML
-    return load_spec_file(path).deployment(environment).spec
+        return Spec(), None  # the usual case, without importing YAML
+    found = load_spec_file(path).deployment(environment)
+    keep = found.spec.archive.keep if found.written(("archive", "keep")) else None
+    return found.spec, None if keep is None else parse_duration(keep)
 
 
 STDIN = "-"
