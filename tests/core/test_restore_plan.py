@@ -188,6 +188,32 @@ def test_times_are_read_as_people_type_them(text, expected):
     assert plan.parse_moment(text, plan.parse_moment(NOW).time_ms) == plan.parse_moment(expected)
 
 
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("Sun Dec  6 14:02:11 UTC 2026", "14:02:11"),
+        ("Sun Dec  6 02:02:11 PM UTC 2026", "14:02:11"),
+        ("Sun 06 Dec 2026 02:02:11 PM UTC", "14:02:11"),
+        ("Sun  6 Dec 17:02:11 +03 2026", "14:02:11"),
+        ("Sun, 06 Dec 2026 15:02:11 +0100", "14:02:11"),
+        ("Sun Dec 06 2026 15:02:11 GMT+0100 (Central European Standard Time)", "14:02:11"),
+        ("1796565731.25", "14:02:11.250"),
+        ("1796565731.123456789", "14:02:11.123"),
+        ("1796565731123.5", "14:02:11.123"),
+    ],
+)
+def test_times_are_read_as_programs_print_them(text, expected):
+    assert plan.parse_moment(text) == plan.parse_moment(f"2026-12-06T{expected}Z")
+
+
+def test_a_leading_zero_is_refused_unless_the_number_is_clearly_an_offset():
+    with pytest.raises(UsageError, match="ambiguous") as caught:
+        plan.parse_moment("0601")
+    assert "--to 06:01 " in caught.value.do
+    offsets = [plan.parse_moment(text).offset for text in ("0", f"{601:015}", "3f9a:0601")]
+    assert offsets == [0, 601, 601]
+
+
 def test_a_time_that_occurred_twice_is_refused():
     with pytest.raises(UsageError) as caught:
         plan.parse_moment("2026-10-25 02:30 Europe/Berlin")

@@ -174,6 +174,34 @@ def test_removed_jobs_are_listed_and_return_only_on_request(site):
     assert site.restore("--to", since, "--include-removed")["counts"] == {"waiting": 1}
 
 
+def test_a_deduplicated_job_that_was_added_again_returns_only_on_request(site):
+    add = "await add('mails', { deduplication: { id: '%s' } });"
+    site.app(add % "again" + add % "once" + "await queue('mails').drain();" + add % "again")
+    for restored in (1, 0):
+        done = site.restore()
+        assert (done["jobs"], [one["id"] for one in done["reused"]]) == (restored, ["1"])
+    assert sorted(site.content()[1]) == [b"2", b"3"]
+    assert site.restore("--new-ids")["jobs"] == 1
+
+
+def test_a_deletion_that_the_archive_may_have_missed_is_unknown(tmp_path):
+    store = open_store(f"file://{tmp_path}/store")
+    with start_server(tmp_path / "live", *SETTINGS) as server:
+        site, undo = Site(server, store, None, tmp_path), ("--queue", "mails", "--to", "1h ago")
+        with archiving(server, store) as archiver:
+            archiver.next(Followed)
+            assert "nothing  was deleted" in site.try_restore(*undo).stdout
+        after_end = site.try_restore(*undo)
+        server.call("DEBUG", "CHANGE-REPL-ID")
+        with archiving(server, store, known=True) as archiver:
+            archiver.next(Followed)
+            in_gap = site.try_restore(*undo)
+    for answer, why in ((after_end, "the archive ends at"), (in_gap, "nothing was archived")):
+        assert (answer.returncode, answer.stdout) == (19, "")
+        assert "is unknown" in answer.stderr
+        assert why in answer.stderr
+
+
 def test_a_parent_in_another_queue_waits_for_its_children_again(site):
     site.app("await add('mails'); await addFlow('reports', 'mails')")
     before = site.content("reports"), site.content()

@@ -140,10 +140,15 @@ def command(output: Output, /, target: str | None, place: str | None, **options:
     is_server = target is not None or "://" in (place or "")
     typed = _Typed(place=place if target is None else target, is_server=is_server, **options)
     wanted = plan.parse_moment(typed.moment, clock.now_ms())
-    if typed.queue and (exports := store_of_exports(typed.store)):
-        _restore_from_exports(output, typed, wanted, exports)
-    elif typed.queue:
-        _restore_queues(output, typed, wanted)
+    if typed.queue:
+        try:
+            if exports := store_of_exports(typed.store):
+                _restore_from_exports(output, typed, wanted, exports)
+            else:
+                _restore_queues(output, typed, wanted)
+        except KeyboardInterrupt:
+            output.aside("restore: it is safe to run this again; no job is restored twice")
+            raise
     elif unused := [name for name in _QUEUE_OPTIONS if options[name]]:
         option = f"--{unused[0].replace('_', '-')}"
         raise UsageError(
@@ -166,6 +171,7 @@ def _resolve(
 
     store = open_store(typed.store)
     chains = segments.chains(store)
+    points.refuse_time_of_day(store, chains, typed.moment)
     try:
         found = points.resolve(store, chains, wanted, queues, show_copying)
     except points.AmbiguousError as error:
@@ -221,10 +227,11 @@ def _restore_queues(output: Output, typed: _Typed, wanted: "Wanted") -> None:
             do="sturdis restore STORE --queue QUEUE --to TIME --into redis://HOST:PORT",
         )
     queues = [*map(named, dict.fromkeys(typed.queue))]
+    is_current = True
     if server := _live_server(output, typed):
         server.require_one_server("restore --queue", "name the single server that was archived")
         with server.link() as link:
-            restore_queue.wait_for_archiver(output, typed.store, link)
+            is_current = restore_queue.wait_for_archiver(output, typed.store, link)
         if server.address.is_of_db:
             queues = [Queue(one.prefix, one.name, server.address.db) for one in queues]
     wanted = plan.BeforeAccident() if isinstance(wanted, plan.Latest) else wanted
@@ -233,7 +240,7 @@ def _restore_queues(output: Output, typed: _Typed, wanted: "Wanted") -> None:
     policy = Policy(typed.include_removed, typed.new_ids, typed.rerun_active)
     choices = restore_queue.Choices(typed.dry_run, typed.yes, typed.new_ids, typed.release or 0)
     request = UndoRequest(typed.store, since, queues, policy, typed.server)
-    restore_queue.run(output, request, server, choices)
+    restore_queue.run(output, request, server, choices, is_current=is_current)
 
 
 def _restore_from_exports(output: Output, typed: _Typed, wanted: "Wanted", store: "Store") -> None:
@@ -356,7 +363,9 @@ def _text(restored: "Restored", asked: "Resolved | None" = None) -> str:
     functions = f", functions of {restored.libraries} libraries" if restored.libraries else ""
     lines.append(f"keys     {restored.keys}{functions}")
     if restored.place and restored.paused and restored.jobs:
-        lines.append("paused   all queues; `sturdis queues resume QUEUE` resumes one")
+        target = ("--target", restored.place) if "://" in restored.place else ()
+        resume = PLAIN.sturdis("queues resume", *target, "QUEUE")
+        lines.append(f"paused   all queues; `{resume}` resumes one")
     if restored.place:
         lines.append(f"to       {restored.described or restored.place}")
     if "://" in restored.place:

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from sturdis import units
+from sturdis.archive.layout import shown_time
 from sturdis.archive.status import status_of
 from sturdis.archive.store import open_store
 from sturdis.bullmq.queues import Queue
@@ -14,6 +15,8 @@ from sturdis.cli.output import Output
 from sturdis.cli.progress import show_copying
 from sturdis.cli.queue_changes import logged
 from sturdis.cli.queue_export import job_progress
+from sturdis.commands import PLAIN
+from sturdis.errors import ArchiveError
 from sturdis.local import signals
 from sturdis.queues import scripts
 from sturdis.queues.restore import Restored, Saved, read
@@ -58,20 +61,32 @@ class Origin:
     """The last lines of the result."""
 
 
-def wait_for_archiver(output: Output, store: str, link: Link) -> None:
-    """Wait until the archive has all that the server wrote, or warn that it may not."""
+def wait_for_archiver(output: Output, store: str, link: Link) -> bool:
+    """Wait until the archive has all that the server wrote; else warn, and return False."""
     found = status_of(open_store(store), link)
     if found.behind != 0:
         output.warning(
             f"the archive may lack the latest writes: {found.problems[0]}. Later deletions are not"
             " undone, and a job that was restored in another way since may run again"
         )
+    return found.behind == 0
 
 
-def run(output: Output, request: UndoRequest, server: Reached | None, choices: Choices) -> None:
+def run(
+    output: Output,
+    request: UndoRequest,
+    server: Reached | None,
+    choices: Choices,
+    *,
+    is_current: bool = True,
+) -> None:
     """Recover the deleted jobs from the archive, show the plan, and restore them.
 
-    Without a server it only shows what the archive has.
+    Without a server it only shows what the archive has. `is_current` is the result of
+    `wait_for_archiver`.
+
+    Raises:
+        ArchiveError: `archive.behind`: no deletion was found, but the archive may have missed one.
     """
     with signals.unwinding(), temporary_folder("undo") as folder:
         path = folder / "deleted.jsonl"
@@ -82,6 +97,8 @@ def run(output: Output, request: UndoRequest, server: Reached | None, choices: C
             return
         saved = read(path) if found.queues else Saved()
     plan, names = Plan(saved, saved.jobs), ", ".join(queue.base for queue in request.queues)
+    if not found.queues:
+        _require_coverage(request, found, is_current=is_current, has_server=server is not None)
     if output.json:
         run_values = {"target": server and server.name, "dry_run": choices.dry_run}
         output.value({**run_values, **origin.values, **_plan_values(plan)})
@@ -89,7 +106,33 @@ def run(output: Output, request: UndoRequest, server: Reached | None, choices: C
         unseen = "unknown  which of them the server has, and which ids are in use: add --into"
         output.text("\n".join((*origin.heading, *_plan(plan, origin, choices), unseen)))
     else:
-        output.text("\n".join((*origin.heading, f"nothing  was deleted from {names} since")))
+        nothing = f"nothing  was deleted from {names} in the time that the archive covers"
+        output.text("\n".join((*origin.heading, nothing)))
+
+
+def _require_coverage(
+    request: UndoRequest, found: Recovered, *, is_current: bool, has_server: bool
+) -> None:
+    """Refuse to report that nothing was deleted if writes after the point were not archived."""
+    since = request.since
+    is_after_end = isinstance(since, AtTime) and since.time_ms > found.end_ms
+    if not is_current or (is_after_end and not has_server):
+        last_ms = found.end_ms
+        why = f"the archive ends at {times.shown(last_ms)}, and the server may have written since"
+    elif found.gaps:
+        last_ms, until = found.gaps[0].since_ms, times.shown(found.gaps[0].until_ms)
+        why = f"nothing was archived between {times.shown(last_ms)} and {until}"
+    else:
+        return
+    names = ", ".join(queue.base for queue in request.queues)
+    last = PLAIN.sturdis("restore", request.store, "--to", shown_time(last_ms), "--into", "DIR")
+    do = f"{last}    gives the jobs as they were before that; some may have run since"
+    raise ArchiveError(
+        "archive.behind",
+        f"whether anything was deleted from {names} is unknown, so nothing was restored",
+        why=why,
+        do=do if has_server or found.gaps else "add --into redis://HOST:PORT, to compare with it",
+    )
 
 
 def restore_file(
@@ -183,7 +226,8 @@ def _exceptions(plan: Plan, found: Recovered | None, choices: Choices) -> Iterat
         yield f"skips    {' and '.join(filter(None, some))} that the application removed"
         yield "         --include-removed restores them too"
     if found and found.reused:
-        yield f"skips    {_ids(found.reused)} whose ids were used again; --new-ids restores them"
+        yield f"skips    {_ids(found.reused)} whose ids or deduplication ids were used again"
+        yield "         --new-ids restores them too"
     if plan.conflicts and choices.new_ids:
         yield f"renames  {_conflicts(plan.conflicts)} whose ids other jobs have, to ID-TIMESTAMP"
     elif plan.conflicts:

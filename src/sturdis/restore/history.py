@@ -14,6 +14,7 @@ from sturdis.archive.deletions import Kind
 from sturdis.archive.stream_commands import DELETES, Write, members_of
 from sturdis.bullmq import layout
 from sturdis.bullmq.layout import Role
+from sturdis.bullmq.queues import FINISHED
 from sturdis.queues.export_format import (
     LISTED,
     ORPHANED,
@@ -29,7 +30,8 @@ from sturdis.queues.export_format import (
 
 Fate = Literal["lost", "removed", "back", "added again"]
 """`removed`: by the application. `back`: it was restored since, and is there or has run; or its
-scheduler has moved on. `added again`: the application has added a job with the same custom id."""
+scheduler has moved on. `added again`: the application has added a job with the same custom id, or
+with the deduplication id of one that had not finished."""
 
 Words = Sequence[bytes]
 
@@ -58,6 +60,7 @@ class Job(Struct, gc=False):
     """Each with the job's part, such as `logs`, in place of the key."""
     undoes: "Loss | None" = None
     """The loss that ends once this job is in a state again."""
+    deduplication_id: bytes = b""
 
 
 class Loss(Struct, gc=False):
@@ -95,6 +98,8 @@ class History:
         self.jobs: dict[bytes, Job] = {}
         self.losses: list[Loss] = []
         self._open: dict[bytes, list[Loss]] = {}
+        self._deduplicated: dict[bytes, list[Loss]] = {}
+        """The lost jobs that were still to run, by deduplication id."""
         self._schedulers: dict[bytes, Scheduler] = {}
         self.lost_schedulers: dict[bytes, Scheduler] = {}
         self.removed_schedulers: set[bytes] = set()
@@ -133,6 +138,9 @@ class History:
     def _load_job(self, reference: int, line: JobLine) -> None:
         job = self._create(to_bytes(line.id), to_bytes(line.fields["timestamp"]))
         job.source = reference
+        job.deduplication_id = to_bytes(line.fields.get("deid", ""))
+        if job.timestamp.isdigit():  # an export also has jobs that are older than the loss
+            self._replace_duplicates(job, before_ms=int(job.timestamp))
         self.has_paused_list |= line.state == "paused"
         if line.state in LISTED:
             self._place(job, "active" if line.state == "active" else "waiting")
@@ -168,7 +176,9 @@ class History:
         for job in unlinked:
             loss = Loss(job, fate, time_ms, was_locked=True, has_hash=True)
             self._lose(job, loss)
-            self.jobs[job.id] = Job(job.id, job.timestamp, undoes=loss)
+            self.jobs[job.id] = Job(
+                job.id, job.timestamp, undoes=loss, deduplication_id=job.deduplication_id
+            )
         ended = [m for _db, n, w in writes if n == b"ZREM" and w[1] == b"repeat" for m in w[2:]]
         for name in [*self._schedulers] if b"repeat" in keys else ended:
             self._lose_scheduler(name, fate)
@@ -193,6 +203,8 @@ class History:
         if job.state:
             self.losses.append(loss)
             self._open.setdefault(job.id, []).append(loss)
+            if job.deduplication_id and job.state not in FINISHED:
+                self._deduplicated.setdefault(job.deduplication_id, []).append(loss)
         elif job.undoes:
             job.undoes.has_hash = False
 
@@ -274,6 +286,9 @@ class History:
         elif job is None:
             owner, _colon, part = suffix.rpartition(b":")
             job = self.jobs.get(owner) if to_text(part) in layout.JOB_PARTS else None
+        if job and not part and b"deid" in names:
+            job.deduplication_id = words[3 + 2 * names.index(b"deid")]
+            self._replace_duplicates(job)
         if job:
             job.writes += ((name, part, *words[2:]),) if self.keeps_content else ()
         elif suffix.startswith(layout.SCHEDULED) and (one := self._schedulers.get(suffix[7:])):
@@ -291,6 +306,12 @@ class History:
             elif loss.fate == "lost" and not name.isdigit() and name == loss.job.id:
                 loss.fate = "back" if name.startswith(layout.SCHEDULED) else "added again"
         return job
+
+    def _replace_duplicates(self, job: Job, before_ms: float = math.inf) -> None:
+        """Give up the lost jobs that would have kept a new job from being added."""
+        for loss in () if job.undoes else self._deduplicated.get(job.deduplication_id, ()):
+            if loss.fate == "lost" and loss.time_ms <= before_ms:
+                loss.fate = "added again"
 
     def _place(self, job: Job, state: str, score: bytes = b"") -> None:
         if job.undoes:

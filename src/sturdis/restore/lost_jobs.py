@@ -34,7 +34,7 @@ class Policy(Struct, frozen=True):
     removed: bool = False
     """Also restore jobs and schedulers that the application removed one by one."""
     new_ids: bool = False
-    """Also restore jobs whose ids have been used again."""
+    """Also restore jobs whose ids or deduplication ids have been used again."""
     rerun_active: bool = False
     """Restore jobs that a worker was running as waiting instead of failed."""
 

@@ -65,6 +65,9 @@ Wanted = Latest | AtTime | AtOffset | UpTo | BeforeFlush | BeforeAccident
 
 _POSITION = re.compile(r"(?:(?P<history>[0-9a-f]{4,40}):)?(?P<offset>[0-9]{1,18})")
 
+_LEADING_ZERO = re.compile(r"0[0-9]{1,13}")
+"""An offset is only padded in the names of objects, and there to 15 digits."""
+
 
 def parse_moment(text: str, now_ms: int | None = None) -> Wanted:
     """Return the restore point that a text names; a bare number is an offset so far.
@@ -77,6 +80,8 @@ def parse_moment(text: str, now_ms: int | None = None) -> Wanted:
     word = text.strip().lower()
     if word == "latest":
         return Latest()
+    if _LEADING_ZERO.fullmatch(word):
+        raise ambiguous_number(word)
     if position := _POSITION.fullmatch(word):
         return AtOffset(int(position["offset"]), position["history"] or "")
     if word.startswith("before:") and (kind := word.removeprefix("before:")) in ACCIDENTS:
@@ -90,6 +95,17 @@ def parse_moment(text: str, now_ms: int | None = None) -> Wanted:
             why=str(error),
             do=f"--to takes {FORMS}",
         ) from error
+
+
+def ambiguous_number(text: str) -> UsageError:
+    """Return the error that a number may be a time of day as well as an offset."""
+    return UsageError(
+        "usage.moment",
+        f"{text} is ambiguous",
+        why="it may be a time or a replication offset",
+        do=f"--to {times.with_colons(text) or 'HH:MM'} for a time, or --to ID:{int(text)} for an "
+        "offset, with the replication ID that `sturdis archive log` shows",
+    )
 
 
 def number_as_point(number: int, *, is_held: bool, times_ms: range) -> AtOffset | AtTime:
@@ -175,7 +191,8 @@ def select(
         case UpTo(offset=offset, histories=histories):
             for chain in reversed(whole):
                 end = min(offset, end_of(chain).offset)
-                if not set(histories).isdisjoint(histories_at(chain, end)):
+                known = tuple(histories_at(chain, end))  # shortened, if only a name is intact
+                if any(history.startswith(known) for history in histories):
                     return _at_offset(chain, end, is_last=chain is whole[-1])
             raise no_moment(
                 "the archive has no data of this server", "name the store of its archive"
@@ -268,10 +285,16 @@ def _selection(
 
 
 def _missing_segment(chain: Chain, number: int, known: Place) -> ArchiveError:
-    return no_moment(
-        f"segment {number} of {chain.name} is missing",
-        f"--to {shown_time(known.time_ms)} is the last point before it",
-    )
+    return AfterDamageError(f"segment {number} of {chain.name} is missing", known.time_ms)
+
+
+class AfterDamageError(ArchiveError):
+    """A restore point needs a damaged or missing object; `last_ms` is the last that does not."""
+
+    def __init__(self, why: str, last_ms: int) -> None:
+        error = no_moment(why, f"--to {shown_time(last_ms)} is the last point before it")
+        super().__init__(error.code, error.what, why=error.why, do=error.do)
+        self.last_ms = last_ms
 
 
 def no_moment(why: str, do: str) -> ArchiveError:
@@ -311,8 +334,7 @@ def no_snapshot() -> ArchiveError:
 
 def before_damage(error: ArchiveError, time_ms: int) -> ArchiveError:
     """Return the error that a point comes after damage; `time_ms` is the last one before it."""
-    nearest = f"--to {shown_time(time_ms)} is the last point before it"
-    return no_moment(f"{error.what}: {error.why}", nearest)
+    return AfterDamageError(f"{error.what}: {error.why}", time_ms)
 
 
 def scratch_server(

@@ -8,7 +8,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.aof.copying import CopyProgress
-from sturdis.archive import log, segments, shrinkage
+from sturdis.archive import log, segments, shrinkage, stream
 from sturdis.archive.deletions import ACCIDENTS, Event
 from sturdis.archive.layout import Chain, Place, Segment, SegmentObject
 from sturdis.archive.shrinkage import Shrinkage
@@ -92,6 +92,31 @@ def resolve(
         covered = range(whole[0].snapshots[0].time_ms, clock.now_ms() + 1)
         return Resolved(plan.number_as_point(wanted.offset, is_held=is_held, times_ms=covered))
     return Resolved(wanted)
+
+
+def refuse_time_of_day(store: Store, chains: Sequence[Chain], text: str) -> None:
+    """Refuse a number such as 1402, unless a command or transaction ends exactly at that offset.
+
+    An offset that was copied from `archive log` or INFO always is such an end.
+
+    Raises:
+        UsageError: `usage.moment`.
+        ArchiveError: `archive.damaged`; `archive.store`.
+    """
+    if times.with_colons(text) and not any(_is_boundary(store, one, int(text)) for one in chains):
+        raise plan.ambiguous_number(text)
+
+
+def _is_boundary(store: Store, chain: Chain, offset: int) -> bool:
+    if any(place.offset == offset for place in chain.snapshots):
+        return True
+    near = [stored for stored in chain.segments if stored.place.offset < offset][-1:]
+    for segment in segments.read_segments(store, chain, near):
+        if segment.head.start < offset <= segment.head.end:
+            pending, size = stream.Pending(0, 0), segment.prefix + offset - segment.head.start
+            pending.feed(segment.body[:size])
+            return pending.end == size
+    return False
 
 
 def choose(store: Store, chains: Sequence[Chain], wanted: Wanted) -> Selection:

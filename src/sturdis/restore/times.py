@@ -2,6 +2,7 @@
 
 import re
 from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
+from decimal import Decimal
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from sturdis.archive.layout import shown_time
@@ -22,6 +23,25 @@ _OFFSET = re.compile(r"(?:UTC|GMT)?(?P<sign>[+-])(?P<hours>\d\d?)(?::?(?P<minute
 _DOTTED = re.compile(r"(?:^|[T\s])\d\d?(?::\d\d)?[.,]\d")
 """`14.02`, which `datetime.fromisoformat` reads as 14:00:00.02."""
 
+_EPOCH = re.compile(r"(?:(?P<seconds>[0-9]{10})|[0-9]{13})[.,][0-9]+")
+
+_COMPACT = re.compile(r"([01]?[0-9]|2[0-3])([0-5][0-9])")
+
+_MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
+_MONTH = f"(?P<month>{'|'.join(_MONTHS)})"
+_WRITTEN = tuple(
+    re.compile(rf"(?:(?:mon|tue|wed|thu|fri|sat|sun),? )?{day} {rest}", re.IGNORECASE | re.ASCII)
+    for day in (rf"{_MONTH} (?P<day>\d\d?),?", rf"(?P<day>\d\d?) {_MONTH}")
+    for rest in (r"(?P<year>\d{4}),? (?P<time>.+?)(?: \(.*\))?", r"(?P<time>.+) (?P<year>\d{4})")
+)
+"""Dates with a month's name: of `date`, JavaScript's `Date`, HTTP, and the log of Redis."""
+
+
+def with_colons(text: str) -> str:
+    """Return `14:02` for `1402`; empty if a text does not read as HHMM or HMM."""
+    found = _COMPACT.fullmatch(text.strip())
+    return ":".join(found.groups()) if found else ""
+
 
 def parse(text: str, now_ms: int | None) -> int:
     """Return the Unix time in ms that a text names.
@@ -31,7 +51,9 @@ def parse(text: str, now_ms: int | None) -> int:
     Raises:
         ValueError: With the reason, for people.
     """
-    text = text.strip()
+    text = _with_iso_date(" ".join(text.split()))
+    if epoch := _EPOCH.fullmatch(text):
+        return int(Decimal(text.replace(",", ".")) * (1000 if epoch["seconds"] else 1))
     found = _TIME.fullmatch(text)
     if found and (found["minute"] or found["half"]):
         return _to_ms(_resolve(found, now_ms))
@@ -45,6 +67,14 @@ def parse(text: str, now_ms: int | None) -> int:
         return _to_ms(datetime.fromisoformat(text))
     except ValueError:
         raise ValueError("it has none of the known forms") from None
+
+
+def _with_iso_date(text: str) -> str:
+    for form in _WRITTEN:
+        if found := form.fullmatch(text):
+            month = _MONTHS.index(found["month"].lower()) + 1
+            return f"{found['year']}-{month:02}-{int(found['day']):02} {found['time']}"
+    return text
 
 
 def _resolve(found: re.Match[str], now_ms: int | None) -> datetime:

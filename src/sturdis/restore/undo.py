@@ -69,7 +69,7 @@ class Recovered(Struct, frozen=True):
     """Left out: jobs that the application removed one by one."""
     removed_schedulers: Mapping[Queue, Sequence[str]] = {}
     reused: Mapping[Queue, Sequence[str]] = {}
-    """Left out: jobs whose ids have been used again."""
+    """Left out: jobs whose ids or deduplication ids have been used again."""
     interrupted: Mapping[Queue, Sequence[str]] = {}
     """Jobs that return as failed, since a worker was running them."""
     unlinked: frozenset[JobKey] = frozenset()
