@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from sturdis import liveness
 from sturdis.address import Address
-from sturdis.archive import layout, segments, stream, succession
+from sturdis.archive import damage, layout, segments, stream, succession
 from sturdis.archive.integrity import ChainWatch
 from sturdis.archive.key_count import KeyCount
 from sturdis.archive.layout import Chain, Place, SegmentHead, SegmentObject, SnapshotRecord
@@ -205,6 +205,9 @@ class Archiver:
         """Create or open the archive, and return the position to resume from."""
         chains = segments.begin_archive(self.store, self.owner)
         position = succession.position_at_end(self.store, chains)
+        if position is not None and (found := damage.recorded(self.store, chains[-1])):
+            self.report_delay(found.what, found.why)
+            position = None
         if position is not None:
             self.chain_watch = ChainWatch(self.store, chains[-1], self.watch)
         places = (chain.last.time_ms for chain in chains if chain.snapshots)

@@ -1,9 +1,8 @@
-"""Checks that the chain being written is still in the store: a bucket may be emptied, or expire."""
+"""Checks that the chain being written is still in the store, and not known to be damaged."""
 
 import time
-from contextlib import suppress
 
-from sturdis.archive import layout, segments, shrinkage
+from sturdis.archive import damage, layout, segments, shrinkage
 from sturdis.archive import store as stores
 from sturdis.archive.layout import Chain, Place
 from sturdis.archive.store import Store
@@ -40,12 +39,9 @@ class ChainWatch:
         """Check, in two small requests, that the snapshot that a restore starts from is there.
 
         Raises:
-            ArchiveError: `archive.damaged`.
+            ArchiveError: `archive.damaged`; `archive.store`: it is not known.
         """
-        is_there = True
-        with suppress(ArchiveError):
-            is_there = self._has_snapshot()
-        if not is_there:
+        if not self._has_snapshot():
             self._require_complete(0)  # it may have been pruned in favor of a later one
 
     def check(self, number: int) -> None:
@@ -55,7 +51,8 @@ class ChainWatch:
             ArchiveError: `archive.damaged`.
         """
         try:
-            if time.monotonic() >= self._list_at or not self._has_snapshot():
+            is_due = time.monotonic() >= self._list_at
+            if is_due or not self._has_snapshot() or damage.is_marked(self._store, self.chain):
                 self._compare(self._require_complete(number))
         except ArchiveError as error:
             if error.code == "archive.damaged":
@@ -77,7 +74,11 @@ class ChainWatch:
             if missing := segments.first_missing(objects, self.chain, number):
                 raise stores.lacking(str(self._store), missing)
         chains = layout.chains(objects)
-        self._snapshot = next(one for one in chains if one.name == self.chain).snapshots[-1]
+        chain = next(one for one in chains if one.name == self.chain)
+        self._snapshot = chain.snapshots[-1]
+        is_marked = any(name == f"{self.chain}/{layout.DAMAGED}" for name, _size in objects)
+        if is_marked and (found := damage.recorded(self._store, chain)):
+            raise ArchiveError("archive.damaged", found.what, why=found.why, do=damage.RECORDED)
         pause = min(self._seconds * (len(objects) // PAGE), LONGEST_SECONDS)
         self._list_at = time.monotonic() + pause
         return chains

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator
 
 from msgspec import Struct
 
-from sturdis.archive import layout, segments
+from sturdis.archive import damage, layout, segments
 from sturdis.archive.layout import Chain, ChainEnd, Place, SegmentObject
 from sturdis.archive.store import Store, open_store
 from sturdis.errors import ArchiveError
@@ -29,7 +29,7 @@ class ArchivedChain(Struct, frozen=True):
     size: int
     """Bytes of its segments, as stored."""
     problems: tuple[str, ...] = ()
-    """Why its last point cannot be restored; empty: the listing shows no reason."""
+    """Why its last point cannot be restored; empty: no reason is listed or recorded."""
 
 
 def list_chains(address: str) -> tuple[ArchivedChain, ...]:
@@ -68,6 +68,8 @@ def describe(store: Store, chain: Chain) -> ArchivedChain:
         if error.code != "archive.damaged":
             raise
         problems.append(f"{error.what}: {error.why}")
+    if (known := damage.recorded(store, chain)) and str(known) not in problems:
+        problems.append(str(known))
     return ArchivedChain(
         chain.name, first.time_ms, end_ms, (begin, layout.position(history, offset)), history,
         record.server if record else "", record.keys if record else 0, count, size,
@@ -83,10 +85,14 @@ class Verified(Struct, frozen=True):
     """Bytes that were read, uncompressed."""
     damage: tuple[str, ...]
     """Each damaged object, with the reason."""
+    advice: str = ""
+    """How to get a restorable latest point again; empty unless this chain's damage prevents it."""
 
 
 def verify(address: str, tell: Callable[[int, int], None]) -> Iterator[Verified]:
     """Read every object of an archive, and check each by its hash and its neighbours.
+
+    Damage that affects the end of a chain is recorded in the store, if that may be written.
 
     Args:
         address: The store's address.
@@ -97,14 +103,19 @@ def verify(address: str, tell: Callable[[int, int], None]) -> Iterator[Verified]
         ArchiveError: `archive.none`, `archive.foreign`; `archive.store`.
     """
     store = open_store(address)
-    for chain in segments.chains(store):
+    chains = segments.chains(store)
+    newest = next((chain for chain in reversed(chains) if chain.snapshots), None)
+    for chain in chains:
         verifier = _ChainVerifier(store, chain)
         for place in chain.snapshots:
             verifier.snapshot(place)
         for number, stored in enumerate(chain.segments, start=1):
             tell(number, len(chain.segments))
             verifier.segments(stored)
-        yield Verified(describe(store, chain), verifier.size, tuple(verifier.damage))
+        is_suspect = verifier.damage or damage.is_marked(store, chain.name)
+        finding = damage.recheck(store, chain.name) if is_suspect else None
+        advice = finding.advice if finding and chain is newest else ""
+        yield Verified(describe(store, chain), verifier.size, tuple(verifier.damage), advice)
 
 
 class _ChainVerifier:

@@ -31,6 +31,9 @@ BEGUN = "begun"
 ACCEPTED = "accepted"
 """Name of an empty object: that its chain began with far fewer keys needs no more attention."""
 
+DAMAGED = "damaged.json"
+"""Name of the object that says why the end of its chain cannot be restored."""
+
 HEAD = b"#STURDIS "
 """Prefix of a segment's header line, which servers skip as an AOF annotation."""
 
@@ -115,6 +118,12 @@ class Proof(Struct, frozen=True):
     queues: int
     differences: tuple[str, ...]
     """Empty: the archive holds what the server had."""
+    damaged_chain: str = ""
+    """The chain whose damage ended the restore, if that is why it failed."""
+
+    def fails(self, chain: str) -> bool:
+        """Return whether it speaks against a chain; the damage of another one does not."""
+        return bool(self.differences) and self.damaged_chain in ("", chain)
 
     @property
     def name(self) -> str:

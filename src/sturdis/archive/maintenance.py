@@ -180,12 +180,15 @@ class Maintenance:
         return time.time() >= self._due or baseline.is_outgrown(stored.offset)
 
     def _run_round(self) -> Outcome:
-        archiver = self._archiver
+        archiver, before = self._archiver, self._archiver.stored
         outcome = self._run_child(Round(str(archiver.store), archiver.address, self._policy))
         for notice in outcome.notices:
             archiver.tell(notice)
-        # With bounded loss the server would refuse writes until its snapshot is stored.
-        if outcome.needs_full_resync and archiver.most_behind == math.inf:
+        after = archiver.stored  # it may have seen the record of the damage already
+        is_same_chain = before is not None and after is not None and before.chain == after.chain
+        # With bounded loss the server refuses writes until its snapshot is stored.
+        is_worth_it = outcome.is_damaged or archiver.most_behind == math.inf
+        if outcome.needs_full_resync and is_worth_it and is_same_chain:
             archiver.wants_snapshot.set()
         return outcome
 

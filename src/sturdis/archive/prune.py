@@ -5,8 +5,10 @@ from collections.abc import Callable
 from msgspec import Struct
 
 from sturdis.archive import retention, segments, shrinkage
+from sturdis.archive.layout import Chain
 from sturdis.archive.shrinkage import Shrinkage
 from sturdis.archive.store import Store, open_store
+from sturdis.errors import ArchiveError
 from sturdis.local import clock
 
 DAY_MS = 86_400_000
@@ -65,10 +67,7 @@ def remove_expired(
     chain, snapshot = oldest
     record = segments.read_record(store, chain, snapshot)
     others = tuple(
-        f"{one.name}/"
-        for one in chains
-        if one.snapshots
-        and segments.read_record(store, one, one.snapshots[0]).address != record.address
+        f"{one.name}/" for one in chains if one.snapshots and _address(store, one) != record.address
     )
     expired = retention.expired(tuple(sizes), chains, since)
     names = tuple(name for name in expired if not name.startswith(others))
@@ -80,3 +79,14 @@ def remove_expired(
         for name in names:
             store.remove(name)
     return found
+
+
+def _address(store: Store, chain: Chain) -> str | None:
+    """Return the address of a chain's server; None if all records of its snapshots are damaged."""
+    for place in chain.snapshots:
+        try:
+            return segments.read_record(store, chain, place).address
+        except ArchiveError as error:
+            if error.code != "archive.damaged":
+                raise
+    return None

@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from sturdis import replies
 from sturdis.address import Address
-from sturdis.archive import layout, replicas, segments, shrinkage
+from sturdis.archive import damage, layout, replicas, segments, shrinkage
 from sturdis.archive.inventory import ArchivedChain, describe
 from sturdis.archive.layout import Proof
 from sturdis.archive.primary import USE_EXPORTS, Continued, Primary, lost_master
@@ -83,6 +83,8 @@ def status_of(store: Store, link: Link | None) -> Status:
     chains = segments.chains(store)
     newest = describe(store, chains[-1]) if chains else None
     problems = list(newest.problems) if newest else ["nothing is stored yet"]
+    if chains and problems and damage.recorded(store, chains[-1]):
+        problems[-1] += f"; {damage.RECORDED}"
     behind = None
     if isinstance(info, Unseen):
         problems.append(f"whether it is up to date is not known: {info.reason}")
@@ -92,7 +94,7 @@ def status_of(store: Store, link: Link | None) -> Status:
     if shrunk := shrinkage.find(store, chains):
         problems.append(f"{shrunk}: {shrunk.advice(str(store))}")
     proof = segments.last_proof(store)
-    if proof is not None and proof.differences:
+    if proof is not None and proof.differences and not proof.damaged_chain:  # that has its record
         problems.append(f"the last restore was not what the server had: {proof.differences[0]}")
     return Status(newest, behind, proof, tuple(problems))
 

@@ -88,7 +88,12 @@ def _require_same(
 ) -> None:
     history = last.history if at is None else at.history
     is_promoted = any(one.startswith(history) for one in server.histories)
-    before = segments.read_record(store, last, last.snapshots[-1]).address
+    try:
+        before = segments.read_record(store, last, last.snapshots[-1]).address
+    except ArchiveError as error:
+        if error.code != "archive.damaged":
+            raise
+        before = "a server whose record is damaged"
     if not (is_promoted or before == server.address or server.claimed == last.name):
         raise _another_server(store, before, server.address)
     require_silent(store, stop)

@@ -50,9 +50,9 @@ command.add_command(run_command)
 def status_command(output: Output, source: Source) -> int:
     """Check that the archive is restorable and current.
 
-    Exit status 1: objects are missing, the store lacks writes of TARGET, TARGET is a replica
-    without its master, the server came back with far fewer keys, or the last proof failed. Without
-    TARGET only the store is checked.
+    Exit status 1: objects are missing or were found damaged, the store lacks writes of TARGET,
+    TARGET is a replica without its master, the server came back with far fewer keys, or the last
+    proof failed. Without TARGET only the store is checked.
 
     With exports: the last one is missing, the next is overdue, or the server has lost its queues.
     """
@@ -92,6 +92,8 @@ def _status_text(found: "Status", *, has_server: bool) -> str:
         lines.append("proven   never; `sturdis archive prove` restores it and compares")
     elif not found.proof.differences:
         lines.append(f"proven   {units.lasting(run.age_seconds(found.proof.time_ms))} ago")
+    elif found.proof.damaged_chain:
+        lines.append("proven   not since damage was found; `sturdis archive prove` tries again")
     lines += [f"{paint('problem', 'red')}  {problem}" for problem in found.problems]
     return "\n".join(lines)
 
@@ -142,13 +144,14 @@ def list_command(output: Output, store: str) -> None:
         output.text(_chain_text(chain))
 
 
-def _chain_text(chain: "ArchivedChain") -> str:
+def _chain_text(chain: "ArchivedChain", shown: tuple[str, ...] = ()) -> str:
     from sturdis.archive.layout import shown_time
 
     size = units.human_bytes(chain.size)
     head = f"{shown_time(chain.begin_ms)} to {shown_time(chain.end_ms)}"
     text = f"{head}  {chain.segments} segments, {size}, {chain.server}, from {chain.keys} keys on"
-    return "\n".join((text, *(f"  {paint('problem', 'red')}  {one}" for one in chain.problems)))
+    problems = (one for one in chain.problems if one not in shown)
+    return "\n".join((text, *(f"  {paint('problem', 'red')}  {one}" for one in problems)))
 
 
 def _fields(found: "Struct") -> dict[str, object]:
@@ -163,7 +166,11 @@ def _fields(found: "Struct") -> dict[str, object]:
 @store_options
 @click.pass_obj
 def verify_command(output: Output, store: str) -> int:
-    """Read every object, and fail on damage or gaps."""
+    """Read every object, and fail on damage or gaps.
+
+    Damage that affects the latest point is recorded in the store: `status` fails until the
+    archiver has taken a new snapshot, which it does by itself.
+    """
     from sturdis.archive import run
 
     if exports := store_of_exports(store):
@@ -189,13 +196,15 @@ def verify_command(output: Output, store: str) -> int:
 
 
 def _verified_values(found: "Verified") -> dict[str, object]:
-    return _fields(found.chain) | {"read": found.size, "damage": list(found.damage)}
+    verified = {"read": found.size, "damage": list(found.damage), "advice": found.advice}
+    return _fields(found.chain) | verified
 
 
 def _verified_text(found: "Verified") -> str:
     verdict = paint("damaged", "red") if found.damage else paint("whole  ", "green")
     damage = (f"  {paint('damage', 'red')}  {one}" for one in found.damage)
-    return "\n".join((f"{verdict}  {_chain_text(found.chain)}", *damage))
+    advice = [f"  next    {found.advice}"] if found.advice else []
+    return "\n".join((f"{verdict}  {_chain_text(found.chain, found.damage)}", *damage, *advice))
 
 
 @command.command("prove", cls=TargetCommand, needs_target=True)

@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 
 from sturdis import replies, units
-from sturdis.archive import segments
+from sturdis.archive import damage, segments
 from sturdis.archive.maintenance import Outcome, Round
 from sturdis.archive.notices import MaintenanceFailed, Proven, Removed, Renewed
 from sturdis.archive.prune import remove_expired
@@ -54,6 +54,8 @@ def maintain(request: Round) -> Outcome:
     except SturdisError as error:
         outcome.failed = MaintenanceFailed(error.what, error.why, error.do)
         if error.code in prove.DAMAGE:
+            if outcome.proven:  # else the proof has recorded it
+                damage.recheck_after(store, error)
             outcome.is_damaged = outcome.needs_full_resync = True
         elif error.code in NO_SCRATCH_SERVER:
             with suppress(SturdisError):

@@ -87,10 +87,10 @@ def archiving(
 
 def _samples(archiver: Archiver, maintenance: Maintenance) -> list[Sample]:
     stored, proof = archiver.stored, maintenance.last_proof
-    differs = proof is not None and bool(proof.differences)
+    differs = proof is not None and proof.fails(archiver.known)
     samples = [ARCHIVE_HEALTHY(int(archiver.is_healthy and not differs))]
     if stored is not None:
         samples.append(ARCHIVE_STORED(stored.time_ms / 1000))
-    if proof is not None and not differs:
+    if proof is not None and not proof.differences:
         samples.append(ARCHIVE_PROVEN(proof.time_ms / 1000))
     return samples
