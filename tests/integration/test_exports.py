@@ -263,6 +263,25 @@ def test_drains_are_found_by_their_jobs_although_producers_refill_the_queue(site
 
 
 @node
+def test_restored_jobs_that_are_lost_again_return_again(site):
+    with application(site) as app:
+        app(add(5))
+        site.export()
+        app("await queue('mails').obliterate();")
+        site.restore("--no-pause")
+        app(finish(2) + "await queue('mails').drain();")
+        assert site.restore("--no-pause")["since_export"][0]["jobs"] == {"ran": 2, "unknown": 3}
+        assert waiting(site.server) == ["3", "4", "5"]
+
+        app("await queue('mails').drain();")
+    site.server.call("XTRIM", "bull:mails:events", "MAXLEN", 0)
+    assert "--again restores them" in site.try_restore("--queue", "mails", "--dry-run").stdout
+    assert site.restore()["jobs"] == 0
+    assert site.restore("--again")["jobs"] == 5
+    assert is_paused(site.server)
+
+
+@node
 @pytest.mark.parametrize("package", ["bull", "bullmq-4", "bullmq"])
 def test_after_an_obliterate_the_queue_returns_paused(site, package):
     with application(site, package) as app:

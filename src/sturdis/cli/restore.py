@@ -58,6 +58,7 @@ class _Typed:
     include_removed: bool
     new_ids: bool
     rerun_active: bool
+    again: bool
     release: int | None
     pause: bool | None
     server: str | None
@@ -100,6 +101,11 @@ class _Typed:
     help="With --queue: run jobs again that were running (default: they return as failed).",
 )
 @click.option(
+    "--again",
+    is_flag=True,
+    help="From exports: also jobs that were restored before, and may have run.",
+)
+@click.option(
     "--release",
     type=click.IntRange(3, 6),
     metavar="N",
@@ -140,14 +146,19 @@ def command(output: Output, /, target: str | None, place: str | None, **options:
     is_server = target is not None or "://" in (place or "")
     typed = _Typed(place=place if target is None else target, is_server=is_server, **options)
     wanted = plan.parse_moment(typed.moment, clock.now_ms())
+    exports = store_of_exports(typed.store) if typed.queue else None
+    if typed.again and not exports:
+        why = "it is for --queue with a store of exports, which do not show what has run"
+        raise UsageError("usage", "--again would have no effect", why=why, do="leave --again out")
     if typed.queue:
         try:
-            if exports := store_of_exports(typed.store):
+            if exports:
                 _restore_from_exports(output, typed, wanted, exports)
             else:
                 _restore_queues(output, typed, wanted)
         except KeyboardInterrupt:
-            output.aside("restore: it is safe to run this again; no job is restored twice")
+            if not typed.again:
+                output.aside("restore: it is safe to run this again; no job is restored twice")
             raise
     elif unused := [name for name in _QUEUE_OPTIONS if options[name]]:
         option = f"--{unused[0].replace('_', '-')}"
@@ -261,7 +272,7 @@ def _restore_from_exports(output: Output, typed: _Typed, wanted: "Wanted", store
     server.require_master("restore")
     policy = Policy(typed.include_removed, typed.new_ids, typed.rerun_active)
     choices = restore_queue.Choices(typed.dry_run, typed.yes, typed.new_ids, typed.release or 0)
-    request = restore_exports.Request(store, names, wanted, policy, typed.pause)
+    request = restore_exports.Request(store, names, wanted, policy, typed.pause, typed.again)
     restore_exports.run(output, request, server, choices)
 
 

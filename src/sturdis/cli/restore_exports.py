@@ -77,6 +77,7 @@ def run(output: Output, request: Request, server: Reached, choices: Choices) -> 
             _values(record, found),
             notes=[line for one in found for line in _notes(one)],
             prepare=partial(recover.pause, outcomes=found),
+            again=any(one.has_repeats for one in found),
             closing=[
                 f"paused   {one.queue}; to let workers go on: "
                 + in_database(server.commands, one.queue.db, "queues resume", one.queue.base)

@@ -59,6 +59,8 @@ class Origin:
     """Called after the user has agreed, before the first job is written."""
     closing: Sequence[str] = ()
     """The last lines of the result."""
+    again: bool = False
+    """Whether the file has jobs that are to return although they were restored before."""
 
 
 def wait_for_archiver(output: Output, store: str, link: Link) -> bool:
@@ -141,7 +143,9 @@ def restore_file(
     """Show what an export file would restore, with counts by state; ask; and restore it."""
     unlinked = origin.recovered.unlinked if origin.recovered else frozenset()
     with server.link() as link, scripts.allowed(link, f"{server.name} refuses to show its queues"):
-        plan = put_back.plan(link, path, new_ids=choices.new_ids, unlinked=unlinked)
+        plan = put_back.plan(
+            link, path, new_ids=choices.new_ids, unlinked=unlinked, again=origin.again
+        )
     lines = [*origin.heading, *_plan(plan, origin, choices), *origin.notes]
     lines.append(f"into     {server.described}")
     values = {

@@ -40,6 +40,7 @@ class Plan(Struct):
     """Jobs whose ids other jobs have. Only with new ids are they among `jobs`."""
     left_out: set[JobKey] = field(default_factory=set)
     """Without new ids: the conflicts, and the other jobs of their flows."""
+    again: bool = False
 
     @property
     def is_empty(self) -> bool:
@@ -49,7 +50,12 @@ class Plan(Struct):
 
 
 def plan(
-    link: Link, path: Path, *, new_ids: bool = False, unlinked: Collection[JobKey] = ()
+    link: Link,
+    path: Path,
+    *,
+    new_ids: bool = False,
+    unlinked: Collection[JobKey] = (),
+    again: bool = False,
 ) -> Plan:
     """Return what `apply` would do; it changes nothing.
 
@@ -58,12 +64,13 @@ def plan(
         path: An export file.
         new_ids: Whether jobs whose ids are in use get new ones.
         unlinked: Jobs whose hash is on the server, but in no state.
+        again: Whether jobs return although the server remembers that it got them back before.
 
     Raises:
         SturdisError: As for `queues.restore.read` and `restore`.
     """
-    found = Plan(restore.read(path))
-    for job, verdict in _verdicts(link, path, found.saved):
+    found = Plan(restore.read(path), again=again)
+    for job, verdict in _verdicts(link, path, found.saved, again=again):
         if verdict == "conflict":
             found.conflicts.append(Conflict.of(job))
         if verdict == "before":
@@ -90,7 +97,9 @@ def apply(
     release: int = 0,
 ) -> Restored:
     """Restore the file as `queues restore` does; arguments and errors as there."""
-    return restore.restore(link, path, planned.saved, done, new_ids=new_ids, release=release)
+    return restore.restore(
+        link, path, planned.saved, done, again=planned.again, new_ids=new_ids, release=release
+    )
 
 
 def clear_remnants(link: Link, path: Path, planned: Plan, unlinked: Collection[JobKey]) -> int:
@@ -167,12 +176,14 @@ def _jobs(path: Path) -> Iterator[JobLine]:
     return (line for _offset, line in restore_file.lines(path) if isinstance(line, JobLine))
 
 
-def _verdicts(link: Link, path: Path, saved: Saved) -> Iterable[tuple[JobLine, str]]:
+def _verdicts(
+    link: Link, path: Path, saved: Saved, *, again: bool = False
+) -> Iterable[tuple[JobLine, str]]:
     """Yield each job with what restore.lua would do with it."""
     where = restore.destinations(link, saved)
     with Masters(link) as masters:
         for source, same in groupby(_jobs(path), queue_of):
             queue = where[source]
-            to = Destination(masters.link_of(queue), queue, saved.releases[source], again=False)
+            to = Destination(masters.link_of(queue), queue, saved.releases[source], again)
             for some in batches((Entry(job, job.id) for job in same), 2 * BATCH):
                 yield from zip((entry.line for entry in some), to.check(some), strict=True)
