@@ -141,6 +141,7 @@ def test_a_dead_master_makes_every_result_partial(tmp_path):
         fill(servers)
         at, dead = url(servers[0]), f"{LOOPBACK}:{servers[1].port}"
         servers[0].call("CONFIG", "SET", "cluster-require-full-coverage", "no")
+        servers[0].call("CONFIG", "SET", "cluster-node-timeout", 600_000)  # or it stops serving
         servers[1].kill()
         for words in (
             ("queues", "memory"),

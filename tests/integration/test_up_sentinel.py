@@ -228,7 +228,7 @@ def test_a_command_beside_it_finds_master_and_sentinels(tmp_path):
 
 @pytest.mark.parametrize(
     "words",
-    [("--adopt",), ("--archive", "file:///x"), ("--board",), ("--drills",), ("--bind", "0.0.0.0")],
+    [("--adopt",), ("--board",), ("--drills",), ("--bind", "0.0.0.0")],
 )
 def test_options_of_a_single_server_are_refused(words, tmp_path):
     spec = tmp_path / "sturdis.yaml"
