@@ -328,6 +328,17 @@ def test_the_events_of_a_new_queue_are_not_taken_for_those_of_exported_jobs(site
 
 
 @node
+def test_a_job_that_was_added_again_under_its_deduplication_id_is_not_doubled(site):
+    once = add(1, "{ deduplication: { id: 'once' } }")
+    with application(site) as app:
+        app(once + add(1))
+        site.export()
+        app("await queue('mails').drain();" + once)
+    assert site.restore()["since_export"][0]["jobs"] == {"reused": 1, "lost": 1}
+    assert waiting(site.server) == ["2", "3"]
+
+
+@node
 def test_a_trimmed_stream_leaves_the_earlier_jobs_unknown(site):
     with application(site) as app:
         app(add(6))

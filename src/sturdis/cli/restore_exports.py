@@ -33,7 +33,11 @@ _LINES = {
     ),
     "expired": ("skips", "that had finished, and that the queue has dropped since", ""),
     "removed": ("skips", "that the application removed", "--include-removed restores them too"),
-    "reused": ("skips", "whose ids were used again", "--new-ids restores them"),
+    "reused": (
+        "skips",
+        "whose ids or deduplication ids were used again",
+        "--new-ids restores them",
+    ),
     "interrupted": (
         "running",
         "when last seen, and may have finished",

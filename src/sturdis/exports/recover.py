@@ -259,7 +259,22 @@ class _Recovery:
         fate, decided = fates.decide(job, last, found.evidence, self._policy)
         if is_needed and fate not in ("lost", "unknown"):
             return "unknown", job
+        if (
+            fate in ("lost", "unknown")
+            and not self._policy.new_ids
+            and self._is_replaced(name, job)
+        ):
+            return "reused", job
         return fate, decided
+
+    def _is_replaced(self, name: Queue, job: JobLine) -> bool:
+        """Return whether a job was added since that this one would have kept out as a duplicate."""
+        if job.state in FINISHED or [*job.deduplication[1:2]] != ["-1"]:
+            return False
+        queue = self.outcomes[name].queue
+        with queues.selected(link := self._masters.link_of(queue), queue.db):
+            (owner,) = ask(link, [("GET", queue.key(to_bytes(f"de:{job.deduplication[0]}")))])
+        return isinstance(owner, bytes) and owner != to_bytes(job.id)
 
     def _results(self, name: Queue, parent: JobLine) -> Iterator[tuple[str, str]]:
         """Yield the awaited children that have completed since, with their return values."""
