@@ -31,7 +31,7 @@ def test_a_job_that_no_replica_had_is_named_as_lost_with_its_master(tmp_path):
                 assert master.call("HSET", f"bull:q:{uuid}", "data", f'{{"uuid":"{uuid}"}}') == 1
 
             # With a stamp after the last job, `up` would elect the former master, and lose none.
-            assert master.call("ACL", "SETUSER", "default", "-function|load") == "OK"
+            assert master.call("ACL", "SETUSER", "default", "-function|load") == b"OK"
             add(KEPT)
             assert master.call("WAIT", 2, 0) == 2
             master.call("CONFIG", "SET", "min-replicas-to-write", 0)
