@@ -142,6 +142,15 @@ def test_a_number_like_a_time_of_day_is_an_offset_only_where_a_command_ends(site
     assert f"--to {(end - 1) // 100}:{(end - 1) % 100:02} " in refused.stderr
 
 
+def test_the_hint_to_resume_names_the_server_that_is_replaced(site):
+    with archiving(site.server, site.store) as archiver:
+        archiver.next(Followed)
+        site.server.call("HSET", "bull:mails:meta", "opts.maxLenEvents", 10000)
+        write(site, "bull:mails:id")
+        plan = sturdis("restore", str(site.store), "--into", site.url, "--replace", "--dry-run")
+    assert f"sturdis queues resume --target {site.url} QUEUE" in plan.stdout
+
+
 UP = ("up", "--port", "0", "--metrics-port", "0")
 
 

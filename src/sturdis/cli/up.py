@@ -116,19 +116,12 @@ def command(
         _refuse_board(board)
         return _detached(output)
     spec, retention = load.load_with_retention(spec_file, environment)
-    if keep is None and archive is not None and spec.archive.prove:
-        keep = retention
     request = UpRequest(
-        spec=spec,
-        data=data,
-        ephemeral=ephemeral,
-        server=server,
-        port=port,
-        metrics_port=metrics_port,
-        bind=bind,
+        spec=spec, data=data, ephemeral=ephemeral, server=server,
+        port=port, metrics_port=metrics_port, bind=bind,
         password=passwords.read_new_password(str(password_file)) if password_file else None,
         adopt=adopt, command=command_line, drills=drills, archive=archive, promote=promote,
-        keep=keep,
+        keep=retention if keep is None and archive and spec.archive.prove else keep,
     )  # fmt: skip
     return _run(output, request, board=board)
 
