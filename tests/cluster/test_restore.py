@@ -12,6 +12,8 @@ import socketserver
 import ssl
 import subprocess
 import threading
+from datetime import datetime
+from zoneinfo import ZoneInfo
 
 import pytest
 
@@ -174,7 +176,7 @@ def piped(words):
 def test_the_runbook_restores_a_queue_and_the_server_and_undoes_that(cluster, bucket, tmp_path):  # noqa: F811
     # The image of Sturdis has no server that reads the data of the deployment's Redis 8.0.
     with archived(cluster, bucket, tmp_path, "", PODS[:1]) as deployed:
-        status, log, one_queue, plan, whole, resume = runbook(deployed)
+        status, log, one_queue, timed, plan, whole, resume = runbook(deployed)
         await_archiver(deployed)
         write(deployed, *add_jobs("mails", 1, 2, 3), *add_jobs("other", 1))
         write(deployed, *obliterate("mails", 1, 2, 3), *add_jobs("other", 2))
@@ -182,6 +184,13 @@ def test_the_runbook_restores_a_queue_and_the_server_and_undoes_that(cluster, bu
         assert "obliterate" in piped(log)
         piped([*one_queue, "--yes"])
         assert waiting(deployed) == [3, 2]
+
+        write(deployed)
+        now = datetime.now(ZoneInfo("Asia/Kolkata"))  # the pod's own zone is UTC
+        words = [f"{now:%H:%M:%S.%f}"[:-3] if word == "14:00" else word for word in timed]
+        environ = os.environ | {"TZ": "Asia/Kolkata"}  # a preloaded process would not read it
+        shown = subprocess.check_output([*STURDIS, *words], env=environ, text=True)
+        assert f"({now:%Y-%m-%d %H:%M:%S} IST)" in shown
 
         write(deployed, ("FLUSHALL",), *add_jobs("other", 9))
         assert "mails: 3 waiting" in piped(plan)
