@@ -5,14 +5,15 @@ from pathlib import Path
 
 from sturdis.aof import guard
 from sturdis.aof.copying import CopyProgress
-from sturdis.archive import segments
+from sturdis.archive import damage, segments
+from sturdis.archive.layout import shown_time
 from sturdis.archive.store import open_store
 from sturdis.commands import PLAIN
 from sturdis.errors import ArchiveError
 from sturdis.local import archives, data_folder, members
 from sturdis.local.archives import KnownArchive
 from sturdis.restore import run
-from sturdis.restore.plan import Latest
+from sturdis.restore.plan import AfterDamageError, Latest
 from sturdis.restore.run import Restored, RestoreRequest
 
 
@@ -52,7 +53,12 @@ def heal(
     own = KnownArchive(str(store), whole[-1])
     if known != own:
         raise _not_ours(folder, address, was_here=known is not None and known.store == str(store))
-    restored = run.restore(RestoreRequest(address, Latest(), server), folder, tell)
+    try:
+        restored = run.restore(RestoreRequest(address, Latest(), server), folder, tell)
+    except ArchiveError as error:
+        if error.code not in damage.CODES:
+            raise
+        raise _damaged(folder, address, server, error) from error
     archives.remember(folder, own)
     return restored
 
@@ -67,6 +73,25 @@ def heal_group(
     with data_folder.refusing(folder):
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     return heal(servers[0], address, tell, server)
+
+
+def _damaged(folder: Path, address: str, server: str | None, error: ArchiveError) -> ArchiveError:
+    """Return the refusal to go back to an earlier point unasked: its jobs may have run since."""
+    into = ("--into", str(folder), *(("--server", server) if server else ()))
+    if isinstance(error, AfterDamageError):
+        why = error.why
+        restore = PLAIN.sturdis("restore", address, "--to", shown_time(error.last_ms), *into)
+        do = f"{restore}    restores the last point before it"
+    else:
+        why = f"{error.what}: {error.why}"
+        restore = PLAIN.sturdis("restore", address, "--to", "TIME", *into)
+        do = f"{PLAIN.sturdis('archive', 'verify', address)}    shows what is intact; {restore}"
+    return ArchiveError(
+        error.code,
+        f"{folder} has no data, and the latest point of its archive cannot be restored",
+        why=why,
+        do=f"{do}; then run this again",
+    )
 
 
 def _not_ours(folder: Path, address: str, *, was_here: bool) -> ArchiveError:

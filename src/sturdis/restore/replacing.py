@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from sturdis import replies
 from sturdis.address import Address
 from sturdis.aof.copying import CopyProgress
-from sturdis.archive import layout, segments, status
+from sturdis.archive import damage, layout, segments, status
 from sturdis.archive.store import Store, open_store
 from sturdis.commands import PLAIN
 from sturdis.errors import ArchiveError, SturdisError, TargetError
@@ -30,7 +30,7 @@ from sturdis.redis.client import Link
 from sturdis.replies import Command, ErrorReply, Reply, text
 from sturdis.restore import live, run, swap
 from sturdis.restore.fetching import Tell
-from sturdis.restore.plan import UpTo
+from sturdis.restore.plan import UpTo, no_moment
 from sturdis.restore.run import Restored, RestoreRequest
 from sturdis.restore.swap import Contents, Swap
 from sturdis.restore.transfer import BATCH_BYTES, KeyLog, Transfer, require
@@ -152,7 +152,9 @@ class _LiveServer:
         histories = info.get("master_replid", ""), info.get("master_replid2", "")
         try:
             self._await_archiver(offset)
-            run.choose(self._store, segments.chains(self._store), UpTo(offset, histories))
+            now = run.choose(self._store, segments.chains(self._store), UpTo(offset, histories))
+            if found := damage.recorded(self._store, now.chain):
+                raise no_moment(str(found), damage.RECORDED)
         except ArchiveError as error:
             if error.code not in ("archive.behind", "archive.moment"):
                 raise
