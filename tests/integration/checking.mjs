@@ -77,6 +77,25 @@ const tasks = {
     await until(async () => (await reports.getCompletedCount()) === 4);
   },
 
+  // Two jobs from each producer: staging with a keyPrefix, then production with one or with none.
+  async environments(keyPrefix = 'prod:') {
+    for (const [env, prefix] of [['staging', 'staging:'], ['prod', keyPrefix]]) {
+      const mails = new library.Queue('mails', { connection: { ...connection, keyPrefix: prefix } });
+      for (let n = 0; n < 2; n++) await mails.add('mail', { env });
+    }
+  },
+  unprefixed: () => tasks.environments(''),
+
+  // A repeatable that reaches its limit, and whose jobs are removed.
+  async limited() {
+    const mails = open('mails');
+    let runs = 0;
+    if (isBull) mails.process('*', async () => {}), mails.on('completed', () => runs++);
+    else new library.Worker('mails', async () => {}, { connection }).on('completed', () => runs++);
+    await mails.add('tick', {}, { repeat: { every: 200, limit: 2 }, removeOnComplete: true });
+    await until(() => runs === 2);
+  },
+
   async prefixed() {
     const mails = new library.Queue('mails', { connection: { ...connection, keyPrefix: 'shop:' } });
     for (let n = 0; n < 3; n++) await mails.add('mail', { n });

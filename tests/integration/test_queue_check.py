@@ -152,6 +152,8 @@ def test_stuck_parents_are_released_or_failed(link, package, tmp_path):
     link.call("DEL", "bull:reports:empty-parent:dependencies")
     kinds = (Kind.CHILD_FAILED, Kind.CHILD_GONE, Kind.CHILD_COMPLETED, Kind.NO_CHILDREN)
     assert found(link) == {(kind, "reports"): 1 for kind in kinds}
+    retry = check.check(link, QUICK).problems[0].cure[0]
+    assert retry.words == ("queues", "retry", "other:parts", "failed-child")
     assert flows.count_stuck_parents(link, Queue("bull", "reports")) == 4
     before = contents(link)
     for choice in ("fail", "release"):
@@ -184,7 +186,7 @@ def test_the_jobs_of_a_queue_with_a_shorter_name_are_not_taken_for_displaced(lin
     add(link, 1, base="shop:bull:q")
     add(link, 1)
     link.call("DEL", "shop:bull:q:1")
-    assert found(link) == {(Kind.JOB_MISSING, "q"): 1}
+    assert found(link) == {(Kind.JOB_CONFLICT, "q"): 1, (Kind.JOB_SHARED, "q"): 1}
 
 
 def test_what_may_belong_to_somebody_else_is_no_leak(link, tmp_path):

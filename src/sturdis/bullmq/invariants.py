@@ -72,6 +72,14 @@ class JobFacts(NamedTuple):
     """Whether the keys may be those of a job of another queue."""
     has_groups: bool = False
     """Whether the queue has keys of BullMQ Pro."""
+    displaced_timestamp: bytes = b""
+    """That of the hash under `displaced_to`."""
+    rival: Queue | None = None
+    """Another queue that lists the id, and has no hash for it but the same one."""
+    are_rivals_known: bool = True
+    """Whether the lists of all queues that could be a rival were read to their ends."""
+    has_failed: bool = False
+    """Whether it finished with an error; read only for a job in no state."""
 
 
 def judge_job(job: JobFacts) -> Kind | None:
@@ -89,12 +97,14 @@ def judge_job(job: JobFacts) -> Kind | None:
 
 def _judge_listed(job: JobFacts) -> Kind | None:
     is_finished = all(state in FINISHED for state in job.states)
+    if job.rival:
+        return Kind.JOB_SHARED if job.is_job else Kind.JOB_CONFLICT
     if job.is_job:
         if len(job.states) > 1:
             return Kind.JOB_TWICE
         return Kind.PARENT_GONE if job.has_lost_parent and not is_finished else None
     if job.displaced_to:
-        return Kind.JOB_DISPLACED
+        return Kind.JOB_DISPLACED if job.are_rivals_known else None
     if job.is_foreign or not job.names <= REMNANT_FIELDS - {b"data"}:
         return None
     return Kind.DANGLING if is_finished else Kind.JOB_MISSING
@@ -102,7 +112,7 @@ def _judge_listed(job: JobFacts) -> Kind | None:
 
 def _judge_unlisted(job: JobFacts) -> Kind | None:
     if job.fields.finishedOn:
-        return Kind.FINISHED_ORPHAN
+        return Kind.FAILED_ORPHAN if job.has_failed else Kind.FINISHED_ORPHAN
     if job.fields.gid or job.has_groups:
         return Kind.JOB_GROUPED
     return Kind.JOB_LOST if job.are_lists_known else None

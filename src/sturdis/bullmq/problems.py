@@ -24,9 +24,12 @@ class Kind(Enum):
     """A broken invariant of a queue's keys; docs/queues.md#check-and-repair."""
 
     KEY_TYPE = "key.type"
+    JOB_CONFLICT = "job.conflict"
+    JOB_SHARED = "job.shared"
     JOB_DISPLACED = "job.displaced"
     JOB_MISSING = "job.missing"
     JOB_LOST = "job.lost"
+    FAILED_ORPHAN = "job.failed_unlisted"
     JOB_STRANDED = "job.stranded"
     JOB_TWICE = "job.twice"
     COUNTER_BEHIND = "counter.behind"
@@ -47,6 +50,7 @@ class Kind(Enum):
     QUEUE_REMAINS = "leak.queue"
     SCHEDULER_SIMILAR = "scheduler.similar"
     SCHEDULER_ENDING = "scheduler.ending"
+    SCHEDULER_STOPPED = "scheduler.stopped"
     JOB_GROUPED = "job.grouped"
     UNKNOWN_KEYS = "key.unknown"
     QUEUE_ABANDONED = "queue.abandoned"
@@ -73,8 +77,13 @@ class Description(NamedTuple):
 _REPAIR = "repair {queue}"
 _RELEASE = (f"{_REPAIR} --stuck-parents release", "runs the parents without those children")
 _FAIL = (f"{_REPAIR} --stuck-parents fail", "fails the parents")
+_RETRY = ("retry {related} {children}", "runs these children again; a new check names any others")
 _FOR_EVER = "They stay in waiting-children for ever."
 _SWALLOWS = "An add with one of these ids as its jobId is silently dropped."
+_OVERWRITES = (
+    "ioredis's keyPrefix does not apply to job hashes, so queues that differ only in it overwrite"
+    " each other's jobs."
+)
 _REMOVE_SCHEDULER = (
     "",
     "remove the unwanted ones with queue.removeJobScheduler(id) or removeRepeatableByKey(key)",
@@ -86,6 +95,25 @@ DESCRIPTIONS: Mapping[Kind, Description] = {
         "{count} key|keys of {queue} has|have the wrong Redis type",
         "BullMQ's scripts fail with WRONGTYPE. Another program or a jobId has taken the name.",
         (("", "find what writes the key, then move it away with RENAME"),),
+    ),
+    Kind.JOB_CONFLICT: Description(
+        Severity.JOBS,
+        "{count} job|jobs of {queue} is|are in conflict with another queue over a hash"
+        " under {related}",
+        f"{_OVERWRITES} Which queue's data a hash has is unknown, so it is never moved or removed."
+        " If no client uses keyPrefix, this queue's own hashes are gone.",
+        (
+            ("", "replace keyPrefix by BullMQ's own option, prefix: '{prefix}'"),
+            ("", "HGETALL shows whose data each hash has; add the overwritten jobs again, and:"),
+            (f"{_REPAIR} --conflicts unlist", "removes this queue's ids, and leaves the hashes"),
+        ),
+    ),
+    Kind.JOB_SHARED: Description(
+        Severity.JOBS,
+        "{count} job|jobs of {queue} is|are in conflict with {related}, which lists the same"
+        " id|ids and has no hash|hashes",
+        f"{_OVERWRITES} If the other queue's clients use it, these jobs may have its data.",
+        (("check {related}", "shows the other side, and how to end the conflict"),),
     ),
     Kind.JOB_DISPLACED: Description(
         Severity.JOBS,
@@ -100,7 +128,7 @@ DESCRIPTIONS: Mapping[Kind, Description] = {
     Kind.JOB_MISSING: Description(
         Severity.JOBS,
         "{count} unfinished job|jobs of {queue} has|have no data",
-        "The hash was deleted, evicted or has expired; a worker gets an empty job.",
+        "A worker gets an empty job. The hash may have been deleted, evicted or given an expiry.",
         ((_REPAIR, "removes the ids; only a backup has the data"),),
     ),
     Kind.JOB_LOST: Description(
@@ -110,6 +138,15 @@ DESCRIPTIONS: Mapping[Kind, Description] = {
         (
             (f"{_REPAIR} --lost-jobs requeue", "runs them"),
             (f"{_REPAIR} --lost-jobs drop", "deletes them"),
+        ),
+    ),
+    Kind.FAILED_ORPHAN: Description(
+        Severity.JOBS,
+        "{count} failed job|jobs of {queue} is|are in no state",
+        f"Their work is not done, and they can be neither listed nor retried. {_SWALLOWS}",
+        (
+            (f"{_REPAIR} --failed-jobs relist", "puts them back into failed"),
+            (f"{_REPAIR} --failed-jobs drop", "deletes them"),
         ),
     ),
     Kind.JOB_STRANDED: Description(
@@ -134,7 +171,7 @@ DESCRIPTIONS: Mapping[Kind, Description] = {
         Severity.JOBS,
         "{count} parent|parents in {queue} waits|wait for a child that has failed",
         f"{_FOR_EVER} failParentOnFailure or ignoreDependencyOnFailure on a child prevents that.",
-        (("retry {related}", "runs the failed jobs of the child's queue again"), _RELEASE, _FAIL),
+        (_RETRY, _RELEASE, _FAIL),
     ),
     Kind.CHILD_GONE: Description(
         Severity.JOBS,
@@ -236,6 +273,13 @@ DESCRIPTIONS: Mapping[Kind, Description] = {
         "That is right only if the pattern has no further match before that date.",
         (("", "upsert it again if it should still fire"),),
     ),
+    Kind.SCHEDULER_STOPPED: Description(
+        Severity.NOTE,
+        "{count} scheduler|schedulers of {queue} has|have no next job, perhaps by a limit",
+        "Only the last job had its `limit`, if any, so it is unknown whether that was planned. A"
+        " restart would lose the limit, so repair leaves them.",
+        (("", "add it again in the application if it should still fire"),),
+    ),
     Kind.JOB_GROUPED: Description(
         Severity.NOTE,
         "{count} unfinished job|jobs of {queue} is|are in groups of BullMQ Pro",
@@ -271,7 +315,9 @@ class Problem(Struct, frozen=True):
     size: int = 0
     """Bytes that are held outside any state; 0: none, or not measured."""
     related: Queue | None = None
-    """The queue of the first failed child, or the name that displaced hashes are under."""
+    """The queue of the first failed child, or the other name in a problem with `keyPrefix`."""
+    children: tuple[str, ...] = ()
+    """Ids of the failed children in `related` that the examples wait for."""
 
     @property
     def severity(self) -> Severity:
@@ -294,13 +340,14 @@ class Problem(Struct, frozen=True):
     def cure(self) -> tuple[Cure, ...]:
         """The ways to end it."""
         values = {
-            "{queue}": _argument(self.queue),
-            "{related}": _argument(self.related or self.queue),
-            "{id}": next(iter(self.examples), ""),
+            "{queue}": [_argument(self.queue)],
+            "{related}": [_argument(self.related or self.queue)],
+            "{id}": [next(iter(self.examples), "")],
+            "{children}": [*self.children],
         }
         return tuple(
             Cure(
-                ("queues", *(values.get(word, word) for word in command.split()))
+                ("queues", *(one for word in command.split() for one in values.get(word, [word])))
                 if command
                 else (),
                 note.format(prefix=self.queue.prefix),

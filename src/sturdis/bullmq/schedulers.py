@@ -23,6 +23,9 @@ OVERDUE_MS = 60_000
 STORES_TEMPLATES = (5, 34)
 """The oldest release that is known to keep the data of a scheduler's jobs in its hash."""
 
+STORES_LIMITS = (5, 56)
+"""The oldest release that is known to keep `limit` there. Before, only the last job has it."""
+
 _LEGACY = re.compile(
     rb"(?P<name>[^:]*):(?P<id>.*?):(?P<end>[^:]*):(?:(?P<every>\d+)|(?P<tz>[^:]*):(?P<cron>\S+ .*))"
 )
@@ -45,9 +48,15 @@ class Scheduler(NamedTuple):
     data: bytes = b""
     has_template: bool = False
     """Whether its hash is enough to add a job, as since `upsertJobScheduler`."""
+    stores_limit: bool = True
+    """Whether its release would have written a limit into its hash."""
+    has_run: bool | None = None
+    """Whether the events show that a worker fetched its current job; None: they do not tell."""
 
     @classmethod
-    def of(cls, member: bytes, due_ms: int, stored: Mapping[bytes, bytes]) -> "Scheduler":
+    def of(
+        cls, member: bytes, due_ms: int, stored: Mapping[bytes, bytes], release: str = ""
+    ) -> "Scheduler":
         """Return a scheduler from its hash, or from its legacy name `name:id:end:tz:pattern`."""
         if not stored and (found := _LEGACY_EVERY.fullmatch(member) or _LEGACY.fullmatch(member)):
             named = found.groupdict(b"")
@@ -60,12 +69,15 @@ class Scheduler(NamedTuple):
         name, pattern, tz, data = (
             stored.get(name, b"") for name in (b"name", b"pattern", b"tz", b"data")
         )
-        has_template = bool(count or data or b"opts" in stored) or (
+        # Later releases give a legacy repeatable a count too, but never raise it.
+        is_scheduler = bool(count > 1 or data or b"opts" in stored)
+        has_template = is_scheduler or (
             bool(stored) and b":" not in member and not re.fullmatch(rb"[0-9a-f]{32,}", member)
         )
-        return cls(
-            member, due_ms, name, pattern, every, tz, end_ms, limit, count, data, has_template
-        )
+        is_old = not count or () < _version(release) < STORES_LIMITS
+        stores_limit = bool(limit) or (is_scheduler and not is_old)
+        schedule = pattern, every, tz, end_ms, limit
+        return cls(member, due_ms, name, *schedule, count, data, has_template, stores_limit)
 
     def __str__(self) -> str:
         """Return `tick (every 3 s)`."""
@@ -103,7 +115,11 @@ def judge(scheduler: Scheduler, job: ScheduledJob | None, now_ms: int) -> Kind |
             return None
         if not scheduler.every and scheduler.due_ms <= now_ms:
             return Kind.SCHEDULER_ENDING
-    return Kind.SCHEDULER_DEAD
+    if job or scheduler.stores_limit:
+        return Kind.SCHEDULER_DEAD
+    # A limit ends a scheduler only once its last job has been fetched.
+    may_have_run = scheduler.due_ms <= now_ms if scheduler.has_run is None else scheduler.has_run
+    return Kind.SCHEDULER_STOPPED if may_have_run else Kind.SCHEDULER_DEAD
 
 
 def duplicates(
@@ -137,6 +153,10 @@ def _repeat_options(options: bytes) -> Mapping[str, Any]:
     return {}
 
 
+def _version(release: str) -> tuple[int, ...]:
+    return tuple(int(part) for part in release.split(".")[:2] if part.isdecimal())
+
+
 def _number(value: object) -> int:
     return value if isinstance(value, int) else 0
 
@@ -150,8 +170,7 @@ def template_job(
     scheduler: Scheduler, stored: Mapping[bytes, bytes], release: str
 ) -> dict[bytes, bytes]:
     """Return name, data and options of a scheduler's jobs; empty: its hash may lack some."""
-    version = tuple(int(part) for part in release.split(".")[:2] if part.isdecimal())
-    is_whole = scheduler.runs or b"data" in stored or version >= STORES_TEMPLATES
+    is_whole = scheduler.runs or b"data" in stored or _version(release) >= STORES_TEMPLATES
     if not (scheduler.has_template and is_whole and (scheduler.every or scheduler.pattern)):
         return {}
     try:

@@ -45,6 +45,8 @@ def _when(scheduler: Scheduler) -> str:
     span = lasting(abs(scheduler.seconds))
     if scheduler.status == "ended":
         return "has ended"
+    if scheduler.status == "stopped":
+        return "has no next job, perhaps as planned"
     if scheduler.status == "dead":
         return "has no next job"
     return f"in {span}" if scheduler.seconds >= 0 else f"due {span} ago"

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from sturdis.commands import Commands
     from sturdis.queues.check import Checked, Report
     from sturdis.queues.repair import Outcome
-    from sturdis.queues.repair_plan import Plan, Step
+    from sturdis.queues.repair_plan import Choices, Plan, Step
 
 SHOWN = 12
 """Steps that are listed."""
@@ -31,6 +31,11 @@ SHOWN = 12
     "--lost-jobs",
     type=click.Choice(["requeue", "drop"]),
     help="Run or delete unfinished jobs that are in no state.",
+)
+@click.option(
+    "--failed-jobs",
+    type=click.Choice(["relist", "drop"]),
+    help="Put failed jobs that are in no state back into failed, or delete them.",
 )
 @click.option(
     "--stuck-parents",
@@ -46,6 +51,11 @@ SHOWN = 12
     "--displaced-jobs",
     type=click.Choice(["move"]),
     help="Move hashes that ioredis's keyPrefix has put under another name.",
+)
+@click.option(
+    "--conflicts",
+    type=click.Choice(["unlist"]),
+    help="Remove the named queue's ids whose hashes another queue claims too.",
 )
 @click.option("--abandoned", is_flag=True, help="Delete the named queues if idle for a week.")
 @change_options
@@ -70,16 +80,10 @@ def repair(
     is exported first, and `queues restore` undoes it. Exits with 1 if a problem is left.
     """
     from sturdis.bullmq.queues import named
-    from sturdis.queues import check, repair_plan
+    from sturdis.queues import check, repair_effects, repair_plan
 
     chosen = repair_plan.Choices(**{name: value for name, value in choices.items() if value})
-    if chosen.abandoned and not queues:
-        raise errors.UsageError(
-            "usage",
-            "--abandoned names no queue",
-            why="a queue is deleted only if it is named",
-            do="`sturdis queues check` lists those that look abandoned; add their names",
-        )
+    _require_names(chosen, queues)
     names = [*map(named, queues)]
     with (
         place.opened(output, target, "queues repair", *queues) as (link, server, commands),
@@ -96,10 +100,28 @@ def repair(
             output.text("\n".join(_plan_lines(server, plan, file)), err=True)
             ask(how, "nothing was changed")
             outcomes = _apply(output, checked, plan, file, release=release, at=(server, commands))
+            plan = plan._replace(stuck=tuple(repair_effects.stuck_parents(checked, outcomes)))
     _show(output, checked.report, plan, outcomes, file, at=(server, commands))
-    if plan.left or any(outcome.skipped for outcome in outcomes or ()):
+    if plan.left or plan.stuck or any(outcome.skipped for outcome in outcomes or ()):
         return errors.CHECK_FAILED
     return errors.OK if checked.report.is_complete else errors.UNDETERMINED
+
+
+def _require_names(chosen: "Choices", queues: "Sequence[str]") -> None:
+    if chosen.abandoned and not queues:
+        raise errors.UsageError(
+            "usage",
+            "--abandoned names no queue",
+            why="a queue is deleted only if it is named",
+            do="`sturdis queues check` lists those that look abandoned; add their names",
+        )
+    if chosen.conflicts and not queues:
+        raise errors.UsageError(
+            "usage",
+            "--conflicts names no queue",
+            why="all queues in a conflict would lose their ids",
+            do="`sturdis queues check` lists them; add the one whose jobs were overwritten",
+        )
 
 
 def _apply(
@@ -164,14 +186,16 @@ def _show(
             "fixed": sum(fixed),
             "steps": [_step_values(*one, commands) for one in zip(plan.steps, fixed, strict=True)],
             "left": [queue_check.problem_values(problem, commands) for problem in plan.left],
+            "stuck": [queue_check.problem_values(problem, commands) for problem in plan.stuck],
             "exports": [str(path.absolute()) for path in exports],
             "gaps": report.gaps,
         })  # fmt: skip
         return
     lines = [*(_plan_lines(server, plan, None) if outcomes is None else _results(outcomes))]
     lines += [_undo(commands, path) for path in exports]
-    if plan.left:
-        lines += ["", "not repaired:", *queue_check.problem_lines(plan.left, commands)][:-1]
+    for title, problems in (("not repaired:", plan.left), ("stuck now:", plan.stuck)):
+        if problems:
+            lines += ["", title, *queue_check.problem_lines(problems, commands)][:-1]
     output.text("\n".join([*lines, *(f"incomplete: {gap}" for gap in report.gaps)]))
 
 

@@ -47,7 +47,9 @@ class CleanupPlan:
             f"doctor --free-memory deletes from {self.target}, until {ENOUGH_PERCENT} % of "
             f"maxmemory are in use (now {self.use}):\n{lines}\n"
             "Jobs that wait, run, are delayed or have failed are kept. The jobId of a deleted job "
-            "can be added again."
+            "can be added again.\n"
+            "This cannot be undone; `sturdis queues clean --keep 0s --until-free` exports the jobs "
+            "first."
         )
 
 

@@ -2,7 +2,9 @@
 
 import math
 import time
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from itertools import chain
 
 from msgspec import Struct
 
@@ -76,10 +78,18 @@ class DatabaseCheck:
         self.census = Census(link, db, self.queues, self.chosen, possible, measure=measure)
         self.total = self.scanned = 0
         self._owners = layout.Owners(self.queues)
+        users: dict[Queue, list[CheckedQueue]] = defaultdict(list)
         for queue, checked in self.queues.items():
-            for other in filter(None, map(self.queues.get, invariants.unprefixed(queue))):
-                other.hosts.append((checked, b""))
-                checked.twins[other.queue] = other
+            for name in (queue, *invariants.unprefixed(queue)):
+                checked.rivals[name] = users[name]
+                users[name].append(checked)
+        for queue, checked in self.queues.items():
+            checked.rivals = {
+                name: [one for one in same if one is not checked]
+                for name, same in checked.rivals.items()
+                if len(same) > 1
+            }
+            checked.hosts += [(other, b"") for other in checked.rivals.get(queue, ())]
             for outer in filter(None, map(self.queues.get, holding(queue.base.encode(), db))):
                 checked.hosts.append((outer, queue.key(b"").removeprefix(outer.queue.key(b""))))
 
@@ -89,7 +99,9 @@ class DatabaseCheck:
         Raises:
             RefusedError: The user may not read a queue.
         """
-        self._walk(time.monotonic() + budget.seconds / 4, tell)
+        deadline = time.monotonic() + budget.seconds / 4
+        self._walk(deadline, tell)
+        self._suspect_shared(deadline)
         self._scan(budget, tell)
         for round_ in range(LAST_ROUND + 1):
             if round_:
@@ -124,6 +136,18 @@ class DatabaseCheck:
             if checked.snapshot.counts.get("paused") and not checked.snapshot.is_paused:
                 self.index.suspect(queue, Topic.OWN_KEY, [(b"paused", 0)])
 
+    def _suspect_shared(self, deadline: float) -> None:
+        """Suspect the ids that lack a hash in a queue whose `keyPrefix` would put it here."""
+        walked = {*self.chosen}
+        for queue, checked in self.chosen.items():
+            for other in checked.rivals.get(queue, ()):
+                if other.queue not in walked:
+                    walked.add(other.queue)
+                    other.walk(deadline, lambda _entries: None)
+                for ids in self.index.suspects(other.queue, Topic.JOB, None):
+                    checked.is_shared = True
+                    self.index.suspect(queue, Topic.JOB, [(job, 0) for job in ids])
+
     def _scan(self, budget: Budget, tell: Progress) -> None:
         self.total = count(ask(self.link, [("DBSIZE",)])[0])
         began, is_spent = time.monotonic(), False
@@ -152,7 +176,8 @@ class DatabaseCheck:
                     break
                 if topic is Topic.JOB:
                     hosts = (host for host, _prefix in checked.hosts)
-                    for one in (checked, *hosts, *checked.twins.values()):
+                    near = (checked, *hosts, *chain(*checked.rivals.values()))
+                    for one in {one.queue: one for one in near}.values():
                         one.refresh(deadline)
                 elif checked.is_displaced:
                     break  # half of its keys are elsewhere, so no reference can be followed

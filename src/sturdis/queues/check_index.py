@@ -20,7 +20,7 @@ CREATE TABLE suspects (
 ) WITHOUT ROWID;
 CREATE TABLE findings (
     round INTEGER, queue INTEGER, kind TEXT, name BLOB, stamp BLOB, evidence TEXT, label TEXT,
-    related BLOB, count INTEGER, topic INTEGER, subject BLOB,
+    related BLOB, count INTEGER, child BLOB, topic INTEGER, subject BLOB,
     PRIMARY KEY (round, queue, kind, name)
 ) WITHOUT ROWID;
 CREATE INDEX by_subject ON findings (round, queue, topic, subject);
@@ -57,6 +57,8 @@ class Finding(NamedTuple):
     related: bytes = b""
     """The base of another queue."""
     cases: int = 1
+    child: bytes = b""
+    """The id of a failed child in that queue."""
 
 
 class Index:
@@ -156,7 +158,8 @@ class Index:
             for one in found
         ]
         self._database.executemany(
-            "INSERT OR IGNORE INTO findings SELECT ?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11"
+            "INSERT OR IGNORE INTO findings"
+            " SELECT ?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12"
             " WHERE ?1 = 0 OR EXISTS (SELECT 1 FROM findings"
             " WHERE round = ?1 - 1 AND queue = ?2 AND kind = ?3 AND name = ?4 AND stamp = ?5)",
             rows,
@@ -182,7 +185,7 @@ class Index:
     def findings(self, round_: int, queue: Queue, kind: Kind) -> Iterator[Finding]:
         """Yield the findings of a kind, numeric ids in their order."""
         rows = self._database.execute(
-            "SELECT name, stamp, evidence, label, related, count FROM findings"
+            "SELECT name, stamp, evidence, label, related, count, child FROM findings"
             " WHERE round = ? AND queue = ? AND kind = ? ORDER BY length(name), name",
             (round_, self._number(queue), kind.value),
         )
@@ -191,7 +194,7 @@ class Index:
     def finding(self, round_: int, queue: Queue, kind: Kind, name: bytes) -> Finding | None:
         """Return one finding."""
         row = self._database.execute(
-            "SELECT name, stamp, evidence, label, related, count FROM findings"
+            "SELECT name, stamp, evidence, label, related, count, child FROM findings"
             " WHERE round = ? AND queue = ? AND kind = ? AND name = ?",
             (round_, self._number(queue), kind.value, name),
         ).fetchone()

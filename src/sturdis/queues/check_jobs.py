@@ -19,16 +19,21 @@ def inspect(checked: CheckedQueue, ids: Sequence[bytes], now_ms: int) -> Iterato
     jobs = _read_settled(checked, [job for job in ids if job not in layout.QUEUE_KEYS])
     _read_hashes(checked, jobs)
     _read_parents(checked, jobs)
+    _read_outcomes(checked, jobs)
     _find_displaced(checked, jobs)
+    _find_rivals(checked, jobs)
     _find_claims(checked, jobs)
     for job, facts in jobs.items():
-        checked.is_covered &= facts.are_lists_known
+        checked.is_covered &= facts.are_lists_known and facts.are_rivals_known
         if kind := invariants.judge_job(facts):
-            checked.is_displaced |= kind is Kind.JOB_DISPLACED
-            related = facts.displaced_to.base.encode() if facts.displaced_to else b""
-            yield Finding(
-                kind, job, facts.fields.stamp, _evidence(kind, facts, now_ms), "", related
-            )
+            checked.is_displaced |= kind in (Kind.JOB_DISPLACED, Kind.JOB_CONFLICT)
+            stamp, evidence = facts.fields.stamp, _evidence(kind, facts, now_ms)
+            if kind is Kind.JOB_DISPLACED:
+                stamp += b" " + facts.displaced_timestamp
+            elif kind is Kind.JOB_MISSING:
+                evidence += _key_prefix_hint(checked)
+            other = facts.displaced_to or facts.rival
+            yield Finding(kind, job, stamp, evidence, "", other.base.encode() if other else b"")
 
 
 def fields_command(key: bytes) -> Command:
@@ -114,16 +119,55 @@ def _read_parents(checked: CheckedQueue, jobs: Jobs) -> None:
             jobs[job] = jobs[job]._replace(has_lost_parent=is_lost)
 
 
+def _read_outcomes(checked: CheckedQueue, jobs: Jobs) -> None:
+    """Tell failed jobs from completed ones, which keep the reason of an earlier attempt."""
+    ended = [job for job, facts in jobs.items() if facts.fields.finishedOn and not facts.states]
+    batches = (
+        [("HEXISTS", checked.queue.key(job), name) for name in ("failedReason", "returnvalue")]
+        for job in ended
+    )
+    for job, (reason, result) in zip(ended, ask_each(checked.link, batches), strict=True):
+        jobs[job] = jobs[job]._replace(has_failed=reason == 1 and result != 1)
+
+
 def _find_displaced(checked: CheckedQueue, jobs: Jobs) -> None:
     """Look for missing hashes where a `keyPrefix` would have put them."""
     missing = [job for job, facts in jobs.items() if facts.states and not facts.is_job]
     for other in invariants.unprefixed(checked.queue) if missing else ():
-        twin = checked.twins.get(other)
-        its_own = twin.held(missing) if twin else ()  # both counters hand out the same ids
-        replies = checked.link.call_all([("HEXISTS", other.key(job), "opts") for job in missing])
-        for job, found in zip(missing, replies, strict=True):
-            if found == 1 and job not in its_own and not jobs[job].displaced_to:
-                jobs[job] = jobs[job]._replace(displaced_to=other)
+        asked = [("HMGET", other.key(job), "timestamp", "opts") for job in missing]
+        for job, found in zip(missing, checked.link.call_all(asked), strict=True):
+            match found:
+                case (bytes() as added, bytes()) if not jobs[job].displaced_to:
+                    jobs[job] = jobs[job]._replace(displaced_to=other, displaced_timestamp=added)
+
+
+def _find_rivals(checked: CheckedQueue, jobs: Jobs) -> None:
+    """Find other queues that claim the hashes of listed jobs: each counter starts at 1."""
+    for name, rivals in checked.rivals.items():
+        ids = [
+            job
+            for job, facts in jobs.items()
+            if facts.states and name == (checked.queue if facts.is_job else facts.displaced_to)
+        ]
+        for rival in rivals if ids else ():
+            exists = [("HEXISTS", rival.queue.key(job), "opts") for job in ids]
+            before = ask(checked.link, exists)
+            held, is_known = rival.held(ids)
+            for job, *own in zip(ids, before, ask(checked.link, exists), strict=True):
+                if rival.queue != name and 1 in own:
+                    continue
+                if job in held:
+                    jobs[job] = jobs[job]._replace(rival=rival.queue)
+                elif not is_known:
+                    jobs[job] = jobs[job]._replace(are_rivals_known=False)
+
+
+def _key_prefix_hint(checked: CheckedQueue) -> str:
+    """Return a further cause of a missing hash, if a queue has this one's name unprefixed."""
+    for name, rivals in checked.rivals.items():
+        if name != checked.queue and any(rival.queue == name for rival in rivals):
+            return f" (with ioredis's keyPrefix, it was under {name}, which may have removed it)"
+    return ""
 
 
 def _find_claims(checked: CheckedQueue, jobs: Jobs) -> None:
@@ -132,8 +176,8 @@ def _find_claims(checked: CheckedQueue, jobs: Jobs) -> None:
         return
     claimed = set(unlisted if checked.is_displaced else ())
     for host, prefix in checked.hosts:
-        held = host.held([prefix + job for job in unlisted])
-        ids = [job for job in unlisted if prefix + job in held]
+        held, is_known = host.held([prefix + job for job in unlisted])
+        ids = [job for job in unlisted if prefix + job in held or not is_known]
         own = ask(checked.link, [("HEXISTS", host.queue.key(job), "opts") for job in ids])
         claimed.update(job for job, found in zip(ids, own, strict=True) if prefix or found != 1)
     nested = [job for job in unlisted if b":" in job and not job.startswith(layout.SCHEDULED)]
@@ -153,14 +197,18 @@ def _evidence(kind: Kind, job: JobFacts, now_ms: int) -> str:
         return f"its parent {printable(text(fields.parentKey))} does not exist"
     if job.states:
         where = f"it is in {' and '.join(job.states)}"
-        if job.displaced_to:
-            return f"{where}, and its hash is under {job.displaced_to}"
-        return where if job.is_job else f"{where}, but has no job hash"
+        if job.rival:
+            where += f", and {job.rival} lists it too"
+        elif job.displaced_to:
+            where += f", and its hash is under {job.displaced_to}"
+        elif not job.is_job:
+            where += ", but has no job hash"
+        return where
     if fields.finishedOn and job.is_job:
-        return f"it finished {ago(fields.finishedOn)}"
+        return f"it {'failed' if job.has_failed else 'finished'} {ago(fields.finishedOn)}"
     if job.is_job:
-        started = f"last started {ago(fields.processedOn)}" if fields.processedOn else ""
-        return f"it was added {ago(fields.timestamp)}, and {started or 'never started'}"
+        started = f", and last started {ago(fields.processedOn)}" if fields.processedOn else ""
+        return f"it was added {ago(fields.timestamp)}{started}"
     names = sorted(map(text, job.names)) or job.parts
     return "" if kind is Kind.UNKNOWN_KEYS else f"it has only {', '.join(names)}"
 

@@ -19,6 +19,9 @@ from sturdis.units import lasting, printable, shortened
 SAMPLED_SCHEDULERS = 1_000
 """Schedulers of a queue that a check with a budget reads."""
 
+EVENT_PAGES = 24
+"""Enough for the 10,000 events that BullMQ keeps by default."""
+
 
 def inspect_parents(
     checked: CheckedQueue, ids: Sequence[bytes], owners: layout.Owners, *, is_sample: bool
@@ -43,7 +46,8 @@ def inspect_parents(
             evidence += f", which failed: {shortened(printable(text(reason)))}"
         place = owners.locate(child)
         base = place[0].base.encode() if place else child.rpartition(b":")[0]
-        yield Finding(kind, job, added, evidence, related=base)
+        failed = child[len(base) + 1 :] if kind is Kind.CHILD_FAILED else b""
+        yield Finding(kind, job, added, evidence, related=base, child=failed)
 
 
 def inspect_deduplication(checked: CheckedQueue, names: Sequence[bytes]) -> Iterator[Finding]:
@@ -111,8 +115,8 @@ def inspect_schedulers(checked: CheckedQueue, now_ms: int, *, is_sample: bool) -
             late = lasting((now_ms - scheduler.due_ms) / 1000)
             yield _finding(kind, scheduler, f"its next job was due {late} ago")
     for scheduler, kind in model.duplicates(running):
-        evidence = f"its key is {printable(text(scheduler.id))}"
-        yield Finding(kind, scheduler.id, evidence=evidence, label=str(scheduler))
+        key = "" if scheduler.has_template else f" with legacy key {printable(text(scheduler.id))}"
+        yield Finding(kind, scheduler.id, label=f"{scheduler}{key}")
     yield from _stray_jobs(checked, taken, now_ms)
 
 
@@ -120,6 +124,7 @@ def _read_schedulers(
     checked: CheckedQueue, *, is_sample: bool
 ) -> Iterator[tuple[Scheduler, ScheduledJob | None]]:
     seen: set[bytes] = set()
+    runs = schedulers.Runs(checked.link, checked.queue, EVENT_PAGES)
     for page in scan_members(checked.link, checked.queue.key(b"repeat")):
         if is_sample and len(seen) >= SAMPLED_SCHEDULERS:
             checked.is_covered = False
@@ -127,7 +132,8 @@ def _read_schedulers(
         members = [member for member in page if member not in seen]
         seen.update(members)
         for start in range(0, len(members), BATCH):
-            yield from schedulers.read(checked.link, checked.queue, members[start : start + BATCH])
+            some = members[start : start + BATCH]
+            yield from schedulers.read(checked.link, checked.queue, some, runs)
 
 
 def _active(checked: CheckedQueue) -> Sequence[bytes]:
@@ -154,9 +160,10 @@ def _why_dead(scheduler: Scheduler, last: ScheduledJob | None, now_ms: int) -> s
     due = f"due in {span}" if scheduler.due_ms > now_ms else f"that was due {span} ago"
     if last:
         return f"the job {due} has finished without adding the next"
-    is_certain = scheduler.runs or scheduler.due_ms > now_ms
-    doubt = "" if is_certain else "; if it had a limit, it may have ended as planned"
-    return f"the job {due} does not exist{doubt}"
+    if scheduler.has_run:
+        return f"the job {due} has run, and was removed"
+    never = "never ran, and " if scheduler.has_run is False else ""
+    return f"the job {due} {never}does not exist"
 
 
 def _finding(kind: Kind, scheduler: Scheduler, evidence: str) -> Finding:

@@ -13,6 +13,7 @@ from sturdis.bullmq.queues import DELAY_UNIT, FINISHED, MemoryShare, Queue, at_b
 from sturdis.bullmq.text import escaped
 from sturdis.local import clock
 from sturdis.queues.check_database import LAST_ROUND, DatabaseCheck
+from sturdis.queues.check_index import Finding
 from sturdis.queues.check_keys import EXAMPLES, OTHER, SAMPLES, Tally
 from sturdis.queues.memory import NORMAL
 from sturdis.redis.client import ask_each
@@ -29,6 +30,7 @@ _SHARES = {
     OTHER: "locks, schedulers and other keys",
     MOVING: "jobs in an undetermined state",
     Kind.JOB_LOST.value: "unfinished jobs in no state",
+    Kind.FAILED_ORPHAN.value: "failed jobs in no state",
     Kind.FINISHED_ORPHAN.value: "leaked finished jobs",
     Kind.REMNANT.value: "leaked remnants of jobs",
     Kind.JOB_PARTS.value: "leaked logs and flow keys",
@@ -66,9 +68,16 @@ def problems_of(
 
 def _confirmed(check: DatabaseCheck, queue: Queue, kind: Kind, cases: int, size: int) -> Problem:
     first = [*islice(check.index.findings(LAST_ROUND, queue, kind), EXAMPLES)]
-    examples = tuple(one.label or escaped(text(one.name)) for one in first)
-    related = at_base(first[0].related, queue.db)
-    return Problem(kind, queue, cases, examples, first[0].evidence, size, related)
+    return to_problem(queue, first, cases, size)
+
+
+def to_problem(queue: Queue, first: Sequence[Finding], cases: int, size: int = 0) -> Problem:
+    """Return a problem with some of its findings as examples."""
+    one = first[0]
+    examples = tuple(each.label or escaped(text(each.name)) for each in first)
+    children = (each.child for each in first if each.child and each.related == one.related)
+    related, ids = at_base(one.related, queue.db), tuple(escaped(text(job)) for job in children)
+    return Problem(one.kind, queue, cases, examples, one.evidence, size, related, ids)
 
 
 def _names(suffixes: Iterable[bytes]) -> tuple[str, ...]:
@@ -89,7 +98,8 @@ def _remains(check: DatabaseCheck) -> list[tuple[Queue, Tally]]:
 def _abandoned(check: DatabaseCheck, connected: Sequence[WorkerConnection]) -> Iterator[Problem]:
     db = check.link.db if check.db is None else check.db
     names = {one.name for one in connected if one.db == db}
-    idle = [queue for queue in check.chosen if names.isdisjoint(queue.worker_names)]
+    unshared = (queue for queue, checked in check.chosen.items() if not checked.is_shared)
+    idle = [queue for queue in unshared if names.isdisjoint(queue.worker_names)]
     batches = (
         [
             ("EXISTS", queue.key("stalled-check")),

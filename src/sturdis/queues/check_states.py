@@ -30,14 +30,17 @@ class CheckedQueue:
     snapshot: QueueSnapshot
     hosts: list[tuple["CheckedQueue", bytes]] = field(default_factory=list)
     """Other queues that may list jobs whose keys are here, each with the prefix of their ids."""
-    twins: dict[Queue, "CheckedQueue"] = field(default_factory=dict)
-    """Queues that have the name which this one would have without a `keyPrefix`."""
+    rivals: dict[Queue, list["CheckedQueue"]] = field(default_factory=dict)
+    """For its name, and each that it would have without a `keyPrefix`: the other queues whose
+    hashes may lie there."""
     is_walked: bool = False
     """Whether the index has its lists to their ends."""
     is_covered: bool = True
     """Whether every state was read to its end, and every suspect could be judged."""
     has_groups: bool = False
     is_displaced: bool = False
+    is_shared: bool = False
+    """Whether its keys may be the hashes that another queue lacks."""
 
     @property
     def queue(self) -> Queue:
@@ -131,12 +134,12 @@ class CheckedQueue:
                 found[job] += [state] * max(times[job], walked.get(job, []).count(state))
         return found, is_known
 
-    def held(self, ids: Sequence[bytes]) -> set[bytes]:
-        """Return those of these ids that a state has or may have."""
+    def held(self, ids: Sequence[bytes]) -> tuple[set[bytes], bool]:
+        """Return those of these ids that a state has, and whether none can be missing."""
         replies = ask(self.link, [*self.score_commands(ids), *self.list_commands()])
         scored = scored_states(ids, replies[: len(SCORED)])
         listed, is_known = self.listed_states(ids, replies[len(SCORED) :])
-        return {job for job in ids if scored[job] or listed[job] or not is_known}
+        return {job for job in ids if scored[job] or listed[job]}, is_known
 
 
 def scored_states(ids: Sequence[bytes], replies: Sequence[Reply]) -> dict[bytes, list[str]]:

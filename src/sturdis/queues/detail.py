@@ -5,10 +5,14 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec import Struct
 
+from sturdis.bullmq.layout import SCHEDULED
+from sturdis.bullmq.problems import Kind
 from sturdis.bullmq.queues import Queue, QueueSnapshot
 from sturdis.bullmq.schedulers import judge
 from sturdis.local import clock
 from sturdis.queues import jobs
+from sturdis.queues.export_format import SCORED
+from sturdis.queues.export_jobs import LISTS
 from sturdis.redis import schedulers, search
 from sturdis.redis.client import Link, ask
 from sturdis.redis.masters import Masters
@@ -56,7 +60,8 @@ class Scheduler(Struct, frozen=True):
     label: str = ""
     """Its name and schedule, for people."""
     status: str = "scheduled"
-    """Or `overdue`, `dead` without a next job, or `ended` at its limit or end date."""
+    """Or `overdue`, `dead` without a next job in any state, `ended` at its limit or end date, or
+    `stopped` if it is unknown which of the last two."""
 
 
 class Detail(Struct, frozen=True):
@@ -154,9 +159,32 @@ def _schedulers(
     for scheduler, job in schedulers.read(link, queue, members):
         kind, late_ms = judge(scheduler, job, now_ms), now_ms - scheduler.due_ms
         if job and not job.is_finished:
-            status = "overdue" if kind else "scheduled"
-        elif kind:
-            status = "dead" if late_ms > 0 or scheduler.has_template else "scheduled"
+            status = "dead" if _is_lost(link, queue, job.id) else "overdue" if kind else "scheduled"
+        elif kind is Kind.SCHEDULER_DEAD:
+            is_adding = late_ms <= 0 and not scheduler.has_template and _runs_one(link, queue)
+            status = "scheduled" if is_adding else "dead"
         else:
-            status = "ended"
+            status = "stopped" if kind else "ended"
         yield Scheduler(text(scheduler.id), -late_ms / 1000, str(scheduler), status)
+
+
+def _runs_one(link: Link, queue: Queue) -> bool:
+    """Return whether a scheduled job is active: older releases add the next in a second call."""
+    (active,) = ask(link, [("LRANGE", queue.key("active"), 0, LATEST - 1)])
+    return any(job.startswith(SCHEDULED) for job in strings(active))
+
+
+def _is_lost(link: Link, queue: Queue, job: bytes) -> bool:
+    """Return whether an unfinished job is in no state, as after Bull's `empty()`."""
+    scored = [("ZSCORE", queue.key(part), job) for part in SCORED]
+    if ask(link, scored) != [None] * len(scored):
+        return False
+    # In the order in which jobs move, and twice, so that one that moves is not missed.
+    listed = [("LPOS", queue.key(part), job) for part in LISTS.values()]
+    *places, fields = ask(
+        link, [*listed, *scored, *listed, ("HMGET", queue.key(job), "timestamp", "gid")]
+    )
+    match fields:
+        case (bytes(), None):
+            return all(place is None for place in places)
+    return False

@@ -30,8 +30,8 @@ FIX = "fix"
 """The kind of a `FixLine`. A `KeptLine` with the state `fix ACTION` names fixes not made."""
 
 _DETAILS = {
-    "collect": 0, "drop": 0, "fail": 0, "forget": 0, "move": 2, "release": 0, "requeue": 0,
-    "restart": 1, "single": 0, "unlist": 0, "unschedule": 0,
+    "collect": 0, "drop": 0, "fail": 0, "forget": 0, "move": 2, "release": 0, "relist": 0,
+    "requeue": 0, "restart": 1, "single": 0, "unlist": 0, "unschedule": 0,
 }  # fmt: skip
 """The actions that can be undone, and the fewest details of each."""
 

@@ -7,19 +7,26 @@ local fixes = {}
 -- A script that has written may go on writing when memory is full, and DEL always passes.
 call("DEL", base .. "sturdis")
 
--- The check has walked the whole lists. Since then an unchanged job can only have entered at an end.
-local END_ENTRIES, at_ends = 500, nil
+-- Short lists are searched whole. Longer ones only at their ends: `ListWatch` has just read the rest.
+local SEARCHED_WHOLE, END_ENTRIES, at_ends, short = 5000, 500, nil, {}
 local function has_state(id)
   if not at_ends then
     at_ends = {}
     for _, part in ipairs(LISTS) do
-      for _, range in ipairs({{0, END_ENTRIES - 1}, {-END_ENTRIES, -1}}) do
-        for _, entry in ipairs(call("LRANGE", base .. part, unpack(range))) do at_ends[entry] = true end
+      if call("LLEN", base .. part) <= SEARCHED_WHOLE then
+        short[#short + 1] = base .. part
+      else
+        for _, range in ipairs({{0, END_ENTRIES - 1}, {-END_ENTRIES, -1}}) do
+          for _, entry in ipairs(call("LRANGE", base .. part, unpack(range))) do at_ends[entry] = true end
+        end
       end
     end
   end
   for _, part in ipairs(SORTED) do
     if call("ZSCORE", base .. part, id) then return true end
+  end
+  for _, list in ipairs(short) do
+    if call("LPOS", list, id) then return true end
   end
   return at_ends[id]
 end
@@ -89,6 +96,12 @@ function fixes.requeue(id, stamp)
     local added, wait_ms = unpack(call("HMGET", base .. id, "timestamp", "delay"))
     enqueue(id, (tonumber(added) or 0) + (tonumber(wait_ms) or 0))
   end
+  return true
+end
+
+function fixes.relist(id, stamp)
+  if not is_unchanged(id, stamp) or has_state(id) then return end
+  write("ZADD", base .. "failed", tonumber(call("HGET", base .. id, "finishedOn")) or now, id)
   return true
 end
 
@@ -249,11 +262,12 @@ function fixes.restart(scheduler, due, details)
   return true
 end
 
--- Details: the beginning of the keys that the job has now.
+-- Details: the beginning of the keys that the job has now, and its timestamp at the check: another
+-- queue may have overwritten it since.
 function fixes.move(id, stamp, details)
   local from, to = details[1] .. id, base .. id
   local job = call("HMGET", from, "timestamp", "parentKey")
-  if not job[1] or job[2] or not is_unchanged(id, stamp) or call("HEXISTS", to, "timestamp") == 1
+  if job[1] ~= details[2] or job[2] or not is_unchanged(id, stamp) or call("HEXISTS", to, "timestamp") == 1
     or call("EXISTS", from .. ":lock", from .. ":dependencies") > 0 then
     return  -- the keys of a flow name each other
   end

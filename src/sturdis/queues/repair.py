@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, islice
 from pathlib import Path
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from sturdis.bullmq.problems import Kind
 from sturdis.bullmq.queues import SPARE_IDS, Queue
@@ -15,6 +15,7 @@ from sturdis.queues.check_index import Finding
 from sturdis.queues.export import Export
 from sturdis.queues.export_format import FIX, ORPHANED, SCORED, to_text
 from sturdis.queues.export_jobs import LISTS
+from sturdis.queues.list_walk import ListWatch
 from sturdis.queues.lists import ListCursor
 from sturdis.queues.repair_cases import Case
 from sturdis.queues.repair_plan import Plan, Step
@@ -34,6 +35,9 @@ COMPARISONS = 100_000
 SLACK = 200
 """Jobs that workers may take between our look at a list and the script."""
 
+UNLISTED = (Kind.JOB_LOST, Kind.FAILED_ORPHAN, Kind.FINISHED_ORPHAN)
+"""Whole jobs in no state."""
+
 
 class Outcome(Struct):
     """What a step has done so far."""
@@ -42,6 +46,8 @@ class Outcome(Struct):
     fixed: int = 0
     export: Path | None = None
     """The whole export of a deleted queue."""
+    parents: set[bytes] = field(default_factory=set)
+    """The keys of the parents of jobs that it was to fail or delete."""
 
     @property
     def skipped(self) -> int:
@@ -85,7 +91,7 @@ def repair(
         with queues.selected(link, queue.db):
             is_queue = bool(queues.look(link, [queue]))
             known = jobs.release_of(link, queue, release) if is_queue else release or 0
-            for fixed in _Fixer(link, checked, step, export, known, now_ms).run():
+            for fixed in _Fixer(link, checked, step, export, known, now_ms).run(outcome.parents):
                 outcome.fixed += fixed
                 done(sum(one.fixed for one in outcomes))
     return outcomes
@@ -109,8 +115,8 @@ class _Fixer(Struct, frozen=True):
     def queue(self) -> Queue:
         return self.step.problem.queue
 
-    def run(self) -> Iterator[int]:
-        """Fix all cases, and yield how many each batch has fixed."""
+    def run(self, parents: set[bytes]) -> Iterator[int]:
+        """Fix all cases, yield how many each batch has fixed, and collect `Outcome.parents`."""
         problem, action = self.step
         findings = self.checked.findings(problem)
         if action == "raise":
@@ -118,12 +124,19 @@ class _Fixer(Struct, frozen=True):
             case = Case(b"%d" % highest, b"", [highest + SPARE_IDS])
             yield problem.count if self._apply([case]) else 0
             return
-        if problem.kind is Kind.JOB_MISSING:
+        if problem.kind in (Kind.JOB_MISSING, Kind.JOB_CONFLICT):
             for part in LISTS.values():
                 yield from self._unlist_from(part)
         size = cases_per_script(self.link, self.queue) if action == "single" else SAVED_AT_ONCE
+        lists = ListWatch(self.link, [self.queue.key(part) for part in LISTS.values()], self)
         while found := [*islice(findings, size)]:
-            if action == "drop" and problem.kind in (Kind.FINISHED_ORPHAN, Kind.JOB_LOST):
+            if problem.kind in UNLISTED:
+                listed = lists.seen()
+                found = [one for one in found if one.name not in listed]
+            if action == "fail" or (action == "drop" and problem.kind is Kind.JOB_LOST):
+                asked = [("HGET", self.queue.key(one.name), "parentKey") for one in found]
+                parents.update(key for key in ask(self.link, asked) if isinstance(key, bytes))
+            if found and action == "drop" and problem.kind in UNLISTED:
                 yield self._drop_jobs(found)
             else:
                 yield len(self._save_and_apply(self._cases(found)))

@@ -157,9 +157,8 @@ def displaced(link: Link, queue: Queue, found: Sequence[Finding]) -> list[Case]:
     """Return jobs under another name, with the remnants that their hashes will replace."""
     bases = {one.name: one.related + b":" for one in found}
     cases = leftovers(link, queue, found)
-    added = ask(link, [("HGET", bases[case.name] + case.name, "timestamp") for case in cases])
-    for case, timestamp in zip(cases, added, strict=True):
-        case.details = [bases[case.name]]
-        case.undo_details = [bases[case.name], to_bytes(text(timestamp))]
+    for case in cases:
+        case.stamp, _space, timestamp = case.stamp.rpartition(b" ")
+        case.details = case.undo_details = [bases[case.name], timestamp]
         case.keys = [key for key in case.keys if to_bytes(key.suffix) == case.name]
     return cases

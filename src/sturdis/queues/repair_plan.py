@@ -9,8 +9,8 @@ from sturdis.bullmq.problems import Kind, Problem, Severity
 from sturdis.bullmq.queues import Queue
 
 Action = Literal[
-    "collect", "delete", "drop", "fail", "forget", "move", "raise", "release", "requeue", "restart",
-    "single", "unlist", "unschedule",
+    "collect", "delete", "drop", "fail", "forget", "move", "raise", "release", "relist", "requeue",
+    "restart", "single", "unlist", "unschedule",
 ]  # fmt: skip
 """A function of repair.lua."""
 
@@ -23,6 +23,8 @@ class Choices(Struct, frozen=True):
     dead_schedulers: Literal["", "restart", "remove"] = ""
     displaced_jobs: Literal["", "move"] = ""
     abandoned: bool = False
+    failed_jobs: Literal["", "relist", "drop"] = ""
+    conflicts: Literal["", "unlist"] = ""
 
 
 class Step(NamedTuple):
@@ -42,6 +44,8 @@ class Plan(NamedTuple):
 
     steps: tuple[Step, ...]
     left: tuple[Problem, ...]
+    stuck: tuple[Problem, ...] = ()
+    """Parents of the jobs that it has failed or deleted; known only afterwards."""
 
 
 _DESCRIPTIONS: Mapping[Action, str] = {
@@ -53,12 +57,16 @@ _DESCRIPTIONS: Mapping[Action, str] = {
     "move": "move beside the lists",
     "raise": "raise the counter",
     "release": "stop waiting",
+    "relist": "put back into failed",
     "requeue": "enqueue again",
-    "restart": "add the next job",
+    "restart": "add the next job; a `limit` is lost if the release has not stored it",
     "single": "keep one entry",
     "unlist": "remove the ids",
     "unschedule": "remove",
 }
+
+_OPAQUE = (Kind.JOB_GROUPED, Kind.JOB_DISPLACED, Kind.JOB_CONFLICT, Kind.JOB_SHARED)
+"""A queue with one of these cannot be exported whole."""
 
 
 def plan(problems: Iterable[Problem], choices: Choices, partial: Container[Queue] = ()) -> Plan:
@@ -69,6 +77,7 @@ def plan(problems: Iterable[Problem], choices: Choices, partial: Container[Queue
     actions: Mapping[Kind, Action | None] = {
         Kind.COUNTER_BEHIND: "raise",
         Kind.JOB_DISPLACED: choices.displaced_jobs or None,
+        Kind.JOB_CONFLICT: choices.conflicts or None,
         Kind.JOB_TWICE: "single",
         Kind.JOB_MISSING: "unlist",
         Kind.DANGLING: "unlist",
@@ -78,6 +87,7 @@ def plan(problems: Iterable[Problem], choices: Choices, partial: Container[Queue
         Kind.NO_CHILDREN: parents,
         Kind.DEDUPLICATION_STALE: "forget",
         Kind.JOB_LOST: choices.lost_jobs or None,
+        Kind.FAILED_ORPHAN: choices.failed_jobs or None,
         Kind.SCHEDULER_DEAD: (
             "unschedule" if choices.dead_schedulers == "remove" else choices.dead_schedulers or None
         ),
@@ -87,14 +97,15 @@ def plan(problems: Iterable[Problem], choices: Choices, partial: Container[Queue
         Kind.QUEUE_ABANDONED: "delete" if choices.abandoned else None,
     }
     problems = [*problems]
-    opaque = {one.queue for one in problems if one.kind in (Kind.JOB_GROUPED, Kind.JOB_DISPLACED)}
+    opaque = {one.queue for one in problems if one.kind in _OPAQUE}
     steps, left = [], []
     for problem in problems:
         action = actions.get(problem.kind)
         is_unknown = problem.queue in partial or (action == "delete" and problem.queue in opaque)
+        is_declined = problem.kind is Kind.SCHEDULER_STOPPED and choices.dead_schedulers
         if action and not is_unknown:
             steps.append(Step(problem, action))
-        elif action or problem.severity is not Severity.NOTE:
+        elif action or is_declined or problem.severity is not Severity.NOTE:
             left.append(problem)
     order = [*actions]
     return Plan(tuple(sorted(steps, key=lambda step: order.index(step.problem.kind))), tuple(left))

@@ -73,6 +73,12 @@ function undo.single(fix) return stamp_of(base .. fix.name) == fix.stamp and put
 function undo.requeue(fix) return take_back(fix.name, fix.at) end
 function undo.unschedule(fix) return not call("ZSCORE", base .. "repeat", fix.name) and put_back(fix) end
 
+function undo.relist(fix)
+  if stamp_of(base .. fix.name) ~= fix.stamp or not call("ZSCORE", base .. "failed", fix.name) then return end
+  write("ZREM", base .. "failed", fix.name)
+  return true
+end
+
 -- Details: the children that the parent no longer waits for.
 function undo.release(fix)
   local parent, waiting = base .. fix.name, base .. "waiting-children"

@@ -1,29 +1,78 @@
 """Reads schedulers together with their current jobs."""
 
+import math
 from collections.abc import Iterator, Mapping, Sequence
+from functools import cached_property
 
 from sturdis.bullmq import layout
 from sturdis.bullmq.problems import Kind
 from sturdis.bullmq.queues import Queue
 from sturdis.bullmq.schedulers import ScheduledJob, Scheduler, judge
 from sturdis.redis.client import Connection, ask, ask_each
-from sturdis.replies import Reply, count, strings
+from sturdis.replies import Reply, count, strings, text
 
 GRACE_MS = 10_000
 """How long after its time a scheduler is first counted as dead."""
 
+EVENTS = 500
+"""Events in a page."""
+
+_FETCHED = (b"active", b"completed", b"failed")
 _JOB_FIELDS = ("timestamp", "delay", "processedOn", "finishedOn", "opts", "data")
 
 
+class Runs:
+    """Which scheduled jobs were fetched, by the newest events of a queue. Reads on first use."""
+
+    def __init__(self, link: Connection, queue: Queue, pages: int = 2) -> None:
+        self._link, self._key, self._pages = link, queue.key("events"), pages
+
+    @cached_property
+    def _events(self) -> tuple[Mapping[bytes, bool], float]:
+        """Whether each job that they name was fetched, and the time of the oldest in ms."""
+        fetched: dict[bytes, bool] = {}
+        since_ms, end = math.inf, b"+"
+        for _page in range(self._pages):
+            (reply,) = self._link.call_all([("XREVRANGE", self._key, end, "-", "COUNT", EVENTS)])
+            entries = reply if isinstance(reply, tuple) else ()
+            for entry in entries:
+                match entry:
+                    case (bytes() as end, pairs):
+                        since_ms, fields = count(end.partition(b"-")[0]), _mapping(pairs)
+                        if (job := fields.get(b"jobId", b"")).startswith(layout.SCHEDULED):
+                            fetched[job] = fetched.get(job) or fields.get(b"event") in _FETCHED
+            if len(entries) < EVENTS:
+                break
+        return fetched, since_ms
+
+    def has_run(self, scheduler: Scheduler, ids: Sequence[bytes]) -> bool | None:
+        """Return whether its job, which has one of these ids, was fetched; None: not known."""
+        fetched, since_ms = self._events
+        if named := [fetched[job] for job in ids if job in fetched]:
+            return any(named)
+        if scheduler.has_template and since_ms < scheduler.due_ms:
+            return False
+        return None  # the job of a repeatable may have an id that cannot be derived
+
+
+def _mapping(reply: Reply) -> dict[bytes, bytes]:
+    values = strings(reply)
+    return dict(zip(values[::2], values[1::2], strict=True))
+
+
 def read(
-    link: Connection, queue: Queue, members: Sequence[bytes]
+    link: Connection, queue: Queue, members: Sequence[bytes], runs: Runs | None = None
 ) -> Iterator[tuple[Scheduler, ScheduledJob | None]]:
     """Yield those of these schedulers that did not advance meanwhile, each with its current job.
 
     Raises:
         RefusedError: The user may not read them.
     """
-    before = _due_times(link, queue, members)
+    if not (before := _due_times(link, queue, members)):
+        return
+    runs = runs or Runs(link, queue)
+    (version,) = ask(link, [("HGET", queue.key("meta"), "version")])
+    release = text(version).partition("bullmq:")[2]
     stored = ask(link, [("HGETALL", queue.key(layout.SCHEDULED + member)) for member in before])
     candidates = [[*layout.next_job_ids(member, due)] for member, due in before.items()]
     replies = ask_each(
@@ -34,9 +83,11 @@ def read(
         before.items(), stored, candidates, replies, strict=True
     ):
         if after.get(member) == due:
-            values = strings(template)
-            scheduler = Scheduler.of(member, due, dict(zip(values[::2], values[1::2], strict=True)))
-            yield scheduler, next(filter(None, map(to_job, ids, fields)), None)
+            scheduler = Scheduler.of(member, due, _mapping(template), release)
+            job = next(filter(None, map(to_job, ids, fields)), None)
+            if not (job or scheduler.stores_limit):
+                scheduler = scheduler._replace(has_run=runs.has_run(scheduler, ids))
+            yield scheduler, job
 
 
 def read_jobs(link: Connection, queue: Queue, ids: Sequence[bytes]) -> list[ScheduledJob]:

@@ -1,0 +1,43 @@
+"""Finds the parents that a repair has left stuck, by failing or deleting their children."""
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+
+from sturdis.bullmq import layout
+from sturdis.bullmq.problems import Kind, Problem
+from sturdis.bullmq.queues import Queue, QueueSnapshot
+from sturdis.queues import check_links
+from sturdis.queues.check import Checked
+from sturdis.queues.check_index import BATCH, Finding
+from sturdis.queues.check_keys import EXAMPLES
+from sturdis.queues.check_report import to_problem
+from sturdis.queues.check_states import CheckedQueue
+from sturdis.queues.repair import Outcome
+from sturdis.redis import queues
+
+
+def stuck_parents(checked: Checked, outcomes: Sequence[Outcome]) -> Iterator[Problem]:
+    """Yield the problems that the parents of those children have now, in any queue."""
+    for db in {one.step.problem.queue.db for one in outcomes if one.parents}:
+        owners = layout.Owners(queue for queue in checked.known if queue.db == db)
+        keys = {key for one in outcomes if one.step.problem.queue.db == db for key in one.parents}
+        parents: dict[Queue, list[bytes]] = defaultdict(list)
+        for queue, job in filter(None, map(owners.locate, sorted(keys))):
+            parents[queue].append(job)
+        for queue, ids in parents.items():
+            yield from _problems(checked, queue, ids, owners)
+
+
+def _problems(
+    checked: Checked, queue: Queue, ids: Sequence[bytes], owners: layout.Owners
+) -> Iterator[Problem]:
+    link = checked.masters.link_of(queue)
+    one = CheckedQueue(link, checked.index, QueueSnapshot(queue))
+    by_kind: dict[Kind, list[Finding]] = defaultdict(list)
+    with queues.selected(link, queue.db):
+        for start in range(0, len(ids), BATCH):
+            some = ids[start : start + BATCH]
+            for finding in check_links.inspect_parents(one, some, owners, is_sample=False):
+                by_kind[finding.kind].append(finding)
+    for found in by_kind.values():
+        yield to_problem(queue, found[:EXAMPLES], len(found))
