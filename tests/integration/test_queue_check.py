@@ -94,9 +94,11 @@ def damage(link):
     link.call("HSET", "bull:mails:removed", "progress", 50)
     link.call("RPUSH", "bull:mails:wait:added", "x")
     link.call("HSET", "bull:mails:config", "color", "red")
-    for job in link.call("ZRANGE", "bull:mails:delayed", 0, -1):
+    for key in link.call("KEYS", "bull:mails:repeat:*:*"):  # it waits if it was due when added
+        job = key.removeprefix(b"bull:mails:")
         link.call("ZREM", "bull:mails:delayed", job)
-        link.call("DEL", b"bull:mails:" + job)
+        link.call("LREM", "bull:mails:wait", 0, job)
+        link.call("DEL", key)
 
 
 @pytest.mark.parametrize("package", ["bullmq", "bullmq-5", "bullmq-4", "bull"])

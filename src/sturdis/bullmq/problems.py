@@ -104,7 +104,10 @@ DESCRIPTIONS: Mapping[Kind, Description] = {
         " If no client uses keyPrefix, this queue's own hashes are gone.",
         (
             ("", "replace keyPrefix by BullMQ's own option, prefix: '{prefix}'"),
-            ("", "HGETALL shows whose data each hash has; add the overwritten jobs again, and:"),
+            (
+                "",
+                "HGETALL shows whose data a hash has; if not this queue's, add its jobs again and:",
+            ),
             (f"{_REPAIR} --conflicts unlist", "removes this queue's ids, and leaves the hashes"),
         ),
     ),

@@ -100,6 +100,7 @@ def free_memory(
     *,
     searching: Progress | None = None,
     deleted: Callable[[int, int], None] = lambda _jobs, _events: None,
+    origin: str = "",
 ) -> Freed:
     """Delete completed jobs and old events, if memory is full and there are any.
 
@@ -110,6 +111,7 @@ def free_memory(
         agree: Called with the plan first; if it raises, nothing is deleted.
         searching: Is told how far the search for queues is, which reads all keys.
         deleted: Called after each step with the jobs and events deleted so far.
+        origin: Where the target was named, for the log.
 
     Raises:
         TargetError: The server does not answer.
@@ -127,6 +129,7 @@ def free_memory(
         agreed = commands.sturdis("doctor", "--free-memory", "--yes")
         agree(CleanupPlan(name, before, [*map(_share, wanted.parts)], agreed))
         entry: dict[str, object] = {"jobs": 0, "events": 0, "export": None}
+        entry |= {"command": "doctor --free-memory", "origin": origin}
 
         def tell(cleaned: clean.Cleaned) -> None:
             entry.update(jobs=cleaned.jobs, events=cleaned.events)

@@ -16,13 +16,17 @@ CRITICAL, SERIOUS, MINOR = Severity
 
 _STUCK = ("flows.stuck", CRITICAL, "parents of flows will never run")
 _EXTRA = ("schedulers.duplicate", SERIOUS, "scheduled work runs more often than meant")
+_CONFLICT = ("jobs.conflict", CRITICAL, "two queues claim the same job hashes")
 _LEAKED = ("keys.leaked", MINOR, "keys are left of removed jobs")
 
 DIAGNOSES: Mapping[Kind, tuple[str, Severity, str]] = {
     Kind.KEY_TYPE: ("keys.type", CRITICAL, "a key of a queue has the wrong type"),
+    Kind.JOB_CONFLICT: _CONFLICT,
+    Kind.JOB_SHARED: _CONFLICT,
     Kind.JOB_DISPLACED: ("jobs.displaced", CRITICAL, "a client uses keyPrefix of ioredis"),
     Kind.JOB_MISSING: ("jobs.missing", SERIOUS, "lists contain jobs without data"),
     Kind.JOB_LOST: ("jobs.orphaned", SERIOUS, "unfinished jobs are in no state"),
+    Kind.FAILED_ORPHAN: ("jobs.failed_unlisted", SERIOUS, "failed jobs are in no state"),
     Kind.JOB_STRANDED: ("jobs.stranded", CRITICAL, "jobs were left in the paused list"),
     Kind.JOB_TWICE: ("jobs.twice", SERIOUS, "jobs are listed twice"),
     Kind.COUNTER_BEHIND: ("ids.behind", CRITICAL, "new jobs will overwrite old ones"),

@@ -102,8 +102,9 @@ def _of_queue(
     queue: QueueSamples, problems: Sequence[Problem], activity: ServerActivity, commands: Commands
 ) -> Iterator[Diagnosis | str]:
     kinds = {problem.kind for problem in problems}
+    is_displaced = not kinds.isdisjoint((Kind.JOB_DISPLACED, Kind.JOB_CONFLICT))
     # Workers connect to the master; with keyPrefix they have another name, and other locks.
-    sees_workers = activity.after.get("role") != "slave" and Kind.JOB_DISPLACED not in kinds
+    sees_workers = activity.after.get("role") != "slave" and not is_displaced
     flow = list(_of_flow(queue, activity, commands)) if sees_workers else []
     yield from flow
     yield from outcomes.diagnose(queue, activity, commands)
@@ -116,7 +117,7 @@ def _of_queue(
             checked.append(integrity.with_causes(problem, queue, activity, commands))
     yield from checked
     known = {one.id for one in checked if isinstance(one, Diagnosis)}
-    if Kind.JOB_DISPLACED in kinds:
+    if is_displaced:
         known.add("jobs.missing")
     sampled = (*_counter(queue, commands), *_misplaced(queue, commands), *_legacy(queue))
     yield from (one for one in sampled if one.id not in known)
