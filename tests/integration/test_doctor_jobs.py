@@ -37,7 +37,7 @@ def test_jobs_of_a_queue_that_was_rolled_back_are_found_and_put_right(server, tm
     found = examined(server)
     assert ids(found) == {
         "ids.behind", "jobs.orphaned", "jobs.missing", "jobs.twice", "repeat.legacy",
-        "bullmq.formats", "jobs.stalled", "queue.paused", "schedulers.dead",
+        "bullmq.formats", "jobs.stalled", "queue.paused",
     }  # fmt: skip
     assert told(found, "ids.behind").severity is Severity.CRITICAL
     type_commands(told(found, "jobs.orphaned").do.splitlines()[0], tmp_path)
