@@ -105,7 +105,6 @@ def command(
     a COMMAND, the server runs as long as that does: REDIS_URL and STURDIS_TARGET are set, and `up`
     returns its exit status.
     """
-    from sturdis.local import passwords
     from sturdis.spec import load
     from sturdis.up.deployment import UpRequest
 
@@ -117,13 +116,18 @@ def command(
         return _detached(output)
     spec, retention = load.load_with_retention(spec_file, environment)
     request = UpRequest(
-        spec=spec, data=data, ephemeral=ephemeral, server=server,
-        port=port, metrics_port=metrics_port, bind=bind,
-        password=passwords.read_new_password(str(password_file)) if password_file else None,
-        adopt=adopt, command=command_line, drills=drills, archive=archive, promote=promote,
+        spec=spec, data=data, ephemeral=ephemeral, server=server, port=port, bind=bind, adopt=adopt,
+        metrics_port=metrics_port, command=command_line, drills=drills, archive=archive,
+        password=_password(password_file), promote=promote,
         keep=retention if keep is None and archive and spec.archive.prove else keep,
     )  # fmt: skip
     return _run(output, request, board=board)
+
+
+def _password(file: Path | None) -> str | None:
+    from sturdis.local import passwords
+
+    return passwords.read_new_password(str(file)) if file else None
 
 
 def _run(output: Output, request: "UpRequest", *, board: bool) -> int:
