@@ -226,3 +226,91 @@ def test_advice_for_another_database_names_it():
     commands = Commands(address="redis://db.example:6380")
     told = advice.queue_task(commands, "retry", Queue("bull", "mails", 2))
     assert told == "sturdis queues retry --target redis://db.example:6380/2 bull:mails"
+
+
+OF_BULL = replace(IDLE, has_settings=False)
+PRODUCER = client(NAME, command="evalsha")
+
+
+@pytest.mark.parametrize(
+    ("sample", "others", "name"),
+    [
+        (OF_BULL, [], "workers.none"),
+        (replace(OF_BULL, is_checked=True), [], "workers.idle"),
+        (OF_BULL, [client(command="brpoplpush")], "workers.idle"),
+        (IDLE, [], "workers.idle"),
+    ],
+)
+def test_a_name_alone_does_not_make_a_worker_of_bull(sample, others, name):
+    assert name in ids(sight(queues=queue(sample), clients=[PRODUCER, *others]))
+
+
+@pytest.mark.parametrize(
+    ("ages", "is_noted"),
+    [((5000, 30), True), ((5000, 4900, 30, 9), True), ((5000, 4900, 9), False)],
+)
+def test_leftover_workers_are_told_by_the_connections_that_fetch(ages, is_noted):
+    workers = [replace(WORKER, age=age) for age in ages]
+    seen = sight(queues=queue(CALM), clients=[*workers, *(replace(BUSY, age=n) for n in ages)])
+    assert any("leftover" in note for note in notes(seen)) == is_noted
+
+
+@pytest.mark.parametrize(
+    ("job", "option", "words"),
+    [
+        ("1", "removeOnFailed", "unlike removeOnFail"),
+        ("1", "retries", "unlike attempts"),
+        ("1", "timeout", "only Bull knows"),
+        ("1", "lockDuration", "give it to the worker"),
+        ("1", "repeat", "addBulk()"),
+        ("repeat:a:1", "repeat", ""),
+        ("1", "repeatJobKey", ""),
+        ("1", "tenant", ""),
+    ],
+)
+def test_an_option_without_effect_is_a_note(job, option, words):
+    history = History(completed=[Job(job, options=frozenset({option, "attempts"}))])
+    seen = sight(queues=queue(CALM, history=history), clients=[BUSY])
+    assert (ids(seen), [words in note for note in notes(seen)]) == ([], [True] if words else [])
+
+
+@pytest.mark.parametrize(("stalls", "started"), [(1, 5), (0, 5000)])
+def test_a_lock_error_that_is_old_or_from_a_stall_is_not_blamed_on_the_processor(stalls, started):
+    job = Job("1", started=started, stalls=stalls, error="Missing lock for job 1 finished")
+    assert ids(sight(queues=queue(CALM, history=History(completed=[job])), clients=[BUSY])) == []
+
+
+@pytest.mark.parametrize(
+    ("name", "words"),
+    [("mail", "one process has it"), ("sms", "without a name only"), ("__default__", "a string")],
+)
+def test_completed_jobs_show_who_lacks_a_handler(name, words):
+    failed = Job("2", name, finished=5, error=f"Missing process handler for job type {name}")
+    history = History(completed=[Job("1", "mail", finished=9)], failed=[failed])
+    assert words in only(sight(queues=queue(CALM, history=history), clients=[BUSY])).why
+
+
+@pytest.mark.parametrize(("job", "is_cause"), [("repeat:tick:1", True), ("7", False)])
+def test_a_scheduler_that_deduplication_stopped(job, is_cause):
+    check = KeyCheck([Problem(Kind.SCHEDULER_DEAD, MAILS, 1, ("tick",))])
+    merged = queue(CALM, history=History([Event(5, "deduplicated", job, "tick")]))
+    told = only(sight(queues=merged, clients=[BUSY], check=check))
+    assert told.do.startswith("remove deduplication") == is_cause
+
+
+def test_a_stray_job_may_come_from_a_retry():
+    check = KeyCheck([Problem(Kind.SCHEDULER_STRAY, MAILS, 1, ("repeat:a:1",))])
+    assert "retried or stalled" in only(sight(queues=queue(CALM), clients=[BUSY], check=check)).why
+
+
+def test_a_worker_that_was_restarted_at_once_may_have_crashed():
+    history = History([Event(80, "active", "1"), Event(10, "stalled", "1")])
+    history = replace(history, waiting=[Job("1", started=80, stalls=2)])
+    told = only(sight(queues=queue(CALM, history=history), clients=[replace(BUSY, age=80)]))
+    assert "workers crash" in told.why
+
+
+def test_a_key_of_the_wrong_type_goes_before_the_workers_that_it_stopped():
+    check = KeyCheck([Problem(Kind.KEY_TYPE, MAILS, 1, ("stalled",))])
+    cause, symptom = found(sight(queues=queue(IDLE), check=check))
+    assert (cause.id, symptom.do.startswith("first do as keys.type")) == ("keys.type", True)

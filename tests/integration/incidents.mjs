@@ -168,6 +168,19 @@ const incidents = {
     await until(async () => (await queue.getFailedCount()) === 3);
     return () => void queue.process('*', async (job) => void entry.done.push(job.data.n));
   },
+  async 'only-producer'(name) { // Bull 3 gives it the name of a worker
+    const entry = (ledger[name] = { added: 1, done: [] });
+    const queue = new Bull(name, { redis: connection });
+    await queue.add({ n: 0 }, { backOff: 1000 });
+    return () => void queue.process(async (job) => void entry.done.push(job.data.n));
+  },
+  async 'moves-itself'(name) {
+    const entry = (ledger[name] = { added: 1, done: [] });
+    const queue = new Bull(name, { redis: connection }).on('error', () => {});
+    queue.process(async (job) => { entry.done.push(job.data.n); await job.moveToCompleted(); });
+    const { id } = await queue.add({ n: 0 });
+    await until(() => redis.hget(`bull:${name}:${id}`, 'failedReason'));
+  },
   async 'same-id'(name) {
     const it = incident(name);
     await Promise.all([it.work(), it.add(1, { jobId: 'sync' })]);

@@ -44,6 +44,8 @@ INCIDENTS = {
     "unchecked": ("jobs.stalled", "skipStalledCheck"),
     "stalling": ("jobs.stalling", "3 failed with"),
     "no-handler": ("jobs.aborted", "Missing process handler"),
+    "only-producer": ("workers.none", "none asked for a job"),
+    "moves-itself": ("jobs.moved", "moveToCompleted()"),
     "failing": ("jobs.failing", "no such mailbox"),
     "retrying": ("jobs.retrying", "no such mailbox"),
     "same-id": ("jobs.ignored", "finished job: sync"),
@@ -139,6 +141,12 @@ def test_a_busy_queue_that_is_well_gets_no_diagnosis(scene):
     assert about(scene.found, "healthy") == []
     scene.tell("healthy")
     await_each_job_once(scene, "healthy")
+
+
+def test_only_the_misspelled_option_is_pointed_out(scene):
+    assert [note for note in scene.found.notes if "has the option" in note] == [
+        "bull:only-producer: job 1 has the option backOff, which has no effect, unlike backoff"
+    ]
 
 
 def test_both_exporters_find_the_stuck_parent_and_the_dead_scheduler(scene):

@@ -51,9 +51,14 @@ class Client(Struct, frozen=True):
         return "b" in self.flags
 
     @property
+    def has_fetched(self) -> bool:
+        """Whether its last command is one in which workers wait for jobs."""
+        return self.command in WORKERS_WAIT_IN
+
+    @property
     def is_nameless_worker(self) -> bool:
         """Whether it waits for jobs as workers do, without the name of a queue."""
-        return self.blocks and self.command in WORKERS_WAIT_IN and not self.name
+        return self.blocks and self.has_fetched and not self.name
 
     @property
     def host(self) -> str:
@@ -260,7 +265,28 @@ class ServerActivity(Struct, frozen=True, dict=True):
 
     def workers_of(self, queue: Queue) -> list[Client]:
         """Return the connections of the workers of a queue."""
+        return [] if queue in self.only_named else self._named_in_database(queue)
+
+    def _named_in_database(self, queue: Queue) -> list[Client]:
         return [client for client in self.named_for(queue) if client.db == queue.db]
+
+    @cached_property
+    def only_named(self) -> frozenset[Queue]:
+        """The queues of Bull that have connections with their name, but no sign of a worker.
+
+        Late releases of Bull 3 name every connection, also those of producers. Earlier ones leave
+        the connection that fetches unnamed.
+        """
+        if any(client.has_fetched for client in self.workers.get("", ())):
+            return frozenset()
+        return frozenset(
+            one.queue
+            for one in (self.queues if isinstance(self.queues, Sequence) else ())
+            if one.after.is_of_bull
+            and not (one.before.is_checked or one.after.is_checked or one.after.is_worked_on)
+            and (named := self._named_in_database(one.queue))
+            and not any(client.has_fetched for client in named)
+        )
 
     def named_for(self, queue: Queue) -> list[Client]:
         """Return the connections that are named for a queue, in whatever database."""
@@ -274,8 +300,8 @@ class ServerActivity(Struct, frozen=True, dict=True):
             for client in () if name.endswith((":qe", ":qs")) else clients:
                 named = of_connection(name, client.db)
                 decoded = {one for one in named if one.base != name and one.name.isprintable()}
-                found |= decoded or (named if client.command in WORKERS_WAIT_IN else set())
-        return sorted(found, key=str)
+                found |= decoded or (named if client.has_fetched else set())
+        return sorted(found - self.only_named, key=str)
 
     @cached_property
     def unused_by_producers(self) -> Sequence[Queue]:

@@ -9,6 +9,8 @@ from msgspec import Struct
 
 from sturdis.bullmq.layout import SCHEDULED
 
+LOCK_ERRORS = ("Missing lock for job ", "Lock mismatch for job ")
+
 
 class Event(Struct, frozen=True):
     """An entry of a queue's events stream."""
@@ -45,6 +47,13 @@ class Job(Struct, frozen=True):
     has_custom_id: bool = False
     is_kept: bool = True
     """Whether it stays when it has completed."""
+    options: frozenset[str] = frozenset()
+    """The names of its options that have a value. Both libraries also store unknown ones."""
+
+    @property
+    def has_lock_error(self) -> bool:
+        """Whether its error is the library's refusal to move a job without its lock."""
+        return self.error.startswith(LOCK_ERRORS)
 
     @property
     def waited(self) -> float:

@@ -6,9 +6,10 @@ from msgspec.structs import replace
 
 from sturdis.bullmq.problems import Kind, Problem
 from sturdis.commands import Commands
-from sturdis.doctor.advice import SHOWN, in_database, possible, queue_task
+from sturdis.doctor.advice import SHOWN, in_database, possible, queue_task, some
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import KeyCheck, QueueSamples, ServerActivity
+from sturdis.doctor.history import is_scheduled
 from sturdis.report import Severity
 from sturdis.units import human_bytes, listed
 
@@ -71,9 +72,15 @@ def with_causes(
     found = report(problem, commands)
     if isinstance(found, str):
         return found
-    if problem.kind is Kind.SCHEDULER_DEAD and queue.after.legacy:
-        legacy = "a legacy repeatable cannot be restarted: remove it, and add it again"
-        return replace(found, do=f"{found.do}\n{legacy}")
+    if problem.kind is Kind.SCHEDULER_DEAD:
+        return _dead_scheduler(found, queue)
+    if problem.kind is Kind.SCHEDULER_STRAY:
+        strays = (
+            "its scheduler was removed or changed",
+            "a job that was retried or stalled added a second next job, as in older releases",
+        )
+        do = f"{found.do}\nif they come back, upgrade the library"
+        return replace(found, why=f"{found.why} {possible(strays)}", do=do)
     if problem.kind is not Kind.JOB_LOST:
         return found
     bounces = queue.after.is_of_bull and (queue.before.is_limited or queue.after.is_limited)
@@ -86,6 +93,23 @@ def with_causes(
     why = f"{found.why} {possible(cause for applies, cause in causes if applies)}"
     first = "remove bounceBack from the limiter if it is set, and then:\n" if bounces else ""
     return replace(found, why=why, do=first + found.do)
+
+
+def _dead_scheduler(found: Diagnosis, queue: QueueSamples) -> Diagnosis:
+    merged = queue.history.of_kind("deduplicated", "debounced") if queue.history else ()
+    if jobs := {event.job for event in merged if is_scheduled(event.job)}:
+        found = replace(
+            found,
+            seen=f"{found.seen}; an add was dropped as a duplicate of {some(jobs)}",
+            why=f"{found.why} A scheduler adds it while the previous job runs, so with a "
+            "deduplication id it is dropped.",
+            do="remove deduplication from the scheduler's job options and upsert it again, or it "
+            f"stops again\n{found.do}",
+        )
+    if queue.after.legacy:
+        legacy = "a legacy repeatable cannot be restarted: remove it, and add it again"
+        return replace(found, do=f"{found.do}\n{legacy}")
+    return found
 
 
 def _seen(problem: Problem) -> str:

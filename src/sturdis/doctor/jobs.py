@@ -9,7 +9,7 @@ from sturdis import replies
 from sturdis.bullmq.problems import Kind, Problem
 from sturdis.bullmq.queues import SPARE_IDS, Queue
 from sturdis.commands import Commands
-from sturdis.doctor import held, integrity, outcomes, trends, waiting, workers
+from sturdis.doctor import held, integrity, misuse, outcomes, trends, waiting, workers
 from sturdis.doctor.advice import SHOWN, on_key, possible, queue_task, some
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import Client, KeyCheck, QueueSamples, ServerActivity
@@ -106,8 +106,10 @@ def _of_queue(
     # Workers connect to the master; with keyPrefix they have another name, and other locks.
     sees_workers = activity.after.get("role") != "slave" and not is_displaced
     flow = list(_of_flow(queue, activity, commands)) if sees_workers else []
-    yield from flow
+    if Kind.KEY_TYPE not in kinds:
+        yield from flow
     yield from outcomes.diagnose(queue, activity, commands)
+    yield from misuse.diagnose(queue)
     checked: list[Diagnosis | str] = []
     for problem in problems:
         if problem.kind is Kind.JOB_GROUPED and sees_workers:
@@ -116,11 +118,23 @@ def _of_queue(
         elif problem.kind is not Kind.SCHEDULER_OVERDUE or not flow:  # else that is its cause
             checked.append(integrity.with_causes(problem, queue, activity, commands))
     yield from checked
+    if Kind.KEY_TYPE in kinds:  # the probable cause goes first
+        yield from map(_after_wrong_type, flow)
     known = {one.id for one in checked if isinstance(one, Diagnosis)}
     if is_displaced:
         known.add("jobs.missing")
     sampled = (*_counter(queue, commands), *_misplaced(queue, commands), *_legacy(queue))
     yield from (one for one in sampled if one.id not in known)
+
+
+def _after_wrong_type(found: Diagnosis | str) -> Diagnosis | str:
+    if isinstance(found, str) or found.id not in ("workers.none", "workers.idle"):
+        return found
+    return replace(
+        found,
+        why=f"A script that fails on the key of the wrong type can stop a worker. {found.why}",
+        do=f"first do as keys.type says; then {found.do}",
+    )
 
 
 def _of_flow(

@@ -3,7 +3,7 @@
 import math
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import chain
+from itertools import chain, islice
 
 from msgspec import DecodeError, Struct, json
 from msgspec.structs import replace
@@ -33,6 +33,9 @@ EVENT_BYTES = 2 << 20
 
 JOBS = 20
 """Jobs that are read of a state."""
+
+OPTIONS = 40
+"""Options that are read of a job."""
 
 FIELDS = (
     "name", "timestamp", "processedOn", "finishedOn", "failedReason", "opts",
@@ -230,6 +233,7 @@ def _job(job: str, replies: Sequence[Reply], now_ms: int, due: float | None) -> 
         expiry=None if left == math.inf else left,
         has_custom_id=options.job_id is not None and not is_scheduled(job),
         is_kept=options.remove_on_complete is not True,
+        options=_option_names(fields["opts"]),
     )
 
 
@@ -238,6 +242,14 @@ def _options(field: Reply) -> _Options:
         return json.decode(text(field), type=_Options)
     except (DecodeError, RecursionError):
         return _Options()
+
+
+def _option_names(field: Reply) -> frozenset[str]:
+    try:
+        options = json.decode(text(field), type=dict[str, object])
+    except (DecodeError, RecursionError):
+        return frozenset()
+    return frozenset(name for name, value in islice(options.items(), OPTIONS) if value)
 
 
 def _age(at_ms: Reply, now_ms: int) -> float | None:

@@ -1,14 +1,16 @@
 """Finds jobs that end badly: they fail, stall, are retried in vain, or are never added."""
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from sturdis.commands import Commands
 from sturdis.doctor.advice import possible, queue_task, some
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import Failures, QueueSamples, ServerActivity
+from sturdis.doctor.held import SAME_TIME_SECONDS
 from sturdis.doctor.history import History, is_scheduled
+from sturdis.doctor.misuse import MOVES_ITSELF
 from sturdis.report import Severity
 from sturdis.units import lasting, printable
 
@@ -24,6 +26,8 @@ FEW = 3
 """Jobs with the same fate that are no accident."""
 
 STALLED = "job stalled more than allowable limit"
+
+NO_HANDLER = "Missing process handler for job type"
 
 
 class Failure(NamedTuple):
@@ -44,7 +48,7 @@ class KnownError(NamedTuple):
 
 KNOWN_ERRORS: Sequence[KnownError] = (
     KnownError(
-        "Missing process handler for job type",
+        NO_HANDLER,
         "Bull gives a job to any process that handles the queue, and fails it there if that one "
         "has no handler for the job's name.",
         "call queue.process for every job name, or for '*', in every process that handles the "
@@ -150,11 +154,28 @@ def _stalling(
         return
     if failed:
         seen += f"; {len(failed)} failed with `{STALLED}`"
+    # Ages are whole seconds, so a worker that is restarted at once looks like the first one.
+    survived = survived and all((one.age or 0) - SAME_TIME_SECONDS > fetched for one in workers)
     if survived:
         seen += "; its workers have been connected since before that"
+    causes = _stall_causes(history, stalls, activity, survived=survived)
+    do = LONGER_LOCKS if survived else f"{LONGER_LOCKS}; {CLOSE_WORKERS}"
+    yield Diagnosis(
+        "jobs.stalling",
+        Severity.SERIOUS if failed or is_repeated else Severity.MINOR,
+        "jobs fail by stalling" if failed else "jobs stall, and run again",
+        seen,
+        f"{STALLING} {possible(causes)}",
+        f"{do}\n{_retry(queue, commands, '--reason', 'stalled')}" if failed else do,
+    )
+
+
+def _stall_causes(
+    history: History, stalls: Mapping[str, float], activity: ServerActivity, *, survived: bool
+) -> list[str]:
     uptime = activity.number("uptime_in_seconds")
     starts = (one.age for one in history.of_kind("active") if one.job in stalls)
-    restarted = newest < uptime < max(starts, default=0) - 1
+    restarted = min(stalls.values()) < uptime < max(starts, default=0) - 1
     causes = (
         (activity.number("evicted_keys") > 0, "the server has evicted keys, such as locks"),
         (restarted, "the server was restarted during the job"),
@@ -162,16 +183,9 @@ def _stalling(
         (True, "the worker gets no CPU, or no reply from the server, for that long"),
         (not survived, "workers crash or are killed during jobs"),
         (True, "nothing renews the lock (getNextJob, skipLockRenewal)"),
+        (True, MOVES_ITSELF),
     )
-    do = LONGER_LOCKS if survived else f"{LONGER_LOCKS}; {CLOSE_WORKERS}"
-    yield Diagnosis(
-        "jobs.stalling",
-        Severity.SERIOUS if failed or is_repeated else Severity.MINOR,
-        "jobs fail by stalling" if failed else "jobs stall, and run again",
-        seen,
-        f"{STALLING} {possible(cause for applies, cause in causes if applies)}",
-        f"{do}\n{_retry(queue, commands, '--reason', 'stalled')}" if failed else do,
-    )
+    return [cause for applies, cause in causes if applies]
 
 
 STALLING = (
@@ -210,15 +224,32 @@ def _known(
 ) -> Iterator[Diagnosis]:
     for known in KNOWN_ERRORS:
         if found := _current(failures, known.sign):
+            detail = _handlers(queue, found[0]) if known.sign == NO_HANDLER else ""
             yield Diagnosis(
                 "jobs.aborted",
                 Severity.SERIOUS,
                 "the queue's library fails jobs",
                 f"{queue.name}: {len(found)} recent jobs failed, the last one "
                 f"{lasting(found[0].age)} ago: {printable(found[0].error)}",
-                known.why,
+                known.why + detail,
                 f"{known.do}\n{_retry(queue, commands, '--reason', known.sign)}",
             )
+
+
+def _handlers(queue: QueueSamples, failure: Failure) -> str:
+    """Return what the completed jobs show of who lacks the handler for a failed one."""
+    name = failure.error.removeprefix(NO_HANDLER).strip()
+    completed = queue.history.completed if queue.history else ()
+    ages = [job.finished for job in completed if job.name == name and job.finished is not None]
+    if ages and abs(min(ages) - failure.age) < HOUR:
+        return " Other jobs of that name completed, so one process has it and another has not."
+    if name == "__default__":
+        causes = (
+            "the jobs were added without a name, and the handlers have names",
+            "the concurrency of process() is a string, as from process.env, and counts as a name",
+        )
+        return f" {possible(causes)}"
+    return " A handler without a name only takes jobs without one."
 
 
 def _failing(
@@ -257,7 +288,7 @@ MANY_ATTEMPTS = 10
 
 def _retrying(queue: QueueSamples, history: History, commands: Commands) -> Iterator[Diagnosis]:
     jobs = [job for job in history.pending if job.error and job.attempts and job.finished is None]
-    jobs = [job for job in jobs if job.error != STALLED]
+    jobs = [job for job in jobs if job.error != STALLED and not job.has_lock_error]
     if not jobs:
         return
     worst = max(jobs, key=lambda job: (job.attempts, job.due or 0))

@@ -108,10 +108,10 @@ def _deferred(queue: QueueSamples, history: History) -> Diagnosis | str:
         f"last delayed job is due in {lasting(last)}"
     )
     before, after = (one.counts.get("delayed", 0) for one in (queue.before, queue.after))
-    if last < BACKLOG_SECONDS or (after <= before and last < DRAIN_SECONDS):
-        return seen
-    why = "Jobs arrive faster than the limiter option of Bull allows, and it delays the excess."
     do = "raise the limiter's max, or add fewer jobs: more workers change nothing"
+    if last < BACKLOG_SECONDS or (after <= before and last < DRAIN_SECONDS):
+        return f"{seen}. Bull delays all jobs above the limit; if that is too slow, {do}"
+    why = "Jobs arrive faster than the limiter option of Bull allows, and it delays the excess."
     return Diagnosis("queue.backlog", Severity.SERIOUS, "a backlog grows", seen, why, do)
 
 

@@ -1,9 +1,9 @@
 """Explains a queue whose jobs nothing holds back: its workers are gone, elsewhere or idle."""
 
 from collections.abc import Iterator, Sequence
+from itertools import pairwise
 
 from sturdis.bullmq import releases, suggest
-from sturdis.bullmq.queues import WORKERS_WAIT_IN
 from sturdis.commands import Commands
 from sturdis.doctor import memory
 from sturdis.doctor.advice import SHOWN, jobs_are, possible, queue_task, some
@@ -30,6 +30,8 @@ SPELLINGS = 20
 
 WORKERS_SHOWN = 3
 """Connections that a message names."""
+
+ONLY_PRODUCERS = "its workers have stopped, and these are producers, which Bull 3 also names"
 
 NOT_NOW = (
     "free memory first, as memory.used says: a worker that starts now cannot fetch jobs, and "
@@ -220,6 +222,9 @@ def _idle(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> 
     do = f"restart the workers{_upgrade(queue, activity)}"
     if queue.after.is_of_bull:
         do = f"remove lazyConnect, give bclient a connection of its own, and {do}"
+        if workers and not any(worker.has_fetched for worker in workers):
+            causes.append(ONLY_PRODUCERS)
+            do += ", or start them"
     elif workers:
         do = f"if they were paused on purpose, call worker.resume(); otherwise {do}"
     if blocked := [worker for worker in workers[:WORKERS_SHOWN] if worker.blocks]:
@@ -285,6 +290,9 @@ def _none(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> 
     if queue.standstill.checked is not None:
         causes += _defect_causes(queue, activity)
         start = f"start its workers, or restart them if they run{_upgrade(queue, activity)}"
+    if queue.queue in activity.only_named:
+        causes.append("queue.process() was not called, or has a connection with lazyConnect")
+        start = "start its workers: they must call queue.process(), without lazyConnect"
     look = f"{commands.redis('client', 'list')}    shows who is connected"
     return Diagnosis(
         "workers.none",
@@ -301,6 +309,8 @@ def _absence(queue: QueueSamples, activity: ServerActivity) -> str:
     connected = 0 if isinstance(activity.clients, Unseen) else len(activity.clients)
     if isinstance(activity.clients, Unseen):
         parts = ["connections are not visible"]
+    elif queue.queue in activity.only_named:
+        parts = ["connections have its name, as producers of Bull 3 do, but none asked for a job"]
     elif connected:
         parts = [f"none of {connected} connections has the name of one of its workers"]
     else:
@@ -323,16 +333,27 @@ LEFTOVER_SECONDS, LEFTOVER_FACTOR = 600, 10
 
 def odd_ones(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
     """Yield a note on workers that differ from the rest: they may take jobs unnoticed."""
-    workers = sorted(activity.workers_of(queue.queue), key=lambda one: -(one.age or 0))
-    if len(workers) <= 1:
-        return
-    oldest, second = (one.age or 0 for one in workers[:2])
-    reads = {one.command for one in workers if one.command in WORKERS_WAIT_IN}
+    named = activity.workers_of(queue.queue)
+    # Bull 3 names three connections of a worker, and those of producers.
+    fetching = [one for one in named if one.has_fetched]
+    workers = sorted(fetching or named, key=lambda one: -(one.age or 0))
+    reads = {one.command for one in fetching}
     if "bzpopmin" in reads and len(reads) > 1:
         yield f"{queue.name}: workers of BullMQ 5 or later share it with older ones, or Bull's"
-    elif oldest >= max(LEFTOVER_SECONDS, LEFTOVER_FACTOR * second):
+    elif old := _leftovers(workers):
         yield (
-            f"{queue.name}: its worker at {workers[0].address} has been connected for "
-            f"{lasting(oldest)}, the others for at most {lasting(second)}; if it is a leftover, it "
-            "takes a share of the jobs"
+            f"{queue.name}: its worker at {old[0].address} has been connected for "
+            f"{lasting(old[0].age or 0)}"
+            + (f", {len(old) - 1} more for at least {lasting(old[-1].age or 0)}" if old[1:] else "")
+            + f", the others for at most {lasting(workers[len(old)].age or 0)}; if it is a "
+            "leftover, it takes a share of the jobs"
         )
+
+
+def _leftovers(workers: Sequence[Client]) -> Sequence[Client]:
+    """Return those of the workers, given the oldest first, that are far older than the rest."""
+    for count, (older, newer) in enumerate(pairwise(workers), 1):
+        if (older.age or 0) >= max(LEFTOVER_SECONDS, LEFTOVER_FACTOR * (newer.age or 0)):
+            # A few new ones beside many old ones were only added or restarted.
+            return workers[:count] if 2 * count <= len(workers) else ()
+    return ()

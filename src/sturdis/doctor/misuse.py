@@ -1,0 +1,99 @@
+"""Finds calls that BullMQ and Bull accept, but that do not do what the application means."""
+
+from collections.abc import Iterator
+from difflib import get_close_matches
+from itertools import islice
+
+from sturdis.doctor.advice import SHOWN, possible, some
+from sturdis.doctor.diagnosis import Diagnosis
+from sturdis.doctor.facts import QueueSamples
+from sturdis.doctor.history import History, Job
+from sturdis.report import Severity
+from sturdis.units import printable
+
+OPTIONS = (
+    "attempts", "backoff", "deduplication", "delay", "jobId", "priority", "removeOnComplete",
+    "removeOnFail", "repeat",
+)  # fmt: skip
+"""Job options whose misspelling loses, repeats or keeps jobs."""
+
+SIMILARITY = 0.85
+"""How much a name must resemble an option: `removeOnFailed` does, and `repeatJobKey` does not."""
+
+OF_OTHER_LIBRARIES = {"retries": "attempts", "maxRetries": "attempts", "cron": "repeat"}
+
+OF_WORKERS = ("concurrency", "limiter", "lockDuration", "maxStalledCount", "stalledInterval")
+
+LOST_LOCK_SECONDS = 3600
+"""How long a job that a worker could not finish is reported."""
+
+MOVES_ITSELF = (
+    "the processor calls moveToCompleted() or moveToFailed(), which also fetches a job that nobody "
+    "runs"
+)
+"""A cause of stalled jobs."""
+
+
+def diagnose(queue: QueueSamples) -> Iterator[Diagnosis | str]:
+    """Yield diagnoses and notes on what the sampled jobs of a queue show of their application."""
+    history = queue.history or History()
+    jobs = (*history.pending, *history.completed, *history.failed)
+    mistakes = {
+        mistake: job.id
+        for job in jobs
+        for mistake in _mistakes(job, is_of_bull=queue.after.is_of_bull)
+    }
+    if mistakes:
+        shown = (f"job {printable(job)} {what}" for what, job in islice(mistakes.items(), SHOWN))
+        yield f"{queue.name}: {'; '.join(shown)}"
+    yield from _not_finished(queue, [job for job in jobs if _is_recent_lock_error(job)])
+
+
+def _mistakes(job: Job, *, is_of_bull: bool) -> Iterator[str]:
+    for name in sorted(job.options.difference(OPTIONS)):
+        if name == "timeout" and not is_of_bull:
+            yield "has the option timeout, which only Bull knows: the processor has to end itself"
+        elif name in OF_WORKERS:
+            yield f"has the option {name}, which has no effect on a job: give it to the worker"
+        elif meant := _meant(name):
+            yield f"has the option {printable(name)}, which has no effect, unlike {meant}"
+    if "repeat" in job.options and not job.is_scheduled:
+        yield (
+            "has the option repeat, but no scheduler added it: addBulk() and flows run it only "
+            "once. Use upsertJobScheduler(), or add() before BullMQ 6"
+        )
+
+
+def _meant(name: str) -> str | None:
+    """Return the option that an unknown name probably stands for."""
+    by_lower = {option.lower(): option for option in OPTIONS}
+    close = get_close_matches(name.lower(), by_lower, 1, SIMILARITY)
+    return by_lower[close[0]] if close else OF_OTHER_LIBRARIES.get(name)
+
+
+def _is_recent_lock_error(job: Job) -> bool:
+    is_recent = job.started is not None and job.started < LOST_LOCK_SECONDS
+    return job.has_lock_error and is_recent and not job.stalls
+
+
+def _not_finished(queue: QueueSamples, jobs: list[Job]) -> Iterator[Diagnosis]:
+    """Yield a diagnosis for jobs that lost their lock without stalling."""
+    if not jobs:
+        return
+    causes = (
+        MOVES_ITSELF,
+        "it calls moveToDelayed() or moveToWaitingChildren() without the token, or then returns",
+        "another client moved the job",
+        "the lock expired, as the event loop was blocked for lockDuration",
+    )
+    yield Diagnosis(
+        "jobs.moved",
+        Severity.MINOR,
+        "workers cannot finish jobs that are no longer theirs",
+        f"{queue.name}: {len(jobs)} sampled jobs ({some(job.id for job in jobs)}) have an error "
+        f"such as: {printable(jobs[0].error)}",
+        f"A worker finishes a job when its processor ends, and needs its lock. {possible(causes)}",
+        "end a job only by returning or throwing; pass the token to moveToDelayed() and "
+        "moveToWaitingChildren(), and then throw DelayedError or WaitingChildrenError; otherwise "
+        "raise lockDuration",
+    )
