@@ -34,11 +34,15 @@ await serve(now, 'limited', async () => {}, { limiter }, 3);
 
 // healthy
 await serve(now, 'idle', async () => {}, {}, 5);
-const { queue: flowing } = await serve(now, 'flowing', () => new Promise((done) => setTimeout(done, 20)));
+const briefly = () => new Promise((done) => setTimeout(done, 20));
+const { queue: flowing } = await serve(now, 'flowing', briefly, { concurrency: 10 });
 const some = new (older('bull'))('bull-3', { redis: { host: '127.0.0.1', port } });
 quiet(some).process(async () => {});
 for (let job = 0; job < 5; job += 1) await some.add({});
-setInterval(() => flowing.add('job', {}).catch(() => {}), 30);
+const flow = async () => { // never more than a few jobs, also while the worker reconnects
+  if ((await flowing.getWaitingCount()) < 5) await flowing.add('job', {});
+};
+(async () => { for (;;) await flow().catch(() => {}).then(briefly); })();
 
 process.stdin.on('data', async (name) => { // a worker that starts later
   await quiet(new now.Worker(String(name), async () => {}, { connection })).waitUntilReady();

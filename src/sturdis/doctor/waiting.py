@@ -34,7 +34,8 @@ def explain(  # noqa: PLR0911  one for each reason
         return _paused(queue, commands) if queue.stands_still else None
     connected, still = activity.workers_of(queue.queue), queue.standstill
     runs = bool(connected) or still.checked is not None
-    if runs and memory.is_full(activity):
+    # At maxmemory a new worker can neither fetch nor leave a mark, so its name has to do.
+    if (runs or queue.queue in activity.only_named) and memory.is_full(activity):
         return _refused(queue, activity)
     limit = _rate_limit(queue)
     if limit is not None and runs and queue.history and queue.history.limits.is_reached:
