@@ -17,7 +17,7 @@ def test_the_library_examples_print_what_their_comments_say(tmp_path):
     expected = re.findall(r"(?m)^ *print\(.*\)  # (.*)$", program)
     assert len(expected) == program.count("print(") > 0
     (tmp_path / "program.py").write_text(program)
-    (up,) = re.findall(r"under `(sturdis up .*?)`", page)
+    (up,) = re.findall(r"under `(sturdis up .*?) -- python program.py`", page)
     # WAIT returns once the archiver has its first snapshot.
     script = shlex.quote("sturdis cli wait 1 0 >&2 && python program.py > printed")
     with documents.work_folder(tmp_path) as environ:

@@ -25,16 +25,16 @@ PATH = "/usr/local/bin:/usr/bin:/bin"
 
 def compose_config(folder: Path, *words: str) -> subprocess.CompletedProcess[str]:
     """Run `docker compose config` in a folder, with no variables but those of its .env."""
-    command = [tiers.compose() or "docker-compose", "config", "--format", "json", *words]
+    command = [tiers.compose() or "docker-compose", *words, "config", "--format", "json"]
     environ = {"HOME": str(folder), "PATH": PATH}
     return subprocess.run(
         command, cwd=folder, env=environ, capture_output=True, text=True, check=False
     )
 
 
-def project(folder: Path) -> Any:
+def project(folder: Path, *words: str) -> Any:
     """Return the project as Compose would run it."""
-    done = compose_config(folder)
+    done = compose_config(folder, *words)
     assert (done.returncode, done.stderr) == (0, "")
     return json.loads(done.stdout.replace("$$", "$"))
 
@@ -110,7 +110,7 @@ class Engine:
         command = [
             *self.enter, "bwrap", "--unshare-all", "--share-net", "--die-with-parent",
             "--uid", user, "--gid", group, "--cap-drop", "ALL", "--bind", str(root), "/",
-            "--proc", "/proc", "--dev", "/dev", *self._mounts(model, service),
+            "--proc", "/proc", "--dev", "/dev", "--tmpfs", "/tmp", *self._mounts(model, service),
             "--remount-ro", "/", "--chdir", image.config.folder or "/", *words,
         ]  # fmt: skip
         given = {key: value for key, value in service.get("environment", {}).items() if value}

@@ -1,9 +1,12 @@
 """`render --as compose`: what Compose reads from the file, and its services on the test images."""
 
 import json
+import re
+import shlex
 import shutil
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -49,7 +52,6 @@ def test_compose_reads_the_configuration_that_a_cluster_gets(tmp_path):
     files = objects.deployment(load.load_spec(tmp_path / "sturdis.yaml"))["configmap.yaml"]["data"]
     for name in files.keys() - {"start.sh"}:
         assert model["configs"][f"redis-{name}"]["content"] == files[name]
-    assert "kubectl" not in model["configs"]["redis-start.sh"]["content"]
     assert int(model["services"]["redis"]["mem_limit"]) == 2 << 30
     assert addresses(model) == ["127.0.0.1", "127.0.0.1"]
     printed = sturdis("render", "--as", "compose", "--spec", str(tmp_path / "sturdis.yaml"))
@@ -89,6 +91,30 @@ def test_a_change_that_strands_the_data_is_not_written_unasked(change, said, tmp
     refused = render(tmp_path, change)
     assert (refused.returncode, said in refused.stderr) == (2, True)
     assert (tmp_path / "compose.yaml").read_text() == before
+
+
+def test_the_environment_and_the_archiver_are_not_dropped_silently(tmp_path):
+    spec = {"environments": {"prod": ARCHIVED}}
+    assert render(tmp_path, spec, "--env", "prod").returncode == 0
+    refused = render(tmp_path, spec)
+    assert (refused.returncode, "rendered with --env prod" in refused.stderr) == (2, True)
+    assert render(tmp_path, spec, "--env", "prod", "--check").returncode == 0
+    agreed = render(tmp_path, spec, "--yes")
+    assert (agreed.returncode, "the archiver is removed" in agreed.stderr) == (0, True)
+
+
+def test_a_shadowed_file_is_named(tmp_path):
+    (tmp_path / "docker-compose.yml").write_text("services: {app: {image: app}}\n")
+    assert "instead of docker-compose.yml" in render(tmp_path, {}).stderr
+
+
+def test_the_scripts_give_no_advice_for_a_cluster(tmp_path):
+    render(tmp_path, ARCHIVED, **VARIABLES)
+    for script in ("start", "restore"):
+        code = re.sub(
+            r"(?m)^ *#.*", "", project(tmp_path)["configs"][f"redis-{script}.sh"]["content"]
+        )
+        assert re.findall(r"kubectl|sturdis apply|\bpod\b|\bclaim\b|Secret", code) == []
 
 
 def test_the_compose_file_of_an_application_is_not_overwritten_unasked(tmp_path):
@@ -167,3 +193,29 @@ def test_the_jobs_survive_a_kill_a_changed_file_and_the_loss_of_the_volume(tmp_p
         docker.await_healthy(model, "redis")
         assert waiting(docker) == 301
         assert [name for name, one in docker.running.items() if one.poll() is not None] == []
+
+        undo_a_flush(docker, project(tmp_path, "--profile", "tools"))
+        assert waiting(docker) == 301
+
+
+def undo_a_flush(docker, model):
+    """Run the commands of docs/compose.md."""
+    store = ARCHIVED["archive"]["store"]
+    page = (Path(__file__).parents[2] / "docs/compose.md").read_text().replace("\\\n", "")
+    lines = re.findall(r"(?m)^docker compose run --rm redis-tools (.*)", page)
+    status, log, restore = (shlex.split(line.replace("STORE", store)) for line in lines)
+
+    def tools(*words):
+        done = docker.run(model, "redis-tools", "sturdis", *words)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout
+
+    copied = docker.run(model, "redis-engine")
+    assert copied.returncode == 0, copied.stderr
+    stored = "REDISCLI_AUTH=$STURDIS_PASSWORD redis-cli --user sturdis wait 1 0"
+    assert docker.run(model, "redis", "sh", "-c", stored).stdout == "1\n"
+    tools(*status)
+    flush = "REDISCLI_AUTH=$STURDIS_PASSWORD redis-cli --user sturdis flushall"
+    assert docker.run(model, "redis", "sh", "-c", flush).stdout == "OK\n"
+    wait_until(lambda: "FLUSHALL" in tools(*log).upper(), "the archived flush")
+    tools(*restore, "--no-pause", "--yes")

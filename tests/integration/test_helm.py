@@ -52,5 +52,26 @@ def test_the_chart_is_sound_and_a_dependency_of_others(tmp_path):
     assert helm("dependency", "update", parent).returncode == 0
     made = helm("template", "shop", parent, "--set", "redis.environment=stage")
     assert 'storage: "5Gi"' in made.stdout, made.stderr
+    (parent / "values.yaml").write_text('redis: {storage: {class: ""}}')
+    made = helm("template", "shop", parent, "-n", "shop")
+    assert (made.returncode, "storageClassName" in made.stdout) == (0, False)
     refused = helm("template", "shop", parent, "--set", "redis.environment=prdo")
     assert 'there is no environment "prdo"; there are: stage, prod' in refused.stderr
+
+
+def test_a_release_in_another_namespace_works_and_says_where_the_objects_go(tmp_path):
+    text = "namespace: queues"
+    write(chart.chart(specfile.read(text, source="sturdis.yaml")), tmp_path)
+    words = ("any", tmp_path / "charts/redis", "--set", "environment=stage", "-n")
+    warning = "WARNING: redis is installed into the spec's namespace queues, not into"
+    for namespace in ("staging", "queues", "default"):
+        made = helm("template", *words, namespace)
+        assert (made.returncode, warning in made.stdout) == (0, namespace == "staging")
+        found = {one["metadata"]["namespace"] for one in yaml.safe_load_all(made.stdout)}
+        assert found == {"queues"}
+    # Only `install` prints the notes, and it needs a cluster.
+    notes = tmp_path / "charts/redis/templates/NOTES.txt"
+    shown = f'{{{{ define "notes" }}}}{notes.read_text()}{{{{ end }}}}'
+    notes.with_name("notes.yaml").write_text(shown + 'notes: {{ include "notes" . | toJson }}')
+    made = helm("template", *words, "staging", "-s", "templates/notes.yaml")
+    assert f"redis.queues.svc.cluster.local:6379\n{warning}" in yaml.safe_load(made.stdout)["notes"]

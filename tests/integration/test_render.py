@@ -84,7 +84,9 @@ def test_an_edited_file_is_not_lost_without_a_yes(spec):
     refused = sturdis("render", "-o", "out")
     assert refused.returncode == 2
     assert "error[usage.not_agreed]" in refused.stderr
-    assert f"replaced {BASE}/service.yaml    edited by hand" in refused.stderr
+    assert f"edited   {BASE}/service.yaml" in refused.stderr
+    assert "1 file was edited by hand" in refused.stderr
+    assert "replaced" not in refused.stderr
     assert files(spec / "out") == before
     assert sturdis("render", "-o", "out", "--yes").returncode == 0
     assert "# mine" not in edited.read_text()
@@ -241,3 +243,9 @@ def test_a_work_tree_that_git_does_not_tell_of_is_an_error(spec):
     refused = sturdis("render", "-o", "repo")
     assert error_code(refused) == "spec.work_tree"
     assert "dubious ownership" in refused.stderr
+
+
+def test_an_empty_storage_class_is_the_default_one_as_in_helm(spec):
+    (spec / "sturdis.yaml").write_text('storage: {class: ""}\n')
+    printed = sturdis("render", "--stdout")
+    assert (printed.returncode, "storageClassName" in printed.stdout) == (0, False)

@@ -52,7 +52,9 @@ COMMENT_WIDTH = 98
     help="Print a Compose file (with -o: write compose.yaml), or the custom resources for "
     "redis-operator or dragonfly-operator.",
 )
-@click.option("-y", "--yes", is_flag=True, help="Overwrite edited files, and accept a downgrade.")
+@click.option(
+    "-y", "--yes", is_flag=True, help="Overwrite edited files, and accept a downgrade or a rename."
+)
 @json_option
 @click.pass_obj
 def command(
@@ -84,8 +86,9 @@ def command(
 
         spec = load_spec(spec_file, environment)
         if folder is not None or check:
-            return _report(output, run.render_compose(folder or Path(), spec, agree=agree), check)
-        _print_compose(output, spec)
+            plan = run.render_compose(folder or Path(), spec, environment=environment, agree=agree)
+            return _report(output, plan, check)
+        _print_compose(output, spec, environment)
     elif form:
         _print_resources(output, run.operator_resources(form, spec_file, environment))
     elif stdout:
@@ -136,13 +139,13 @@ def _print(output: Output, manifests: "Sequence[Manifest]") -> None:
     output.text(yamltext.stream(manifests).removesuffix("\n"))
 
 
-def _print_compose(output: Output, spec: "Spec") -> None:
+def _print_compose(output: Output, spec: "Spec", environment: str | None) -> None:
     from sturdis.gitops import compose
 
     if output.json:
         output.value(compose.model(spec))
     else:
-        output.text(compose.text(spec).removesuffix("\n"))
+        output.text(compose.text(spec, environment).removesuffix("\n"))
     for warning in compose.warnings(spec):
         output.warning(warning)
 
@@ -168,22 +171,24 @@ def _agree(output: Output, yes: bool, plan: "RenderPlan") -> None:
     Raises:
         UsageError: `usage.not_agreed`.
     """
-    output.text(str(plan), err=True)
+    edited = (f"edited   {path}    the edits would be lost" for path in plan.edited)
+    output.text("\n".join((*edited, *(f"problem  {one}" for one in plan.problems))), err=True)
     if plan.problems:
         cli_output.ask(
             "Write it anyway?",
             yes=yes,
-            refused="nothing was written: the new server could not read the deployed one's data",
+            refused="nothing was written: the deployed server would lose its data or settings",
             problems=plan.problems,
-            do="undo that change in the spec (engine.image may name a newer release); if nothing "
-            "is deployed yet: sturdis render --yes",
+            do="undo that change (engine.image may name a newer release); if nothing is deployed "
+            "yet, or the change is intended, repeat the command with --yes",
         )
         return
+    count = "1 file was" if len(plan.edited) == 1 else f"{len(plan.edited)} files were"
     cli_output.ask(
         "Overwrite the edited files?",
         yes=yes,
-        refused=f"nothing was written: {len(plan.edited)} files were edited by hand",
-        do="make the change in the spec, or move the files away, or run sturdis render --yes",
+        refused=f"nothing was written: {count} edited by hand",
+        do="make the change in the spec, or move the files away, or repeat the command with --yes",
     )
 
 

@@ -32,7 +32,7 @@ SERIES = "1.0.0"
 TEMPLATE = """\
 {{- /* Written by sturdis render --helm from the spec; edit the spec, not this file. */ -}}
 {{- $name := toString .Values.environment -}}
-{{- $wrong := printf "there is no environment %%q; there are: %s" $name -}}
+{{- $wrong := printf "there is no environment %%q; there are: %(environments)s" $name -}}
 {{- $rendered := .Files.Get (printf "environments/%%s.yaml" $name) | required $wrong -}}
 {{- $chart := .Files.Get "deployments.yaml" | fromYaml -}}
 {{- $d := get $chart.environments $name | default dict -}}
@@ -43,9 +43,27 @@ TEMPLATE = """\
   {{- include (print $chart.helpers "." .) $state -}}
 {{- end -}}
 {{- $record := dict "format" $chart.format "environment" $d.differences "values" $state.given -}}
+{{- if not (has .Release.Namespace (list "default" $d.namespace)) }}
+# WARNING: %(elsewhere)s
+{{- end }}
 {{ $chart.constants.record }} {{ $d.namespace }}/{{ $d.name }}: {{ toJson $record }}
 {{ if $state.given }}{{ include (print $chart.helpers ".objects") $state }}
 {{- else }}{{ $rendered }}{{ end }}
+"""
+
+ELSEWHERE = (
+    "{{ $d.name }} is installed into the spec's namespace {{ $d.namespace }}, not into the "
+    "release's, {{ .Release.Namespace }}. All environments share it; for another, render a "
+    "spec with that namespace into another folder."
+)
+"""No error, since an application in another namespace may have the chart as a dependency."""
+
+NOTES = """\
+Clients reach it at %(address)s
+{{- $d := dict "name" "%(name)s" "namespace" "%(namespace)s" }}
+{{- if not (has .Release.Namespace (list "default" $d.namespace)) }}
+WARNING: %(elsewhere)s
+{{- end }}
 """
 
 HELPERS = ("rules.tpl", "units.tpl", "values.tpl")
@@ -82,8 +100,16 @@ def chart(file: SpecFile) -> Tree:
     found["values.yaml"] = _values(
         spec.gitops.environment if file.environments else BASE, deployments
     )
-    found["templates/objects.yaml"] = TEMPLATE % ", ".join(deployments)
-    found["templates/NOTES.txt"] = f"Clients reach it at {objects.client_host(spec)}:{REDIS_PORT}\n"
+    found["templates/objects.yaml"] = TEMPLATE % {
+        "environments": ", ".join(deployments),
+        "elsewhere": ELSEWHERE,
+    }
+    found["templates/NOTES.txt"] = NOTES % {
+        "address": f"{objects.client_host(spec)}:{REDIS_PORT}",
+        "name": spec.name,
+        "namespace": spec.namespace,
+        "elsewhere": ELSEWHERE,
+    }
     return {f"{CHARTS}/{spec.name}/{path}": text for path, text in sorted(found.items())}
 
 
@@ -167,6 +193,7 @@ def _values(chosen: str, deployments: Mapping[str, Spec]) -> str:
     comments = "".join(f"# {line}\n" for line in yamltext.document(shown).splitlines())
     return (
         yamltext.document({"environment": chosen}, f"One of {', '.join(deployments)}.")
+        + '\n# For the default StorageClass use class: ""; Helm drops a null in a parent chart.'
         + f"\n# These values override the spec, which has for {chosen}:\n{comments}"
     )
 

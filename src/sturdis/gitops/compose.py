@@ -9,21 +9,28 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 import yaml
+from msgspec.structs import replace
 
-from sturdis import liveness, servers, units
+from sturdis import liveness, units
 from sturdis import spec as specs
 from sturdis.errors import SpecError
-from sturdis.gitops.tree import COMPOSE, LOADER
+from sturdis.gitops import earlier, guards
+from sturdis.gitops.tree import COMPOSE, LOADER, RenderPlan
 from sturdis.manifests import Manifest
-from sturdis.render import archive, metadata, pod_scripts, workload, yamltext
+from sturdis.render import archive, metadata, pod_scripts, task_pod, workload, yamltext
 from sturdis.render.pod_scripts import ArchivePlace
 from sturdis.render.redis_conf import STURDIS
-from sturdis.servers import REDIS_PORT, MoveVerdict
+from sturdis.servers import REDIS_PORT
 from sturdis.spec import Spec
 
 SUMS = "compose.sha256"
 
-NOTE = "Written by sturdis render --as compose from the spec; edit the spec, not this file."
+NOTE = "Written by {} from the spec; edit the spec, not this file."
+
+ENVIRONMENT = re.compile(r"# Written by sturdis render --as compose --env (\S+) ")
+
+SHADOWED = ("compose.yml", "docker-compose.yaml", "docker-compose.yml")
+"""Files that Compose no longer reads once there is a compose.yaml beside them."""
 
 LOOPBACK = "127.0.0.1"
 
@@ -41,11 +48,20 @@ on a laptop must not write into the archive of production."""
 
 BUCKET_VARIABLES = (
     "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_REGION",
-    "AWS_ENDPOINT_URL",
+    "AWS_DEFAULT_REGION", "AWS_ENDPOINT_URL",
 )  # fmt: skip
 
 ROLE = "sturdis/role"
 """Label of each service, by which the server is found after the deployment was renamed."""
+
+ADVICE = {
+    "then sturdis apply": "render again, then docker compose up --detach",
+    "in that pod, with the claim at": "in that container, with the volume at",
+    "give the Secret $secret a value for it, then delete the pod": (
+        "give it a value in .env, then docker compose up --detach"
+    ),
+}
+"""Advice of the scripts for a cluster, to that for Compose."""
 
 Service = dict[str, Any]
 
@@ -70,18 +86,21 @@ def model(spec: Spec) -> dict[str, Any]:
         _config_name(spec, name): {"content": _escaped(text)}
         for name, text in config["data"].items()
     }
+    volumes: dict[str, Any] = {_volume(spec): {"name": f"{_unique_name(spec)}-data"}}
     if spec.archive.store:
         services[pod_scripts.archive_name(spec)] = _archiver(spec, spec.archive.store)
         configs |= {name: source for name, _target, source in _archiver_files(spec)}
         if spec.archive.prove:
             services[metadata.proof_name(spec)] = _proof(spec, server, config)
-    volumes = {_volume(spec): {"name": f"{_unique_name(spec)}-data"}}
+        services |= _tools(spec, server, services[pod_scripts.archive_name(spec)])
+        volumes[_engine_name(spec)] = {}
     return {"services": services, "volumes": volumes, "configs": configs}
 
 
-def text(spec: Spec) -> str:
-    """Return the Compose file; see `model`."""
-    return yamltext.document(model(spec), NOTE)
+def text(spec: Spec, environment: str | None = None) -> str:
+    """Return the Compose file, whose first line names the environment; see `model`."""
+    option = f" --env {environment}" if environment else ""
+    return yamltext.document(model(spec), NOTE.format(f"sturdis render --as compose{option}"))
 
 
 def warnings(spec: Spec) -> Iterator[str]:
@@ -91,6 +110,7 @@ def warnings(spec: Spec) -> Iterator[str]:
             f"{spec.name} has no password, so its port is published on {LOOPBACK} only; "
             "access: {passwordSecret: NAME} in the spec adds one (docs/compose.md)"
         )
+    yield from guards.too_old(spec)
     left_out = {
         "monitoring.board": spec.monitoring.board.image,
         "access.networkPolicy": spec.access.network_policy,
@@ -100,26 +120,41 @@ def warnings(spec: Spec) -> Iterator[str]:
         yield f"{key} applies to Kubernetes only, and is left out"
 
 
-def problems(spec: Spec, found: Mapping[str, str]) -> Iterator[str]:
-    """Yield why the new server would not get the data of the one in the existing files."""
+def shadowing_warning(name: str) -> str:
+    """Return the warning for a file of `SHADOWED`."""
+    return (
+        f"docker compose reads {COMPOSE} instead of {name}; to use both, render into another "
+        f"folder with -o DIR, remove this {COMPOSE}, and add include: [DIR/{COMPOSE}] to {name}"
+    )
+
+
+def checked(plan: RenderPlan, spec: Spec, environment: str | None, existing: str) -> RenderPlan:
+    """Return the plan with what it does to the services of the existing file."""
     try:
-        before = yaml.load(found[COMPOSE], Loader=LOADER)  # noqa: S506  a safe loader, in C
-        (server,) = (one for one in before["services"].values() if _is_server(one))
-        name, image = server["container_name"], str(server["image"])
-    except (yaml.YAMLError, LookupError, TypeError, ValueError, AttributeError):
-        return  # missing, or edited by hand, which the plan says
-    if name != _unique_name(spec):
-        yield (
-            f"the name or namespace has changed, so the server would start on a new, empty volume; "
-            f"the jobs are in {name}-data"
+        services = yaml.load(existing, Loader=LOADER)["services"]  # noqa: S506  a safe loader, in C
+        roles = {_role(one): one for one in services.values()}
+        name, image = roles["server"]["container_name"], str(roles["server"]["image"])
+    except earlier.UNREADABLE:
+        return plan  # missing, or edited by hand, which the plan says
+    problems = []
+    if environment is None and (recorded := ENVIRONMENT.match(existing)):
+        problems.append(
+            f"{COMPOSE} was rendered with --env {recorded[1]}; pass that again, or it loses the "
+            "settings of that environment"
         )
-    move = servers.judge(image, specs.engine_image(spec))
-    if move.verdict is MoveVerdict.FORBIDDEN:
-        yield move.why
+    if name != _unique_name(spec):
+        problems.append(
+            f"the name or namespace has changed, so the server would start on a new, empty volume; "
+            f"the jobs are in {name}-data, and {guards.MIGRATE}"
+        )
+    if "archiver" in roles and not spec.archive.store:
+        plan = replace(plan, warnings=(*plan.warnings, guards.ARCHIVER_REMOVED))
+    plan = replace(plan, problems=tuple(problems))
+    return guards.with_images_judged(plan, image, specs.engine_image(spec))
 
 
-def _is_server(service: Service) -> bool:
-    return isinstance(labels := service.get("labels"), dict) and labels.get(ROLE) == "server"
+def _role(service: Service) -> str | None:
+    return labels.get(ROLE) if isinstance(labels := service.get("labels"), dict) else None
 
 
 def _require_possible(spec: Spec) -> None:
@@ -168,6 +203,9 @@ def _files(spec: Spec) -> dict[str, str]:
         files[workload.RESTORE] = _reassigned(
             pod_scripts.restore_script(spec, place), archive_log=f"docker compose logs {archiver}"
         )
+    for name in files.keys() & {workload.START, workload.RESTORE}:
+        for in_a_cluster, advice in ADVICE.items():
+            files[name] = files[name].replace(in_a_cluster, advice)
     return files
 
 
@@ -280,6 +318,36 @@ def _archiver(spec: Spec, store: str) -> Service:
         "command": [*options, f"redis://{user}{spec.name}:{REDIS_PORT}", _escaped(store)],
         "configs": [{"source": name, "target": path} for name, path, _ in _archiver_files(spec)],
     }
+
+
+def _engine_name(spec: Spec) -> str:
+    return f"{spec.name}-engine"
+
+
+def _tools(spec: Spec, server: Manifest, archiver: Service) -> dict[str, Service]:
+    """Return the service for `docker compose run`, and the one that lends it the server program.
+
+    A restore loads the data into a scratch server. That takes the deployment's own release, and
+    more memory than the archiver has. Their profile keeps both out of `up`.
+    """
+    engine, on_demand = _engine_name(spec), {"profiles": ["tools"], "restart": "no"}
+    copy = _service(spec, server | {"env": ()}, "engine", user=0)  # a new volume belongs to root
+    copy |= on_demand | {
+        "entrypoint": ["sh", "-c", _escaped(pod_scripts.copy_server_script(task_pod.ENGINE))],
+        "network_mode": "none",
+        "volumes": [f"{engine}:{task_pod.ENGINE}"],
+    }
+    memory = copy["mem_limit"] + archiver["mem_limit"]
+    tools = archiver | on_demand
+    tools |= {
+        "command": ["--help"],
+        "labels": archiver["labels"] | {ROLE: "tools"},
+        "mem_limit": memory,
+        "memswap_limit": memory,
+        "depends_on": {engine: {"condition": "service_completed_successfully"}},
+        "volumes": [f"{engine}:{task_pod.ENGINE}:ro"],
+    }
+    return {engine: copy, f"{spec.name}-tools": tools}
 
 
 def _archiver_files(spec: Spec) -> Iterator[tuple[str, str, dict[str, str]]]:

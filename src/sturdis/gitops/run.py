@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from sturdis import formats
 from sturdis.commands import Commands, shell_command
 from sturdis.errors import OutputError, SpecError
-from sturdis.gitops import chart, compose, topology, tree
+from sturdis.gitops import chart, compose, guards, topology, tree
 from sturdis.gitops.tree import FileChange, RenderPlan
 from sturdis.local import files
 from sturdis.manifests import Manifest
@@ -21,7 +21,7 @@ from sturdis.render.objects import Source
 from sturdis.render.operators import OperatorResources
 from sturdis.spec import Spec
 from sturdis.spec.file import SpecFile
-from sturdis.spec.load import load_spec_file
+from sturdis.spec.load import SHORT_SPEC_FILE, SPEC_FILE, STDIN, load_spec_file
 
 
 def rendered_objects(
@@ -65,7 +65,7 @@ def render(
         spec_file: The spec; None: sturdis.yaml in this folder, else the defaults.
         environment: What the Application deploys; None: as in the spec.
         agree: Called before an edited file is overwritten, or a server is replaced by one that
-            cannot read its data; may raise to stop. None: nothing is written.
+            would not get its data; may raise to stop. None: nothing is written.
         helm: Whether to render a Helm chart instead.
         commands: How warnings spell commands for this spec; None: without options.
 
@@ -83,34 +83,72 @@ def render(
         rendered, sums_path = chart.chart(file), chart.sums_path(file)
     else:
         rendered, sums_path = tree.tree(file, _source(file, folder)), tree.sums_path(file)
-    found = _existing(folder, rendered, sums_path)
-    plan = tree.plan(str(folder), rendered, sums_path, found)
-    # A chart may succeed a Kustomize tree in the same folder.
-    narrowed = tree.narrowed_policies(file, _read(folder, tree.policy_paths(file)))
-    changed = topology.warnings(file, found, commands or Commands()) if plan.changes else ()
-    plan = replace(plan, warnings=(*access_warnings(file.base.spec), *narrowed, *changed))
+    plan = _plan(folder, file, rendered, sums_path, commands or Commands())
     if agree is not None:
         _carry_out(plan, folder, agree)
     return plan
 
 
+def _plan(
+    folder: Path, file: SpecFile, rendered: tree.Tree, sums_path: str, commands: Commands
+) -> RenderPlan:
+    found, origin = _existing(folder, rendered, sums_path), _origin(file, folder)
+    plan = tree.plan(str(folder), rendered, sums_path, found, origin)
+    # A chart may succeed a Kustomize tree in the same folder.
+    narrowed = tree.narrowed_policies(file, _read(folder, tree.policy_paths(file)))
+    changed = topology.warnings(file, found, commands) if plan.changes else ()
+    too_old = guards.too_old(*(one.spec for one in (file.base, *file.environments.values())))
+    plan = replace(plan, warnings=(*access_warnings(file.base.spec), *too_old, *narrowed, *changed))
+    if sums_path not in found:
+        plan = guards.renamed(plan, origin, _neighbours(folder, sums_path))
+    return guards.checked(plan, file, found, rendered) if plan.changes else plan
+
+
+def _origin(file: SpecFile, folder: Path) -> str:
+    """Return the path of the spec as seen from `folder`; empty: it came through a pipe."""
+    source = Path(file.source)
+    if file.source == STDIN or (source.exists() and not source.is_file()):
+        return ""
+    if source.name == SHORT_SPEC_FILE or not source.exists():  # the latter: the default spec
+        source = source.with_name(SPEC_FILE)
+    path = os.path.relpath(os.path.realpath(source), os.path.realpath(folder))
+    return path if path.isprintable() else ""
+
+
+def _neighbours(folder: Path, sums_path: str) -> dict[str, str]:
+    """Return the folder of each other tree or chart, to the text of its file of sums."""
+    found = {}
+    for place in sorted(folder.glob(f"{Path(sums_path).parent.parent}/*/{tree.SUMS}")):
+        with suppress(OutputError):  # another deployment's fault must not stop this one
+            for text in _read(folder, [str(place.relative_to(folder))]).values():
+                found[str(place.parent.relative_to(folder))] = text
+    return found
+
+
 def render_compose(
-    folder: Path, spec: Spec, *, agree: Callable[[RenderPlan], None] | None = None
+    folder: Path,
+    spec: Spec,
+    *,
+    environment: str | None = None,
+    agree: Callable[[RenderPlan], None] | None = None,
 ) -> RenderPlan:
     """Write compose.yaml into `folder`, and return what that changes; `agree` is as for `render`.
+
+    `environment` is that of `spec`. The file records it, so that it is not dropped by accident.
 
     Raises:
         SpecError: `spec.invalid`: the spec has a setting that only a cluster provides.
         OutputError: `output.file`.
         FormatError: `format.newer`.
     """
-    rendered = {tree.COMPOSE: compose.text(spec)}
+    rendered = {tree.COMPOSE: compose.text(spec, environment)}
     found = _existing(folder, rendered, compose.SUMS)
+    others = [name for name in compose.SHADOWED if os.path.lexists(folder / name)]
     plan = replace(
         tree.plan(str(folder), rendered, compose.SUMS, found),
-        problems=tuple(compose.problems(spec, found)),
-        warnings=tuple(compose.warnings(spec)),
+        warnings=(*compose.warnings(spec), *map(compose.shadowing_warning, others)),
     )
+    plan = compose.checked(plan, spec, environment, found.get(tree.COMPOSE, ""))
     if agree is not None:
         _carry_out(plan, folder, agree)
     return plan

@@ -1,13 +1,9 @@
 """What must happen before a rendered change of `topology` is pushed: docs/move-or-scale.md."""
 
 from collections.abc import Iterator, Mapping
-from typing import Any
-
-import yaml
 
 from sturdis.commands import Commands
-from sturdis.gitops import chart, tree
-from sturdis.manifests import STATEFUL_SET, Manifest
+from sturdis.gitops import chart, earlier
 from sturdis.render import downtime, hand_over, metadata, objects
 from sturdis.spec import Spec
 from sturdis.spec.file import SpecFile
@@ -63,33 +59,8 @@ def _rendered_before(
     name: str, environment: str, found: Mapping[str, str]
 ) -> tuple[bool, str | None] | None:
     """Return whether an environment had sentinels, and its Secret; None: the files do not say."""
-    root = f"{tree.APPS}/{name}"
-    overlay = f"{root}/overlays/{environment}"
+    before = earlier.stateful_set(name, environment, found)
     try:
-        if text := found.get(f"{tree.CHARTS}/{name}/environments/{environment}.yaml"):
-            documents = yaml.load_all(text, Loader=tree.LOADER)
-            before = next(one for one in documents if one["kind"] == STATEFUL_SET.kind)
-        elif environment == chart.BASE or f"{overlay}/{tree.KUSTOMIZATION}" in found:
-            before = yaml.load(found[f"{root}/{tree.BASE}"], Loader=tree.LOADER)  # noqa: S506
-            for operation in yaml.safe_load(found.get(f"{overlay}/{tree.PATCH}", "[]")):
-                _patch(before, operation)
-        else:
-            return None
-        return hand_over.has_sentinels(before), hand_over.secret_of(before)
-    except (yaml.YAMLError, LookupError, TypeError, ValueError, AttributeError, StopIteration):
+        return (hand_over.has_sentinels(before), hand_over.secret_of(before)) if before else None
+    except (*earlier.UNREADABLE, StopIteration):
         return None  # edited by hand, which the plan says
-
-
-def _patch(manifest: Manifest, operation: Manifest) -> None:
-    """Apply one operation of a JSON patch, of those that an overlay has."""
-    *parents, last = (
-        part.replace("~1", "/").replace("~0", "~") for part in operation["path"].split("/")[1:]
-    )
-    place: Any = manifest
-    for part in parents:
-        place = place[int(part) if isinstance(place, list) else part]
-    key = int(last) if isinstance(place, list) else last
-    if operation["op"] == "remove":
-        del place[key]
-    else:
-        place[key] = operation["value"]

@@ -44,6 +44,9 @@ FORMAT_LINE = f"# format: {formats.FIRST}\n"
 """First line of the file of sums, with the format version of the whole tree. To sha256sum it is a
 comment."""
 
+ORIGIN = re.compile(r"(?m)^# spec: (.*)\n")
+"""Comment in the file of sums with the spec's path, which tells a rename from a second spec."""
+
 POLICY = "networkpolicy.yaml"
 
 Tree = Mapping[str, str]
@@ -91,6 +94,12 @@ def format_version(sums: str) -> int:
     """Return the format version of a tree, from the text of its file of sums."""
     match = re.search(r"(?m)^# format: ([0-9]{1,18})", sums)
     return int(match[1]) if match else formats.FIRST
+
+
+def origin_of(sums: str) -> str:
+    """Return the path of the spec from the text of a file of sums; empty: it is not recorded."""
+    match = ORIGIN.search(sums)
+    return match[1] if match else ""
 
 
 def file_digest(text: str) -> str:
@@ -293,7 +302,7 @@ class RenderPlan(Struct, frozen=True):
     sums_path: str
     sums: str
     problems: tuple[str, ...] = ()
-    """New servers that could not read the data of those they replace."""
+    """Why new servers would not get, or could not read, the data of those they replace."""
     notes: tuple[str, ...] = ()
     """New servers whose upgrade cannot be reverted, or may fail."""
     warnings: tuple[str, ...] = ()
@@ -318,7 +327,9 @@ def _edited(change: FileChange) -> str:
     return "    edited by hand: the edits would be lost" if change.edited else ""
 
 
-def plan(folder: str, rendered: Tree, sums_path: str, found: Mapping[str, str]) -> RenderPlan:
+def plan(
+    folder: str, rendered: Tree, sums_path: str, found: Mapping[str, str], origin: str = ""
+) -> RenderPlan:
     """Return what rendering changes.
 
     Args:
@@ -326,17 +337,20 @@ def plan(folder: str, rendered: Tree, sums_path: str, found: Mapping[str, str]) 
         rendered: The rendered files.
         sums_path: The path of the file of sums.
         found: The text of each existing file, of those rendered now and before.
+        origin: The path of the spec from the folder, to be recorded.
     """
     before = read_sums(found.get(sums_path, ""))
-    text = sums_text(rendered)
+    sums = sums_text(rendered)
+    text = f"{sums}# spec: {origin}\n" if origin else sums
     wanted = {**rendered, sums_path: text}
     changes = [
         _change(path, found.get(path), wanted.get(path), before.get(path), sums_path)
         for path in sorted(wanted.keys() | before.keys())
         if found.get(path) != wanted.get(path)
     ]
-    if len(changes) == 1 and FORMAT_LINE + found.get(sums_path, "") == text == changes[0].new:
-        changes = []  # a tree from before format versions is up to date without the line
+    recorded = ORIGIN.sub("", found.get(sums_path, ""))
+    if len(changes) == 1 and sums in {recorded, FORMAT_LINE + recorded}:
+        changes = []  # the comments alone do not outdate a tree
     problems, notes = _moves(sums_path, found, wanted)
     return RenderPlan(folder, tuple(changes), sums_path, text, problems, notes)
 

@@ -26,6 +26,7 @@ from sturdis.spec.forms import (
     Image,
     Key,
     Labels,
+    StorageClass,
     Subdomain,
 )
 from sturdis.spec.forms import Section as Section
@@ -60,9 +61,9 @@ class Storage(Section, frozen=True):
     """The volume of the append-only file, in a cluster."""
 
     storage_class: Annotated[
-        Subdomain | None,
+        StorageClass | None,
         Meta(
-            description="StorageClass of the volume; null: the cluster's default. Default "
+            description='StorageClass of the volume; null or "": the cluster\'s default. Default '
             "longhorn-replicated: there is only one Redis, so the storage keeps three copies "
             "(docs/decisions/kubernetes.md)."
         ),
@@ -82,6 +83,11 @@ class Storage(Section, frozen=True):
             "its size. Default none: the StatefulSet creates data-NAME-0."
         ),
     ] = None
+
+    def __post_init__(self) -> None:
+        """Read an empty class as Helm charts do; to Kubernetes it would mean no provisioning."""
+        if self.storage_class == "":
+            msgspec.structs.force_setattr(self, "storage_class", None)
 
 
 class Access(Section, frozen=True):

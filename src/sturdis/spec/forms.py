@@ -17,6 +17,8 @@ DNS_LABEL = "^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$"
 DNS_SUBDOMAIN = r"^[a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*$"
 """RFC 1123, as Kubernetes accepts most names; at most 253 characters."""
 
+SUBDOMAIN_OR_EMPTY = f"^$|{DNS_SUBDOMAIN}"
+
 SHORT_NAME = "^[a-z]([-a-z0-9]{0,50}[a-z0-9])?$"
 """RFC 1035, as Kubernetes accepts a Service's name, minus the suffix of a StatefulSet's
 revisions."""
@@ -72,5 +74,6 @@ LABEL_VALUE = f"^({_LABEL})?$"
 
 Image = Annotated[str, Meta(pattern=IMAGE_REFERENCE, max_length=512)]
 Subdomain = Annotated[str, Meta(pattern=DNS_SUBDOMAIN, max_length=253)]
+StorageClass = Annotated[str, Meta(pattern=SUBDOMAIN_OR_EMPTY, max_length=253)]
 Key = Annotated[str, Meta(pattern=QUALIFIED_NAME)]
 Labels = dict[Key, Annotated[str, Meta(pattern=LABEL_VALUE)]]

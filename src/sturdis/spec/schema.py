@@ -36,6 +36,7 @@ EXPECTED: Mapping[str, str] = {
     "characters",
     forms.DNS_LABEL: "lower-case letters, digits and inner hyphens, at most 63 characters",
     forms.DNS_SUBDOMAIN: "lower-case letters, digits, hyphens and dots, as in Kubernetes' names",
+    forms.SUBDOMAIN_OR_EMPTY: "lower-case letters, digits, hyphens and dots, or an empty string",
     forms.IMAGE_REFERENCE: "an image such as redis:8.2.10, optionally with a registry before it",
     forms.QUEUE_NAME: "the name of a queue, without a colon, which BullMQ does not allow",
     forms.ONE_WORD: "one word of printable ASCII",

@@ -79,8 +79,6 @@ def _of_value(key: str, schema: Schema) -> Schema:
     if key in NEVER_NULL and "anyOf" in schema:
         (form,) = (one for one in schema.pop("anyOf") if one != {"type": "null"})
         return {**schema, **form}
-    if key == "storage.class":  # other charts spell the cluster's default class ""
-        return schema | {"anyOf": [*schema["anyOf"], {"const": ""}]}
     if key == "pod.affinity":
         known = {name: {"type": "object"} for name in rules.AFFINITIES}
         return schema | {"properties": known, "additionalProperties": False}

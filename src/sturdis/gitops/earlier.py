@@ -1,0 +1,68 @@
+"""Reads what an earlier `render` wrote, as a Kustomize tree or as a chart.
+
+A file that was edited beyond recognition says nothing here; the plan reports the edit.
+"""
+
+from collections.abc import Mapping
+from typing import Any
+
+import yaml
+
+from sturdis.gitops import chart, tree
+from sturdis.manifests import STATEFUL_SET, Manifest
+
+UNREADABLE = (yaml.YAMLError, LookupError, TypeError, ValueError, AttributeError)
+
+
+def stateful_set(name: str, environment: str, found: Mapping[str, str]) -> Manifest | None:
+    """Return the StatefulSet of an environment; None: the files do not say."""
+    root = f"{tree.APPS}/{name}"
+    overlay = f"{root}/overlays/{environment}"
+    if environment != chart.BASE and f"{overlay}/{tree.KUSTOMIZATION}" not in found:
+        return of_chart(name, environment, found).get(STATEFUL_SET.kind)
+    try:
+        before: Manifest = _load(found[f"{root}/{tree.BASE}"])
+        for operation in _load(found.get(f"{overlay}/{tree.PATCH}", "[]")):
+            _patch(before, operation)
+    except UNREADABLE:
+        return of_chart(name, environment, found).get(STATEFUL_SET.kind)
+    return before
+
+
+def of_chart(name: str, environment: str, found: Mapping[str, str]) -> dict[str, Manifest]:
+    """Return the first object of each kind in an environment of the chart."""
+    text = found.get(f"{tree.CHARTS}/{name}/environments/{environment}.yaml", "")
+    try:
+        return {one["kind"]: one for one in reversed([*yaml.load_all(text, Loader=tree.LOADER)])}
+    except UNREADABLE:
+        return {}
+
+
+def selected_environment(name: str, files: Mapping[str, str]) -> str | None:
+    """Return the environment that the chart's values or the Application select, if any."""
+    try:
+        if text := files.get(f"{tree.CHARTS}/{name}/values.yaml"):
+            return str(_load(text)["environment"])
+        path = _load(files[f"{tree.APPS}/{name}.yaml"])["spec"]["source"]["path"]
+        return str(path.rpartition("/")[2])
+    except UNREADABLE:
+        return None
+
+
+def _load(text: str) -> Any:
+    return yaml.load(text, Loader=tree.LOADER)  # noqa: S506  a safe loader, in C
+
+
+def _patch(manifest: Manifest, operation: Manifest) -> None:
+    """Apply one operation of a JSON patch, of those that an overlay has."""
+    *parents, last = (
+        part.replace("~1", "/").replace("~0", "~") for part in operation["path"].split("/")[1:]
+    )
+    place: Any = manifest
+    for part in parents:
+        place = place[int(part) if isinstance(place, list) else part]
+    key = int(last) if isinstance(place, list) else last
+    if operation["op"] == "remove":
+        del place[key]
+    else:
+        place[key] = operation["value"]

@@ -1,0 +1,133 @@
+"""Finds the changes of a tree or a chart after which the server would not get its data."""
+
+from collections.abc import Iterator, Mapping
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis import servers
+from sturdis import spec as specs
+from sturdis.gitops import chart, earlier, tree
+from sturdis.gitops.tree import RenderPlan
+from sturdis.manifests import Manifest
+from sturdis.render import metadata, objects
+from sturdis.render.narrowing import narrowing_warnings
+from sturdis.servers import MoveVerdict
+from sturdis.spec import Spec
+from sturdis.spec.file import SpecFile
+
+MIGRATE = "sturdis migrate moves them (docs/move-or-scale.md)"
+
+ARCHIVER_REMOVED = "the archiver is removed, so the backups stop; archive.store keeps it"
+
+
+class _Server(Struct, frozen=True):
+    """The parts of a StatefulSet on which its data depend."""
+
+    place: str
+    """NAMESPACE/NAME."""
+    claim: str
+    """The claim of the first pod."""
+    creates_claim: bool
+    image: str
+    is_archived: bool
+
+
+def checked(
+    plan: RenderPlan, file: SpecFile, found: Mapping[str, str], rendered: tree.Tree
+) -> RenderPlan:
+    """Return the plan with what it does to each environment of the existing files."""
+    name, is_chart = file.base.spec.name, plan.sums_path == chart.sums_path(file)
+    deployments = dict(file.environments) or {chart.BASE: file.base}
+    pairs = [(one, one) for one in deployments]
+    old, new = (earlier.selected_environment(name, files) for files in (found, rendered))
+    if old and new and old != new:
+        pairs.append((old, new))
+        switched = f"the environment changes from {old} to {new}; --env or gitops.environment"
+        plan = replace(plan, warnings=(*plan.warnings, f"{switched} selects it"))
+    for old, new in pairs:
+        spec, label = deployments[new].spec, new if old == new else f"{old} to {new}"
+        before = _server(earlier.stateful_set(name, old, found))
+        after = _server(objects.deployment(spec)["statefulset.yaml"]) if before else None
+        if before and after:
+            plan = _with_data_checked(plan, label, before, after)
+            if is_chart or old != new:  # `tree.plan` has judged the images of each overlay
+                plan = with_images_judged(plan, before.image, after.image, f"{label}: ")
+        if before and is_chart:
+            policy = earlier.of_chart(name, old, found).get("NetworkPolicy")
+            plan = replace(plan, warnings=(*plan.warnings, *narrowing_warnings(spec, policy)))
+    return replace(plan, warnings=tuple(dict.fromkeys(plan.warnings)))
+
+
+def with_images_judged(plan: RenderPlan, old: str, new: str, prefix: str = "") -> RenderPlan:
+    """Return the plan with the problem or the note of a changed image."""
+    move = servers.judge(old, new)
+    if move.verdict is MoveVerdict.FORBIDDEN:
+        return replace(plan, problems=(*plan.problems, f"{prefix}{move.why}"))
+    return replace(plan, notes=(*plan.notes, f"{prefix}{move.why}")) if move.why else plan
+
+
+def renamed(plan: RenderPlan, origin: str, others: Mapping[str, str]) -> RenderPlan:
+    """Return the plan of a new tree or chart, with a problem if its spec had another name.
+
+    Args:
+        plan: The plan.
+        origin: The path of the spec, as the file of sums records it.
+        others: The folder of each deployment beside the new one, to the text of its sums.
+    """
+    for folder, sums in others.items():
+        if origin and tree.origin_of(sums) == origin:
+            problem = (
+                f"this spec was rendered as {folder}; under another name a second server starts "
+                f"on a new, empty volume, and the jobs stay with the first; {MIGRATE}"
+            )
+            plan = replace(plan, problems=(*plan.problems, problem))
+        elif not tree.origin_of(sums):
+            warning = f"if this replaces {folder}, the jobs stay with that server; {MIGRATE}"
+            plan = replace(plan, warnings=(*plan.warnings, warning))
+    return plan
+
+
+def too_old(*deployments: Spec) -> Iterator[str]:
+    """Yield a warning for each image that the start script refuses."""
+    for image in dict.fromkeys(map(specs.engine_image, deployments)):
+        if (server := servers.server_of(image)) and server.version < servers.OLDEST:
+            yield f"{image} will refuse to start: set engine.image to Redis 7.0 or newer, or Valkey"
+
+
+def _with_data_checked(plan: RenderPlan, label: str, before: _Server, after: _Server) -> RenderPlan:
+    if before.is_archived and not after.is_archived:
+        plan = replace(plan, warnings=(*plan.warnings, f"{label}: {ARCHIVER_REMOVED}"))
+    if before.place != after.place:
+        change = f"{before.place} becomes {after.place}, so a sync would remove the server and"
+    elif after.creates_claim and before.claim != after.claim:
+        change = "storage.existingClaim is gone, so a sync would"
+    else:
+        return plan
+    problem = (
+        f"{label}: {change} start one on another volume; the jobs are in the claim "
+        f"{before.claim}, and {MIGRATE}"
+    )
+    return replace(plan, problems=(*plan.problems, problem))
+
+
+def _server(stateful_set: Manifest | None) -> _Server | None:
+    if stateful_set is None:
+        return None
+    try:
+        meta, pod = stateful_set["metadata"], stateful_set["spec"]["template"]["spec"]
+        templates = stateful_set["spec"].get("volumeClaimTemplates", ())
+        claims = [f"{one['metadata']['name']}-{meta['name']}-0" for one in templates]
+        mounted = (one.get("persistentVolumeClaim") for one in pod["volumes"])
+        claims += [one["claimName"] for one in mounted if one]
+        return _Server(
+            place=f"{meta['namespace']}/{meta['name']}",
+            claim=claims[0],
+            creates_claim=bool(templates),
+            image=str(pod["containers"][0]["image"]),
+            is_archived=any(
+                one["name"] == metadata.RESTORING for one in pod.get("initContainers", ())
+            ),
+        )
+    except earlier.UNREADABLE:
+        return None
