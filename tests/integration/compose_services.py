@@ -110,7 +110,7 @@ class Engine:
         command = [
             *self.enter, "bwrap", "--unshare-all", "--share-net", "--die-with-parent",
             "--uid", user, "--gid", group, "--cap-drop", "ALL", "--bind", str(root), "/",
-            "--proc", "/proc", "--dev", "/dev", "--tmpfs", "/tmp", *self._mounts(model, service),
+            "--proc", "/proc", "--dev", "/dev", "--tmpfs", "/tmp", *self._mounts(model, service),  # noqa: S108
             "--remount-ro", "/", "--chdir", image.config.folder or "/", *words,
         ]  # fmt: skip
         given = {key: value for key, value in service.get("environment", {}).items() if value}

@@ -4,6 +4,7 @@ import json
 from pathlib import Path
 
 import pytest
+import yaml
 
 from tests.integration.running import sturdis
 
@@ -62,3 +63,14 @@ def test_a_lost_archiver_another_environment_and_an_old_server_are_warned_of(ren
     assert "prod: the archiver is removed" in done.stderr
     assert "changes from stage to prod" in done.stderr
     assert "no way back" in done.stdout
+
+
+def test_a_chart_warns_of_a_narrower_network_policy(home):
+    (home / "sturdis.yaml").write_text("access: {networkPolicy: true}")
+    sturdis("render", "--helm", "-o", "out")
+    path = home / "out/charts/redis/environments/prod.yaml"
+    objects = list(yaml.safe_load_all(path.read_text()))
+    (policy,) = (one for one in objects if one["kind"] == "NetworkPolicy")
+    policy["spec"]["ingress"].append({"ports": [{"port": "metrics"}]})  # as early releases had it
+    path.write_text(yaml.safe_dump_all(objects))
+    assert "gets narrower" in sturdis("render", "--helm", "-o", "out", "--check").stderr
