@@ -79,6 +79,7 @@ def test_an_edited_file_is_not_lost_without_a_yes(spec):
     sturdis("render", "-o", "out")
     edited = spec / "out" / BASE / "service.yaml"
     edited.write_text(edited.read_text() + "# mine\n")
+    assert sturdis("render", "-o", "out", "--check").returncode == 1
     before = files(spec / "out")
     (spec / "sturdis.yaml").write_text(SPEC + "persistence: {fsync: always}\n")
     refused = sturdis("render", "-o", "out")

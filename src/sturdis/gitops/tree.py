@@ -349,7 +349,7 @@ def plan(
         if found.get(path) != wanted.get(path)
     ]
     recorded = ORIGIN.sub("", found.get(sums_path, ""))
-    if len(changes) == 1 and sums in {recorded, FORMAT_LINE + recorded}:
+    if [one.path for one in changes] == [sums_path] and sums in {recorded, FORMAT_LINE + recorded}:
         changes = []  # the comments alone do not outdate a tree
     problems, notes = _moves(sums_path, found, wanted)
     return RenderPlan(folder, tuple(changes), sums_path, text, problems, notes)
