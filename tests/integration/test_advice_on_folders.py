@@ -151,7 +151,7 @@ def test_data_that_another_manifest_leads_is_told_beside_the_usual_one(tmp_path)
     (data / "server.log").unlink()
     with running("--server", "embedded", "--data", str(data)) as up:
         assert "other.aof.manifest lists other data" in up.ready["note"]
-    assert "other.aof.manifest leads" in sturdis("doctor", "--data", str(data)).stdout
+    assert "other.aof.manifest lists" in sturdis("doctor", "--data", str(data)).stdout
 
 
 def _is_rewritten(up: Up) -> bool:
