@@ -314,3 +314,25 @@ def test_a_key_of_the_wrong_type_goes_before_the_workers_that_it_stopped():
     check = KeyCheck([Problem(Kind.KEY_TYPE, MAILS, 1, ("stalled",))])
     cause, symptom = found(sight(queues=queue(IDLE), check=check))
     assert (cause.id, symptom.do.startswith("first do as keys.type")) == ("keys.type", True)
+
+
+@pytest.mark.parametrize(
+    ("address", "age", "count"),
+    [("10.0.0.7:1", 30, 1), ("10.0.0.7:1", 59, 0), ("10.0.0.8:1", 30, 0)],
+)
+def test_a_second_worker_that_a_host_started_later_is_a_note(address, age, count):
+    pair = [replace(WORKER, age=60), replace(WORKER, address=address, age=age)]
+    seen = sight(queues=queue(CALM), clients=pair)
+    assert (ids(seen), sum("two workers" in note for note in notes(seen))) == ([], count)
+
+
+@pytest.mark.parametrize(("address", "names"), [("10.0.0.7:1", []), ("b:1", ["clients.contract"])])
+def test_a_worker_of_bull_may_have_its_name_on_another_connection(address, names):
+    fetching = client(address=address, command="brpoplpush", flags="b")
+    served = queue(replace(CALM, has_settings=False, counts={"active": 1}))
+    assert ids(sight(queues=served, clients=[PRODUCER, fetching])) == names
+
+
+def test_at_full_memory_a_name_is_all_that_a_worker_can_show():
+    full = healthy.INFO | {"used_memory": "2000000", "maxmemory": "1000000"}
+    assert "workers.refused" in ids(sight(queues=queue(OF_BULL), clients=[PRODUCER], after=full))

@@ -245,6 +245,15 @@ const incidents = {
     for (const n of [0, 1, 2]) await queue.add('job', { n });
     return () => void new v5.Worker(name, async (job) => void entry.done.push(job.data.n), { connection, prefix: 'shop:bull' });
   },
+  async swallowing(name) {
+    const it = incident(name);
+    await it.work(async (job) => {
+      if (job.data.n === 2) throw new Error('once');
+      return job.data.n ? { success: false } : { error: null };
+    });
+    await it.add(3, { backoff: 1000 });
+    await until(() => it.count('failed'));
+  },
   async healthy(name) {
     const it = incident(name);
     const flaky = async (job) => { if (job.data.n % 7 === 6 && !job.attemptsMade) throw new Error('again'); await it.done(job); };

@@ -149,6 +149,13 @@ def test_only_the_misspelled_option_is_pointed_out(scene):
     ]
 
 
+def test_failures_that_are_not_retried_are_notes(scene):
+    told = " ".join(note for note in scene.found.notes if note.startswith("bull:swallowing"))
+    assert "job 3 has failed without a retry" in told
+    assert "1 of the last 2 completed jobs returned what looks like an error (2)" in told
+    assert about(scene.found, "swallowing") == []
+
+
 def test_both_exporters_find_the_stuck_parent_and_the_dead_scheduler(scene):
     assert scene.metrics == {
         "stuck": ["stuck bull:flow"], "parents": ["flow"],

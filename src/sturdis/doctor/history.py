@@ -21,6 +21,8 @@ class Event(Struct, frozen=True):
     job: str = ""
     detail: str = ""
     """The error of a failure, the id of a deduplication, or else the job's previous state."""
+    returns_error: bool = False
+    """Whether a completed job's result looks like an error: `{"success": false}`."""
 
 
 class Job(Struct, frozen=True):
@@ -49,6 +51,8 @@ class Job(Struct, frozen=True):
     """Whether it stays when it has completed."""
     options: frozenset[str] = frozenset()
     """The names of its options that have a value. Both libraries also store unknown ones."""
+    may_retry: bool = True
+    """Whether its options allow more than one attempt."""
 
     @property
     def has_lock_error(self) -> bool:

@@ -64,6 +64,7 @@ def queue_notes(activity: ServerActivity, commands: Commands) -> tuple[str, ...]
     notes = [one for _queue, one in _findings(activity, commands) if isinstance(one, str)]
     if (more := len(notes) - NOTES_SHOWN) > 0:
         notes[NOTES_SHOWN:] = [f"{more} more notes on queues are not shown"]
+    notes += workers.second_workers(queues, activity)
     unused = activity.unused_by_producers
     if unused and activity.coverage.is_complete and not any(one.after.counter for one in queues):
         notes.append(
@@ -296,7 +297,12 @@ def diagnose_clients(activity: ServerActivity, commands: Commands) -> Iterator[D
     yield from _churn(activity, commands)
     yield from _leak(clients, commands)
     yield from _unread(clients, commands)
-    yield from _nameless(clients, commands)
+    # Early releases of Bull 3 name another connection of a worker than the one that fetches.
+    queues = activity.queues if isinstance(activity.queues, Sequence) else ()
+    of_bull = (activity.workers_of(one.queue) for one in queues if one.after.is_of_bull)
+    hosts = {client.host for named in of_bull for client in named}
+    others = [one for one in clients if one.host not in hosts or one.command != "brpoplpush"]
+    yield from _nameless(others, commands)
 
 
 def _churn(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:

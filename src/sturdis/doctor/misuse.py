@@ -24,8 +24,8 @@ OF_OTHER_LIBRARIES = {"retries": "attempts", "maxRetries": "attempts", "cron": "
 
 OF_WORKERS = ("concurrency", "limiter", "lockDuration", "maxStalledCount", "stalledInterval")
 
-LOST_LOCK_SECONDS = 3600
-"""How long a job that a worker could not finish is reported."""
+RECENT_SECONDS = 3600
+"""For how long the end of a job is reported."""
 
 MOVES_ITSELF = (
     "the processor calls moveToCompleted() or moveToFailed(), which also fetches a job that nobody "
@@ -46,6 +46,7 @@ def diagnose(queue: QueueSamples) -> Iterator[Diagnosis | str]:
     if mistakes:
         shown = (f"job {printable(job)} {what}" for what, job in islice(mistakes.items(), SHOWN))
         yield f"{queue.name}: {'; '.join(shown)}"
+    yield from _swallowed(queue, history)
     yield from _not_finished(queue, [job for job in jobs if _is_recent_lock_error(job)])
 
 
@@ -57,6 +58,8 @@ def _mistakes(job: Job, *, is_of_bull: bool) -> Iterator[str]:
             yield f"has the option {name}, which has no effect on a job: give it to the worker"
         elif meant := _meant(name):
             yield f"has the option {printable(name)}, which has no effect, unlike {meant}"
+    if "backoff" in job.options and job.error and not (job.may_retry or job.has_lock_error):
+        yield "has failed without a retry: its backoff needs attempts above 1"
     if "repeat" in job.options and not job.is_scheduled:
         yield (
             "has the option repeat, but no scheduler added it: addBulk() and flows run it only "
@@ -71,8 +74,17 @@ def _meant(name: str) -> str | None:
     return by_lower[close[0]] if close else OF_OTHER_LIBRARIES.get(name)
 
 
+def _swallowed(queue: QueueSamples, history: History) -> Iterator[str]:
+    completed = [one for one in history.of_kind("completed") if one.age < RECENT_SECONDS]
+    if jobs := [one.job for one in completed if one.returns_error]:
+        yield (
+            f"{queue.name}: {len(jobs)} of the last {len(completed)} completed jobs returned what "
+            f"looks like an error ({some(set(jobs))}); a job fails and is retried only if it throws"
+        )
+
+
 def _is_recent_lock_error(job: Job) -> bool:
-    is_recent = job.started is not None and job.started < LOST_LOCK_SECONDS
+    is_recent = job.started is not None and job.started < RECENT_SECONDS
     return job.has_lock_error and is_recent and not job.stalls
 
 

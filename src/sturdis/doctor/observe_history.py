@@ -1,6 +1,7 @@
 """Reads the recent past of queues: their newest events, and a few jobs of each state."""
 
 import math
+import re
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain, islice
@@ -43,6 +44,11 @@ FIELDS = (
 )  # fmt: skip
 """Fields of a job. BullMQ 5 shortened the names of the two counters."""
 
+ERROR_RESULT = re.compile(
+    rb'\{"(?:(?:success|ok)":false|status":"(?:error|failed)"|error":(?:\{|"[^"]))'
+)
+"""The beginning of a return value that reports a failure."""
+
 NO_KEY = -2
 """The reply of PTTL for a key that does not exist."""
 
@@ -51,6 +57,7 @@ class _Options(Struct, rename="camel"):
     """The few options of a job that matter here."""
 
     delay: float | None = None
+    attempts: object = None
     job_id: object = None
     remove_on_complete: object = None
 
@@ -172,7 +179,10 @@ def _event(entry: Reply, now_ms: int) -> Event | None:
             age = _age(stamp.partition(b"-")[0], now_ms) or 0.0
             details = (fields.get(name) for name in (b"failedReason", b"deduplicationId", b"prev"))
             kind, job = (text(fields.get(name, b"")) for name in (b"event", b"jobId"))
-            return Event(age, kind, job, shortened(text(next(filter(None, details), b""))))
+            result = fields.get(b"returnvalue")
+            is_error = isinstance(result, bytes) and ERROR_RESULT.match(result) is not None
+            detail = shortened(text(next(filter(None, details), b"")))
+            return Event(age, kind, job, detail, returns_error=is_error)
     return None
 
 
@@ -233,6 +243,7 @@ def _job(job: str, replies: Sequence[Reply], now_ms: int, due: float | None) -> 
         expiry=None if left == math.inf else left,
         has_custom_id=options.job_id is not None and not is_scheduled(job),
         is_kept=options.remove_on_complete is not True,
+        may_retry=options.attempts not in (None, 0, 1),
         options=_option_names(fields["opts"]),
     )
 

@@ -333,11 +333,8 @@ LEFTOVER_SECONDS, LEFTOVER_FACTOR = 600, 10
 
 def odd_ones(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
     """Yield a note on workers that differ from the rest: they may take jobs unnoticed."""
-    named = activity.workers_of(queue.queue)
-    # Bull 3 names three connections of a worker, and those of producers.
-    fetching = [one for one in named if one.has_fetched]
-    workers = sorted(fetching or named, key=lambda one: -(one.age or 0))
-    reads = {one.command for one in fetching}
+    workers = _oldest_first(queue, activity)
+    reads = {one.command for one in workers if one.has_fetched}
     if "bzpopmin" in reads and len(reads) > 1:
         yield f"{queue.name}: workers of BullMQ 5 or later share it with older ones, or Bull's"
     elif old := _leftovers(workers):
@@ -348,6 +345,42 @@ def odd_ones(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
             + f", the others for at most {lasting(workers[len(old)].age or 0)}; if it is a "
             "leftover, it takes a share of the jobs"
         )
+
+
+APART_SECONDS = 4
+"""Workers that connect this far apart were not started together."""
+
+
+def second_workers(queues: Sequence[QueueSamples], activity: ServerActivity) -> Iterator[str]:
+    """Yield one note on queues with two workers of one host: often one is a forgotten process."""
+    pairs = {
+        queue.name: workers
+        for queue in queues
+        if _started_apart(workers := _oldest_first(queue, activity)) and not _leftovers(workers)
+    }
+    if pairs:
+        name = min(pairs)
+        old, new = pairs[name]
+        more = f" and {len(pairs) - 1} more" if len(pairs) > 1 else ""
+        yield (
+            f"{name}{more}: two workers of one host share the jobs, connected for "
+            f"{lasting(old.age or 0)} ({old.address}) and {lasting(new.age or 0)}; if jobs "
+            "complete without reaching your code, end the one that is not meant"
+        )
+
+
+def _started_apart(workers: Sequence[Client]) -> bool:
+    match workers:
+        case [old, new]:
+            return old.host == new.host and (old.age or 0) - (new.age or 0) >= APART_SECONDS
+    return False
+
+
+def _oldest_first(queue: QueueSamples, activity: ServerActivity) -> list[Client]:
+    """Return one connection for each worker: Bull 3 names three, and those of producers."""
+    named = activity.workers_of(queue.queue)
+    fetching = [one for one in named if one.has_fetched]
+    return sorted(fetching or named, key=lambda one: -(one.age or 0))
 
 
 def _leftovers(workers: Sequence[Client]) -> Sequence[Client]:
