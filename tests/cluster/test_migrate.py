@@ -125,7 +125,8 @@ class Moving:
         yield
         with self.server() as address:
             account = loads.account(address, log)
-        assert account.fates == {Fate.PROCESSED: account.asked}
+        # ioredis does not resend a transaction, such as a flow, whose connection closes.
+        assert account.fates == {Fate.PROCESSED: account.asked - account.unpromised.in_doubt}
         assert (account.duplicates, account.done_twice) == ({}, 0)
 
     def _from_pod(self, made: LoadPods, language: str) -> Address:
