@@ -37,9 +37,6 @@ MOST_CPU = 115
 MOST_TIME = 120
 """Per cent of the time in which the server loads the same files."""
 
-MOST_TIME_OF_SMALL = 250
-"""The same below 1 GB, where starting Python and its scratch server take as long as the load."""
-
 MOST_RESTORE_CPU = 200
 """Per cent of the CPU time of that load, for Sturdis and its scratch server."""
 
@@ -171,10 +168,9 @@ def restores(server: str, megabytes: int) -> bool:
     ours = percent(lambda one: one.to_server.cpu / one.loading.cpu)
     theirs = percent(lambda one: one.target_cpu / one.loading.cpu)
     peak = max(cost.megabytes for one in trials for cost in (one.to_folder, one.to_server))
-    most_time = MOST_TIME if megabytes >= max(MEGABYTES) else MOST_TIME_OF_SMALL
     into = f"CPU of a restore into a server (which itself takes {theirs:.0f} %), over that load"
     return all([
-        at_most("time of a restore into a folder, over the load alone", wall, most_time, "%"),
+        at_most("time of a restore into a folder, over the load alone", wall, MOST_TIME, "%"),
         at_most(into, ours, MOST_RESTORE_CPU, "%"),
         at_most("peak memory of restore", peak, MOST_MEMORY, "MB"),
         at_most("peak memory of archive log", log.megabytes, MOST_MEMORY, "MB"),
