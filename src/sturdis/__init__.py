@@ -1,3 +1,7 @@
 """A reliable Redis for BullMQ: run it, verify it, and know what a fault can cost."""
 
-__version__ = "0.1.0"
+from sturdis import former
+
+__version__ = "0.2.0"
+
+former.install()

@@ -46,13 +46,20 @@ def test_a_user_of_the_library_of_71b5e86_gets_what_it_got_then():
 def test_each_moved_name_is_todays_object_and_warns_its_user():
     for module, names in former.moved().items():
         imported = importlib.import_module(module)  # without a warning: those are errors here
-        for name, (home, current) in names.items():
+        for name in names.keys() - {former.ALL}:
+            home, current = former.today(module, name)
             with warnings.catch_warnings(record=True, action="always") as caught:
                 value = getattr(imported, name)
             assert value is getattr(importlib.import_module(home), current)
             assert [(one.category, one.filename) for one in caught] == [
                 (DeprecationWarning, __file__)
             ]
+
+
+def test_a_former_module_gives_all_its_names_to_an_import_of_everything():
+    program = "from sturdis.core.errors import *; print(SturdisError.__module__)"
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True)
+    assert done.stdout == b"sturdis.errors\n"
 
 
 def test_the_warning_names_the_new_place():

@@ -31,8 +31,8 @@ def present_fields(tmp_path_factory):
     return set(tour.entries(Today(tmp_path_factory.mktemp("tour"))))
 
 
-def test_both_early_releases_are_recorded():
-    assert {"71b5e86", "109b777"} <= set(releases.RELEASES)
+def test_the_early_releases_are_recorded():
+    assert {"71b5e86", "109b777", "b8210ee"} <= set(releases.RELEASES)
 
 
 @each_release

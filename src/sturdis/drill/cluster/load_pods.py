@@ -55,6 +55,7 @@ LIBRARY_FILES = (
     "drill/load/python_bullmq.py",
     "errors.py",
     "formats.py",
+    "former/__init__.py",
     "local/__init__.py",
     "local/files.py",
     "redaction.py",
