@@ -8,7 +8,7 @@ from sturdis.bullmq.queues import DELAY_UNIT
 from sturdis.exports import fates, inventory, retention
 from sturdis.exports.fates import Evidence, LastEvent
 from sturdis.exports.records import DATA, RECORD, Listing, Progress, Record, object_name, time_of
-from sturdis.queues.export_format import JobLine
+from sturdis.jobs.export_format import JobLine
 from sturdis.restore.lost_jobs import Policy
 
 TIMES = st.integers(1_700_000_000_000, 1_700_000_000_040)

@@ -13,7 +13,7 @@ from sturdis.archive.deletions import Detector
 from sturdis.archive.layout import Segment, SegmentHead
 from sturdis.archive.stream_commands import StreamCommand, Unit, commands, units
 from sturdis.bullmq.queues import Queue
-from sturdis.queues.export_format import JobLine
+from sturdis.jobs.export_format import JobLine
 from sturdis.redis.client import packed
 from sturdis.restore.history import History
 from sturdis.restore.lost_jobs import LostJobs, Policy

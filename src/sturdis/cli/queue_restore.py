@@ -160,7 +160,7 @@ def _plan(server: str, saved: "Saved", where: "Mapping[Queue, Queue]", db: int) 
 
 
 def _notes(saved: "Saved", *, again: bool) -> "Iterator[str]":
-    from sturdis.queues.export_format import STAYS_IN_QUEUE, WHOLE
+    from sturdis.jobs.export_format import STAYS_IN_QUEUE, WHOLE
 
     if WHOLE in saved.reasons:
         yield "jobs that have finished since the export and are no longer kept will run again"

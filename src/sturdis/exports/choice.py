@@ -16,8 +16,8 @@ from sturdis.errors import ArchiveError
 from sturdis.exports import live, recover, retention, storage
 from sturdis.exports.records import Listing, Loss, QueueState, Record
 from sturdis.exports.recover import Options, destination
+from sturdis.jobs.export_format import ORPHANED, JobLine, to_bytes
 from sturdis.queues import restore_file
-from sturdis.queues.export_format import ORPHANED, JobLine, to_bytes
 from sturdis.queues.spill import spill
 from sturdis.redis import queues
 from sturdis.redis.client import Link

@@ -7,8 +7,8 @@ from sturdis.bullmq.queues import Queue
 from sturdis.exports import live, retention
 from sturdis.exports.fates import Evidence, LastEvent
 from sturdis.exports.records import QueueState, event_order
+from sturdis.jobs.export_format import to_bytes, to_text
 from sturdis.local import clock
-from sturdis.queues.export_format import to_bytes, to_text
 from sturdis.redis.client import Link, ask
 from sturdis.replies import Reply, strings
 

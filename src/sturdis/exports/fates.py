@@ -6,7 +6,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.bullmq.queues import DELAY_UNIT, FINISHED
-from sturdis.queues.export_format import ORPHANED, JobLine
+from sturdis.jobs.export_format import ORPHANED, JobLine
 from sturdis.restore.lost_jobs import INTERRUPTED, Policy
 
 Fate = Literal["lost", "unknown", "interrupted", "ran", "expired", "removed", "reused"]

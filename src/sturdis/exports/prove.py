@@ -13,9 +13,9 @@ from sturdis.errors import ArchiveError, ServerError
 from sturdis.exports import storage
 from sturdis.exports.records import Record
 from sturdis.exports.taking import Checkpoint
+from sturdis.jobs.export_format import ORPHANED
 from sturdis.local import binaries, clock
 from sturdis.queues import restore
-from sturdis.queues.export_format import ORPHANED
 from sturdis.redis import queues
 from sturdis.redis.client import Link
 from sturdis.restore.run import temporary_folder

@@ -19,8 +19,7 @@ from sturdis.bullmq.queues import FINISHED, Pause, Queue
 from sturdis.exports import events, fates, storage
 from sturdis.exports.events import Events
 from sturdis.exports.records import QueueState, Record
-from sturdis.queues import jobs, log, pausing, restore_file
-from sturdis.queues.export_format import (
+from sturdis.jobs.export_format import (
     LISTED,
     End,
     Header,
@@ -33,6 +32,7 @@ from sturdis.queues.export_format import (
     to_bytes,
     to_text,
 )
+from sturdis.queues import jobs, log, pausing, restore_file
 from sturdis.queues.restore_conflicts import Conflict
 from sturdis.queues.restore_file import queue_of
 from sturdis.queues.restore_target import BATCH, Destination, Entry, batches

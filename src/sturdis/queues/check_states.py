@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from sturdis.bullmq import layout, schedulers
 from sturdis.bullmq.keys import is_marker
 from sturdis.bullmq.queues import FINISHED, Queue, QueueSnapshot
+from sturdis.jobs.export_format import SCORED
 from sturdis.queues.check_index import Index, Topic
-from sturdis.queues.export_format import SCORED
 from sturdis.queues.export_jobs import LISTS
 from sturdis.queues.export_read import scan_members
 from sturdis.queues.list_walk import ListWalk

@@ -9,9 +9,9 @@ from sturdis.bullmq.layout import SCHEDULED
 from sturdis.bullmq.problems import Kind
 from sturdis.bullmq.queues import Queue, QueueSnapshot
 from sturdis.bullmq.schedulers import judge
+from sturdis.jobs.export_format import SCORED
 from sturdis.local import clock
 from sturdis.queues import jobs
-from sturdis.queues.export_format import SCORED
 from sturdis.queues.export_jobs import LISTS
 from sturdis.redis import schedulers, search
 from sturdis.redis.client import Link, ask

@@ -16,8 +16,8 @@ from sturdis.bullmq import layout
 from sturdis.bullmq.keys import common_prefix, is_marker
 from sturdis.bullmq.layout import Role
 from sturdis.bullmq.queues import Queue
-from sturdis.queues.export_file import ExportFile
-from sturdis.queues.export_format import ORPHANED, WHOLE, WHOLE_FORMAT, JobLine, to_bytes, to_text
+from sturdis.jobs.export_file import ExportFile
+from sturdis.jobs.export_format import ORPHANED, WHOLE, WHOLE_FORMAT, JobLine, to_bytes, to_text
 from sturdis.queues.export_index import Index, Ranked
 from sturdis.queues.export_read import BATCH, ReadJob, read_jobs
 from sturdis.queues.list_walk import ListWalk

@@ -14,7 +14,7 @@ from msgspec import Struct
 from sturdis.bullmq import layout
 from sturdis.bullmq.layout import RedisType
 from sturdis.bullmq.queues import FINISHED, Queue
-from sturdis.queues.export_format import SCORED, to_text
+from sturdis.jobs.export_format import SCORED, to_text
 from sturdis.redis.client import Link, ask
 from sturdis.replies import Command, Reply, count, strings
 

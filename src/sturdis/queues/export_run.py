@@ -9,9 +9,9 @@ from sturdis.bullmq import layout
 from sturdis.bullmq.coverage import WHOLE, Coverage
 from sturdis.bullmq.layout import Role
 from sturdis.bullmq.queues import Queue, QueueSnapshot
+from sturdis.jobs.export_file import ExportFile
+from sturdis.jobs.export_format import KeyLine, QueueLine, SchedulerLine, Source, to_text
 from sturdis.queues import export_index, jobs
-from sturdis.queues.export_file import ExportFile
-from sturdis.queues.export_format import KeyLine, QueueLine, SchedulerLine, Source, to_text
 from sturdis.queues.export_jobs import JobExporter, Tally
 from sturdis.queues.export_read import expiry, read_keys, scan_members, to_fields
 from sturdis.queues.spill import spill

@@ -8,12 +8,12 @@ from msgspec import Struct, field
 
 from sturdis.bullmq.problems import Kind
 from sturdis.bullmq.queues import SPARE_IDS, Queue
+from sturdis.jobs.export_format import FIX, ORPHANED, SCORED, to_text
 from sturdis.local import clock
 from sturdis.queues import jobs, repair_abandoned, repair_cases, scripts
 from sturdis.queues.check import Checked
 from sturdis.queues.check_index import Finding
 from sturdis.queues.export import Export
-from sturdis.queues.export_format import FIX, ORPHANED, SCORED, to_text
 from sturdis.queues.export_jobs import LISTS
 from sturdis.queues.list_walk import ListWatch
 from sturdis.queues.lists import ListCursor

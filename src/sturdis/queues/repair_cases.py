@@ -9,9 +9,9 @@ from sturdis.bullmq import invariants, layout, schedulers
 from sturdis.bullmq.layout import RedisType
 from sturdis.bullmq.problems import Kind
 from sturdis.bullmq.queues import Queue
+from sturdis.jobs.export_format import SCORED, SavedKey, to_bytes, to_text
 from sturdis.queues import export_read
 from sturdis.queues.check_index import Finding
-from sturdis.queues.export_format import SCORED, SavedKey, to_bytes, to_text
 from sturdis.redis import flows
 from sturdis.redis.client import Link, ask
 from sturdis.replies import Reply, strings, text

@@ -10,8 +10,7 @@ from msgspec import Struct, field
 
 from sturdis.bullmq.queues import FINISHED, Queue
 from sturdis.errors import UsageError
-from sturdis.queues import history, jobs, repair_undo, restore_file, restore_lists
-from sturdis.queues.export_format import (
+from sturdis.jobs.export_format import (
     LISTED,
     STAYS_IN_QUEUE,
     WHOLE,
@@ -22,6 +21,7 @@ from sturdis.queues.export_format import (
     SchedulerLine,
     to_bytes,
 )
+from sturdis.queues import history, jobs, repair_undo, restore_file, restore_lists
 from sturdis.queues.restore_conflicts import Conflict, JobKey, Renames, flow_members, key_of
 from sturdis.queues.restore_file import KeptJobs, Saved, queue_of, read
 from sturdis.queues.restore_target import BATCH, Destination, Entry, SavedJob, batches

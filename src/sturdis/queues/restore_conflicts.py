@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from sturdis.bullmq import layout
 from sturdis.bullmq.queues import Queue
-from sturdis.queues.export_format import LISTED, JobLine, KeyLine
+from sturdis.jobs.export_format import LISTED, JobLine, KeyLine
 from sturdis.queues.restore_file import queue_of
 
 JobKey = tuple[int | None, str]

@@ -11,8 +11,8 @@ from msgspec import Struct, field
 from sturdis.bullmq.keys import Numbers
 from sturdis.bullmq.queues import Queue
 from sturdis.errors import UsageError
-from sturdis.queues import export_format
-from sturdis.queues.export_format import (
+from sturdis.jobs import export_format
+from sturdis.jobs.export_format import (
     FIX,
     LINE_LIMIT,
     LISTED,

@@ -8,7 +8,7 @@ import secrets
 import sqlite3
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
-from sturdis.queues.export_format import to_bytes
+from sturdis.jobs.export_format import to_bytes
 from sturdis.queues.list_walk import ListWalk
 from sturdis.queues.restore_target import Action, Destination, Entry, batches
 from sturdis.redis import queues

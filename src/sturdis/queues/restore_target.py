@@ -9,8 +9,7 @@ from msgspec import Struct
 
 from sturdis.bullmq import layout
 from sturdis.bullmq.queues import FINISHED, Queue
-from sturdis.queues import scripts
-from sturdis.queues.export_format import (
+from sturdis.jobs.export_format import (
     LISTED,
     ORPHANED,
     WHOLE,
@@ -20,6 +19,7 @@ from sturdis.queues.export_format import (
     SchedulerLine,
     to_bytes,
 )
+from sturdis.queues import scripts
 from sturdis.queues.jobs import DEDUPLICATION, MORE
 from sturdis.queues.restore_file import priority_of, queue_of
 from sturdis.redis import queues

@@ -15,7 +15,7 @@ from sturdis.archive.stream_commands import DELETES, Write, members_of
 from sturdis.bullmq import layout
 from sturdis.bullmq.layout import Role
 from sturdis.bullmq.queues import FINISHED
-from sturdis.queues.export_format import (
+from sturdis.jobs.export_format import (
     LISTED,
     ORPHANED,
     SCORED,

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from sturdis.bullmq import layout
 from sturdis.bullmq.queues import FINISHED, Queue
-from sturdis.queues.export_format import (
+from sturdis.jobs.export_format import (
     WHOLE,
     WHOLE_FORMAT,
     JobLine,

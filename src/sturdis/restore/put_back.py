@@ -10,8 +10,8 @@ from pathlib import Path
 from msgspec import Struct, field
 
 from sturdis.bullmq.queues import Queue
+from sturdis.jobs.export_format import JobLine, to_bytes
 from sturdis.queues import restore, restore_file, scripts
-from sturdis.queues.export_format import JobLine, to_bytes
 from sturdis.queues.list_walk import ListWalk
 from sturdis.queues.restore import Restored, Saved
 from sturdis.queues.restore_conflicts import Conflict, JobKey, Renames, flow_members, key_of

@@ -20,8 +20,9 @@ from sturdis.archive.store import Store, open_store
 from sturdis.archive.stream_commands import Unit, units
 from sturdis.bullmq.queues import Queue, at_base
 from sturdis.errors import OutputError
-from sturdis.queues import export_format, export_run, jobs, restore_file
-from sturdis.queues.export_format import End, Header, JobLine, QueuePart, Source, encode, to_text
+from sturdis.jobs import export_format
+from sturdis.jobs.export_format import End, Header, JobLine, QueuePart, Source, encode, to_text
+from sturdis.queues import export_run, jobs, restore_file
 from sturdis.queues.restore_conflicts import Conflict, JobKey, Renames
 from sturdis.redis import queues
 from sturdis.redis.client import Link

@@ -9,8 +9,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from sturdis.errors import OutputError
-from sturdis.queues.export import sync_folder
-from sturdis.queues.export_format import End, Header, QueuePart, Source, encode
+from sturdis.jobs.export_format import End, Header, QueuePart, Source, encode
 
 
 class ExportFile(AbstractContextManager["ExportFile"]):
@@ -71,3 +70,12 @@ class ExportFile(AbstractContextManager["ExportFile"]):
                 why=error.strerror or str(error),
                 do="name another file with --output FILE",
             ) from error
+
+
+def sync_folder(folder: Path) -> None:
+    """Make the names in a folder durable."""
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
