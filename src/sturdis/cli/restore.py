@@ -41,6 +41,9 @@ SHOWN = 10
 SHOWN_GAPS = 3
 """Gaps that are printed."""
 
+SHOWN_FLUSHES = 3
+"""Flushes that are named beside the one that was chosen."""
+
 _QUEUE_OPTIONS = ("include_removed", "new_ids", "rerun_active", "release")
 
 
@@ -178,13 +181,16 @@ def _resolve(
 
     from sturdis.archive import segments
     from sturdis.archive.store import open_store
-    from sturdis.restore import plan, points, times
+    from sturdis.restore import plan, points, run, times
 
     store = open_store(typed.store)
     chains = segments.chains(store)
     points.refuse_time_of_day(store, chains, typed.moment)
+    deleted_jobs = run.flush_check(typed.store, typed.server, show_copying, queues)
     try:
-        found = points.resolve(store, chains, wanted, queues, show_copying)
+        found = points.resolve(
+            store, chains, wanted, queues, show_copying, deleted_jobs=deleted_jobs
+        )
     except points.AmbiguousError as error:
         if typed.yes or output.json or not cli_output.can_ask():
             raise
@@ -194,6 +200,7 @@ def _resolve(
             output.aside(f"{number:>3}  {times.shown(one.time_ms)}  {one}")
         numbers = click.IntRange(1, len(choices))
         found = choices[click.prompt("Go back to before which?", type=numbers, err=True) - 1]
+    _name_other_flushes(output, found)
     if isinstance(found.point, plan.AtTime) and found.point.time_ms > clock.now_ms():
         effect = "nothing was deleted after it" if queues else "this is the same as --to latest"
         output.warning(f"{times.shown(found.point.time_ms)} is in the future: {effect}")
@@ -203,6 +210,22 @@ def _resolve(
         )
         return replace(found, earlier=earlier)
     return found
+
+
+def _name_other_flushes(output: Output, found: "Resolved") -> None:
+    from sturdis.restore import times
+
+    # Those that may have deleted jobs matter most, so they stay when the list is cut.
+    others = sorted(found.other_flushes, key=lambda one: one.deleted_jobs is None)
+    for one in others[-SHOWN_FLUSHES:]:
+        effect = "it deleted no jobs" if one.deleted_jobs is False else "it is earlier"
+        output.warning(
+            f"not chosen: the {one.event} at {times.shown(one.event.time_ms)}, since {effect};"
+            f" --to {one.event.position} goes back to before it"
+        )
+    if len(others) > SHOWN_FLUSHES:
+        more = len(others) - SHOWN_FLUSHES
+        output.warning(f"{more:,} more were not chosen; `sturdis archive log --accidents` has all")
 
 
 def _live_server(output: Output, typed: _Typed) -> "Reached | None":
@@ -328,8 +351,13 @@ def _restore_all(output: Output, typed: _Typed, wanted: "Wanted") -> None:
     restored = replace(restored, gaps=found.gaps)
     if output.json:
         more = {"accident": found.accident and found.accident.values(), "earlier": found.earlier}
+        others = [
+            one.event.values() | {"deleted_jobs": one.deleted_jobs} for one in found.other_flushes
+        ]
         target_name = restored.place if typed.is_server and restored.place else None
-        output.value(_values(restored) | _values(more) | {"target": target_name})
+        output.value(
+            _values(restored) | _values(more) | {"target": target_name, "other_flushes": others}
+        )
     else:
         output.text(_text(restored, found))
 

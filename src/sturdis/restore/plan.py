@@ -51,7 +51,7 @@ class UpTo(Struct, frozen=True):
 
 
 class BeforeFlush(Struct, frozen=True):
-    """The point before a FLUSHALL or, if the archive has none, before a FLUSHDB."""
+    """The point before the last FLUSHALL or FLUSHDB that deleted jobs."""
 
 
 class BeforeAccident(Struct, frozen=True):

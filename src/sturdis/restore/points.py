@@ -1,6 +1,6 @@
 """Resolves what `--to` names, such as `before:drain` or a bare number, by reading the archive."""
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import cache
 from itertools import pairwise
 
@@ -13,10 +13,11 @@ from sturdis.archive.deletions import ACCIDENTS, Event
 from sturdis.archive.layout import Chain, Place, Segment, SegmentObject
 from sturdis.archive.shrinkage import Shrinkage
 from sturdis.archive.store import Store
+from sturdis.archive.stream_commands import units
 from sturdis.bullmq.queues import Queue
 from sturdis.errors import ArchiveError, UsageError
 from sturdis.local import clock
-from sturdis.restore import plan, times
+from sturdis.restore import flushes, plan, times
 from sturdis.restore.fetching import Tell
 from sturdis.restore.plan import (
     AtOffset,
@@ -32,6 +33,9 @@ from sturdis.restore.plan import (
 
 Point = Latest | AtTime | AtOffset | UpTo
 
+DeletedJobs = Callable[[Event], bool]
+"""Returns whether a flush deleted jobs; `run.flush_check` makes one."""
+
 SHOWN = 10
 """Accidents that an error lists."""
 
@@ -46,6 +50,8 @@ class Resolved(Struct, frozen=True):
     """The gaps after that accident, newest first: they may hide another."""
     earlier: Shrinkage | None = None
     """An earlier chain that holds far more, if that was looked for."""
+    other_flushes: tuple[flushes.Passed, ...] = ()
+    """The flushes that `before:flushall` did not choose, oldest first."""
 
 
 class AmbiguousError(UsageError):
@@ -72,6 +78,8 @@ def resolve(
     wanted: Wanted,
     queues: Collection[Queue] = (),
     tell: Tell = lambda _step: None,
+    *,
+    deleted_jobs: DeletedJobs = lambda _flush: True,
 ) -> Resolved:
     """Return the point that is meant. With `queues`, only accidents that can have hit them count.
 
@@ -81,8 +89,19 @@ def resolve(
         ArchiveError: `archive.moment`: no accident fits; `archive.damaged`; `archive.store`.
     """
     whole = [chain for chain in chains if chain.snapshots]
-    if isinstance(wanted, BeforeFlush | BeforeAccident):
-        return _before(store, whole, wanted, queues, tell)
+    if isinstance(wanted, BeforeFlush):
+        found = _before(store, whole, wanted, queues, tell)
+        index, others = flushes.choose(
+            [one.accident for one in found if one.accident],
+            deleted_jobs,
+            lambda: _empty_flushes(store, whole, tell),
+        )
+        return replace(found[index], other_flushes=tuple(others))
+    if isinstance(wanted, BeforeAccident):
+        found = _before(store, whole, wanted, queues, tell)
+        if len(found) > 1:
+            raise AmbiguousError(found)
+        return found[0]
     if isinstance(wanted, AtOffset) and not wanted.history and whole:
         is_held = any(
             chain.snapshots[0].offset <= wanted.offset
@@ -119,7 +138,12 @@ def _is_boundary(store: Store, chain: Chain, offset: int) -> bool:
     return False
 
 
-def choose(store: Store, chains: Sequence[Chain], wanted: Wanted) -> Selection:
+def choose(
+    store: Store,
+    chains: Sequence[Chain],
+    wanted: Wanted,
+    deleted_jobs: DeletedJobs = lambda _flush: True,
+) -> Selection:
     """Return the objects that a restore point needs.
 
     Raises:
@@ -134,7 +158,7 @@ def choose(store: Store, chains: Sequence[Chain], wanted: Wanted) -> Selection:
                 raise
             return frozenset((chain.history,))  # the one that it began with
 
-    found = resolve(store, chains, wanted)
+    found = resolve(store, chains, wanted, deleted_jobs=deleted_jobs)
     selection = plan.select(chains, found.point, lambda chain: _end(store, chain), histories_at)
     return replace(selection, gaps=found.gaps)
 
@@ -173,7 +197,8 @@ def _before(
     wanted: BeforeFlush | BeforeAccident,
     queues: Collection[Queue],
     tell: Tell,
-) -> Resolved:
+) -> list[Resolved]:
+    """Return the point before each accident that fits, oldest first; at least one."""
     is_flush = isinstance(wanted, BeforeFlush)
     kind = wanted.kind if isinstance(wanted, BeforeAccident) else "flushall"
     kinds = ("flushall", "flushdb") if is_flush else (kind,) if kind else ACCIDENTS
@@ -187,12 +212,10 @@ def _before(
 
     choices = [
         Resolved(AtOffset(event.offset, event.history), event, gaps_after(number, event.time_ms))
-        for number, event in [pair for pair in found if pair[1].kind == kind] or found
+        for number, event in found
     ]
-    if len(choices) > 1:
-        raise AmbiguousError(choices)
     if choices:
-        return choices[0]
+        return choices
     if is_flush:
         raise plan.no_flush(gaps_after(0, 0))
     names = " or ".join(queue.base for queue in queues)
@@ -221,6 +244,17 @@ def _search(
             after = (one.place for one in chain.segments if one.number > stored.number)
             damaged.append(Gap(stored.place.time_ms, next(after, stored.place).time_ms, None))
     return found, damaged
+
+
+def _empty_flushes(store: Store, whole: Sequence[Chain], tell: Tell) -> Iterator[flushes.Identity]:
+    for chain in whole:
+        skipped: list[SegmentObject] = []
+        total = sum(stored.count for stored in chain.segments)
+        read = log.read_intact(store, chain, skipped.append)
+        read = with_progress(read, total, tell, "looking for the jobs that each flush deleted")
+        found = [*flushes.of_empty_databases(unit for one in read for unit in units(one))]
+        if not skipped:  # what cannot be read may have added jobs
+            yield from found
 
 
 def gaps_between(store: Store, whole: Sequence[Chain]) -> list[Gap]:
