@@ -65,6 +65,9 @@ def test_every_verb_takes_its_target_as_an_argument_and_as_an_option(verb):
         ("cli", f"{AT} --db 2 lrange l 0 -1", AT, {"db": 2, "words": ("lrange", "l", "0", "-1")}),
         ("cli", "-- set k --target", None, {"words": ("set", "k", "--target")}),
         ("cli", "set k -- --target", None, {"words": ("set", "k", "--target")}),
+        ("cli", "echo --json", None, {"words": ("echo", "--json")}),
+        ("cli", "set k -- --json", None, {"words": ("set", "k", "--json")}),
+        ("cli", "rpush l --help --tls-ca", None, {"words": ("rpush", "l", "--help", "--tls-ca")}),
         ("cli", "set k --", None, {"words": ("set", "k", "--")}),
         ("cli", "-h h -p 1 ping", None, {"host": "h", "port": 1, "words": ("ping",)}),
     ],
@@ -74,9 +77,11 @@ def test_only_what_can_be_nothing_else_is_the_target(verb, line, target, others)
 
 
 @pytest.mark.parametrize(
-    "option", [f"--target {AT}", f"--target={AT}", "--db 1", "-h h", "-p 1", "-n 1", "--context c"]
-)
-def test_our_options_after_a_redis_command_are_refused(option):
+    "option",
+    [f"--target {AT}", f"--target={AT}", "--db 1", "-h h", "-p 1", "-n 1", "--context c",
+     "--env prod", "--json --spec s"],
+)  # fmt: skip
+def test_options_that_name_a_server_are_refused_after_a_redis_command(option):
     with pytest.raises(UsageError, match="after the Redis command"):
         parsed("cli", f"del key {option}")
 

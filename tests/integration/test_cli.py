@@ -56,6 +56,7 @@ def test_an_error_reply_is_printed_whole_and_the_status_is_one(up):
 
 def test_words_that_look_like_options_belong_to_the_command(up):
     assert cli(up, "--", "echo", "--json").stdout == "--json\n"
+    assert cli(up, "echo", "--json").stdout == "--json\n"
     assert cli(up, "echo", "--", "-n").stdout == "-n\n"
     assert cli(up, "echo", "-x").stdout == "-x\n"
 

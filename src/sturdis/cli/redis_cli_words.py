@@ -11,12 +11,18 @@ from sturdis.errors import UsageError
 DELETING = {"del", "hdel", "srem", "unlink", "zrem"}
 """Commands that delete any number of things, so that one more argument is no error."""
 
+NAMING_A_SERVER = {
+    OPTION, "-u", "-h", "-p", "--master-name", "--db", "-n", "--namespace", "--context", "--spec",
+    "--env",
+}  # fmt: skip
+"""Options that say where a command runs."""
+
 
 class RedisCliCommand(TargetCommand):
     """A command whose words after the first argument are a Redis command."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Refuse our options after the Redis command: sent along, they would not take effect.
+        """Refuse an option that names a server after the Redis command, which would run elsewhere.
 
         Raises:
             UsageError: `usage`.
@@ -47,12 +53,13 @@ def _refuse_late_target(words: Sequence[str]) -> None:
 def _literal(words: Sequence[str], options: set[str]) -> list[str]:
     """Return the Redis command, without a `--` that protects words that look like our options."""
     ours = [at for at, word in enumerate(words) if word.partition("=")[0] in options]
-    if not ours:
-        return list(words)
-    if "--" in words[: ours[0]]:
+    if ours and "--" in words[: ours[0]]:
         at = words.index("--")
         return [*words[:at], *words[at + 1 :]]
-    option = words[ours[0]].partition("=")[0]
+    naming = [at for at in ours if words[at].partition("=")[0] in NAMING_A_SERVER]
+    if not naming:
+        return list(words)
+    option = words[naming[0]].partition("=")[0]
     raise UsageError(
         "usage",
         f"{option} comes after the Redis command; nothing was sent",
