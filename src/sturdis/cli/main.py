@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NoReturn
 
 import click
 
-from sturdis import __version__, errors
+from sturdis import errors
 from sturdis.cli.help import help_text, unknown_command
 from sturdis.cli.output import Output, lost
 from sturdis.errors import MachineError, OutputError, SturdisError, UsageError
@@ -120,8 +120,23 @@ class LazyGroup(click.Group):
                 formatter.write(f"{'' if number else task:<13}{verb:<9}{summary}\n")
 
 
+def _show_version(ctx: click.Context, _option: click.Parameter, is_asked: bool) -> None:
+    if is_asked and not ctx.resilient_parsing:
+        from sturdis.cli.version import version
+
+        click.echo(f"sturdis {version()}")
+        ctx.exit()
+
+
 @click.group(cls=LazyGroup, context_settings={"help_option_names": ["-h", "--help"]})
-@click.version_option(__version__, "--version", prog_name="sturdis", message="%(prog)s %(version)s")
+@click.option(
+    "--version",
+    is_flag=True,
+    is_eager=True,
+    expose_value=False,
+    callback=_show_version,
+    help="Show the version and exit.",
+)
 def group() -> None:
     """Check, run and back up the Redis under your BullMQ queues."""
 
