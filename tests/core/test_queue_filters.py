@@ -9,10 +9,10 @@ import pytest
 from sturdis.bullmq import dialects
 from sturdis.bullmq.dialects import Traces
 from sturdis.errors import UsageError
+from sturdis.jobs.reader import Job
 from sturdis.queues import table, where
 from sturdis.queues.data import UnevaluableError, data_filter
 from sturdis.queues.find import Search
-from sturdis.queues.jobs import Job
 
 PIECES = ("4", "2", "\0", "\x01", "\ud83d", "\ude00", "😀", "é", '"', "\\", "\n", "u0000", "\u2028")
 NUMBERS = (0, 42, -1, 0.1, 1e20, 1e21, -1e19, 2**53, 5e-324, 1e308, float("nan"), float("inf"))

@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from sturdis.errors import UsageError
+from sturdis.jobs.reader import Job
 from sturdis.queues import where
-from sturdis.queues.jobs import Job
 
 pytestmark = pytest.mark.tier("cel")
 
@@ -107,7 +107,7 @@ def test_no_condition_hangs_or_eats_memory():
 import sys
 from sturdis.errors import UsageError
 from sturdis.queues import where
-from sturdis.queues.jobs import Job
+from sturdis.jobs.reader import Job
 large = b'{"tags": [' + b'"a",' * 20_000 + b'"b"]}'
 job = Job(b"7", {b"data": large, b"failedReason": b"ab" * 20_000})
 for expression in sys.argv[1:]:

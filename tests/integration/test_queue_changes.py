@@ -13,7 +13,8 @@ import pytest
 from sturdis.address import Address, parse
 from sturdis.bullmq.keys import is_marker
 from sturdis.bullmq.queues import Pause, Queue
-from sturdis.queues import changes, clean, find, jobs, pausing, restore
+from sturdis.jobs import lists, reader, releases
+from sturdis.queues import changes, clean, find, pausing, restore
 from sturdis.queues.changes import Action
 from sturdis.queues.export import Export
 from sturdis.queues.find import Search
@@ -32,7 +33,7 @@ OF_THE_MOMENT = (
 PACKAGES = {
     "bullmq": 6,
     **{f"bullmq-{release}": release for release in (5, 4, 3)},
-    "bull": jobs.BULL,
+    "bull": releases.BULL,
 }
 
 
@@ -130,7 +131,7 @@ def test_a_change_leaves_what_bullmq_leaves(changed, change, found):
         some = [job.encode() for job in ids]
         assert carry_out(link, action, ours, part, some, release=release) == len(ids)
         assert carry_out(link, action, ours, part, some, release=release) == 0, "once"
-    if (release, change, found) == (jobs.BULL, "retry", "paused"):  # it loses them when resumed
+    if (release, change, found) == (releases.BULL, "retry", "paused"):  # it loses them when resumed
         assert pausing.resume(link, ours, release)
         assert {*FAILED, "waits"} < set(texts(link.call("LRANGE", ours.key("wait"), 0, -1)))
     else:
@@ -187,7 +188,7 @@ def test_a_queue_is_not_paused_or_resumed_twice(changed):
 
 def test_a_child_that_its_parent_waits_for_stays(changed):
     link, release = changed
-    if release == jobs.BULL:
+    if release == releases.BULL:
         pytest.skip("Bull 3 has no flows")
     queue = Queue("bull", "clean-open-ours")
     assert carry_out(link, "remove", queue, "failed", [b"child"]) == 0
@@ -236,7 +237,7 @@ def test_children_that_failed_come_back_with_their_parent(link, tmp_path):
     link.call("ZADD", queue.key("1:unsuccessful"), 3, "bull:children:7", 4, "bull:children:8")
     before = state(link, queue)
     with Export(tmp_path / "jobs") as export:
-        for found in jobs.read(link, queue, {b"1": b"2"}):
+        for found in reader.read(link, queue, {b"1": b"2"}):
             export.save(queue, "failed", found, release=6)
         export.sync()
     assert carry_out(link, "remove", queue, "failed", [b"1"]) == 1
@@ -249,7 +250,7 @@ def test_no_new_job_gets_the_id_of_one_that_came_back(link, tmp_path):
     queue = Queue("bull", "anew")
     fail(link, queue, "7", "b-9")
     with Export(tmp_path / "jobs") as export:
-        for found in jobs.read(link, queue, {b"7": b"2", b"b-9": b"2"}):
+        for found in reader.read(link, queue, {b"7": b"2", b"b-9": b"2"}):
             export.save(queue, "failed", found, release=6)
         export.sync()
     link.call("FLUSHALL")
@@ -322,7 +323,7 @@ def test_a_job_of_bull_whose_id_looks_like_a_marker_is_not_lost(link):
     link.call("HSET", queue.key("later"), "name", "x", "opts", "{}", "timestamp", 1)
     link.call("ZADD", queue.key("delayed"), 4_000_000_000_000 * 0x1000, "later")
     link.call("LPUSH", queue.key("wait"), "0:orders:41")
-    assert carry_out(link, "promote", queue, "delayed", [b"later"], release=jobs.BULL) == 1
+    assert carry_out(link, "promote", queue, "delayed", [b"later"], release=releases.BULL) == 1
     assert line(link, queue) == ["later", "0:orders:41"]
 
 
@@ -422,7 +423,7 @@ def wait(link: Link, queue: Queue, count: int) -> dict[bytes, bytes]:
     for job in range(1, count + 1):
         link.call("HSET", queue.key(str(job)), "name", "x", "opts", "{}", "timestamp", job)
         link.call("LPUSH", queue.key("wait"), job)
-    ((places),) = jobs.places(link, queue, "waiting", count)
+    ((places),) = lists.places(link, queue, "waiting", count)
     return dict(places)
 
 

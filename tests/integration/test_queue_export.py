@@ -11,9 +11,9 @@ import pytest
 from sturdis.address import Address
 from sturdis.bullmq.queues import Queue
 from sturdis.errors import OutputError
+from sturdis.jobs.lists import ListWalk
 from sturdis.queues import restore
 from sturdis.queues.export_run import export
-from sturdis.queues.list_walk import ListWalk
 from sturdis.redis.client import Link
 from tests.integration.running import error_code, sturdis
 from tests.integration.servers import LOOPBACK, start_server, wait_until

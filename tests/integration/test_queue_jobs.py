@@ -9,7 +9,8 @@ import pytest
 
 from sturdis.address import Address
 from sturdis.bullmq.queues import Queue
-from sturdis.queues import changes, jobs, tasks
+from sturdis.jobs import discovery
+from sturdis.queues import changes, tasks
 from sturdis.queues.export import Export
 from sturdis.redis import queues
 from sturdis.redis.client import Link
@@ -93,13 +94,13 @@ def test_a_job_that_cannot_be_evaluated_is_counted_and_stays(link, run):
 
 def test_a_note_is_one_line_and_ends_with_its_pause(link):
     assert tasks.pause(link, QUEUE, FORGED)
-    assert jobs.existing(link, QUEUE).paused_by.endswith(r"deploy\nsturdis cli flushall")
+    assert discovery.existing(link, QUEUE).paused_by.endswith(r"deploy\nsturdis cli flushall")
     link.call("HDEL", QUEUE.key("meta"), "paused")  # as BullMQ resumes, and pauses again
-    assert not jobs.existing(link, QUEUE).paused_by
+    assert not discovery.existing(link, QUEUE).paused_by
     events = ["added"] * 600 + ["resumed", "paused"]
     link.call_all([("XADD", QUEUE.key("events"), "*", "event", one) for one in events])
     link.call("HSET", QUEUE.key("meta"), "paused", 1)
-    assert not jobs.existing(link, QUEUE).paused_by
+    assert not discovery.existing(link, QUEUE).paused_by
 
 
 def test_idle_queues_of_bull_are_listed_with_whole_names(link, run):

@@ -15,8 +15,8 @@ from redis.exceptions import OutOfMemoryError
 
 from sturdis.address import Address
 from sturdis.bullmq.queues import named
+from sturdis.jobs.reader import READ_BYTES, read_fields
 from sturdis.queues import restore
-from sturdis.queues.jobs import READ_BYTES, read_fields
 from sturdis.redis.client import Link
 from tests.integration import preloaded
 from tests.integration.running import SERVERS, sturdis

@@ -18,7 +18,7 @@ from sturdis import formats
 from sturdis.address import has_scheme
 from sturdis.bullmq import dialects
 from sturdis.bullmq.keys import STATES, is_marker
-from sturdis.bullmq.text import escaped
+from sturdis.bullmq.text import escaped, to_bytes
 from sturdis.errors import UsageError
 from sturdis.replies import Command, Reply, count, text, texts
 
@@ -44,7 +44,7 @@ WORKERS_WAIT_IN = ("bzpopmin", "brpoplpush", "blmove")
 
 
 class Queue(Struct, frozen=True):
-    """The name of a queue. It is text, since BullMQ writes only UTF-8."""
+    """The name of a queue. Bytes that are not UTF-8 are lone surrogates, as in file names."""
 
     prefix: str
     name: str
@@ -55,6 +55,11 @@ class Queue(Struct, frozen=True):
     def base(self) -> str:
         """The beginning of its keys: `bull:mails`."""
         return f"{self.prefix}:{self.name}"
+
+    @property
+    def base_bytes(self) -> bytes:
+        """The same as the server has it."""
+        return to_bytes(self.base)
 
     def __str__(self) -> str:
         name = escaped(self.base)
@@ -68,7 +73,7 @@ class Queue(Struct, frozen=True):
         """
         parts = self.base.split(":")
         splits = ((":".join(parts[:at]), ":".join(parts[at:])) for at in range(1, len(parts)))
-        of_node = (f"{prefix}:{b64encode(name.encode()).decode()}" for prefix, name in splits)
+        of_node = (f"{prefix}:{b64encode(to_bytes(name)).decode()}" for prefix, name in splits)
         return *of_node, self.base
 
     @property
@@ -84,7 +89,7 @@ class Queue(Struct, frozen=True):
     def key(self, part: str | bytes) -> str | bytes:
         """Return one of its keys."""
         if isinstance(part, bytes):
-            return f"{self.base}:".encode() + part
+            return to_bytes(f"{self.base}:") + part
         return f"{self.base}:{part}"
 
     def counting(self) -> tuple[Command, ...]:

@@ -1,4 +1,14 @@
-"""Makes text from a queue's keys safe to print."""
+"""Turns the bytes of a queue's keys into text, and makes that safe to print."""
+
+
+def to_text(value: bytes) -> str:
+    """Return bytes as text. Those that are not UTF-8 become lone surrogates, as in file names."""
+    return value.decode(errors="surrogateescape")
+
+
+def to_bytes(text: str) -> bytes:
+    """Return the bytes that `to_text` was given."""
+    return text.encode(errors="surrogateescape")
 
 
 def escaped(text: str) -> str:

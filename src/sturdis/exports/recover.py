@@ -19,6 +19,7 @@ from sturdis.bullmq.queues import FINISHED, Pause, Queue
 from sturdis.exports import events, fates, storage
 from sturdis.exports.events import Events
 from sturdis.exports.records import QueueState, Record
+from sturdis.jobs import releases
 from sturdis.jobs.export_format import (
     LISTED,
     End,
@@ -32,7 +33,7 @@ from sturdis.jobs.export_format import (
     to_bytes,
     to_text,
 )
-from sturdis.queues import jobs, log, pausing, restore_file
+from sturdis.queues import log, pausing, restore_file
 from sturdis.queues.restore_conflicts import Conflict
 from sturdis.queues.restore_file import queue_of
 from sturdis.queues.restore_target import BATCH, Destination, Entry, batches
@@ -211,10 +212,10 @@ class _Recovery:
         queue = outcome.queue
         with queues.selected(link := self._masters.link_of(queue), queue.db):
             found = queues.look(link, [queue])
-            live = jobs.release_for_pausing(link, queue) if found and found[0].major else 0
+            live = releases.release_for_pausing(link, queue) if found and found[0].major else 0
         known = self._options.release or live or line.major
         if not known and name in self._by_priority:
-            raise jobs.unknown_release(queue, "each keeps the order of priorities elsewhere")
+            raise releases.unknown_release(queue, "each keeps the order of priorities elsewhere")
         outcome.pause_as = known or PAUSE_WITH_LIST
         return outcome.pause_as
 

@@ -8,8 +8,8 @@ and in the expression alike, so equality, substrings and lengths stay exact.
 import re
 from collections.abc import Mapping
 
+from sturdis.jobs.reader import Job
 from sturdis.queues.data import UnevaluableError, loads
-from sturdis.queues.jobs import Job
 
 TEXTS = ("id", "name", "state", "failedReason")
 NUMBERS = ("attempts", "timestamp", "processedOn", "finishedOn", "delay", "priority")

@@ -8,9 +8,10 @@ from typing import Literal
 from msgspec import Struct
 
 from sturdis.bullmq.queues import FINISHED, Queue
-from sturdis.queues import history, jobs, scripts
+from sturdis.jobs import lists, reader
+from sturdis.jobs.lists import WINDOW, ListCursor
+from sturdis.queues import history, scripts
 from sturdis.queues.export import Export
-from sturdis.queues.lists import WINDOW, ListCursor
 from sturdis.redis.client import Link, ask
 from sturdis.replies import Reply, count, strings
 
@@ -69,14 +70,14 @@ def change(
         OutputError: The jobs could not be saved; none was changed.
         TargetError: `target.not_allowed`: the server refused it.
     """
-    part, file = jobs.BY_NAME[state].part, ""
+    part, file = lists.BY_NAME[state].part, ""
     if export.path is not None and action == "remove" and state not in FINISHED:
         history.require_readable(link, queue)
         file = export.name
         scripts.run(link, "change", queue, release, action, part, file, 0, 0)
     task = _Change(link, action, queue, state, export, release, file)
     try:
-        if jobs.BY_NAME[state].count == "LLEN":
+        if lists.BY_NAME[state].count == "LLEN":
             yield from task.in_list(places)
         else:
             yield from task.in_sorted_set(places)
@@ -140,7 +141,7 @@ class _Change:
 
     def in_list(self, places: Mapping[bytes, bytes]) -> Generator[Step, None, None]:
         """Walk the list once, the next job first: so a restore finds the job ahead of each."""
-        key = self.queue.key(jobs.BY_NAME[self.state].part)
+        key = self.queue.key(lists.BY_NAME[self.state].part)
         (length,) = ask(self.link, [("LLEN", key)])
         at_once = 2 * AT_ONCE if count(length) >= COMPARISONS else AT_ONCE
         cursor, pending, slack = ListCursor(self.link, key), set(places), SLACK
@@ -174,7 +175,7 @@ class _Change:
         if self.export.path is None or not places:
             return
         written: list[bytes] = []
-        for read in jobs.read(self.link, self.queue, places):
+        for read in reader.read(self.link, self.queue, places):
             self.export.save(self.queue, self.state, read, self.release)
             written += (job.id for job in read)
         self.export.sync()
@@ -183,7 +184,7 @@ class _Change:
     def _run(self, ids: Sequence[bytes], first: int = 0, last: int = 0) -> tuple[Step, list[Reply]]:
         sent = self.saved.intersection(ids)
         self.saved -= sent  # without a reply, nobody knows whether they were changed
-        task = (self.action, jobs.BY_NAME[self.state].part, self.file)
+        task = (self.action, lists.BY_NAME[self.state].part, self.file)
         reply = scripts.run(self.link, "change", self.queue, self.release, *task, first, last, *ids)
         step, error = _step(reply)
         self.saved |= sent.difference(step.changed)

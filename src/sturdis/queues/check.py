@@ -12,7 +12,8 @@ from msgspec import Struct
 from sturdis.bullmq.coverage import Coverage
 from sturdis.bullmq.problems import Kind, Problem, Severity
 from sturdis.bullmq.queues import MemoryShare, Queue, QueueSnapshot
-from sturdis.queues import check_index, jobs
+from sturdis.jobs import discovery
+from sturdis.queues import check_index
 from sturdis.queues.check_database import LAST_ROUND, Budget, DatabaseCheck, Progress
 from sturdis.queues.check_index import Finding, Index
 from sturdis.queues.check_report import merge_shares, problems_of, shares_of
@@ -215,7 +216,7 @@ def _require_keys(link: Link, names: Sequence[Queue], checks: Sequence[DatabaseC
     seen = {queue.base for one in checks for queue in one.with_keys()}
     for name in names:
         if name.base not in seen:
-            jobs.existing(link, name)
+            discovery.existing(link, name)
 
 
 def _report(

@@ -7,10 +7,10 @@ from sturdis.bullmq import invariants, layout
 from sturdis.bullmq import schedulers as model
 from sturdis.bullmq.problems import Kind
 from sturdis.bullmq.schedulers import ScheduledJob, Scheduler
+from sturdis.jobs.reader import scan_members
 from sturdis.queues.check_index import BATCH, Finding
 from sturdis.queues.check_jobs import fields_command, to_fields
 from sturdis.queues.check_states import CheckedQueue
-from sturdis.queues.export_read import scan_members
 from sturdis.redis import flows, schedulers
 from sturdis.redis.client import ask, ask_each
 from sturdis.replies import count, strings, text

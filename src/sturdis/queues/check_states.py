@@ -9,10 +9,10 @@ from sturdis.bullmq import layout, schedulers
 from sturdis.bullmq.keys import is_marker
 from sturdis.bullmq.queues import FINISHED, Queue, QueueSnapshot
 from sturdis.jobs.export_format import SCORED
+from sturdis.jobs.lists import ListWalk
+from sturdis.jobs.reader import scan_members
 from sturdis.queues.check_index import Index, Topic
 from sturdis.queues.export_jobs import LISTS
-from sturdis.queues.export_read import scan_members
-from sturdis.queues.list_walk import ListWalk
 from sturdis.redis import flows
 from sturdis.redis.client import Link, ask
 from sturdis.replies import Command, Reply, strings

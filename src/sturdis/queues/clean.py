@@ -8,7 +8,8 @@ from msgspec import Struct, field
 
 from sturdis.bullmq.coverage import Coverage
 from sturdis.bullmq.queues import EVENTS_KEPT, Queue, QueueFigures
-from sturdis.queues import changes, jobs, memory, reading
+from sturdis.jobs import discovery, lists
+from sturdis.queues import changes, memory, reading
 from sturdis.queues.changes import Step
 from sturdis.queues.export import Export
 from sturdis.queues.memory import MemoryUse
@@ -97,7 +98,7 @@ def plan(
         RefusedError: The user may not read the queues.
     """
     for name in names:
-        jobs.existing(link, name)
+        discovery.existing(link, name)
     now_ms = _now_ms(link)
     parts: list[Part] = []
     with Masters(link, one_node=whole_node) as masters:
@@ -146,7 +147,7 @@ def _finished(link: Link, state: str, counts: dict[Queue, int], before_ms: int) 
         if place >= MEASURED:
             yield Part(queue, state, number, None, before_ms=before_ms)
             continue
-        share = memory.of_jobs(link, queue, jobs.BY_NAME[state], counts[queue])
+        share = memory.of_jobs(link, queue, lists.BY_NAME[state], counts[queue])
         part = min(1.0, number / counts[queue])
         size, error = round(part * share.size), round(part * share.error)
         yield Part(queue, state, number, size, error, before_ms)
@@ -233,7 +234,7 @@ def _delete(
             continue
         limit = ("WITHSCORES", "LIMIT", kept, BATCH_JOBS)
         (reply,) = ask(link, [("ZRANGEBYSCORE", key, "-inf", f"({part.before_ms}", *limit)])
-        if not (places := jobs.scores(reply)):
+        if not (places := lists.scores(reply)):
             return
         left = set(places)
         for step in changes.change(link, "clean", part.queue, part.kind, places, export=export):

@@ -9,9 +9,9 @@ from sturdis.bullmq.layout import SCHEDULED
 from sturdis.bullmq.problems import Kind
 from sturdis.bullmq.queues import Queue, QueueSnapshot
 from sturdis.bullmq.schedulers import judge
+from sturdis.jobs import discovery
 from sturdis.jobs.export_format import SCORED
 from sturdis.local import clock
-from sturdis.queues import jobs
 from sturdis.queues.export_jobs import LISTS
 from sturdis.redis import schedulers, search
 from sturdis.redis.client import Link, ask
@@ -87,7 +87,7 @@ def look(link: Link, queue: Queue) -> Detail:
         UsageError: `usage`: there is no such queue.
         RefusedError: The user may not read its keys.
     """
-    snapshot = jobs.existing(link, queue)
+    snapshot = discovery.existing(link, queue)
     now_ms = clock.now_ms()
     repeat = queue.key("repeat")
     groups = ("EXISTS", *(queue.key(part) for part in GROUP_KEYS))

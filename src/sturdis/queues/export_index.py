@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 from sturdis.bullmq.queues import Queue
-from sturdis.queues.export_read import BATCH
+from sturdis.jobs.reader import BATCH
 
 SCHEMA = """
 CREATE TABLE jobs (queue, id, rank, list, PRIMARY KEY (queue, id)) WITHOUT ROWID;

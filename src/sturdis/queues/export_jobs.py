@@ -18,9 +18,9 @@ from sturdis.bullmq.layout import Role
 from sturdis.bullmq.queues import Queue
 from sturdis.jobs.export_file import ExportFile
 from sturdis.jobs.export_format import ORPHANED, WHOLE, WHOLE_FORMAT, JobLine, to_bytes, to_text
+from sturdis.jobs.lists import ListWalk
+from sturdis.jobs.reader import BATCH, ReadJob, read_jobs
 from sturdis.queues.export_index import Index, Ranked
-from sturdis.queues.export_read import BATCH, ReadJob, read_jobs
-from sturdis.queues.list_walk import ListWalk
 from sturdis.redis.client import Link, ask, steps
 
 LISTS = {"waiting": "wait", "paused": "paused", "active": "active"}

@@ -6,16 +6,18 @@ from pathlib import Path
 from msgspec import Struct
 
 from sturdis.bullmq import layout
-from sturdis.bullmq.coverage import WHOLE, Coverage
+from sturdis.bullmq.coverage import Coverage
 from sturdis.bullmq.layout import Role
 from sturdis.bullmq.queues import Queue, QueueSnapshot
+from sturdis.jobs import discovery
 from sturdis.jobs.export_file import ExportFile
 from sturdis.jobs.export_format import KeyLine, QueueLine, SchedulerLine, Source, to_text
-from sturdis.queues import export_index, jobs
+from sturdis.jobs.reader import expiry, read_keys, scan_members, to_fields
+from sturdis.jobs.releases import BULL
+from sturdis.queues import export_index
 from sturdis.queues.export_jobs import JobExporter, Tally
-from sturdis.queues.export_read import expiry, read_keys, scan_members, to_fields
 from sturdis.queues.spill import spill
-from sturdis.redis import queues, search
+from sturdis.redis import queues
 from sturdis.redis.client import Link, ask
 from sturdis.redis.masters import Masters
 from sturdis.replies import Reply
@@ -59,9 +61,9 @@ def export(
     """
     tally = Tally()
     with ExportFile(path, Source(server, link.db)) as file, Masters(link) as masters:
-        found, coverage = _find(masters, names)
+        found, coverage = discovery.find(masters, names)
         for master, db, snapshots in _by_location(masters, found):
-            majors = {one.queue: jobs.BULL if one.is_of_bull else one.major for one in snapshots}
+            majors = {one.queue: BULL if one.is_of_bull else one.major for one in snapshots}
             with queues.selected(master, db), spill(export_index.SCHEMA) as database:
                 index = export_index.Index(database, majors)
                 exporter = JobExporter(
@@ -75,21 +77,6 @@ def export(
                 _export_database(exporter, majors)
         size = file.finish(coverage.gaps)
     return Exported([one.queue for one in found], tally, coverage, size)
-
-
-def _find(masters: Masters, names: Sequence[Queue]) -> tuple[list[QueueSnapshot], Coverage]:
-    found: list[QueueSnapshot] = []
-    if names:
-        for queue in dict.fromkeys(names):
-            with queues.selected(link := masters.link_of(queue), queue.db):
-                found.append(jobs.existing(link, queue))
-        return found, WHOLE
-    searched = search.search_names(masters, own_db_only=masters.entry.is_of_db)
-    for db, possible in searched.databases.items():
-        for _name, link, some in masters.with_queues(possible.names):
-            with queues.selected(link, db):
-                found += queues.look(link, some)
-    return found, search.updated(searched.coverage, masters)
 
 
 def _by_location(

@@ -9,11 +9,13 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from sturdis.bullmq.queues import Queue
-from sturdis.queues import changes, data, jobs, lookup
+from sturdis.jobs import discovery, lists, reader
+from sturdis.jobs.lists import BY_NAME
+from sturdis.jobs.reader import Job
+from sturdis.queues import changes, data, lookup
 from sturdis.queues.changes import Action
 from sturdis.queues.data import DataFilter, UnevaluableError
 from sturdis.queues.export import Export
-from sturdis.queues.jobs import BY_NAME, Job
 from sturdis.queues.where import Condition
 from sturdis.redis.client import Link
 
@@ -130,14 +132,14 @@ def find(
         RefusedError: The user may not read the queue.
         UsageError: There is no such queue, or the condition is not valid.
     """
-    jobs.existing(link, queue)
+    discovery.existing(link, queue)
     now_ms, total, seen = time.time_ns() // 1_000_000, 0, set()
     fields = search.fields
     for state in search.parts:
         for places in _candidates(link, queue, state, search.ids):
             total += len(places)
             searched(total)
-            for job in chain.from_iterable(jobs.read_fields(link, queue, [*places], fields)):
+            for job in chain.from_iterable(reader.read_fields(link, queue, [*places], fields)):
                 if job.id in seen or not job.is_genuine:
                     continue
                 try:
@@ -154,7 +156,7 @@ def _candidates(
 ) -> Iterable[Mapping[bytes, bytes]]:
     if ids:
         return [lookup.places_of(link, queue, state, ids)]
-    return jobs.places(link, queue, state, SEARCHED_AT_ONCE)
+    return lists.places(link, queue, state, SEARCHED_AT_ONCE)
 
 
 def complete(link: Link, queue: Queue, found: Sequence[Found]) -> list[Found]:
@@ -163,7 +165,7 @@ def complete(link: Link, queue: Queue, found: Sequence[Found]) -> list[Found]:
     Raises:
         RefusedError: The user may not read them.
     """
-    read = jobs.read_fields(link, queue, [one.job.id for one in found])
+    read = reader.read_fields(link, queue, [one.job.id for one in found])
     by_id = {job.id: job for job in chain.from_iterable(read)}
     return [Found(one.state, by_id[one.job.id]) for one in found if one.job.id in by_id]
 
@@ -199,10 +201,10 @@ def depend_on_release(link: Link, queue: Queue, selected: Selection) -> bool:
     Raises:
         RefusedError: The user may not read them.
     """
-    if jobs.existing(link, queue).is_paused:
+    if discovery.existing(link, queue).is_paused:
         return True
     ids = [job for places in selected.places.values() for job in places]
-    read = jobs.read_fields(link, queue, ids, (b"priority", b"parentKey"))
+    read = reader.read_fields(link, queue, ids, (b"priority", b"parentKey"))
     return any(
         job.fields.get(b"parentKey") or job.fields.get(b"priority", b"0") != b"0"
         for job in chain.from_iterable(read)

@@ -8,8 +8,8 @@ from msgspec.structs import replace
 from sturdis.bullmq.keys import STATES
 from sturdis.bullmq.queues import Queue
 from sturdis.errors import UsageError
-from sturdis.queues import jobs
-from sturdis.queues.jobs import Job
+from sturdis.jobs import discovery, lists, reader
+from sturdis.jobs.reader import Job
 from sturdis.redis.client import Link, ask
 from sturdis.replies import text
 from sturdis.units import printable
@@ -27,13 +27,13 @@ def places_of(link: Link, queue: Queue, state: str, ids: Collection[bytes]) -> d
     Raises:
         RefusedError: The user may not read the queue.
     """
-    one = jobs.BY_NAME[state]
+    one = lists.BY_NAME[state]
     if one.count == "ZCARD":
         scores = ask(link, (("ZSCORE", queue.key(one.part), job) for job in ids))
         pairs = zip(ids, scores, strict=True)
         return {job: score for job, score in pairs if isinstance(score, bytes)}
     wanted, found = set(ids), dict[bytes, bytes]()
-    for places in jobs.places(link, queue, state, AT_ONCE) if ids else ():
+    for places in lists.places(link, queue, state, AT_ONCE) if ids else ():
         found |= {job: place for job, place in places.items() if job in wanted}
         if len(found) == len(wanted):
             break
@@ -51,7 +51,7 @@ def states_of(link: Link, queue: Queue, ids: Collection[bytes]) -> dict[bytes, t
 
 def existing_ids(link: Link, queue: Queue, ids: Sequence[bytes]) -> set[bytes]:
     """Return the ids that are those of jobs; errors as `places_of`."""
-    read = jobs.read_fields(link, queue, ids, (b"timestamp",))
+    read = reader.read_fields(link, queue, ids, (b"timestamp",))
     return {job.id for some in read for job in some if job.is_genuine}
 
 
@@ -104,10 +104,10 @@ def look(link: Link, queue: Queue, job: bytes) -> JobDetail:
         UsageError: `usage`: there is no such queue or job.
         RefusedError: The user may not read it.
     """
-    jobs.existing(link, queue)
+    discovery.existing(link, queue)
     if existing_ids(link, queue, [job]):
         state, place = states_of(link, queue, [job]).get(job, (None, b""))
-        for some in jobs.read(link, queue, {job: place}):
+        for some in reader.read(link, queue, {job: place}):
             if some:
                 return JobDetail(queue, state, replace(some[0], place=place))
     raise UsageError(

@@ -15,10 +15,8 @@ from sturdis.queues.table import Sight
 from sturdis.redis import queues, search
 from sturdis.redis.client import Link, RefusedError, ask
 from sturdis.redis.masters import Masters
+from sturdis.redis.search import SAMPLE
 from sturdis.replies import ErrorReply, count
-
-SAMPLE = 500
-"""Keys of a database that are looked at first, and show queues with many jobs."""
 
 
 class Names(Struct, frozen=True):

@@ -8,15 +8,15 @@ from msgspec import Struct, field
 
 from sturdis.bullmq.problems import Kind
 from sturdis.bullmq.queues import SPARE_IDS, Queue
+from sturdis.jobs import reader, releases
 from sturdis.jobs.export_format import FIX, ORPHANED, SCORED, to_text
+from sturdis.jobs.lists import ListCursor, ListWatch
 from sturdis.local import clock
-from sturdis.queues import jobs, repair_abandoned, repair_cases, scripts
+from sturdis.queues import repair_abandoned, repair_cases, scripts
 from sturdis.queues.check import Checked
 from sturdis.queues.check_index import Finding
 from sturdis.queues.export import Export
 from sturdis.queues.export_jobs import LISTS
-from sturdis.queues.list_walk import ListWatch
-from sturdis.queues.lists import ListCursor
 from sturdis.queues.repair_cases import Case
 from sturdis.queues.repair_plan import Plan, Step
 from sturdis.redis import queues
@@ -90,7 +90,7 @@ def repair(
             continue
         with queues.selected(link, queue.db):
             is_queue = bool(queues.look(link, [queue]))
-            known = jobs.release_of(link, queue, release) if is_queue else release or 0
+            known = releases.release_of(link, queue, release) if is_queue else release or 0
             for fixed in _Fixer(link, checked, step, export, known, now_ms).run(outcome.parents):
                 outcome.fixed += fixed
                 done(sum(one.fixed for one in outcomes))
@@ -194,7 +194,7 @@ class _Fixer(Struct, frozen=True):
     def _drop_jobs(self, found: Sequence[Finding]) -> int:
         """Save whole jobs as any export has them, and delete them."""
         stamps, cases = {one.name: one.stamp for one in found}, []
-        for read in jobs.read(self.link, self.queue, dict.fromkeys(stamps, b"")):
+        for read in reader.read(self.link, self.queue, dict.fromkeys(stamps, b"")):
             self.export.save(self.queue, ORPHANED, read, self.release)
             cases += [Case(job.id, stamps[job.id], [len(job.fields)]) for job in read]
         self.export.sync()

@@ -9,8 +9,8 @@ from sturdis.bullmq import invariants, layout, schedulers
 from sturdis.bullmq.layout import RedisType
 from sturdis.bullmq.problems import Kind
 from sturdis.bullmq.queues import Queue
+from sturdis.jobs import reader
 from sturdis.jobs.export_format import SCORED, SavedKey, to_bytes, to_text
-from sturdis.queues import export_read
 from sturdis.queues.check_index import Finding
 from sturdis.redis import flows
 from sturdis.redis.client import Link, ask
@@ -53,7 +53,7 @@ def _add_keys(
 ) -> None:
     types = ask(link, [("TYPE", queue.key(suffix)) for _case, suffix in wanted])
     present = [one for one, found in zip(wanted, types, strict=True) if found == kind.encode()]
-    contents = export_read.read_keys(link, kind, [queue.key(suffix) for _case, suffix in present])
+    contents = reader.read_keys(link, kind, [queue.key(suffix) for _case, suffix in present])
     for (case, suffix), values in zip(present, contents, strict=True):
         if values:
             case.keys.append(SavedKey(to_text(suffix), kind, values))

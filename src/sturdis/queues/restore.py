@@ -10,6 +10,7 @@ from msgspec import Struct, field
 
 from sturdis.bullmq.queues import FINISHED, Queue
 from sturdis.errors import UsageError
+from sturdis.jobs import releases
 from sturdis.jobs.export_format import (
     LISTED,
     STAYS_IN_QUEUE,
@@ -21,7 +22,7 @@ from sturdis.jobs.export_format import (
     SchedulerLine,
     to_bytes,
 )
-from sturdis.queues import history, jobs, repair_undo, restore_file, restore_lists
+from sturdis.queues import history, repair_undo, restore_file, restore_lists
 from sturdis.queues.restore_conflicts import Conflict, JobKey, Renames, flow_members, key_of
 from sturdis.queues.restore_file import KeptJobs, Saved, queue_of, read
 from sturdis.queues.restore_target import BATCH, Destination, Entry, SavedJob, batches
@@ -168,25 +169,27 @@ def _targets(
 def _release(link: Link, queue: Queue, source: Queue, saved: Saved, asked: int) -> int:
     """Return the release that works on a queue now, or did if the queue is gone or began anew."""
     found = queues.look(link, [queue])
-    known = jobs.release_of(link, queue) if found and found[0].major else saved.releases[source]
+    known = releases.release_of(link, queue) if found and found[0].major else saved.releases[source]
     release = asked or known
-    if release > jobs.NEWEST:
+    if release > releases.NEWEST:
         raise UsageError(
             "usage",
             f"the jobs of {queue} are of BullMQ {release}, which Sturdis does not restore",
-            why=f"it knows the keys of Bull and of BullMQ 3 to {jobs.NEWEST}",
+            why=f"it knows the keys of Bull and of BullMQ 3 to {releases.NEWEST}",
             do="upgrade Sturdis, and run the command again",
         )
     if release:
         return release
     if source in saved.in_turn:
-        raise jobs.unknown_release(queue, "each keeps the order of jobs with a priority elsewhere")
+        raise releases.unknown_release(
+            queue, "each keeps the order of jobs with a priority elsewhere"
+        )
     was_paused = source in saved.settings and saved.settings[source].is_paused
     if was_paused and (saved.jobs[source, "paused"] or saved.jobs[source, "waiting"]):
         return 5 if saved.jobs[source, "paused"] else 6  # by where its pause had left the jobs
     if (found and found[0].is_paused) or (was_paused and saved.jobs[source, "active"]):
         why = "some would lose what is put back in a paused queue when it is resumed"
-        raise jobs.unknown_release(queue, why)
+        raise releases.unknown_release(queue, why)
     return 0
 
 
@@ -272,7 +275,7 @@ class _Run:
                 added = restore_lists.record(database, numbers[queue], waiting)
                 self.result.in_use += len(waiting) - added
             for queue, to in self._targets.items():
-                has_priorities = queue in self._saved.in_turn and to.release in (jobs.BULL, 3)
+                has_priorities = queue in self._saved.in_turn and to.release in (releases.BULL, 3)
                 lists = restore_lists.WaitList(
                     database, to, self._load, self._tell, self._reader.batch
                 )

@@ -9,7 +9,7 @@ import sqlite3
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from sturdis.jobs.export_format import to_bytes
-from sturdis.queues.list_walk import ListWalk
+from sturdis.jobs.lists import ListWalk
 from sturdis.queues.restore_target import Action, Destination, Entry, batches
 from sturdis.redis import queues
 from sturdis.redis.client import ask

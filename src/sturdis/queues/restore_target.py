@@ -19,8 +19,8 @@ from sturdis.jobs.export_format import (
     SchedulerLine,
     to_bytes,
 )
+from sturdis.jobs.reader import DEDUPLICATION, MORE
 from sturdis.queues import scripts
-from sturdis.queues.jobs import DEDUPLICATION, MORE
 from sturdis.queues.restore_file import priority_of, queue_of
 from sturdis.redis import queues
 from sturdis.redis.client import Link

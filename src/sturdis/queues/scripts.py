@@ -140,6 +140,6 @@ def remedy(error: str, user: str, keys: str = "") -> str:
                 return "name a user who may read and write the queue's keys"
             rights = " ".join(f"+{name}" for name in named) + keys
         return f"let an administrator allow it: ACL SETUSER {user} {rights}"
-    words = {*re.findall(r"[A-Z]+", error)}
+    words = {*re.findall(r"[A-Z]+", error.replace("Out of memory", "OOM"))}  # of Dragonfly
     found = (remedy for word, remedy in REMEDIES.items() if word in words)
     return next(found, "`sturdis doctor` with the same target says whether the server is healthy")

@@ -7,7 +7,8 @@ from msgspec import Struct
 
 from sturdis.bullmq.queues import Pause, Queue
 from sturdis.errors import UsageError
-from sturdis.queues import find, jobs, log, lookup, pausing
+from sturdis.jobs import releases
+from sturdis.queues import find, log, lookup, pausing
 from sturdis.queues.changes import Action
 from sturdis.queues.export import Export
 from sturdis.queues.find import Search, Selection, Unevaluated
@@ -83,7 +84,7 @@ def plan(
         UsageError: `usage`: there is no such queue, or none of the named jobs can be changed.
         RefusedError: The user may not read the queue.
     """
-    known, unevaluated = jobs.release_of(link, queue, release), Unevaluated()
+    known, unevaluated = releases.release_of(link, queue, release), Unevaluated()
     selected = find.select(find.find(link, queue, search, searched, unevaluated))
     skipped = _skipped(link, queue, search, selected)
     if skipped and not selected.count:
@@ -128,7 +129,7 @@ def require_release(link: Link, wanted: Plan) -> None:
         return
     if find.depend_on_release(link, wanted.queue, wanted.selected):
         why = "each keeps jobs with a priority or a parent, or of a paused queue, elsewhere"
-        raise jobs.unknown_release(wanted.queue, why)
+        raise releases.unknown_release(wanted.queue, why)
 
 
 def carry_out(link: Link, wanted: Plan, export: Export) -> Iterator[int]:
@@ -177,12 +178,12 @@ def pause(link: Link, queue: Queue, why: str, release: int | None = None) -> boo
         UsageError: `usage`: there is no such queue, or it is not known how its BullMQ pauses.
         SturdisError: As for `pausing.pause`.
     """
-    known = jobs.release_for_pausing(link, queue, release)
+    known = releases.release_for_pausing(link, queue, release)
     if not known:
-        raise jobs.unknown_release(queue, "releases pause in two ways")
+        raise releases.unknown_release(queue, "releases pause in two ways")
     return pausing.pause(link, queue, known, Pause(log.who(), why, log.now()))
 
 
 def resume(link: Link, queue: Queue) -> bool:
     """Resume a queue; return False if it was not paused. Errors as for `pause`."""
-    return pausing.resume(link, queue, jobs.release_of(link, queue))
+    return pausing.resume(link, queue, releases.release_of(link, queue))

@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from sturdis.errors import UsageError
+from sturdis.jobs.reader import Job
 from sturdis.queues import cel_values
 from sturdis.queues.cel_values import DISTINCT, NEAREST, Substitution
 from sturdis.queues.data import UnevaluableError
-from sturdis.queues.jobs import Job
 from sturdis.units import shortened
 
 if TYPE_CHECKING:

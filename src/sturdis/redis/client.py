@@ -15,6 +15,7 @@ import hiredis
 
 from sturdis import replies as infos
 from sturdis.address import Address
+from sturdis.bullmq.text import to_bytes
 from sturdis.commands import Commands
 from sturdis.errors import AccessError, SturdisError, TargetError
 from sturdis.facts import Unseen
@@ -166,7 +167,10 @@ LOGIN_REFUSED = ("NOAUTH", "WRONGPASS")
 def packed(command: Command) -> bytes:
     """Return a command as it is sent."""
     pack = cast("Callable[[Command], bytes]", hiredis.pack_command)  # its stub is too narrow
-    return pack(tuple(command))
+    try:
+        return pack(tuple(command))
+    except UnicodeEncodeError:  # a name whose bytes are not UTF-8
+        return pack(tuple(to_bytes(word) if isinstance(word, str) else word for word in command))
 
 
 class Link(AbstractContextManager["Link"]):

@@ -25,6 +25,9 @@ from sturdis.redis.masters import Masters
 from sturdis.redis.queues import LOOKED_AT, FoundNames, FoundQueues, WorkerConnection
 from sturdis.replies import Command, ErrorReply, Reply, count, number, parts, strings, text
 
+SAMPLE = 500
+"""Keys of a database that are looked at first, and show queues with many jobs."""
+
 MOST_KEYS_A_STEP = 10_000
 """Other clients wait about 4 ms for such a step, which keeps it out of the default slow log."""
 

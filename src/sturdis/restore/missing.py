@@ -13,9 +13,9 @@ from msgspec.structs import replace
 from sturdis.archive import segments
 from sturdis.archive.store import open_store
 from sturdis.bullmq.queues import Queue
-from sturdis.queues import jobs
+from sturdis.jobs import lists, reader, releases
+from sturdis.jobs.reader import Job
 from sturdis.queues.export import Export
-from sturdis.queues.jobs import Job
 from sturdis.redis import queues
 from sturdis.redis.client import Link, ask
 from sturdis.replies import Reply
@@ -124,17 +124,17 @@ def _compare(old: Link, new: Link, gap: Gap) -> Iterator[Missing]:
     """Yield the jobs that only the first server has, some at a time."""
     for _db, names in queues.every_queue(old):
         for one in queues.look(old, names):
-            queue, release = one.queue, jobs.BULL if one.is_of_bull else one.major
+            queue, release = one.queue, releases.BULL if one.is_of_bull else one.major
             with queues.selected(new, queue.db):
                 is_older = _is_older(old, new, queue)
                 if is_older is False:
                     continue
-                for state in jobs.BY_NAME:
+                for state in lists.BY_NAME:
                     ran = "unknown" if is_older is None else RAN.get(state, "no")
-                    for places in jobs.places(old, queue, state, AT_ONCE):
+                    for places in lists.places(old, queue, state, AT_ONCE):
                         own = [job for job in places if not job.startswith(SCHEDULED)]
                         gone = {job: places[job] for job in _missing_ids(old, new, queue, own)}
-                        for some in jobs.read(old, queue, gone):
+                        for some in reader.read(old, queue, gone):
                             yield Missing(gap, queue, state, ran, some, release)
 
 

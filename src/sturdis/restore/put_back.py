@@ -11,8 +11,8 @@ from msgspec import Struct, field
 
 from sturdis.bullmq.queues import Queue
 from sturdis.jobs.export_format import JobLine, to_bytes
+from sturdis.jobs.lists import ListWalk
 from sturdis.queues import restore, restore_file, scripts
-from sturdis.queues.list_walk import ListWalk
 from sturdis.queues.restore import Restored, Saved
 from sturdis.queues.restore_conflicts import Conflict, JobKey, Renames, flow_members, key_of
 from sturdis.queues.restore_file import queue_of

@@ -20,9 +20,9 @@ from sturdis.archive.store import Store, open_store
 from sturdis.archive.stream_commands import Unit, units
 from sturdis.bullmq.queues import Queue, at_base
 from sturdis.errors import OutputError
-from sturdis.jobs import export_format
+from sturdis.jobs import export_format, releases
 from sturdis.jobs.export_format import End, Header, JobLine, QueuePart, Source, encode, to_text
-from sturdis.queues import export_run, jobs, restore_file
+from sturdis.queues import export_run, restore_file
 from sturdis.queues.restore_conflicts import Conflict, JobKey, Renames
 from sturdis.redis import queues
 from sturdis.redis.client import Link
@@ -228,7 +228,7 @@ class _Replay:
                 with queues.selected(link, db):
                     if not (queue and queues.look(link, [queue])):
                         continue
-                    release = jobs.release_of(link, queue)
+                    release = releases.release_of(link, queue)
                 if history := self._history(db, base):
                     history.begin(self._exported(link, queue))
                     history.major = release or history.major

@@ -1,11 +1,12 @@
-"""Reads jobs together with their state, by plain read commands.
+"""Reads jobs with all that is kept of them, and their state, by plain read commands.
 
 Scripts and MULTI would be simpler, but a read-only user may run neither, and a full server refuses
 MULTI. So the state is read before and after each job, and a job that moved is read again.
 """
 
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from itertools import chain
 from typing import Any
 
@@ -14,15 +15,20 @@ from msgspec import Struct
 from sturdis.bullmq import layout
 from sturdis.bullmq.layout import RedisType
 from sturdis.bullmq.queues import FINISHED, Queue
-from sturdis.jobs.export_format import SCORED, to_text
-from sturdis.redis.client import Link, ask
+from sturdis.bullmq.text import to_bytes, to_text
+from sturdis.jobs.export_format import SCORED
+from sturdis.redis.client import Link, RefusedError, ask, ask_each
 from sturdis.replies import Command, Reply, count, strings
 
 BATCH = 250
 """Jobs that are read together: other clients wait about 1 ms."""
 
-BATCH_BYTES = 1 << 20
-"""Most job data that is read together, unless one job has more: the server buffers its replies."""
+LONG = (b"data", b"failedReason", b"opts", b"progress", b"returnvalue", b"stacktrace")
+"""Fields that can be long, since they hold what the application wrote."""
+
+READ_BYTES = 1 << 20
+"""Most that is read of `LONG` at once, unless one job has more: other clients wait for it, and the
+server keeps replies in memory, which may be full."""
 
 PAGE = 500
 """Entries of a log or of a parent's children that one command reads."""
@@ -31,12 +37,34 @@ PAGES_AT_ONCE = 25
 
 ATTEMPTS = 4
 
-_SUFFIXES = tuple(b":" + name.encode() for name in layout.JOB_PARTS)
+MORE = {name: b":" + name.encode() for name in layout.JOB_PARTS}
+"""Other keys of a job: its logs, and those of a parent in a flow."""
+
+DEDUPLICATION = "deduplication"
+"""Name of what is kept of the key by which further jobs are recognised as the same: its name; the
+Unix time in milliseconds at which it ends, -1 for none; the fields of the job that is to follow."""
+
 _SCANS = {"hash": "HSCAN", "set": "SSCAN", "zset": "ZSCAN"}
 
 
+class Job(Struct, frozen=True):
+    """A job with all that Redis keeps of it. Strings are bytes, since they may not be text."""
+
+    id: bytes
+    fields: Mapping[bytes, bytes]
+    more: Mapping[str, Sequence[bytes]] = {}
+    """What its other keys hold, by the names in `MORE`."""
+    place: bytes = b""
+    """Where it is in its state: its score, or in a list the id of the job ahead of it."""
+
+    @property
+    def is_genuine(self) -> bool:
+        """Whether it is one: a state may name the queue's settings, or another program's key."""
+        return b"timestamp" in self.fields and self.id != b"meta"
+
+
 class ReadJob(Struct, gc=False):
-    """A job as it was at one moment."""
+    """A job with its state at one moment, as text for an export."""
 
     id: bytes
     fields: dict[str, str]
@@ -49,8 +77,61 @@ class ReadJob(Struct, gc=False):
     """Whether it was seen to change its state, so that it is no orphan."""
 
 
+def read(link: Link, queue: Queue, places: Mapping[bytes, bytes]) -> Iterator[list[Job]]:
+    """Yield the jobs that exist with all that is kept of them, some at a time.
+
+    Args:
+        link: The connection.
+        queue: The queue.
+        places: The jobs with their places.
+
+    Raises:
+        RefusedError: The user may not read them.
+    """
+    for some in _portions(link, queue, [*places]):
+        yield [
+            Job(
+                job.id,
+                {to_bytes(name): to_bytes(value) for name, value in job.fields.items()},
+                {name: tuple(map(to_bytes, values)) for name, values in job.parts.items()},
+                places[job.id],
+            )
+            for job in _whole(link, queue, some).values()
+        ]
+
+
+def read_fields(
+    link: Link, queue: Queue, ids: Sequence[bytes], names: Sequence[bytes] = ()
+) -> Iterator[list[Job]]:
+    """Yield the jobs that exist without their other keys, some at a time.
+
+    Args:
+        link: The connection.
+        queue: The queue.
+        ids: The jobs.
+        names: The fields that are read; none: all.
+
+    Raises:
+        RefusedError: The user may not read them.
+    """
+    for some in _portions(link, queue, ids, names):
+        verb = "HMGET" if names else "HGETALL"
+        replies = ask(link, ((verb, queue.key(job), *names) for job in some))
+        found = (_fields(reply, names) for reply in replies)
+        yield [Job(job, fields) for job, fields in zip(some, found, strict=True) if fields]
+
+
+def _fields(reply: Reply, names: Sequence[bytes]) -> dict[bytes, bytes]:
+    """Return the fields in a reply to HMGET, or without names to HGETALL; none: it is no hash."""
+    values = reply if isinstance(reply, tuple) else ()
+    pairs = (
+        zip(names, values, strict=False) if names else zip(values[::2], values[1::2], strict=True)
+    )
+    return {name: value for name, value in pairs if isinstance(value, bytes)}
+
+
 def read_jobs(link: Link, queue: Queue, ids: Sequence[bytes]) -> Iterator[list[ReadJob]]:
-    """Yield the jobs that exist, in the order of `ids`, some at a time.
+    """Yield the jobs that exist with their states, in the order of `ids`, some at a time.
 
     Raises:
         RefusedError: The user may not read them.
@@ -74,39 +155,58 @@ def read_jobs(link: Link, queue: Queue, ids: Sequence[bytes]) -> Iterator[list[R
         yield [*found.values()]
 
 
-def _portions(link: Link, queue: Queue, ids: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
+def _portions(
+    link: Link, queue: Queue, ids: Sequence[bytes], names: Sequence[bytes] = ()
+) -> Iterator[list[bytes]]:
+    """Yield the ids in portions of `READ_BYTES`, by the lengths of the fields that are read."""
+    portion: list[bytes] = []
+    total = 0
+    for job, size in zip(ids, _sizes(link, queue, ids, names), strict=True):
+        if portion and total + size > READ_BYTES:
+            yield portion
+            portion, total = [], 0
+        portion.append(job)
+        total += size
+    if portion:
+        yield portion
+
+
+def _sizes(link: Link, queue: Queue, ids: Sequence[bytes], names: Sequence[bytes]) -> Iterable[int]:
+    """Return about how many bytes reading each job takes."""
+    if not names:  # one command in place of one for each field, but some servers withhold it
+        with suppress(RefusedError):
+            usage = (("MEMORY", "USAGE", queue.key(job), "SAMPLES", 0) for job in ids)
+            return map(count, ask(link, usage))
+    long = [name for name in LONG if name in (names or LONG)]
+    lengths = ask_each(link, ([("HSTRLEN", queue.key(job), name) for name in long] for job in ids))
+    return (sum(map(count, one)) for one in lengths)
+
+
+def _whole(link: Link, queue: Queue, ids: Sequence[bytes]) -> dict[bytes, ReadJob]:
+    """Return the jobs that exist with their other keys, but without their states."""
     base = queue.key(b"")
-    asked = [(b"HSTRLEN", base + job, name) for job in ids for name in (b"data", b"returnvalue")]
-    sizes = [size if isinstance(size, int) else 0 for size in ask(link, asked)]
-    start = total = 0
-    if sum(sizes) > BATCH_BYTES:
-        for at, size in enumerate(map(sum, zip(sizes[::2], sizes[1::2], strict=True))):
-            if at > start and total + size > BATCH_BYTES:
-                yield ids[start:at]
-                start, total = at, 0
-            total += size
-    if ids:
-        yield ids[start:]
+    keys = [base + job for job in ids]
+    any_part: Command = ("EXISTS", *[key + suffix for key in keys for suffix in MORE.values()])
+    *hashes, has_parts = ask(link, [*[(b"HGETALL", key) for key in keys], any_part])
+    found = {
+        job: ReadJob(job, fields, {})
+        for job, fields in zip(ids, map(to_fields, hashes), strict=True)
+        if "timestamp" in fields and job != b"meta"
+    }
+    if has_parts != 0:  # most jobs have none
+        _add_parts(link, base, [*found.values()])
+    _add_deduplication(link, base, [job for job in found.values() if "deid" in job.fields])
+    return found
 
 
 def _read(
     link: Link, queue: Queue, ids: Sequence[bytes]
 ) -> tuple[dict[bytes, ReadJob], list[bytes]]:
     """Return the jobs that exist, and the ids of those whose state does not fit their fields."""
-    base = queue.key(b"")
-    keys = [base + job for job in ids]
     states: list[Command] = [("ZMSCORE", queue.key(state), *ids) for state in SCORED]
-    any_part: Command = ("EXISTS", *[key + suffix for key in keys for suffix in _SUFFIXES])
-    replies = ask(link, [*states, *[(b"HGETALL", key) for key in keys], any_part])
-    found = {
-        job: ReadJob(job, fields, {})
-        for job, fields in zip(ids, map(to_fields, replies[len(states) : -1]), strict=True)
-        if "timestamp" in fields
-    }
-    if count(replies[-1]):
-        _add_parts(link, base, [*found.values()])
-    _add_deduplication(link, base, [job for job in found.values() if "deid" in job.fields])
-    for state, before, after in zip(SCORED, replies, ask(link, states), strict=False):
+    replies = ask(link, states)
+    found = _whole(link, queue, ids)
+    for state, before, after in zip(SCORED, replies, ask(link, states), strict=True):
         if isinstance(before, tuple) and isinstance(after, tuple) and (any(before) or any(after)):
             for name, first, second in zip(ids, before, after, strict=True):
                 if (first or second) and (job := found.get(name)):
@@ -144,7 +244,7 @@ def to_fields(reply: Reply) -> dict[str, str]:
 
 def _add_parts(link: Link, base: bytes, jobs: Sequence[ReadJob]) -> None:
     """Add logs and children. `dependencies` is read first, so no child is missed as it ends."""
-    for (name, kind), suffix in zip(layout.JOB_PARTS.items(), _SUFFIXES, strict=True):
+    for (name, kind), suffix in zip(layout.JOB_PARTS.items(), MORE.values(), strict=True):
         kinds = ask(link, [("TYPE", base + job.id + suffix) for job in jobs])
         owners = [job for job, one in zip(jobs, kinds, strict=True) if one == kind.encode()]
         contents = read_keys(link, kind, [base + job.id + suffix for job in owners])
@@ -159,7 +259,7 @@ def _add_parts(link: Link, base: bytes, jobs: Sequence[ReadJob]) -> None:
 
 
 def _add_deduplication(link: Link, base: bytes, jobs: Sequence[ReadJob]) -> None:
-    names = [job.fields["deid"].encode(errors="surrogateescape") for job in jobs]
+    names = [to_bytes(job.fields["deid"]) for job in jobs]
     reads = (("GET", b"de:"), ("PTTL", b"de:"), ("HGETALL", b"dn:"))
     replies = iter(
         ask(link, ((verb, base + part + name) for name in names for verb, part in reads))
@@ -167,7 +267,7 @@ def _add_deduplication(link: Link, base: bytes, jobs: Sequence[ReadJob]) -> None
     for job, owner, left, following in zip(jobs, replies, replies, replies, strict=True):
         if owner == job.id and left != -2:  # noqa: PLR2004  PTTL: the key has just expired
             ends = str(expiry(left) or -1)
-            job.parts["deduplication"] = [
+            job.parts[DEDUPLICATION] = [
                 job.fields["deid"],
                 ends,
                 *map(to_text, strings(following)),

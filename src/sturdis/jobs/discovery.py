@@ -1,0 +1,66 @@
+"""Finds the queues that a task works on: those that are named, or all of a server."""
+
+from collections.abc import Sequence
+
+from sturdis.bullmq import suggest
+from sturdis.bullmq.coverage import WHOLE, Coverage
+from sturdis.bullmq.queues import Queue, QueueSnapshot
+from sturdis.errors import UsageError
+from sturdis.redis import queues, search
+from sturdis.redis.client import Link, RefusedError
+from sturdis.redis.masters import Masters
+
+
+def find(
+    masters: Masters, names: Sequence[Queue] = (), *, progress: search.Progress | None = None
+) -> tuple[list[QueueSnapshot], Coverage]:
+    """Return the named queues, or else all, and how much of the server was searched for them.
+
+    If the address names a database, only that one is searched.
+
+    Raises:
+        UsageError: `usage`: a named queue does not exist.
+        RefusedError: The user may not list or read keys.
+    """
+    found: list[QueueSnapshot] = []
+    if names:
+        for queue in dict.fromkeys(names):
+            with queues.selected(link := masters.link_of(queue), queue.db):
+                found.append(existing(link, queue))
+        return found, WHOLE
+    searched = search.search_names(
+        masters, sample=search.SAMPLE, own_db_only=masters.entry.is_of_db, progress=progress
+    )
+    for db, possible in searched.databases.items():
+        for _name, link, some in masters.with_queues(possible.names):
+            with queues.selected(link, db):
+                found += queues.look(link, some)
+    return found, search.updated(searched.coverage, masters)
+
+
+def existing(link: Link, queue: Queue) -> QueueSnapshot:
+    """Return a queue as it is now.
+
+    Raises:
+        UsageError: `usage`: there is no such queue.
+        RefusedError: The user may not read it.
+    """
+    found = queues.look(link, [queue])
+    if not found:
+        raise UsageError(
+            "usage",
+            f"there is no queue {queue}",
+            why="none of its keys exists, or they are not those of a queue",
+            do=f"{_suggestion(link, queue)}`sturdis queues` with the same options lists all; "
+            "name the prefix if it is not bull: PREFIX:QUEUE",
+        )
+    return found[0]
+
+
+def _suggestion(link: Link, queue: Queue) -> str:
+    try:
+        others = search.search_briefly(link).queues
+    except RefusedError:
+        return ""
+    nearest = suggest.nearest(queue, (one.queue for one in others))
+    return f"{suggest.question(nearest)} " if nearest else ""
