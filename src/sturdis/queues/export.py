@@ -11,6 +11,7 @@ from typing import Self
 from sturdis import formats
 from sturdis.bullmq.queues import Queue
 from sturdis.errors import OutputError
+from sturdis.jobs.export_file import sync_folder
 from sturdis.jobs.export_format import FIX, STAYS_IN_QUEUE, WHOLE_FORMAT, encode, to_text
 from sturdis.jobs.reader import Job
 
@@ -126,15 +127,6 @@ class Export(contextlib.AbstractContextManager["Export"]):
             self._file.truncate(self._valid)
         if not self._valid:
             self.path.unlink(missing_ok=True)
-
-
-def sync_folder(folder: Path) -> None:
-    """Make the names in a folder durable."""
-    descriptor = os.open(folder, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 def _of(queue: Queue) -> dict[str, object]:
