@@ -13,8 +13,8 @@ import pytest
 from sturdis.address import Address, parse
 from sturdis.bullmq.keys import is_marker
 from sturdis.bullmq.queues import Pause, Queue
-from sturdis.jobs import lists, reader, releases
-from sturdis.queues import changes, clean, find, pausing, restore
+from sturdis.jobs import lists, pausing, reader, releases
+from sturdis.queues import changes, clean, find, restore
 from sturdis.queues.changes import Action
 from sturdis.queues.export import Export
 from sturdis.queues.find import Search

@@ -11,7 +11,8 @@ from sturdis.address import Address
 from sturdis.bullmq.keys import is_marker
 from sturdis.bullmq.queues import Pause, Queue
 from sturdis.errors import TargetError
-from sturdis.queues import find, pausing
+from sturdis.jobs import pausing
+from sturdis.queues import find
 from sturdis.queues.export import Export
 from sturdis.queues.find import Search
 from sturdis.redis.client import Link

@@ -21,8 +21,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
     from sturdis.bullmq.queues import Queue
+    from sturdis.jobs.restore.conflicts import Conflict
     from sturdis.queues.restore import Restored, Saved
-    from sturdis.queues.restore_conflicts import Conflict
 
 SHOWN = 12
 """States of queues, damaged lines, or ids that are named."""

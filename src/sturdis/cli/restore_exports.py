@@ -15,8 +15,8 @@ from sturdis.doctor.advice import in_database
 from sturdis.exports import choice, recover
 from sturdis.exports.records import Record
 from sturdis.exports.recover import Outcome
+from sturdis.jobs import scripts
 from sturdis.local import clock, signals
-from sturdis.queues import scripts
 from sturdis.reach.reached import Reached
 from sturdis.restore import times
 from sturdis.restore.lost_jobs import Policy

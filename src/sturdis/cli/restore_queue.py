@@ -17,10 +17,10 @@ from sturdis.cli.queue_changes import logged
 from sturdis.cli.queue_export import job_progress
 from sturdis.commands import PLAIN
 from sturdis.errors import ArchiveError
+from sturdis.jobs import scripts
+from sturdis.jobs.restore.conflicts import Conflict
 from sturdis.local import signals
-from sturdis.queues import scripts
 from sturdis.queues.restore import Restored, Saved, read
-from sturdis.queues.restore_conflicts import Conflict
 from sturdis.reach.reached import Reached
 from sturdis.redis.client import Link
 from sturdis.restore import put_back, times, undo

@@ -12,7 +12,8 @@ from sturdis.bullmq.coverage import Coverage
 from sturdis.bullmq.queues import MemoryShare
 from sturdis.commands import Commands
 from sturdis.doctor import memory
-from sturdis.queues import clean, log, scripts
+from sturdis.jobs import scripts
+from sturdis.queues import clean, log
 from sturdis.queues.clean import Part, Retention
 from sturdis.queues.export import Export
 from sturdis.queues.memory import ENOUGH_PERCENT, MemoryUse, memory_use

@@ -16,9 +16,9 @@ from sturdis.errors import ArchiveError
 from sturdis.exports import live, recover, retention, storage
 from sturdis.exports.records import Listing, Loss, QueueState, Record
 from sturdis.exports.recover import Options, destination
+from sturdis.jobs import restore_file
 from sturdis.jobs.export_format import ORPHANED, JobLine, to_bytes
-from sturdis.queues import restore_file
-from sturdis.queues.spill import spill
+from sturdis.jobs.spill import spill
 from sturdis.redis import queues
 from sturdis.redis.client import Link
 from sturdis.redis.masters import Masters

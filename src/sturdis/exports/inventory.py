@@ -16,8 +16,8 @@ from sturdis.commands import PLAIN
 from sturdis.errors import ArchiveError
 from sturdis.exports import live, records, retention, storage
 from sturdis.exports.records import ACCEPTED, DATA, Listing, Loss, Record
+from sturdis.jobs import scripts
 from sturdis.local import clock
-from sturdis.queues import scripts
 from sturdis.reach.reached import Reached
 from sturdis.redis.masters import Masters
 

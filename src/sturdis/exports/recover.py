@@ -19,7 +19,7 @@ from sturdis.bullmq.queues import FINISHED, Pause, Queue
 from sturdis.exports import events, fates, storage
 from sturdis.exports.events import Events
 from sturdis.exports.records import QueueState, Record
-from sturdis.jobs import releases
+from sturdis.jobs import pausing, releases, restore_file
 from sturdis.jobs.export_format import (
     LISTED,
     End,
@@ -33,11 +33,11 @@ from sturdis.jobs.export_format import (
     to_bytes,
     to_text,
 )
-from sturdis.queues import log, pausing, restore_file
-from sturdis.queues.restore_conflicts import Conflict
-from sturdis.queues.restore_file import queue_of
-from sturdis.queues.restore_target import BATCH, Destination, Entry, batches
-from sturdis.queues.spill import spill
+from sturdis.jobs.restore.conflicts import Conflict
+from sturdis.jobs.restore.destination import BATCH, Destination, Entry, batches
+from sturdis.jobs.restore_file import queue_of
+from sturdis.jobs.spill import spill
+from sturdis.queues import log
 from sturdis.redis import queues
 from sturdis.redis.client import Link, ask
 from sturdis.redis.masters import Masters

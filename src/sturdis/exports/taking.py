@@ -14,8 +14,9 @@ from sturdis.errors import ArchiveError, OutputError, TargetError, UsageError
 from sturdis.exports import live, retention, storage
 from sturdis.exports.records import QueueState, Record
 from sturdis.facts import Unseen
+from sturdis.jobs import scripts
 from sturdis.local import clock
-from sturdis.queues import export_run, scripts
+from sturdis.queues import export_run
 from sturdis.reach.reached import Reached
 from sturdis.redis import client, queues
 from sturdis.redis.client import Link

@@ -8,9 +8,8 @@ from typing import Literal
 from msgspec import Struct
 
 from sturdis.bullmq.queues import FINISHED, Queue
-from sturdis.jobs import lists, reader
+from sturdis.jobs import history, lists, reader, scripts
 from sturdis.jobs.lists import WINDOW, ListCursor
-from sturdis.queues import history, scripts
 from sturdis.queues.export import Export
 from sturdis.redis.client import Link, ask
 from sturdis.replies import Reply, count, strings

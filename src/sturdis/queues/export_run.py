@@ -14,9 +14,9 @@ from sturdis.jobs.export_file import ExportFile
 from sturdis.jobs.export_format import KeyLine, QueueLine, SchedulerLine, Source, to_text
 from sturdis.jobs.reader import expiry, read_keys, scan_members, to_fields
 from sturdis.jobs.releases import BULL
+from sturdis.jobs.spill import spill
 from sturdis.queues import export_index
 from sturdis.queues.export_jobs import JobExporter, Tally
-from sturdis.queues.spill import spill
 from sturdis.redis import queues
 from sturdis.redis.client import Link, ask
 from sturdis.redis.masters import Masters

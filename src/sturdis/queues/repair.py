@@ -8,11 +8,11 @@ from msgspec import Struct, field
 
 from sturdis.bullmq.problems import Kind
 from sturdis.bullmq.queues import SPARE_IDS, Queue
-from sturdis.jobs import reader, releases
+from sturdis.jobs import reader, releases, scripts
 from sturdis.jobs.export_format import FIX, ORPHANED, SCORED, to_text
 from sturdis.jobs.lists import ListCursor, ListWatch
 from sturdis.local import clock
-from sturdis.queues import repair_abandoned, repair_cases, scripts
+from sturdis.queues import repair_abandoned, repair_cases
 from sturdis.queues.check import Checked
 from sturdis.queues.check_index import Finding
 from sturdis.queues.export import Export

@@ -7,7 +7,8 @@ from pathlib import Path
 from sturdis.bullmq import invariants, layout
 from sturdis.bullmq.layout import Role
 from sturdis.bullmq.queues import Queue
-from sturdis.queues import export_run, scripts
+from sturdis.jobs import scripts
+from sturdis.queues import export_run
 from sturdis.queues.check import Checked
 from sturdis.redis import queues
 from sturdis.redis.client import Link, ask, ask_each, steps

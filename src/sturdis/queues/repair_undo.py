@@ -4,11 +4,11 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain, groupby, islice
 
 from sturdis.bullmq.queues import Queue
+from sturdis.jobs import scripts
 from sturdis.jobs.export_format import FixLine, to_bytes
-from sturdis.queues import scripts
+from sturdis.jobs.restore.destination import REPLY_SECONDS, Destination
+from sturdis.jobs.restore_file import queue_of
 from sturdis.queues.repair import cases_per_script
-from sturdis.queues.restore_file import queue_of
-from sturdis.queues.restore_target import REPLY_SECONDS, Destination
 from sturdis.redis import queues
 
 

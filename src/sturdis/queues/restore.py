@@ -10,7 +10,7 @@ from msgspec import Struct, field
 
 from sturdis.bullmq.queues import FINISHED, Queue
 from sturdis.errors import UsageError
-from sturdis.jobs import releases
+from sturdis.jobs import history, releases, restore_file
 from sturdis.jobs.export_format import (
     LISTED,
     STAYS_IN_QUEUE,
@@ -22,11 +22,12 @@ from sturdis.jobs.export_format import (
     SchedulerLine,
     to_bytes,
 )
-from sturdis.queues import history, repair_undo, restore_file, restore_lists
-from sturdis.queues.restore_conflicts import Conflict, JobKey, Renames, flow_members, key_of
-from sturdis.queues.restore_file import KeptJobs, Saved, queue_of, read
-from sturdis.queues.restore_target import BATCH, Destination, Entry, SavedJob, batches
-from sturdis.queues.spill import spill
+from sturdis.jobs.restore import wait_list
+from sturdis.jobs.restore.conflicts import Conflict, JobKey, Renames, flow_members, key_of
+from sturdis.jobs.restore.destination import BATCH, Destination, Entry, SavedJob, batches
+from sturdis.jobs.restore_file import KeptJobs, Saved, queue_of, read
+from sturdis.jobs.spill import spill
+from sturdis.queues import repair_undo
 from sturdis.redis import queues
 from sturdis.redis.client import Link
 from sturdis.redis.masters import Masters
@@ -269,16 +270,14 @@ class _Run:
                 self._superseded.update((to.queue, job) for job in to.superseded_jobs(schedulers))
                 self.result.schedulers += to.write_schedulers(schedulers)
         self._write(map(self._load, reversed(self._parents)))  # an export has children first
-        with spill(restore_lists.SCHEMA) as database:
+        with spill(wait_list.SCHEMA) as database:
             numbers = {queue: number for number, queue in enumerate(self._targets)}
             for queue, waiting in self._write_scored_jobs():
-                added = restore_lists.record(database, numbers[queue], waiting)
+                added = wait_list.record(database, numbers[queue], waiting)
                 self.result.in_use += len(waiting) - added
             for queue, to in self._targets.items():
                 has_priorities = queue in self._saved.in_turn and to.release in (releases.BULL, 3)
-                lists = restore_lists.WaitList(
-                    database, to, self._load, self._tell, self._reader.batch
-                )
+                lists = wait_list.WaitList(database, to, self._load, self._tell, self._reader.batch)
                 lists.restore(numbers[queue], may_merge=not has_priorities)
         if WHOLE in self._saved.reasons:
             for to, keys in self._lines_of(KeyLine):

@@ -10,8 +10,9 @@ from sturdis.address import Address
 from sturdis.bullmq.coverage import Coverage
 from sturdis.commands import PLAIN
 from sturdis.errors import TargetError
+from sturdis.jobs import scripts
 from sturdis.local import clock
-from sturdis.queues import reading, scripts, table
+from sturdis.queues import reading, table
 from sturdis.queues.table import Row, Sight
 from sturdis.reach import failover
 from sturdis.reach.server import Reached, enter

@@ -7,8 +7,8 @@ from msgspec import Struct
 
 from sturdis.bullmq.queues import Pause, Queue
 from sturdis.errors import UsageError
-from sturdis.jobs import releases
-from sturdis.queues import find, log, lookup, pausing
+from sturdis.jobs import pausing, releases
+from sturdis.queues import find, log, lookup
 from sturdis.queues.changes import Action
 from sturdis.queues.export import Export
 from sturdis.queues.find import Search, Selection, Unevaluated

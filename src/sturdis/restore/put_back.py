@@ -10,13 +10,14 @@ from pathlib import Path
 from msgspec import Struct, field
 
 from sturdis.bullmq.queues import Queue
+from sturdis.jobs import restore_file, scripts
 from sturdis.jobs.export_format import JobLine, to_bytes
 from sturdis.jobs.lists import ListWalk
-from sturdis.queues import restore, restore_file, scripts
+from sturdis.jobs.restore.conflicts import Conflict, JobKey, Renames, flow_members, key_of
+from sturdis.jobs.restore.destination import BATCH, Destination, Entry, batches
+from sturdis.jobs.restore_file import queue_of
+from sturdis.queues import restore
 from sturdis.queues.restore import Restored, Saved
-from sturdis.queues.restore_conflicts import Conflict, JobKey, Renames, flow_members, key_of
-from sturdis.queues.restore_file import queue_of
-from sturdis.queues.restore_target import BATCH, Destination, Entry, batches
 from sturdis.redis import queues
 from sturdis.redis.client import Link
 from sturdis.redis.masters import Masters

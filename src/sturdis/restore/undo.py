@@ -20,10 +20,10 @@ from sturdis.archive.store import Store, open_store
 from sturdis.archive.stream_commands import Unit, units
 from sturdis.bullmq.queues import Queue, at_base
 from sturdis.errors import OutputError
-from sturdis.jobs import export_format, releases
+from sturdis.jobs import export_format, releases, restore_file
 from sturdis.jobs.export_format import End, Header, JobLine, QueuePart, Source, encode, to_text
-from sturdis.queues import export_run, restore_file
-from sturdis.queues.restore_conflicts import Conflict, JobKey, Renames
+from sturdis.jobs.restore.conflicts import Conflict, JobKey, Renames
+from sturdis.queues import export_run
 from sturdis.redis import queues
 from sturdis.redis.client import Link
 from sturdis.restore import plan, points, run

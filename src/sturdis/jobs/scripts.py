@@ -17,19 +17,19 @@ from sturdis.slots import tag_of
 Name = Literal["change", "pause", "repair", "restore", "restore_merge", "restore_queue", "undo"]
 
 
-def _script(*names: str) -> bytes:
-    files = (f"{name}.lua" for name in ("queue", *names))
-    return b"\n".join(pkgutil.get_data("sturdis.queues", file) or b"" for file in files)
+def _script(*paths: str) -> bytes:
+    files = (f"{path}.lua" for path in ("jobs/queue", *paths))
+    return b"\n".join(pkgutil.get_data("sturdis", file) or b"" for file in files)
 
 
 SCRIPTS: Mapping[Name, bytes] = {
-    "change": _script("change"),
-    "pause": _script("pause"),
-    "repair": _script("repair_common", "repair"),
-    "undo": _script("restore_common", "repair_common", "repair_undo"),
-    "restore": _script("restore_common", "restore"),
-    "restore_merge": _script("restore_common", "restore_merge"),
-    "restore_queue": _script("restore_common", "restore_queue"),
+    "change": _script("queues/change"),
+    "pause": _script("jobs/pause"),
+    "repair": _script("queues/repair_common", "queues/repair"),
+    "undo": _script("jobs/restore/common", "queues/repair_common", "queues/repair_undo"),
+    "restore": _script("jobs/restore/common", "jobs/restore/jobs"),
+    "restore_merge": _script("jobs/restore/common", "jobs/restore/merge"),
+    "restore_queue": _script("jobs/restore/common", "jobs/restore/settings"),
 }
 
 REMEDIES = {

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from sturdis.jobs.export_format import to_bytes
 from sturdis.jobs.lists import ListWalk
-from sturdis.queues.restore_target import Action, Destination, Entry, batches
+from sturdis.jobs.restore.destination import Action, Destination, Entry, batches
 from sturdis.redis import queues
 from sturdis.redis.client import ask
 from sturdis.replies import count, strings

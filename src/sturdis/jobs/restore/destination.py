@@ -9,6 +9,7 @@ from msgspec import Struct
 
 from sturdis.bullmq import layout
 from sturdis.bullmq.queues import FINISHED, Queue
+from sturdis.jobs import scripts
 from sturdis.jobs.export_format import (
     LISTED,
     ORPHANED,
@@ -20,8 +21,7 @@ from sturdis.jobs.export_format import (
     to_bytes,
 )
 from sturdis.jobs.reader import DEDUPLICATION, MORE
-from sturdis.queues import scripts
-from sturdis.queues.restore_file import priority_of, queue_of
+from sturdis.jobs.restore_file import priority_of, queue_of
 from sturdis.redis import queues
 from sturdis.redis.client import Link
 from sturdis.replies import ErrorReply, Reply, count, texts

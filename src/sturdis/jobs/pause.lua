@@ -1,21 +1,25 @@
 -- Pauses or resumes a queue as Queue.pause and Queue.resume of its release of BullMQ do;
 -- docs/decisions/queues.md#changes.
 -- ARGV, behind what queue.lua takes: the field for a note, and the note; without a note it resumes.
+-- After the note, `restore` says that nobody listens yet, so no events stream is created.
 -- Returns 1, or 0 if there was nothing to do.
-local field, note = ARGV[3], ARGV[4]
+local field, note, is_restore = ARGV[3], ARGV[4], ARGV[5]
 local wait, paused, paused_by_bull = base .. "wait", base .. "paused", base .. "meta-paused"
 
 -- Returns the error that `paused` and `wait` both have jobs, which a rename would lose.
 local function pause()
-  write("DEL", marker)  -- a write that passes when memory is full, and lets all others pass
+  local noted, last = cjson.decode(note), call("XREVRANGE", events, "+", "-", "COUNT", 1)[1]
+  noted.after = last and last[1] or "0-0"
+  write("DEL", marker)  -- a write that passes when memory is full, and on Redis lets all others pass
+  write("HSET", meta, field, cjson.encode(noted))  -- a full Dragonfly refuses this, before jobs move
   if release < 6 and call("EXISTS", wait) == 1 then
     if call("EXISTS", paused) == 1 then return "BOTH lists have jobs" end
     write("RENAME", wait, paused)
   end
-  write("HSET", meta, "paused", 1, field, note)
+  write("HSET", meta, "paused", 1)
   if is_bull then
     write("SET", paused_by_bull, 1)
-  else
+  elseif last or not is_restore then
     write("XADD", events, "*", "event", "paused")
   end
 end
@@ -24,8 +28,7 @@ local function resume()
   local waiting, held = call("LLEN", wait), call("LLEN", paused)
   write("HDEL", meta, "paused", field)
   if held > 0 and held < waiting then
-    for _, id in ipairs(call("LRANGE", paused, 0, -1)) do write("RPUSH", wait, id) end
-    write("DEL", paused)
+    for _ = 1, held do write("LMOVE", paused, wait, "LEFT", "RIGHT") end
   elseif held > 0 then
     for _ = 1, waiting do write("RPOPLPUSH", wait, paused) end  -- BullMQ 5 loses what is in both lists
     write("RENAME", paused, wait)

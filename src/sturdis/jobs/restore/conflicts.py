@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from sturdis.bullmq import layout
 from sturdis.bullmq.queues import Queue
 from sturdis.jobs.export_format import LISTED, JobLine, KeyLine
-from sturdis.queues.restore_file import queue_of
+from sturdis.jobs.restore_file import queue_of
 
 JobKey = tuple[int | None, str]
 """The database of a job, as `Saved` names it, and its key."""
