@@ -280,6 +280,8 @@ class ServerFacts(Struct, frozen=True):
     """Whether it was seen to hold back writes."""
     is_watched: bool | None = None
     """Whether a sentinel is connected to it; None: not known, or no advice depends on it."""
+    needs_tags: bool = False
+    """Whether it is no cluster, and was seen without a write to need hash tags all the same."""
 
 
 LiveObject = Manifest | None | Unseen | NotVisible

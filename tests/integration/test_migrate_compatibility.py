@@ -142,6 +142,33 @@ class TestTheWayBackToAnOlderRelease:
             assert "the key h in database 0 has different" in back.result(PATIENCE).stderr
 
 
+@pytest.mark.parametrize(
+    ("mode", "queue", "refusal"),
+    [
+        (dragonfly.PLAIN, "{mails}", "or with --cluster_mode=emulated"),
+        (dragonfly.EMULATED, "mails", "not enough for bull:mails"),
+        (dragonfly.EMULATED, "{mails}", ""),
+    ],
+)
+def test_a_move_into_the_dragonfly_stand_in_needs_flags_that_suit_the_queues(
+    mode, queue, refusal, tmp_path
+):
+    with (
+        start_server(tmp_path / "old", *AT_ONCE) as old,
+        dragonfly.with_backend(tmp_path / "new", mode) as (address, new),
+    ):
+        old.call("HSET", f"bull:{queue}:meta", "version", "bullmq:6.7.0")
+        ended = sturdis("migrate", "--from", url(old), "--to", address, "--yes")
+        keys = sorted(new.call("KEYS", "*"))
+        if refusal:
+            assert "error[migrate.not_suited]" in ended.stderr
+            assert refusal in " ".join(ended.stderr.split())
+            assert (keys, old.call("DBSIZE"), old.call("SET", "later", 1)) == ([], 1, b"OK")
+        else:
+            assert ended.returncode == 0, ended.stderr
+            assert keys == [b"bull:{mails}:meta", NOTE_KEY.encode()]
+
+
 class TestDragonflyByItsStandIn:
     @pytest.fixture
     def servers(self, tmp_path):

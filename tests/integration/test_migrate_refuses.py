@@ -14,10 +14,11 @@ import pytest
 from sturdis.address import Address
 from sturdis.errors import MigrateError, SturdisError
 from sturdis.local import binaries, ports
-from sturdis.migrate import run
+from sturdis.migrate import run, trial_job
 from sturdis.migrate.handover import Handover
 from sturdis.migrate.plan import Act, Goal, Note, Step
 from sturdis.migrate.server import CLIENT_NAME, NOTE_KEY, MovingServer
+from sturdis.redis import bullmq_job
 from sturdis.redis.client import Link
 from tests.integration.moves import Service, migrate, moved, two_servers, url, writing
 from tests.integration.servers import LOOPBACK, Server, start_server, wait_until
@@ -115,6 +116,29 @@ def test_a_target_that_is_worse_or_too_small(setting, value, words, source, targ
         require_refused(source, target, "migrate.not_suited", words)
     finally:
         target.call("CONFIG", "SET", setting, before[1])
+
+
+def test_a_target_on_which_a_job_is_added_but_not_processed(source, target):
+    target.call("ACL", "SETUSER", "default", "-rpoplpush")
+    try:
+        require_refused(source, target, "migrate.not_suited", "a BullMQ job does not run")
+    finally:
+        target.call("ACL", "SETUSER", "default", "+@all")
+
+
+def test_a_dry_run_runs_no_job(source, target):
+    changes = target.info("persistence")["rdb_changes_since_last_save"]
+    assert "a BullMQ job on the new server" in migrate(source, target, "--dry-run").stdout
+    assert target.info("persistence")["rdb_changes_since_last_save"] == changes
+
+
+def test_the_keys_of_a_killed_trial_job_are_not_taken_for_data(tmp_path):
+    left = (*bullmq_job.left_by(trial_job.TAGGED), *bullmq_job.left_by(trial_job.UNTAGGED))
+    assert left == trial_job.KEYS
+    with two_servers(tmp_path) as (old, new):
+        new.call("MSET", left[0], 1, left[-1], 1)
+        assert run.migrate(url(old), url(new), agree=bool, copies=True, seconds=30).done
+        assert new.call("KEYS", "*") == (NOTE_KEY.encode(),)
 
 
 def test_a_target_without_an_append_only_file(source, target):

@@ -11,8 +11,8 @@ from sturdis import servers
 from sturdis.address import Address
 from sturdis.facts import Refused
 from sturdis.local import binaries
+from sturdis.redis import bullmq_job
 from sturdis.redis.client import Link
-from sturdis.verify import bullmq_job
 from tests.core.healthy import USUAL_CHECKS
 from tests.integration.running import SERVERS, running, sturdis
 from tests.integration.servers import TcpProxy, start_server, wait_until

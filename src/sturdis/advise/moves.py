@@ -5,13 +5,9 @@ from collections.abc import Sequence
 from msgspec import Struct
 
 from sturdis.advise import room
-from sturdis.advise.room import Room
+from sturdis.advise.room import COMFORTABLE, Room
 from sturdis.advise.workload import Workload
 from sturdis.bullmq.coverage import WHOLE, Coverage
-
-COMFORTABLE = 3.0
-"""Least headroom at which no action is advised: a busy day may double the load, and a migration
-takes time to prepare."""
 
 
 class Move(Struct, frozen=True):

@@ -15,6 +15,10 @@ FULL = 0.8
 """Usable share of the CPU, maxmemory and maxclients. Above it `verify` warns about the last two,
 and clients queue for the CPU."""
 
+COMFORTABLE = 3.0
+"""Least headroom at which no action is advised: a busy day may double the load, and a migration
+takes time to prepare."""
+
 DOWNTIME_SECONDS = 60.0
 """Default for the longest acceptable restart."""
 
@@ -127,11 +131,17 @@ def _processor(load: Workload) -> Room:
         return Room("processor", None, "INFO does not report CPU time")
     used = max(load.processor, load.lasting or 0.0, load.in_scripts)
     seen = f"{100 * load.processor:.1f} % of the one core that runs commands"
+    if load.threads > 1:
+        seen = f"{100 * load.processor:.1f} % of one core, in {load.threads} threads together"
     if used == load.lasting:
         seen += f"; {100 * used:.1f} % since its start, which counts here"
     elif used > load.processor:
         seen += f"; scripts took {100 * used:.1f} % of the time"
-    return Room("processor", _ratio(FULL, used), seen)
+    # One busy queue keeps one thread busy, and many queues all of them; INFO does not say which.
+    least, most = _ratio(FULL, used), _ratio(FULL * load.threads, used)
+    if least < COMFORTABLE <= most:
+        return Room("processor", None, f"{seen}; INFO does not say how busy each one is")
+    return Room("processor", least if least >= COMFORTABLE else most, seen)
 
 
 def _restart(info: Mapping[str, str], downtime: float) -> Room:
@@ -166,7 +176,7 @@ def _disk(facts: ServerFacts, info: Mapping[str, str]) -> Room:
 
 def _clients(info: Mapping[str, str]) -> Room:
     number = _numbers(info)
-    connected, most = number("connected_clients"), number("maxclients")
+    connected, most = number("connected_clients"), number("maxclients", "max_clients")
     if not most:
         return Room("connections", None, "INFO does not report maxclients")
     return Room("connections", _ratio(FULL * most, connected), f"{connected} of {most}")

@@ -4,6 +4,7 @@ from collections.abc import Iterator, Sequence
 
 from msgspec import Struct
 
+from sturdis import servers
 from sturdis.advise.workload import SCRIPTS, Workload
 from sturdis.facts import ServerFacts, Unseen
 from sturdis.report import Verdict
@@ -102,7 +103,7 @@ def _slow(facts: ServerFacts, load: Workload) -> Iterator[Tip]:
         for one in load.mix
         if one.milliseconds_each >= SLOW_MILLISECONDS and one.name != "info"
     ]
-    if slow:
+    if slow and not load.counts_waiting:
         look = facts.commands.redis("slowlog", "get", "10")
         yield Tip(
             "processor",
@@ -116,6 +117,8 @@ def _sockets(facts: ServerFacts, load: Workload) -> Iterator[Tip]:
     info = {} if isinstance(facts.info, Unseen) else facts.info
     used = load.processor or 0.0
     if used < 3 * BUSY or load.system < used / 2 or info.get("io_threads_active") == "1":
+        return
+    if servers.is_dragonfly(info):  # which has no io-threads
         return
     yield Tip(
         "processor",

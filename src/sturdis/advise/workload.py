@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 
 from msgspec import Struct
 
-from sturdis import replies
+from sturdis import replies, servers
 from sturdis.bullmq import queues
 from sturdis.bullmq.queues import Queue
 
@@ -76,10 +76,16 @@ class Workload(Struct, frozen=True):
     """Bytes by which the data grew."""
     mix: Sequence[CommandUse]
     """By the time that they took, the longest first."""
+    threads: int = 1
+    """How many threads run commands. With several, `processor` is their sum."""
+    counts_waiting: bool = False
+    """Whether the times in `mix` include waiting for a lock or for data, as on Dragonfly."""
 
     @property
     def in_scripts(self) -> float:
-        """Share of the time in which a script ran, and nothing else could."""
+        """Share of the time in which a script ran, and nothing else could; 0: not known."""
+        if self.counts_waiting:
+            return 0.0
         spent = sum(one.microseconds for one in self.mix if one.name in SCRIPTS)
         return spent / 1e6 / self.seconds
 
@@ -102,6 +108,7 @@ def between(first: Sample, last: Sample) -> Workload:
 
     user, system = _processor_fields(last.info)
     has_processor = user in last.info
+    is_dragonfly = servers.is_dragonfly(last.info)
     return Workload(
         seconds=seconds,
         queues=len(pairs),
@@ -113,14 +120,21 @@ def between(first: Sample, last: Sample) -> Workload:
         processor=rate(user) + rate(system) if has_processor else None,
         system=rate(system),
         lasting=_since_start(last.info, user, system) if has_processor else None,
-        growth=rate("used_memory_dataset"),
+        growth=rate("used_memory" if is_dragonfly else "used_memory_dataset"),
         mix=_mix(first.info, last.info),
+        threads=max(1, replies.number(last.info, "thread_count")) if is_dragonfly else 1,
+        counts_waiting=is_dragonfly,
     )
 
 
 def _figure(info: Mapping[str, str], name: str) -> float:
+    value = info.get(name, "0")
+    if name.startswith("used_cpu_") and servers.is_dragonfly(info):
+        # It prints seconds and microseconds without padding: 0.50310 is 0.050310 s.
+        seconds, _point, microseconds = value.partition(".")
+        value = f"{seconds}.{microseconds:0>6}"
     try:
-        return float(info.get(name, "0"))
+        return float(value)
     except ValueError:
         return 0.0
 
@@ -128,7 +142,9 @@ def _figure(info: Mapping[str, str], name: str) -> float:
 def _processor_fields(info: Mapping[str, str]) -> tuple[str, str]:
     """Return the fields with the time of the thread that runs commands, or of all."""
     own = ("used_cpu_user_main_thread", "used_cpu_sys_main_thread")
-    return own if own[0] in info else ("used_cpu_user", "used_cpu_sys")
+    # Dragonfly reports as its main thread whichever one answers.
+    has_own = own[0] in info and not servers.is_dragonfly(info)
+    return own if has_own else ("used_cpu_user", "used_cpu_sys")
 
 
 def _since_start(info: Mapping[str, str], user: str, system: str) -> float | None:

@@ -120,7 +120,7 @@ def _summary(advice: "Advice") -> str:
         f"in {load.seconds:.0f} s: {load.added:.1f} jobs/s added, {load.finished:.1f} finished, in "
         f"{load.queues} queues; {load.commands:.0f} commands/s"
     )
-    if load.mix:
+    if load.mix and not load.counts_waiting:
         shares = ((one.name, one.microseconds / load.seconds / 10_000) for one in load.mix[:3])
         longest = ", ".join(f"{name} {share:.1f} %" for name, share in shares)
         summary += f"\nCPU by command: {longest}"

@@ -233,6 +233,7 @@ def _again(planned: "MovePlan", *options: str) -> str:
     return planned.commands.sturdis("migrate", "--from", planned.source, *to, *goal, *options)
 
 
+TRYING = ("try", "a BullMQ job on the new server; if it fails, nothing is changed")
 WAITING = (
     ("wait", "until you have stopped the clients of the old one, workers first;"),
     ("", "no job is processed until you start them with the new address"),
@@ -270,6 +271,7 @@ def _plan_text(planned: "MovePlan", *, forward: bool) -> str:
     return _lines(
         ("from", f"{old}: {survey.source.product}, {size}"),
         ("to", f"{new}: {survey.target.product}"),
+        *([TRYING] if planned.begins else []),
         *planned.changes,
         *steps,
     )

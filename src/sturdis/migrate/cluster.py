@@ -63,6 +63,9 @@ def reached(
             place = ClusterPlace(
                 cluster, wanted, found, old, new, forwards=forwards, pod=master.pod
             )
+            if source.tls is not None:  # redis-py has no TLS over a local socket; as `verify` does
+                plain = stack.enter_context(PortForward(cluster, master.pod, REDIS_PORT))
+                place.job_address = replace(new.address, tls=None, path=plain.path)
             try:
                 yield place
             except MigrateError as error:

@@ -51,6 +51,15 @@ class Observed(Struct, frozen=True):
     """Whether hashes were found that are encoded for expiring fields."""
     is_watched: bool = False
     """Whether it is the new server, and its sentinels are known."""
+    emulates_cluster: bool = False
+    """Whether it reports cluster mode, and yet is one server with all keys."""
+    trial_keys: int = 0
+    """How many keys the trial job of a killed run has left; only counted on a small server."""
+
+    @property
+    def is_cluster_node(self) -> bool:
+        """Whether it has only the keys of its hash slots."""
+        return self.info.get("cluster_enabled") == "1" and not self.emulates_cluster
 
     @property
     def is_master(self) -> bool:
@@ -103,9 +112,9 @@ class Observed(Struct, frozen=True):
 
     @property
     def is_empty(self) -> bool:
-        """Whether it has no functions, and no keys except perhaps a note."""
-        own = {} if self.note is None else {0: 1}
-        return not self.has_functions and self.key_counts in ({}, own)
+        """Whether it has no functions, and no keys except those of `migrate` itself."""
+        own = self.trial_keys if self.note is None else 1
+        return not self.has_functions and self.key_counts in ({}, {0: own})
 
     @property
     def written(self) -> int:

@@ -31,6 +31,8 @@ class Place:
 
     def __init__(self, old: MovingServer, new: MovingServer) -> None:
         self.old, self.new = old, new
+        self.job_address = new.address
+        """Where the BullMQ of this program reaches the new server."""
 
     def is_settled(self, _goal: Goal) -> bool:
         """Return whether nothing is left to change once the servers are moved."""

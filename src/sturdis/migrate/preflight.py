@@ -151,7 +151,7 @@ def refuse_unsuited(survey: Survey) -> None:
 def _objections(survey: Survey) -> Iterator[tuple[str, str]]:
     """Yield what is wrong, and what to do."""
     source, target = survey.source, survey.target
-    if "1" in {source.info.get("cluster_enabled"), target.info.get("cluster_enabled")}:
+    if source.is_cluster_node or target.is_cluster_node:
         yield "a server in cluster mode cannot follow another", "name servers without cluster mode"
     is_local = [server.place[0] in LOOPBACK for server in (source, target)]
     if is_local[0] != is_local[1] and not survey.copies:

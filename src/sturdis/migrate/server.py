@@ -15,11 +15,12 @@ from sturdis import formats, servers
 from sturdis.address import Address
 from sturdis.errors import MigrateError, TargetError
 from sturdis.facts import Unseen
-from sturdis.migrate import functions, inventory, observed, preflight
+from sturdis.migrate import functions, inventory, observed, preflight, trial_job
 from sturdis.migrate.compatibility import Inventory
 from sturdis.migrate.observed import NOWHERE, Observed
 from sturdis.migrate.plan import Note
 from sturdis.redis.client import Link, info
+from sturdis.redis.dragonfly import emulates_cluster
 from sturdis.replies import ErrorReply, Reply, number, text, texts
 
 if TYPE_CHECKING:
@@ -132,7 +133,10 @@ class MovingServer(AbstractContextManager["MovingServer"]):
             has_search_data=self._has_search_data(),
             has_expiry_encoding=bool(self._inventory and self._inventory.has_expiry_encoding),
             is_watched=self.sentinels is not None,
+            emulates_cluster=fields.get("cluster_enabled") == "1" and emulates_cluster(self.link),
         )
+        if seen.note is None and 0 < seen.key_counts.get(0, 0) <= len(trial_job.KEYS):
+            seen = msgspec.structs.replace(seen, trial_keys=trial_job.count_left(self.link))
         if not seen.is_empty:
             return seen
         found = functions.libraries(self.link)  # following another server deletes them

@@ -6,7 +6,7 @@ from typing import Literal, NamedTuple
 from sturdis.address import Address
 from sturdis.errors import AccessError, TargetError
 from sturdis.facts import Unseen
-from sturdis.redis import client, sentinels
+from sturdis.redis import client, dragonfly, sentinels
 from sturdis.redis.client import Link
 
 
@@ -60,10 +60,11 @@ def _ask(address: Address) -> Identity:
         info = client.info(link)
         if isinstance(info, Unseen):  # no ACL denies HELLO
             info = sentinels.fields(link.call("HELLO", 2))
-    modes = {info.get(name) for name in ("redis_mode", "server_mode", "mode")}
-    if "sentinel" in modes:
-        return Identity(address, "sentinel")
-    is_cluster = "cluster" in modes or info.get("cluster_enabled") == "1"
+        modes = {info.get(name) for name in ("redis_mode", "server_mode", "mode")}
+        if "sentinel" in modes:
+            return Identity(address, "sentinel")
+        says_cluster = "cluster" in modes or info.get("cluster_enabled") == "1"
+        is_cluster = says_cluster and not dragonfly.emulates_cluster(link)
     master = f"{info['master_host']}:{info.get('master_port')}" if "master_host" in info else ""
     return Identity(
         address,

@@ -10,6 +10,7 @@ from sturdis.errors import AccessError, TargetError
 from sturdis.facts import Unseen
 from sturdis.redis.client import Link, RefusedError, info
 from sturdis.redis.cluster import ClusterLink
+from sturdis.redis.dragonfly import emulates_cluster
 from sturdis.redis.topology import address_of, find_masters
 
 
@@ -146,7 +147,8 @@ def _is_in_cluster(link: Link) -> bool:
     if isinstance(link, ClusterLink):
         return True
     fields = info(link, "cluster")
-    return not isinstance(fields, Unseen) and fields.get("cluster_enabled") == "1"
+    says_so = not isinstance(fields, Unseen) and fields.get("cluster_enabled") == "1"
+    return says_so and not emulates_cluster(link)
 
 
 def _describe(name: str, error: AccessError | RefusedError | TargetError) -> str:

@@ -10,6 +10,7 @@ from uuid import uuid4
 from msgspec import Struct
 from msgspec.structs import replace
 
+from sturdis import servers
 from sturdis.address import LOOPBACK, Address, Sentinels
 from sturdis.commands import PLAIN, Commands
 from sturdis.errors import AccessError, SturdisError, TargetError
@@ -33,7 +34,7 @@ from sturdis.liveness import START_SECONDS
 from sturdis.local import machine
 from sturdis.metrics import http
 from sturdis.redis import client as redis_client
-from sturdis.redis import sentinels
+from sturdis.redis import dragonfly, sentinels
 from sturdis.redis.client import LINK_SECONDS, REPLY_SECONDS, Link
 from sturdis.replies import Command, ErrorReply, Reply, text
 from sturdis.slots import SlotMap
@@ -291,7 +292,7 @@ def _remove_left(connection: Link, run: VerifyRun, register: str) -> None:
 
 
 def _left_by(run: VerifyRun) -> tuple[str, ...]:
-    from sturdis.verify import bullmq_job  # BullMQ takes long to import; only a write needs it
+    from sturdis.redis import bullmq_job  # BullMQ takes long to import; only a write needs it
 
     return (*keys_left_by(run.mark), *bullmq_job.left_by(run.mark))
 
@@ -347,7 +348,7 @@ class RedisTarget:
         address = redis_client.admitted(self._address)
         with Link(address, life_seconds=LINK_SECONDS) as connection:
             ping, changes = _ping(connection), read_changes(connection)
-            config, info = read_config(connection), redis_client.info(connection)
+            config, info = read_config(connection), dragonfly.whole_info(connection)
             if sentinels.is_sentinel(info):
                 raise redis_client.sentinel(self._address, self._commands)
             seen_machine = _machine(address, info, config, changes)  # at once: goes by the uptime
@@ -377,6 +378,7 @@ class RedisTarget:
                 sentinels=sentinels.observe(self._watched_by, address),
                 writes_paused=paused,
                 is_watched=server_state.is_watched(connection) if _replicates(info) else None,
+                needs_tags=_is_dragonfly(info) and dragonfly.needs_tags(connection),
             )
 
     def plan_restart(self) -> RestartPlan | NotVisible:
@@ -435,7 +437,7 @@ def _features(address: Address, connection: Link, mark: str) -> Features | Unsee
 def _job(address: Address, ping: Pinged | Unseen, mark: str) -> JobRun | Refused | Unseen:
     if isinstance(ping, Pinged) and ping.text != "PONG":
         return Unseen(f"not tried: PING was answered with {ping.text}")
-    from sturdis.verify import bullmq_job
+    from sturdis.redis import bullmq_job
 
     return bullmq_job.run(address, mark)
 
@@ -459,6 +461,10 @@ def _ping(connection: Link) -> Pinged | Unseen:
     return Unseen(text(reply)) if _withheld(reply) else Pinged(text(reply), milliseconds)
 
 
+def _is_dragonfly(info: Mapping[str, str] | Unseen) -> bool:
+    return not isinstance(info, Unseen) and servers.is_dragonfly(info)
+
+
 def _replicates(info: Mapping[str, str] | Unseen) -> bool:
     """Return whether the server has a master, or needs replicas for writes."""
     fields = ("master_host", "min_slaves_good_slaves")
@@ -468,6 +474,8 @@ def _replicates(info: Mapping[str, str] | Unseen) -> bool:
 def _slots(connection: Link, info: Mapping[str, str] | Unseen) -> SlotMap | Unseen | None:
     """Return the slots of the cluster that the server is a node of; None: it is not one."""
     if isinstance(info, Unseen) or info.get("cluster_enabled") != "1":
+        return None
+    if dragonfly.emulates_cluster(connection):
         return None
     reply = connection.call("CLUSTER", "NODES")
     if isinstance(reply, ErrorReply):

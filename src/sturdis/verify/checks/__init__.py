@@ -66,8 +66,8 @@ def _applies(row: Check, facts: ServerFacts) -> bool:
     if row.id == ON_REQUEST:
         return facts.restarted is not None
     if row.id in WITH_SLOTS:
-        tried = facts.features
-        return facts.slots is not None or (isinstance(tried, Features) and tried.needs_tags)
+        tried = isinstance(facts.features, Features) and facts.features.needs_tags
+        return facts.slots is not None or facts.needs_tags or tried
     if row.id in OF_SENTINELS:
         return facts.sentinels is not None
     return row.id not in IN_CLUSTER or facts.cluster is not None

@@ -1,5 +1,7 @@
 """Checks on memory: whether the data fits, and what a rewrite copies besides."""
 
+from collections.abc import Mapping
+
 from sturdis import replies
 from sturdis import spec as specs
 from sturdis.facts import Machine, ServerFacts, Unseen
@@ -12,6 +14,7 @@ from sturdis.verify.checks.check import (
     Judgement,
     failed,
     is_cache,
+    is_dragonfly,
     known,
     memory_limit,
     number,
@@ -41,6 +44,9 @@ docs/decisions/checks.md#thresholds."""
 
 USED_FAIL = 95
 """Per cent of maxmemory: docs/decisions/checks.md#thresholds."""
+
+RESIDENT_RATIO = "rss_oom_deny_ratio"
+"""Dragonfly's setting: the multiple of maxmemory that may be resident before it refuses writes."""
 
 ALWAYS_OVERCOMMIT, NEVER_OVERCOMMIT = "1", "2"
 """Values of vm.overcommit_memory; 0 lets the kernel guess."""
@@ -114,15 +120,35 @@ def _set_limit(spec: Spec, facts: ServerFacts) -> str:
 def _used(_spec: Spec, facts: ServerFacts) -> Judgement:
     require_queues(facts)
     limit = memory_limit(facts)
-    used = number(facts, "used_memory") - number(facts, "mem_not_counted_for_evict")
-    share = percent(used, limit)
-    seen = f"{human_bytes(used)} of {human_bytes(limit)}: {share:.0f} %"
+    if is_dragonfly(facts):
+        share, seen = _used_by_dragonfly(facts, limit)
+    else:
+        used = number(facts, "used_memory") - number(facts, "mem_not_counted_for_evict")
+        share, seen = _share_of(used, limit)
     if share <= USED_WARN:
         return passed(seen)
     do = facts.commands.sturdis("doctor")
     do += "    shows what uses it, and how to free some; or raise "
     do += "memory.limit in the spec" if facts.has_spec else "maxmemory"
     return failed(seen, do) if share > USED_FAIL else warned(seen, do)
+
+
+def _share_of(used: int, limit: int) -> tuple[float, str]:
+    share = percent(used, limit)
+    return share, f"{human_bytes(used)} of {human_bytes(limit)}: {share:.0f} %"
+
+
+def _used_by_dragonfly(facts: ServerFacts, limit: int) -> tuple[float, str]:
+    """Return the share of the nearer limit: it also refuses writes by its resident memory."""
+    share, seen = _share_of(number(facts, "used_memory"), limit)
+    config = facts.config if isinstance(facts.config, Mapping) else {}
+    if (ratio := float(config.get(RESIDENT_RATIO, "0"))) > 0:
+        resident, of_limit = _share_of(number(facts, "used_memory_rss"), int(limit * ratio))
+        if resident > max(share, USED_WARN):
+            share, seen = resident, f"{seen}; resident {of_limit} ({RESIDENT_RATIO} {ratio:g})"
+    if refused := replies.number(known(facts.info, ""), "oom_rejections"):
+        seen += f"; writes refused since its start: {refused}"
+    return share, seen
 
 
 def _room(_spec: Spec, facts: ServerFacts) -> Judgement:
@@ -231,6 +257,7 @@ MEMORY = (
         problem="memory is full or nearly full",
         fail=Severity.CRITICAL,
         warn=Severity.SERIOUS,
+        settings=(RESIDENT_RATIO,),
     ),
     Check(
         "memory.room",

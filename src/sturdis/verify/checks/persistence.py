@@ -84,7 +84,25 @@ def _appendfsync(spec: Spec, facts: ServerFacts) -> Judgement:
     return judged
 
 
+def _last_snapshot(facts: ServerFacts) -> Judgement:
+    """Judge a Dragonfly, whose rdb_last_bgsave_status ignores SAVE and scheduled snapshots."""
+    error = info(facts, "last_error")
+    # A success does not clear the error. Before the first one, last_success_save is the start.
+    if not error or number(facts, "last_failed_save") < number(facts, "last_success_save"):
+        return passed("the last snapshot succeeded" if error else "no snapshot has failed")
+    folder, save = facts.commands.redis("config", "get", "dir"), facts.commands.redis("save")
+    return failed(
+        f"the last snapshot failed: {error}",
+        f"do not restart it; {folder}    names the folder, which must exist, be writable and have "
+        f"room\nthen {save}    must say OK",
+        problem="snapshots fail",
+        why="Dragonfly keeps nothing else: any restart loses all jobs since the last good one.",
+    )
+
+
 def _snapshots(_spec: Spec, facts: ServerFacts) -> Judgement:
+    if is_dragonfly(facts):
+        return _last_snapshot(facts)
     if (reason := hidden_settings(facts)) and not has_our_file(facts):
         look = facts.commands.redis("info", "persistence")
         return not_applicable(f"snapshots are up to who manages the server; {reason}", look)
@@ -227,10 +245,11 @@ PERSISTENCE = (
     ),
     Check(
         "persistence.snapshots",
-        "no snapshots are taken in addition to the append-only file",
+        "no snapshots are taken in addition to the append-only file; Dragonfly's succeed",
         "Each one forks and writes all data again, and a failed one stops all writes.",
         _snapshots,
         problem="snapshots are taken in addition to the append-only file",
+        fail=Severity.CRITICAL,
     ),
     Check(
         "persistence.restart",

@@ -179,9 +179,13 @@ def settings_looked_at() -> tuple[str, ...]:
 
 
 def _clients(_spec: Spec, facts: ServerFacts) -> Judgement:
-    connected, most = number(facts, "connected_clients"), number(facts, "maxclients")
-    blocked, rejected = number(facts, "blocked_clients"), number(facts, "rejected_connections")
-    seen = f"{connected} of {most} connections, {blocked} of them blocked; {rejected} were rejected"
+    connected = number(facts, "connected_clients")
+    most = number(facts, "max_clients" if is_dragonfly(facts) else "maxclients")
+    seen = f"{connected} of {most} connections, {number(facts, 'blocked_clients')} of them blocked"
+    rejected = 0
+    if not is_dragonfly(facts):  # which reports -1
+        rejected = number(facts, "rejected_connections")
+        seen += f"; {rejected} were rejected"
     do = f"{facts.commands.redis('client', 'list')}    shows who has them; share connections, or "
     do += f"allow more, such as twice as many:\n{change(facts, {'maxclients': str(2 * most)})}"
     share = percent(connected, most)

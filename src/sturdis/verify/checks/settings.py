@@ -125,7 +125,11 @@ def change(facts: ServerFacts, values: Mapping[str, str]) -> str:
     return _change_here(facts, values)
 
 
-FLAGS = {"maxmemory": "--maxmemory={}", "maxmemory-policy": "--cache_mode=false"}
+FLAGS = {
+    "maxclients": "--maxclients={}",
+    "maxmemory": "--maxmemory={}",
+    "maxmemory-policy": "--cache_mode=false",
+}
 """Dragonfly's for the settings that are judged there."""
 
 

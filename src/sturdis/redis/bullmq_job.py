@@ -35,15 +35,20 @@ def left_by(prefix: str) -> tuple[str, ...]:
     return (*keys.of_queue(prefix, QUEUE), *keys.of_job(prefix, QUEUE, JOB_ID))
 
 
-def run(address: Address, prefix: str) -> JobRun | Refused | Unseen:
-    """Add one job below `prefix`, process it, and remove every key of the queue."""
+def run(
+    address: Address, prefix: str, *, seconds: float = JOB_SECONDS
+) -> JobRun | Refused | Unseen:
+    """Add one job below `prefix`, process it, and remove every key of the queue.
+
+    `seconds` is the longest wait for each of these steps.
+    """
     with warnings.catch_warnings():
         # BullMQ warns of a policy other than noeviction; the check memory.policy reports it.
         warnings.simplefilter("ignore")
         try:
-            return asyncio.run(_run(address, prefix))
+            return asyncio.run(_run(address, prefix, seconds))
         except TimeoutError:  # a subclass of OSError
-            return Refused(f"the job was not completed within {JOB_SECONDS:.0f} s")
+            return Refused(f"the job was not completed within {seconds:.0f} s")
         except (AttributeError, LookupError, TypeError, ValueError) as error:
             return Refused(f"BullMQ does not understand the server's replies: {error}")
         except (RedisError, OSError, _WorkerError) as error:
@@ -57,16 +62,16 @@ class _WorkerError(Exception):
     """An error that a worker reported, and that is not one of its connection."""
 
 
-async def _run(address: Address, prefix: str) -> JobRun:
+async def _run(address: Address, prefix: str, seconds: float) -> JobRun:
     sent = str(uuid4())
     queue = Queue(QUEUE, {"connection": _client(address), "prefix": prefix})
     try:
         started = time.perf_counter()
         adding = queue.add("probe", {"sent": sent}, {"jobId": JOB_ID})
-        await asyncio.wait_for(adding, JOB_SECONDS)
-        returned = await _process(address, prefix)
+        await asyncio.wait_for(adding, seconds)
+        returned = await _process(address, prefix, seconds)
         taken = (time.perf_counter() - started) * 1000
-        state = await asyncio.wait_for(queue.getJobState(JOB_ID), JOB_SECONDS)
+        state = await asyncio.wait_for(queue.getJobState(JOB_ID), seconds)
         return JobRun(f"{prefix}:{QUEUE}", JOB_ID, state, sent, returned, taken)
     finally:
         async with asyncio.timeout(REPLY_SECONDS):
@@ -83,7 +88,7 @@ async def _remove(client: Redis, left: Sequence[str]) -> None:
         await client.delete(*left)
 
 
-async def _process(address: Address, prefix: str) -> str:
+async def _process(address: Address, prefix: str, seconds: float) -> str:
     """Process the queue until its first job has ended, and return the job's result."""
     ended: asyncio.Future[str] = asyncio.get_running_loop().create_future()
 
@@ -113,9 +118,9 @@ async def _process(address: Address, prefix: str) -> str:
     running = asyncio.ensure_future(worker.run())
     running.add_done_callback(fail_with_worker)
     try:
-        return await asyncio.wait_for(ended, JOB_SECONDS)
+        return await asyncio.wait_for(ended, seconds)
     finally:
-        await asyncio.wait_for(worker.close(force=True), JOB_SECONDS)
+        await asyncio.wait_for(worker.close(force=True), seconds)
         running.cancel()
         await asyncio.gather(running, return_exceptions=True)
 

@@ -1,0 +1,80 @@
+"""Runs one BullMQ job on the target before a move begins: docs/decisions/migrate.md#preflight."""
+
+from collections.abc import Sequence
+from contextlib import suppress
+
+from sturdis import servers, slots
+from sturdis.address import Address
+from sturdis.bullmq import keys
+from sturdis.bullmq.queues import OURS
+from sturdis.errors import MigrateError, TargetError
+from sturdis.facts import JobRun, Refused, Unseen
+from sturdis.local import signals
+from sturdis.migrate.preflight import Survey
+from sturdis.redis.client import Link
+from sturdis.replies import count
+from sturdis.units import listed
+
+TAGGED, UNTAGGED = f"{OURS}{{migrate}}", f"{OURS}migrate"
+"""Prefixes of the job's queue. They are fixed, so that the next run knows the keys of a killed one;
+only one run at a time uses a server."""
+
+KEYS = tuple(
+    key
+    for prefix in (TAGGED, UNTAGGED)
+    for key in (*keys.of_queue(prefix, "probe"), *keys.of_job(prefix, "probe", "job"))
+)
+"""Every key that the job may leave: `bullmq_job.left_by`, without its slow import of BullMQ."""
+
+SECONDS = 30.0
+"""Longest wait for the job: in a cluster, each of its connections is a new forwarded port."""
+
+
+def count_left(link: Link) -> int:
+    """Return how many keys of a killed run's job a server has."""
+    return count(link.call("EXISTS", *KEYS))
+
+
+def require_completed(link: Link, address: Address, survey: Survey) -> None:
+    """Add and process a job on the target, and remove its keys.
+
+    Its queue has no hash tag if one of the source's has none: some servers only run those that do.
+
+    Args:
+        link: A connection to the target.
+        address: Where BullMQ reaches the target.
+        survey: Both servers.
+
+    Raises:
+        MigrateError: `migrate.not_suited`: the job was not completed.
+    """
+    from sturdis.redis import bullmq_job  # BullMQ takes long to import
+
+    untagged = [str(one.queue) for one in survey.queues if not slots.tag_of(one.queue.base)]
+    link.call("DEL", *KEYS)
+    try:
+        seen = bullmq_job.run(address, UNTAGGED if untagged else TAGGED, seconds=SECONDS)
+    finally:
+        with signals.deferred(), suppress(TargetError):
+            link.call("DEL", *KEYS)
+    if isinstance(seen, JobRun):
+        if seen.state == "completed" and seen.returned == seen.sent:
+            return
+        seen = Refused(f"the job is {seen.state}, and returned {seen.returned!r}")
+    raise MigrateError(
+        "migrate.not_suited",
+        "a BullMQ job does not run on the target; nothing was changed",
+        why=seen.reason,
+        do=_remedy(seen, survey, untagged),
+    )
+
+
+def _remedy(seen: Refused | Unseen, survey: Survey, untagged: Sequence[str]) -> str:
+    if isinstance(seen, Unseen):
+        return "allow that user BullMQ's commands and all keys, or name a target that has them"
+    if not (servers.is_dragonfly(survey.target.info) and "undeclared key" in seen.reason):
+        return "sturdis verify --write, with the address of the target, shows what it lacks"
+    do = "start Dragonfly with --default_lua_flags=allow-undeclared-keys --proactor_threads=1"
+    if untagged:
+        return f"{do}; --lock_on_hashtags is not enough for {listed(untagged, 3)}: no hash tag"
+    return f"{do}, or with --cluster_mode=emulated --lock_on_hashtags"

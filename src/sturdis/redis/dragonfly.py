@@ -1,0 +1,37 @@
+"""What Dragonfly must be asked for, since its INFO does not say it. Nothing here writes."""
+
+from collections.abc import Mapping
+
+from sturdis import servers
+from sturdis.bullmq.queues import OURS
+from sturdis.facts import Unseen
+from sturdis.redis.client import Link, info
+from sturdis.replies import text
+
+
+def whole_info(link: Link) -> Mapping[str, str] | Unseen:
+    """Return INFO of any server with Persistence, which Dragonfly only shows on request."""
+    fields = info(link)
+    if isinstance(fields, Unseen) or not servers.is_dragonfly(fields):
+        return fields
+    persistence = info(link, "persistence")
+    return fields if isinstance(persistence, Unseen) else {**fields, **persistence}
+
+
+def emulates_cluster(link: Link) -> bool:
+    """Return whether a server that reports cluster mode is one Dragonfly with all the keys.
+
+    INFO is the same for --cluster_mode=emulated and =yes, but only a real cluster refuses SELECT.
+    """
+    fields = info(link, "server")
+    if isinstance(fields, Unseen) or not servers.is_dragonfly(fields):
+        return False
+    selected, _back = link.call_all([("SELECT", 1), ("SELECT", link.db)])
+    return "cluster mode" not in text(selected)
+
+
+def needs_tags(link: Link) -> bool:
+    """Return whether scripts may use undeclared keys only by a hash tag: --lock_on_hashtags."""
+    look = ("EVAL_RO", "return redis.call('EXISTS', ARGV[1])", 1, f"{OURS}{{tag}}:declared")
+    tagged, untagged = link.call_all([(*look, f"{OURS}{{tag}}:other"), (*look, f"{OURS}untagged")])
+    return isinstance(tagged, int) and "undeclared key" in text(untagged)
