@@ -12,6 +12,7 @@ from sturdis.aof.scan import Tail
 from sturdis.doctor import run
 from sturdis.errors import DataError
 from sturdis.local import aof_guard, binaries, data_folder
+from sturdis.rdb.checksum import crc64
 from tests.core.append_only import EXEC, MULTI, command
 from tests.integration import start_corpus
 from tests.integration.running import SERVERS, error_code, running, sturdis
@@ -178,8 +179,8 @@ def without_the_manifest(data: Path) -> None:
 
 
 def base_of_the_future(data: Path) -> None:
-    content = (data / BASE).read_bytes()
-    (data / BASE).write_bytes(content.replace(b"VALKEY080", b"REDIS0012"))
+    content = (data / BASE).read_bytes().replace(b"VALKEY080", b"REDIS0012")[:-8]
+    (data / BASE).write_bytes(content + crc64(content).to_bytes(8, "little"))
 
 
 def snapshot_only(data: Path) -> None:

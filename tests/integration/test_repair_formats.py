@@ -114,6 +114,30 @@ def test_a_base_that_begins_as_a_command_by_one_wrong_byte_is_corrected(first, t
     assert (plan.base, plan.keys_after) == (BaseState.CORRECTED, {0: 10})
 
 
+@embedded
+@pytest.mark.parametrize(
+    ("written", "header"),
+    [
+        (b"REDIS0011", b"REDIS0013"),  # known, but not to this server
+        (b"REDIS0011", b"REDIS0031"),
+        (b"REDIS0011", b"REDIS8011"),
+        (b"REDIS0011", b"REDIS0001"),  # before there were checksums
+        (b"VALKEY080", b"VALKEY081"),
+    ],
+)
+def test_a_flipped_bit_in_the_format_number_is_corrected(written, header, tmp_path):
+    base = rdb(written, SELECT_0, jobs(range(9)))
+    data = folder(tmp_path / "data", header + base[len(header) :])
+    assert observe_files.look_into(data).problems
+    if header > written:
+        refusal = sturdis("up", "--data", str(data), "--server", EMBEDDED, "--port", "0",
+                          "--metrics-port", "0", "--", "true")  # fmt: skip
+        assert (error_code(refusal), "sturdis repair" in refusal.stderr) == ("data.corrupt", True)
+    plan = damaged.repair(data, EMBEDDED).plan
+    assert (plan.base, plan.keys_after) == (BaseState.CORRECTED, {0: 10})
+    assert [one.read_bytes() for one in (data / PARTS).glob("*.rdb")] == [base]
+
+
 def newer(**options):
     unknown = record(40, b"new", b"\1\2\3")
     return rdb(b"VALKEY080", SELECT_0, jobs(range(99)), unknown, jobs(range(100, 120)), **options)

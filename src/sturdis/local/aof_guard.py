@@ -120,6 +120,10 @@ def _require_base(parts: Path, manifest: Manifest, server: Server) -> None:
     base = servers.format_of(_head(path))
     if base is None and path.suffix == ".rdb":
         raise guard.lost_base(str(path))
+    if base is not None and not servers.reads(server, base):
+        verdict = verify_rdb(path)
+        if verdict.format != base:  # no server would load it
+            raise guard.lost_base(str(path), verdict.problem)
     servers.refuse_unreadable_base(server, base, str(parts))
 
 

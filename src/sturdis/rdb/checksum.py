@@ -36,7 +36,7 @@ class Verdict:
     """Whether an RDB is intact."""
 
     format: servers.Format | None
-    """None: the file does not begin as an RDB does."""
+    """As it was written, if the checksum proves the header wrong; None: it is no RDB."""
     checksum: Checksum
     end: int
     """Offset behind the checksum, where commands may follow; the file's size if there is none."""
@@ -112,8 +112,8 @@ def _end_without_checksum(data: Data) -> int | None:
 def verify(data: Data, *, by_records: bool = False) -> Verdict:
     """Check an RDB: 0.5 s for 1 GB, and 10 s if its checksum is absent or wrong.
 
-    A format that is newer than all known ones is never called damaged: it may have another
-    checksum and other encodings.
+    A format that is newer than all known ones may have another checksum and other encodings. It is
+    called damaged only if the checksum fits the header of a known format.
 
     Args:
         data: The RDB, perhaps with commands behind it.
@@ -127,7 +127,23 @@ def verify(data: Data, *, by_records: bool = False) -> Verdict:
         if data[end - CHECKSUM_BYTES - 1] == records.EOF and residue(data, end) == 0:
             problem = _hidden(data, end, format_) if by_records else ""
             return Verdict(format_, Checksum.RIGHT, end, problem)
-    return _verify_records(data, format_)
+    return _wrong_header(data, format_) or _verify_records(data, format_)
+
+
+def _wrong_header(data: Data, format_: servers.Format) -> Verdict | None:
+    """Return the verdict on an RDB whose checksum fits once its header names another format."""
+    for end in possible_ends(data):
+        has_room = end > records.HEADER_BYTES + CHECKSUM_BYTES
+        if not has_room or data[end - CHECKSUM_BYTES - 1] != records.EOF:
+            continue
+        if not any(data[end - CHECKSUM_BYTES : end]):
+            continue
+        with memoryview(data) as whole, whole[records.HEADER_BYTES : end] as body:
+            for written in layouts.with_checksums():
+                if crc64(body, crc64(str(written).encode())) == 0:
+                    problem = f"its header says {format_}, and its checksum is that of {written}"
+                    return Verdict(written, Checksum.WRONG, end, problem)
+    return None
 
 
 def _hidden(data: Data, end: int, format_: servers.Format) -> str:

@@ -45,6 +45,12 @@ def is_newer(format_: Format | None) -> bool:
     return format_ is not None and format_.version > NEWEST[format_.magic]
 
 
+def with_checksums() -> list[Format]:
+    """Return the known formats that have a checksum."""
+    redis = range(_FIRST_WITH_CHECKSUM, NEWEST["REDIS"] + 1)
+    return [*(Format("REDIS", version) for version in redis), Format("VALKEY", NEWEST["VALKEY"])]
+
+
 def has_checksum(format_: Format | None) -> bool:
     """Return whether eight bytes follow the EOF opcode; before Redis 2.6 none did."""
     return format_ is None or format_.version >= _FIRST_WITH_CHECKSUM
