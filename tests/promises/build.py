@@ -53,6 +53,15 @@ class Build:
         return self.attempt(*verb, "--help").returncode == 0
 
     @contextlib.contextmanager
+    def started(self, *words):
+        """Run a command while the block runs."""
+        with subprocess.Popen(self._command(words), **self._place) as process:
+            try:
+                yield process
+            finally:
+                process.terminate()
+
+    @contextlib.contextmanager
     def up(self, *options):
         """Run `up` while the block runs, and yield the variables that it gives to a command."""
         waiting = ("--", "sh", "-c", "env; echo; exec sleep 3600")

@@ -6,35 +6,40 @@ sturdis.drill.run:drill(scenario, *, seed=)   a callable; `=` marks a parameter 
 
 import ast
 import enum
-import importlib
 import inspect
 import pkgutil
+import re
 import warnings
 from inspect import Parameter
-from pathlib import Path
 
 from msgspec import NODEFAULT
 
-import sturdis
-
-PROGRAMS = ("pod_load", "python_bullmq", "load_python")
-"""Modules that are started as processes of their own, and are not for importing."""
+_IMPORT = re.compile(r"(?m)^from (sturdis[.\w]*) import (.+)")
+_MENTION = re.compile(r"`(sturdis(?:\.\w+)+)`")
 
 
-def entries():
-    """Yield the entry of every public name that a module defines or lists in `__all__`."""
-    for found in pkgutil.walk_packages(sturdis.__path__, "sturdis."):
-        if found.name.endswith(PROGRAMS):
-            continue
-        module = importlib.import_module(found.name)
-        body = ast.parse(Path(module.__file__).read_text()).body
-        for name in {*_defined(body), *getattr(module, "__all__", ())}:
-            yield _entry(f"{found.name}:{name}")
-        for node in body:
-            if isinstance(node, ast.ClassDef) and not node.name.startswith("_"):
-                members = (f"{found.name}:{node.name}.{name}" for name in _defined(node.body))
-                yield from (_entry(name) for name in members if not _is_field(name))
+def entries(docs):
+    """Yield the entry of every name that library.md offers, and of the members of its classes."""
+    for name in documented((docs / "library.md").read_text()):
+        yield _entry(name)
+        if inspect.isclass(value := _resolve(name)):
+            (node,) = ast.parse(inspect.getsource(value)).body
+            members = (f"{name}.{member}" for member in _defined(node.body))
+            yield from (_entry(member) for member in members if not _is_field(member))
     yield "sturdis:__version__"
+
+
+def documented(page):
+    """Return the names that a page imports, mentions in full, or takes from an imported module."""
+    found = {":".join(name.rsplit(".", 1)) for name in _MENTION.findall(page)}
+    for module, names in _IMPORT.findall(page):
+        for name in names.split(", "):
+            if inspect.ismodule(_resolve(f"{module}.{name}")):
+                used = re.findall(rf"\b{name}\.(\w+)\(", page)
+                found |= {f"{module}.{name}:{one}" for one in used}
+            else:
+                found.add(f"{module}:{name}")
+    return sorted(found)
 
 
 def _defined(body):

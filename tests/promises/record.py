@@ -19,7 +19,7 @@ def record_surface(release, docs):
             "commands": ("Verbs, options, and command lines that parse.", command_line.entries()),
             "names": ("Names that users depend on.", names.entries(build, docs)),
             "json": ("Fields of each verb's --json, with their types.", tour.entries(build)),
-            "python": ("Public Python names; `=` marks a default.", python_api.entries()),
+            "python": ("What library.md offers; `=` marks a default.", python_api.entries(docs)),
         }
         for name, (about, entries) in lists.items():
             releases.write(release, name, about, entries)

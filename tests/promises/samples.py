@@ -2,11 +2,12 @@
 
 import json
 import shutil
+import time
 from pathlib import Path
 
 import redis
 
-from tests.promises import jobs
+from tests.promises import compose, jobs
 from tests.promises.build import EMBEDDED
 
 HERE = Path(__file__).parent
@@ -29,6 +30,12 @@ def write(build):
         _marker(build)
     if "\ntopology:" in build.run("spec", "show").stdout:
         _sentinel(build)
+    if build.has("queues", "export"):
+        _whole_export(build)
+        _changes(build)
+        _periodic_exports(build)
+        _kept_copy(build)
+        _compose(build)
     (build.folder / "up.log").unlink()
     for programs in (".cache", "state/sturdis/servers"):  # of this machine, or links to them
         shutil.rmtree(build.folder / programs, ignore_errors=True)
@@ -123,3 +130,53 @@ def _sentinel(build):
         url = jobs.master_url(variables)
         jobs.add(url)
         _expect(build, "sentinel", jobs.contents(url))
+
+
+def _whole_export(build):
+    with build.up("--ephemeral", *EMBEDDED) as variables:
+        jobs.add(variables["REDIS_URL"])
+        _expect(build, "whole", jobs.contents(variables["REDIS_URL"]))
+        build.run("queues", "export", "-o", "whole.jsonl")
+
+
+def _changes(build):
+    """Save the undo files of a retry, a promotion and a repair, and the data that they undo."""
+    with build.up("--data", "changed", *EMBEDDED) as variables:
+        jobs.add(variables["REDIS_URL"])
+        build.run("cli", "zrem", f"bull:{jobs.QUEUE}:prioritized", "5")
+        _expect(build, "changed", jobs.contents(variables["REDIS_URL"]))
+        for task, *options in (("retry",), ("promote",), ("repair", "--lost-jobs", "drop")):
+            saved = ("--export", f"undo-{task}.jsonl", "--yes", "--release", "6")
+            build.run("queues", task, jobs.QUEUE, *options, *saved)
+
+
+def _periodic_exports(build):
+    with build.up("--ephemeral", *EMBEDDED) as variables:
+        url = variables["REDIS_URL"]
+        jobs.add(url)
+        _expect(build, "exports", jobs.contents(url))
+        with build.started("archive", "run", "--exports", url, "exports") as archiver:
+            while build.attempt("archive", "prove", url, "exports", *EMBEDDED).returncode:
+                assert archiver.poll() is None
+                time.sleep(0.2)
+
+
+def _kept_copy(build):
+    """Promote a server that lacks a write, so that `up` keeps a copy of the one that has it."""
+    shutil.copytree(build.folder / "sentinel", build.folder / "promoted")
+    with max(build.folder.glob("promoted/server-1/appendonlydir/*.incr.aof")).open("ab") as file:
+        file.write(b"*3\r\n$3\r\nSET\r\n$9\r\nonly-here\r\n$1\r\n1\r\n")
+    with build.up("--data", "promoted", "--promote", "server-2", *EMBEDDED, *SENTINEL):
+        (copy,) = build.folder.glob("promoted/server-1/kept/2*")
+    shutil.copytree(copy, build.folder / "kept")
+    shutil.rmtree(build.folder / "promoted")
+    expected = json.loads((build.folder / "expected/sentinel.json").read_text())
+    _expect(build, "kept", expected | {"only-here": "1"})
+
+
+def _compose(build):
+    compose.prepare(build.folder / "compose")
+    build.run(*compose.RENDER)
+    with compose.running(build) as call:
+        call("add")
+        _expect(build, "compose", call("contents"))

@@ -71,6 +71,17 @@ def test_every_python_name_can_be_used_as_before(release):
     hold(release, python_api.lost(releases.read(release, "python")))
 
 
+def test_a_new_record_has_only_what_the_manual_offers():
+    recorded = [*python_api.entries(ROOT / "docs")]
+    names = {entry.partition("(")[0] for entry in recorded}
+    assert names >= {
+        "sturdis.verify.run:verify", "sturdis.address:parse", "sturdis.target:ClusterRequest",
+        "sturdis.report:Verdict.FAIL",
+    }  # fmt: skip
+    assert "sturdis.restore.run:Restoring" not in names
+    assert not [*python_api.lost(recorded)]
+
+
 def test_a_lost_verb_option_or_argument_is_noticed():
     gone = [
         "verb sturdis fly",

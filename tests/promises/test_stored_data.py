@@ -9,7 +9,7 @@ import redis
 
 from sturdis.migrate.plan import Note
 from tests.integration.servers import LOOPBACK, wait_until
-from tests.promises import frozen, jobs, releases, samples
+from tests.promises import compose, frozen, jobs, releases, samples
 from tests.promises.build import EMBEDDED
 from tests.promises.today import Today
 
@@ -152,16 +152,74 @@ def test_a_drill_run_is_reported_as_before(stored):
 
 @having("export-failed.jsonl")
 def test_exported_jobs_are_restored_field_for_field(stored):
-    expected = stored.expected("export")
-    queue = f"bull:{jobs.QUEUE}:"
-    for bookkeeping in ("events", "marker", "meta", "pc", "id"):
-        expected.pop(queue + bookkeeping, None)
     with stored.up("--ephemeral", *EMBEDDED) as variables:
         for export in sorted(stored.folder.glob("export-*.jsonl")):
             stored.run("queues", "restore", export, "--yes", "--release", "6")
         found = jobs.contents(variables["REDIS_URL"])
-    of_jobs = {key: value for key, value in expected.items() if key.startswith(queue)}
-    stored.hold(missing(of_jobs, found, "export"))
+    stored.hold(missing(of_jobs(stored.expected("export")), found, "export"))
+
+
+def of_jobs(contents):
+    """Return the keys of the queue that hold jobs, without its bookkeeping."""
+    queue = f"bull:{jobs.QUEUE}:"
+    bookkeeping = tuple(
+        queue + name for name in ("events", "marker", "meta", "pc", "id", "sturdis")
+    )
+    own = (key for key in contents if key.startswith(queue) and not key.startswith(bookkeeping))
+    return {key: contents[key] for key in own}
+
+
+@having("whole.jsonl")
+def test_an_export_of_whole_queues_is_restored_field_for_field(stored):
+    with stored.up("--ephemeral", *EMBEDDED) as variables:
+        stored.run("queues", "restore", "whole.jsonl", "--yes")
+        found = jobs.contents(variables["REDIS_URL"])
+    stored.hold(missing(of_jobs(stored.expected("whole")), found, "whole"))
+
+
+@having("changed")
+def test_a_repair_of_a_queue_is_undone(stored):
+    with stored.up("--data", "changed", *EMBEDDED) as variables:
+        stored.run("queues", "restore", "undo-repair.jsonl", "--yes", "--release", "6")
+        found = jobs.contents(variables["REDIS_URL"])
+    dropped = f"bull:{jobs.QUEUE}:5"
+    stored.hold(missing({dropped: stored.expected("changed")[dropped]}, found, "changed"))
+
+
+@having("undo-retry.jsonl")
+def test_the_jobs_that_a_retry_and_a_promotion_saved_are_restored_as_they_were(stored):
+    with stored.up("--ephemeral", *EMBEDDED) as variables:
+        for task in ("retry", "promote"):
+            stored.run("queues", "restore", f"undo-{task}.jsonl", "--yes", "--release", "6")
+        found = jobs.contents(variables["REDIS_URL"])
+    keys = [f"bull:{jobs.QUEUE}:{name}" for name in ("2", "own-id", "4", "failed", "delayed")]
+    stored.hold(missing({key: stored.expected("changed")[key] for key in keys}, found, "changed"))
+
+
+@having("exports")
+def test_a_store_of_periodic_exports_restores_its_queue(stored):
+    stored.run("archive", "verify", "exports")
+    with stored.up("--ephemeral", *EMBEDDED) as variables:
+        url = variables["REDIS_URL"]
+        stored.run(
+            "restore", "exports", "--queue", jobs.QUEUE, "--into", url, "--yes", "--no-pause"
+        )
+        found = jobs.contents(url)
+    stored.hold(missing(of_jobs(stored.expected("exports")), found, "exports"))
+
+
+@having("kept")
+def test_a_kept_copy_serves_all_its_keys(stored):
+    stored.hold_contents("kept", "--data", "kept", *EMBEDDED)
+
+
+@pytest.mark.tier("compose")
+@pytest.mark.tier("sandbox")
+@having("compose")
+def test_a_compose_volume_serves_all_its_keys_under_the_new_file(stored):
+    stored.run(*compose.RENDER)
+    with compose.running(stored) as call:
+        stored.hold(missing(stored.expected("compose"), call("contents"), "compose"))
 
 
 @having("archive")
