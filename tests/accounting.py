@@ -10,12 +10,17 @@ import pytest
 MOST_FILES = 8
 """Failures in more files than this are not the noise of a shared machine."""
 
+LEFT_OUT = "left out"
+"""The property of a test's report that names a missing part which kept it, or an example, back."""
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--note-failed", type=Path, help="write the failed tests' files here, if a rerun may follow"
     )
     parser.addoption("--only-noted", type=Path, help="run only the files that are listed here")
+    parser.addoption("--note-passed", type=Path, help="add the tests that passed in full here")
+    parser.addoption("--without-passed", type=Path, help="leave out the tests that are listed here")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -23,11 +28,23 @@ def pytest_configure(config: pytest.Config) -> None:
         config.pluginmanager.register(Account())
 
 
+@pytest.hookimpl(trylast=True)  # the servers' turns are decided among all tests
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    def keep(is_wanted):
+        config.hook.pytest_deselected(items=[item for item in items if not is_wanted(item)])
+        items[:] = filter(is_wanted, items)
+
     if noted := config.getoption("only_noted"):
         files = noted.read_text().splitlines()
-        config.hook.pytest_deselected(items=[i for i in items if file_of(i.nodeid) not in files])
-        items[:] = [item for item in items if file_of(item.nodeid) in files]
+        keep(lambda item: file_of(item.nodeid) in files)
+    if noted := config.getoption("without_passed"):
+        passed = set(noted.read_text().splitlines())
+        keep(lambda item: name_of(item) not in passed)
+
+
+def name_of(test: pytest.Item | pytest.TestReport) -> str:
+    """Return a test's name, without the group that xdist adds to its id."""
+    return f"{file_of(test.nodeid)}::{test.location[2]}"
 
 
 def file_of(nodeid: str) -> str:
@@ -41,6 +58,8 @@ class Account:
         self.collected: set[str] = set()
         self.ended: set[str] = set()
         self.failed: set[str] = set()
+        self.passed: set[str] = set()
+        self.partial_files: set[str] = set()
         self.inexcusable: list[str] = []
 
     def pytest_collection_finish(self, session: pytest.Session) -> None:
@@ -64,10 +83,20 @@ class Account:
             self.ended.add(report.nodeid)
         if report.failed:
             self.failed.add(report.nodeid)
+        if not report.passed:
+            self.passed.discard(name_of(report))
+        elif report.when == "call":
+            self.passed.add(name_of(report))
+            if LEFT_OUT in dict(report.user_properties):  # perhaps from a fixture of the whole file
+                self.partial_files.add(file_of(report.nodeid))
 
     def pytest_sessionfinish(self, session: pytest.Session) -> None:
         if left := sorted(self.collected - self.ended):
             self.inexcusable.append(f"{len(left)} tests were neither run nor skipped: {left[0]}, …")
+        if note := session.config.getoption("note_passed"):
+            in_full = (name for name in self.passed if file_of(name) not in self.partial_files)
+            with note.open("a") as file:
+                file.writelines(f"{name}\n" for name in sorted(in_full))
         files = sorted({*map(file_of, self.failed)})
         if len(files) > MOST_FILES:
             self.inexcusable.append(f"tests failed in {len(files)} files")

@@ -124,10 +124,9 @@ def place(item: pytest.Item) -> float:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
+    tiers.running_test = item
     for mark in item.iter_markers("tier"):
-        (name,) = mark.args
-        if reason := tiers.left_out(name, item):
-            pytest.skip(f"{name}: {reason}")
+        tiers.need(*mark.args)
 
 
 @pytest.hookimpl(wrapper=True)

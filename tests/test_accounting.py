@@ -1,7 +1,6 @@
 """CI's step for tests, as .ci/run has it, on small suites that go wrong in each way."""
 
 import os
-import re
 import subprocess
 import sys
 
@@ -9,7 +8,7 @@ import pytest
 
 from tests.tiers import ROOT
 
-STEADILY = re.search(r"(?ms)^steadily\(\) \{.*?^\}", (ROOT / ".ci/run").read_text())[0]
+STEADILY = ROOT / ".ci/steadily"
 
 HELPERS = """
 import os, pathlib, pytest
@@ -24,15 +23,17 @@ def is_first_run():
 """
 
 
-def step(folder, **files):
+def step(folder, option="", **files):
     """Return the status of the step, its output, and the tests in the order that they ran."""
     for name, tests in files.items():
         (folder / f"test_{name}.py").write_text(HELPERS + tests)
     options = "-q --disable-plugin-autoload -p xdist -n 2 --dist loadfile --basetemp temp"
-    (folder / "Makefile").write_text(f"test:\n\t@{sys.executable} -m pytest {options} $(ARGS)\n")
+    (folder / "Makefile").write_text(
+        f"test:\n\t@{sys.executable} -m pytest {options} $(TESTS) $(ARGS)\n"
+    )
     (folder / "ran").touch()
     done = subprocess.run(
-        ["bash", "-euc", f"{STEADILY}\nsteadily make -s test"],
+        [STEADILY, "make", "-s", "test", f"TESTS={option}"],
         cwd=folder, env=os.environ | {"PYTHONPATH": str(ROOT)},
         stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False,
     )  # fmt: skip
@@ -49,6 +50,17 @@ def test_a(): note("a")
     assert status == 0
     assert ran.count("other") == 1
     assert [name for name in ran if name != "other"] == ["z", "noisy", "a"] * 2
+
+
+def test_only_what_passed_in_full_is_left_out_of_the_next_run(tmp_path):
+    tests = """
+def test_whole(): note("whole")
+def test_skipped(): note("skipped"); pytest.skip()
+"""
+    partly = 'def test_partly(record_property): note("partly"); record_property("left out", "node")'
+    assert step(tmp_path, "--note-passed=passed", it=tests, partly=partly)[0] == 0
+    status, _said, ran = step(tmp_path, "--without-passed=passed")
+    assert (status, sorted(ran[3:])) == (0, ["partly", "skipped"])
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,8 @@
 """The parts of a machine that some tests need: each is there, or missing for a reason.
 
-A test says `@pytest.mark.tier("node")`. Where the part is missing the test is skipped with the
-reason, and the closing summary repeats it; with STURDIS_REQUIRE_TIERS=1 it fails instead.
+Whatever starts an optional program gets it from `program`, which declares the tier. A test that
+needs a part in another way says `@pytest.mark.tier("node")`. Where the part is missing the test is
+skipped with the reason, and the closing summary repeats it; with STURDIS_REQUIRE_TIERS=1 it fails.
 """
 
 import importlib.util
@@ -18,6 +19,7 @@ import pytest
 from sturdis.drill.faults import network
 from sturdis.drill.local import rig
 from tests import matrix
+from tests.accounting import LEFT_OUT
 from tests.cluster import clusters
 from tests.cluster.machine import binaries
 from tests.integration import buckets
@@ -259,8 +261,14 @@ REQUIRED = os.environ.get("STURDIS_REQUIRE_TIERS") == "1"
 OPTIONAL = os.environ.get("STURDIS_OPTIONAL_TIERS", "").split()
 """Parts that may be missing even then."""
 
-LEFT_OUT = "left out"
-"""The property of a test's report that names a missing part which kept it, or an example, back."""
+PROGRAMS = {
+    "node": ("node", "older-bullmq"),
+    **{name: (name,) for name in ("curl", "haproxy", "openssl", "shellcheck", "strace", "zstd")},
+}
+"""Optional programs that are found on PATH, and the parts that tests of them need."""
+
+running_test: pytest.Item | None = None
+"""The test that this process sets up or runs; tests/conftest.py sets it."""
 
 NEEDED = "needed"
 """The property of a test's report that names a part which the test needed and had."""
@@ -283,6 +291,24 @@ def left_out(name: str, test: pytest.Item) -> str:
     else:
         test.user_properties.append((NEEDED, name))
     return reason
+
+
+def need(*names: str) -> None:
+    """Skip the running test, or all that share the running fixture, if a part is missing."""
+    for name in names:
+        if running_test and (reason := left_out(name, running_test)):
+            pytest.skip(f"{name}: {reason}")
+
+
+def program(name: str) -> str:
+    """Return an optional program for a command line; where it is missing, skip the test."""
+    need(*PROGRAMS[name])
+    return name
+
+
+def lacks(name: str) -> bool:
+    """Return whether the running test must do without a part, and note that it is not whole."""
+    return bool(left_out(name, running_test) if running_test else missing(name))
 
 
 @cache

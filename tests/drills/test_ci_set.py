@@ -66,7 +66,7 @@ def run(drill: str, row: Row, home: Path) -> Mapping[str, Any]:
 def run_once(drill: str, row: Row, state: Path, seed: int) -> Mapping[str, Any]:
     """Run a drill by the command line; two drills of one user would wait for each other."""
     options = ["--server", row.server, "--seed", str(seed), "--rounds", str(ROUNDS), "--json"]
-    if has_node_load(drill, row) and not tiers.missing("node"):
+    if has_node_load(drill, row) and not tiers.lacks("node"):
         options += ["--modules", str(tiers.ROOT / "examples/bullmq")]
     environ = os.environ | {"XDG_STATE_HOME": str(state)}
     # Where it stands, a drill finds no Node BullMQ that it was not told of.

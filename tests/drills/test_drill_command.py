@@ -67,7 +67,7 @@ def runs() -> list[Path]:
 
 
 def test_a_drill_passes_is_kept_and_reported_in_every_form(tmp_path):
-    modules = [] if tiers.missing("node") else ["--modules", str(tiers.ROOT / "examples/bullmq")]
+    modules = [] if tiers.lacks("node") else ["--modules", str(tiers.ROOT / "examples/bullmq")]
     ran = drill("run", "kill-9", *SHORT, *modules)
     assert ran.returncode == 0, ran.stdout + ran.stderr
     head = r"pass    kill-9            valkey 9\.1\.2, (BullMQ \d+\.\d+\.\d+, )?seed 1, 1 round, "

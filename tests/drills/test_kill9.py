@@ -34,7 +34,7 @@ ROUNDS = tuple(
 
 def modules() -> str | None:
     """Where the Node BullMQ is; None where it is missing: Python then makes all of the load."""
-    return None if tiers.missing("node") else str(tiers.ROOT / "examples/bullmq")
+    return None if tiers.lacks("node") else str(tiers.ROOT / "examples/bullmq")
 
 
 def kills(**load: float) -> Scenario:

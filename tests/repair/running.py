@@ -33,7 +33,7 @@ ALL = (*damage.FOR_ALL, *damage.SPECIAL.values())
 def sources(server: str, seed: int, only: Collection[str] = ALL) -> Sources:
     """Let a server write a folder of each shape; without Node its shape is another of Python's."""
     shapes = {shape.name: shape for shape in SHAPES}
-    if tiers.missing("node"):
+    if tiers.lacks("node"):
         shapes["node-2"] = shapes["node-2"].of("python")
     found: dict[str, Source] = {}
     with tempfile.TemporaryDirectory(prefix="rep-", dir="/tmp") as folder:
