@@ -190,7 +190,9 @@ def test_a_repair_of_a_queue_is_undone(stored):
 def test_the_jobs_that_a_retry_and_a_promotion_saved_are_restored_as_they_were(stored):
     with stored.up("--ephemeral", *EMBEDDED) as variables:
         for task in ("retry", "promote"):
-            stored.run("queues", "restore", f"undo-{task}.jsonl", "--yes", "--release", "6")
+            stored.run(
+                "queues", "restore", f"undo-{task}.jsonl", "--again", "--yes", "--release", "6"
+            )
         found = jobs.contents(variables["REDIS_URL"])
     keys = [f"bull:{jobs.QUEUE}:{name}" for name in ("2", "own-id", "4", "failed", "delayed")]
     stored.hold(missing({key: stored.expected("changed")[key] for key in keys}, found, "changed"))
