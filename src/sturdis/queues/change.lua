@@ -1,15 +1,17 @@
 -- Changes jobs that are still in the state where they were found, and leaves what BullMQ's own calls
 -- leave: Queue.clean, Job.remove, Job.retry and Job.promote; docs/decisions/queues.md#changes.
--- ARGV, after what queue.lua takes: the call; the key of the state; the name of the file that jobs were
--- saved in if they would run again once they are back; of a list, the first and the last offset from its
--- tail between which the jobs are; then ids. `clean` may name no ids, but a first and a last rank, and in
--- place of the file the highest score.
+-- ARGV, after what queue.lua takes: the call; an option; the key of the state; the name of the file that
+-- jobs were saved in if they would run again once they are back; of a list, the first and the last offset
+-- from its tail between which the jobs are; then ids. `clean` may name no ids, but a first and a last rank,
+-- and in place of the file the highest score.
+-- Options: `begin` records the file; `preview` writes nothing; `reset` lets a retry forget the attempts.
 -- Returns the ids of the jobs that were changed, those in the state that are of no job, those that were
--- not found, how many jobs must stay, and the error that ended it early, if any.
-local action, part, file = ARGV[3], ARGV[4], ARGV[5]
-local first, last, FIRST_ID = tonumber(ARGV[6]), tonumber(ARGV[7]), 8
+-- not found, those that must stay (each followed by why), and the error that ended it early, if any.
+local action, option, part, file = ARGV[3], ARGV[4], ARGV[5], ARGV[6]
+local first, last, FIRST_ID = tonumber(ARGV[7]), tonumber(ARGV[8]), 9
 local state = base .. part
 local is_list = part == "wait" or part == "paused"
+local is_removal = action == "clean" or action == "remove"
 local ids = {unpack(ARGV, FIRST_ID)}
 local is_range = false  -- whether the ids are those from the rank `first` on, which is cheaper to delete
 
@@ -18,9 +20,51 @@ if action == "clean" and #ids == 0 then
   is_range, file = true, ""
 end
 
+-- Runs a command, and returns its error, if any.
+local function refusal(...)
+  local reply = redis.pcall(...)
+  return type(reply) == "table" and reply.err or nil
+end
+
+local function is_full(failure)
+  return failure:find("OOM", 1, true) or failure:find("Out of memory", 1, true)  -- Redis, Dragonfly
+end
+
+-- A script is not rolled back, and a full Dragonfly refuses whatever grows, also after a first write. So
+-- a change grows first and deletes last, and each write up to the one that `decides` says how to `undo` it.
+-- With `run`, a function takes the place of the command, which then only says what right that needs.
+local function how(properties)
+  for name, value in pairs(properties) do writes[#writes][name] = value end
+end
+
+local function undo_by(...)
+  local command = {...}
+  how({undo = function() refusal(unpack(command)) end})
+end
+
+-- Does what was collected. Returns whether the change has taken place, and the first error, if any.
+local function apply()
+  local commands, is_decided = writes, false
+  writes = {}
+  local failure = missing_rights(commands)
+  if failure then return false, failure end
+  for index, command in ipairs(commands) do
+    local refused = (command.run or refusal)(unpack(command))
+    if refused and not is_decided then
+      for earlier = index - 1, 1, -1 do
+        if commands[earlier].undo then commands[earlier].undo() end
+      end
+      return false, refused
+    end
+    if refused and not is_full(refused) then failure = failure or refused end  -- an event can be missed
+    is_decided = is_decided or command.decides
+  end
+  return true, failure
+end
+
 -- Returns for each id its offset from the tail of a list, or its score; false: it is not there.
 local function locate()
-  if is_range or #ids == 0 then return ids end
+  if is_range or #ids == 0 or option == "preview" then return ids end
   if not is_list then return call("ZMSCORE", state, unpack(ids)) end
   local window, offsets, places = call("LRANGE", state, -last - 1, -first - 1), {}, {}
   local length = #window
@@ -61,6 +105,13 @@ local function is_scheduled(id, job)
   return id:find("^repeat:.+:%d+$") and call("HEXISTS", job, "finishedOn") == 0
 end
 
+-- Returns why a job must stay as it is, if it must.
+local function hindrance(id, job, fields)
+  if not (is_removal or fields[TIMESTAMP]) then return "data" end
+  if is_removal and is_awaited(job, fields[PARENT]) then return "parent" end
+  if action ~= "retry" and is_scheduled(id, job) then return "scheduler" end
+end
+
 -- Other keys of a job. `bull:a:b:failed` may also be a key of the queue `b` with the prefix `bull:a`, or
 -- of a job there, which BullMQ would delete; these are of other types, or have options.
 local parts = {
@@ -68,14 +119,13 @@ local parts = {
   [":unsuccessful"] = "zset",
 }
 
-local function delete_parts(jobs)
+local function add_parts(jobs, own)
   local keys, count = {}, 0
   for name in pairs(parts) do
     for index = 1, #jobs do keys[count + index] = jobs[index] .. name end
     count = count + #jobs
   end
   if call("EXISTS", unpack(keys)) == 0 then return end  -- as for most jobs
-  local own = {}
   for _, key in ipairs(keys) do
     local kind = call("TYPE", key).ok
     if kind ~= "none" and kind == parts[key:match(":%a+$")]
@@ -83,59 +133,111 @@ local function delete_parts(jobs)
       own[#own + 1] = key
     end
   end
-  if #own > 0 then write("DEL", unpack(own)) end
 end
 
 -- Redis cannot delete by index, and LREM searches from an end. So all entries get one value that is no
--- id, and a single LREM from the nearer end takes them out.
+-- id, and a single LREM from the nearer end takes them out. Where LSET is refused, each needs its own.
 local function leave_list(leaving, offsets)
-  local TOMBSTONE, nearest, farthest = "\0", math.huge, 0
+  local TOMBSTONE, marked, nearest, farthest = "\0", 0, offsets[1], 0
   for _, offset in ipairs(offsets) do
     nearest, farthest = math.min(nearest, offset), math.max(farthest, offset)
   end
   local direction = farthest < call("LLEN", state) - nearest and -1 or 1
-  if #leaving == 1 then return write("LREM", state, direction, leaving[1]) end
-  for _, offset in ipairs(offsets) do write("LSET", state, -offset - 1, TOMBSTONE) end
-  write("LREM", state, direction * #leaving, TOMBSTONE)
+
+  local function mark()
+    while marked < #leaving and not refusal("LSET", state, -offsets[marked + 1] - 1, TOMBSTONE) do
+      marked = marked + 1
+    end
+  end
+  local function unmark()
+    for index = 1, marked do refusal("LSET", state, -offsets[index] - 1, leaving[index]) end
+  end
+  local function reenter(count)
+    for index = 1, count or #leaving do
+      local id, offset = leaving[index], offsets[index]
+      local ahead = offset > 0 and call("LINDEX", state, -offset)
+      if ahead then refusal("LINSERT", state, "BEFORE", ahead, id) else refusal("RPUSH", state, id) end
+    end
+  end
+  local function take_out()
+    local failure = marked > 0 and refusal("LREM", state, direction * marked, TOMBSTONE)
+    if failure then return failure end
+    for index = marked + 1, #leaving do
+      failure = refusal("LREM", state, direction, leaving[index])
+      if failure then
+        reenter(index - 1)
+        return failure
+      end
+    end
+  end
+
+  if #leaving > 1 then
+    write("LSET", state, 0, TOMBSTONE)
+    how({run = mark, undo = unmark})
+  end
+  write("LREM", state, direction, TOMBSTONE)
+  how({run = take_out, undo = reenter})
 end
 
--- Removal collects its jobs, since one command for all costs far less than one for each.
-local removed = {jobs = {}, places = {}, marks = {}}
-
-local function remove(id, job, fields, place)
-  if is_awaited(job, fields[PARENT]) or is_scheduled(id, job) then return false end
-  local deduplicated = fields[DEDUPLICATION]
-  if deduplicated and call("GET", base .. "de:" .. deduplicated) == id then
-    write("DEL", base .. "de:" .. deduplicated, base .. "dn:" .. deduplicated)
-  end
-  local count = #removed.jobs + 1
-  removed.jobs[count], removed.places[count] = job, place
-  if file ~= "" and fields[TIMESTAMP] then
-    table.insert(removed.marks, id .. "@" .. fields[TIMESTAMP])
-    table.insert(removed.marks, "removed")
-  end
-  return true
-end
-
-local function finish_removal(leaving)
-  write("DEL", unpack(removed.jobs))  -- a write that passes when memory is full, and lets all others pass
-  delete_parts(removed.jobs)
-  if is_list then
-    leave_list(leaving, removed.places)
-  elseif is_range and #leaving == #ids and may("ZREMRANGEBYRANK", state, 0, 0) then
+local function leave_sorted_set(leaving, scores)
+  if is_range and #leaving == #ids and may("ZREMRANGEBYRANK", state, 0, 0) then
     write("ZREMRANGEBYRANK", state, first, first + #ids - 1)
   else
     write("ZREM", state, unpack(leaving))
   end
+  how({undo = function()
+    for index, id in ipairs(leaving) do
+      local score = is_range and (call("HGET", base .. id, "finishedOn") or 0) or scores[index]
+      refusal("ZADD", state, score, id)
+    end
+  end})
+end
+
+-- A restore takes a job of a recorded file for removed only if it has a mark. So where there is no
+-- memory for marks, the file is forgotten, and then says itself which of its jobs have stayed.
+local function mark_removed(marks)
+  local values = {}
+  for index, mark in ipairs(marks) do values[2 * index - 1], values[2 * index] = mark, "removed" end
+  write("HSET", history, "format", 1, unpack(values))
+  undo_by("HDEL", history, unpack(marks))
+  how({run = function(...)
+    local failure = refusal(...)
+    if failure and is_full(failure) then return refusal("HDEL", history, file) end
+    return failure
+  end})
+  write("EXPIRE", history, REMEMBERED_SECONDS)
+end
+
+-- Removal collects its jobs, since one command for all costs far less than one for each.
+local removed = {jobs = {}, places = {}, marks = {}, keys = {}}
+
+local function collect(id, job, fields, place)
+  local deduplicated = fields[DEDUPLICATION]
+  if deduplicated and call("GET", base .. "de:" .. deduplicated) == id then
+    table.insert(removed.keys, base .. "de:" .. deduplicated)
+    table.insert(removed.keys, base .. "dn:" .. deduplicated)
+  end
+  local count = #removed.jobs + 1
+  removed.jobs[count], removed.places[count] = job, place
+  if file ~= "" and fields[TIMESTAMP] then table.insert(removed.marks, id .. "@" .. fields[TIMESTAMP]) end
+end
+
+local function remove(leaving)
+  add_parts(removed.jobs, removed.keys)
+  if #removed.marks > 0 then mark_removed(removed.marks) end
+  if is_list then leave_list(leaving, removed.places) else leave_sorted_set(leaving, removed.places) end
+  write("DEL", unpack(removed.jobs))
+  how({decides = true})
+  if #removed.keys > 0 then write("DEL", unpack(removed.keys)) end
   if call("TYPE", base .. "priority").ok == "zset" then  -- of BullMQ 3 and Bull
     write("ZREM", base .. "priority", unpack(leaving))
   end
-  if #removed.marks > 0 then
-    write("HSET", history, "format", 1, unpack(removed.marks))
-    write("EXPIRE", history, REMEMBERED_SECONDS)
+  if action == "clean" then
+    tell("cleaned", "count", #leaving)
+  else
+    for _, id in ipairs(leaving) do tell("removed", "jobId", id, "prev", part) end
   end
-  if action == "clean" then return tell("cleaned", "count", #leaving) end
-  for _, id in ipairs(leaving) do tell("removed", "jobId", id, "prev", part) end
+  return apply()
 end
 
 -- BullMQ 3 keeps jobs with a priority in `wait`, in their order.
@@ -143,19 +245,21 @@ local function insert_by_priority(list, id, priority)
   local behind = call("LLEN", list) - call("ZCOUNT", base .. "priority", 0, priority)
   local before = call("LINDEX", list, behind)
   write("ZADD", base .. "priority", priority, id)
+  undo_by("ZREM", base .. "priority", id)
   if before then write("LINSERT", list, "BEFORE", before, id) else write("RPUSH", list, id) end
+  undo_by("LREM", list, 1, id)
 end
 
--- Puts a job among the waiting ones.
+-- Puts a job among the waiting ones. Returns their list, and the marker there that a promotion outdates.
 local function enqueue(id, job, push)
   local list, is_open = waiting_list()
   local length, priority = call("LLEN", list), tonumber(call("HGET", job, "priority")) or 0
-  if action == "promote" and not is_bull and (call("LINDEX", list, 0) or ""):sub(1, 2) == "0:" then
-    write("LPOP", list)  -- which woke workers for a delayed job
-    length = length - 1
-  end
+  local head = action == "promote" and not is_bull and call("LINDEX", list, 0)
+  local outdated = head and head:sub(1, 2) == "0:" and head  -- it woke workers for a delayed job
+  if outdated then length = length - 1 end
   if priority == 0 or action == "retry" and release > 0 and release < 6 then
     write(push, list, id)  -- until BullMQ 6 a retried job loses its priority
+    undo_by("LREM", list, push == "LPUSH" and 1 or -1, id)
     length = length + 1
   elseif release == 3 or is_bull then
     insert_by_priority(list, id, priority)
@@ -163,20 +267,22 @@ local function enqueue(id, job, push)
     local count = (tonumber(call("GET", base .. "pc")) or 0) + 1
     write("INCR", base .. "pc")
     write("ZADD", base .. "prioritized", priority * 0x100000000 + count % 0x100000000, id)
+    undo_by("ZREM", base .. "prioritized", id)
   end
   if is_open then wake(length == 0) end
+  return list, outdated
 end
 
--- A parent that still waits for other children waits for this one again.
-local function return_to_parent(job, parent)
-  if not parent or call("EXISTS", parent) == 0 then return end
+-- Returns the writes by which a parent forgets how its child has ended, so as to wait for it again.
+local function outcomes(job, parent)
+  local found = {}
+  if not parent or release > 0 and release < 5 or call("EXISTS", parent) == 0 then return found end
   local ended = parent .. (part == "failed" and ":failed" or ":processed")
-  local ignored = parent .. ":unsuccessful"
-  local is_ignored = part == "failed" and call("ZSCORE", ignored, job)
-  if call("HEXISTS", ended, job) == 0 and not is_ignored then return end
-  write("HDEL", ended, job)
-  if is_ignored then write("ZREM", ignored, job) end
-  write("SADD", parent .. ":dependencies", job)
+  if call("HEXISTS", ended, job) == 1 then table.insert(found, {"HDEL", ended, job}) end
+  if part == "failed" and call("ZSCORE", parent .. ":unsuccessful", job) then
+    table.insert(found, {"ZREM", parent .. ":unsuccessful", job})
+  end
+  return found
 end
 
 local function is_lifo(job)
@@ -184,44 +290,53 @@ local function is_lifo(job)
   return is_json and type(options) == "table" and options.lifo == true
 end
 
-local function retry(id, job, fields)
-  if not fields[TIMESTAMP] then return false end
+local function retry(id, job, fields, score)
+  local parent, forgetting = fields[PARENT], outcomes(job, fields[PARENT])
+  enqueue(id, job, is_lifo(job) and "RPUSH" or "LPUSH")
+  if #forgetting > 0 and not is_awaited(job, parent) then
+    write("SADD", parent .. ":dependencies", job)
+    undo_by("SREM", parent .. ":dependencies", job)
+  end
   write("ZREM", state, id)
-  write("HDEL", job, "finishedOn", "processedOn", part == "failed" and "failedReason" or "returnvalue")
+  undo_by("ZADD", state, score, id)
+  local attempts = option == "reset" and {"atm", "ats", "attemptsMade", "attemptsStarted"} or {}
+  local outcome = part == "failed" and "failedReason" or "returnvalue"
+  write("HDEL", job, "finishedOn", "processedOn", outcome, unpack(attempts))
+  how({decides = true})
+  for _, command in ipairs(forgetting) do write(unpack(command)) end
   if is_bull then
     local seconds, microseconds = unpack(call("TIME"))
-    write("HSET", job, "retriedOn", string.format("%d%03d", seconds, microseconds / 1000))
+    write("HSET", job, "retriedOn", string.format("%d%03d", seconds, math.floor(microseconds / 1000)))
   end
-  enqueue(id, job, is_lifo(job) and "RPUSH" or "LPUSH")
-  if release == 0 or release > 4 then return_to_parent(job, fields[PARENT]) end
   tell("waiting", "jobId", id, "prev", part)
-  return true
+  return apply()
 end
 
-local function promote(id, job, fields)
-  if not fields[TIMESTAMP] or is_scheduled(id, job) then return false end
+local function promote(id, job)
+  local list, outdated = enqueue(id, job, "LPUSH")
   write("ZREM", state, id)
-  enqueue(id, job, "LPUSH")
-  tell("waiting", "jobId", id, "prev", "delayed")
+  how({decides = true})
   write("HSET", job, "delay", 0)
-  return true
+  if outdated then write("LREM", list, 1, outdated) end
+  tell("waiting", "jobId", id, "prev", "delayed")
+  return apply()
 end
 
--- Where nothing shows which release paused the queue, a job could be put where resuming loses it.
-if (action == "retry" or action == "promote") and settings[1] and release == 0
-  and call("EXISTS", base .. "paused", base .. "wait") == 0 then
-  return redis.error_reply("PAUSED and it is not known by which release of BullMQ")
+if option ~= "preview" then
+  -- Where nothing shows which release paused the queue, a job could be put where resuming loses it.
+  if not is_removal and settings[1] and release == 0
+    and call("EXISTS", base .. "paused", base .. "wait") == 0 then
+    return redis.error_reply("PAUSED and it is not known by which release of BullMQ")
+  end
+  refusal("DEL", base .. "sturdis:nothing")  -- a full Redis allows this write, and then all that follow
 end
 
--- Also before the first job is removed. Refused while memory is full, but not behind a removal.
-local function remember_file()
-  if file == "" then return end
-  redis.pcall("HSET", history, file, "", "format", 1)
-  redis.pcall("EXPIRE", history, REMEMBERED_SECONDS)
+if option == "begin" then  -- if it fails, the file alone says which jobs were removed
+  refusal("HSET", history, file, "", "format", 1)
+  refusal("EXPIRE", history, REMEMBERED_SECONDS)
 end
 
-local change = ({clean = remove, remove = remove, retry = retry, promote = promote})[action]
-local changed, others, absent, stayed = {}, {}, {}, 0
+local changed, leaving, others, absent, held = {}, {}, {}, {}, {}
 
 -- Returns the error that ends it early. A retried or promoted job is written before the next is read,
 -- since it changes where that belongs.
@@ -230,27 +345,30 @@ local function change_all()
   for index, id in ipairs(ids) do
     local job = base .. id
     local fields = places[index] and read(id, job)
+    local why = fields and hindrance(id, job, fields)
     if not places[index] then
       absent[#absent + 1] = id  -- a worker or another person was faster
     elseif not fields then
       others[#others + 1] = id
-    elseif change(id, job, fields, places[index]) then
-      local failure = change ~= remove and commit()
-      if failure then return failure end
+    elseif why then
+      held[#held + 1], held[#held + 2] = id, why
+    elseif option == "preview" then
       changed[#changed + 1] = id
+    elseif is_removal then
+      collect(id, job, fields, places[index])
+      leaving[#leaving + 1] = id
     else
-      stayed = stayed + 1
+      local is_done, failure = (action == "retry" and retry or promote)(id, job, fields, places[index])
+      if is_done then changed[#changed + 1] = id end
+      if failure then return failure end
     end
   end
+  if #leaving == 0 then return end
+  local is_done, failure = remove(leaving)
+  if is_done then changed = leaving end
+  return failure
 end
 
-remember_file()
 local _, failure = pcall(change_all)
 if type(failure) == "table" then failure = failure.err end
-if change == remove and #changed > 0 then
-  finish_removal(changed)
-  local refusal = commit()
-  if refusal then return {{}, others, absent, stayed, refusal} end
-end
-remember_file()
-return {changed, others, absent, stayed, failure}
+return {changed, others, absent, held, failure}

@@ -1,6 +1,7 @@
 """Changes jobs by the script `change.lua`, in small steps, and saves them first."""
 
-from collections.abc import Generator, Iterable, Mapping, Sequence
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Literal
@@ -8,17 +9,22 @@ from typing import Literal
 from msgspec import Struct
 
 from sturdis.bullmq.queues import FINISHED, Queue
+from sturdis.errors import TargetError
 from sturdis.jobs import history, lists, reader, scripts
 from sturdis.jobs.lists import WINDOW, ListCursor
+from sturdis.queues import lookup
 from sturdis.queues.export import Export
-from sturdis.redis.client import Link, ask
-from sturdis.replies import Reply, count, strings
+from sturdis.redis.client import Link, RefusedError, ask
+from sturdis.replies import Reply, count, strings, text
 
 AT_ONCE = 100
 """Jobs that one run of the script changes, since other clients wait for it: about 1 ms."""
 
 CLEANED_AT_ONCE = 250
 """The same for `clean`, which writes no event for each job."""
+
+SAVED_AT_ONCE = 500
+"""Jobs of a sorted set that are saved before they are changed."""
 
 COMPARISONS = 100_000
 """Length from which a list loses twice as many jobs in a step, since each step searches it once."""
@@ -28,6 +34,13 @@ SLACK = 64
 
 Action = Literal["clean", "remove", "retry", "promote"]
 """Calls of BullMQ: Queue.clean, Job.remove, Job.retry, Job.promote."""
+
+HINDRANCES = {
+    b"parent": "is awaited by its parent",
+    b"scheduler": "is the next job of a scheduler",
+    b"data": "has no data",
+}
+"""Why a job must stay, by the word of the script."""
 
 
 class Step(Struct, frozen=True):
@@ -41,6 +54,10 @@ class Step(Struct, frozen=True):
     """Ids that were not found in the state."""
     stayed: int = 0
     """Jobs that must stay, for their parent or their scheduler."""
+    reasons: Mapping[bytes, str] = {}
+    """Why each of them must, for people."""
+    error: str = ""
+    """The reply that ended the run early."""
 
 
 def change(
@@ -69,19 +86,16 @@ def change(
         OutputError: The jobs could not be saved; none was changed.
         TargetError: `target.not_allowed`: the server refused it.
     """
-    part, file = lists.BY_NAME[state].part, ""
-    if export.path is not None and action == "remove" and state not in FINISHED:
-        history.require_readable(link, queue)
-        file = export.name
-        scripts.run(link, "change", queue, release, action, part, file, 0, 0)
-    task = _Change(link, action, queue, state, export, release, file)
-    try:
-        if lists.BY_NAME[state].count == "LLEN":
-            yield from task.in_list(places)
-        else:
-            yield from task.in_sorted_set(places)
-    finally:
-        task.keep([*task.saved])
+    yield from Change(link, action, queue, export, release).steps({state: places})
+
+
+def preview(link: Link, action: Action, queue: Queue, state: str, ids: Sequence[bytes]) -> Step:
+    """Return what a step would do to some jobs, and change nothing.
+
+    A user who may not run the script gets a step that names no job.
+    """
+    part = lists.BY_NAME[state].part
+    return _step(scripts.run(link, "change", queue, 0, action, "preview", part, "", 0, 0, *ids))
 
 
 def clean_oldest(link: Link, queue: Queue, state: str, before_ms: int, skipped: int) -> Step:
@@ -97,50 +111,89 @@ def clean_oldest(link: Link, queue: Queue, state: str, before_ms: int, skipped: 
         skipped: How many of the oldest are known to stay.
 
     Raises:
-        TargetError: `target.not_allowed`: the server refused it.
+        TargetError: `target.not_allowed`: the server refused it. If jobs were deleted before
+            that, the step has the error instead.
     """
     ranks = (skipped, skipped + CLEANED_AT_ONCE - 1)
-    reply = scripts.run(link, "change", queue, 0, "clean", state, f"({before_ms}", *ranks)
-    step, error = _step(reply)
-    if error and not step.changed:  # else the next step meets it again, once this one is counted
-        raise scripts.refused(link, f"clean jobs of {queue}", queue, error[0])
+    step = _step(scripts.run(link, "change", queue, 0, "clean", "", state, f"({before_ms}", *ranks))
+    if not step.changed:
+        require_success(link, "clean", queue, step)
     return step
 
 
-def _step(reply: Reply) -> tuple[Step, list[Reply]]:
-    """Return what the script did, and the error that ended it, if any."""
+def require_success(link: Link, action: Action, queue: Queue, step: Step) -> None:
+    """Raise the error of a step, if it has one.
+
+    Raises:
+        TargetError: `target.not_allowed`.
+    """
+    if step.error:
+        raise scripts.refused(link, f"{action} jobs of {queue}", queue, step.error.encode())
+
+
+def _step(reply: Reply) -> Step:
     if not isinstance(reply, tuple):
-        return Step((), ()), [reply]
-    changed, others, absent, stayed, *error = reply
-    return Step(strings(changed), strings(others), strings(absent), count(stayed)), error
+        return Step((), (), error=text(reply))
+    changed, others, absent, held = map(strings, reply[:4])
+    reasons = {job: HINDRANCES[why] for job, why in zip(held[::2], held[1::2], strict=True)}
+    return Step(changed, others, absent, len(reasons), reasons, "".join(map(text, reply[4:])))
 
 
 @dataclass
-class _Change:
-    """One change to the jobs of a state."""
+class Change:
+    """One change to the jobs of a queue; the fields are the arguments of `change`."""
 
     link: Link
     action: Action
     queue: Queue
-    state: str
     export: Export
-    release: int
-    file: str
-    saved: set[bytes] = field(default_factory=set)
+    release: int = 0
+    resets_attempts: bool = False
+    """Whether a retried job gets all its attempts again."""
+    _state: str = field(default="", init=False)
+    _is_recorded: bool = field(default=False, init=False)
+    """Whether the server was told the name of the export."""
+    _saved: set[bytes] = field(default_factory=set, init=False)
     """Jobs that are in the export, and certainly not changed so far."""
 
-    def in_sorted_set(self, places: Mapping[bytes, bytes]) -> Generator[Step, None, None]:
-        self._save(places)
-        ids, at_once = iter(places), CLEANED_AT_ONCE if self.action == "clean" else AT_ONCE
-        while some := [*islice(ids, at_once)]:
-            step, error = self._run(some)
-            self.keep(some)
-            yield step
-            self._raise(error)
+    def steps(self, places: Mapping[str, Mapping[bytes, bytes]]) -> Iterator[Step]:
+        """Change the jobs of each state, and yield each step; errors as for `change`."""
+        for state, jobs in places.items():
+            self._state = state
+            if self._file and not self._is_recorded:
+                history.require_readable(self.link, self.queue)
+                self._script("begin", ())
+                self._is_recorded = True
+            is_list = lists.BY_NAME[self._state].count == "LLEN"
+            try:
+                for step in self._in_list(jobs) if is_list else self._in_sorted_set(jobs):
+                    yield step
+                    require_success(self.link, self.action, self.queue, step)
+            finally:
+                self._keep([*self._saved])
 
-    def in_list(self, places: Mapping[bytes, bytes]) -> Generator[Step, None, None]:
+    @property
+    def _file(self) -> str:
+        """The name of the export, if its jobs would run again once they are back."""
+        would_run = self.action == "remove" and self._state not in FINISHED
+        return self.export.name if would_run and self.export.path is not None else ""
+
+    def _in_sorted_set(self, places: Mapping[bytes, bytes]) -> Iterator[Step]:
+        """Go through the jobs in the order of their scores, which they keep if they are retried."""
+        ordered = sorted(places, key=lambda job: (float(places[job] or 0), places[job] and job))
+        at_once = CLEANED_AT_ONCE if self.action == "clean" else AT_ONCE
+        for start in range(0, len(ordered), SAVED_AT_ONCE):
+            batch = {job: places[job] for job in ordered[start : start + SAVED_AT_ONCE]}
+            self._save(batch)
+            ids = iter(batch)
+            while some := [*islice(ids, at_once)]:
+                step = self._run(some)
+                self._keep(some)
+                yield step
+
+    def _in_list(self, places: Mapping[bytes, bytes]) -> Iterator[Step]:
         """Walk the list once, the next job first: so a restore finds the job ahead of each."""
-        key = self.queue.key(lists.BY_NAME[self.state].part)
+        key = self.queue.key(lists.BY_NAME[self._state].part)
         (length,) = ask(self.link, [("LLEN", key)])
         at_once = 2 * AT_ONCE if count(length) >= COMPARISONS else AT_ONCE
         cursor, pending, slack = ListCursor(self.link, key), set(places), SLACK
@@ -148,14 +201,13 @@ class _Change:
             if not (found := cursor.read(pending, at_once)):
                 step = Step((), ())
             else:
-                self._save({job: places[job] for job in found if job not in self.saved})
+                self._save({job: places[job] for job in found if job not in self._saved})
                 first, last = min(found.values()), max(found.values())
-                step, error = self._run([*found], max(0, first - slack), last + slack)
+                step = self._run([*found], max(0, first - slack), last + slack)
                 settled = found.keys() - set(step.absent)
                 pending -= settled
-                self.keep(settled)
+                self._keep(settled)
                 yield step
-                self._raise(error)
             if step.absent:  # taken by workers, or moved further than expected: look again
                 slack = min(4 * slack, WINDOW)
             elif cursor.is_at_end:
@@ -163,11 +215,11 @@ class _Change:
             else:
                 cursor.advance(set(step.changed))
 
-    def keep(self, ids: Iterable[bytes]) -> None:
+    def _keep(self, ids: Iterable[bytes]) -> None:
         """Note in the export which of these jobs were saved, but stay unchanged."""
-        kept = self.saved.intersection(ids)
-        self.saved -= kept
-        self.export.keep(self.queue, self.state, kept)
+        kept = self._saved.intersection(ids)
+        self._saved -= kept
+        self.export.keep(self.queue, self._state, kept)
 
     def _save(self, places: Mapping[bytes, bytes]) -> None:
         """Write the jobs that still exist to the export, durably."""
@@ -175,21 +227,28 @@ class _Change:
             return
         written: list[bytes] = []
         for read in reader.read(self.link, self.queue, places):
-            self.export.save(self.queue, self.state, read, self.release)
+            self.export.save(self.queue, self._state, read, self.release)
             written += (job.id for job in read)
         self.export.sync()
-        self.saved.update(written)
+        self._saved.update(written)
 
-    def _run(self, ids: Sequence[bytes], first: int = 0, last: int = 0) -> tuple[Step, list[Reply]]:
-        sent = self.saved.intersection(ids)
-        self.saved -= sent  # without a reply, nobody knows whether they were changed
-        task = (self.action, lists.BY_NAME[self.state].part, self.file)
-        reply = scripts.run(self.link, "change", self.queue, self.release, *task, first, last, *ids)
-        step, error = _step(reply)
-        self.saved |= sent.difference(step.changed)
-        return step, error
+    def _run(self, ids: Sequence[bytes], first: int = 0, last: int = 0) -> Step:
+        sent = self._saved.intersection(ids)
+        self._saved -= sent  # without a reply, nobody knows whether they were changed
+        step = _step(self._script("reset" if self.resets_attempts else "", ids, first, last))
+        left = sent.difference(step.changed)
+        if step.error:  # a script that broke off may have done more than it can say
+            left = left.intersection(step.absent) | self._untouched(left)
+        self._saved |= left
+        return step
 
-    def _raise(self, error: Sequence[Reply]) -> None:
-        if error:
-            what = f"{self.action} jobs of {self.queue}"
-            raise scripts.refused(self.link, what, self.queue, error[0])
+    def _script(self, option: str, ids: Sequence[bytes], first: int = 0, last: int = 0) -> Reply:
+        task = (self.action, option, lists.BY_NAME[self._state].part, self._file, first, last)
+        return scripts.run(self.link, "change", self.queue, self.release, *task, *ids)
+
+    def _untouched(self, ids: set[bytes]) -> set[bytes]:
+        """Return the jobs that are seen to have their data and to be in their state."""
+        with suppress(RefusedError, TargetError):
+            whole = lookup.existing_ids(self.link, self.queue, [*ids])
+            return {*lookup.places_of(self.link, self.queue, self._state, whole)}
+        return set()

@@ -231,6 +231,7 @@ def _delete(
                 return
             kept += len(step.others) + step.stayed
             yield step
+            changes.require_success(link, "clean", part.queue, step)
             continue
         limit = ("WITHSCORES", "LIMIT", kept, BATCH_JOBS)
         (reply,) = ask(link, [("ZRANGEBYSCORE", key, "-inf", f"({part.before_ms}", *limit)])

@@ -3,14 +3,14 @@
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from itertools import chain, islice
+from itertools import accumulate, chain, groupby, islice
 
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from sturdis import former
 from sturdis.bullmq.queues import Queue
 from sturdis.jobs import discovery, lists, reader
-from sturdis.jobs.lists import BY_NAME
 from sturdis.jobs.reader import Job
 from sturdis.queues import changes, data, lookup
 from sturdis.queues.changes import Action
@@ -22,10 +22,7 @@ from sturdis.redis.client import Link
 SEARCHED_AT_ONCE = 200
 """Jobs that are read in one step, since other clients may wait for it: `python -m bench.find`."""
 
-CHANGED_AT_ONCE = 500
-"""Jobs that are saved before they are changed."""
-
-ALWAYS = (b"timestamp", b"finishedOn", b"name", b"failedReason")
+ALWAYS = (b"timestamp", b"finishedOn", b"name", b"failedReason", b"parentKey")
 """Fields that are read of each job; `data` only if the condition needs it."""
 
 
@@ -211,19 +208,21 @@ def depend_on_release(link: Link, queue: Queue, selected: Selection) -> bool:
     )
 
 
-def _score(job: tuple[bytes, bytes]) -> tuple[float, bytes]:
-    """Return by what a sorted set orders a job with its place there."""
-    return float(job[1]), job[0]
-
-
-def _batches(state: str, places: Mapping[bytes, bytes]) -> Iterator[Mapping[bytes, bytes]]:
-    """Yield the jobs of a state in their order, which they keep when they are retried."""
-    if BY_NAME[state].count == "LLEN":
-        yield places  # a list is walked once, in its own order
-        return
-    remaining = iter(sorted(places.items(), key=_score))
-    while some := dict(islice(remaining, CHANGED_AT_ONCE)):
-        yield some
+def changeable(
+    link: Link, queue: Queue, action: Action, found: Iterable[Found], stayed: dict[bytes, str]
+) -> Iterator[Found]:
+    """Yield the jobs that an action would change, and add to `stayed` why each other must stay."""
+    for state, of_state in groupby(found, key=lambda one: one.state):
+        while some := [*islice(of_state, changes.AT_ONCE)]:
+            # Only a child or the job of a scheduler can be held, and most jobs are neither.
+            ids = [
+                one.job.id
+                for one in some
+                if b"parentKey" in one.job.fields or one.job.id.startswith(b"repeat:")
+            ]
+            if ids:
+                stayed |= changes.preview(link, action, queue, state, ids).reasons
+            yield from (one for one in some if one.job.id not in stayed)
 
 
 def change(
@@ -251,11 +250,8 @@ def change(
         OutputError: Jobs could not be saved; those were not changed.
         TargetError: The server refused a step, or the connection broke.
     """
-    changed = 0
-    for state, places in selected.places.items():
-        for some in _batches(state, places):
-            for step in changes.change(
-                link, action, queue, state, some, export=export, release=release
-            ):
-                changed += len(step.changed)
-                yield changed
+    steps = changes.Change(link, action, queue, export, release).steps(selected.places)
+    yield from accumulate(len(step.changed) for step in steps)
+
+
+former.forward(__name__)
