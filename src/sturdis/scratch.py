@@ -6,6 +6,7 @@ import subprocess
 import tempfile
 import threading
 from collections.abc import Callable, Iterator, Sequence
+from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
@@ -28,6 +29,15 @@ LONGEST_INTERVAL = 0.05
 """Seconds between two looks whether it has loaded."""
 
 LOG_BYTES = 1 << 16
+
+
+USER = "scratch"
+NO_DEFAULT_USER = (
+    "--user", "default", "off", "resetkeys", "resetchannels", "-@all",
+    "--user", USER, "on", "nopass", "~*", "&*", "+@all",
+)  # fmt: skip
+"""Settings with the strictest users that a real server can have. Files that load with these load
+with any: docs/decisions/persistence.md#transactions-at-a-restart."""
 
 
 class EndedError(Exception):
@@ -67,8 +77,9 @@ def serving(
         process = local_process.start(command, folder, file, ())
         try:
             meanwhile()
-            with _connected(process, folder, socket) as link:
-                yield Serving(link, _at(socket))
+            address = _at(socket, settings)
+            with _connected(process, folder, address) as link:
+                yield Serving(link, address)
         except TargetError as error:  # it may load what it later ends on
             raise EndedError(last_words(folder).strip() or error.why) from error
         finally:
@@ -89,15 +100,17 @@ def _socket(folder: Path) -> Iterator[Path]:
             place.rmdir()
 
 
-def _at(socket: Path) -> Address:
+def _at(socket: Path, settings: Sequence[str]) -> Address:
+    if ("--user", USER) in pairwise(settings):  # the socket's folder is private; any password fits
+        return Address("", path=str(socket), username=USER, password=USER)
     return Address("", path=str(socket))
 
 
 @contextlib.contextmanager
-def _connected(process: ServerProcess, folder: Path, socket: Path) -> Iterator[Link]:
+def _connected(process: ServerProcess, folder: Path, address: Address) -> Iterator[Link]:
     pause, waiting = INTERVAL, threading.Event()
     while True:
-        if (link := _link(socket)) is not None:
+        if (link := _link(address)) is not None:
             reply = link.call("PING")
             if reply == b"PONG":
                 break
@@ -111,11 +124,11 @@ def _connected(process: ServerProcess, folder: Path, socket: Path) -> Iterator[L
         yield link
 
 
-def _link(socket: Path) -> Link | None:
-    if not socket.exists():
+def _link(address: Address) -> Link | None:
+    if not Path(address.path).exists():
         return None
     try:
-        return Link(_at(socket), reply_seconds=None)
+        return Link(address, reply_seconds=None)
     except TargetError:
         return None
 

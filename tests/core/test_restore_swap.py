@@ -15,23 +15,29 @@ def contents(databases, memory=1):
 
 
 @given(DATABASES, DATABASES)
-def test_the_transaction_leaves_exactly_the_restored_keys(live, restored):
+def test_the_commands_leave_exactly_the_restored_keys(live, restored):
     planned = swap.plan(contents(live), contents(restored), 16, 0, "server")
     assert not set(planned.spares.values()) & (live | restored)
     model = {db: {"old"} if db in live else set() for db in range(16)}
     for db, spare in planned.spares.items():
-        model[spare] = {swap.STAGING, f"restored {db}"}
+        model[spare] = {swap.MARK, f"restored {db}"}
+        model[db].add(swap.MARK)
     for command in swap.commands(planned, live):
         match command:
             case ("SELECT", db):
                 selected = db
-            case ("DEL", key):
-                model[selected].remove(key)
+            case ("DEL", *keys):
+                model[selected] -= set(keys)
             case ("SWAPDB", one, other):
                 model[one], model[other] = model[other], model[one]
-            case ("FLUSHDB", "ASYNC"):
+            case ("FLUSHDB", _option):
                 model[selected] = set()
     assert model == {db: {f"restored {db}"} if db in restored else set() for db in range(16)}
+
+
+@given(strategies.integers(0, 1023), strategies.integers(0, 1023))
+def test_a_mark_counts_only_in_the_database_that_it_names(spare, db):
+    assert swap.is_spare(db, swap.mark(spare, b"0123")) is (db == spare)
 
 
 @pytest.mark.parametrize(

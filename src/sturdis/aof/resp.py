@@ -118,6 +118,12 @@ def _lengths_from(ten: int) -> list[bytes]:
 
 MULTI, EXEC = b"*1\r\n$5\r\nMULTI\r\n", b"*1\r\n$4\r\nEXEC\r\n"
 
+OWN_FLUSH = b"aSYNC"
+"""The option ASYNC as `restore --replace` spells it when it drops data that it has replaced.
+
+Servers ignore the case and pass it on, so a reader of the stream knows that this is no accident.
+"""
+
 
 class Span(Struct, frozen=True):
     """The byte range [start, end) of a file."""

@@ -10,10 +10,11 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+import hiredis
 from msgspec import Struct
 from msgspec.structs import replace
 
-from sturdis.aof import guard
+from sturdis.aof import guard, resp
 from sturdis.aof.copying import CopyProgress
 from sturdis.aof.manifest import FileKind, Manifest, ManifestEntry
 from sturdis.archive import layout, segments, stream
@@ -45,6 +46,9 @@ ones. A server that overtakes the download is restarted, so a wrong guess only c
 HEAD_START = 1 << 25
 """Bytes to download before the server starts, since neither rate is steady."""
 
+FEED_BYTES = 1 << 14
+"""Bytes that the parser gets at once: it moves the rest of its buffer after each kilobyte."""
+
 Tell = Callable[[CopyProgress], None]
 
 
@@ -69,7 +73,15 @@ class Fetching:
         OSError: The files cannot be written.
     """
 
-    def __init__(self, store: Store, selection: Selection, parts: Path, tell: Tell) -> None:
+    def __init__(
+        self,
+        store: Store,
+        selection: Selection,
+        parts: Path,
+        tell: Tell,
+        *,
+        for_any_user: bool = False,
+    ) -> None:
         """Download enough of the snapshot for a server to start.
 
         Args:
@@ -77,7 +89,9 @@ class Fetching:
             selection: The objects of the restore point.
             parts: The folder of the files, which is empty.
             tell: Called with the progress.
+            for_any_user: Whether the files must load whatever the user `default` may do.
         """
+        self._for_any_user = for_any_user
         self._store, self._selection, self._parts, self._tell = store, selection, parts, tell
         self.record = segments.read_record(store, selection.chain, selection.snapshot)
         (parts / guard.MANIFEST).write_bytes(LOADED.write())
@@ -94,7 +108,7 @@ class Fetching:
         total = sum(stored.count for stored in self._selection.segments)
         with (self._parts / os.fsdecode(INCREMENT)).open("wb") as increment:
             for body, fetched in follow(self._store, self._selection, self.record):
-                increment.write(body)
+                increment.write(without_transactions(body) if self._for_any_user else body)
                 self._tell(CopyProgress("fetching later writes", fetched.segments, total))
         return fetched
 
@@ -107,6 +121,23 @@ class Fetching:
                 done += len(chunk)
                 self._tell(CopyProgress("fetching the snapshot", done, self.record.size))
                 yield done
+
+
+def without_transactions(body: bytes) -> bytes:
+    """Return whole units of the stream without their MULTI and EXEC.
+
+    A server that loads a transaction skips what its user `default` may not run:
+    docs/decisions/persistence.md#transactions-at-a-restart.
+    """
+    if resp.MULTI not in body:
+        return body
+    reader, kept = hiredis.Reader(), []
+    for at in range(0, len(body), FEED_BYTES):  # parsed, since a job's data may look like MULTI
+        reader.feed(body[at : at + FEED_BYTES])
+        while words := reader.gets():
+            if len(words) > 1 or words[0].upper() not in (b"MULTI", b"EXEC"):
+                kept.append(hiredis.pack_command(tuple(words)))
+    return b"".join(kept)
 
 
 def is_ahead(done: int, size: int, seconds: float) -> bool:

@@ -17,8 +17,10 @@ from sturdis.migrate.observed import FIELDS_EXPIRE
 from sturdis.redis import client, queues
 from sturdis.redis.client import Link, ask, steps
 from sturdis.redis.foreign import ForeignChanges
+from sturdis.repair.jobs import Resolution
 from sturdis.replies import ErrorReply, text
-from sturdis.restore.swap import STAGING
+from sturdis.restore.jobs import drop_staging
+from sturdis.restore.swap import MARK, STAGING, is_spare
 from sturdis.restore.transfer import KeyLog, Transfer, in_use, require
 from sturdis.servers import Release
 from sturdis.units import printable
@@ -85,12 +87,29 @@ def require_no_eviction(link: Link, address: Address) -> None:
         )
 
 
+def marked_databases(link: Link) -> dict[int, bool]:
+    """Return the databases with a mark of `restore --replace`, and whether each is a spare one."""
+    marked = {}
+    for found in queues.databases(link):
+        db = link.db if found is None else found
+        _selected, old, mark = ask(link, [("SELECT", db), ("EXISTS", STAGING), ("GET", MARK)])
+        if old or mark is not None:
+            marked[db] = bool(old) or (isinstance(mark, bytes) and is_spare(db, mark))
+    ask(link, [("SELECT", link.db)])
+    return marked
+
+
 def staging_databases(link: Link) -> set[int]:
     """Return the databases in which `restore --replace` is, or was, staging keys."""
-    found = [link.db if db is None else db for db in queues.databases(link)]
-    asked = [one for db in found for one in (("SELECT", db), ("EXISTS", STAGING))]
-    answers = ask(link, [*asked, ("SELECT", link.db)])
-    return {db for db, exists in zip(found, answers[1::2], strict=True) if exists}
+    return {db for db, is_unused in marked_databases(link).items() if is_unused}
+
+
+def leftovers(link: Link) -> list[Resolution]:
+    """Return the commands that remove what an unfinished `restore --replace` has written."""
+    marked = marked_databases(link)
+    in_use = [db for db, is_unused in marked.items() if not is_unused]
+    unmarks = [Resolution(db, (b"DEL", MARK), "it is no key of the application") for db in in_use]
+    return [*drop_staging(marked.keys() - in_use), *unmarks]
 
 
 def count_libraries(link: Link) -> int:

@@ -1,4 +1,4 @@
-"""`restore --replace`: replace all data of a running, archived server in one transaction.
+"""`restore --replace`: replace all data of a running, archived server at once.
 
 Its own archive keeps what is replaced, so a second restore undoes the first.
 """
@@ -47,6 +47,8 @@ TRANSFER_BYTES = 4 * BATCH_BYTES
 
 POLL_SECONDS = 0.1
 REPLY_SECONDS = 60.0
+
+_REPLACEMENT = "the replacement of its data"
 
 
 class Replacement(Struct, frozen=True):
@@ -178,17 +180,18 @@ class _LiveServer:
     @contextmanager
     def staging(self, planned: Swap) -> Iterator[None]:
         """Mark the spare databases, and empty those that are still marked afterwards."""
-        spares = set(planned.spares.values())
-        if spares & set(self.keys()):
+        spares = planned.spares.values()
+        if set(spares) & set(self.keys()):
             raise _spare_taken(self._address)
-        mark = ("SET", swap.STAGING, self._token)
-        marks = [one for db in spares for one in (("SELECT", db), mark)]
+        self._require_allowed(swap.commands(planned, ()))
         try:
-            self._commit([*swap.flushes(live.staging_databases(self.link)), *marks])
+            self._run(swap.flushes(live.staging_databases(self.link)))
+            self._run(self._marks({spare: spare for spare in spares}))
             yield
         finally:  # after the swap no mark is left
             with signals.ignored(), suppress(SturdisError), Link(self._address) as link:
-                link.call_all(swap.flushes(self._watch_own(link, spares)))
+                link.call_all(swap.flushes(self._own(link, spares)))
+                link.call_all(swap.unmarks(self._own(link, planned.spares)))
 
     def stage(
         self, planned: Swap, source: Link, dialect: Dialect | None, tell: Callable[[int], None]
@@ -207,31 +210,68 @@ class _LiveServer:
     def swap_in(self, planned: Swap, source: Link) -> str | None:
         """Put the staged keys in place; return the position before that, if it is archived."""
         is_archived = self.require_archived()
-        spares = set(planned.spares.values())
-        if self._watch_own(self.link, spares) != spares:
-            raise _spare_taken(self._address)
         libraries = _library_changes(_libraries(self.link), _libraries(source))
-        position = self._commit([*swap.commands(planned, self.keys()), *libraries])
+        rest = [*swap.cleanup(planned, self.keys()), *libraries]
+        self._require_allowed(rest)
+        with signals.deferred():
+            self._run(self._marks(planned.spares))  # which count once the old keys are the spare
+            position = self._exchange(planned)
+            try:
+                self._run(rest)
+            except TargetError as error:
+                error.why += f"; its keys are replaced already, and were the old ones at {position}"
+                raise
         return position if is_archived else None
 
-    def _watch_own(self, link: Link, spares: Collection[int]) -> set[int]:
-        """WATCH the marks of the spare databases, and return those that are still ours."""
-        steps = ("WATCH", swap.STAGING), ("GET", swap.STAGING)
-        marks = (link.call_all([("SELECT", db), *steps])[-1] for db in spares)
-        return {db for db, mark in zip(spares, marks, strict=True) if mark == self._token}
+    def _exchange(self, planned: Swap) -> str:
+        """Exchange the databases, and return the position just before that.
 
-    def _commit(self, commands: list[Command]) -> str:
-        """Run a transaction, and return the position just before it."""
-        with signals.deferred():
-            *queued, results = self.link.call_all(
-                [("MULTI",), ("INFO", "replication"), *commands, ("EXEC",)]
-            )
-        if results is None:
+        One small packet takes the place of a transaction: a server runs all that it has read from
+        a client before it turns to the next.
+        """
+        spares, exchanges = list(planned.spares.values()), swap.exchanges(planned)
+        if len(self._own(self.link, spares)) != len(spares):
             raise _spare_taken(self._address)
-        answers: tuple[Reply, ...] = results if isinstance(results, tuple) else (results,)
-        for reply in (*queued, *answers):
-            require(reply, "the replacement of its data", self._address)
-        return _position(answers[0])
+        reads = _mark_reads(spares)
+        answers = self.link.call_all([*reads, ("INFO", "replication"), *exchanges])
+        marks, (info, *results) = answers[1 : len(reads) : 2], answers[len(reads) :]
+        done = [one for one, result in zip(exchanges, results, strict=True) if result == b"OK"]
+        if done == exchanges and all(map(self._is_own, marks)):
+            return _position(info)
+        self._run(done)  # back
+        for result in results:
+            require(result, _REPLACEMENT, self._address)
+        raise _spare_taken(self._address)
+
+    def _marks(self, spares: Mapping[int, int]) -> list[Command]:
+        """Return the commands that write into each database the mark that names its spare."""
+        commands: list[Command] = []
+        for db, spare in spares.items():
+            commands += [("SELECT", db), ("SET", swap.MARK, swap.mark(spare, self._token))]
+        return commands
+
+    def _own(self, link: Link, databases: Collection[int]) -> list[int]:
+        """Return those of the databases that have our mark."""
+        marks = link.call_all(_mark_reads(databases))[1::2]
+        return [db for db, mark in zip(databases, marks, strict=True) if self._is_own(mark)]
+
+    def _is_own(self, mark: Reply) -> bool:
+        return isinstance(mark, bytes) and mark.endswith(self._token)
+
+    def _require_allowed(self, commands: list[Command]) -> None:
+        """Raise `target.refused` if the server would refuse a command; none is run.
+
+        After a SELECT that it refuses, a FLUSHDB would hit another database.
+        """
+        with signals.deferred():
+            self._run([("MULTI",)])
+            self._run([*commands, ("DISCARD",)])
+
+    def _run(self, commands: list[Command]) -> None:
+        with signals.deferred():
+            answers = self.link.call_all(commands)
+        for reply in answers:
+            require(reply, _REPLACEMENT, self._address)
 
     def _pacing(self) -> Iterator[None]:
         """Wait, when advanced, until the archiver has what was written a moment ago."""
@@ -260,6 +300,10 @@ class _LiveServer:
             why=f"{why}; the restore could not be undone",
             do=f"{check}    says what the archiver lacks",
         )
+
+
+def _mark_reads(databases: Collection[int]) -> list[Command]:
+    return [one for db in databases for one in (("SELECT", db), ("GET", swap.MARK))]
 
 
 def _position(replication: Reply) -> str:

@@ -7,12 +7,18 @@ from collections.abc import Collection, Mapping
 
 from msgspec import Struct
 
+from sturdis.aof.resp import OWN_FLUSH
 from sturdis.errors import TargetError
 from sturdis.replies import Command
 from sturdis.units import human_bytes
 
+MARK = b"sturdis:restore:spare"
+"""Names a spare database. In that one it means that the keys are not in use, and no restore brings
+them back. In any other it means nothing, so SWAPDB alone puts one set of keys in use and retires
+the other."""
+
 STAGING = b"sturdis:restore:staging"
-"""Marks a database whose keys are being staged. No restore brings such a database back."""
+"""The mark of release 0.1, which archives still hold. It counts in any database."""
 
 MEMORY_SHARE = 0.9
 """Of maxmemory that old and new data may fill together: clients go on writing meanwhile."""
@@ -65,17 +71,44 @@ def plan(live: Contents, restored: Contents, databases: int, maxmemory: int, nam
     return Swap(dict(zip(needed, free, strict=False)), bool(live.keys) and not both_fit)
 
 
+def mark(spare: int, token: bytes) -> bytes:
+    """Return the value of `MARK`; the token tells one restore from a concurrent one."""
+    return b"%d %b" % (spare, token)
+
+
+def is_spare(db: int, value: bytes) -> bool:
+    """Return whether a value of `MARK` names the database in which it is."""
+    return value.startswith(mark(db, b""))
+
+
 def commands(swap: Swap, in_use: Collection[int]) -> list[Command]:
-    """Return the transaction's commands that put the staged keys in place, and drop all others."""
-    found: list[Command] = []
-    for db, spare in swap.spares.items():
-        found += [("SELECT", spare), ("DEL", STAGING), ("SWAPDB", db, spare)]
-    return found + flushes({*in_use, *swap.spares.values()} - set(swap.spares))
+    """Return the commands that put the staged keys in place, and drop all others.
+
+    They must not run in a transaction: a restart would skip those that the user `default` may not
+    run (docs/decisions/persistence.md#transactions-at-a-restart).
+    """
+    return [*exchanges(swap), *cleanup(swap, in_use)]
+
+
+def exchanges(swap: Swap) -> list[Command]:
+    """Return the commands that put the staged keys in place. Sent again, they take that back."""
+    return [("SWAPDB", db, spare) for db, spare in swap.spares.items()]
+
+
+def cleanup(swap: Swap, in_use: Collection[int]) -> list[Command]:
+    """Return the commands that drop the old keys and the marks after the exchange."""
+    old = {*in_use, *swap.spares.values()} - set(swap.spares)
+    return [*flushes(old), *unmarks(swap.spares)]
+
+
+def unmarks(databases: Collection[int]) -> list[Command]:
+    """Return the commands that remove the marks from some databases."""
+    return [one for db in sorted(databases) for one in (("SELECT", db), ("DEL", MARK, STAGING))]
 
 
 def flushes(databases: Collection[int]) -> list[Command]:
     """Return the commands that empty some databases."""
-    return [one for db in sorted(databases) for one in (("SELECT", db), ("FLUSHDB", "ASYNC"))]
+    return [one for db in sorted(databases) for one in (("SELECT", db), ("FLUSHDB", OWN_FLUSH))]
 
 
 def _no_room(name: str, why: str, do: str) -> TargetError:

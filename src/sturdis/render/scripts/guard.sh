@@ -24,7 +24,7 @@ guard() {
         "no server makes one, and jobs would be written where it leads" \
         "remove it, or put what it leads to in its place: $offline"
   done
-  cut=
+  cut='' increments=''
   if [ -e "$manifest" ]; then
     judge_files
     tell_of_snapshot
@@ -33,7 +33,10 @@ guard() {
   fi
   remove_stale
   if [ -n "$cut" ]; then cut_off; fi
-  if [ -n "$acl_file" ]; then : > "$acl_file.known"; fi
+  if [ -n "$acl_file" ]; then
+    unwrap_transactions
+    : > "$acl_file.known"
+  fi
 }
 
 # An operator's SAVE leaves one too, with the same data: that is no reason not to start.
@@ -271,4 +274,61 @@ keep_and_cut() {
 # A sync that takes no name forces all there is.
 on_disk() {
   sync "$1" 2>/dev/null || sync
+}
+
+# A server that loads a transaction skips the commands that the user default may not run, whoever
+# sent them: docs/decisions/persistence.md#transactions-at-a-restart. It checks no other command, so
+# such a transaction loses its MULTI and EXEC. The files are whole by now.
+denied_writes='FLUSHALL|FLUSHDB|SWAPDB|FLUSH' # the last is that of FUNCTION
+unwrap_transactions() {
+  set -f
+  # shellcheck disable=SC2086 # names without blanks
+  set -- $increments
+  set +f
+  for name; do
+    file=$parts/$name
+    may_hold_denied || continue
+    size=$(stat -c %s "$file")
+    good=0
+    case $(format_of "$file") in ?*) find_end_of_rdb ;; esac
+    frames=$(tail -c "$((size - good))" "$file" | tr '\000' '\001' |
+      awk -v at="$good" -v denied="$denied_writes" '@frames.awk@')
+    [ -n "$frames" ] || continue
+    unwrapped=$data/temp-rewriteaof-unwrapped.aof # a name that `remove_stale` knows
+    if ! write_unwrapped; then
+      rm -f "$unwrapped"
+      refuse data.not_writable "the data folder $data cannot be written" \
+        "$file holds a restore that the server would skip, and no corrected copy could be written" \
+        "see that the volume has $size bytes left, and whose it is"
+    fi
+    mv -f "$unwrapped" "$file"
+    on_disk "$parts"
+    echo "mended: removed MULTI and EXEC around a restore or flush in $file; the server would have \
+skipped it"
+  done
+}
+
+# awk reads slowly, so it gets only files with such a name after a MULTI or before an EXEC.
+may_hold_denied() {
+  LC_ALL=C grep -a -i -x -q -E "($denied_writes)." "$file" || return
+  LC_ALL=C grep -a -i -x -E "(MULTI|EXEC|$denied_writes)." "$file" | awk '
+    { word = toupper(substr($0, 1, length($0) - 1)) }
+    word != "MULTI" && word != "EXEC" { word = "denied" }
+    last word == "MULTIdenied" || last word == "deniedEXEC" { found = 1; exit }
+    { last = word }
+    END { exit !found }'
+}
+
+# Copies the file without `frames`, which are START:END.
+write_unwrapped() {
+  from=0 left=$size
+  : > "$unwrapped" || return
+  for frame in $frames "$size:$size"; do
+    start=${frame%:*} end=${frame#*:}
+    tail -c "+$((from + 1))" "$file" 2> /dev/null | head -c "$((start - from))" >> "$unwrapped" ||
+      return
+    from=$end left=$((left - end + start))
+  done
+  on_disk "$unwrapped"
+  [ "$(stat -c %s "$unwrapped")" -eq "$left" ]
 }
