@@ -23,8 +23,9 @@ def in_database(commands: Commands, db: int | None, verb: str, *words: str) -> s
         return commands.sturdis(verb, *words)
     if commands.address is None:
         return f"with a --target that ends in /{db}, {commands.sturdis(verb, *words)}"
-    there = replace(address.parse(commands.address), db=db)
-    return replace(commands, address=str(there)).sturdis(verb, *words)
+    target = replace(address.parse(commands.address), db=0, lone_user=False)  # it was printed
+    named = f"{target}{'?db=' if target.path else '/'}{db}"  # an address prints without a 0
+    return replace(commands, address=named).sturdis(verb, *words)
 
 
 def on_key(commands: Commands, queue: Queue, name: str, part: str, *words: str) -> str:

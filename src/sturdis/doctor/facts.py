@@ -254,6 +254,10 @@ class ServerActivity(Struct, frozen=True, dict=True):
     flushes: Mapping[str, int] = msgspec.field(default_factory=dict)
     """Calls of FLUSHALL and FLUSHDB since the server's statistics were reset."""
     check: KeyCheck | Unseen = KeyCheck()
+    skipped_at_start: Sequence[Denial] | Unseen = ()
+    """The entries of ACL LOG for commands of the append-only file."""
+    denied_to_default: Sequence[str] = ()
+    """Commands of BullMQ that the next start would skip in that file, as far as is known."""
 
     @cached_property
     def workers(self) -> Mapping[str, Sequence[Client]]:

@@ -7,9 +7,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from sturdis import replies as infos
+from sturdis import servers
 from sturdis.address import Address
 from sturdis.aof import guard
-from sturdis.doctor import observe_files, observe_queues
+from sturdis.doctor import observe_files, observe_queues, transactions
 from sturdis.doctor.data import DataFiles
 from sturdis.doctor.facts import (
     NOT_SAMPLED,
@@ -28,7 +29,7 @@ from sturdis.local import data_folder, process
 from sturdis.reach.server import Reached, enter
 from sturdis.redis import client
 from sturdis.redis.client import LINK_SECONDS, Link
-from sturdis.replies import ErrorReply, Reply, text
+from sturdis.replies import Command, ErrorReply, Reply, text
 from sturdis.target import ResolvedTarget
 from sturdis.verify.redis_target import RedisTarget
 
@@ -110,11 +111,17 @@ def _sample(link: Link, seconds: float, turns: Callable[[], int | None]) -> Serv
         coverage=coverage,
         denials=() if isinstance(after, Unseen) else _denials(link, after),
         flushes=_flushes(before),
+        skipped_at_start=_skipped_at_start(link, before),
+        denied_to_default=_denied_to_default(link, before, queues),
     )
 
 
 def _flushes(info: Mapping[str, str]) -> dict[str, int]:
-    stats = {name: infos.parts(info.get(f"cmdstat_{name}", "")) for name in ("flushall", "flushdb")}
+    names = ["flushall", "flushdb"]
+    was_replica = info.get("role") != "master" or {"cmdstat_replicaof", "cmdstat_slaveof"} & {*info}
+    if was_replica and servers.is_dragonfly(info):  # it counts each full sync as a FLUSHALL
+        names.remove("flushall")
+    stats = {name: infos.parts(info.get(f"cmdstat_{name}", "")) for name in names}
     return {name: calls for name, one in stats.items() if (calls := infos.number(one, "calls"))}
 
 
@@ -136,6 +143,52 @@ def _denials(link: Link, info: Mapping[str, str]) -> tuple[Denial, ...]:
     log, users = link.call_all([("ACL", "LOG", ACL_ENTRIES), ("ACL", "USERS")])
     entries = log if isinstance(log, tuple) else ()
     return tuple(_denial(one, infos.texts(users)) for one in entries if isinstance(one, tuple))
+
+
+LOADER = "id=18446744073709551615 "
+"""Begins the description of the client that runs the commands of the append-only file."""
+
+
+def _skipped_at_start(link: Link, info: Mapping[str, str]) -> tuple[Denial, ...] | Unseen:
+    if not infos.number(info, "unexpected_error_replies"):
+        return ()
+    log = link.call("ACL", "LOG", 1 << 16)  # all: these are the oldest entries
+    if not isinstance(log, tuple):
+        return Unseen(f"ACL LOG is refused: {text(log)}")
+    entries = (one for one in log if isinstance(one, tuple))
+    of_loader = (one for one in entries if any(text(word).startswith(LOADER) for word in one))
+    return tuple(_denial(one, ("default",)) for one in of_loader)
+
+
+WRITES = (
+    "HSET f v", "HMSET f v", "HDEL f", "HINCRBY f 1", "RPUSH v", "RPOPLPUSH KEY", "LREM 1 v",
+    "ZADD 1 v", "ZREM v", "ZPOPMIN", "XADD * f v", "XTRIM MAXLEN 1", "SADD v", "SREM v", "SET v",
+    "INCR", "DEL", "RENAME KEY",
+)  # fmt: skip
+"""Writes of BullMQ's scripts, without their first key. They are only given to ACL DRYRUN."""
+
+MOST_QUEUES = 100
+"""Queues whose keys are tried against the rules of the user `default`."""
+
+
+def _denied_to_default(
+    link: Link, info: Mapping[str, str], queues: Sequence[QueueSamples] | Unseen
+) -> tuple[str, ...]:
+    """Return the writes to the queues that `default` may not run, if another user is logged in."""
+    if isinstance(queues, Unseen) or not queues or link.address.username in (None, "default"):
+        return ()
+    if not transactions.is_checking(info):
+        return ()
+    keys = [one.queue.key("wait") for one in queues[:MOST_QUEUES]]
+    tried: list[Command] = [("LPUSH", key, "v") for key in keys]
+    for name, *words in map(str.split, WRITES):
+        tried.append((name, keys[0], *(keys[0] if word == "KEY" else word for word in words)))
+    dry_runs = [("ACL", "DRYRUN", "default", *command) for command in tried]
+    if isinstance(link.call(*dry_runs[0]), ErrorReply):  # we may not ask, or it is Redis 6
+        return ()
+    answers = zip(tried, link.call_all(dry_runs), strict=True)
+    denied = (str(command[0]) for command, one in answers if type(one) is bytes and one != b"OK")
+    return tuple(dict.fromkeys(denied))
 
 
 def _denial(entry: Sequence[Reply], users: Sequence[str]) -> Denial:

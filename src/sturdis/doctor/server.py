@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from sturdis import replies
 from sturdis.bullmq.coverage import Coverage
 from sturdis.commands import Commands
-from sturdis.doctor import data, jobs, memory, refusals
+from sturdis.doctor import data, jobs, memory, refusals, transactions
 from sturdis.doctor.data import DataFiles
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import (
@@ -294,6 +294,7 @@ def diagnose_running(
             found = [one for one in found if one.id != "bullmq.formats"]
         yield from refusals.with_error_rates(found, activity, facts.commands)
         yield from refusals.diagnose_denied(facts, activity)
+        yield from transactions.diagnose(activity, facts.commands)
         of_queues = jobs.diagnose_queues(activity, facts.commands)
         yield from refusals.without_symptoms(of_queues, found)
         is_managed = bool(hidden_settings(facts))
