@@ -9,9 +9,10 @@ import pytest
 
 from sturdis.address import Address
 from sturdis.bullmq.queues import Queue
-from sturdis.jobs import discovery
+from sturdis.jobs import discovery, lists
 from sturdis.queues import changes, tasks
 from sturdis.queues.export import Export
+from sturdis.queues.find import Search
 from sturdis.redis import queues
 from sturdis.redis.client import Link
 from tests.integration.running import sturdis
@@ -92,6 +93,72 @@ def test_a_job_that_cannot_be_evaluated_is_counted_and_stays(link, run):
     assert ([job["id"] for job in found["jobs"]], found["unevaluated"]) == (["2"], 1)
 
 
+def test_the_plan_and_the_result_say_which_jobs_stay_and_why(link, run):
+    scheduled = "repeat:report:9"
+    add(link, "1", "delayed")
+    add(link, "2", "delayed", "{}", "parentKey", "bull:orders:1")
+    add(link, "3", "delayed", "{}", "parentKey", "bull:orders:gone")
+    add(link, scheduled, "delayed", "{}", "rjk", "report")
+    link.call("SADD", "bull:orders:1:dependencies", QUEUE.key("2"))
+    link.call("ZADD", QUEUE.key("repeat"), 9, "report")
+    planned = json.loads(run("promote", "mails", "--dry-run", "--json").stdout)
+    assert planned["jobs"] == {"delayed": 3}
+    assert planned["stayed"] == [{"id": scheduled, "why": "next job of a scheduler"}]
+    removed = run("remove", "mails", "--state", "delayed", "--yes")
+    assert "remove 2 delayed jobs" in removed.stderr
+    assert removed.stdout.splitlines()[:3] == [
+        "removed 2 jobs of bull:mails; 2 stayed:",
+        "        1  awaited by a parent: 2",
+        f"        1  next job of a scheduler: {scheduled}",
+    ]
+    named = run("remove", "mails", "2", "--yes")
+    assert (named.returncode, "awaited by a parent: 2" in named.stdout) == (1, True)
+
+
+def test_jobs_that_change_after_the_plan_are_named(link):
+    for job in "123":
+        add(link, job, "wait", "{}", "parentKey", "bull:orders:1")
+    plan, stayed = tasks.plan(link, QUEUE, "remove", Search(["waiting"])), {}
+    link.call("RPOPLPUSH", QUEUE.key("wait"), QUEUE.key("active"))
+    link.call("SADD", "bull:orders:1:dependencies", QUEUE.key("2"))
+    assert [*tasks.carry_out(link, plan, Export(None), stayed)][-1] == 1
+    assert stayed == {b"1": "no longer waiting", b"2": "awaited by a parent"}
+
+
+def test_attempts_are_reset_only_on_request(link, run):
+    counters = ("atm", "ats", "attemptsMade")
+    for job in "12":
+        add(link, job, "failed", "{}", "atm", 3, "ats", 4, "attemptsMade", 3)
+    assert run("retry", "mails", "1", "--yes").returncode == 0
+    assert run("retry", "mails", "2", "--reset-attempts", "--yes").returncode == 0
+    assert link.call("HMGET", QUEUE.key("1"), *counters) == (b"3", b"4", b"3")
+    assert link.call("HMGET", QUEUE.key("2"), *counters) == (None, None, None)
+
+
+def test_all_queues_of_all_databases_are_searched(link, run):
+    for db, names in ((3, ("app:orders",)), (0, ("bull:mails", "bull:sms"))):
+        link.call("SELECT", db)
+        for base in names:
+            link.call("HSET", f"{base}:meta", "version", "bullmq:6.7.0")
+            for job, data in enumerate(('{"c": 42}', '{"c": 7}', "{"), 1):
+                link.call("HSET", f"{base}:{job}", "data", data, "timestamp", 1)
+                link.call("LPUSH", f"{base}:wait", job)
+    found = json.loads(run("find", "--data", "c=42", "--json").stdout)
+    jobs = [(job["queue"], job.get("db"), job["id"]) for job in found["jobs"]]
+    assert jobs == [("mails", None, "1"), ("sms", None, "1"), ("orders", 3, "1")]
+    assert (found["searched"], found["unevaluated"]) == (9, 3)
+    *lines, last = run("find", "--limit", "4").stdout.splitlines()
+    assert [line.split()[0] for line in lines] == ["mails", "mails", "mails", "sms"]
+    assert last.endswith("in 3 queues, and there may be more: --limit")
+
+
+def test_the_table_has_a_column_for_parents_once_any_wait(link, run):
+    add(link, "1", "waiting-children")
+    head, row, sums = run("list").stdout.splitlines()
+    assert dict(zip(head.split(), row.split(), strict=True))["parents"] == "1"
+    assert sums.endswith("0 failed, 1 waiting for children")
+
+
 def test_a_note_is_one_line_and_ends_with_its_pause(link):
     assert tasks.pause(link, QUEUE, FORGED)
     assert discovery.existing(link, QUEUE).paused_by.endswith(r"deploy\nsturdis cli flushall")
@@ -150,6 +217,28 @@ def test_the_list_is_whole_and_in_order_after_every_step(link, share):
             model[:0] = reversed(new)
     assert waiting(link) == model
     assert wanted.keys().isdisjoint(model)
+
+
+@pytest.mark.parametrize("leaving", [1, 150, 2_500, 5_000])
+def test_no_job_is_passed_over_while_others_enter_and_leave(link, leaving):
+    """Between pages, jobs come at the head, and so many leave around the last one that was read."""
+    draw = random.Random(leaving)  # noqa: S311
+    link.call("RPUSH", QUEUE.key("wait"), *range(1, 14_001))
+    seen, gone = {}, set()
+    for number, places in enumerate(lists.places(link, QUEUE, "waiting", 1_000)):
+        seen |= places
+        if number in {1, 3, 5}:
+            entries = [*link.call("LRANGE", QUEUE.key("wait"), 0, -1)]
+            end = entries.index([*places][-1]) + 101 if [*places][-1] in entries else 0
+            span = slice(max(0, end - leaving), end)
+            gone.update(entries[span])
+            del entries[span]
+            new = [b"%d-%d" % (number, one) for one in range(draw.choice((1, 3_000)))]
+            link.call_all(
+                [("DEL", QUEUE.key("wait")), ("RPUSH", QUEUE.key("wait"), *new, *entries)]
+            )
+    assert {b"%d" % job for job in range(1, 14_001)} - gone <= seen.keys()
+    assert (seen[b"13999"], seen[b"14000"]) == (b"14000", b"")
 
 
 WORKER = """

@@ -74,11 +74,11 @@ def test_a_long_name_is_whole_in_a_pipe_and_widens_no_other_row(server):
     finally:
         server.call("DEL", f"bull:{name}:meta")
     assert lines[0].split() == [
-        "queue", "waiting", "active", "delayed", "failed", "oldest", "running", "in/s", "out/s",
-        "workers",
+        "queue", "waiting", "active", "delayed", "parents", "failed", "oldest", "running", "in/s",
+        "out/s", "workers",
     ]  # fmt: skip
     assert len(lines) == len(COUNTS) + 3
-    (long,) = (line for line in lines if len(line) > 100)
+    (long,) = (line for line in lines if len(line) > 120)
     assert long.split()[0] == "a" * 300 + r"\x1b[2J\n"
     assert all(line.isprintable() for line in lines)
 

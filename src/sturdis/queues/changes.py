@@ -36,9 +36,9 @@ Action = Literal["clean", "remove", "retry", "promote"]
 """Calls of BullMQ: Queue.clean, Job.remove, Job.retry, Job.promote."""
 
 HINDRANCES = {
-    b"parent": "is awaited by its parent",
-    b"scheduler": "is the next job of a scheduler",
-    b"data": "has no data",
+    b"parent": "awaited by a parent",
+    b"scheduler": "next job of a scheduler",
+    b"data": "without data",
 }
 """Why a job must stay, by the word of the script."""
 

@@ -1,4 +1,4 @@
-"""`queues find`: search the jobs of a queue in small steps."""
+"""`queues find`: search the jobs of queues in small steps."""
 
 import time
 from collections import Counter
@@ -17,7 +17,9 @@ from sturdis.queues.changes import Action
 from sturdis.queues.data import DataFilter, UnevaluableError
 from sturdis.queues.export import Export
 from sturdis.queues.where import Condition
+from sturdis.redis import queues
 from sturdis.redis.client import Link
+from sturdis.redis.masters import Masters
 
 SEARCHED_AT_ONCE = 200
 """Jobs that are read in one step, since other clients may wait for it: `python -m bench.find`."""
@@ -130,6 +132,48 @@ def find(
         UsageError: There is no such queue, or the condition is not valid.
     """
     discovery.existing(link, queue)
+    yield from _matching(link, queue, search, searched, unevaluated)
+
+
+def find_everywhere(
+    masters: Masters,
+    names: Iterable[Queue],
+    search: Search,
+    most: int,
+    *,
+    searched: Callable[[int], None],
+    unevaluated: Unevaluated,
+) -> list[tuple[Queue, Found]]:
+    """Return up to `most` jobs of several queues, with all their fields; otherwise as `find`.
+
+    Ids are not unique across queues, so `unevaluated` names jobs by their keys.
+    """
+    found: list[tuple[Queue, Found]] = []
+    total = before = 0
+
+    def count(own: int) -> None:
+        nonlocal total
+        total = before + own
+        searched(total)
+
+    for queue in names:
+        if len(found) >= most:
+            break
+        before, unclear = total, Unevaluated()
+        with queues.selected(link := masters.link_of(queue), queue.db):
+            some = [*islice(_matching(link, queue, search, count, unclear), most - len(found))]
+            found += ((queue, one) for one in complete(link, queue, some))
+        unevaluated.reasons |= {queue.key(job): why for job, why in unclear.reasons.items()}
+    return found
+
+
+def _matching(
+    link: Link,
+    queue: Queue,
+    search: Search,
+    searched: Callable[[int], None],
+    unevaluated: Unevaluated | None,
+) -> Iterator[Found]:
     now_ms, total, seen = time.time_ns() // 1_000_000, 0, set()
     fields = search.fields
     for state in search.parts:

@@ -7,9 +7,8 @@ from contextlib import contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
 
-from msgspec import json
-
 from sturdis import formats
+from sturdis.jobs.export_format import encode
 from sturdis.local import running
 
 
@@ -44,10 +43,10 @@ def write(task: str, target: str, **details: object) -> None:
     file = path()
     file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     entry = {"at": now(), "by": who(), "task": task, "target": target, **details}
-    line = json.encode(entry | {"format": formats.FIRST})
+    line = encode(entry | {"format": formats.FIRST})
     descriptor = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW, 0o600)
     with os.fdopen(descriptor, "ab") as opened:
-        opened.write(line + b"\n")
+        opened.write(line)
 
 
 @contextmanager

@@ -36,6 +36,8 @@ class Row(Struct, frozen=True):
     """Who paused it and why, if it was Sturdis."""
     running: float = 0.0
     """Seconds since the oldest active job was started; 0: none is active."""
+    parents: int = 0
+    """Parents of flows that wait for their children."""
 
     @property
     def state(self) -> str:
@@ -114,6 +116,7 @@ def _row(sight: Sight, one: QueueFigures, earlier: QueueFigures | None, seconds:
         is_paused=one.is_paused,
         pause=sight.pauses.get(one.queue, ""),
         running=max(0, sight.now_ms - sight.started_ms.get(one.queue, sight.now_ms)) / 1000,
+        parents=counts.get("waiting-children", 0),
     )
 
 

@@ -1,6 +1,6 @@
 """The rules of `queues retry`, `remove`, `promote` and `pause`: which jobs, and when to refuse."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from msgspec import Struct
@@ -9,7 +9,7 @@ from sturdis.bullmq.queues import Pause, Queue
 from sturdis.errors import UsageError
 from sturdis.jobs import pausing, releases
 from sturdis.queues import find, log, lookup
-from sturdis.queues.changes import Action
+from sturdis.queues.changes import Action, Change
 from sturdis.queues.export import Export
 from sturdis.queues.find import Search, Selection, Unevaluated
 from sturdis.redis.client import Link
@@ -59,6 +59,10 @@ class Plan(Struct, frozen=True):
     unevaluated: Unevaluated
     skipped: Mapping[bytes, str]
     """Jobs that were named by id but are not selected, and why."""
+    stayed: Mapping[bytes, str] = {}
+    """Jobs that pass the filters but must stay as they are, and why."""
+    resets_attempts: bool = False
+    """Whether retried jobs get all their attempts again."""
 
 
 def plan(
@@ -69,6 +73,7 @@ def plan(
     *,
     release: int | None = None,
     searched: Callable[[int], None] = lambda _total: None,
+    resets_attempts: bool = False,
 ) -> Plan:
     """Find the jobs of a task, and change nothing.
 
@@ -79,26 +84,31 @@ def plan(
         search: Which jobs, in the states of `states_for`.
         release: The major release of the queue's BullMQ, if the user names it.
         searched: Is told how many jobs were read so far.
+        resets_attempts: Whether retried jobs get all their attempts again.
 
     Raises:
         UsageError: `usage`: there is no such queue, or none of the named jobs can be changed.
         RefusedError: The user may not read the queue.
     """
     known, unevaluated = releases.release_of(link, queue, release), Unevaluated()
-    selected = find.select(find.find(link, queue, search, searched, unevaluated))
-    skipped = _skipped(link, queue, search, selected)
-    if skipped and not selected.count:
+    stayed: dict[bytes, str] = {}
+    found = find.find(link, queue, search, searched, unevaluated)
+    selected = find.select(find.changeable(link, queue, action, found, stayed))
+    skipped = _skipped(link, queue, search, [stayed, *selected.places.values()])
+    if skipped and not (selected.count or stayed):
         raise UsageError(
             "usage",
             f"nothing to {action} in {queue}",
             why=described(skipped),
             do="`sturdis queues show QUEUE ID` shows a job; --state names other states",
         )
-    return Plan(action, queue, selected, known, unevaluated, skipped)
+    return Plan(action, queue, selected, known, unevaluated, skipped, stayed, resets_attempts)
 
 
-def _skipped(link: Link, queue: Queue, search: Search, selected: Selection) -> dict[bytes, str]:
-    missing = [job for job in search.ids if not any(job in one for one in selected.places.values())]
+def _skipped(
+    link: Link, queue: Queue, search: Search, found: Sequence[Container[bytes]]
+) -> dict[bytes, str]:
+    missing = [job for job in search.ids if not any(job in one for one in found)]
     if not missing:
         return {}
     existing = lookup.existing_ids(link, queue, missing)
@@ -132,11 +142,23 @@ def require_release(link: Link, wanted: Plan) -> None:
         raise releases.unknown_release(wanted.queue, why)
 
 
-def carry_out(link: Link, wanted: Plan, export: Export) -> Iterator[int]:
-    """Change the jobs of a plan, as `find.change` does."""
-    return find.change(
-        link, wanted.queue, wanted.action, wanted.selected, export, release=wanted.release
+def carry_out(
+    link: Link, wanted: Plan, export: Export, stayed: dict[bytes, str] | None = None
+) -> Iterator[int]:
+    """Change the jobs of a plan, as `find.change` does; add to `stayed` why any was not changed."""
+    places, stayed = wanted.selected.places, {} if stayed is None else stayed
+    left = {job: state for state, jobs in places.items() for job in jobs}
+    total = 0
+    change = Change(
+        link, wanted.action, wanted.queue, export, wanted.release, wanted.resets_attempts
     )
+    for step in change.steps(places):
+        for job in (*step.changed, *step.reasons):
+            left.pop(job, None)
+        stayed |= step.reasons
+        total += len(step.changed)
+        yield total
+    stayed |= {job: f"no longer {state}" for job, state in left.items()}
 
 
 def is_exported(action: Action, *, is_requested: bool) -> bool:
@@ -152,8 +174,11 @@ def execute(
     server: str,
     changed: Callable[[int], None] = lambda _total: None,
     warn: Callable[[str], None] = lambda _message: None,
+    stayed: dict[bytes, str] | None = None,
 ) -> int:
     """Save the jobs of a plan in `file`, change them, and log that; return how many changed.
+
+    `stayed` collects the jobs of the plan that were not changed, and why.
 
     Raises:
         SturdisError: As for `require_release` and `find.change`.
@@ -165,7 +190,7 @@ def execute(
         log.recording(wanted.action, server, entry, warn),
         Export(file, server=server, db=link.db, reason=wanted.action) as export,
     ):
-        for total in carry_out(link, wanted, export):
+        for total in carry_out(link, wanted, export, stayed):
             entry["jobs"] = total
             changed(total)
     return total
