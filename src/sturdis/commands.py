@@ -1,14 +1,15 @@
 """Commands that are suggested to the user, for the same target.
 
 They contain names from servers, files and clusters, where a queue may be called `$(reboot)`. This
-is the only place that quotes them for the shell.
+is the only place that quotes them for the shell, and keeps them from being read as options.
 """
 
+import re
 import shlex
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from sturdis.address import NO_FILES, Tls
+from sturdis.address import NO_FILES, Tls, has_scheme, resembles_address
 
 WITH_TARGET = ("advise", "cli", "copy", "doctor", "probe", "queues", "verify")
 """Verbs that take a target and the options to reach it."""
@@ -39,13 +40,95 @@ WITH_CONTEXT = (
 WITH_SPEC = (*WITH_CONTEXT, "render", "up")
 """Verbs that take `--spec` and `--env`."""
 
+_TAKE_NAMES = ("probe", "queues")
+_TAKE_PATHS = ("archive", "copy", "queues restore", "repair", "restore")
+_ANY_QUEUES = ("probe", "queues check", "queues clean", "queues repair")
+_FEWEST_ARGUMENTS = {
+    **dict.fromkeys(("queues promote", "queues remove", "queues retry", "queues show"), 2),
+    **dict.fromkeys(("queues find", "queues pause", "queues restore", "queues resume"), 1),
+    **dict.fromkeys(("copy", "repair", "restore"), 1),
+}
+"""Arguments that these commands are suggested with, even if one is called `--yes`."""
+
+_FLAGS = ("--adopt", "--dry-run", "--undo", "--yes")
+"""Options without a value that are suggested before an argument."""
+
+_OPTION = re.compile(r"--[a-z][a-z-]*|-[a-zA-Z]")
+_FILE_TOOLS = ("cd", "chmod", "chown", "cp", "ln", "mkdir", "mv", "rm")
+
 
 def shell_command(*words: str) -> str:
     """Return a command that a shell reads back as these words, on one line.
 
     What cannot be printed is written as bash, ksh and zsh read it; to others it is another name.
     """
-    return " ".join(shlex.quote(word) if word.isprintable() else _escaped(word) for word in words)
+    if words and words[0] in _FILE_TOOLS:
+        # Such a tool is suggested with at most one group of short options, which comes first.
+        start = 2 if words[2:] and re.fullmatch(r"-[a-zA-Z]{1,2}", words[1]) else 1
+        words = (*words[:start], *(f"./{one}" if one[:1] == "-" else one for one in words[start:]))
+    return " ".join(map(_quoted, words))
+
+
+def is_misread(name: str) -> bool:
+    """Return whether Sturdis takes an argument for an option or a target, unless `--` is before."""
+    return name.startswith("-") or has_scheme(name) or resembles_address(name)
+
+
+def literally(names: Sequence[str]) -> list[str]:
+    """Return names as the last words of a command, after `--` if one of them needs it."""
+    return ["--", *names] if any(map(is_misread, names)) else [*names]
+
+
+def _quoted(word: str) -> str:
+    # No argument can hold a NUL. The shell would cut the word there, which may name something else.
+    word = word.replace("\0", "\\x00")
+    if not word.isprintable():
+        return _escaped(word)
+    quoted = shlex.quote(word)
+    return f"'{quoted}'" if quoted.startswith("=") else quoted  # zsh expands `=ls`
+
+
+def _protected(verb: str, words: Sequence[str]) -> Sequence[str]:
+    """Return the words after a verb so that each name and path among them is read as one."""
+    name = verb.partition(" ")[0]
+    if verb == "cli":
+        start = 2 if words[:1] in (("--db",), ("--target",)) else 0
+        # `cli` looks for its options and for a target among the words of the Redis command too.
+        is_safe = not any(_OPTION.match(one) or has_scheme(one) for one in words[start + 1 :])
+        return words if is_safe else (*words[:start], "--", *words[start:])
+    if verb == "queues" and words[:1] == ("restore",):
+        return ("restore", *_protected("queues restore", words[1:]))
+    takes_paths = verb in _TAKE_PATHS or name in _TAKE_PATHS
+    if not (takes_paths or (name in _TAKE_NAMES and verb != "queues")):
+        return words
+    places = _argument_places(verb, words)
+    if takes_paths:
+        # `./` also lets a caller append options. Only an archive has a target among its arguments.
+        is_odd = is_misread if name not in ("archive", "restore") else lambda one: one[:1] == "-"
+        return [f"./{one}" if at in places and is_odd(one) else one for at, one in enumerate(words)]
+    arguments = [words[at] for at in places]
+    if not any(map(is_misread, arguments)):
+        return words
+    options = [one for at, one in enumerate(words) if at not in places and one != "--"]
+    return (*options, "--", *arguments)
+
+
+def _argument_places(verb: str, words: Sequence[str]) -> list[int]:
+    """Return the positions of the words that are neither options nor their values."""
+    places, is_value = [], False
+    for at, word in enumerate(words):
+        if word == "--" and not is_value and words[at + 1 :] and verb not in _TAKE_PATHS:
+            return [*places, *range(at + 1, len(words))]
+        is_option = bool(_OPTION.fullmatch(word))
+        if not (is_option or is_value):
+            places.append(at)
+        is_value = is_option and word not in _FLAGS
+    fewest = _FEWEST_ARGUMENTS.get(verb, 0)
+    if len(places) >= fewest or (verb, *words[:1]) == ("queues resume", "--restored"):
+        return places
+    if len(words) <= fewest:
+        return [*range(len(words))]
+    return places or [1 if words[0] == "--undo" else 0]
 
 
 def _escaped(word: str) -> str:
@@ -81,15 +164,25 @@ class Commands:
     """A sentinel's address and its master's. `cli` names the latter: both answer INFO."""
 
     def sturdis(self, verb: str, *words: str) -> str:
-        """Return a command of Sturdis; a verb with several tasks is `queues clean`."""
+        """Return a command of Sturdis; a verb with several tasks is `queues clean`.
+
+        A name or path among the words stays one, whatever it looks like. Where an optional name
+        could be spelled like an option, as the second of two job ids, pass it through `literally`.
+        """
         name, _space, task = verb.partition(" ")
         place = [self.address] if self.address and name in WITH_ADDRESS else []
         if verb == "cli" and self.master_of and place == [self.master_of[0]]:
             place = [self.master_of[1]]
         if place and (task or verb in ("cli", "copy", "probe")):
             place = ["--target", *place]
-        options = option_words(self._options(name))
-        return shell_command("sturdis", *verb.split(" "), *place, *options, *words)
+        options, rest = option_words(self._options(name)), _protected(verb, words)
+        return shell_command("sturdis", *verb.split(" "), *place, *options, *rest)
+
+    def repeated(self, verb: str, *typed: str) -> str:
+        """Return the command that the user has typed, given its verb and its arguments."""
+        if verb == "queues export" and typed[-2:-1] == ("--output",):
+            return self.sturdis(verb, *typed[-2:], *literally(typed[:-2]))
+        return self.sturdis(verb, *(literally(typed) if verb in _ANY_QUEUES else typed))
 
     def redis(self, *words: str, db: int | None = None) -> str:
         """Return a command that sends a Redis command to the target.
