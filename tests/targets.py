@@ -175,6 +175,7 @@ def clean_and_restore(site):
 
 def check_and_repair(site):
     for queue in QUEUES:
+        site.call(queue, "XADD", f"bull:{queue}:events", "*", "event", "x", "jobId", "removed")
         site.call(queue, "RPUSH", f"bull:{queue}:removed:logs", "a line")
     found, _said = site.ask("queues check")
     leaks = [one["queue"] for one in found["problems"] if one["kind"] == "leak.parts"]

@@ -20,6 +20,7 @@ const tasks = {
       await job.log('a line');
       await job.moveToCompleted('result', isBull || 'token', isBull);
     }
+    await (await mails.add('removed', {}, { jobId: 'removed' })).remove();
     for (const jobId of ['gone', 'lost', 'twice']) await mails.add(jobId, {}, { jobId });
     await mails.add('first', {}, { jobId: 'deduplicated', deduplication: { id: 'user' } });
     if (mails.upsertJobScheduler) await mails.upsertJobScheduler('tick', { pattern: '* * * * * *' }, { name: 'tick' });

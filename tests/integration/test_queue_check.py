@@ -74,7 +74,8 @@ def add(link, job, state="wait", base="bull:q", **fields):
     """Write a job as BullMQ 6 does; without a state, as it leaks one."""
     link.call("HSET", f"{base}:meta", "version", "bullmq:6.3.0", "opts.maxLenEvents", 10_000)
     link.call("SET", f"{base}:id", 100_000)
-    values = {"name": "n", "data": "{}", "opts": "{}", "timestamp": now_ms(), **fields}
+    options = json.dumps({} if str(job).isdigit() else {"jobId": job})
+    values = {"name": "n", "data": "{}", "opts": options, "timestamp": now_ms(), **fields}
     link.call("HSET", f"{base}:{job}", *(part for pair in values.items() for part in pair))
     if state in ("wait", "paused", "active"):
         link.call("LPUSH", f"{base}:{state}", job)
@@ -108,9 +109,12 @@ def test_damage_is_found_fixed_and_undone_and_then_each_job_runs_once(link, pack
     damage(link)
     is_new = package in ("bullmq", "bullmq-5")
     kinds = [Kind.JOB_MISSING, Kind.JOB_LOST, Kind.JOB_TWICE, Kind.SCHEDULER_DEAD, Kind.DANGLING]
-    kinds += [Kind.FINISHED_ORPHAN, Kind.REMNANT, Kind.JOB_PARTS]
+    kinds += [Kind.FINISHED_ORPHAN]
+    kinds += [] if package == "bull" else [Kind.REMNANT, Kind.JOB_PARTS]
     kinds += [Kind.DEDUPLICATION_STALE] if is_new else []
     unknown = {(Kind.UNKNOWN_KEYS, "mails"): 2}
+    if package == "bull":  # it has no events, which would show that these were jobs
+        unknown[Kind.UNPROVEN, "mails"] = 2
     assert found(link) == {(kind, "mails"): 1 for kind in kinds} | unknown
     before = contents(link)
 
@@ -241,15 +245,15 @@ def test_a_job_that_moves_after_the_check_is_left_alone(link, tmp_path):
     add(link, "retried", state="", finishedOn=5)
     add(link, "found", state="")
     link.call("LPUSH", "bull:q:wait", "added")
-    link.call("RPUSH", "bull:q:reused:logs", "line")
-    link.call("SET", "bull:q:de:x", "reused")
+    link.call("RPUSH", "bull:q:7:logs", "line")
+    link.call("SET", "bull:q:de:x", 7)
     states = []
 
     def move():
         link.call("ZADD", "bull:q:completed", 5, "retried")
         link.call("LPUSH", "bull:q:wait", "found")
         add(link, "added", state="")
-        add(link, "reused", deid="x")
+        add(link, 7, deid="x")
         states.append(contents(link))
 
     assert set(fix(link, tmp_path / "file", meanwhile=move).values()) == {0}
@@ -315,22 +319,24 @@ def test_faults_of_a_whole_queue_are_found(link):
 def test_abandoned_queues_and_remains_are_deleted_only_when_named(link, tmp_path):
     add(link, 1, base="bull:old", timestamp=1)
     link.call("RPUSH", "bull:old:of:another", "program")
+    link.call("HSET", "bull:removed:7", "timestamp", 1, "opts", "{}", "finishedOn", 2)
     link.call("RPUSH", "bull:removed:7:logs", "line")
+    link.call("HSET", "bull:old:stats:failed", "2026-01-01", 3)
     assert found(link).keys() >= {(Kind.QUEUE_ABANDONED, "old"), (Kind.QUEUE_REMAINS, "removed")}
     before = contents(link)
     assert error_code(queues(link, "repair", "--abandoned", "--yes")) == "usage"
     assert fix(link, tmp_path / "none") == {}
     names = [Queue("bull", "old"), Queue("bull", "removed")]
     fix(link, tmp_path / "file", Choices(abandoned=True), names=names)
-    assert link.call("KEYS", "*") == (b"bull:old:of:another",)
+    assert sorted(link.call("KEYS", "*")) == [b"bull:old:of:another", b"bull:old:stats:failed"]
     for path in tmp_path.iterdir():
         undo(link, path)
-    assert contents(link) == before
+    assert contents(link) == before | {b"bull:removed:id": b"7"}
 
 
 def test_the_commands_show_a_plan_attribute_leaks_and_print_a_working_undo(link, tmp_path):
     add(link, "lost", state="")
-    link.call_all([("RPUSH", f"bull:q:{n}:logs", f"{n}{'x' * 20_000}") for n in range(300)])
+    link.call_all([("RPUSH", f"bull:q:{n}:logs", f"{n}{'x' * 20_000}") for n in range(1, 301)])
     link.call_all([("RPUSH", "bull:q:wait:added", *range(10_000))] * 20)
     memory = json.loads(queues(link, "memory", "--json").stdout)
     assert [share["kind"] for share in memory["shares"][:2]] == ["leak.parts", "key.unknown"]

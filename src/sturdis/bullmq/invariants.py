@@ -10,14 +10,17 @@ Each script is atomic, so these hold between any two of them:
 - A scheduler is advanced only by the worker that fetches its next job: see `schedulers`.
 """
 
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import NamedTuple
 
 from msgspec import DecodeError, json
 
+from sturdis.bullmq.keys import ID_DIGITS
 from sturdis.bullmq.problems import Kind
 from sturdis.bullmq.queues import FINISHED, Queue, at_base
+from sturdis.bullmq.text import to_bytes
 
 REMNANT_FIELDS = frozenset({
     b"atm", b"ats", b"attemptsMade", b"data", b"defa", b"delay", b"failedReason", b"finishedOn",
@@ -25,6 +28,11 @@ REMNANT_FIELDS = frozenset({
     b"stacktrace", b"stalledCounter", b"stc",
 })  # fmt: skip
 """Fields that some release writes without checking that the job still exists."""
+
+_ID_IN_FLOW = re.compile(rb"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+
+LEAKS = (Kind.FINISHED_ORPHAN, Kind.REMNANT, Kind.JOB_PARTS)
+"""Keys in no state that a repair deletes without being asked to, so they need evidence."""
 
 
 class JobFields(NamedTuple):
@@ -80,6 +88,10 @@ class JobFacts(NamedTuple):
     """Whether the lists of all queues that could be a rival were read to their ends."""
     has_failed: bool = False
     """Whether it finished with an error; read only for a job in no state."""
+    is_unproven: bool = False
+    """Whether nothing shows that a job had this id; read only for what looks like a leak."""
+    has_foreign_keys: bool = False
+    """Whether one of its keys has an expiry, or content that is not BullMQ's; read likewise."""
 
 
 def judge_job(job: JobFacts) -> Kind | None:
@@ -88,8 +100,30 @@ def judge_job(job: JobFacts) -> Kind | None:
         return _judge_listed(job)
     if job.is_claimed or job.is_locked:
         return None
-    if job.is_job:
-        return _judge_unlisted(job)
+    kind = _judge_unlisted(job) if job.is_job else _judge_leftovers(job)
+    if kind in LEAKS and job.has_foreign_keys:
+        return Kind.UNKNOWN_KEYS
+    return Kind.UNPROVEN if kind in LEAKS and job.is_unproven else kind
+
+
+def is_counted(job_id: bytes, counter: int) -> bool:
+    """Return whether an id is one of the numbers that a counter has given out."""
+    is_number = job_id.isdigit() and len(job_id) <= ID_DIGITS and not job_id.startswith(b"0")
+    return is_number and int(job_id) <= counter
+
+
+def is_own_id(job_id: bytes, options: bytes) -> bool:
+    """Return whether a job with these options got this id: its `jobId`, or one that BullMQ made."""
+    try:
+        chosen = json.decode(options, type=dict[str, object]).get("jobId")
+    except (DecodeError, UnicodeDecodeError):
+        return False
+    if chosen is None:
+        return is_counted(job_id, 10**ID_DIGITS) or bool(_ID_IN_FLOW.fullmatch(job_id))
+    return str(chosen).encode() == job_id
+
+
+def _judge_leftovers(job: JobFacts) -> Kind | None:
     if job.is_foreign or not job.names <= REMNANT_FIELDS:
         return Kind.UNKNOWN_KEYS
     return Kind.REMNANT if job.names else Kind.JOB_PARTS if job.parts else None
@@ -156,5 +190,5 @@ def unprefixed(queue: Queue) -> Iterator[Queue]:
     ioredis prefixes the keys of a script but not its arguments, from which job keys are built.
     """
     for start in range(1, len(queue.prefix)):
-        if other := at_base(queue.base[start:].encode(), queue.db):
+        if other := at_base(to_bytes(queue.base[start:]), queue.db):
             yield other

@@ -1,56 +1,24 @@
-"""The keys that BullMQ keeps, the states of its jobs, and their ids."""
+"""The keys of a queue, as BullMQ 3 to 6 and Bull write them; the states of jobs, and their ids."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from enum import Enum
 from typing import Literal, NamedTuple
 
 from msgspec import Struct
-
-QUEUE_PARTS = (
-    "active",
-    "completed",
-    "delayed",
-    "events",
-    "failed",
-    "id",
-    "limiter",
-    "marker",
-    "meta",
-    "metrics:completed",
-    "metrics:completed:data",
-    "metrics:failed",
-    "metrics:failed:data",
-    "paused",
-    "pc",
-    "prioritized",
-    "repeat",
-    "stalled",
-    "stalled-check",
-    "wait",
-    "waiting-children",
-)
-"""Keys of a queue except those of single jobs, after `<prefix>:<queue>:`."""
-
-JOB_PARTS = ("", ":dependencies", ":failed", ":lock", ":logs", ":processed", ":unsuccessful")
-"""Keys of a job, after `<prefix>:<queue>:<job id>`."""
-
-
-def of_queue(prefix: str, queue: str) -> tuple[str, ...]:
-    """Return the keys of a queue except those of single jobs."""
-    return tuple(f"{prefix}:{queue}:{part}" for part in QUEUE_PARTS)
-
-
-def of_job(prefix: str, queue: str, job_id: str) -> tuple[str, ...]:
-    """Return the keys of one job."""
-    return tuple(f"{prefix}:{queue}:{job_id}{part}" for part in JOB_PARTS)
-
 
 JOB_FIELDS = ("opts", "timestamp")
 """Fields of a job's hash in every version of BullMQ and Bull."""
 
 
 def is_marker(job_id: str | bytes) -> bool:
-    """Return whether an entry is not a job: BullMQ 3 to 5 add `0:…` to `wait` to wake workers."""
-    return job_id[:2] in ("0:", b"0:")
+    """Return whether an entry is not a job: BullMQ 3 to 5 add `0:…` to `wait` to wake workers.
+
+    A marker has 0 or a time in ms there. Bull has none, and lets `0:7` be the id of a job.
+    """
+    if job_id[:2] not in ("0:", b"0:"):
+        return False
+    rest = job_id[2:]
+    return rest in ("0", b"0") or (rest.isdigit() and len(rest) >= ID_DIGITS)
 
 
 ID_DIGITS = 13
@@ -103,6 +71,92 @@ STATES = (
 )
 """BullMQ 5 and older move the waiting jobs of a paused queue to `paused`; 6 leaves them in `wait`,
 and does not count those in `paused`."""
+
+
+RedisType = Literal["hash", "list", "set", "stream", "string", "zset"]
+
+
+class Role(Enum):
+    """What a key is for."""
+
+    JOB = "job"
+    JOB_PART = "job part"
+    """Logs, or the links of a parent to its children."""
+    LOCK = "lock"
+    STATE = "state"
+    """The ids of the jobs in one state."""
+    SETTINGS = "settings"
+    COUNTER = "counter"
+    SCHEDULERS = "schedulers"
+    """The index of schedulers and repeatables, with the time of each one's next job."""
+    SCHEDULER = "scheduler"
+    DEDUPLICATION = "deduplication"
+    METRICS = "metrics"
+    EVENTS = "events"
+    TRANSIENT = "transient"
+    """Rebuilt by workers or from the jobs, or Sturdis's own."""
+    UNKNOWN = "unknown"
+
+
+class KeyKind(NamedTuple):
+    """The role of a key, its Redis type, and the job, scheduler or deduplication id it is of."""
+
+    role: Role
+    type: RedisType | None
+    owner: bytes = b""
+
+
+QUEUE_KEYS: Mapping[bytes, KeyKind] = {
+    **{
+        state.part.encode(): KeyKind(Role.STATE, "list" if state.count == "LLEN" else "zset")
+        for state in STATES
+    },
+    b"meta": KeyKind(Role.SETTINGS, "hash"),
+    b"meta-paused": KeyKind(Role.SETTINGS, "string"),  # Bull
+    b"id": KeyKind(Role.COUNTER, "string"),
+    b"pc": KeyKind(Role.COUNTER, "string"),
+    b"repeat": KeyKind(Role.SCHEDULERS, "zset"),
+    b"events": KeyKind(Role.EVENTS, "stream"),
+    b"metrics:completed": KeyKind(Role.METRICS, "hash"),
+    b"metrics:completed:data": KeyKind(Role.METRICS, "list"),
+    b"metrics:failed": KeyKind(Role.METRICS, "hash"),
+    b"metrics:failed:data": KeyKind(Role.METRICS, "list"),
+    b"delay": KeyKind(Role.TRANSIENT, "stream"),  # BullMQ 1
+    b"limiter": KeyKind(Role.TRANSIENT, "string"),
+    b"marker": KeyKind(Role.TRANSIENT, "zset"),
+    b"priority": KeyKind(Role.TRANSIENT, "zset"),  # Bull and BullMQ 3
+    b"stalled": KeyKind(Role.TRANSIENT, "set"),
+    b"stalled-check": KeyKind(Role.TRANSIENT, "string"),
+}
+"""The keys that a queue has once, by suffix."""
+
+PART_TYPES: Mapping[str, RedisType] = {
+    "logs": "list",
+    "dependencies": "set",
+    "processed": "hash",
+    "failed": "hash",
+    "unsuccessful": "zset",
+}
+"""The keys `<job id>:<name>`. A child moves from `dependencies` to one of the three after it."""
+
+RESERVED = frozenset(QUEUE_KEYS) - {b"delay", b"limiter", b"meta-paused", b"priority"}
+"""Suffixes that are never a job's id. The others work as one where the queue has no such key."""
+
+QUEUE_PARTS = tuple(sorted(suffix.decode() for suffix in QUEUE_KEYS))
+"""The suffixes of `QUEUE_KEYS` as text."""
+
+JOB_PARTS = ("", *sorted(f":{name}" for name in (*PART_TYPES, "lock")))
+"""Keys of a job, after `<prefix>:<queue>:<job id>`."""
+
+
+def of_queue(prefix: str, queue: str) -> tuple[str, ...]:
+    """Return the keys of a queue except those of single jobs."""
+    return tuple(f"{prefix}:{queue}:{part}" for part in QUEUE_PARTS)
+
+
+def of_job(prefix: str, queue: str, job_id: str) -> tuple[str, ...]:
+    """Return the keys of one job."""
+    return tuple(f"{prefix}:{queue}:{job_id}{part}" for part in JOB_PARTS)
 
 
 def common_prefix(keys: Sequence[str]) -> str:

@@ -1,82 +1,22 @@
-"""What every key of a queue is, as the Lua scripts of BullMQ 3 to 6 and Bull write them.
+"""Reads the names of keys: which queue, job or scheduler one belongs to. `keys` has the tables.
 
 A key's suffix is what follows `<prefix>:<queue>:`. Custom job ids may contain colons, so a suffix
 with a colon, such as `order:7:logs`, can always be a job too: only its fields tell.
 """
 
 import hashlib
+import re
 from collections.abc import Iterable, Iterator, Mapping
-from enum import Enum
-from typing import Literal, NamedTuple
 
-from sturdis.bullmq.keys import STATES
+from sturdis.bullmq.keys import PART_TYPES, QUEUE_KEYS, KeyKind, RedisType, Role
 from sturdis.bullmq.queues import Queue
 
-RedisType = Literal["hash", "list", "set", "stream", "string", "zset"]
+__all__ = [
+    "ENDED_CHILDREN", "JOB_PARTS", "QUEUE_KEYS", "SCHEDULED", "KeyKind", "Owners", "RedisType",
+    "Role", "as_job_key", "classify", "may_be_job_key", "next_job_ids", "readings", "scheduler_of",
+]  # fmt: skip
 
-
-class Role(Enum):
-    """What a key is for."""
-
-    JOB = "job"
-    JOB_PART = "job part"
-    """Logs, or the links of a parent to its children."""
-    LOCK = "lock"
-    STATE = "state"
-    """The ids of the jobs in one state."""
-    SETTINGS = "settings"
-    COUNTER = "counter"
-    SCHEDULERS = "schedulers"
-    """The index of schedulers and repeatables, with the time of each one's next job."""
-    SCHEDULER = "scheduler"
-    DEDUPLICATION = "deduplication"
-    METRICS = "metrics"
-    EVENTS = "events"
-    TRANSIENT = "transient"
-    """Rebuilt by workers or from the jobs, or Sturdis's own."""
-    UNKNOWN = "unknown"
-
-
-class KeyKind(NamedTuple):
-    """The role of a key, its Redis type, and the job, scheduler or deduplication id it is of."""
-
-    role: Role
-    type: RedisType | None
-    owner: bytes = b""
-
-
-QUEUE_KEYS: Mapping[bytes, KeyKind] = {
-    **{
-        state.part.encode(): KeyKind(Role.STATE, "list" if state.count == "LLEN" else "zset")
-        for state in STATES
-    },
-    b"meta": KeyKind(Role.SETTINGS, "hash"),
-    b"meta-paused": KeyKind(Role.SETTINGS, "string"),  # Bull
-    b"id": KeyKind(Role.COUNTER, "string"),
-    b"pc": KeyKind(Role.COUNTER, "string"),
-    b"repeat": KeyKind(Role.SCHEDULERS, "zset"),
-    b"events": KeyKind(Role.EVENTS, "stream"),
-    b"metrics:completed": KeyKind(Role.METRICS, "hash"),
-    b"metrics:completed:data": KeyKind(Role.METRICS, "list"),
-    b"metrics:failed": KeyKind(Role.METRICS, "hash"),
-    b"metrics:failed:data": KeyKind(Role.METRICS, "list"),
-    b"delay": KeyKind(Role.TRANSIENT, "stream"),  # BullMQ 1
-    b"limiter": KeyKind(Role.TRANSIENT, "string"),
-    b"marker": KeyKind(Role.TRANSIENT, "zset"),
-    b"priority": KeyKind(Role.TRANSIENT, "zset"),  # Bull and BullMQ 3
-    b"stalled": KeyKind(Role.TRANSIENT, "set"),
-    b"stalled-check": KeyKind(Role.TRANSIENT, "string"),
-}
-"""The keys that a queue has once, by suffix."""
-
-JOB_PARTS: Mapping[str, RedisType] = {
-    "logs": "list",
-    "dependencies": "set",
-    "processed": "hash",
-    "failed": "hash",
-    "unsuccessful": "zset",
-}
-"""The keys `<job id>:<name>`. A child moves from `dependencies` to one of the three after it."""
+JOB_PARTS = PART_TYPES
 
 ENDED_CHILDREN = ("processed", "failed", "unsuccessful")
 """The parts of a parent that name children which it no longer waits for."""
@@ -99,24 +39,51 @@ _JOB_KEYS: Mapping[bytes, KeyKind] = {
 
 
 def classify(suffix: bytes) -> KeyKind:
-    """Return what a key is, unless it has a colon and turns out to be the hash of a job."""
+    """Return what a key is by its name alone, which can be wrong if it has a colon.
+
+    It may be the hash of a job, or of a scheduler named `x:failed`; see also `as_job_key`.
+    """
     if known := QUEUE_KEYS.get(suffix):
         return known
     first, colon, rest = suffix.partition(b":")
     if not colon:
         return KeyKind(Role.JOB, "hash", suffix)
-    job, _colon, last = suffix.rpartition(b":")
-    family, part = _FAMILIES.get(first), _JOB_KEYS.get(last)
-    if part and (family is None or family.role is Role.SCHEDULER):
-        return part._replace(owner=job)
+    family, part = _FAMILIES.get(first), as_job_key(suffix)
+    if part and (family is None or (family.role is Role.SCHEDULER and part.owner != first)):
+        return part
     return family._replace(owner=rest) if family else KeyKind(Role.UNKNOWN, None)
+
+
+def as_job_key(suffix: bytes) -> KeyKind | None:
+    """Return what a key is if a job has the id before its last colon; None: no key of that job."""
+    job, _colon, last = suffix.rpartition(b":")
+    part = _JOB_KEYS.get(last)
+    return part._replace(owner=job) if part and job and suffix not in QUEUE_KEYS else None
+
+
+def scheduler_of(job_id: bytes) -> bytes:
+    """Return the scheduler in an id of the form `repeat:<scheduler>:<time>`; else nothing."""
+    found = re.fullmatch(rb"repeat:(.+):[0-9]{13,}", job_id, re.DOTALL)
+    return found[1] if found else b""
+
+
+def may_be_job_key(member: bytes) -> bool:
+    """Return whether a name has the form in which flows name a child, `<prefix>:<queue>:<id>`."""
+    return member.count(b":") > 1
+
+
+def readings(key: bytes) -> Iterator[tuple[bytes, bytes]]:
+    """Yield each way to split a key into `<prefix>:<queue>` and a suffix."""
+    parts = key.split(b":")
+    for length in range(2, len(parts)):
+        yield b":".join(parts[:length]), b":".join(parts[length:])
 
 
 class Owners:
     """Finds the queue that a key belongs to; of nested queues, that with the longest name."""
 
     def __init__(self, queues: Iterable[Queue]) -> None:
-        self._queues = {queue.base.encode(): queue for queue in queues}
+        self._queues = {queue.base_bytes: queue for queue in queues}
 
     def locate(self, key: bytes) -> tuple[Queue, bytes] | None:
         """Return the queue and the suffix; None: the key is of none of the queues."""

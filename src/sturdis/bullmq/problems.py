@@ -7,6 +7,7 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from sturdis.bullmq.queues import Queue
+from sturdis.commands import is_misread, literally
 
 
 class Severity(Enum):
@@ -52,6 +53,8 @@ class Kind(Enum):
     SCHEDULER_ENDING = "scheduler.ending"
     SCHEDULER_STOPPED = "scheduler.stopped"
     JOB_GROUPED = "job.grouped"
+    DEDUPLICATION_UNPROVEN = "deduplication.unproven"
+    UNPROVEN = "key.unproven"
     UNKNOWN_KEYS = "key.unknown"
     QUEUE_ABANDONED = "queue.abandoned"
 
@@ -83,6 +86,10 @@ _SWALLOWS = "An add with one of these ids as its jobId is silently dropped."
 _OVERWRITES = (
     "ioredis's keyPrefix does not apply to job hashes, so queues that differ only in it overwrite"
     " each other's jobs."
+)
+_IF_NOT_YOURS = (
+    "",
+    "only if no other program wrote them, repair this queue with --unproven-keys drop",
 )
 _REMOVE_SCHEDULER = (
     "",
@@ -289,6 +296,19 @@ DESCRIPTIONS: Mapping[Kind, Description] = {
         "Sturdis does not understand groups, so it cannot tell whether these jobs will run.",
         (("", "queue.getGroups() shows the status of each group"),),
     ),
+    Kind.DEDUPLICATION_UNPROVEN: Description(
+        Severity.NOTE,
+        "{count} key|keys under {queue} may be left of deduplicated jobs",
+        "Nothing in the queue shows that a job wrote them. If one did, adds with that"
+        " deduplication id are dropped.",
+        (_IF_NOT_YOURS,),
+    ),
+    Kind.UNPROVEN: Description(
+        Severity.NOTE,
+        "{count} name|names under {queue} has|have keys like those of a removed job",
+        "Nothing in the queue shows that a job had such an id, so they may be another program's.",
+        (_IF_NOT_YOURS,),
+    ),
     Kind.UNKNOWN_KEYS: Description(
         Severity.NOTE,
         "{count} key|keys under {queue} is|are unknown to Sturdis",
@@ -321,6 +341,8 @@ class Problem(Struct, frozen=True):
     """The queue of the first failed child, or the other name in a problem with `keyPrefix`."""
     children: tuple[str, ...] = ()
     """Ids of the failed children in `related` that the examples wait for."""
+    first: str = ""
+    """The name of the first example as it is, which may not be safe to print."""
 
     @property
     def severity(self) -> Severity:
@@ -345,8 +367,8 @@ class Problem(Struct, frozen=True):
         values = {
             "{queue}": [_argument(self.queue)],
             "{related}": [_argument(self.related or self.queue)],
-            "{id}": [next(iter(self.examples), "")],
-            "{children}": [*self.children],
+            "{id}": literally([self.first or next(iter(self.examples), "")]),
+            "{children}": literally(self.children),
         }
         return tuple(
             Cure(
@@ -360,4 +382,6 @@ class Problem(Struct, frozen=True):
 
 
 def _argument(queue: Queue) -> str:
-    return Queue(queue.prefix, queue.name).short
+    """Return the shortest name of a queue that cannot be taken for an option."""
+    short = queue.base.removeprefix("bull:")
+    return queue.base if ":" in short or is_misread(short) else short

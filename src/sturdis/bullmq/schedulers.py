@@ -100,6 +100,13 @@ class ScheduledJob(NamedTuple):
     options: bytes = b""
     data: bytes = b""
 
+    def added_again(self) -> "ScheduledJob":
+        """Return the job as unfinished, since a state says so.
+
+        An upsert reuses the hash of a finished job that was promoted, with its `finishedOn`.
+        """
+        return self._replace(is_finished=False, has_started=False)
+
 
 def judge(scheduler: Scheduler, job: ScheduledJob | None, now_ms: int) -> Kind | None:
     """Return what is wrong with a scheduler whose current job is `job`; None: it has none."""

@@ -57,6 +57,11 @@ SHOWN = 12
     type=click.Choice(["unlist"]),
     help="Remove the named queue's ids whose hashes another queue claims too.",
 )
+@click.option(
+    "--unproven-keys",
+    type=click.Choice(["drop"]),
+    help="Delete the named queues' keys that look like leaks, though nothing proves it.",
+)
 @click.option("--abandoned", is_flag=True, help="Delete the named queues if idle for a week.")
 @change_options
 @release_option
@@ -114,6 +119,13 @@ def _require_names(chosen: "Choices", queues: "Sequence[str]") -> None:
             "--abandoned names no queue",
             why="a queue is deleted only if it is named",
             do="`sturdis queues check` lists those that look abandoned; add their names",
+        )
+    if chosen.unproven_keys and not queues:
+        raise errors.UsageError(
+            "usage",
+            "--unproven-keys names no queue",
+            why="such keys may be those of another program",
+            do="`sturdis queues check` lists them; add the queues under which nothing else writes",
         )
     if chosen.conflicts and not queues:
         raise errors.UsageError(

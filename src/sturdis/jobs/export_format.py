@@ -10,7 +10,7 @@ from msgspec import Meta, Struct
 
 from sturdis import formats
 from sturdis.bullmq import layout
-from sturdis.bullmq.keys import STATES, is_marker
+from sturdis.bullmq.keys import RESERVED, STATES, is_marker
 from sturdis.bullmq.layout import Role
 
 WHOLE_FORMAT = 2
@@ -149,13 +149,15 @@ class KeptLine(QueuePart, kw_only=True):
     kept: Sequence[str]
 
 
-class SavedKey(Struct, frozen=True):
+class SavedKey(Struct, frozen=True, omit_defaults=True):
     """A key that a fix deletes."""
 
     suffix: str
     type: Literal["hash", "list", "set", "stream", "string", "zset"]
     values: Sequence[str]
     """As in `KeyLine`; of a sorted set, members and scores in turn."""
+    expires: Natural | None = None
+    """Unix time in ms."""
 
 
 class FixLine(QueuePart, kw_only=True):
@@ -284,7 +286,7 @@ def _fix_defect(fix: FixLine) -> str:
         size = len(key.values)
         fits = {"string": size == 1, "list": size, "set": size, "hash": size and size % 2 == 0}
         fits["zset"] = fits["hash"] and all(map(_SCORE.fullmatch, key.values[1::2]))
-        if not fits.get(key.type) or to_bytes(key.suffix) in layout.QUEUE_KEYS:
+        if not fits.get(key.type) or to_bytes(key.suffix) in RESERVED:
             return f"its key {key.suffix[:40]!r} cannot be written"
     return ""
 
@@ -292,7 +294,7 @@ def _fix_defect(fix: FixLine) -> str:
 def _job_defect(job: JobLine) -> str:
     if job.state not in LISTED and job.state not in SCORED and job.state != ORPHANED:
         return "its `state` is unknown"
-    if not job.id or is_marker(job.id) or to_bytes(job.id) in layout.QUEUE_KEYS:
+    if not job.id or is_marker(job.id) or to_bytes(job.id) in RESERVED:
         return "its `id` cannot be that of a job"
     if "timestamp" not in job.fields:
         return "the job has no `timestamp`"

@@ -90,7 +90,7 @@ class DatabaseCheck:
                 if len(same) > 1
             }
             checked.hosts += [(other, b"") for other in checked.rivals.get(queue, ())]
-            for outer in filter(None, map(self.queues.get, holding(queue.base.encode(), db))):
+            for outer in filter(None, map(self.queues.get, holding(queue.base_bytes, db))):
                 checked.hosts.append((outer, queue.key(b"").removeprefix(outer.queue.key(b""))))
 
     def run(self, budget: Budget, tell: Progress) -> None:

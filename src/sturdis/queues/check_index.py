@@ -15,6 +15,7 @@ CREATE TABLE listed (
 ) WITHOUT ROWID;
 CREATE TABLE scheduled (queue INTEGER, due INTEGER, id BLOB, PRIMARY KEY (queue, due, id))
     WITHOUT ROWID;
+CREATE TABLE named (queue INTEGER, id BLOB, PRIMARY KEY (queue, id)) WITHOUT ROWID;
 CREATE TABLE suspects (
     queue INTEGER, topic INTEGER, name BLOB, size INTEGER, PRIMARY KEY (queue, topic, name)
 ) WITHOUT ROWID;
@@ -108,6 +109,16 @@ class Index:
         query = "SELECT id FROM scheduled WHERE queue = ? AND due BETWEEN ? AND ?"
         rows = self._database.execute(query, (self._number(queue), first_ms, last_ms))
         return (job for (job,) in rows)
+
+    def add_named(self, queue: Queue, ids: Iterable[bytes]) -> None:
+        """Record ids that an event of the queue names."""
+        rows = [(self._number(queue), job) for job in ids]
+        self._database.executemany("INSERT OR IGNORE INTO named VALUES (?, ?)", rows)
+
+    def named(self, queue: Queue, ids: Iterable[bytes]) -> set[bytes]:
+        """Return those of these ids that were recorded by `add_named`."""
+        query, number = "SELECT 1 FROM named WHERE queue = ? AND id = ?", self._number(queue)
+        return {job for job in ids if self._database.execute(query, (number, job)).fetchone()}
 
     def suspect(self, queue: Queue, topic: Topic, sizes: Iterable[tuple[bytes, int]]) -> int:
         """Record names that need a closer look, with bytes that no state accounts for."""

@@ -4,7 +4,9 @@ from collections.abc import Iterator, Sequence
 
 from sturdis.bullmq import invariants, layout
 from sturdis.bullmq.invariants import JobFacts, JobFields
+from sturdis.bullmq.keys import RESERVED
 from sturdis.bullmq.problems import Kind
+from sturdis.queues import check_evidence
 from sturdis.queues.check_index import Finding
 from sturdis.queues.check_states import CheckedQueue, scored_states
 from sturdis.redis.client import ask, ask_each
@@ -16,13 +18,14 @@ Jobs = dict[bytes, JobFacts]
 
 def inspect(checked: CheckedQueue, ids: Sequence[bytes], now_ms: int) -> Iterator[Finding]:
     """Yield what is wrong with these ids."""
-    jobs = _read_settled(checked, [job for job in ids if job not in layout.QUEUE_KEYS])
+    jobs = _read_settled(checked, [job for job in ids if job not in RESERVED])
     _read_hashes(checked, jobs)
     _read_parents(checked, jobs)
     _read_outcomes(checked, jobs)
     _find_displaced(checked, jobs)
     _find_rivals(checked, jobs)
     _find_claims(checked, jobs)
+    check_evidence.weigh(checked, jobs)
     for job, facts in jobs.items():
         checked.is_covered &= facts.are_lists_known and facts.are_rivals_known
         if kind := invariants.judge_job(facts):
@@ -33,7 +36,7 @@ def inspect(checked: CheckedQueue, ids: Sequence[bytes], now_ms: int) -> Iterato
             elif kind is Kind.JOB_MISSING:
                 evidence += _key_prefix_hint(checked)
             other = facts.displaced_to or facts.rival
-            yield Finding(kind, job, stamp, evidence, "", other.base.encode() if other else b"")
+            yield Finding(kind, job, stamp, evidence, "", other.base_bytes if other else b"")
 
 
 def fields_command(key: bytes) -> Command:
@@ -204,13 +207,15 @@ def _evidence(kind: Kind, job: JobFacts, now_ms: int) -> str:
         elif not job.is_job:
             where += ", but has no job hash"
         return where
+    if kind is Kind.UNKNOWN_KEYS:
+        return ""
     if fields.finishedOn and job.is_job:
         return f"it {'failed' if job.has_failed else 'finished'} {ago(fields.finishedOn)}"
     if job.is_job:
         started = f", and last started {ago(fields.processedOn)}" if fields.processedOn else ""
         return f"it was added {ago(fields.timestamp)}{started}"
     names = sorted(map(text, job.names)) or job.parts
-    return "" if kind is Kind.UNKNOWN_KEYS else f"it has only {', '.join(names)}"
+    return f"it has only {', '.join(names)}"
 
 
 def inspect_high_ids(checked: CheckedQueue, ids: Sequence[bytes]) -> Iterator[Finding]:

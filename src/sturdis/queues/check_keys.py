@@ -5,15 +5,15 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from sturdis.bullmq import layout
-from sturdis.bullmq.keys import ID_DIGITS
-from sturdis.bullmq.layout import Role
+from sturdis.bullmq import invariants, layout
+from sturdis.bullmq.keys import ID_DIGITS, RESERVED
+from sturdis.bullmq.layout import KeyKind, Role
 from sturdis.bullmq.problems import Kind
 from sturdis.bullmq.queues import FINISHED, Queue, holding
 from sturdis.queues.check_index import Topic
 from sturdis.queues.check_states import CheckedQueue, scored_states
 from sturdis.redis.client import Link, ask, ask_each
-from sturdis.replies import Reply, count
+from sturdis.replies import Command, Reply, strings
 
 SAMPLES = 64
 """Entries of a key that MEMORY USAGE measures: all fields of a job, and a sample of a long list."""
@@ -100,6 +100,8 @@ class Census:
         self.shares: dict[tuple[Queue, str], Tally] = defaultdict(Tally)
         self.remains: dict[Queue, Tally] = defaultdict(Tally)
         """Jobs and logs under a name that is not that of a queue."""
+        self.former: set[Queue] = set()
+        """Those of these names that a whole job shows to have been a queue."""
         self.outside: dict[bytes, Tally] = defaultdict(Tally)
         """Other keys, by their prefix with its colon."""
         self.suspects = 0
@@ -147,18 +149,21 @@ class Census:
         asked = [
             command
             for key, _queue, _size in keys
-            for command in (("HEXISTS", key, "timestamp"), ("HEXISTS", key, "opts"), ("TYPE", key))
+            for command in (("HMGET", key, "timestamp", "opts"), ("TYPE", key), ("PTTL", key))
         ]
         replies = iter(_call(self._link, asked))
-        for (key, queue, size), added, options, kind in zip(
+        for (key, queue, size), fields, kind, left in zip(
             keys, replies, replies, replies, strict=True
         ):
             suffix = key.removeprefix(queue.key(b""))
-            is_log = kind == b"list" and suffix.endswith(b":logs")
-            if added == options == 1 or (is_log and suffix[:-5].isdigit()):
-                self.remains[queue].add(size, suffix)
-            else:
+            is_job = isinstance(fields, tuple) and None not in fields
+            is_log = kind == b"list" and suffix.endswith(b":logs") and suffix[:-5].isdigit()
+            if left != -1 or not (is_job or is_log):
                 self._add_outside(key, size)
+                continue
+            self.remains[queue].add(size, suffix)
+            if is_job and invariants.is_own_id(suffix, strings(fields)[1]):
+                self.former.add(queue)
 
     def _add_queues(self, by_queue: Mapping[Queue, Sequence[_Key]]) -> None:
         """Read the keys of all queues together, so that many small queues cost few round trips."""
@@ -170,7 +175,7 @@ class Census:
         owned: dict[Queue, list[_Owned]] = defaultdict(list)
         others = []
         for (queue, key), fields in zip(keys, ask(self._link, asked), strict=True):
-            if isinstance(fields, tuple) and fields[0] and key.suffix not in layout.QUEUE_KEYS:
+            if isinstance(fields, tuple) and fields[0] and key.suffix not in RESERVED:
                 owned[queue].append(
                     _Owned(*key, is_job=True, parent=fields[1], is_finished=bool(fields[2]))
                 )
@@ -180,8 +185,12 @@ class Census:
             (verb, queue.key(key.suffix)) for queue, key in others for verb in ("TYPE", "PTTL")
         ]
         replies = iter(ask(self._link, reads))
-        for (queue, key), kind, left in zip(others, replies, replies, strict=True):
-            if kind != b"none" and (one := self._add_other(queue, key, kind, expires=left != -1)):
+        for (queue, key), meant, kind, left in zip(
+            others, self._classify(others), replies, replies, strict=True
+        ):
+            if kind == b"none":
+                continue
+            if one := self._add_other(queue, key, meant, kind, expires=left != -1):
                 owned[queue].append(one)
         ids = {queue: [*{one.id: None for one in some}] for queue, some in owned.items()}
         scores = ask_each(self._link, (self._queues[q].score_commands(ids[q]) for q in owned))
@@ -191,25 +200,47 @@ class Census:
                 states[job] += listed
             self._add_owned(queue, some, states)
 
-    def _add_other(self, queue: Queue, key: _Key, kind: Reply, *, expires: bool) -> _Owned | None:
+    def _classify(self, keys: Sequence[tuple[Queue, _Key]]) -> list[KeyKind]:
+        """Return what keys are. Where a name has two readings, the queue's own keys decide."""
+        kinds = [layout.classify(key.suffix) for _queue, key in keys]
+        questions: list[tuple[int, KeyKind, Command]] = []
+        for at, (queue, key) in enumerate(keys):
+            part = layout.as_job_key(key.suffix)
+            if part and part != kinds[at]:
+                questions.append((at, part, ("HEXISTS", queue.key(part.owner), "opts")))
+            if key.suffix.startswith(layout.SCHEDULED):
+                member = key.suffix.removeprefix(layout.SCHEDULED)
+                scheduler = KeyKind(Role.SCHEDULER, "hash", member)
+                questions.append((at, scheduler, ("ZSCORE", queue.key("repeat"), member)))
+                if layout.scheduler_of(key.suffix):
+                    kinds[at] = KeyKind(Role.JOB, "hash", key.suffix)
+        replies = ask(self._link, [command for _at, _kind, command in questions])
+        for (at, kind, _command), reply in zip(questions, replies, strict=True):
+            if reply == 1 or isinstance(reply, bytes):
+                kinds[at] = kind
+        return kinds
+
+    def _add_other(
+        self, queue: Queue, key: _Key, meant: KeyKind, kind: Reply, *, expires: bool
+    ) -> _Owned | None:
         """Account for a key that is not a job's hash, or return it if it belongs to a job id."""
-        role, expected, owner = layout.classify(key.suffix)
+        role, expected, owner = meant
         is_expected = expected is None or kind == expected.encode()
         if key.suffix in layout.QUEUE_KEYS and (is_expected or role in VITAL):
             if not is_expected:
                 self._suspect(queue, Topic.OWN_KEY, [(key.suffix, 0)])
         elif role is Role.JOB_PART and is_expected:
             return _Owned(owner, key.size)
-        elif key.suffix.partition(b":")[0] == b"groups":
+        elif key.suffix.partition(b":")[0] == b"groups" and role is not Role.LOCK:
             self._queues[queue].has_groups = True
             self.shares[queue, Kind.UNKNOWN_KEYS.value].add(key.size, key.suffix)
-        elif kind == b"hash" and (role in (Role.JOB, Role.UNKNOWN) or _is_run(key.suffix)):
+        elif kind == b"hash" and role in (Role.JOB, Role.UNKNOWN):
             return _Owned(key.suffix, key.size, is_remnant=True)
         elif role is Role.UNKNOWN or not is_expected:
             self.shares[queue, Kind.UNKNOWN_KEYS.value].add(key.size, key.suffix)
         else:
             self.shares[queue, OTHER].add(key.size)
-            if key.suffix.startswith(b"de:") and not expires:
+            if role is Role.DEDUPLICATION and kind == b"string" and not expires:
                 self._suspect(queue, Topic.DEDUPLICATION, [(owner, 0)])
         return None
 
@@ -242,12 +273,6 @@ class Census:
     def _suspect(self, queue: Queue, topic: Topic, sizes: Sequence[tuple[bytes, int]]) -> None:
         if sizes:
             self.suspects += self._queues[queue].index.suspect(queue, topic, sizes)
-
-
-def _is_run(suffix: bytes) -> bool:
-    """Return whether a suffix looks like a scheduled job, `repeat:<scheduler>:<time>`."""
-    last = suffix.rpartition(b":")[2]
-    return suffix.startswith(layout.SCHEDULED) and suffix.count(b":") > 1 and count(last) > 10**12
 
 
 def _call(link: Link, commands: Sequence[tuple[bytes | str | int, ...]]) -> Sequence[Reply]:

@@ -5,9 +5,11 @@ from itertools import islice
 
 from sturdis.bullmq import invariants, layout
 from sturdis.bullmq import schedulers as model
+from sturdis.bullmq.invariants import JobFields
 from sturdis.bullmq.problems import Kind
 from sturdis.bullmq.schedulers import ScheduledJob, Scheduler
 from sturdis.jobs.reader import scan_members
+from sturdis.queues import check_evidence
 from sturdis.queues.check_index import BATCH, Finding
 from sturdis.queues.check_jobs import fields_command, to_fields
 from sturdis.queues.check_states import CheckedQueue
@@ -45,7 +47,7 @@ def inspect_parents(
         if kind is Kind.CHILD_FAILED and isinstance(reason, bytes):
             evidence += f", which failed: {shortened(printable(text(reason)))}"
         place = owners.locate(child)
-        base = place[0].base.encode() if place else child.rpartition(b":")[0]
+        base = place[0].base_bytes if place else child.rpartition(b":")[0]
         failed = child[len(base) + 1 :] if kind is Kind.CHILD_FAILED else b""
         yield Finding(kind, job, added, evidence, related=base, child=failed)
 
@@ -72,7 +74,18 @@ def inspect_deduplication(checked: CheckedQueue, names: Sequence[bytes]) -> Iter
         if (still, left) == (job, -1) and invariants.is_deduplication_stale(name, fields, its_name):
             fate = "has finished" if fields.finishedOn else "is gone"
             evidence = f"its job {printable(text(job))} {fate}"
-            yield Finding(Kind.DEDUPLICATION_STALE, name, job, evidence)
+            if its_name == name or _was_deduplicated(checked, name, job, fields):
+                yield Finding(Kind.DEDUPLICATION_STALE, name, job, evidence)
+            else:
+                evidence = f"its value is {shortened(printable(text(job)))}"
+                label = printable(text(b"de:" + name))
+                yield Finding(Kind.DEDUPLICATION_UNPROVEN, name, job, evidence, label)
+
+
+def _was_deduplicated(checked: CheckedQueue, name: bytes, job: bytes, fields: JobFields) -> bool:
+    """Return whether an event names the key, or its value was a job that cannot deny owning it."""
+    known = check_evidence.known_ids(checked, [b"de:" + name, job])
+    return b"de:" + name in known or (job in known and not fields.timestamp)
 
 
 def inspect_own_keys(checked: CheckedQueue, suffixes: Sequence[bytes]) -> Iterator[Finding]:
@@ -133,7 +146,16 @@ def _read_schedulers(
         seen.update(members)
         for start in range(0, len(members), BATCH):
             some = members[start : start + BATCH]
-            yield from schedulers.read(checked.link, checked.queue, some, runs)
+            for scheduler, job in schedulers.read(checked.link, checked.queue, some, runs):
+                if job and job.is_finished and job.id in _pending_at(checked, scheduler.due_ms):
+                    yield scheduler, job.added_again()  # deeper in a list than `read` looks
+                else:
+                    yield scheduler, job
+
+
+def _pending_at(checked: CheckedQueue, due_ms: int) -> Iterator[bytes]:
+    """Yield the scheduled jobs of this time that the walk has seen in an unfinished state."""
+    return checked.index.scheduled(checked.queue, due_ms, due_ms)
 
 
 def _active(checked: CheckedQueue) -> Sequence[bytes]:
@@ -146,7 +168,7 @@ def _job_by_time(
     """Return the next job of a repeatable whose job ids have a custom key or digest."""
     if scheduler.has_template:
         return None
-    same_time = checked.index.scheduled(checked.queue, scheduler.due_ms, scheduler.due_ms)
+    same_time = _pending_at(checked, scheduler.due_ms)
     ids = [*islice((job for job in same_time if job not in taken), BATCH)]
     for job in schedulers.read_jobs(checked.link, checked.queue, ids):
         if not job.is_finished:

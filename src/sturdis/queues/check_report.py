@@ -10,7 +10,7 @@ from sturdis.bullmq import invariants, layout
 from sturdis.bullmq.keys import STATES
 from sturdis.bullmq.problems import Kind, Problem
 from sturdis.bullmq.queues import DELAY_UNIT, FINISHED, MemoryShare, Queue, at_base
-from sturdis.bullmq.text import escaped
+from sturdis.bullmq.text import escaped, to_text
 from sturdis.local import clock
 from sturdis.queues.check_database import LAST_ROUND, DatabaseCheck
 from sturdis.queues.check_index import Finding
@@ -36,6 +36,7 @@ _SHARES = {
     Kind.JOB_PARTS.value: "leaked logs and flow keys",
     Kind.QUEUE_REMAINS.value: "leftover keys",
     Kind.JOB_GROUPED.value: "jobs in BullMQ Pro groups",
+    Kind.UNPROVEN.value: "keys that no job is known to have had",
     Kind.UNKNOWN_KEYS.value: "unknown keys",
 }
 _STATE_OF = {state.part.encode(): state.name for state in STATES}
@@ -61,7 +62,7 @@ def problems_of(
         yield from found.values()
     for queue, tally in _remains(check) if check.is_whole else ():
         examples = _names(tally.examples)
-        yield Problem(Kind.QUEUE_REMAINS, queue, tally.count, examples, size=tally.size)
+        yield Problem(_kind_of_remains(check, queue), queue, tally.count, examples, size=tally.size)
     if connected is not None:
         yield from _abandoned(check, connected)
 
@@ -76,8 +77,9 @@ def to_problem(queue: Queue, first: Sequence[Finding], cases: int, size: int = 0
     one = first[0]
     examples = tuple(each.label or escaped(text(each.name)) for each in first)
     children = (each.child for each in first if each.child and each.related == one.related)
-    related, ids = at_base(one.related, queue.db), tuple(escaped(text(job)) for job in children)
-    return Problem(one.kind, queue, cases, examples, one.evidence, size, related, ids)
+    related, ids = at_base(one.related, queue.db), tuple(map(to_text, children))
+    name = to_text(one.name)
+    return Problem(one.kind, queue, cases, examples, one.evidence, size, related, ids, name)
 
 
 def _names(suffixes: Iterable[bytes]) -> tuple[str, ...]:
@@ -93,6 +95,10 @@ def _remains(check: DatabaseCheck) -> list[tuple[Queue, Tally]]:
     parts = ("meta", "stalled-check", *(state.part for state in STATES))
     exists = ask_each(check.link, ([("EXISTS", q.key(part)) for part in parts] for q in left))
     return [one for one, found in zip(left.items(), exists, strict=True) if not any(found)]
+
+
+def _kind_of_remains(check: DatabaseCheck, queue: Queue) -> Kind:
+    return Kind.QUEUE_REMAINS if queue in check.census.former else Kind.UNPROVEN
 
 
 def _abandoned(check: DatabaseCheck, connected: Sequence[WorkerConnection]) -> Iterator[Problem]:
@@ -157,9 +163,8 @@ def shares_of(check: DatabaseCheck) -> Iterator[MemoryShare]:
             yield _share(queue, MOVING, rest, fraction)
     leftover = dict(_remains(check))
     for queue, tally in check.census.remains.items():
-        yield _share(
-            queue, Kind.QUEUE_REMAINS.value if queue in leftover else MOVING, tally, fraction
-        )
+        name = _kind_of_remains(check, queue).value if queue in leftover else MOVING
+        yield _share(queue, name, tally, fraction)
     for prefix, tally in check.census.outside.items():
         shown = {b"": "without a colon", b"*": "with rarer prefixes"}.get(prefix)
         what = f"other keys {shown or printable(text(prefix)) + '*'}"

@@ -41,6 +41,8 @@ class CheckedQueue:
     is_displaced: bool = False
     is_shared: bool = False
     """Whether its keys may be the hashes that another queue lacks."""
+    counter_before_events: int | None = None
+    """The id counter at the oldest event that was read; None: the events are not read yet."""
 
     @property
     def queue(self) -> Queue:
@@ -93,9 +95,8 @@ class CheckedQueue:
             for page, entries in enumerate(walk):
                 if page and time.monotonic() > deadline:
                     break
-                ids = [job for job in entries if not is_marker(job)]
-                self.index.add_listed(self.queue, state, ids)
-                yield state, ids
+                self.index.add_listed(self.queue, state, entries)  # Bull allows the id `0:0`
+                yield state, [job for job in entries if not is_marker(job)]
             is_complete &= walk.is_complete
         self.is_walked = is_complete and before == ask(self.link, paused)
 

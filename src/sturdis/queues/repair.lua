@@ -1,6 +1,8 @@
 -- Applies fixes of one action. Each checks its condition again, so a job that has moved is left alone.
 -- ARGV, after what queue.lua takes: the action; the time of the repair in ms; then for each case its
 -- name, its stamp, the number of its details, and these. Returns what `each_case` does.
+-- A server may refuse any command, as Dragonfly does when it is full. So each fix adds before it removes,
+-- changes a job's state by two commands in a row, and leaves markers and events to the end.
 local action, now, cursor = ARGV[3], ARGV[4], 4
 local fixes = {}
 
@@ -9,7 +11,7 @@ call("DEL", base .. "sturdis")
 
 -- Short lists are searched whole. Longer ones only at their ends: `ListWatch` has just read the rest.
 local SEARCHED_WHOLE, END_ENTRIES, at_ends, short = 5000, 500, nil, {}
-local function has_state(id)
+local function is_in_a_list(id)
   if not at_ends then
     at_ends = {}
     for _, part in ipairs(LISTS) do
@@ -22,22 +24,30 @@ local function has_state(id)
       end
     end
   end
-  for _, part in ipairs(SORTED) do
-    if call("ZSCORE", base .. part, id) then return true end
-  end
   for _, list in ipairs(short) do
     if call("LPOS", list, id) then return true end
   end
   return at_ends[id]
 end
 
+local function has_state(id)
+  for _, part in ipairs(SORTED) do
+    if call("ZSCORE", base .. part, id) then return true end
+  end
+  return is_in_a_list(id)
+end
+
 local function is_unchanged(id, stamp)
   return stamp_of(base .. id) == stamp and call("EXISTS", base .. id .. ":lock") == 0
 end
 
-local function delete_job(id)
-  write("UNLINK", base .. id)
-  for _, part in ipairs(parts_of(base .. id)) do write("UNLINK", base .. id .. part) end
+-- Deletes a job's hash and those of its parts that were exported, such as `:logs:failed`, at once.
+local function delete_job(id, exported)
+  local keys = {base .. id}
+  for _, part in ipairs(parts_of(base .. id)) do
+    if exported:find(part, 1, true) then keys[#keys + 1] = base .. id .. part end
+  end
+  write("UNLINK", unpack(keys))
 end
 
 local function end_deduplication(id)
@@ -46,35 +56,38 @@ local function end_deduplication(id)
   if key and call("GET", key) == id and call("PTTL", key) == -1 then write("DEL", key) end
 end
 
-local function delay(id, due)
-  write("ZADD", base .. "delayed", string.format("%.0f", due * 0x1000), id)
+local function announce_delayed(id, due)
   local _, is_open = waiting_list()
   if is_open and (release == 0 or release > 4) then write("ZADD", marker, 0, "0") end
   tell("delayed", "jobId", id, "delay", string.format("%.0f", due))
 end
 
--- Makes a job runnable from a time on. Before BullMQ 4 it waits in the list without its priority.
-local function enqueue(id, due)
+-- Makes a job runnable from a time on, and takes it out of the sorted set `from`, if any. Before
+-- BullMQ 4 it waits in the list without its priority.
+local function enqueue(id, due, from)
   if settings[1] and release == 0 and call("EXISTS", base .. "paused", base .. "wait") == 0 then
     error("PAUSED and it is not known by which release of BullMQ", 0)
   end
   write("HSET", base .. id, "repairedOn", now)
-  if due > tonumber(now) then return delay(id, due) end
   local list, is_open = waiting_list()
-  local priority = tonumber(call("HGET", base .. id, "priority")) or 0
-  if priority > 0 and release > 3 then
+  local is_due = due <= tonumber(now)
+  local priority = release > 3 and tonumber(call("HGET", base .. id, "priority")) or 0
+  if not is_due then
+    write("ZADD", base .. "delayed", string.format("%.0f", due * 0x1000), id)
+  elseif priority > 0 then
     local count = (tonumber(call("GET", base .. "pc")) or 0) + 1
     write("INCR", base .. "pc")
     write("ZADD", base .. "prioritized", string.format("%.0f", priority * 0x100000000 + count % 0x100000000), id)
-    if is_open then wake(call("LLEN", list) == 0) end
   else
     write("LPUSH", list, id)
-    if is_open then wake(false) end
   end
+  if from then write("ZREM", base .. from, id) end
+  if not is_due then return announce_delayed(id, due) end
+  if is_open then wake(priority > 0 and call("LLEN", list) == 0) end
   tell("waiting", "jobId", id)
 end
 
--- Details: the number of fields that were exported.
+-- Details: the number of fields that were exported, and the parts.
 function fixes.drop(id, stamp, details)
   local job = base .. id
   if not is_unchanged(id, stamp) or call("HLEN", job) ~= tonumber(details[1]) or has_state(id) then return end
@@ -82,8 +95,8 @@ function fixes.drop(id, stamp, details)
   if parent and finished and redis.pcall("SISMEMBER", parent .. ":dependencies", job) ~= 0 then
     return  -- its parent has yet to get its result
   end
+  delete_job(id, details[2])
   end_deduplication(id)
-  delete_job(id)
   return true
 end
 
@@ -124,9 +137,9 @@ local function offsets_in(part, first, last, id)
   return window.offsets[id]
 end
 
--- Details: the number of fields that were exported; the state; of a list, two offsets from its tail.
+-- Details: as for `drop`; the state; of a list, two offsets from its tail.
 function fixes.unlist(id, stamp, details)
-  local part, first, last = details[2], tonumber(details[3]), tonumber(details[4])
+  local part, first, last = details[3], tonumber(details[4]), tonumber(details[5])
   if not is_unchanged(id, stamp) or call("HLEN", base .. id) ~= tonumber(details[1]) then return end
   if first then
     local offsets = offsets_in(part, first, last, id)
@@ -139,7 +152,7 @@ function fixes.unlist(id, stamp, details)
   else
     return
   end
-  delete_job(id)
+  delete_job(id, details[2])
   return true
 end
 
@@ -193,14 +206,13 @@ local function stop_waiting(id, stamp, children, only)
   for _, child in ipairs(children) do
     local fate, value = fate_of(child, parent)
     if fate and fate == (only or fate) then
-      write("SREM", parent .. ":dependencies", child)
       if value then write("HSET", parent .. (fate == "failed" and ":failed" or ":processed"), child, value) end
+      write("SREM", parent .. ":dependencies", child)
       ended = ended + 1
     end
   end
   if call("SCARD", parent .. ":dependencies") > ended or only and ended == 0 then return ended > 0 end
-  write("ZREM", base .. "waiting-children", id)
-  enqueue(id, now + (tonumber(call("HGET", parent, "delay")) or 0))
+  enqueue(id, now + (tonumber(call("HGET", parent, "delay")) or 0), "waiting-children")
   return true
 end
 
@@ -217,9 +229,9 @@ function fixes.fail(id, stamp, children)
     if fate == "gone" then reason = "child " .. child .. " is gone" end
   end
   if not reason then return end
-  write("ZREM", base .. "waiting-children", id)
-  write("ZADD", base .. "failed", now, id)
   write("HSET", parent, "failedReason", reason, "finishedOn", now, "repairedOn", now)
+  write("ZADD", base .. "failed", now, id)
+  write("ZREM", base .. "waiting-children", id)
   end_deduplication(id)
   tell("failed", "jobId", id, "failedReason", reason, "prev", "waiting-children")
   return true
@@ -235,12 +247,17 @@ function fixes.forget(name, id)
   return true
 end
 
+-- An upsert reuses the hash of a promoted job that has finished, so `finishedOn` does not tell.
+local function is_pending(id)
+  return call("ZSCORE", base .. "delayed", id) or call("ZSCORE", base .. "prioritized", id) or is_in_a_list(id)
+end
+
 -- The stamp is the scheduler's time; `ids` are those that its next job could have.
 local function is_dead(scheduler, due, ids)
   if tonumber(call("ZSCORE", base .. "repeat", scheduler)) ~= tonumber(due) then return false end
   for _, id in ipairs(ids) do
     local job = call("HMGET", base .. id, "timestamp", "finishedOn")
-    if job[1] and not job[2] then return false end
+    if job[1] and (not job[2] or is_pending(id)) then return false end
   end
   return true
 end
@@ -257,8 +274,9 @@ function fixes.restart(scheduler, due, details)
   local id, next_ms = details[1], details[1]:match("%d+$")
   if not is_dead(scheduler, due, {details[2]}) or call("EXISTS", base .. id) == 1 then return end
   write("HSET", base .. id, "repairedOn", now, unpack(details, 3))
+  write("ZADD", base .. "delayed", string.format("%.0f", next_ms * 0x1000), id)
   write("ZADD", base .. "repeat", next_ms, scheduler)
-  delay(id, tonumber(next_ms))
+  announce_delayed(id, tonumber(next_ms))
   return true
 end
 
@@ -271,8 +289,8 @@ function fixes.move(id, stamp, details)
     or call("EXISTS", from .. ":lock", from .. ":dependencies") > 0 then
     return  -- the keys of a flow name each other
   end
-  write("RENAME", from, to)
   for _, part in ipairs(parts_of(from)) do write("RENAMENX", from .. part, to .. part) end
+  write("RENAME", from, to)  -- last, so that the next check finds a job that was left halfway
   return true
 end
 

@@ -1,11 +1,14 @@
 """`queues repair`: applies a plan in small steps, each saved in the export before it is made."""
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, islice
 from pathlib import Path
 
 from msgspec import Struct, field
 
+from sturdis.bullmq.invariants import LEAKS
+from sturdis.bullmq.layout import JOB_PARTS
 from sturdis.bullmq.problems import Kind
 from sturdis.bullmq.queues import SPARE_IDS, Queue
 from sturdis.jobs import reader, releases, scripts
@@ -35,8 +38,11 @@ COMPARISONS = 100_000
 SLACK = 200
 """Jobs that workers may take between our look at a list and the script."""
 
-UNLISTED = (Kind.JOB_LOST, Kind.FAILED_ORPHAN, Kind.FINISHED_ORPHAN)
-"""Whole jobs in no state."""
+UNLISTED = (Kind.JOB_LOST, Kind.FAILED_ORPHAN, Kind.FINISHED_ORPHAN, Kind.UNPROVEN)
+"""Kinds with whole jobs in no state."""
+
+REPEATED = ("collect", "fail", "release", "unlist")
+"""Actions that may have several cases of one name, such as a parent with many children."""
 
 
 class Outcome(Struct):
@@ -78,7 +84,7 @@ def repair(
         UsageError: `usage`: a queue is of a newer BullMQ.
     """
     outcomes: list[Outcome] = []
-    now_ms = clock.now_ms()
+    now_ms, ledger = clock.now_ms(), _Ledger(export)
     for step in plan.steps:
         queue = step.problem.queue
         link = checked.masters.link_of(queue)
@@ -91,9 +97,11 @@ def repair(
         with queues.selected(link, queue.db):
             is_queue = bool(queues.look(link, [queue]))
             known = releases.release_of(link, queue, release) if is_queue else release or 0
-            for fixed in _Fixer(link, checked, step, export, known, now_ms).run(outcome.parents):
+            fixer = _Fixer(link, checked, step, export, known, now_ms, ledger)
+            for fixed in fixer.run(outcome.parents):
                 outcome.fixed += fixed
                 done(sum(one.fixed for one in outcomes))
+    ledger.close()
     return outcomes
 
 
@@ -103,6 +111,30 @@ def cases_per_script(link: Link, queue: Queue) -> int:
     return max(1, min(AT_ONCE, COMPARISONS // max(1, sum(map(count, lengths)))))
 
 
+class _Ledger:
+    """Tells the export which saved fixes were not made, so that an undo skips them.
+
+    That goes by name, and would hide a fix of the same name that was made; so where names repeat,
+    it waits for the end. After an error nothing is told, and the undo looks at what is there.
+    """
+
+    def __init__(self, export: Export) -> None:
+        self._export = export
+        self._made: dict[tuple[Queue, str], set[bytes]] = defaultdict(set)
+        self._unmade: dict[tuple[Queue, str], set[bytes]] = defaultdict(set)
+
+    def add(self, queue: Queue, action: str, made: set[bytes], unmade: set[bytes]) -> None:
+        if action in REPEATED:
+            self._made[queue, action] |= made
+            self._unmade[queue, action] |= unmade
+        else:
+            self._export.keep(queue, f"{FIX} {action}", unmade)
+
+    def close(self) -> None:
+        for (queue, action), unmade in self._unmade.items():
+            self._export.keep(queue, f"{FIX} {action}", unmade - self._made[queue, action])
+
+
 class _Fixer(Struct, frozen=True):
     link: Link
     checked: Checked
@@ -110,6 +142,7 @@ class _Fixer(Struct, frozen=True):
     export: Export
     release: int
     now_ms: int
+    ledger: _Ledger
 
     @property
     def queue(self) -> Queue:
@@ -136,8 +169,8 @@ class _Fixer(Struct, frozen=True):
             if action == "fail" or (action == "drop" and problem.kind is Kind.JOB_LOST):
                 asked = [("HGET", self.queue.key(one.name), "parentKey") for one in found]
                 parents.update(key for key in ask(self.link, asked) if isinstance(key, bytes))
-            if found and action == "drop" and problem.kind in UNLISTED:
-                yield self._drop_jobs(found)
+            if found and action == "drop":
+                yield self._drop(found)
             else:
                 yield len(self._save_and_apply(self._cases(found)))
 
@@ -145,8 +178,6 @@ class _Fixer(Struct, frozen=True):
         link, queue, action = self.link, self.queue, self.step.action
         cases: Iterable[Case]
         match action:
-            case "drop":
-                cases = repair_cases.leftovers(link, queue, found)
             case "unlist":
                 cases = self._in_sorted_sets(repair_cases.leftovers(link, queue, found))
             case "single":
@@ -191,12 +222,26 @@ class _Fixer(Struct, frozen=True):
             cursor.advance(fixed)
             yield len(fixed)
 
+    def _drop(self, found: Sequence[Finding]) -> int:
+        """Delete jobs and leftovers. What has got an expiry since the check is no leak any more."""
+        link, queue = self.link, self.queue
+        expiring = repair_cases.expiring(link, queue, found)
+        lasting = [one for one in found if one.name not in expiring]
+        partial = [one for one in lasting if one.stamp.startswith(b"|")]  # it has no timestamp
+        cases = repair_cases.leftovers(link, queue, partial)
+        if self.step.problem.kind not in (*LEAKS, Kind.UNPROVEN):
+            cases += repair_cases.whole_jobs(link, queue, [f for f in found if f.name in expiring])
+        whole = [one for one in lasting if not one.stamp.startswith(b"|")]
+        return len(self._save_and_apply(cases)) + (self._drop_jobs(whole) if whole else 0)
+
     def _drop_jobs(self, found: Sequence[Finding]) -> int:
         """Save whole jobs as any export has them, and delete them."""
         stamps, cases = {one.name: one.stamp for one in found}, []
         for read in reader.read(self.link, self.queue, dict.fromkeys(stamps, b"")):
             self.export.save(self.queue, ORPHANED, read, self.release)
-            cases += [Case(job.id, stamps[job.id], [len(job.fields)]) for job in read]
+            for job in read:
+                details = repair_cases.deletion(len(job.fields), JOB_PARTS.keys() & job.more.keys())
+                cases.append(Case(job.id, stamps[job.id], details))
         self.export.sync()
         fixed = self._apply(cases)
         self.export.keep(self.queue, ORPHANED, {case.name for case in cases} - fixed)
@@ -209,7 +254,7 @@ class _Fixer(Struct, frozen=True):
         self.export.save_fixes(self.queue, [self._line(case) for case in cases], self.release)
         self.export.sync()
         fixed = self._apply(cases)
-        self.export.keep(self.queue, f"{FIX} {action}", {case.name for case in cases} - fixed)
+        self.ledger.add(self.queue, action, fixed, {case.name for case in cases} - fixed)
         return fixed
 
     def _line(self, case: Case) -> dict[str, object]:

@@ -1,18 +1,18 @@
 """Deletes a queue that the user has named as abandoned, after a whole export of it."""
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from sturdis.bullmq import invariants, layout
-from sturdis.bullmq.layout import Role
+from sturdis.bullmq.keys import RESERVED, KeyKind
 from sturdis.bullmq.queues import Queue
 from sturdis.jobs import scripts
 from sturdis.queues import export_run
 from sturdis.queues.check import Checked
 from sturdis.redis import queues
 from sturdis.redis.client import Link, ask, ask_each, steps
-from sturdis.replies import Reply
+from sturdis.replies import text
 
 AT_ONCE = 200
 
@@ -25,7 +25,7 @@ def export_path(repair_export: Path | None, number: int) -> Path | None:
 
 
 def delete(checked: Checked, queue: Queue, export: Path | None) -> bool:
-    """Delete the keys that Sturdis understands; stop and return False if the queue comes to life.
+    """Delete the keys that are provably the queue's; stop and return False if it comes to life.
 
     Raises:
         OutputError: The export cannot be written; nothing was deleted.
@@ -61,21 +61,34 @@ def _understood_keys(link: Link, queue: Queue, owners: layout.Owners) -> Iterato
     pattern = re.sub(r"([*?\[\]\\])", r"\\\1", queue.key("")) + "*"
     for keys in steps(link, "MATCH", pattern, at_once=AT_ONCE):
         places = filter(None, map(owners.locate, keys))
-        suffixes = [one for owner, one in places if owner == queue and one not in layout.QUEUE_KEYS]
-        if understood := _understood(link, queue, suffixes):
-            yield understood
-    yield _understood(link, queue, [*layout.QUEUE_KEYS])
+        suffixes = [one for owner, one in places if owner == queue and one not in RESERVED]
+        if owned := [*_of_jobs(link, queue, suffixes), *_of_schedulers(link, queue, suffixes)]:
+            yield owned
+    yield [*_with_their_types(link, queue, layout.QUEUE_KEYS)]
 
 
-def _understood(link: Link, queue: Queue, suffixes: Sequence[bytes]) -> list[bytes]:
-    keys = map(queue.key, suffixes)
-    batches = ([("TYPE", k), ("HEXISTS", k, "timestamp"), ("HEXISTS", k, "opts")] for k in keys)
-    pairs = zip(suffixes, ask_each(link, batches), strict=True)
-    return [suffix for suffix, replies in pairs if _is_understood(suffix, *replies)]
+def _of_jobs(link: Link, queue: Queue, suffixes: Sequence[bytes]) -> Iterator[bytes]:
+    """Yield the hashes of jobs, and the keys that these refer to. A name alone proves nothing."""
+    batches = ([("HMGET", queue.key(one), "timestamp", "opts", "deid")] for one in suffixes)
+    referred: dict[bytes, KeyKind] = {}
+    for job, (fields,) in zip(suffixes, ask_each(link, batches), strict=True):
+        match fields:
+            case (bytes(), bytes(), name):
+                yield job
+                others = [b"%s:%s" % (job, part.encode()) for part in layout.JOB_PARTS]
+                others += [b"de:" + name, b"dn:" + name] if isinstance(name, bytes) else []
+                referred |= {one: layout.as_job_key(one) or layout.classify(one) for one in others}
+    yield from _with_their_types(link, queue, referred)
 
 
-def _is_understood(suffix: bytes, kind: Reply, has_timestamp: Reply, has_options: Reply) -> bool:
-    role, expected, _owner = layout.classify(suffix)
-    if has_timestamp == has_options == 1:
-        return True
-    return role not in (Role.JOB, Role.UNKNOWN) and kind == (expected or "").encode()
+def _of_schedulers(link: Link, queue: Queue, suffixes: Sequence[bytes]) -> Iterator[bytes]:
+    hashes = [one for one in suffixes if one.startswith(layout.SCHEDULED)]
+    asked = [("ZSCORE", queue.key("repeat"), one.removeprefix(layout.SCHEDULED)) for one in hashes]
+    return (
+        one for one, due in zip(hashes, ask(link, asked), strict=True) if isinstance(due, bytes)
+    )
+
+
+def _with_their_types(link: Link, queue: Queue, kinds: Mapping[bytes, KeyKind]) -> Iterator[bytes]:
+    types = ask(link, [("TYPE", queue.key(suffix)) for suffix in kinds])
+    return (one for one, found in zip(kinds, types, strict=True) if text(found) == kinds[one].type)

@@ -1,6 +1,6 @@
 """Reads what each fix is about to change, which the export needs to undo it."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, islice
 
 from msgspec import Struct, field
@@ -11,9 +11,10 @@ from sturdis.bullmq.problems import Kind
 from sturdis.bullmq.queues import Queue
 from sturdis.jobs import reader
 from sturdis.jobs.export_format import SCORED, SavedKey, to_bytes, to_text
+from sturdis.local import clock
 from sturdis.queues.check_index import Finding
 from sturdis.redis import flows
-from sturdis.redis.client import Link, ask
+from sturdis.redis.client import Link, ask, ask_each
 from sturdis.replies import Reply, strings, text
 
 CHILDREN_AT_ONCE = 50
@@ -35,17 +36,60 @@ class Case(Struct):
 
 def leftovers(link: Link, queue: Queue, found: Sequence[Finding]) -> list[Case]:
     """Return ids without a job, with their remnants and parts."""
-    cases = [Case(one.name, one.stamp, [0]) for one in found]
+    cases = with_keys(link, queue, found)
+    return [case for case in cases if _REMNANT_FIELDS.issuperset(_field_names(case))]
+
+
+def with_keys(link: Link, queue: Queue, found: Sequence[Finding]) -> list[Case]:
+    """Return ids with their hashes and parts, and with the details that `deletion` gives."""
+    cases = [Case(one.name, one.stamp) for one in found]
     _add_keys(link, queue, "hash", [(case, case.name) for case in cases])
-    names = {case.name: case.keys[0].values[::2] for case in cases if case.keys}
-    cases = [case for case in cases if _REMNANT_FIELDS.issuperset(names.get(case.name, ()))]
-    for case in cases:
-        case.details = [len(names.get(case.name, ()))]
     for part, kind in layout.JOB_PARTS.items():
         _add_keys(
             link, queue, kind, [(case, b"%s:%s" % (case.name, part.encode())) for case in cases]
         )
+    for case in cases:
+        own = to_text(case.name)
+        case.keys = [key for key in case.keys if key.suffix == own or _is_part(key)]
+        parts = [key.suffix.rpartition(":")[2] for key in case.keys if key.suffix != own]
+        case.details = deletion(len(_field_names(case)), parts)
     return cases
+
+
+def deletion(fields: int, parts: Iterable[str]) -> list[bytes | int | str]:
+    """Return the details that tell repair.lua what was exported of an id, so may be deleted."""
+    return [fields, "".join(f":{part}" for part in parts)]
+
+
+def _field_names(case: Case) -> Sequence[str]:
+    own = to_text(case.name)
+    return next((key.values[::2] for key in case.keys if key.suffix == own), ())
+
+
+def _is_part(key: SavedKey) -> bool:
+    """Return whether a key named like a part of a job has the content of one."""
+    members = key.values if key.type == "set" else key.values[::2]
+    return key.type == "list" or all(layout.may_be_job_key(to_bytes(one)) for one in members)
+
+
+def expiring(link: Link, queue: Queue, found: Sequence[Finding]) -> set[bytes]:
+    """Return the ids of which a key has an expiry."""
+    ends = [b"", *(b":" + part.encode() for part in layout.JOB_PARTS)]
+    batches = ([("PTTL", queue.key(one.name + end)) for end in ends] for one in found)
+    pairs = zip(found, ask_each(link, batches), strict=True)
+    return {one.name for one, lefts in pairs if any(map(_expiry, lefts))}
+
+
+def whole_jobs(link: Link, queue: Queue, found: Sequence[Finding]) -> list[Case]:
+    """Return jobs key by key, which unlike the line of a job keeps their expiries."""
+    cases = with_keys(link, queue, found)
+    _add_deduplication(link, queue, cases)
+    return cases
+
+
+def _expiry(left_ms: Reply) -> int | None:
+    """Return the Unix time in ms for a reply to PTTL; None: the key does not expire."""
+    return clock.now_ms() + left_ms if isinstance(left_ms, int) and left_ms >= 0 else None
 
 
 def _add_keys(
@@ -53,10 +97,12 @@ def _add_keys(
 ) -> None:
     types = ask(link, [("TYPE", queue.key(suffix)) for _case, suffix in wanted])
     present = [one for one, found in zip(wanted, types, strict=True) if found == kind.encode()]
-    contents = reader.read_keys(link, kind, [queue.key(suffix) for _case, suffix in present])
-    for (case, suffix), values in zip(present, contents, strict=True):
+    keys = [queue.key(suffix) for _case, suffix in present]
+    expiries = [*map(_expiry, ask(link, [("PTTL", key) for key in keys]))]
+    contents = reader.read_keys(link, kind, keys)
+    for (case, suffix), values, expires in zip(present, contents, expiries, strict=True):
         if values:
-            case.keys.append(SavedKey(to_text(suffix), kind, values))
+            case.keys.append(SavedKey(to_text(suffix), kind, values, expires))
 
 
 def add_entries(link: Link, queue: Queue, cases: Sequence[Case], parts: Sequence[str]) -> None:

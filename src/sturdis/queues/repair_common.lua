@@ -12,29 +12,35 @@ local function stamp_of(job)
   return table.concat(fields, "|")
 end
 
--- Returns the names of a job's other keys. One of another type, or with options, is somebody else's.
+-- Returns the names of a job's other keys. One of another type is somebody else's, and so is the hash
+-- of another job, of a scheduler such as `payments:failed`, or of the queue's metrics.
 local function parts_of(job)
   local found = {}
   for name, kind in pairs(PARTS) do
     local key = job .. ":" .. name
-    if call("TYPE", key).ok == kind and not (kind == "hash" and call("HEXISTS", key, "opts") == 1) then
-      found[#found + 1] = ":" .. name
+    local is_part = call("TYPE", key).ok == kind and key ~= base .. "metrics:failed"
+    if is_part and kind == "hash" then
+      local scheduler = key:sub(1, #base + 7) == base .. "repeat:" and key:sub(#base + 8)
+      is_part = call("HEXISTS", key, "opts") == 0 and not (scheduler and call("ZSCORE", base .. "repeat", scheduler))
     end
+    if is_part then found[#found + 1] = ":" .. name end
   end
   return found
 end
 
 -- Runs `apply` for each case, and commits each before the next is read. Returns 1 or 0 for each case
--- that was tried, then the error that ended it early, if any.
+-- that was tried, followed by the second result of `apply` if it has one; then the error that ended it
+-- early, if any.
 local function each_case(has_more, apply)
   local outcomes = {}
   local _, failure = pcall(function()
     while has_more() do
-      local is_applied = apply()
+      local is_applied, more = apply()
       if not is_applied then writes = {} end
       local refusal = commit()
       if refusal then return refusal end
       outcomes[#outcomes + 1] = is_applied and 1 or 0
+      outcomes[#outcomes + 1] = more
     end
   end)
   return {outcomes, type(failure) == "table" and failure.err or failure}

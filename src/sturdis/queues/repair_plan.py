@@ -25,6 +25,7 @@ class Choices(Struct, frozen=True):
     abandoned: bool = False
     failed_jobs: Literal["", "relist", "drop"] = ""
     conflicts: Literal["", "unlist"] = ""
+    unproven_keys: Literal["", "drop"] = ""
 
 
 class Step(NamedTuple):
@@ -94,6 +95,8 @@ def plan(problems: Iterable[Problem], choices: Choices, partial: Container[Queue
         Kind.FINISHED_ORPHAN: "drop",
         Kind.REMNANT: "drop",
         Kind.JOB_PARTS: "drop",
+        Kind.UNPROVEN: choices.unproven_keys or None,
+        Kind.DEDUPLICATION_UNPROVEN: "forget" if choices.unproven_keys else None,
         Kind.QUEUE_ABANDONED: "delete" if choices.abandoned else None,
     }
     problems = [*problems]

@@ -1,7 +1,9 @@
--- Undoes fixes of one action, unless the job has run or its id has been used since.
+-- Undoes fixes of one action, unless the job has run or its id has been used since. A fix may have been
+-- made in part or not at all, so each undo looks at what is there. It adds before it removes, as repair.lua.
 -- ARGV, after the action: for each fix its name, its stamp and the time of the repair; the number of its
 -- details, and these; the number of its entries, and for each the state and the score; the number of its
--- keys, and for each the suffix, the type, the number of strings, and these. Returns as `each_case`.
+-- keys, and for each the suffix, the type, the expiry, the number of strings, and these.
+-- Returns as `each_case`, for each fix: whether anything was written, and whether all is as before it.
 local function take_list()
   local list = {}
   for index = 1, tonumber(take()) do list[index] = take() end
@@ -13,27 +15,63 @@ local function take_fix()
   fix.details = take_list()
   for index = 1, tonumber(take()) do fix.entries[index] = {part = take(), score = take()} end
   for index = 1, tonumber(take()) do
-    local key = {name = base .. take(), kind = take()}
+    local key = {name = base .. take(), kind = take(), expires = take()}
     key.values = take_list()
     fix.keys[index] = key
   end
   return fix
 end
 
-local function write_key(key)
-  if key.kind ~= "zset" then
-    local command = ({string = "SET", hash = "HSET", list = "RPUSH", set = "SADD"})[key.kind]
-    return write_all(command, key.name, key.values)
+-- Adds the members that a hash, set or sorted set lacks. Returns whether the others have their values.
+local function merge(key, exists)
+  local values, lacking, is_same = key.values, {}, true
+  local read = ({hash = "HGET", set = "SISMEMBER", zset = "ZSCORE"})[key.kind]
+  for at = 1, #values, key.kind == "set" and 1 or 2 do
+    local found = exists and call(read, key.name, values[at])
+    if found and found ~= 0 then
+      is_same = is_same and (key.kind ~= "hash" or found == values[at + 1])
+    else
+      if key.kind == "zset" then lacking[#lacking + 1] = values[at + 1] end
+      lacking[#lacking + 1] = values[at]
+      if key.kind == "hash" then lacking[#lacking + 1] = values[at + 1] end
+    end
   end
-  for at = 1, #key.values, 2 do write("ZADD", key.name, key.values[at + 1], key.values[at]) end
+  write_all(({hash = "HSET", set = "SADD", zset = "ZADD"})[key.kind], key.name, lacking)
+  return is_same
 end
 
--- Adds the keys and entries that are lacking, and returns whether there were any.
-local function put_back(fix)
-  for _, key in ipairs(fix.keys) do
-    if call("EXISTS", key.name) == 0 then write_key(key) end
+-- Completes a log that is back in part, or puts it before the lines that were written since.
+local function merge_log(key)
+  local present, older = call("LRANGE", key.name, 0, #key.values - 1), {}
+  for at, line in ipairs(present) do
+    if line ~= key.values[at] then
+      for index = #key.values, 1, -1 do older[#older + 1] = key.values[index] end
+      return write_all("LPUSH", key.name, older)
+    end
   end
-  local present = {}
+  write_all("RPUSH", key.name, key.values, #present + 1)
+end
+
+-- Puts back what a key lacks, and overwrites nothing. Returns whether it then has all that was saved.
+local function put_key(key)
+  local kind, is_whole = call("TYPE", key.name).ok, true
+  if kind ~= "none" and kind ~= key.kind then return false end
+  if key.kind == "string" then
+    if kind == "string" then return call("GET", key.name) == key.values[1] end
+    write("SET", key.name, key.values[1])
+  elseif key.kind == "list" then
+    merge_log(key)
+  else
+    is_whole = merge(key, kind ~= "none")
+  end
+  if key.expires ~= "" and is_whole and call("PTTL", key.name) < 0 then write("PEXPIREAT", key.name, key.expires) end
+  return is_whole
+end
+
+-- Adds the keys and entries that are lacking, and returns whether all are there then.
+local function put_back(fix)
+  local is_whole, present = true, {}
+  for _, key in ipairs(fix.keys) do is_whole = put_key(key) and is_whole end
   for _, entry in ipairs(fix.entries) do
     local state = base .. entry.part
     if entry.score ~= "" then
@@ -44,23 +82,32 @@ local function put_back(fix)
       if present[state] < 0 then write("RPUSH", state, fix.name) end
     end
   end
-  return #writes > 0
+  return is_whole
 end
 
--- Takes a job out of the state that the repair put it in, if no worker has started it since.
-local function take_back(id, at)
-  local repaired, started = unpack(call("HMGET", base .. id, "repairedOn", "processedOn"))
-  if repaired ~= at or (tonumber(started) or 0) >= tonumber(at) then return false end
+-- Returns `repaired` if the repair has touched a job that no worker has started since, `untouched` if
+-- it has not or that is undone, and nothing if the job has run or is gone.
+local function progress_since(id, at)
+  local added, repaired, started = unpack(call("HMGET", base .. id, "timestamp", "repairedOn", "processedOn"))
+  if not added then return end
+  if repaired ~= at then return "untouched" end
+  if (tonumber(started) or 0) < tonumber(at) and not call("LPOS", base .. "active", id) then return "repaired" end
+end
+
+-- Takes a job out of the state that the repair put it in, unless that is `kept`.
+local function take_out(id, kept)
+  local is_found = false
   for _, part in ipairs(SORTED) do
-    if part ~= "completed" and call("ZSCORE", base .. part, id) then write("ZREM", base .. part, id) end
+    if part ~= "completed" and call("ZSCORE", base .. part, id) then
+      is_found = true
+      if part ~= kept then write("ZREM", base .. part, id) end
+    end
   end
   local list = waiting_list()
-  if #writes == 0 and call("LPOS", list, id) then write("LREM", list, 1, id) end
-  if #writes == 0 then return false end
-  write("HDEL", base .. id, "repairedOn")
-  return true
+  if (kept or not is_found) and call("LPOS", list, id) then write("LREM", list, 1, id) end
 end
 
+-- Each returns whether all is as before the fix, once its writes are made.
 local undo = {forget = put_back}
 
 function undo.drop(fix)
@@ -70,59 +117,90 @@ end
 undo.unlist = undo.drop
 
 function undo.single(fix) return stamp_of(base .. fix.name) == fix.stamp and put_back(fix) end
-function undo.requeue(fix) return take_back(fix.name, fix.at) end
-function undo.unschedule(fix) return not call("ZSCORE", base .. "repeat", fix.name) and put_back(fix) end
+
+function undo.requeue(fix)
+  local progress = progress_since(fix.name, fix.at)
+  if progress == "repaired" then
+    take_out(fix.name)
+    write("HDEL", base .. fix.name, "repairedOn")
+  end
+  return progress
+end
+
+function undo.unschedule(fix)
+  local due = call("ZSCORE", base .. "repeat", fix.name)
+  return (not due or tonumber(due) == tonumber(fix.stamp)) and put_back(fix)
+end
 
 function undo.relist(fix)
-  if stamp_of(base .. fix.name) ~= fix.stamp or not call("ZSCORE", base .. "failed", fix.name) then return end
-  write("ZREM", base .. "failed", fix.name)
+  if stamp_of(base .. fix.name) ~= fix.stamp then return end
+  if call("ZSCORE", base .. "failed", fix.name) then write("ZREM", base .. "failed", fix.name) end
   return true
+end
+
+-- Returns a parent to waiting-children, and deletes these fields of it.
+local function wait_again(fix, ...)
+  write("ZADD", base .. "waiting-children", fix.entries[1].score, fix.name)
+  take_out(fix.name, "waiting-children")
+  write("HDEL", base .. fix.name, "repairedOn", ...)
 end
 
 -- Details: the children that the parent no longer waits for.
 function undo.release(fix)
-  local parent, waiting = base .. fix.name, base .. "waiting-children"
+  local parent = base .. fix.name
   if call("HGET", parent, "timestamp") ~= fix.stamp then return end
-  if not call("ZSCORE", waiting, fix.name) then
-    if not take_back(fix.name, fix.at) then return end
-    write("ZADD", waiting, fix.entries[1].score, fix.name)
-  end
+  local is_repaired = progress_since(fix.name, fix.at) == "repaired"
+  if not (is_repaired or call("ZSCORE", base .. "waiting-children", fix.name)) then return end
+  if is_repaired then wait_again(fix) end
   for _, child in ipairs(fix.details) do
-    if call("SISMEMBER", parent .. ":dependencies", child) == 0 then
-      write("SADD", parent .. ":dependencies", child)
-      write("HDEL", parent .. ":processed", child)
-      write("HDEL", parent .. ":failed", child)
+    if call("SISMEMBER", parent .. ":dependencies", child) == 0 then write("SADD", parent .. ":dependencies", child) end
+    for _, ended in ipairs({":processed", ":failed"}) do
+      if call("HEXISTS", parent .. ended, child) == 1 then write("HDEL", parent .. ended, child) end
     end
   end
-  return #writes > 0
+  return true
 end
 undo.collect = undo.release
 
 function undo.fail(fix)
-  if not call("ZSCORE", base .. "failed", fix.name) or not take_back(fix.name, fix.at) then return end
-  write("HDEL", base .. fix.name, "failedReason", "finishedOn")
-  return put_back(fix)
+  local progress = progress_since(fix.name, fix.at)
+  if progress ~= "repaired" then return progress end
+  if call("HGET", base .. fix.name, "finishedOn") ~= fix.at then return end  -- it was retried
+  local is_whole = true
+  for _, key in ipairs(fix.keys) do is_whole = put_key(key) and is_whole end
+  wait_again(fix, "failedReason", "finishedOn")
+  return is_whole
 end
 
 -- Details: the id of the job that was added.
 function undo.restart(fix)
-  local id = fix.details[1]
-  if not take_back(id, fix.at) then return end
-  write("DEL", base .. id)
-  if call("ZSCORE", base .. "repeat", fix.name) == id:match("%d+$") then
-    write("ZADD", base .. "repeat", fix.stamp, fix.name)
+  local id, due = fix.details[1], call("ZSCORE", base .. "repeat", fix.name)
+  if progress_since(id, fix.at) ~= "repaired" then
+    return tonumber(due) == tonumber(fix.stamp) and call("EXISTS", base .. id) == 0
   end
+  if due == id:match("%d+$") then write("ZADD", base .. "repeat", fix.stamp, fix.name) end
+  take_out(id)
+  write("DEL", base .. id)
   return true
 end
 
 -- Details: the beginning of the keys that the job had, and its timestamp.
 function undo.move(fix)
   local from, to = base .. fix.name, fix.details[1] .. fix.name
-  if call("HGET", from, "timestamp") ~= fix.details[2] or call("EXISTS", to, from .. ":lock") > 0 then return end
-  write("RENAME", from, to)
+  local is_back = call("HGET", to, "timestamp") == fix.details[2]
+  local is_moved = call("HGET", from, "timestamp") == fix.details[2]
+  if is_moved and call("EXISTS", to, from .. ":lock") == 0 then
+    write("RENAME", from, to)
+    local refusal = commit()  -- `put_key` reads what is there
+    if refusal then error(refusal, 0) end
+  elseif not is_back or call("HEXISTS", from, "timestamp") == 1 then
+    return
+  end
   for _, part in ipairs(parts_of(from)) do write("RENAMENX", from .. part, to .. part) end
-  for _, key in ipairs(fix.keys) do write_key(key) end
-  return true
+  return put_back(fix), is_moved
 end
 
-return each_case(function() return cursor < #ARGV end, function() return undo[action](take_fix()) end)
+return each_case(function() return cursor < #ARGV end, function()
+  local is_whole, has_committed = undo[action](take_fix())
+  return #writes > 0 or has_committed, is_whole and 1 or 0
+end)

@@ -4,6 +4,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain, groupby, islice
 
 from sturdis.bullmq.queues import Queue
+from sturdis.bullmq.text import escaped
 from sturdis.jobs import scripts
 from sturdis.jobs.export_format import FixLine, to_bytes
 from sturdis.jobs.restore.destination import REPLY_SECONDS, Destination
@@ -11,9 +12,22 @@ from sturdis.jobs.restore_file import queue_of
 from sturdis.queues.repair import cases_per_script
 from sturdis.redis import queues
 
+_WHY_NOT = dict.fromkeys(
+    ("drop", "forget", "move", "unlist", "unschedule"), "its keys were written since"
+)
 
-def undo(fixes: Iterable[FixLine], targets: Mapping[Queue, Destination]) -> int:
-    """Undo fixes in the given order, and return how many; one whose job has moved on is left.
+
+def undo(
+    fixes: Iterable[FixLine],
+    targets: Mapping[Queue, Destination],
+    failed: list[str] | None = None,
+) -> int:
+    """Undo fixes in the given order, and return how many; one that is not in effect is skipped.
+
+    Args:
+        fixes: The fixes.
+        targets: Where their queues are.
+        failed: Gets a line for people about each fix that could not be undone, or only in part.
 
     Raises:
         TargetError: `target.not_allowed`: the server refused it.
@@ -26,7 +40,12 @@ def undo(fixes: Iterable[FixLine], targets: Mapping[Queue, Destination]) -> int:
             size = 5 if is_large else cases_per_script(to.link, to.queue)
             while some := [*islice(same, size)]:
                 task = (action, *chain(*map(_arguments, some)))
-                undone += sum(scripts.run_cases(to.link, "undo", to.queue, to.release, *task))
+                flags = iter(scripts.run_cases(to.link, "undo", to.queue, to.release, *task))
+                for fix, has_written, is_whole in zip(some, flags, flags, strict=True):
+                    undone += has_written and is_whole
+                    if not is_whole and failed is not None:
+                        why = _WHY_NOT.get(action, "the job has run since, or is gone")
+                        failed.append(f"{action} of {escaped(fix.id)} in {to.queue}: {why}")
     return undone
 
 
@@ -37,4 +56,5 @@ def _arguments(fix: FixLine) -> Iterator[bytes | int | str]:
     yield from chain(*fix.entries)
     yield len(fix.keys)
     for key in fix.keys:
-        yield from (to_bytes(key.suffix), key.type, len(key.values), *map(to_bytes, key.values))
+        yield from (to_bytes(key.suffix), key.type, key.expires or "", len(key.values))
+        yield from map(to_bytes, key.values)

@@ -9,7 +9,7 @@ from sturdis.bullmq.problems import Kind
 from sturdis.bullmq.queues import Queue
 from sturdis.bullmq.schedulers import ScheduledJob, Scheduler, judge
 from sturdis.redis.client import Connection, ask, ask_each
-from sturdis.replies import Reply, count, strings, text
+from sturdis.replies import Command, Reply, count, strings, text
 
 GRACE_MS = 10_000
 """How long after its time a scheduler is first counted as dead."""
@@ -17,32 +17,43 @@ GRACE_MS = 10_000
 EVENTS = 500
 """Events in a page."""
 
+ENDS = 1_000
+"""Entries at each end of a list that are searched for a scheduler's job."""
+
 _FETCHED = (b"active", b"completed", b"failed")
 _JOB_FIELDS = ("timestamp", "delay", "processedOn", "finishedOn", "opts", "data")
+
+
+def events(link: Connection, queue: Queue, pages: int) -> Iterator[tuple[int, dict[bytes, bytes]]]:
+    """Yield time in ms and fields of a queue's events, the newest first; none if it is refused."""
+    end = b"+"
+    for _page in range(pages):
+        (reply,) = link.call_all([("XREVRANGE", queue.key("events"), end, "-", "COUNT", EVENTS)])
+        entries = reply if isinstance(reply, tuple) else ()
+        for entry in entries:
+            match entry:
+                case (bytes() as event, pairs) if event != end:  # pages overlap by one
+                    end = event
+                    yield count(event.partition(b"-")[0]), _mapping(pairs)
+        if len(entries) < EVENTS:
+            return
 
 
 class Runs:
     """Which scheduled jobs were fetched, by the newest events of a queue. Reads on first use."""
 
     def __init__(self, link: Connection, queue: Queue, pages: int = 2) -> None:
-        self._link, self._key, self._pages = link, queue.key("events"), pages
+        self._link, self._queue, self._pages = link, queue, pages
 
     @cached_property
     def _events(self) -> tuple[Mapping[bytes, bool], float]:
         """Whether each job that they name was fetched, and the time of the oldest in ms."""
         fetched: dict[bytes, bool] = {}
-        since_ms, end = math.inf, b"+"
-        for _page in range(self._pages):
-            (reply,) = self._link.call_all([("XREVRANGE", self._key, end, "-", "COUNT", EVENTS)])
-            entries = reply if isinstance(reply, tuple) else ()
-            for entry in entries:
-                match entry:
-                    case (bytes() as end, pairs):
-                        since_ms, fields = count(end.partition(b"-")[0]), _mapping(pairs)
-                        if (job := fields.get(b"jobId", b"")).startswith(layout.SCHEDULED):
-                            fetched[job] = fetched.get(job) or fields.get(b"event") in _FETCHED
-            if len(entries) < EVENTS:
-                break
+        since_ms = math.inf
+        for time_ms, fields in events(self._link, self._queue, self._pages):
+            since_ms = time_ms
+            if (job := fields.get(b"jobId", b"")).startswith(layout.SCHEDULED):
+                fetched[job] = fetched.get(job) or fields.get(b"event") in _FETCHED
         return fetched, since_ms
 
     def has_run(self, scheduler: Scheduler, ids: Sequence[bytes]) -> bool | None:
@@ -85,9 +96,19 @@ def read(
         if after.get(member) == due:
             scheduler = Scheduler.of(member, due, _mapping(template), release)
             job = next(filter(None, map(to_job, ids, fields)), None)
+            if job and job.is_finished and _is_pending(link, queue, job.id):
+                job = job.added_again()
             if not (job or scheduler.stores_limit):
                 scheduler = scheduler._replace(has_run=runs.has_run(scheduler, ids))
             yield scheduler, job
+
+
+def _is_pending(link: Connection, queue: Queue, job: bytes) -> bool:
+    """Return whether a job is to run, as far as the ends of the lists show."""
+    asked: list[Command] = [("ZSCORE", queue.key(part), job) for part in ("delayed", "prioritized")]
+    for part in ("wait", "paused", "active"):
+        asked += [("LPOS", queue.key(part), job, "RANK", end, "MAXLEN", ENDS) for end in (1, -1)]
+    return any(isinstance(reply, bytes | int) for reply in ask(link, asked))
 
 
 def read_jobs(link: Connection, queue: Queue, ids: Sequence[bytes]) -> list[ScheduledJob]:

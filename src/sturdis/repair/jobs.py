@@ -11,6 +11,7 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from sturdis.bullmq import keys as bullmq_keys
+from sturdis.bullmq import layout
 from sturdis.bullmq.keys import STATES, Numbers, is_marker
 from sturdis.bullmq.queues import DELAY_UNIT, SPARE_IDS
 from sturdis.repair.units import Words
@@ -71,10 +72,11 @@ def _states_from(
     name: bytes, db: int, words: Words, unit: Sequence[Words]
 ) -> Iterator[tuple[Job, JobLastSeen]]:
     if name in (b"DEL", b"UNLINK"):
+        deleted = set(words[1:])
         for key in words[1:]:
-            base, part = split(key)
-            if part not in PARTS:
-                yield Job(db, _intern(base), part), _GONE
+            of_job = layout.as_job_key(key)
+            if not (of_job and of_job.owner in deleted):  # the logs of a job are no second job
+                yield from ((job, _GONE) for job in _jobs_at(db, key))
         return
     base, part = split(words[1])
     if part in LISTS:
@@ -87,8 +89,15 @@ def _states_from(
             yield from (
                 (Job(db, base, one), JobLastSeen(part, score)) for score, one in _members(words)
             )
-    elif part not in PARTS and _sets_processed_on(words) and _locks(unit, words[1]):
-        yield Job(db, _intern(base), part), _IN_LIST[b"active"]
+    elif _sets_processed_on(words) and _locks(unit, words[1]):
+        yield from ((job, _IN_LIST[b"active"]) for job in _jobs_at(db, words[1]))
+
+
+def _jobs_at(db: int, key: bytes) -> Iterator[Job]:
+    """Yield each job that could have its hash at a key; ids, like prefixes, may contain colons."""
+    for base, suffix in layout.readings(key):
+        if suffix not in bullmq_keys.RESERVED:
+            yield Job(db, _intern(base), suffix)
 
 
 @lru_cache(maxsize=1 << 12)

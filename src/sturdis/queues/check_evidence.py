@@ -1,0 +1,93 @@
+"""Reads the evidence that keys in no state were a job's; docs/decisions/queues.md#evidence."""
+
+from collections.abc import Iterator, Sequence
+
+from sturdis.bullmq import invariants, layout
+from sturdis.bullmq.invariants import JobFacts
+from sturdis.queues.check_states import CheckedQueue
+from sturdis.redis import schedulers
+from sturdis.redis.client import ask, ask_each
+from sturdis.replies import Command, count, strings
+
+EVENT_PAGES = 40
+"""Twice the 10,000 events that BullMQ keeps by default."""
+
+_FIRST_MEMBER: dict[str, Command] = {
+    "hash": ("HRANDFIELD", 1),
+    "set": ("SRANDMEMBER", 1),
+    "zset": ("ZRANGE", 0, 0),
+}
+
+
+def weigh(checked: CheckedQueue, jobs: dict[bytes, JobFacts]) -> None:
+    """Add to the facts of apparent leaks what speaks against deleting them."""
+    ids = [job for job, facts in jobs.items() if invariants.judge_job(facts) in invariants.LEAKS]
+    if not ids:
+        return
+    proven = known_ids(checked, ids)
+    proven.update(_self_named(checked, [job for job in ids if jobs[job].is_job]))
+    foreign = {*_with_foreign_keys(checked, ids)}
+    for job in ids:
+        jobs[job] = jobs[job]._replace(
+            is_unproven=job not in proven, has_foreign_keys=job in foreign
+        )
+
+
+def known_ids(checked: CheckedQueue, ids: Sequence[bytes]) -> set[bytes]:
+    """Return the ids that the queue's events, counter or schedulers show to have been jobs."""
+    last_unnamed = _read_events(checked)
+    known = checked.index.named(checked.queue, ids)
+    known.update(job for job in ids if invariants.is_counted(job, last_unnamed))
+    runs = {job: owner for job in ids if (owner := layout.scheduler_of(job))}
+    asked = [("ZSCORE", checked.queue.key("repeat"), owner) for owner in runs.values()]
+    for job, due in zip(runs, ask(checked.link, asked), strict=True):
+        if isinstance(due, bytes):
+            known.add(job)
+    return known
+
+
+def _read_events(checked: CheckedQueue) -> int:
+    """Index the names in the events, once; return the last counter value from before them.
+
+    Every add raises the counter, also one with a custom id. So a later number was an id only if
+    an event names it.
+    """
+    if checked.counter_before_events is None:
+        adds = 0
+        for _time_ms, event in schedulers.events(checked.link, checked.queue, EVENT_PAGES):
+            adds += event.get(b"event") == b"added"
+            names = [event[b"jobId"]] if b"jobId" in event else []
+            if name := event.get(b"deduplicationId") or event.get(b"debounceId"):
+                names.append(b"de:" + name)
+            checked.index.add_named(checked.queue, names)
+        (counter,) = ask(checked.link, [("GET", checked.queue.key("id"))])
+        checked.counter_before_events = count(counter) - adds
+    return checked.counter_before_events
+
+
+def _self_named(checked: CheckedQueue, ids: Sequence[bytes]) -> Iterator[bytes]:
+    """Yield the whole jobs that are stored under their own id, unlike a copy of one."""
+    replies = ask(checked.link, [("HGET", checked.queue.key(job), "opts") for job in ids])
+    for job, options in zip(ids, replies, strict=True):
+        if isinstance(options, bytes) and invariants.is_own_id(job, options):
+            yield job
+
+
+def _with_foreign_keys(checked: CheckedQueue, ids: Sequence[bytes]) -> Iterator[bytes]:
+    """Yield the ids of which a key has an expiry, or content that no flow has written."""
+    link, key = checked.link, checked.queue.key
+    parts = {b":" + name.encode(): kind for name, kind in layout.JOB_PARTS.items()}
+    batches = ([("PTTL", key(job + end)) for end in (b"", *parts)] for job in ids)
+    flow_keys: list[tuple[bytes, Command]] = []
+    for job, (own, *others) in zip(ids, ask_each(link, batches), strict=True):
+        if any(isinstance(left, int) and left >= 0 for left in (own, *others)):
+            yield job
+            continue
+        for (end, kind), left in zip(parts.items(), others, strict=True):
+            if left == -1 and kind in _FIRST_MEMBER:
+                verb, *rest = _FIRST_MEMBER[kind]
+                flow_keys.append((job, (verb, key(job + end), *rest)))
+    replies = ask(link, [command for _job, command in flow_keys])
+    for (job, _command), members in zip(flow_keys, replies, strict=True):
+        if not all(map(layout.may_be_job_key, strings(members))):
+            yield job
