@@ -99,6 +99,8 @@ def test_what_can_be_asked_for_beside_the_defaults_drifts_no_more(controllers, c
 def test_verify_finds_nothing_wrong_with_what_argo_cd_deployed(environment, environments):
     one = environments[environment]
     assert one.deployed.verify(*one.chosen).not_passed == {"access": "warn"}
+    if environment == "prod":
+        assert one.deployed.verify().not_passed == {"access": "warn"}
 
 
 def test_apply_leaves_what_argo_cd_keeps_to_git(base):

@@ -290,3 +290,11 @@ def test_a_network_policy_is_part_of_what_is_compared():
 def test_a_claim_without_a_status_is_told_of_and_not_a_crash():
     bare = {key: value for key, value in CLAIM_SEEN.items() if key != "status"}
     assert finding(seen(claim=bare), "cluster.claim").verdict is Verdict.FAIL
+
+
+def test_what_argo_cd_keeps_is_mended_in_git():
+    (ref,) = (one for one in LIVE if one.kind.kind == "StatefulSet")
+    kept = changed(LIVE[ref], lambda it: it["spec"].update(replicas=3))
+    kept["metadata"]["managedFields"] = [{"manager": "argocd-controller", "operation": "Apply"}]
+    do = finding(seen(live=LIVE | {ref: kept}), "cluster.drift").do
+    assert do == "sturdis render -o DIR    and commit the result"

@@ -79,4 +79,5 @@ def _finding(row: Check, spec: Spec, facts: ServerFacts) -> Finding:
     except UndecidedError as undecided:
         result = undecided.judgement
     why, problem = result.why or row.why, result.problem or row.problem
-    return Finding(row.id, row.promise, result.seen, result.verdict, why, result.do, problem)
+    do = cluster.by_git(result.do, spec, facts)
+    return Finding(row.id, row.promise, result.seen, result.verdict, why, do, problem)

@@ -1,6 +1,7 @@
 """Checks on the deployment's objects in a cluster: pod, claim, Service and monitoring."""
 
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from sturdis import manifests, units
@@ -173,7 +174,21 @@ def _drift(_spec: Spec, facts: ServerFacts) -> Judgement:
     if hidden:
         return unknown("; ".join(hidden), "get permission to read them, then run this again")
     skipped = f"; not compared: {'; '.join(left_out)}" if left_out else ""
-    return passed(f"{len(cluster.wanted) - len(left_out)} objects match the spec{skipped}")
+    which = f" for {cluster.commands.environment}" if cluster.commands.environment else ""
+    return passed(f"{len(cluster.wanted) - len(left_out)} objects match the spec{which}{skipped}")
+
+
+def by_git(do: str, spec: Spec, facts: ServerFacts) -> str:
+    """Return advice with `render` for `apply`, which refuses what Argo CD or Flux keeps."""
+    if facts.cluster is None:
+        return do
+    live = facts.cluster.live.get(Ref(STATEFUL_SET, spec.name, spec.namespace))
+    if not isinstance(live, dict) or not owners.git_keeper(live, ()):
+        return do
+    commands = facts.cluster.commands
+    # The tree has all environments.
+    render = replace(commands, environment=None).sturdis("render", "-o", "DIR")
+    return do.replace(commands.sturdis("apply"), f"{render}    and commit the result")
 
 
 def _is_ours(namespace: Manifest) -> bool:

@@ -1,0 +1,82 @@
+"""Finds the environment of a deployment that Argo CD or Flux keeps: docs/spec.md#environments."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+
+from msgspec import structs
+
+from sturdis import manifests
+from sturdis.errors import ClusterError, SpecError
+from sturdis.kubernetes import owners
+from sturdis.kubernetes.api import Cluster, connect
+from sturdis.manifests import STATEFUL_SET, Manifest, Ref, ref_of
+from sturdis.render import objects
+from sturdis.spec import Spec
+from sturdis.spec.file import SpecFile
+from sturdis.spec.load import load_spec, load_spec_file
+from sturdis.target import ClusterRequest
+
+
+@contextmanager
+def connect_as_deployed(
+    request: ClusterRequest, spec: Spec | None
+) -> Iterator[tuple[Cluster, Spec]]:
+    """Do as `connect`; if no environment was chosen, take the one that is deployed from Git.
+
+    Raises:
+        SturdisError: As for `connect` and `load_spec`.
+    """
+    base = spec or load_spec()
+    with connect(request, base) as (cluster, promised):
+        live = None if request.commands.environment else _kept_in_git(cluster, promised)
+        file = live and _file_of(base, request.commands.spec_file)
+        environment = closest(file, live) if file and live else None
+        if not file or environment is None:
+            yield cluster, promised
+            return
+    chosen = replace(request, commands=replace(request.commands, environment=environment))
+    with connect(chosen, file.deployment(environment).spec) as connected:
+        yield connected
+
+
+def closest(file: SpecFile, live: Manifest) -> str | None:
+    """Return the environment whose StatefulSet differs least from the live one; None: the base.
+
+    Among equals it is `gitops.environment`, which the rendered Application deploys, then the base.
+    """
+    ref = ref_of(live)
+    preferred = [name for name in file.environments if name == file.base.spec.gitops.environment]
+    differences: dict[str | None, int] = {}
+    for name in (*preferred, None, *file.environments):
+        spec = structs.replace(file.deployment(name).spec, namespace=ref.namespace)
+        try:
+            (wanted,) = (one for one in objects.place(spec).wanted if ref_of(one) == ref)
+        except SpecError:  # what cannot be rendered was not deployed
+            continue
+        differences[name] = len([*manifests.drift(wanted, live)])
+    return min(differences, key=differences.__getitem__, default=None)
+
+
+def _kept_in_git(cluster: Cluster, spec: Spec) -> Manifest | None:
+    """Return the StatefulSet if it comes from Git; a Helm release records its own environment."""
+    try:
+        live = cluster.get(Ref(STATEFUL_SET, spec.name, spec.namespace))
+    except ClusterError as error:
+        if error.code != "cluster.forbidden":
+            raise
+        return None
+    return live if live and owners.git_keeper(live, ()) and not owners.helm_release(live) else None
+
+
+def _file_of(base: Spec, typed: str | None) -> SpecFile | None:
+    """Return the file whose base is this spec; None: it came from a program, or from a pipe."""
+    path = None if typed is None else Path(typed)
+    if path is not None and not path.is_file():
+        return None
+    try:
+        file = load_spec_file(path)
+    except SpecError:  # then `base` is not from there
+        return None
+    return file if file.base.spec == base else None
