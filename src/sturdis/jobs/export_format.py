@@ -276,7 +276,7 @@ def _defect(line: Line) -> str:
 def _fix_defect(fix: FixLine) -> str:
     if fix.action not in _DETAILS or len(fix.details) < _DETAILS[fix.action]:
         return "its `action` is unknown, or lacks `details`"
-    if fix.action in ("collect", "release") and not fix.entries:
+    if fix.action in ("collect", "fail", "release") and not fix.entries:
         return "it lacks `entries`"
     for part, score in fix.entries:
         is_scored = part in (*SCORED, "repeat") and _SCORE.fullmatch(score)

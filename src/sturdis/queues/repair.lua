@@ -1,8 +1,6 @@
 -- Applies fixes of one action. Each checks its condition again, so a job that has moved is left alone.
 -- ARGV, after what queue.lua takes: the action; the time of the repair in ms; then for each case its
 -- name, its stamp, the number of its details, and these. Returns what `each_case` does.
--- A server may refuse any command, as Dragonfly does when it is full. So each fix adds before it removes,
--- changes a job's state by two commands in a row, and leaves markers and events to the end.
 local action, now, cursor = ARGV[3], ARGV[4], 4
 local fixes = {}
 
@@ -62,26 +60,38 @@ local function announce_delayed(id, due)
   tell("delayed", "jobId", id, "delay", string.format("%.0f", due))
 end
 
--- Makes a job runnable from a time on, and takes it out of the sorted set `from`, if any. Before
+local function mark(id)
+  write("HSET", base .. id, "repairedOn", now)
+  undo_by("HDEL", base .. id, "repairedOn")
+end
+
+local function enter(part, score, id)
+  write("ZADD", base .. part, string.format("%.0f", score), id)
+  undo_by("ZREM", base .. part, id)
+end
+
+-- Makes a job runnable from a time on; `leave` takes it out of the state that it has, if any. Before
 -- BullMQ 4 it waits in the list without its priority.
-local function enqueue(id, due, from)
+local function enqueue(id, due, leave)
   if settings[1] and release == 0 and call("EXISTS", base .. "paused", base .. "wait") == 0 then
     error("PAUSED and it is not known by which release of BullMQ", 0)
   end
-  write("HSET", base .. id, "repairedOn", now)
+  mark(id)
   local list, is_open = waiting_list()
   local is_due = due <= tonumber(now)
   local priority = release > 3 and tonumber(call("HGET", base .. id, "priority")) or 0
   if not is_due then
-    write("ZADD", base .. "delayed", string.format("%.0f", due * 0x1000), id)
+    enter("delayed", due * 0x1000, id)
   elseif priority > 0 then
     local count = (tonumber(call("GET", base .. "pc")) or 0) + 1
     write("INCR", base .. "pc")
-    write("ZADD", base .. "prioritized", string.format("%.0f", priority * 0x100000000 + count % 0x100000000), id)
+    enter("prioritized", priority * 0x100000000 + count % 0x100000000, id)
   else
     write("LPUSH", list, id)
+    undo_by("LPOP", list)
   end
-  if from then write("ZREM", base .. from, id) end
+  if leave then leave() end
+  decides()
   if not is_due then return announce_delayed(id, due) end
   if is_open then wake(priority > 0 and call("LLEN", list) == 0) end
   tell("waiting", "jobId", id)
@@ -103,8 +113,8 @@ end
 function fixes.requeue(id, stamp)
   if not is_unchanged(id, stamp) or has_state(id) then return end
   if call("SCARD", base .. id .. ":dependencies") > 0 then
-    write("HSET", base .. id, "repairedOn", now)
-    write("ZADD", base .. "waiting-children", now, id)
+    mark(id)
+    enter("waiting-children", now, id)
   else
     local added, wait_ms = unpack(call("HMGET", base .. id, "timestamp", "delay"))
     enqueue(id, (tonumber(added) or 0) + (tonumber(wait_ms) or 0))
@@ -201,18 +211,32 @@ end
 
 -- Ends the wait for these children, and runs the parent once none is left. Details: the children.
 local function stop_waiting(id, stamp, children, only)
-  local parent, ended = base .. id, 0
+  local parent, ended = base .. id, {}
   if not is_waiting(id, stamp) then return end
   for _, child in ipairs(children) do
     local fate, value = fate_of(child, parent)
     if fate and fate == (only or fate) then
-      if value then write("HSET", parent .. (fate == "failed" and ":failed" or ":processed"), child, value) end
-      write("SREM", parent .. ":dependencies", child)
-      ended = ended + 1
+      ended[#ended + 1] = child
+      if value then
+        local results = parent .. (fate == "failed" and ":failed" or ":processed")
+        write("HSET", results, child, value)
+        undo_by("HDEL", results, child)
+      end
     end
   end
-  if call("SCARD", parent .. ":dependencies") > ended or only and ended == 0 then return ended > 0 end
-  enqueue(id, now + (tonumber(call("HGET", parent, "delay")) or 0), "waiting-children")
+  local function forget_ended()
+    if #ended == 0 then return end
+    write("SREM", parent .. ":dependencies", unpack(ended))
+    undo_by("SADD", parent .. ":dependencies", unpack(ended))
+  end
+  if call("SCARD", parent .. ":dependencies") > #ended or only and #ended == 0 then
+    forget_ended()
+    return #ended > 0
+  end
+  enqueue(id, now + (tonumber(call("HGET", parent, "delay")) or 0), function()
+    forget_ended()
+    write("ZREM", base .. "waiting-children", id)
+  end)
   return true
 end
 
@@ -230,8 +254,10 @@ function fixes.fail(id, stamp, children)
   end
   if not reason then return end
   write("HSET", parent, "failedReason", reason, "finishedOn", now, "repairedOn", now)
-  write("ZADD", base .. "failed", now, id)
+  undo_by("HDEL", parent, "failedReason", "finishedOn", "repairedOn")
+  enter("failed", now, id)
   write("ZREM", base .. "waiting-children", id)
+  decides()
   end_deduplication(id)
   tell("failed", "jobId", id, "failedReason", reason, "prev", "waiting-children")
   return true
@@ -265,6 +291,7 @@ end
 function fixes.unschedule(scheduler, due, ids)
   if not is_dead(scheduler, due, ids) then return end
   write("ZREM", base .. "repeat", scheduler)
+  undo_by("ZADD", base .. "repeat", due, scheduler)
   write("DEL", base .. "repeat:" .. scheduler)
   return true
 end
@@ -274,8 +301,10 @@ function fixes.restart(scheduler, due, details)
   local id, next_ms = details[1], details[1]:match("%d+$")
   if not is_dead(scheduler, due, {details[2]}) or call("EXISTS", base .. id) == 1 then return end
   write("HSET", base .. id, "repairedOn", now, unpack(details, 3))
-  write("ZADD", base .. "delayed", string.format("%.0f", next_ms * 0x1000), id)
+  undo_by("DEL", base .. id)
+  enter("delayed", next_ms * 0x1000, id)
   write("ZADD", base .. "repeat", next_ms, scheduler)
+  decides()
   announce_delayed(id, tonumber(next_ms))
   return true
 end
@@ -301,7 +330,8 @@ function fixes.delete(_, stamp, suffixes)
     or call("EXISTS", base .. "stalled-check") == 1 then
     return
   end
-  for _, suffix in ipairs(suffixes) do write("UNLINK", base .. suffix) end
+  for index, suffix in ipairs(suffixes) do suffixes[index] = base .. suffix end
+  if #suffixes > 0 then write("UNLINK", unpack(suffixes)) end  -- at once, so no job loses only a part
   return true
 end
 

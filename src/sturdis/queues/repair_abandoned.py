@@ -15,6 +15,7 @@ from sturdis.redis.client import Link, ask, ask_each, steps
 from sturdis.replies import text
 
 AT_ONCE = 200
+"""Keys in a page of the scan; with the parts of their jobs, they are deleted together."""
 
 
 def export_path(repair_export: Path | None, number: int) -> Path | None:

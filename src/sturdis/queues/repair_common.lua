@@ -28,6 +28,28 @@ local function parts_of(job)
   return found
 end
 
+-- A script is not rolled back, and a server may refuse any command, as Dragonfly does when it is full. So
+-- a case adds before it removes, and its writes say how to take them back, up to one that `decides` it.
+local function undo_by(...) writes[#writes].undo = {...} end
+local function decides() writes[#writes].decides = true end
+
+-- Does what was collected, as `commit`. Returns the error, if any.
+local function commit_case()
+  local collected = writes
+  writes = {}
+  local failure = missing_rights(collected)
+  if failure then return failure end
+  local undoing = {}
+  for _, one in ipairs(collected) do
+    local reply = redis.pcall(unpack(one))
+    if type(reply) == "table" and reply.err then
+      for at = #undoing, 1, -1 do redis.pcall(unpack(undoing[at])) end
+      return reply.err
+    end
+    if one.decides then undoing = {} else undoing[#undoing + 1] = one.undo end
+  end
+end
+
 -- Runs `apply` for each case, and commits each before the next is read. Returns 1 or 0 for each case
 -- that was tried, followed by the second result of `apply` if it has one; then the error that ended it
 -- early, if any.
@@ -37,7 +59,7 @@ local function each_case(has_more, apply)
     while has_more() do
       local is_applied, more = apply()
       if not is_applied then writes = {} end
-      local refusal = commit()
+      local refusal = commit_case()
       if refusal then return refusal end
       outcomes[#outcomes + 1] = is_applied and 1 or 0
       outcomes[#outcomes + 1] = more

@@ -1,5 +1,5 @@
 -- Undoes fixes of one action, unless the job has run or its id has been used since. A fix may have been
--- made in part or not at all, so each undo looks at what is there. It adds before it removes, as repair.lua.
+-- made in part or not at all, so each undo looks at what is there.
 -- ARGV, after the action: for each fix its name, its stamp and the time of the repair; the number of its
 -- details, and these; the number of its entries, and for each the state and the score; the number of its
 -- keys, and for each the suffix, the type, the expiry, the number of strings, and these.
@@ -54,7 +54,7 @@ end
 
 -- Puts back what a key lacks, and overwrites nothing. Returns whether it then has all that was saved.
 local function put_key(key)
-  local kind, is_whole = call("TYPE", key.name).ok, true
+  local kind, is_whole, first = call("TYPE", key.name).ok, true, #writes + 1
   if kind ~= "none" and kind ~= key.kind then return false end
   if key.kind == "string" then
     if kind == "string" then return call("GET", key.name) == key.values[1] end
@@ -64,6 +64,7 @@ local function put_key(key)
   else
     is_whole = merge(key, kind ~= "none")
   end
+  if kind == "none" then writes[first].undo = {"DEL", key.name} end
   if key.expires ~= "" and is_whole and call("PTTL", key.name) < 0 then write("PEXPIREAT", key.name, key.expires) end
   return is_whole
 end
@@ -98,13 +99,18 @@ end
 local function take_out(id, kept)
   local is_found = false
   for _, part in ipairs(SORTED) do
-    if part ~= "completed" and call("ZSCORE", base .. part, id) then
-      is_found = true
-      if part ~= kept then write("ZREM", base .. part, id) end
+    local score = part ~= "completed" and call("ZSCORE", base .. part, id)
+    if score and part ~= kept then
+      write("ZREM", base .. part, id)
+      undo_by("ZADD", base .. part, score, id)
     end
+    is_found = is_found or score
   end
   local list = waiting_list()
-  if (kept or not is_found) and call("LPOS", list, id) then write("LREM", list, 1, id) end
+  if (kept or not is_found) and call("LPOS", list, id) then
+    write("LREM", list, 1, id)
+    undo_by("LPUSH", list, id)
+  end
 end
 
 -- Each returns whether all is as before the fix, once its writes are made.
@@ -138,11 +144,12 @@ function undo.relist(fix)
   return true
 end
 
--- Returns a parent to waiting-children, and deletes these fields of it.
-local function wait_again(fix, ...)
-  write("ZADD", base .. "waiting-children", fix.entries[1].score, fix.name)
+local function wait_again(fix)
+  if not call("ZSCORE", base .. "waiting-children", fix.name) then
+    write("ZADD", base .. "waiting-children", fix.entries[1].score, fix.name)
+    undo_by("ZREM", base .. "waiting-children", fix.name)
+  end
   take_out(fix.name, "waiting-children")
-  write("HDEL", base .. fix.name, "repairedOn", ...)
 end
 
 -- Details: the children that the parent no longer waits for.
@@ -151,13 +158,23 @@ function undo.release(fix)
   if call("HGET", parent, "timestamp") ~= fix.stamp then return end
   local is_repaired = progress_since(fix.name, fix.at) == "repaired"
   if not (is_repaired or call("ZSCORE", base .. "waiting-children", fix.name)) then return end
-  if is_repaired then wait_again(fix) end
   for _, child in ipairs(fix.details) do
-    if call("SISMEMBER", parent .. ":dependencies", child) == 0 then write("SADD", parent .. ":dependencies", child) end
-    for _, ended in ipairs({":processed", ":failed"}) do
-      if call("HEXISTS", parent .. ended, child) == 1 then write("HDEL", parent .. ended, child) end
+    if call("SISMEMBER", parent .. ":dependencies", child) == 0 then
+      write("SADD", parent .. ":dependencies", child)
+      undo_by("SREM", parent .. ":dependencies", child)
     end
   end
+  if is_repaired then wait_again(fix) end
+  for _, child in ipairs(fix.details) do
+    for _, ended in ipairs({parent .. ":processed", parent .. ":failed"}) do
+      local result = call("HGET", ended, child)
+      if result then
+        write("HDEL", ended, child)
+        undo_by("HSET", ended, child, result)
+      end
+    end
+  end
+  if is_repaired then write("HDEL", parent, "repairedOn") end
   return true
 end
 undo.collect = undo.release
@@ -168,7 +185,8 @@ function undo.fail(fix)
   if call("HGET", base .. fix.name, "finishedOn") ~= fix.at then return end  -- it was retried
   local is_whole = true
   for _, key in ipairs(fix.keys) do is_whole = put_key(key) and is_whole end
-  wait_again(fix, "failedReason", "finishedOn")
+  wait_again(fix)
+  write("HDEL", base .. fix.name, "repairedOn", "failedReason", "finishedOn")
   return is_whole
 end
 
@@ -178,7 +196,10 @@ function undo.restart(fix)
   if progress_since(id, fix.at) ~= "repaired" then
     return tonumber(due) == tonumber(fix.stamp) and call("EXISTS", base .. id) == 0
   end
-  if due == id:match("%d+$") then write("ZADD", base .. "repeat", fix.stamp, fix.name) end
+  if due == id:match("%d+$") then
+    write("ZADD", base .. "repeat", fix.stamp, fix.name)
+    undo_by("ZADD", base .. "repeat", due, fix.name)
+  end
   take_out(id)
   write("DEL", base .. id)
   return true
@@ -191,7 +212,7 @@ function undo.move(fix)
   local is_moved = call("HGET", from, "timestamp") == fix.details[2]
   if is_moved and call("EXISTS", to, from .. ":lock") == 0 then
     write("RENAME", from, to)
-    local refusal = commit()  -- `put_key` reads what is there
+    local refusal = commit_case()  -- `put_key` reads what is there
     if refusal then error(refusal, 0) end
   elseif not is_back or call("HEXISTS", from, "timestamp") == 1 then
     return

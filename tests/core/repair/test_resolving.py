@@ -2,7 +2,7 @@ import pytest
 
 from sturdis.bullmq.keys import Numbers
 from sturdis.bullmq.queues import SPARE_IDS
-from sturdis.repair import plan
+from sturdis.repair import jobs, plan
 from sturdis.repair.jobs import (
     HASH_FIELDS,
     REMOVED,
@@ -158,3 +158,12 @@ def test_a_jobs_hash_speaks_for_its_state(fields, options, state):
 
 def test_a_job_that_was_in_no_state_before_the_damage_is_left_alone():
     assert commands(resolved(queue(hashes="a"), before=queue(hashes="a")))[:-1] == []
+
+
+@pytest.mark.parametrize("job_id", [b"7", b"repeat:tick:1700000000000", b"order:7:wait"])
+def test_commands_tell_of_a_job_whatever_its_id(job_id):
+    key, job = BASE + b":" + job_id, Job(0, BASE, job_id)
+    fetched = [(b"SET", key + b":lock", b"token"), (b"HSET", key, b"processedOn", b"5")]
+    assert dict(jobs.told(0, fetched))[job].state == b"active"
+    deleted = dict(jobs.told(0, [(b"DEL", key, key + b":logs", BASE + b":meta")]))
+    assert {one: last.state for one, last in deleted.items() if one.base == BASE} == {job: b""}
