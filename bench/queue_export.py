@@ -1,6 +1,6 @@
 """The rows of `make bench ARGS=queues` for `queues export` and `queues restore`.
 
-`python -m bench.queue_export 3000 30000` measures them alone, at other sizes.
+`python -m bench.queue_export 3000 30000` measures whole exports alone, at other sizes.
 """
 
 import contextlib
@@ -61,9 +61,9 @@ def exporting(server: Server, folder: Path, size: int) -> tuple[bool, float, flo
         export(link, folder / f"again-{size}")
         kept &= queues.longest_step(f"export of {size:,}", link)
     server.call("FLUSHALL")
-    _ms, restoring = client_cost(server, *sturdis, "restore", file, "--yes", target)
+    _ms, restore_memory = client_cost(server, *sturdis, "restore", file, "--yes", target)
     assert server.call("LLEN", queues.QUEUE.key("wait")) == size
-    return kept, memory, restoring
+    return kept, memory, restore_memory
 
 
 def restoring_tenth(server: Server, folder: Path, size: int) -> tuple[bool, float]:
@@ -87,18 +87,19 @@ def restoring_tenth(server: Server, folder: Path, size: int) -> tuple[bool, floa
     return kept, cost
 
 
-def run(sizes: Sequence[int]) -> bool:
-    """Measure and print; tell whether all limits are kept."""
-    with (
-        tempfile.TemporaryDirectory() as name,
-        start_server(Path(name, "data"), "--save", "", "--appendonly", "no") as server,
-    ):
-        restored = [restoring_tenth(server, Path(name), size) for size in sizes]
-        exported = [exporting(server, Path(name), size) for size in sizes]
-    kept = all(one[0] for one in (*restored, *exported))
+def restoring(server: Server, folder: Path, sizes: Sequence[int]) -> bool:
+    """Measure the undo of `remove`; tell whether all limits are kept."""
+    restored = [restoring_tenth(server, folder, size) for size in sizes]
     small, large = 1000 * restored[0][1], 1000 * restored[-1][1]
     growth = f"restore: server CPU for each job, large over small ({large:.0f} / {small:.0f} µs)"
-    kept &= at_most(growth, large / small, 1.5, "x")
+    return all([at_most(growth, large / small, 1.5, "x"), *(one[0] for one in restored)])
+
+
+def run(sizes: Sequence[int]) -> bool:
+    """Measure whole exports, and print; tell whether all limits are kept."""
+    with tempfile.TemporaryDirectory() as name, start_server(Path(name, "data")) as server:
+        exported = [exporting(server, Path(name), size) for size in sizes]
+    kept = all(one[0] for one in exported)
     for column, task in ((1, "export"), (2, "restore")):
         small, large = exported[0][column], exported[-1][column]
         growth = f"{task}: peak memory, large over small ({large:.0f} MB / {small:.0f} MB)"

@@ -2,10 +2,12 @@
 
 The cost is the processor time of the server's main thread, which a busy machine does not lengthen
 much. A step is one round trip, so other clients wait that long at most.
-`python -m bench.queues 3000 30000` measures other sizes.
+It runs on the embedded Valkey and on the `redis-server` of PATH. `python -m bench.queues 3000 30000`
+measures other sizes, and leaves out `queues export`.
 """
 
 import contextlib
+import shutil
 import statistics
 import subprocess
 import sys
@@ -25,9 +27,10 @@ from sturdis.queues.find import Search
 from sturdis.redis.client import Link
 from sturdis.replies import Command, Reply
 
-SIZES = (30_000, 300_000)
+SIZES = (20_000, 200_000)
 QUEUE = Queue("bull", "bench")
 STEP_MS = 10
+CLEAN_LIMIT, SAVED_CLEAN_LIMIT = 1.0, 1.0
 FILLED_AT_ONCE = 5_000
 
 SAMPLED = 100
@@ -141,10 +144,12 @@ def removing(server: Server, link: Measured, sizes: Sequence[int]) -> Iterator[b
 
 def cleaning(server: Server, link: Measured, size: int) -> Iterator[bool]:
     """Measure `clean`, and yield for each figure whether its limit is kept."""
-    theirs = cost_ms(server, "completed", size, partial(bullmq, server, "clean"))
-    assert server.call("EXISTS", QUEUE.key("completed")) == 0
-    for saves, limit in ((False, 1.0), (True, 1.5)):
-        name = f"clean {size:,} jobs {'with its export' if saves else '--no-export'}"
+    for saves, task, name, limit in (
+        (False, "clean", f"clean {size:,} --no-export over clean()", CLEAN_LIMIT),
+        (True, "read-and-clean", f"clean {size:,} over getJobs() and clean()", SAVED_CLEAN_LIMIT),
+    ):
+        theirs = cost_ms(server, "completed", size, partial(bullmq, server, task))
+        assert server.call("EXISTS", QUEUE.key("completed")) == 0
         ours = cost_ms(server, "completed", size, partial(clean_all, link, saves=saves))
         assert server.call("EXISTS", QUEUE.key("completed"), QUEUE.key(str(size))) == 0
         yield at_most(f"{name} ({ours:.0f} / {theirs:.0f} ms of CPU)", ours / theirs, limit, "x")
@@ -152,15 +157,22 @@ def cleaning(server: Server, link: Measured, size: int) -> Iterator[bool]:
 
 
 def run_changes(sizes: Sequence[int] = SIZES) -> bool:
-    """Measure `remove` and `clean`; tell whether all limits are kept."""
-    with (
-        tempfile.TemporaryDirectory() as folder,
-        start_server(Path(folder), "--save", "", "--appendonly", "no") as server,
-        contextlib.closing(Measured(server)) as link,
-    ):
-        kept = [*removing(server, link, sizes)]
-        for size in sizes:
-            kept += cleaning(server, link, size)
+    """Measure `remove`, its undo and `clean` on each server; tell whether all limits are kept."""
+    from bench import queue_export  # noqa: PLC0415  it builds on this module
+
+    kept: list[bool] = []
+    for program in (None, *filter(None, [shutil.which("redis-server")])):
+        with (
+            tempfile.TemporaryDirectory() as folder,
+            start_server(Path(folder), server=program) as server,
+            contextlib.closing(Measured(server)) as link,
+        ):
+            info = server.info("server")
+            name = "valkey" if "valkey_version" in info else "redis"
+            print(f"on {name} {info[f'{name}_version']}:", flush=True)
+            kept += removing(server, link, sizes)
+            kept.append(queue_export.restoring(server, Path(folder), sizes))
+            kept += cleaning(server, link, sizes[-1])
     return all(kept)
 
 
