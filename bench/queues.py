@@ -2,8 +2,8 @@
 
 The cost is the processor time of the server's main thread, which a busy machine does not lengthen
 much. A step is one round trip, so other clients wait that long at most.
-It runs on the embedded Valkey and on the `redis-server` of PATH. `python -m bench.queues 3000 30000`
-measures other sizes, and leaves out `queues export`.
+It runs on the embedded Valkey and on the `redis-server` of PATH.
+`python -m bench.queues 3000 30000` measures other sizes, and leaves out `queues export`.
 """
 
 import contextlib

@@ -41,7 +41,7 @@ def test_any_key_may_be_of_several_queues():
 def replies(**seen: Reply) -> list[Reply]:
     """Give the replies to the questions about a queue that has nothing but what is named."""
     nothing: dict[str, Reply] = {
-        "meta": (None,) * 4, "paused_by_bull": 0, "limited": 0, "due": 0, "first": (),
+        "meta": (None,) * 4, "paused_by_bull": None, "limited": None, "due": 0, "first": (),
         "counter": None, "events": 0, "active": 0, "completed": 0, "delayed": 0,
         "failed": 0, "paused": 0, "prioritized": 0, "waiting": 0, "waiting_children": 0,
         "wait_end": (), "paused_end": (),
@@ -82,7 +82,7 @@ def test_what_wakes_workers_is_no_job():
 
 
 def test_what_older_versions_left_is_named():
-    seen = looked_at(paused=2, paused_by_bull=1, paused_end=(b"2", b"1"))
+    seen = looked_at(paused=2, paused_by_bull=b"1", paused_end=(b"2", b"1"))
     assert seen.is_paused
     assert seen.next_jobs == ("1",)
     assert seen.older == (

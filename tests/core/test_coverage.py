@@ -17,7 +17,7 @@ from sturdis.redis.search import keys_a_step
 
 SOURCE = Path(sturdis.__file__).parent
 
-WITHOUT_COVERAGE = {"find_queues", "find_names", "named_queues"}
+WITHOUT_COVERAGE = {"named_queues"}
 """Searches of redis/queues.py that see one database of one node."""
 
 
@@ -44,7 +44,7 @@ def test_no_verb_searches_without_coverage():
         if (names := searches_without_coverage(path))
     }
     # The exporter walks without end, and publishes its coverage as metrics.
-    assert found == {"metrics/source.py": {"named_queues"}}
+    assert found.keys() == {"metrics/source.py", "former/searches.py"}
 
 
 def test_every_gap_makes_a_coverage_incomplete_and_is_named():

@@ -14,7 +14,7 @@ from sturdis.errors import OutputError
 from sturdis.jobs.lists import ListWalk
 from sturdis.queues import restore
 from sturdis.queues.export_run import export
-from sturdis.redis.client import Link
+from sturdis.redis.client import Link, RefusedError
 from tests.integration.running import error_code, sturdis
 from tests.integration.servers import LOOPBACK, start_server, wait_until
 
@@ -201,6 +201,54 @@ def test_orphans_and_bytes_come_back_as_they_were(link, tmp_path):
     link.call("FLUSHALL")
     assert "will run again" in queues(link, "restore", tmp_path / "all", "--yes").stderr
     assert contents(link) == before
+
+
+def add_to(link, base, *ids):
+    link.call("HSET", base + b":meta", "version", "bullmq:6.7.0", "opts.maxLenEvents", 100)
+    link.call("SET", base + b":id", 9)
+    for job in ids:
+        link.call("HSET", base + b":" + job, "name", "x", "opts", "{}", "timestamp", 1)
+        link.call("LPUSH", base + b":wait", job)
+
+
+def test_names_that_are_not_utf8_are_listed_exported_removed_and_restored(link, tmp_path):
+    link.call("FLUSHALL")
+    for base in (b"bull:caf\xe9", b"bull:caf\xe8", b"\xff:mails"):
+        add_to(link, base, b"1", b"\xfe")
+    before = contents(link)
+    listed = json.loads(queues(link, "list", "--json").stdout.encode())["queues"]
+    assert [row["queue"] for row in listed] == ["caf\udce8", "caf\udce9", "mails"]
+    assert "6 jobs of 3 queues" in queues(link, "export", "--output", tmp_path / "all").stdout
+    link.call("FLUSHALL")
+    queues(link, "restore", tmp_path / "all", "--yes")
+    assert contents(link) == before
+    queues(link, "remove", "caf\udce9", "\udcfe", "--export", tmp_path / "one", "--yes")
+    assert link.call("LRANGE", b"bull:caf\xe9:wait", 0, -1) == (b"1",)
+    queues(link, "restore", tmp_path / "one", "--yes")
+    assert contents(link) == before
+
+
+def test_ids_that_are_words_of_the_library_are_jobs_and_make_no_queue(link, tmp_path):
+    link.call("FLUSHALL")
+    add_to(link, b"bull:mails", b"limiter", b"delay", b"priority", b"meta-paused")
+    for name in ("id", "stalled-check", "meta-paused"):
+        link.call("SET", f"bull:mails:de:{name}", 1, "EX", 3600)
+    before = contents(link)
+    assert "4 jobs of bull:mails" in queues(link, "export", "--output", tmp_path / "all").stdout
+    link.call("FLUSHALL")
+    queues(link, "restore", tmp_path / "all", "--yes")
+    assert contents(link) == before
+
+
+def test_keys_that_a_user_may_not_read_stop_an_export_only_if_they_name_a_queue(link, tmp_path):
+    add(link, 1)
+    link.call("SET", "cache:user:1", "x")
+    link.call("ACL", "SETUSER", "app", "on", ">x", "~bull:*", "+@read", "+info", "+ping")
+    with Link(Address(LOOPBACK, link.address.port, username="app", password="x")) as app:
+        assert export(app, tmp_path / "all").coverage.is_complete
+        add_to(link, b"other:mails", b"1")
+        with pytest.raises(RefusedError):
+            export(app, tmp_path / "part")
 
 
 def test_a_reader_exports_from_a_full_replica(link, tmp_path):

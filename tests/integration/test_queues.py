@@ -9,6 +9,7 @@ from sturdis.address import Address
 from sturdis.facts import KeySample, Unseen
 from sturdis.redis import queues
 from sturdis.redis.client import Link
+from sturdis.redis.search import search_queues
 from sturdis.verify.redis_target import RedisTarget
 from tests.integration.servers import LOOPBACK, Server, start_server
 
@@ -56,7 +57,7 @@ def link(server: Server) -> Link:
 
 def found(link: Link, *, sample: int = 500, seconds: float = 60) -> dict[str, dict[str, int]]:
     """Find the queues, and give their jobs by state, without the states that have none."""
-    looked_at = queues.find_queues(link, sample=sample, seconds=seconds)
+    looked_at = search_queues(link, sample=sample, seconds=seconds)
     return {
         str(one.queue): {state: count for state, count in one.counts.items() if count}
         for one in looked_at.queues

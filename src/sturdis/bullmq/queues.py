@@ -18,7 +18,7 @@ from sturdis import formats
 from sturdis.address import has_scheme
 from sturdis.bullmq import dialects
 from sturdis.bullmq.keys import STATES, is_marker
-from sturdis.bullmq.text import escaped, to_bytes
+from sturdis.bullmq.text import escaped, to_bytes, to_text
 from sturdis.errors import UsageError
 from sturdis.replies import Command, Reply, count, text, texts
 
@@ -270,20 +270,23 @@ def named(name: str) -> Queue:
     return Queue(prefix if colon else "bull", rest)
 
 
-def at_base(base: bytes, db: int | None = None) -> Queue | None:
-    """Return the queue whose keys would begin with `base`, such as `bull:mails`."""
+def at_base(base: bytes, db: int | None = None, *, any_bytes: bool = False) -> Queue | None:
+    """Return the queue whose keys would begin with `base`, such as `bull:mails`.
+
+    A name that is not UTF-8 counts only with `any_bytes`, since metrics and reports cannot hold it.
+    """
     try:
-        prefix, colon, name = base.decode().rpartition(":")
+        prefix, colon, name = (to_text(base) if any_bytes else base.decode()).rpartition(":")
     except UnicodeDecodeError:
         return None
     is_ours = f"{prefix}:".startswith(OURS)
     return Queue(prefix, name, db) if colon and name and not is_ours else None
 
 
-def named_by(key: bytes, db: int | None = None) -> Queue | None:
-    """Return the queue that a `meta` or `id` key would belong to."""
+def named_by(key: bytes, db: int | None = None, *, any_bytes: bool = False) -> Queue | None:
+    """Return the queue that a `meta` or `id` key would belong to; options as for `at_base`."""
     base, _colon, part = key.rpartition(b":")
-    return at_base(base, db) if part in (b"meta", b"id") else None
+    return at_base(base, db, any_bytes=any_bytes) if part in (b"meta", b"id") else None
 
 
 def of_connection(name: str, db: int | None = None) -> set[Queue]:
@@ -317,8 +320,8 @@ def questions(queue: Queue, due_ms: int) -> tuple[Command, ...]:
     key = queue.key
     return (
         ("HMGET", key("meta"), "version", "opts.maxLenEvents", "paused", PAUSE_FIELD),
-        ("EXISTS", key("meta-paused")),
-        ("EXISTS", key("limiter")),
+        ("GET", key("meta-paused")),  # not EXISTS: a job may have this id, or the next
+        ("GET", key("limiter")),
         ("ZCOUNT", key("delayed"), "-inf", due_ms * DELAY_UNIT - 1),
         ("ZRANGE", key("prioritized"), 0, 0),
         ("GET", key("id")),
@@ -329,10 +332,11 @@ def questions(queue: Queue, due_ms: int) -> tuple[Command, ...]:
 
 def snapshot(queue: Queue, replies: Sequence[Reply]) -> QueueSnapshot:
     """Return the snapshot that the replies to `questions` give."""
-    meta, paused_by_bull, limited, due, first, counter, events, *rest = replies
+    meta, bull_pause, limited, due, first, counter, events, *rest = replies
     version, limit, paused, pause = meta if isinstance(meta, tuple) else (None,) * 4
     counts, lines = counted(rest)
-    is_paused = paused is not None or paused_by_bull == 1
+    paused_by_bull = isinstance(bull_pause, bytes)
+    is_paused = paused is not None or paused_by_bull
     note = pause if is_paused and isinstance(pause, bytes) else b""
     older: tuple[tuple[Reply, str], ...] = (
         (counts.get("paused"), "{} jobs in the list of a paused queue (before BullMQ 6)"),
@@ -345,14 +349,14 @@ def snapshot(queue: Queue, replies: Sequence[Reply]) -> QueueSnapshot:
         release=escaped(text(version).partition("bullmq:")[2]),
         is_paused=is_paused,
         paused_by=paused_by(note),
-        is_limited=limited == 1,
+        is_limited=isinstance(limited, bytes),
         due=count(due),
         next_jobs=(*lines, *texts(first)),
         counter=count(counter),
         events=count(events),
         events_limit=count(limit) or EVENTS_LIMIT,
         older=tuple(text.format(number) for number, text in older if count(number)),
-        is_idle_bull=paused_by_bull == 1 or (queue.prefix == "bull" and count(counter) > 0),
+        is_idle_bull=paused_by_bull or (queue.prefix == "bull" and count(counter) > 0),
         pause_note=note,
     )
 

@@ -51,7 +51,8 @@ class Output:
         import json
 
         line = json.dumps(value, ensure_ascii=False)
-        if visible(line) != line:  # JSON has escapes of its own
+        # JSON has escapes of its own, also for the lone surrogates of bytes that are not UTF-8.
+        if visible(line) != line or re.search("[\ud800-\udfff]", line):
             line = json.dumps(value)
         self.text(line, err=err)
 

@@ -3,11 +3,12 @@
 from collections.abc import Iterator, Sequence
 
 from sturdis import slots
-from sturdis.bullmq.queues import Queue
+from sturdis.bullmq.queues import Queue, QueueSnapshot
 from sturdis.errors import TargetError
 from sturdis.exports.records import Progress, QueueState
+from sturdis.jobs import discovery
 from sturdis.reach.reached import Reached
-from sturdis.redis import queues, search
+from sturdis.redis import queues
 from sturdis.redis.client import Link, ask
 from sturdis.redis.masters import Masters
 from sturdis.replies import Reply, count, text
@@ -20,24 +21,25 @@ def survey(masters: Masters) -> dict[Queue, QueueState]:
         TargetError: `target.unreachable`: a master or database could not be searched.
         RefusedError: The user may not read a queue.
     """
-    searched = search.search_names(masters, own_db_only=masters.entry.is_of_db)
-    require_complete(search.updated(searched.coverage, masters).gaps)
+    require_complete([*masters.failures.values()])
+    snapshots, coverage = discovery.find(masters)
+    require_complete(coverage.gaps)
     found: dict[Queue, QueueState] = {}
-    for db, possible in searched.databases.items():
-        for master, link, some in masters.with_queues(possible.names):
-            with queues.selected(link, db):
-                found |= states(link, some, master)
+    for one in snapshots:
+        with queues.selected(link := masters.link_of(one.queue), one.queue.db):
+            found[one.queue] = _state(link, one, masters.name_of(one.queue))
     return found
 
 
 def states(link: Link, names: Sequence[Queue], master: str = "") -> dict[Queue, QueueState]:
     """Return the states of those queues that exist; their database is selected."""
-    found = {}
-    for one in queues.look(link, names):
-        queue, now = one.queue, progress(link, one.queue)
-        db = link.db if queue.db is None else queue.db
-        found[queue] = QueueState(queue.prefix, queue.name, db, master, one.counts, now, now)
-    return found
+    return {one.queue: _state(link, one, master) for one in queues.look(link, names)}
+
+
+def _state(link: Link, found: QueueSnapshot, master: str) -> QueueState:
+    queue, now = found.queue, progress(link, found.queue)
+    db = link.db if queue.db is None else queue.db
+    return QueueState(queue.prefix, queue.name, db, master, found.counts, now, now)
 
 
 def require_complete(gaps: Sequence[str]) -> None:

@@ -1,6 +1,6 @@
 """Finds the queues that a task works on: those that are named, or all of a server."""
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 
 from sturdis.bullmq import suggest
 from sturdis.bullmq.coverage import WHOLE, Coverage
@@ -9,6 +9,7 @@ from sturdis.errors import UsageError
 from sturdis.redis import queues, search
 from sturdis.redis.client import Link, RefusedError
 from sturdis.redis.masters import Masters
+from sturdis.replies import ErrorReply
 
 
 def find(
@@ -29,13 +30,28 @@ def find(
                 found.append(existing(link, queue))
         return found, WHOLE
     searched = search.search_names(
-        masters, sample=search.SAMPLE, own_db_only=masters.entry.is_of_db, progress=progress
-    )
+        masters, sample=search.SAMPLE, own_db_only=masters.entry.is_of_db, progress=progress,
+        any_bytes=True,
+    )  # fmt: skip
     for db, possible in searched.databases.items():
         for _name, link, some in masters.with_queues(possible.names):
             with queues.selected(link, db):
-                found += queues.look(link, some)
+                found += _look(link, some, possible.guessed)
     return found, search.updated(searched.coverage, masters)
+
+
+def _look(link: Link, names: Sequence[Queue], guessed: Container[Queue]) -> list[QueueSnapshot]:
+    """Return the queues among some names. A mere guess that this user may not read is none."""
+    try:
+        return queues.look(link, names)
+    except RefusedError as error:
+        if not ErrorReply(str(error)).forbidden:
+            raise
+    found = queues.look(link, [name for name in names if name not in guessed])
+    asked = [name for name in names if name in guessed]
+    replies = link.call_all([("EXISTS", name.key("id")) for name in asked])
+    pairs = zip(asked, replies, strict=True)
+    return found + queues.look(link, [name for name, reply in pairs if isinstance(reply, int)])
 
 
 def existing(link: Link, queue: Queue) -> QueueSnapshot:

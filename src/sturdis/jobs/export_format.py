@@ -12,6 +12,8 @@ from sturdis import formats
 from sturdis.bullmq import layout
 from sturdis.bullmq.keys import RESERVED, STATES, is_marker
 from sturdis.bullmq.layout import Role
+from sturdis.bullmq.text import to_bytes as to_bytes  # noqa: PLC0414  part of the format
+from sturdis.bullmq.text import to_text as to_text  # noqa: PLC0414  part of the format
 
 WHOLE_FORMAT = 2
 """Version of the lines that a reader of version 1 would restore wrongly. They lack the field
@@ -208,16 +210,6 @@ def encode(line: object) -> bytes:
         return json.dumps(msgspec.to_builtins(line), separators=(",", ":")).encode() + b"\n"
 
 
-def to_text(value: bytes) -> str:
-    """Return bytes for JSON. Those that are not UTF-8 become lone surrogates, as in file names."""
-    return value.decode(errors="surrogateescape")
-
-
-def to_bytes(text: str) -> bytes:
-    """Return the bytes that `to_text` was given."""
-    return text.encode(errors="surrogateescape")
-
-
 def decode(content: bytes, name: str) -> Line:
     """Return a valid line of the file `name`.
 
@@ -257,10 +249,6 @@ def _decode(content: bytes, kind: type[_L]) -> _L:
 
 def _defect(line: Line) -> str:
     """Return why a line cannot be written to a server; empty: it can."""
-    if isinstance(line, QueuePart) and to_bytes(name := line.prefix + line.queue) != name.encode(
-        errors="replace"
-    ):
-        return "the name of its queue is not valid UTF-8"
     match line:
         case JobLine():
             return _job_defect(line) or _parts_defect(line)

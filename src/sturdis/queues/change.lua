@@ -46,7 +46,11 @@ end
 local function apply()
   local commands, is_decided = writes, false
   writes = {}
-  local failure = missing_rights(commands)
+  local distinct = {}  -- a step has an event for each job, and all need the same right
+  for index, command in ipairs(commands) do
+    if command[1] ~= "XADD" or commands[index - 1][1] ~= "XADD" then table.insert(distinct, command) end
+  end
+  local failure = missing_rights(distinct)
   if failure then return false, failure end
   for index, command in ipairs(commands) do
     local refused = (command.run or refusal)(unpack(command))
@@ -66,10 +70,13 @@ end
 local function locate()
   if is_range or #ids == 0 or option == "preview" then return ids end
   if not is_list then return call("ZMSCORE", state, unpack(ids)) end
-  local window, offsets, places = call("LRANGE", state, -last - 1, -first - 1), {}, {}
+  local window, indexes, places = call("LRANGE", state, -last - 1, -first - 1), {}, {}
+  for index, id in ipairs(ids) do indexes[id], places[index] = index, false end
   local length = #window
-  for index = 1, length do offsets[window[index]] = first + length - index end
-  for index, id in ipairs(ids) do places[index] = offsets[id] or false end
+  for at = 1, length do
+    local index = indexes[window[at]]
+    if index then places[index] = first + length - at end
+  end
   return places
 end
 
@@ -226,8 +233,8 @@ local function remove(leaving)
   add_parts(removed.jobs, removed.keys)
   if #removed.marks > 0 then mark_removed(removed.marks) end
   if is_list then leave_list(leaving, removed.places) else leave_sorted_set(leaving, removed.places) end
-  write("DEL", unpack(removed.jobs))
-  how({decides = true})
+  write("DEL", removed.jobs[1])  -- asking for the right to each key would cost as much as deleting it
+  how({decides = true, run = function() return refusal("DEL", unpack(removed.jobs)) end})
   if #removed.keys > 0 then write("DEL", unpack(removed.keys)) end
   if call("TYPE", base .. "priority").ok == "zset" then  -- of BullMQ 3 and Bull
     write("ZREM", base .. "priority", unpack(leaving))

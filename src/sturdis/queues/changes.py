@@ -8,26 +8,24 @@ from typing import Literal
 
 from msgspec import Struct
 
+from sturdis import former
 from sturdis.bullmq.queues import FINISHED, Queue
 from sturdis.errors import TargetError
 from sturdis.jobs import history, lists, reader, scripts
 from sturdis.jobs.lists import WINDOW, ListCursor
 from sturdis.queues import lookup
 from sturdis.queues.export import Export
-from sturdis.redis.client import Link, RefusedError, ask
-from sturdis.replies import Reply, count, strings, text
+from sturdis.redis.client import Link, RefusedError
+from sturdis.replies import Reply, strings, text
 
 AT_ONCE = 100
-"""Jobs that one run of the script changes, since other clients wait for it: about 1 ms."""
+"""Jobs that one run of the script changes, since other clients wait for it."""
 
 CLEANED_AT_ONCE = 250
 """The same for `clean`, which writes no event for each job."""
 
 SAVED_AT_ONCE = 500
 """Jobs of a sorted set that are saved before they are changed."""
-
-COMPARISONS = 100_000
-"""Length from which a list loses twice as many jobs in a step, since each step searches it once."""
 
 SLACK = 64
 """Jobs that workers may take between our look at a list and the step that changes it, at first."""
@@ -194,11 +192,9 @@ class Change:
     def _in_list(self, places: Mapping[bytes, bytes]) -> Iterator[Step]:
         """Walk the list once, the next job first: so a restore finds the job ahead of each."""
         key = self.queue.key(lists.BY_NAME[self._state].part)
-        (length,) = ask(self.link, [("LLEN", key)])
-        at_once = 2 * AT_ONCE if count(length) >= COMPARISONS else AT_ONCE
         cursor, pending, slack = ListCursor(self.link, key), set(places), SLACK
         while pending:
-            if not (found := cursor.read(pending, at_once)):
+            if not (found := cursor.read(pending, AT_ONCE)):
                 step = Step((), ())
             else:
                 self._save({job: places[job] for job in found if job not in self._saved})
@@ -252,3 +248,6 @@ class Change:
             whole = lookup.existing_ids(self.link, self.queue, [*ids])
             return {*lookup.places_of(self.link, self.queue, self._state, whole)}
         return set()
+
+
+former.forward(__name__)

@@ -6,6 +6,7 @@ from functools import partial
 
 from msgspec import Struct, field
 
+from sturdis import former
 from sturdis.bullmq.coverage import Coverage
 from sturdis.bullmq.queues import EVENTS_KEPT, Queue, QueueFigures
 from sturdis.jobs import discovery, lists
@@ -18,9 +19,6 @@ from sturdis.redis.client import Link, ask
 from sturdis.redis.masters import Masters
 from sturdis.redis.search import Progress
 from sturdis.replies import Reply, count, text
-
-SEARCH_SECONDS = 10.0
-"""No longer used: a plan searches to the end."""
 
 MEASURED = 100
 """Queues whose memory is estimated, those with the most jobs to delete first."""
@@ -244,3 +242,6 @@ def _delete(
         # what another client has deleted is gone; children that a parent waits for stay
         scores = ask(link, (("ZSCORE", key, job) for job in left))
         kept += sum(score is not None for score in scores)
+
+
+former.forward(__name__)

@@ -13,7 +13,7 @@ from typing import Any
 from msgspec import Struct, field
 
 from sturdis.bullmq import layout
-from sturdis.bullmq.keys import common_prefix, is_marker
+from sturdis.bullmq.keys import RESERVED, common_prefix, is_marker
 from sturdis.bullmq.layout import Role
 from sturdis.bullmq.queues import Queue
 from sturdis.jobs.export_file import ExportFile
@@ -78,7 +78,7 @@ class JobExporter:
         for keys in steps(self.link, "MATCH", re.sub(r"([*?\[\]\\])", r"\\\1", shared) + "*"):
             suffixes: dict[Queue, list[bytes]] = defaultdict(list)
             for queue, suffix in filter(None, map(self._owners.locate, keys)):
-                if suffix not in layout.QUEUE_KEYS:
+                if suffix not in RESERVED:
                     suffixes[queue].append(suffix)
             for queue, some in suffixes.items():
                 self.index.add(queue, [suffix for suffix in some if b":" not in suffix])
@@ -138,7 +138,7 @@ class JobExporter:
         for state, part in LISTS.items():
             walk = ListWalk(self.link, queue.key(part))
             for page in walk:
-                ids = [job for job in page if not (is_marker(job) or job in layout.QUEUE_KEYS)]
+                ids = [job for job in page if not (is_marker(job) or job in RESERVED)]
                 record(state, zip(ids, range(rank, rank - len(ids), -1), strict=True))
                 rank -= len(ids)
             is_complete &= walk.is_complete

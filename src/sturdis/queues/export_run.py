@@ -164,14 +164,14 @@ def _write_metrics(exporter: JobExporter, queue: Queue) -> None:
 
 
 def _write_settings(exporter: JobExporter, queue: Queue, major: int) -> None:
-    reads = (("HGETALL", "meta"), ("EXISTS", "meta-paused"), ("GET", "id"))
+    reads = (("HGETALL", "meta"), ("GET", "meta-paused"), ("GET", "id"))
     meta, is_bull_paused, counter = ask(exporter.link, [(v, queue.key(key)) for v, key in reads])
     settings = to_fields(meta)
     line = QueueLine(
         kind="queue",
         major=major,
         settings=settings,
-        is_paused="paused" in settings or is_bull_paused == 1,
+        is_paused="paused" in settings or isinstance(is_bull_paused, bytes),
         last_id=_counter(counter),
         **exporter.common_fields(queue),
     )

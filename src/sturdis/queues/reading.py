@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec import Struct
 
+from sturdis import former
 from sturdis.bullmq.coverage import Coverage
 from sturdis.bullmq.queues import PAUSE_FIELD, Queue, QueueFigures, QueueSnapshot, paused_by
 from sturdis.local import clock
@@ -31,16 +32,6 @@ class Names(Struct, frozen=True):
     coverage: Coverage = Coverage()
 
 
-def find(link: Link, seconds: float) -> Names:
-    """Search all databases and masters for the names of queues, for so long.
-
-    Raises:
-        RefusedError: The user may not list keys.
-    """
-    with Masters(link) as masters:
-        return find_on(masters, seconds)
-
-
 def find_on(
     masters: Masters,
     seconds: float = math.inf,
@@ -48,22 +39,21 @@ def find_on(
     own_db_only: bool = False,
     progress: search.Progress | None = None,
 ) -> Names:
-    """Search as `find` does, over open connections; options as for `search.search_names`."""
+    """Search all databases and masters for names of queues, as `search.search_names` does."""
     found = search.search_names(
-        masters, sample=SAMPLE, seconds=seconds, own_db_only=own_db_only, progress=progress
+        masters,
+        sample=SAMPLE,
+        seconds=seconds,
+        own_db_only=own_db_only,
+        progress=progress,
+        any_bytes=True,
     )
     by_db = tuple((db, one.names) for db, one in found.databases.items())
     return Names(by_db, found.coverage.keys, found.coverage.keys_searched, found.coverage)
 
 
-def look(link: Link, names: Names) -> Sight:
-    """Return the figures of all queues now."""
-    with Masters(link) as masters:
-        return look_on(masters, names)
-
-
 def look_on(masters: Masters, names: Names) -> Sight:
-    """Return the figures of all queues now, over open connections."""
+    """Return the figures of all queues now."""
     now_ms = clock.now_ms()
     found: dict[Queue, QueueFigures] = {}
     pauses: dict[Queue, str] = {}
@@ -138,3 +128,6 @@ def _without_history(one: QueueSnapshot) -> QueueFigures:
         one.queue, one.is_paused, one.events, one.due, one.added_ms or 0,
         failed=0, completed=0, counter=one.counter, counts=dict(one.counts),
     )  # fmt: skip
+
+
+former.forward(__name__)

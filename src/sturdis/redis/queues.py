@@ -1,10 +1,5 @@
-"""Reads BullMQ's queues on one server. A snapshot of a queue takes about 20 short commands.
+"""Reads BullMQ's queues on one server. A snapshot of a queue takes about 20 short commands."""
 
-`find_queues` and `find_names` see one database of one node, and remain for programs that call them.
-Sturdis itself uses `search`, whose results say how much they cover.
-"""
-
-import math
 import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -15,6 +10,7 @@ from typing import NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
+from sturdis import former
 from sturdis.bullmq import queues
 from sturdis.bullmq.keys import JOB_FIELDS, QUEUE_PARTS, STATES, common_prefix
 from sturdis.bullmq.queues import WORKERS_WAIT_IN, Queue, QueueSnapshot
@@ -48,6 +44,8 @@ class FoundNames(NamedTuple):
     """Keys in the database."""
     searched: int
     """Keys that there was time to search."""
+    guessed: frozenset[Queue] = frozenset()
+    """Names that only a sampled key suggests; most are another program's."""
 
 
 class FoundQueues(Struct, frozen=True):
@@ -100,68 +98,12 @@ def selected(link: Link, db: int | None) -> Iterator[None]:
         link.call("SELECT", link.db)
 
 
-def find_queues(
-    link: Connection,
-    db: int | None = None,
-    *,
-    sample: int,
-    seconds: float,
-    look_seconds: float = math.inf,
-    late_ms: int = 0,
-) -> FoundQueues:
-    """Find the queues of the selected database.
-
-    Those with many jobs are found in the sample already, by the keys of their jobs.
-
-    Args:
-        link: The connection.
-        db: The number of the database, for the names of the queues.
-        sample: How many keys to sample.
-        seconds: Longest search for the other queues.
-        look_seconds: About how long to look at what was found.
-        late_ms: As for `look`.
+def named_queues(link: Connection, db: int | None = None) -> Iterator[set[Queue]]:
+    """Walk over all keys, and yield the possible queues that each step finds.
 
     Raises:
         RefusedError: The user may not run a command; so do the other functions here.
     """
-    found = find_names(link, db, sample=sample, seconds=seconds)
-    ordered = found.names
-    end, looked_at = time.monotonic() + look_seconds, 0
-    snapshots: list[QueueSnapshot] = []
-    while looked_at < len(ordered) and time.monotonic() < end:
-        snapshots += look(link, ordered[looked_at : looked_at + LOOKED_AT], late_ms=late_ms)
-        looked_at += LOOKED_AT
-    return FoundQueues(
-        db,
-        tuple(snapshots),
-        found.sample,
-        total=found.total,
-        searched=found.searched,
-        left_out=frozenset(ordered[looked_at:]),
-    )
-
-
-def find_names(
-    link: Connection, db: int | None = None, *, sample: int, seconds: float
-) -> FoundNames:
-    """Find the names of possible queues in the selected database; arguments as `find_queues`."""
-    total, scanned = ask(link, [("DBSIZE",), ("SCAN", 0, "COUNT", sample)])
-    keys = _keys(scanned)[: 2 * sample]
-    found = {queue for key in keys for queue in queues.holding(key, db)}
-    end, searched = time.monotonic() + seconds, 0
-    for named in named_queues(link, db):
-        found.update(named)
-        searched += KEYS_A_STEP
-        if time.monotonic() > end:
-            break
-    else:
-        searched = count(total)
-    ordered = sorted(found, key=lambda queue: (queue.prefix, queue.name))
-    return FoundNames(tuple(ordered), keys, count(total), min(searched, count(total)))
-
-
-def named_queues(link: Connection, db: int | None = None) -> Iterator[set[Queue]]:
-    """Walk over all keys, and yield the possible queues that each step finds."""
     cursor = b"0"
     while True:
         (step,) = ask(link, [("SCAN", cursor, "MATCH", queues.PATTERN, "COUNT", KEYS_A_STEP)])
@@ -230,9 +172,7 @@ def look(
     due_ms = time.time_ns() // 1_000_000 - late_ms
     replies = ask_each(link, (queues.questions(name, due_ms) for name in names))
     snapshots = list(map(queues.snapshot, names, replies))
-    unsure = [one.queue for one in snapshots if not (one.has_settings or one.is_idle_bull)]
-    checked = ask(link, (("EXISTS", name.key("stalled-check")) for name in unsure))
-    unsure = [name for name, has_worker in zip(unsure, checked, strict=True) if has_worker != 1]
+    unsure = _without_signs(link, [one for one in snapshots if not one.has_settings])
     others = set(unsure) - _with_jobs(link, unsure, jobs)
     found = [_with_current_note(link, one) for one in snapshots if one.queue not in others]
     first = (snapshot.queue.key(job) for snapshot in found for job in snapshot.next_jobs[:1])
@@ -241,6 +181,18 @@ def look(
         replace(snapshot, added_ms=count(next(added)) or None) if snapshot.next_jobs else snapshot
         for snapshot in found
     ]
+
+
+def _without_signs(link: Connection, found: Sequence[QueueSnapshot]) -> list[Queue]:
+    """Return the names that have neither a pause, a counter nor a worker of Bull to show."""
+    checked = ask(link, (("GET", one.queue.key("stalled-check")) for one in found))
+    unsure = []
+    for one, check in zip(found, checked, strict=True):
+        # Under `bull:mails:de`, such keys are those of deduplication ids of `bull:mails`.
+        is_deduplication = "de" in one.queue.base.split(":")[2:]
+        if is_deduplication or not (one.is_idle_bull or isinstance(check, bytes)):
+            unsure.append(one.queue)
+    return unsure
 
 
 def _with_current_note(link: Connection, found: QueueSnapshot) -> QueueSnapshot:
@@ -360,7 +312,7 @@ class JobIds(NamedTuple):
 
 def read_jobs(link: Connection, names: Sequence[Queue]) -> list[JobIds]:
     """Return the ids of all jobs of each queue, which must not change meanwhile."""
-    hashes: dict[bytes, set[bytes]] = {name.base.encode(): set() for name in names}
+    hashes: dict[bytes, set[bytes]] = {name.base_bytes: set() for name in names}
     beginning = common_prefix([name.base for name in names])
     for keys in steps(link, "MATCH", f"{_literally(beginning)}*", "TYPE", "hash"):
         for key in keys:
@@ -371,7 +323,7 @@ def read_jobs(link: Connection, names: Sequence[Queue]) -> list[JobIds]:
     replies = ask_each(link, (_reading(name, last=-1) for name in names))
     for name, entries in zip(names, replies, strict=True):
         states = {state.part: _ids(ids) for state, ids in zip(STATES, entries, strict=True)}
-        own = hashes[name.base.encode()]
+        own = hashes[name.base_bytes]
         rest = sorted(
             set().union(*states.values()) - own
         )  # ids with a colon, such as a scheduler's
@@ -387,3 +339,6 @@ _PARTS = frozenset(part.encode() for part in QUEUE_PARTS)
 def _literally(text: str) -> str:
     r"""Escape a name for use in a pattern: `[a]*` becomes `\[a\]\*`."""
     return "".join(f"\\{char}" if char in "*?[]\\" else char for char in text)
+
+
+former.forward(__name__)

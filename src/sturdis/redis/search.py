@@ -161,11 +161,14 @@ class _Scan:
 
     db: int | None
     total: int
+    any_bytes: bool
     cursor: bytes | None = None
     """None: not begun."""
     examined: int = 0
     sample: tuple[bytes, ...] = ()
     names: set[Queue] = field(default_factory=set)
+    guessed: set[Queue] = field(default_factory=set)
+    """Names that sampled keys suggest."""
     refusal: str = ""
 
     @property
@@ -189,10 +192,11 @@ class _Scan:
             case other:  # to take it for the end would claim a complete search
                 raise RefusedError(f"SCAN is answered by {text(other)[:40]!r}")
         keys = strings(found)
-        self.names.update(filter(None, (bullmq.named_by(key, self.db) for key in keys)))
+        named = (bullmq.named_by(key, self.db, any_bytes=self.any_bytes) for key in keys)
+        self.names.update(filter(None, named))
         if self.cursor is None:
             self.total, self.sample, step = count(replies[0]), keys[: 2 * sample], len(keys)
-            self.names.update(chain(*(bullmq.holding(key, self.db) for key in self.sample)))
+            self.guessed.update(chain(*(bullmq.holding(key, self.db) for key in self.sample)))
         self.cursor = cursor
         self.examined += step
         self.total = max(self.total, not self.is_done)
@@ -201,7 +205,7 @@ class _Scan:
 class _NodeSearch:
     """The search of one master, a round trip at a time."""
 
-    def __init__(self, link: Link, sample: int, *, own_db_only: bool) -> None:
+    def __init__(self, link: Link, sample: int, *, own_db_only: bool, any_bytes: bool) -> None:
         self._link, self._sample = link, sample
         self.failures: list[str] = []
         began = time.monotonic()
@@ -210,9 +214,9 @@ class _NodeSearch:
         if isinstance(keyspace, Unseen) and not own_db_only:
             self.failures.append(f"other databases are not known: {keyspace.reason}")
         sizes = {} if isinstance(keyspace, Unseen) else database_sizes(keyspace)
-        self.scans = {link.db: _Scan(None, max(1, sizes.pop(link.db, 0)))}
+        self.scans = {link.db: _Scan(None, max(1, sizes.pop(link.db, 0)), any_bytes)}
         if not own_db_only:
-            self.scans |= {db: _Scan(db, max(1, size)) for db, size in sizes.items()}
+            self.scans |= {db: _Scan(db, max(1, size), any_bytes) for db, size in sizes.items()}
 
     def add_queues_of_workers(self, is_here: Callable[[Queue], bool]) -> None:
         """Add the queues that connections are named for, where SCAN may have missed them."""
@@ -289,15 +293,17 @@ def search_names(
     seconds: float = math.inf,
     own_db_only: bool = False,
     progress: Progress | None = None,
+    any_bytes: bool = False,
 ) -> NameSearch:
     """Find the names of possible queues; arguments and errors as for `search_queues`.
 
-    With `own_db_only` the target is the connection's database alone.
+    With `own_db_only` the target is the connection's database alone. With `any_bytes`, names that
+    are not UTF-8 are found too.
     """
     nodes: dict[str, _NodeSearch] = {}
     for name in tuple(masters.links):
         with masters.using(name) as link:
-            node = _NodeSearch(link, sample, own_db_only=own_db_only)
+            node = _NodeSearch(link, sample, own_db_only=own_db_only, any_bytes=any_bytes)
             node.step()
             nodes[name] = node
     end, has_walked = time.monotonic() + seconds, False
@@ -326,13 +332,15 @@ def _by_database(nodes: Mapping[str, _NodeSearch]) -> dict[int | None, list[_Sca
 
 def _merged(scans: Sequence[_Scan]) -> FoundNames:
     names = {name for scan in scans for name in scan.names}
+    guessed = frozenset(name for scan in scans for name in scan.guessed) - names
     # Estimates take the sample for a uniform one, so each master adds the same share of its keys.
     share = min((len(scan.sample) / scan.total for scan in scans if scan.sample), default=0)
     return FoundNames(
-        tuple(sorted(names, key=lambda queue: (queue.prefix, queue.name))),
+        tuple(sorted(names | guessed, key=lambda queue: (queue.prefix, queue.name))),
         tuple(key for scan in scans for key in scan.sample[: math.ceil(share * scan.total)]),
         total=sum(scan.total for scan in scans),
         searched=sum(scan.searched for scan in scans),
+        guessed=guessed,
     )
 
 

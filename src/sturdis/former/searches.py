@@ -1,0 +1,88 @@
+"""Searches for queues and constants that earlier releases offered, and Sturdis no longer uses."""
+
+import math
+import time
+
+from sturdis.bullmq import queues
+from sturdis.queues import reading
+from sturdis.queues.reading import Names
+from sturdis.queues.table import Sight
+from sturdis.redis.client import KEYS_A_STEP, Connection, Link, ask
+from sturdis.redis.masters import Masters
+from sturdis.redis.queues import LOOKED_AT, FoundNames, FoundQueues, look, named_queues
+from sturdis.replies import count, strings
+
+CLEAN_SEARCH_SECONDS = 10.0
+COMPARISONS = 100_000
+
+
+def find_queues(
+    link: Connection,
+    db: int | None = None,
+    *,
+    sample: int,
+    seconds: float,
+    look_seconds: float = math.inf,
+    late_ms: int = 0,
+) -> FoundQueues:
+    """Find the queues of the selected database.
+
+    Those with many jobs are found in the sample already, by the keys of their jobs.
+
+    Args:
+        link: The connection.
+        db: The number of the database, for the names of the queues.
+        sample: How many keys to sample.
+        seconds: Longest search for the other queues.
+        look_seconds: About how long to look at what was found.
+        late_ms: As for `look`.
+
+    Raises:
+        RefusedError: The user may not run a command; so do the other functions here.
+    """
+    found = find_names(link, db, sample=sample, seconds=seconds)
+    ordered = found.names
+    end, looked_at = time.monotonic() + look_seconds, 0
+    snapshots: list[queues.QueueSnapshot] = []
+    while looked_at < len(ordered) and time.monotonic() < end:
+        snapshots += look(link, ordered[looked_at : looked_at + LOOKED_AT], late_ms=late_ms)
+        looked_at += LOOKED_AT
+    return FoundQueues(
+        db,
+        tuple(snapshots),
+        found.sample,
+        total=found.total,
+        searched=found.searched,
+        left_out=frozenset(ordered[looked_at:]),
+    )
+
+
+def find_names(
+    link: Connection, db: int | None = None, *, sample: int, seconds: float
+) -> FoundNames:
+    """Find the names of possible queues in the selected database; arguments as `find_queues`."""
+    total, scanned = ask(link, [("DBSIZE",), ("SCAN", 0, "COUNT", sample)])
+    keys = strings(scanned[1] if isinstance(scanned, tuple) else ())[: 2 * sample]
+    found = {queue for key in keys for queue in queues.holding(key, db)}
+    end, searched = time.monotonic() + seconds, 0
+    for named in named_queues(link, db):
+        found.update(named)
+        searched += KEYS_A_STEP
+        if time.monotonic() > end:
+            break
+    else:
+        searched = count(total)
+    ordered = sorted(found, key=lambda queue: (queue.prefix, queue.name))
+    return FoundNames(tuple(ordered), keys, count(total), min(searched, count(total)))
+
+
+def find_all(link: Link, seconds: float) -> Names:
+    """Search all databases and masters for the names of queues, for so long."""
+    with Masters(link) as masters:
+        return reading.find_on(masters, seconds)
+
+
+def look_at_all(link: Link, names: Names) -> Sight:
+    """Return the figures of all queues now."""
+    with Masters(link) as masters:
+        return reading.look_on(masters, names)
