@@ -388,7 +388,7 @@ def test_a_file_whose_end_is_cut_off_gives_back_the_others(server, tmp_path):
         target = f"redis://{LOOPBACK}:{server.port}"
         done = sturdis("queues", "restore", "jobs", "--yes", "--target", target, cwd=tmp_path)
         assert "the file is cut off" in done.stderr
-        assert "put back 2 jobs" in done.stdout
+        assert "restored 2 jobs" in done.stdout
         assert count(link.call("ZCARD", "bull:mails:failed")) == 2
 
 
@@ -402,7 +402,7 @@ def test_a_damaged_line_is_named_and_left_out_only_if_that_is_asked_for(server, 
         assert not link.call("EXISTS", "bull:mails:failed")
         advice = re.search(r"sturdis (queues restore .*?)   ", refused.stderr)
         assert advice
-        assert "put back 2 jobs" in sturdis(*shlex.split(advice[1]), "--yes", cwd=tmp_path).stdout
+        assert "restored 2 jobs" in sturdis(*shlex.split(advice[1]), "--yes", cwd=tmp_path).stdout
 
 
 def test_a_job_that_was_saved_but_not_removed_is_never_put_back(link, tmp_path):

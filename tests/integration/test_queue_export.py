@@ -314,7 +314,7 @@ def test_queues_return_to_their_databases_or_go_to_the_named_one(link, tmp_path)
 
 def test_a_flow_whose_ids_are_in_use_is_reported_and_restored_under_new_ids(link, tmp_path):
     parent = json.dumps({"id": "1", "queueKey": "bull:mails"})
-    add(link, 1, listed=False)
+    add(link, 1, listed=False, opts='{"jobId":"1"}')
     add(link, 2, 3, parentKey="bull:mails:1", parent=parent)
     add(link, 4)
     link.call("ZADD", "bull:mails:waiting-children", 5, 1)
@@ -325,7 +325,7 @@ def test_a_flow_whose_ids_are_in_use_is_reported_and_restored_under_new_ids(link
     assert "mails 1" in queues(link, "restore", tmp_path / "all", "--dry-run").stdout
     assert link.call("EXISTS", "bull:mails:4") == 0
     done = queues(link, "restore", tmp_path / "all", "--yes")
-    assert "in use by other jobs, and 1 more of their flows" in done.stdout
+    assert "in use by other jobs\n         and 1 more of their flows" in done.stdout
     assert "--new-ids" in done.stdout
     assert [put_back(link, tmp_path / "all", new_ids=True).back for _ in range(2)] == [3, 0]
     found = contents(link)

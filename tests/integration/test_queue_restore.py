@@ -96,7 +96,7 @@ def test_no_job_is_lost_or_doubled_while_others_change_the_list(link, tmp_path, 
     taken, added = [], []
 
     def change(command):
-        if "advance" in command:
+        if "append" in command or ("replace" in command and len(added) < 12):
             taken.extend(map(int, link.call("RPOP", WAIT, 40)))
             if removes:
                 link.call("LREM", WAIT, 1, job := waiting(link)[-500])
@@ -110,7 +110,7 @@ def test_no_job_is_lost_or_doubled_while_others_change_the_list(link, tmp_path, 
     assert removes or waiting(link) == sorted(waiting(link))
 
 
-@pytest.mark.parametrize("step", ["stage", "advance"])
+@pytest.mark.parametrize("step", ["stage", "append"])
 def test_an_interrupted_merge_is_completed_by_the_next_restore(link, tmp_path, step):
     file = without(link, tmp_path / "jobs", REMOVED["every tenth"])
     steps = []

@@ -44,7 +44,8 @@ def pause(
         output.value({"target": server, **_names(one), **done})
     else:
         # BullMQ 5 loses jobs when it resumes a queue to which BullMQ 6 has added some
-        resume = f"{commands.sturdis('queues resume', queue)}    lets workers go on"
+        name = one.base if queue.startswith("-") else queue
+        resume = f"{commands.sturdis('queues resume', name)}    lets workers go on"
         output.text(f"paused {one}\n{resume}" if done["changed"] else f"{one} was paused already")
 
 

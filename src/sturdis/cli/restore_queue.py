@@ -1,6 +1,5 @@
 """`sturdis restore --queue`: undo what an accident deleted from queues, on a running server."""
 
-from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -10,37 +9,24 @@ from sturdis.archive.layout import shown_time
 from sturdis.archive.status import status_of
 from sturdis.archive.store import open_store
 from sturdis.bullmq.queues import Queue
-from sturdis.cli import output as cli_output
+from sturdis.cli import restore_jobs
 from sturdis.cli.output import Output
 from sturdis.cli.progress import show_copying
-from sturdis.cli.queue_changes import logged
-from sturdis.cli.queue_export import job_progress
+from sturdis.cli.restore_jobs import Choices as Choices  # noqa: PLC0414
 from sturdis.commands import PLAIN
 from sturdis.errors import ArchiveError
-from sturdis.jobs import scripts
-from sturdis.jobs.restore.conflicts import Conflict
+from sturdis.jobs.restore.plan import Plan
 from sturdis.local import signals
-from sturdis.queues.restore import Restored, Saved, read
+from sturdis.queues.restore import Saved, read
 from sturdis.reach.reached import Reached
 from sturdis.redis.client import Link
-from sturdis.restore import put_back, times, undo
+from sturdis.restore import times, undo
 from sturdis.restore.plan import AtTime
-from sturdis.restore.put_back import Plan
 from sturdis.restore.run import temporary_folder
 from sturdis.restore.undo import Recovered, UndoRequest
 
 SHOWN = 8
 """Events or ids that are named; JSON has all."""
-
-
-@dataclass(frozen=True)
-class Choices:
-    """The options of the step that writes to the server."""
-
-    dry_run: bool = False
-    yes: bool = False
-    new_ids: bool = False
-    release: int = 0
 
 
 @dataclass(frozen=True)
@@ -103,10 +89,11 @@ def run(
         _require_coverage(request, found, is_current=is_current, has_server=server is not None)
     if output.json:
         run_values = {"target": server and server.name, "dry_run": choices.dry_run}
-        output.value({**run_values, **origin.values, **_plan_values(plan)})
+        output.value({**run_values, **origin.values, **restore_jobs.plan_values(plan)})
     elif found.queues:
         unseen = "unknown  which of them the server has, and which ids are in use: add --into"
-        output.text("\n".join((*origin.heading, *_plan(plan, origin, choices), unseen)))
+        lines = (*restore_jobs.plan_lines(plan), *_exceptions(found), unseen)
+        output.text("\n".join((*origin.heading, *lines)))
     else:
         nothing = f"nothing  was deleted from {names} in the time that the archive covers"
         output.text("\n".join((*origin.heading, nothing)))
@@ -141,49 +128,13 @@ def restore_file(
     output: Output, server: Reached, path: Path, origin: Origin, choices: Choices
 ) -> None:
     """Show what an export file would restore, with counts by state; ask; and restore it."""
-    unlinked = origin.recovered.unlinked if origin.recovered else frozenset()
-    with server.link() as link, scripts.allowed(link, f"{server.name} refuses to show its queues"):
-        plan = put_back.plan(
-            link, path, new_ids=choices.new_ids, unlinked=unlinked, again=origin.again
-        )
-    lines = [*origin.heading, *_plan(plan, origin, choices), *origin.notes]
-    lines.append(f"into     {server.described}")
-    values = {
-        "target": server.name,
-        "dry_run": choices.dry_run,
-        **origin.values,
-        **_plan_values(plan),
-    }
-    if choices.dry_run or plan.is_empty:
-        output.value(values) if output.json else output.text("\n".join(lines))
-        return
-    output.text("\n".join(lines), err=True)
-    do = "add --yes to the same command"
-    cli_output.ask("Restore them?", yes=choices.yes, refused="nothing was restored", do=do)
-    done: dict[str, object] = {"jobs": 0, "queues": [*map(str, plan.saved.releases)]}
-    template = f"restored {{:,}} of {plan.jobs.total():,} jobs; after Ctrl-C, run the command again"
-    with (
-        server.link() as link,
-        scripts.allowed(link, f"{server.name} refuses to show its queues"),
-        logged(output, "restore", server.name, done),
-        job_progress(output, template) as show,
-    ):
-
-        def tell(back: int) -> None:
-            done["jobs"] = back
-            show(back)
-
-        origin.prepare(link)
-        went_on = put_back.clear_remnants(link, path, plan, unlinked) if origin.recovered else 0
-        result = put_back.apply(
-            link, path, plan, tell, new_ids=choices.new_ids, release=choices.release
-        )
-    for warning in _warnings(result, went_on):
-        output.warning(warning)
-    if output.json:
-        output.value(values | _result_values(result) | {"parents_gone_on": went_on})
-    else:
-        output.text("\n".join((*_summary(result), *origin.closing)))
+    found = origin.recovered
+    notes = [*_exceptions(found), *origin.notes]
+    shared = restore_jobs.Origin(
+        origin.heading, origin.values, notes, origin.prepare, origin.closing, origin.again,
+        skipped=found.back if found else 0,
+    )  # fmt: skip
+    restore_jobs.run(output, server, path, shared, choices)
 
 
 def _heading(request: UndoRequest, found: Recovered) -> Iterator[str]:
@@ -203,28 +154,11 @@ def _heading(request: UndoRequest, found: Recovered) -> Iterator[str]:
     yield f"archive  ends at {times.shown(found.end_ms)}"
 
 
-def _plan(plan: Plan, origin: Origin, choices: Choices) -> Iterator[str]:
-    for queue, states in _by_queue(plan).items():
-        counted = ", ".join(f"{number:,} {state}" for state, number in states.items())
-        yield f"restores {queue}: {counted}"
-    if not plan.jobs:
-        yield "restores no jobs"
-    if damaged := plan.saved.damaged:
-        yield f"skips    {_counted(len(damaged), 'invalid job')}: {plan.saved.causes[damaged[0]]}"
-    if plan.saved.schedulers:
-        yield f"         {_counted(plan.saved.schedulers, 'scheduler')}, unless registered again"
-    for queue in (queue for queue, line in plan.saved.settings.items() if line.is_paused):
-        yield f"         the pause of {queue}; `sturdis queues resume` ends it"
-    yield from _exceptions(plan, origin.recovered, choices)
-
-
-def _exceptions(plan: Plan, found: Recovered | None, choices: Choices) -> Iterator[str]:
+def _exceptions(found: Recovered | None) -> Iterator[str]:
     """Yield the lines about jobs that do not return as they were."""
     if found and found.interrupted:
         yield f"unknown  the outcome of {_ids(found.interrupted)} that workers were running"
         yield "         they return as failed, for `sturdis queues retry`; --rerun-active runs them"
-    if there := plan.present + plan.before + (found.back if found else 0):
-        yield f"skips    {_counted(there, 'job')} that the server has, or that ran since"
     if found and (found.removed or found.removed_schedulers):
         some = (_ids(found.removed), _ids(found.removed_schedulers, "scheduler"))
         yield f"skips    {' and '.join(filter(None, some))} that the application removed"
@@ -232,20 +166,6 @@ def _exceptions(plan: Plan, found: Recovered | None, choices: Choices) -> Iterat
     if found and found.reused:
         yield f"skips    {_ids(found.reused)} whose ids or deduplication ids were used again"
         yield "         --new-ids restores them too"
-    if plan.conflicts and choices.new_ids:
-        yield f"renames  {_conflicts(plan.conflicts)} whose ids other jobs have, to ID-TIMESTAMP"
-    elif plan.conflicts:
-        others = len(plan.left_out) - len(plan.conflicts)
-        flows = f", and {others:,} more of their flows" if others else ""
-        yield f"skips    {_conflicts(plan.conflicts)} whose ids other jobs have{flows}"
-        yield "         --new-ids restores them under new ids"
-
-
-def _by_queue(plan: Plan) -> dict[Queue, dict[str, int]]:
-    found: dict[Queue, dict[str, int]] = {}
-    for (queue, state), number in plan.jobs.most_common():
-        found.setdefault(queue, {})[state] = number
-    return found
 
 
 def _counted(number: int, noun: str) -> str:
@@ -265,44 +185,12 @@ def _ids(by_queue: Mapping[Queue, Sequence[str]], noun: str = "job") -> str:
     )
 
 
-def _conflicts(conflicts: Sequence[Conflict]) -> str:
-    by_queue: dict[Queue, list[str]] = {}
-    for one in conflicts:
-        by_queue.setdefault(one.queue, []).append(one.id)
-    return _ids(by_queue)
-
-
-def _warnings(result: Restored, went_on: int) -> Iterator[str]:
-    for queue in result.not_paused:
-        yield f"{queue} was paused before; it is in use again, and has not been paused"
-    if result.stuck_parents:
-        yield (
-            f"children of {_counted(result.stuck_parents, 'restored parent')} are not on the"
-            " server; if those were deleted too, restore their queues with --queue"
-        )
-    if went_on:
-        yield f"restored children find no waiting parent: {went_on:,} already ran, or are gone"
-
-
-def _summary(result: Restored) -> Iterator[str]:
-    schedulers = f" and {_counted(result.schedulers, 'scheduler')}" if result.schedulers else ""
-    renamed = f"; new ids: {len(result.renamed):,}" if result.renamed else ""
-    yield f"restored {_counted(result.back, 'job')}{schedulers}{renamed}"
-    if result.conflicts:
-        yield f"left out {_conflicts(result.conflicts)} whose ids other jobs have"
-        yield "         the same command with --new-ids restores them"
-
-
 def _queue_values(queue: Queue) -> dict[str, object]:
     return {"prefix": queue.prefix, "queue": queue.name, "db": queue.db or 0}
 
 
 def _id_values(by_queue: Mapping[Queue, Sequence[str]]) -> list[dict[str, object]]:
     return [_queue_values(queue) | {"id": one} for queue, some in by_queue.items() for one in some]
-
-
-def _conflict_values(conflicts: Sequence[Conflict]) -> list[dict[str, object]]:
-    return [_queue_values(one.queue) | {"id": one.id, "new_id": one.new_id} for one in conflicts]
 
 
 def _recovered_values(found: Recovered) -> dict[str, object]:
@@ -315,27 +203,4 @@ def _recovered_values(found: Recovered) -> dict[str, object]:
         "removed": _id_values(found.removed),
         "removed_schedulers": _id_values(found.removed_schedulers),
         "reused": _id_values(found.reused),
-    }
-
-
-def _plan_values(plan: Plan) -> dict[str, object]:
-    by_queue = _by_queue(plan)
-    return {
-        "jobs": plan.jobs.total(),
-        "counts": sum(map(Counter, by_queue.values()), Counter[str]()),
-        "queues": [_queue_values(queue) | {"counts": states} for queue, states in by_queue.items()],
-        "schedulers": plan.saved.schedulers,
-        "present": plan.present,
-        "before": plan.before,
-        "conflicts": _conflict_values(plan.conflicts),
-    }
-
-
-def _result_values(result: Restored) -> dict[str, object]:
-    return {
-        "jobs": result.back,
-        "schedulers": result.schedulers,
-        "conflicts": _conflict_values(result.conflicts),
-        "renamed": _conflict_values(result.renamed),
-        "stuck_parents": result.stuck_parents,
     }

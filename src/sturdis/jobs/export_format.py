@@ -142,6 +142,8 @@ class JobLine(QueuePart, kw_only=True):
     failed: Sequence[str] = ()
     unsuccessful: Sequence[str] = ()
     deduplication: Sequence[str] = ()
+    expiries: Sequence[str] = ()
+    """The suffixes of its keys that expire, each followed by a Unix time in ms."""
 
 
 class KeptLine(QueuePart, kw_only=True):
@@ -294,11 +296,13 @@ def _job_defect(job: JobLine) -> str:
 
 
 def _parts_defect(job: JobLine) -> str:
-    for name in (*layout.ENDED_CHILDREN, "deduplication"):
+    for name in (*layout.ENDED_CHILDREN, "deduplication", "expiries"):
         if len(getattr(job, name)) % 2:
             return f"`{name}` has a name without a value"
     if not all(map(_SCORE.fullmatch, job.unsuccessful[1::2])):
         return "a time in `unsuccessful` is not a number"
+    if not all(re.fullmatch(r"[0-9]{1,14}", time) for time in job.expiries[1::2]):
+        return "a time in `expiries` is not a number"
     if job.deduplication and not re.fullmatch(r"-1|[0-9]{1,14}", job.deduplication[1]):
         return "the expiry in `deduplication` is not a number"
     return ""

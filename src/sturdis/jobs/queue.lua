@@ -16,7 +16,7 @@ end
 
 -- Before Redis 7 only a try shows what a user may do: on a key that is gone before anyone sees it.
 local function try(command, key, ...)
-  local spare = base .. "sturdis"
+  local spare = base .. "sturdis:spare"
   local function is_refused(...)
     local reply = redis.pcall(...)
     return type(reply) == "table" and reply.err and reply.err:find("The user executing", 1, true)

@@ -85,6 +85,8 @@ class Saved(Struct):
     """Changes by `queues repair`, other than deleted jobs."""
     unmade: set[tuple[Queue, str, str]] = field(default_factory=set)
     """The action and id of fixes that were saved, but then not made."""
+    kept_at: dict[tuple[Queue, bytes], int] = field(default_factory=dict)
+    """For `kept`, the offset of the line that says so. A job may be saved again, and removed."""
 
 
 def database_of(line: QueuePart) -> int | None:
@@ -117,11 +119,11 @@ def read(path: Path) -> Saved:
     """
     saved, exports = Saved(), _Exports()
     with opened(path) as file:
-        for number, (_offset, content) in enumerate(_raw_lines(file), start=1):
+        for number, (offset, content) in enumerate(_raw_lines(file), start=1):
             try:
                 if line := _decode(content, path):
                     exports.add(line)
-                    _add(saved, line)
+                    _add(saved, line, offset)
             except BadLineError as error:
                 if isinstance(content, bytes) and not content.endswith(b"\n"):
                     saved.is_cut = True
@@ -136,7 +138,7 @@ def read(path: Path) -> Saved:
     return saved
 
 
-def _add(saved: Saved, line: Line) -> None:
+def _add(saved: Saved, line: Line, offset: int) -> None:
     if isinstance(line, Header):
         saved.servers.add(line.source.server)
         saved.started = line.started
@@ -156,7 +158,7 @@ def _add(saved: Saved, line: Line) -> None:
             saved.fixes += 1
             saved.releases[queue] = line.major
         case KeptLine():
-            _add_kept(saved, queue, line)
+            _add_kept(saved, queue, line, offset)
         case QueueLine():
             saved.settings[queue], saved.releases[queue] = line, line.major
             saved.last_ids[queue] = max(saved.last_ids[queue], line.last_id)
@@ -164,7 +166,7 @@ def _add(saved: Saved, line: Line) -> None:
             saved.schedulers += 1
 
 
-def _add_kept(saved: Saved, queue: Queue, line: KeptLine) -> None:
+def _add_kept(saved: Saved, queue: Queue, line: KeptLine, offset: int) -> None:
     kind, _space, action = line.state.partition(" ")
     if kind == FIX:
         saved.fixes -= len(line.kept)
@@ -173,6 +175,7 @@ def _add_kept(saved: Saved, queue: Queue, line: KeptLine) -> None:
     kept = KeptJobs(queue, line.state, frozenset(map(to_bytes, line.kept)))
     saved.jobs[queue, kept.state] -= len(kept.ids)
     saved.kept |= {(queue, job) for job in kept.ids}
+    saved.kept_at |= {(queue, job): offset for job in kept.ids}
 
 
 def _add_job(saved: Saved, queue: Queue, job: JobLine) -> None:

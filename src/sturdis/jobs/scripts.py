@@ -14,7 +14,16 @@ from sturdis.redis.cluster import ClusterLink
 from sturdis.replies import ErrorReply, Reply, text
 from sturdis.slots import tag_of
 
-Name = Literal["change", "pause", "repair", "restore", "restore_merge", "restore_queue", "undo"]
+Name = Literal[
+    "change",
+    "pause",
+    "repair",
+    "restore",
+    "restore_merge",
+    "restore_queue",
+    "restore_remnants",
+    "undo",
+]
 
 
 def _script(*paths: str) -> bytes:
@@ -30,6 +39,7 @@ SCRIPTS: Mapping[Name, bytes] = {
     "restore": _script("jobs/restore/common", "jobs/restore/jobs"),
     "restore_merge": _script("jobs/restore/common", "jobs/restore/merge"),
     "restore_queue": _script("jobs/restore/common", "jobs/restore/settings"),
+    "restore_remnants": _script("jobs/restore/common", "jobs/restore/remnants"),
 }
 
 REMEDIES = {
@@ -62,8 +72,9 @@ def run(link: Link, name: Name, queue: Queue, release: int, *arguments: str | by
     script = SCRIPTS[name]
     # In a cluster, declared keys lead the script to the queue's master. The second never exists, so
     # the server refuses to run it while the slot migrates, where it could stop halfway.
-    keys = (queue.key("meta"), queue.key("sturdis")) if isinstance(link, ClusterLink) else ()
-    if keys and not tag_of(queue.base):
+    # Dragonfly with --lock_on_hashtags takes its lock by them.
+    keys = (queue.key("meta"), queue.key("sturdis:spare")) if tag_of(queue.base) else ()
+    if isinstance(link, ClusterLink) and not keys:
         raise _without_hash_tag(queue)
     rest = (len(keys), *keys, queue.key(""), release, *arguments)
     reply = link.call("EVALSHA", hashlib.sha1(script, usedforsecurity=False).hexdigest(), *rest)

@@ -1,12 +1,14 @@
--- What the scripts of `restore` begin with, after queue.lua. ARGV[3] is the action.
-local action, cursor = ARGV[3], 3
+-- What the scripts of `restore` begin with, after queue.lua. ARGV[3] is the action; after the word
+-- `plan` it changes nothing, and only says what it would do.
+local action, cursor = ARGV[3]:gsub("^plan ", ""), 3
+local is_plan = action ~= ARGV[3] or action == "check"
 local function take()
   cursor = cursor + 1
   return ARGV[cursor]
 end
 
 -- Changes nothing, but is refused if memory is full. Before Redis 7, `commit` would write nevertheless.
-if action ~= "check" then
+if not is_plan then
   local reply = redis.pcall("ZADD", marker, "XX", 0, "")
   if type(reply) == "table" and reply.err and reply.err:find("OOM", 1, true) then return reply end
 end
@@ -19,12 +21,12 @@ local function write_all(command, key, values, first, last)
 end
 
 local function finish(reply)
-  local failure = commit()
+  local failure = not is_plan and commit()
   return failure and redis.error_reply(failure) or reply
 end
 
 -- In the history, a job that would run is `restored`, or on its way deep into the wait list: `staged`
--- (it has its hash), then `merging TOKEN` (it is in the new list of restore_merge.lua). That list
+-- (it has its hash), then `merging TOKEN` (it is in the new list of merge.lua). That list
 -- replaces the old one in the same step that records TOKEN, which restores all its jobs at once.
 local function merged_list(token) return base .. "sturdis:merge:" .. token end
 local function progress_of(mark)

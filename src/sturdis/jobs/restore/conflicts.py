@@ -41,6 +41,16 @@ def key_of(job: JobLine) -> JobKey:
     return queue.db, queue.key(job.id)
 
 
+def has_generated_id(job: JobLine) -> bool:
+    """Return whether a job's id came from the queue's counter, so that it names nothing."""
+    if not (job.id.isascii() and job.id.isdigit()):
+        return False
+    try:
+        return json.loads(job.fields.get("opts", "{}")).get("jobId") in (None, "")
+    except (AttributeError, ValueError, RecursionError):
+        return True
+
+
 def flow_members(conflicts: Iterable[Conflict], jobs: Iterable[JobLine]) -> set[JobKey]:
     """Return the jobs in the flows that cannot be restored without the conflicting ones.
 

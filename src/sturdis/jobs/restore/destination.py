@@ -24,7 +24,7 @@ from sturdis.jobs.reader import DEDUPLICATION, MORE
 from sturdis.jobs.restore_file import priority_of, queue_of
 from sturdis.redis import queues
 from sturdis.redis.client import Link
-from sturdis.replies import ErrorReply, Reply, count, texts
+from sturdis.replies import ErrorReply, Reply, count, text, texts
 
 BATCH = 60
 """Jobs that one run of a script restores: other clients wait about 3 ms."""
@@ -34,8 +34,12 @@ BATCH_BYTES = 1 << 20
 REPLY_SECONDS = 120.0
 """Longest wait for a script: a single job may have 1 GiB."""
 
-Action = Literal["head", "tail", "search", "stage"]
-"""How jobs enter the wait list: restore.lua."""
+Action = Literal["head", "tail", "search", "stage", "note"]
+"""How jobs enter the wait list: jobs.lua. `tail` is the same as `search`."""
+
+_NOT_KEYS = {name: name.encode() for name in (DEDUPLICATION, "expiries")}
+
+_COARSE = {"unscored": "present", "renamed": "present", "unmarked": "before"}
 
 
 class SavedJob(Struct, frozen=True):
@@ -55,7 +59,7 @@ class SavedJob(Struct, frozen=True):
     def of(cls, line: JobLine) -> "SavedJob":
         """Return the job of a line."""
         keys = {b"": _flat(line.fields.items())}
-        for name, end in (*MORE.items(), (DEDUPLICATION, DEDUPLICATION.encode())):
+        for name, end in (MORE | _NOT_KEYS).items():
             if values := getattr(line, name):
                 keys[end] = [*map(to_bytes, values)]
         job, place, file = map(to_bytes, (line.id, line.place, line.file))
@@ -87,6 +91,10 @@ class Entry(Struct, frozen=True):
     line: JobLine
     """With its new id and links, if it gets any."""
     saved_id: str
+    stamp: str = ""
+    """What its hash said when that was found in no state; empty: it was not."""
+    has_not_run: bool = False
+    """Whether it is known to be undone, although the server has no record of its removal."""
 
     @property
     def mark(self) -> bytes:
@@ -98,13 +106,13 @@ class Entry(Struct, frozen=True):
         return to_bytes(f"{mark}@{line.file}" if line.reason == WHOLE else mark)
 
     def identity(self) -> list[bytes]:
-        """Return the arguments by which restore.lua recognises the job."""
+        """Return the arguments by which jobs.lua recognises the job."""
         line = self.line
         names = (line.id, line.fields["timestamp"], line.fields.get("name", ""))
-        return [*map(to_bytes, names), self.mark, to_bytes(line.file)]
+        return [*map(to_bytes, names), self.mark, b"" if self.has_not_run else to_bytes(line.file)]
 
     def content(self) -> list[bytes | int | str]:
-        """Return the arguments that restore.lua writes."""
+        """Return the arguments that jobs.lua writes."""
         job = SavedJob.of(self.line)
         part = "wait" if job.state in LISTED else "" if job.state == ORPHANED else job.state
         found: list[bytes | int | str] = [part, job.place, priority_of(self.line), len(job.keys)]
@@ -142,6 +150,10 @@ class Destination(Struct, frozen=True):
     release: int
     again: bool
     """Whether to restore also what the server remembers."""
+    new_ids: bool = False
+    """Whether to restore also jobs whose deduplication ids other jobs have."""
+    is_plan: bool = False
+    """Whether schedulers, keys and remnants are only counted, and not written."""
 
     def run(self, name: scripts.Name, *arguments: str | bytes | int) -> Reply:
         """Return the reply to a script."""
@@ -160,21 +172,46 @@ class Destination(Struct, frozen=True):
 
     def check(self, entries: Sequence[Entry]) -> Sequence[str]:
         """Return what `write` would do with each job, or `staged`."""
-        return self._run_jobs("check", chain(*(entry.identity() for entry in entries)))[1:]
+        arguments = chain(*((*entry.identity(), b"", b"-1") for entry in entries))
+        verdicts = (one.partition(" ")[0] for one in self._run_jobs("check", arguments)[1:])
+        return [_COARSE.get(verdict, verdict) for verdict in verdicts]
+
+    def inspect(self, entries: Sequence[Entry]) -> Sequence[str]:
+        """Return verdicts as `check` does, and these finer ones.
+
+        `duplicate`: another job has its deduplication id. `renamed`: it is there as ID-TIMESTAMP.
+        `unmarked`: the server knows its file, but not that it was removed. `unscored STAMP LOCKED
+        COMPLETED`: it is there, but in no sorted set.
+        """
+        return self._run_jobs("check", chain(*map(self._identity, entries)))[1:]
 
     def write(self, action: Action, entries: Sequence[Entry]) -> Sequence[str]:
-        """Restore jobs; return for each `back`, `present`, `before` or `conflict`."""
-        arguments = chain(*((*entry.identity(), *entry.content()) for entry in entries))
+        """Restore jobs; return for each `back`, `present`, `before`, `conflict` or `duplicate`."""
+        arguments: list[bytes | int | str] = []
+        for entry in entries:
+            arguments += (*self._identity(entry), entry.stamp, *entry.content())
         return self._run_jobs(action, arguments)[1:]
+
+    def _identity(self, entry: Entry) -> list[bytes]:
+        is_unique = entry.line.deduplication and entry.mark and not self.new_ids
+        name, ends = entry.line.deduplication[:2] if is_unique else ("", "-1")
+        return [*entry.identity(), to_bytes(name), to_bytes(ends)]
 
     def _run_jobs(self, action: str, arguments: Iterable[str | bytes | int]) -> Sequence[str]:
         return texts(self.run("restore", action, _now_ms(), int(self.again), *arguments))
 
     def write_settings(self, last_id: int, last_priority: int, line: QueueLine | None) -> bool:
         """Raise the counters and add missing settings; return whether a pause was left out."""
-        numbers = (last_id, last_priority, int(line is not None and line.is_paused))
+        return self._settings("settings", last_id, last_priority, line) == 1
+
+    def lacks(self, last_id: int, last_priority: int, line: QueueLine | None) -> str:
+        """Return what `write_settings` would restore: a `pause`, only `settings`, or nothing."""
+        return text(self._settings("plan settings", last_id, last_priority, line))
+
+    def _settings(self, action: str, last_id: int, priority: int, line: QueueLine | None) -> Reply:
+        numbers = (last_id, priority, int(line is not None and line.is_paused))
         settings = _flat(line.settings.items()) if line else []
-        return self.run("restore_queue", "settings", *numbers, *settings) == 1
+        return self.run("restore_queue", action, *numbers, *settings)
 
     def write_schedulers(self, lines: Sequence[SchedulerLine]) -> int:
         """Add the schedulers that the queue lacks, and return how many."""
@@ -182,7 +219,7 @@ class Destination(Struct, frozen=True):
         for line in lines:
             arguments += [to_bytes(line.id), line.next, 2 * len(line.fields)]
             arguments += _flat(line.fields.items())
-        return count(self.run("restore_queue", "schedulers", *arguments))
+        return count(self.run("restore_queue", self._action("schedulers"), *arguments))
 
     def superseded_jobs(self, lines: Sequence[SchedulerLine]) -> Iterator[bytes]:
         """Yield the ids of saved next jobs whose schedulers have another next job by now."""
@@ -195,8 +232,8 @@ class Destination(Struct, frozen=True):
                     if 1 in self.link.call_all([("EXISTS", key) for key in keys]):
                         yield from layout.next_job_ids(name, saved)
 
-    def write_keys(self, lines: Sequence[KeyLine]) -> None:
-        """Add the keys that the queue lacks, unless they have expired."""
+    def write_keys(self, lines: Sequence[KeyLine]) -> int:
+        """Add the keys that the queue lacks, unless they have expired; return how many."""
         arguments: list[str | bytes | int] = []
         for line in lines:
             left = -1 if line.expires is None else max(0, line.expires - _now_ms())
@@ -204,7 +241,17 @@ class Destination(Struct, frozen=True):
             if left:
                 arguments += [suffix, layout.classify(suffix).type or "", left]
                 arguments += [len(line.values), *map(to_bytes, line.values)]
-        self.run("restore_queue", "keys", *arguments)
+        return count(self.run("restore_queue", self._action("keys"), *arguments))
+
+    def mend(self, action: Literal["unlist", "link"], jobs: Sequence[Sequence[bytes]]) -> list[str]:
+        """Run remnants.lua with the values of each job, and return the verdicts."""
+        verdicts: list[str] = []
+        while left := jobs[len(verdicts) :]:
+            verdicts += texts(self.run("restore_remnants", self._action(action), *chain(*left)))
+        return verdicts
+
+    def _action(self, name: str) -> str:
+        return f"plan {name}" if self.is_plan else name
 
 
 def _flat(pairs: Iterable[tuple[str, str]]) -> list[bytes]:

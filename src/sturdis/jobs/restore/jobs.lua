@@ -1,12 +1,14 @@
--- Restores a batch of jobs, all of it or nothing.
+-- Restores a batch of jobs. If the server refuses a command, the jobs that are in no state yet are taken back.
 -- ARGV: the action; the time in ms; whether to ignore the history; then for each job: its id, timestamp,
--- name, mark (if it would run again) and file. Unless the action is `check` there follow: the key of
--- its state; its place, a score or the id of the job ahead; its priority; the number of its keys, and
--- for each the suffix, the number of strings, and these.
--- The action says how jobs enter the wait list: at its `head`; near its `tail`; anywhere, by a `search`
--- for each; or not yet (`stage`). Returns the wait list's key, then a verdict for each job.
+-- name, mark (if it would run again) and file; its deduplication id and when that ends. Unless the action
+-- is `check` there follow: its `stamp`, if it was found in no state; the key of its state; its place, a
+-- score or the id of the job ahead; its priority; the number of its keys, and for each the suffix, the
+-- number of strings, and these.
+-- The action says how jobs enter the wait list: at its `head`; not yet (`stage`); else after the job ahead.
+-- `note` only records the jobs that need not return.
+-- Returns the wait list's key, then a verdict for each job: destination.py.
 local now, again = tonumber(take()), take() == "1"
-local TAIL_WINDOW = 2000  -- restore_lists.py
+local SORTED = {"completed", "failed", "delayed", "prioritized", "waiting-children"}
 local list, is_open = waiting_list()
 local length = call("LLEN", list)
 local parts = {
@@ -14,21 +16,70 @@ local parts = {
   [":failed"] = {"hash", "HSET"}, [":dependencies"] = {"set"}, [":unsuccessful"] = {"zset"},
 }
 
+-- Writes that follow once the jobs are in their states, since they would do harm without them.
+local later = {}
+local function write_later(...) later[#later + 1] = {...} end
+
+-- Returns a stamp of what a job has been through; nothing if a sorted set has the job, or a
+-- group of BullMQ Pro may. The stamp changes when a worker starts it, and when a restore places it.
+local function stamp_of(id)
+  for _, part in ipairs(SORTED) do
+    if call("ZSCORE", base .. part, id) then return end
+  end
+  local live = call("HMGET", base .. id, "processedOn", "finishedOn", "gid")
+  if live[3] then return end
+  live[3] = call("HGET", history, "placed " .. id)
+  for at = 1, 3 do live[at] = (live[at] or ""):match("^%d*") end
+  return table.concat(live, "/")
+end
+
+local function is_same(id, job)
+  local live = redis.pcall("HMGET", base .. id, "timestamp", "name")
+  return live[1] == job.timestamp and (live[2] or "") == job.name, live[1]
+end
+
+-- Returns the id that a job had before a restore gave it a new one.
+local function former_id(job)
+  local suffix = "-" .. job.timestamp
+  return job.id:sub(-#suffix) == suffix and job.id:sub(1, -#suffix - 1)
+end
+
+-- Returns whether a job was added since that this one would have kept out.
+local function is_duplicate(job)
+  local owner = call("GET", base .. "de:" .. job.deduplication)
+  if not owner then return false end
+  local live = redis.pcall("HMGET", base .. owner, "timestamp", "deid", "finishedOn")
+  if live[2] ~= job.deduplication then return owner ~= job.id and job.ends > now end
+  if job.ends < 0 then return not live[3] end
+  return (tonumber(live[1]) or 0) < job.ends
+end
+
 local taken = {}
-local function judge(id, timestamp, name, mark, file)
+local function judge(job)
+  local id, seen = job.id, job.seen
   if taken[id] then return "present" end
-  local seen, token = progress_of(mark)
-  local kind = call("TYPE", base .. id).ok
-  local live = kind == "hash" and call("HMGET", base .. id, "timestamp", "name") or {}
-  if live[1] == timestamp and (live[2] or "") == name then
-    return seen == "staged" and "staged" or "present", token
+  local is_there, is_used = is_same(id, job)
+  if is_there then
+    if seen == "staged" then return "staged" end
+    local stamp = (is_plan or job.stamp ~= "") and stamp_of(id)
+    if not stamp then return "present" end
+    if not is_plan then return stamp == job.stamp and "unplaced" or "present" end
+    local locked, completed = call("EXISTS", base .. id .. ":lock"), call("HEXISTS", base .. id, "returnvalue")
+    return table.concat({"unscored", stamp, locked, completed}, " ")
   end
-  if live[1] and id:find("^repeat:") then return "present" end  -- its scheduler has added it again
+  if is_used and id:find("^repeat:") then return "present" end  -- its scheduler has added it again
+  local former = former_id(job)
+  if former and is_same(former, job) then return "present" end
+  if not former and is_same(id .. "-" .. job.timestamp, job) then return is_plan and "renamed" or "present" end
   -- It may be done by now: restored before, or taken by a worker after it was saved.
-  if mark ~= "" and not again then
-    if seen == "restored" or not seen and call("HEXISTS", history, file) == 1 then return "before" end
+  if job.mark ~= "" and not again then
+    if seen == "restored" then return "before" end
+    if not seen and call("HEXISTS", history, job.file) == 1 then return is_plan and "unmarked" or "before" end
   end
-  return kind == "none" and "back" or "conflict"
+  if job.deduplication ~= "" and (seen == "replaced" and not again or is_duplicate(job)) then
+    return "duplicate"
+  end
+  return (is_used or call("EXISTS", base .. id) == 1) and "conflict" or "back"
 end
 
 -- Further jobs are recognised as the same again, unless another job has taken that place.
@@ -36,18 +87,43 @@ local function deduplicate(id, first, last)
   local name, ends = ARGV[first], tonumber(ARGV[first + 1])
   local key = base .. "de:" .. name
   if call("EXISTS", key) == 1 or ends >= 0 and ends <= now then return end
-  write("SET", key, id)
-  if ends >= 0 then write("PEXPIRE", key, string.format("%d", ends - now)) end
-  if last > first + 1 then
-    write("DEL", base .. "dn:" .. name)
-    write_all("HSET", base .. "dn:" .. name, ARGV, first + 2, last)
+  if ends < 0 then
+    write_later("SET", key, id)
+  else
+    write_later("SET", key, id, "PX", string.format("%d", ends - now))
   end
+  if last > first + 1 then
+    write_later("DEL", base .. "dn:" .. name)
+    write_later("HSET", base .. "dn:" .. name, unpack(ARGV, first + 2, last))
+  end
+end
+
+-- An expiry that has passed is not set: it would leave an id without a job in the state.
+local function expire(id, first, last)
+  for at = first, last, 2 do
+    local left = tonumber(ARGV[at + 1]) - now
+    if parts[ARGV[at]] and left > 0 then
+      write_later("PEXPIRE", base .. id .. ARGV[at], string.format("%d", left))
+    end
+  end
+end
+
+-- A child that is still on the server has to report to its parent's new id.
+local function repoint(job, child, live)
+  local former = former_id(job)
+  if not former or live[5] ~= base .. former then return end
+  local is_json, parent = pcall(cjson.decode, live[4])
+  if not is_json or type(parent) ~= "table" or call("SISMEMBER", live[5] .. ":dependencies", child) == 1 then
+    return
+  end
+  parent.id = job.id
+  write("HSET", child, "parentKey", base .. job.id, "parent", cjson.encode(parent))
 end
 
 -- A child may have ended meanwhile: its parent then gets what BullMQ would have given it.
 -- Returns `pending`, `ended`, or `release` if the parent goes on without its other children.
-local function await(job, child)
-  local fields = {"finishedOn", "returnvalue", "failedReason", "parent"}
+local function await(parent, child)
+  local job, fields = base .. parent.id, {"finishedOn", "returnvalue", "failedReason", "parent", "parentKey"}
   local live = may("EXISTS", child) and redis.pcall("HMGET", child, unpack(fields)) or {}
   if live[1] and live[2] then
     write("HSET", job .. ":processed", child, live[2])
@@ -66,28 +142,44 @@ local function await(job, child)
     return "ended"
   end
   write("SADD", job .. ":dependencies", child)
+  repoint(parent, child, live)
   return "pending"
 end
 
 -- Writes the keys of a job, and returns whether it is a parent that has nothing left to wait for.
-local function write_keys(id, keys)
-  local job, outcomes = base .. id, nil
+local function write_keys(job, keys)
+  local hash, outcomes = base .. job.id, nil
   for _, key in ipairs(keys) do  -- remnants of the job would double its log
-    if key.name ~= "" and parts[key.name] then write("DEL", job .. key.name) end
+    if key.name ~= "" and parts[key.name] then write("DEL", hash .. key.name) end
   end
   for _, key in ipairs(keys) do
     if key.name == "deduplication" then
-      deduplicate(id, key.first, key.last)
+      deduplicate(job.id, key.first, key.last)
+    elseif key.name == "expiries" then
+      expire(job.id, key.first, key.last)
     elseif key.name == ":dependencies" then
       outcomes = {}
       for at = key.first, key.last do outcomes[await(job, ARGV[at])] = true end
     elseif key.name == ":unsuccessful" then
-      for at = key.first, key.last, 2 do write("ZADD", job .. key.name, ARGV[at + 1], ARGV[at]) end
-    else
-      write_all(parts[key.name][2], job .. key.name, ARGV, key.first, key.last)
+      for at = key.first, key.last, 2 do write("ZADD", hash .. key.name, ARGV[at + 1], ARGV[at]) end
+    elseif key.name ~= "" then
+      write_all(parts[key.name][2], hash .. key.name, ARGV, key.first, key.last)
     end
   end
+  write_all("HSET", hash, ARGV, keys[1].first, keys[1].last)  -- last, so a job that exists is whole
   return outcomes and (outcomes.release or not outcomes.pending)
+end
+
+-- The same for a job that has kept its keys. One that was running may return as failed.
+local function adopt(job, fields)
+  local hash = base .. job.id
+  if job.mark ~= "" then
+    remember("placed " .. job.id, (tonumber(job.stamp:match("%d*$")) or 0) + 1)
+  end
+  for at = fields.first, job.part == "failed" and fields.last or 0, 2 do
+    if ARGV[at] == "failedReason" or ARGV[at] == "finishedOn" then write("HSETNX", hash, ARGV[at], ARGV[at + 1]) end
+  end
+  return call("EXISTS", hash .. ":dependencies") == 0
 end
 
 -- Returns the keys of the next job in ARGV, and whether something else has the name of one.
@@ -107,94 +199,104 @@ local function take_keys(id)
   return keys, is_blocked
 end
 
-local waiting, marks, scored = {}, {}, {}
-local function place_job(id, part, place, priority)
-  if part == "wait" then
-    waiting[#waiting + 1] = {id = id, ahead = place}
-    if priority > 0 and (is_bull or release == 3) then write("ZADD", base .. "priority", priority, id) end
-  elseif part ~= "" then
-    scored[part] = scored[part] or call("ZCARD", base .. part) and {}  -- fails on another type
-    table.insert(scored[part], place)
-    table.insert(scored[part], id)
+local waiting, marks, scored, written = {}, {}, {}, {}
+local function set_mark(job, progress)
+  if job.mark == "" then return end
+  table.insert(marks, job.mark)
+  table.insert(marks, progress)
+end
+
+local function place_job(job)
+  if job.part == "wait" then
+    waiting[#waiting + 1] = job
+    if job.priority > 0 and (is_bull or release == 3) then
+      write_later("ZADD", base .. "priority", job.priority, job.id)
+    end
+  elseif job.part ~= "" then
+    scored[job.part] = scored[job.part] or call("ZCARD", base .. job.part) and {}  -- fails on another type
+    table.insert(scored[job.part], job.place)
+    table.insert(scored[job.part], job.id)
   end
 end
 
--- Rewrites the end of the list, with each job behind the one ahead of it. If that is gone, it is next.
-local function insert_near_tail()
-  local behind, tail, merged = {}, {}, {}
-  for _, job in ipairs(waiting) do
-    behind[job.ahead] = behind[job.ahead] or {}
-    table.insert(behind[job.ahead], job.id)
-    if job.ahead ~= "" and #tail == 0 then tail = call("LRANGE", list, -TAIL_WINDOW, -1) end
+local function enqueue(job)
+  if action == "head" then
+    write("LPUSH", list, job.id)
+  elseif job.place ~= "" and call("LPOS", list, job.place) then
+    write("LINSERT", list, "BEFORE", job.place, job.id)
+  else
+    write("RPUSH", list, job.id)  -- the job ahead is gone, so this one is next
   end
-  local rewritten = 0
-  for _, id in ipairs(tail) do
-    for _, follower in ipairs(behind[id] or {}) do merged[#merged + 1] = follower end
-    behind[id] = nil
-    if #merged > 0 then merged[#merged + 1], rewritten = id, rewritten + 1 end
-  end
-  for _, job in ipairs(waiting) do
-    if behind[job.ahead] then merged[#merged + 1] = job.id end
-  end
-  if rewritten > 0 then write("LTRIM", list, 0, -rewritten - 1) end
-  write_all("RPUSH", list, merged)
 end
 
-local function enqueue()
-  if action == "tail" then return insert_near_tail() end
-  for _, job in ipairs(waiting) do
-    if action == "head" then
-      write("LPUSH", list, job.id)
-    elseif call("LPOS", list, job.ahead) then
-      write("LINSERT", list, "BEFORE", job.ahead, job.id)
-    else
-      write("RPUSH", list, job.id)
+-- Collects the writes for the next job in ARGV, and returns its verdict.
+local function restore(job)
+  job.stamp, job.part, job.place, job.priority = take(), take(), take(), tonumber(take())
+  local keys, is_blocked = take_keys(job.id)
+  local verdict = judge(job)
+  if verdict == "back" and is_blocked then return "conflict" end
+  if verdict == "duplicate" then set_mark(job, "replaced") end
+  -- Its children are put back once, so a later restore must not bring it back without them.
+  if verdict == "present" and job.part == "waiting-children" then set_mark(job, "restored") end
+  local returns = verdict == "back" or verdict == "staged" or verdict == "unplaced"
+  if not returns or action == "note" then return verdict end
+
+  job.is_new = verdict == "back"
+  local is_released = job.is_new and write_keys(job, keys) or verdict == "unplaced" and adopt(job, keys[1])
+  if is_released and job.part == "waiting-children" then
+    job.part, job.place = "wait", ""
+    if job.priority > 0 and not is_bull and release ~= 3 then
+      job.part, job.place = "prioritized", string.format("%d", job.priority * 0x100000000)
     end
   end
+  taken[job.id], written[#written + 1] = true, job
+  if job.token then write("DEL", merged_list(job.token)) end  -- or two restores could both place it
+  set_mark(job, action == "stage" and "staged" or "restored")
+  if action ~= "stage" then place_job(job) end
+  return "back"
 end
 
-if action == "check" then  -- fails before the first write, if a state is a key of another program
-  for _, part in ipairs({"completed", "failed", "delayed", "waiting-children"}) do
-    call("ZCARD", base .. part)
+-- After a refusal. The mark goes first: with it, a job that is gone would count as done. If the server
+-- refuses this too, the job stays whole but in no state, where the next restore finds it.
+local function take_back(job)
+  local mark = job.mark ~= "" and call("HGET", history, job.mark)
+  if action == "stage" then
+    if mark == "staged" then return end
+  elseif job.part == "" or call(job.part == "wait" and "LPOS" or "ZSCORE",
+    job.part == "wait" and list or base .. job.part, job.id) then
+    return
   end
+  if mark == "restored" and job.seen ~= "restored" then
+    if job.seen then call("HSET", history, job.mark, job.seen) else call("HDEL", history, job.mark) end
+  end
+  for name in pairs(job.is_new and parts or {}) do
+    local key = base .. job.id .. name
+    local is_other = name ~= "" and (call("TYPE", key).ok ~= parts[name][1]
+      or parts[name][1] == "hash" and call("HEXISTS", key, "opts") == 1)
+    if not is_other then call("DEL", key) end
+  end
+end
+
+if is_plan then  -- fails before the first write, if a state is a key of another program
+  for _, part in ipairs(SORTED) do call("ZCARD", base .. part) end
 end
 
 local verdicts = {list}
 while cursor < #ARGV do
-  local id, timestamp, name, mark, file = take(), take(), take(), take(), take()
-  local verdict, token = judge(id, timestamp, name, mark, file)
-  if action ~= "check" then
-    local part, place, priority = take(), take(), tonumber(take())
-    local keys, is_blocked = take_keys(id)
-    if verdict == "back" and is_blocked then verdict = "conflict" end
-    if verdict == "back" and write_keys(id, keys) and part == "waiting-children" then
-      part, place = "wait", ""
-      if priority > 0 and not is_bull and release ~= 3 then
-        part, place = "prioritized", string.format("%d", priority * 0x100000000)
-      end
-    end
-    if verdict == "back" or verdict == "staged" then
-      taken[id], verdict = true, "back"
-      if token then write("DEL", merged_list(token)) end  -- or two restores could both place it
-      if mark ~= "" then
-        table.insert(marks, mark)
-        table.insert(marks, action == "stage" and "staged" or "restored")
-      end
-      if action ~= "stage" then place_job(id, part, place, priority) end
-    elseif verdict == "present" and part == "waiting-children" and mark ~= "" then
-      -- Its children are put back once, so a later restore must not bring it back without them.
-      table.insert(marks, mark)
-      table.insert(marks, "restored")
-    end
-  end
-  verdicts[#verdicts + 1] = verdict
+  local job = {
+    id = take(), timestamp = take(), name = take(), mark = take(), file = take(),
+    deduplication = take(), ends = tonumber(take()),
+  }
+  job.seen, job.token = progress_of(job.mark)
+  verdicts[#verdicts + 1] = (is_plan and judge or restore)(job)
 end
+if is_plan then return verdicts end
 
 if action == "stage" then  -- refuse now what would leave the staged jobs outside the list
   local new = merged_list("")
   local failure = missing_rights({
-    {"RPUSH", new, ""}, {"LPUSH", new, ""}, {"RENAME", new, list}, {"PERSIST", list},
-    {"LINSERT", list, "BEFORE", "", ""}, {"LTRIM", list, 0, -1}, {"DEL", new},
+    {"RPUSH", new, ""}, {"LPUSH", new, ""}, {"RENAME", new, list}, {"PERSIST", new}, {"DEL", new},
+    {"LINSERT", list, "BEFORE", "", ""}, {"LSET", new, 0, ""}, {"LREM", new, 1, ""},
   })
   if failure then return redis.error_reply(failure) end
 end
@@ -203,8 +305,15 @@ if #marks > 0 then
   write_all("HSET", history, marks, 3)
 end
 for part, entries in pairs(scored) do write_all("ZADD", base .. part, entries) end
-if #waiting > 0 then enqueue() end
+for _, job in ipairs(waiting) do enqueue(job) end
+for _, one in ipairs(later) do write(unpack(one)) end
 if is_open and (#waiting > 0 or scored.prioritized or scored.delayed) then
   wake(#waiting == 0 and length == 0 and scored.prioritized)
 end
-return finish(verdicts)
+
+local is_done, failure = pcall(commit)
+if not is_done then
+  for _, job in ipairs(written) do pcall(take_back, job) end
+end
+if failure then return redis.error_reply(type(failure) == "table" and failure.err or failure) end
+return verdicts

@@ -15,12 +15,14 @@ if action == "settings" then
   local pauses = was_paused and is_anew  -- otherwise somebody has resumed it since
   while cursor < #ARGV do
     local name, value = take(), take()
-    if pauses or name ~= "paused" and name ~= "sturdis:paused" then write("HSETNX", meta, name, value) end
+    local is_wanted = pauses or name ~= "paused" and name ~= "sturdis:paused"
+    if is_wanted and call("HEXISTS", meta, name) == 0 then write("HSET", meta, name, value) end
   end
   if pauses and is_bull then write("SET", base .. "meta-paused", 1) end
   if pauses and release > 0 and release < 6 and call("LLEN", base .. "wait") > 0 then
     write("RENAMENX", base .. "wait", base .. "paused")
   end
+  if is_plan then return pauses and "pause" or #writes > 0 and "settings" or "" end
   return finish(was_paused and not pauses and 1 or 0)
 end
 
@@ -30,8 +32,8 @@ local function restore_scheduler()
   local key, first = base .. "repeat:" .. id, cursor + 1
   cursor = cursor + size
   if call("ZSCORE", base .. "repeat", id) then return false end
-  write("ZADD", base .. "repeat", due, id)
   if call("EXISTS", key) == 0 then write_all("HSET", key, ARGV, first, cursor) end
+  write("ZADD", base .. "repeat", due, id)  -- last: with this it counts as present
   return true
 end
 

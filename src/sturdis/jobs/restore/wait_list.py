@@ -8,21 +8,23 @@ import secrets
 import sqlite3
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
-from sturdis.jobs.export_format import to_bytes
+from sturdis.jobs.export_format import to_bytes, to_text
 from sturdis.jobs.lists import ListWalk
 from sturdis.jobs.restore.destination import Action, Destination, Entry, batches
 from sturdis.redis import queues
 from sturdis.redis.client import ask
-from sturdis.replies import count, strings
+from sturdis.replies import Reply, count, strings
 
 SCHEMA = """
 CREATE TABLE saved (queue, id, ahead, mark, offset, PRIMARY KEY (queue, id)) WITHOUT ROWID;
 CREATE INDEX followers ON saved (queue, ahead);
 CREATE TABLE runs (offset INTEGER PRIMARY KEY, id, mark, anchor, run, step, position, token);
 CREATE INDEX anchors ON runs (anchor, run, step);
+CREATE TABLE copied (at INTEGER PRIMARY KEY, id);
 """
 """`runs` has the jobs of the current queue. `position` is the anchor's, counted from the head, and
-`token` names the merge that has taken the job."""
+`token` names the merge that has taken the job. `copied` has the entries of the live list that are
+in the copy of a merge, by their places in it."""
 
 _RESOLVE = """
 WITH RECURSIVE chain (offset, id, mark, anchor, run, step) AS (
@@ -37,10 +39,8 @@ _ADD_CYCLES = """
 INSERT OR IGNORE INTO runs SELECT offset, id, mark, x'', offset, 0, NULL, NULL
   FROM saved WHERE queue = ?
 """
+_RUNS_LAST_FIRST = "ORDER BY run DESC, step DESC"
 _LAST_FIRST = "ORDER BY position IS NULL, position, run DESC, step DESC"
-
-NEAR_TAIL = 1_500
-"""Anchors within this distance of the tail stay within the window that restore.lua rewrites."""
 
 COMPARISONS = 100_000
 """Entries that one run of the script may search twice: about 3 ms. More work is done by a merge."""
@@ -49,6 +49,9 @@ MERGES = 3
 """Attempts at a merge, before each job is inserted by a search."""
 
 STAGED_AT_ONCE, ENTRIES_AT_ONCE = 120, 1_500
+
+COMPARED_AT_ONCE = 100
+"""Entries at the tail of the list that one step of a merge finds to be taken by workers."""
 
 Tell = Callable[[Sequence[Entry], Sequence[str]], None]
 """Is given each batch with its verdicts."""
@@ -95,13 +98,12 @@ class WaitList:
         if not length:  # workers can begin at once, in the right order
             self._write("head", "1 ORDER BY run, step", self._batch)
             return
-        deep = f"position < {length - NEAR_TAIL}"
-        is_worth_merging = self._count(deep) * length > COMPARISONS
-        if not (may_merge and is_worth_merging and self._stage_and_merge(deep)):
-            at_once = max(1, min(self._batch, COMPARISONS // length))
-            self._write("search", f"{deep} {_LAST_FIRST}", at_once)
-            self._database.execute(f"DELETE FROM runs WHERE {deep}")  # noqa: S608  our numbers
-        self._write("tail", f"1 {_LAST_FIRST}", self._batch)
+        searches = self._count("position IS NOT NULL")
+        # Workers take whatever is at the tail, so the jobs have to arrive in a single step.
+        is_one_step = self._count("1") <= self._batch and searches * length <= COMPARISONS
+        if is_one_step or not (may_merge and self._stage_and_merge()):
+            at_once = max(1, min(self._batch, COMPARISONS // length)) if searches else self._batch
+            self._write("search", f"1 {_LAST_FIRST}", self._batch if is_one_step else at_once)
 
     def _locate_anchors(self) -> int:
         """Record where the anchors are, and return the length of the list."""
@@ -120,12 +122,12 @@ class WaitList:
         return int(self._database.execute(query).fetchone()[0])
 
     def _batches(self, condition: str, most: int) -> Iterator[list[Entry]]:
-        query = f"SELECT offset, anchor FROM runs WHERE {condition}"  # noqa: S608  as above
+        query = f"SELECT offset, anchor, position FROM runs WHERE {condition}"  # noqa: S608
 
         def entries() -> Iterator[Entry]:
-            for offset, anchor in self._database.execute(query):
+            for offset, anchor, position in self._database.execute(query):
                 entry = self._load(offset)
-                entry.line.place = anchor.decode(errors="surrogateescape")
+                entry.line.place = "" if position is None else to_text(anchor)
                 yield entry
 
         return batches(entries(), most)
@@ -134,10 +136,10 @@ class WaitList:
         for batch in self._batches(condition, most):
             self._tell(batch, self._to.write(action, batch))
 
-    def _stage_and_merge(self, deep: str) -> bool:
-        """Return whether the merge succeeded. Jobs that it did not take are near the tail now."""
+    def _stage_and_merge(self) -> bool:
+        """Return whether the merge succeeded."""
         refused = []
-        for batch in self._batches(deep, self._batch):
+        for batch in self._batches("1", self._batch):
             for entry, verdict in zip(batch, self._to.write("stage", batch), strict=True):
                 if verdict != "back":
                     self._tell([entry], [verdict])
@@ -145,49 +147,102 @@ class WaitList:
             self._tell((), ())
         self._database.executemany("DELETE FROM runs WHERE id = ?", refused)
         for _attempt in range(MERGES):
-            token = secrets.token_hex(6)
-            if self._merge(token, deep):
-                for batch in self._batches(f"token = '{token}'", self._batch):
+            if _Merge(self._database, self._to).run():
+                for batch in self._batches("1", self._batch):
                     self._tell(batch, ["back"] * len(batch))
-                self._database.execute("DELETE FROM runs WHERE token = ?", (token,))
                 return True
         return False
 
-    def _merge(self, token: str, deep: str) -> bool:
-        copied, first, last, read = 0, b"", b"", 0
-        page: Sequence[bytes] = ()
-        while True:
-            for action, staged, entries in self._steps(token, deep, page):
-                marks = [value for pair in staged for value in pair]
-                state = (token, copied, first, last, read, len(staged))
-                match self._to.run("restore_merge", action, *state, *marks, *entries):
-                    case (b"more", int(copied), bytes(first), int(read), following):
-                        page = strings(following)
-                    case reply:
-                        return reply == (b"done",)
-            first, last, read = first if read else page[0], page[-1], read + len(page)
 
-    def _steps(
-        self, token: str, deep: str, page: Sequence[bytes]
-    ) -> Iterator[tuple[str, list[tuple[bytes, bytes]], list[bytes]]]:
-        """Yield a page with the jobs that belong in it, in parts of a bounded size."""
-        staged: list[tuple[bytes, bytes]] = []
+class _Merge:
+    """One attempt to replace the wait list by a copy that has the staged jobs too: merge.lua."""
+
+    def __init__(self, database: sqlite3.Connection, to: Destination) -> None:
+        self._database, self._to, self._token = database, to, secrets.token_hex(6)
+        self._head = self._end = 0
+        """The places of the copy's ends; the head becomes negative when entries are prepended."""
+        self._live = self._tombstones = 0
+        """How many of its entries are in the list, and how many are to be deleted."""
+
+    def run(self) -> bool:
+        """Return whether the list was replaced."""
+        self._database.execute("DELETE FROM copied")
+        return self._copy() and self._replace()
+
+    def _copy(self) -> bool:
+        staged: list[bytes] = []
         entries: list[bytes] = []
-        query = (
-            f"SELECT id, mark FROM runs WHERE anchor = ? AND {deep} AND token IS NOT ?"  # noqa: S608
-            " ORDER BY run DESC, step DESC"
+        live: list[tuple[int, bytes]] = []
+        for job, mark in self._entries():
+            if mark is None:
+                live.append((self._end + len(entries), job))
+            else:
+                staged += (job, mark)
+            entries.append(job)
+            if len(staged) >= 2 * STAGED_AT_ONCE or len(entries) >= ENTRIES_AT_ONCE:
+                if not self._append(staged, entries, live):
+                    return False
+                staged, entries, live = [], [], []
+        return self._append(staged, entries, live)
+
+    def _entries(self) -> Iterator[tuple[bytes, bytes | None]]:
+        """Yield the copy from its head to its tail, with the marks of the staged jobs."""
+        execute, token = self._database.execute, self._token
+        untaken = "SELECT id, mark FROM runs WHERE token IS NOT ?"
+        key = self._to.wait_list()
+        pages = iter(ListWalk(self._to.link, key))
+        while (page := self._next_page(pages)) is not None:
+            for anchor in page:
+                has_followers = False
+                for row in execute(f"{untaken} AND anchor = ? {_RUNS_LAST_FIRST}", (token, anchor)):
+                    has_followers = True
+                    yield row
+                if has_followers:
+                    execute("UPDATE runs SET token = ? WHERE anchor = ?", (token, anchor))
+                yield anchor, None
+        yield from execute(f"{untaken} {_LAST_FIRST}", (token,))
+
+    def _next_page(self, pages: Iterator[Sequence[bytes]]) -> Sequence[bytes] | None:
+        with queues.selected(self._to.link, self._to.queue.db):  # each script selects anew
+            return next(pages, None)
+
+    def _append(
+        self, staged: Sequence[bytes], entries: Sequence[bytes], live: Sequence[tuple[int, bytes]]
+    ) -> bool:
+        match self._step("append", len(staged) // 2, *staged, *entries):
+            case (b"more", int(dropped), _pushed):
+                self._end += len(entries)
+                self._tombstones += dropped
+                self._note(live)
+                return True
+        return False
+
+    def _replace(self) -> bool:
+        execute = self._database.execute
+        last = "SELECT id, at FROM copied ORDER BY at DESC LIMIT ?"
+        # Bounded, since producers that are faster than these steps would keep it going for ever.
+        for _step in range(100 + self._live // COMPARED_AT_ONCE):
+            (first,) = execute("SELECT id FROM copied ORDER BY at LIMIT 1").fetchone() or (b"",)
+            tail = execute(last, (COMPARED_AT_ONCE,)).fetchall()
+            pairs = [value for job, at in reversed(tail) for value in (job, at - self._head)]
+            match self._step("replace", self._tombstones, self._live, first, *pairs):
+                case (b"more", int(taken), pushed):
+                    gone = [(at,) for _job, at in tail[:taken]]
+                    self._database.executemany("DELETE FROM copied WHERE at = ?", gone)
+                    self._live -= taken
+                    self._tombstones += taken
+                    new = [(self._head - n, job) for n, job in enumerate(strings(pushed), start=1)]
+                    self._head -= len(new)
+                    self._note(new)
+                case reply:
+                    return reply == (b"done",)
+        return False
+
+    def _note(self, live: Sequence[tuple[int, bytes]]) -> None:
+        self._database.executemany("INSERT INTO copied VALUES (?, ?)", live)
+        self._live += len(live)
+
+    def _step(self, action: str, *arguments: bytes | int) -> Reply:
+        return self._to.run(
+            "restore_merge", action, self._token, self._end - self._head, *arguments
         )
-        for anchor in page:
-            has_followers = False
-            for job, mark in self._database.execute(query, (anchor, token)):
-                has_followers = True
-                staged.append((job, mark))
-                entries.append(job)
-                if len(staged) >= STAGED_AT_ONCE or len(entries) >= ENTRIES_AT_ONCE:
-                    yield "append", staged, entries
-                    staged, entries = [], []
-            if has_followers:
-                update = f"UPDATE runs SET token = ? WHERE anchor = ? AND {deep}"  # noqa: S608
-                self._database.execute(update, (token, anchor))
-            entries.append(anchor)
-        yield "advance", staged, entries

@@ -1,0 +1,62 @@
+"""The two steps of `restore --queue` in 0.1, and other parts of its restore of jobs."""
+
+from collections.abc import Callable, Collection
+from pathlib import Path
+
+from sturdis.jobs.restore import plan as planning
+from sturdis.jobs.restore.conflicts import Conflict, JobKey
+from sturdis.jobs.restore.plan import Plan
+from sturdis.jobs.restore.run import Restored
+from sturdis.jobs.restore.targets import Options
+from sturdis.jobs.restore_file import Saved, read
+from sturdis.queues import restore
+from sturdis.redis.client import Link
+
+NEAR_TAIL = 1_500
+
+OFTEN = 100
+
+
+def plan(
+    link: Link,
+    path: Path,
+    *,
+    new_ids: bool = False,
+    unlinked: Collection[JobKey] = (),  # noqa: ARG001  the plan finds them itself
+    again: bool = False,
+) -> Plan:
+    """Return what `apply` would do."""
+    return planning.plan(link, path, read(path), Options(again, new_ids=new_ids))
+
+
+def apply(
+    link: Link,
+    path: Path,
+    planned: Plan,
+    done: Callable[[int], None],
+    *,
+    new_ids: bool = False,
+    release: int = 0,
+) -> Restored:
+    """Restore the file."""
+    return restore.restore(
+        link, path, planned.saved, done, again=planned.again, new_ids=new_ids, release=release
+    )
+
+
+def clear_remnants(link: Link, path: Path, planned: Plan, unlinked: Collection[JobKey]) -> int:  # noqa: ARG001
+    """Return how many parents no longer wait for their children; `apply` clears the remnants."""
+    return len(planned.parents_gone_on)
+
+
+def find_conflicts(
+    link: Link,
+    path: Path,
+    saved: Saved,
+    *,
+    again: bool = False,
+    release: int = 0,
+    source_db: int | None = None,
+) -> list[Conflict]:
+    """Return the saved jobs whose ids other jobs have."""
+    return planning.plan(link, path, saved, Options(again, release, source_db=source_db)).conflicts

@@ -1,0 +1,271 @@
+"""Compares each job of a file with the server, and changes nothing.
+
+The verdicts are kept in a table on disk, from which the plan is counted and the restore is written.
+"""
+
+import sqlite3
+from array import array
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from itertools import groupby
+from pathlib import Path
+from typing import Any, BinaryIO, Literal
+
+from msgspec.structs import replace
+
+from sturdis.bullmq.queues import FINISHED, Queue
+from sturdis.jobs import restore_file
+from sturdis.jobs.export_format import (
+    LISTED,
+    ORPHANED,
+    SCORED,
+    STAYS_IN_QUEUE,
+    WHOLE,
+    JobLine,
+    QueuePart,
+    to_bytes,
+)
+from sturdis.jobs.lists import ListWalk
+from sturdis.jobs.restore import evidence
+from sturdis.jobs.restore.conflicts import Conflict, Renames
+from sturdis.jobs.restore.destination import BATCH, Destination, Entry, batches
+from sturdis.jobs.restore_file import Saved, queue_of
+from sturdis.jobs.spill import spill
+from sturdis.redis import queues
+from sturdis.redis.client import ask
+
+Verdict = Literal[
+    "back", "staged", "unplaced", "present", "before", "conflict", "duplicate", "kept", "uncertain"
+]  # fmt: skip
+"""A job that is `back` is gone and returns. One that is `staged` or `unplaced` has its keys, and
+returns into its state. `before`: it may have run since. `conflict`, `duplicate`: another job has
+its id, or its deduplication id. `kept`: it was saved, but not removed. `uncertain`: the file says
+so, but it is gone and nothing shows why."""
+
+RETURNING = "verdict IN ('back', 'staged', 'unplaced')"
+
+_SCHEMA = """
+CREATE TABLE jobs (
+  offset INTEGER PRIMARY KEY, queue, id, timestamp, state, score, is_parent, is_child, verdict,
+  is_doubted, is_renamed, details, list, position
+);
+CREATE INDEX ids ON jobs (queue, id);
+"""
+"""`is_doubted`: the file or the server says that the job may never have been removed. `details` is
+what jobs.lua tells of an unscored job. `list` has the job's id at `position` from its head."""
+
+_LISTS = ("active", "wait", "paused", "active")
+"""A stalled job goes from `active` to `wait`, and Bull moves a job to `active` before it changes
+its hash. With `active` first and last, a job that is in any list is seen."""
+
+
+@contextmanager
+def surveyed(
+    path: Path, saved: Saved, targets: Mapping[Queue, Destination], schema: str = ""
+) -> Iterator["Survey"]:
+    """Yield the verdicts on the jobs of a file; `schema` has further tables for its database.
+
+    Raises:
+        TargetError: `target.not_allowed`: the server refused it.
+        OutputError: `output.file`: there is no room for the table.
+    """
+    with spill(_SCHEMA + schema) as database, restore_file.opened(path) as file:
+        survey = Survey(database, file, path, saved, targets)
+        survey.take()
+        yield survey
+
+
+def verdicts(path: Path, targets: Mapping[Queue, Destination]) -> Iterator[tuple[int, Verdict]]:
+    """Yield the offset and verdict of each job of some queues in a whole export, in its order.
+
+    The server is asked about all of them before the first is yielded. Errors as for `surveyed`.
+    """
+    with surveyed(path, Saved(), targets) as survey:
+        yield from survey.rows("offset, verdict", "1 ORDER BY offset")
+
+
+class Survey:
+    """The jobs of a file with their verdicts. Conditions and columns are SQL about the table."""
+
+    def __init__(
+        self,
+        database: sqlite3.Connection,
+        file: BinaryIO,
+        path: Path,
+        saved: Saved,
+        targets: Mapping[Queue, Destination],
+    ) -> None:
+        self.database, self._file = database, file
+        self.path, self.saved, self.targets = path, saved, targets
+        self.queues = [*targets]
+        """By their numbers in the table."""
+        self._others = array("q")
+        """The offsets of the lines that are not jobs."""
+        self.renames = Renames()
+        """The new ids by which `entry` refers to parents, children and the job ahead."""
+
+    def rows(self, columns: str, condition: str, *values: object) -> Iterator[Any]:
+        """Yield the columns of the jobs that meet a condition."""
+        return self.database.execute(f"SELECT {columns} FROM jobs WHERE {condition}", values)  # noqa: S608
+
+    def offsets(self, condition: str, *values: object) -> Iterator[int]:
+        """Yield the offsets in the file of the jobs that meet a condition."""
+        return (offset for (offset,) in self.rows("offset", condition, *values))
+
+    def update(
+        self, changes: str, condition: str, rows: Iterable[Sequence[object]] = ((),)
+    ) -> None:
+        """Change the jobs that meet a condition, once for each row of values."""
+        self.database.executemany(f"UPDATE jobs SET {changes} WHERE {condition}", rows)  # noqa: S608
+
+    def job(self, offset: int) -> JobLine:
+        """Return a job as the file has it."""
+        return restore_file.job_at(self._file, offset, self.path)
+
+    def other_lines(self) -> Iterator[QueuePart]:
+        """Yield the lines about the chosen queues that are not jobs."""
+        return (restore_file.line_at(self._file, at, self.path, QueuePart) for at in self._others)
+
+    def entry(self, offset: int) -> Entry:
+        """Return a job as it is to be written."""
+        columns = "verdict, is_renamed, is_doubted, details"
+        ((verdict, is_renamed, is_doubted, details),) = self.rows(columns, "offset = ?", offset)
+        saved = self.job(offset)
+        job, stamp = self.renames.apply(saved), ""
+        job = replace(job, id=Conflict.of(saved).new_id if is_renamed else saved.id)
+        if verdict == "unplaced":
+            job, stamp = _in_live_state(job, details) or job, details.split()[0]
+        return Entry(job, saved.id, stamp, has_not_run=bool(is_doubted))
+
+    def take(self) -> None:
+        """Fill the table. Lists are read last: a job that was in one before is seen, or has run."""
+        numbers = {queue: number for number, queue in enumerate(self.queues)}
+        for queue, same in groupby(self._jobs(), key=lambda pair: queue_of(pair[1])):
+            self._inspect(numbers[queue], same)
+        for number, to in enumerate(self.targets.values()):
+            if any(self.rows("1", "queue = ? LIMIT 1", number)):
+                self._find_unplaced(number, are_lists_whole=self._walk_lists(number, to))
+                self._resolve_doubts(number, to)
+        self._resolve_repeats()
+
+    def _jobs(self) -> Iterator[tuple[int, JobLine]]:
+        for offset, line in restore_file.lines(self.path):
+            if queue_of(line) not in self.targets:
+                continue
+            if isinstance(line, JobLine):
+                yield offset, line
+            else:
+                self._others.append(offset)
+
+    def _inspect(self, number: int, jobs: Iterable[tuple[int, JobLine]]) -> None:
+        queue, offsets = self.queues[number], list[int]()
+        to = self.targets[queue]
+
+        def entries() -> Iterator[Entry]:
+            for offset, job in jobs:
+                offsets.append(offset)
+                yield Entry(job, job.id)
+
+        for some in batches(entries(), 2 * BATCH):
+            replies = [*to.inspect(some)]
+            if moved := [at for at, reply in enumerate(replies) if reply == "renamed"]:
+                for at in moved:
+                    job = some[at].line
+                    some[at] = Entry(replace(job, id=Conflict.of(job).new_id), job.id)
+                for at, reply in zip(moved, to.inspect([some[at] for at in moved]), strict=True):
+                    replies[at] = reply
+            rows = [self._row(number, *one) for one in zip(offsets, some, replies, strict=True)]
+            self.database.executemany(f"INSERT INTO jobs VALUES ({'?, ' * 12}NULL, NULL)", rows)  # noqa: S608
+            offsets.clear()
+
+    def _row(self, number: int, offset: int, entry: Entry, reply: str) -> tuple[object, ...]:
+        job, queue = entry.line, self.queues[number]
+        verdict, _space, details = reply.partition(" ")
+        is_kept = offset < self.saved.kept_at.get((queue, to_bytes(entry.saved_id)), 0)
+        is_doubted = is_kept or verdict == "unmarked"
+        if is_kept and verdict not in ("back", "unmarked", "staged", "unscored"):
+            verdict = "kept"
+        elif job.reason in STAYS_IN_QUEUE and not self.targets[queue].again:
+            # It never left its queue, so unless it is in no state, it would run twice.
+            verdict = verdict if verdict in ("staged", "unscored") else "before"
+        # After `remove`, the children of a waiting parent are still there.
+        is_parent = bool(job.dependencies) and (job.reason == WHOLE or job.state not in LISTED)
+        is_child = "parentKey" in job.fields and "finishedOn" not in job.fields
+        score = float(job.place) if job.state in SCORED else None
+        return (
+            offset, number, to_bytes(job.id), to_bytes(job.fields["timestamp"]), job.state, score,
+            is_parent and job.state not in FINISHED, is_child, verdict, is_doubted,
+            job.id != entry.saved_id, details,
+        )  # fmt: skip
+
+    def _walk_lists(self, number: int, to: Destination) -> bool:
+        """Note which list has each id; return whether none can have been missed."""
+        paused = [("EXISTS", to.queue.key("paused"))]  # pausing renames `wait`, until BullMQ 6
+        with queues.selected(to.link, to.queue.db):
+            before, is_complete = ask(to.link, paused), True
+            for name in _LISTS:
+                walk = ListWalk(to.link, to.queue.key(name))
+                ids = enumerate(job for page in walk for job in page)
+                rows = ((name, position, number, job) for position, job in ids)
+                self.update("list = ?, position = ?", "queue = ? AND id = ?", rows)
+                is_complete &= walk.is_complete
+            return is_complete and before == ask(to.link, paused)
+
+    def _find_unplaced(self, number: int, *, are_lists_whole: bool) -> None:
+        unscored = f"queue = {number} AND verdict = 'unscored'"
+        if are_lists_whole:
+            for offset, details in self.rows("offset, details", f"{unscored} AND list IS NULL"):
+                if job := _in_live_state(self.job(offset), details):
+                    changes = "verdict = 'unplaced', state = ?, is_child = is_child AND ?"
+                    self.update(
+                        changes, "offset = ?", [(job.state, job.state not in FINISHED, offset)]
+                    )
+        self.update("verdict = CASE WHEN is_doubted THEN 'kept' ELSE 'present' END", unscored)
+
+    def _resolve_doubts(self, number: int, to: Destination) -> None:
+        """Decide about the jobs that are gone, although they were not recorded as removed."""
+        gone = "queue = ? AND is_doubted AND verdict IN ('back', 'unmarked')"
+        doubted = [*self.rows("offset, verdict, list", gone, number)]
+        if not doubted or to.again:
+            return
+        witness = evidence.Witness(to)
+        for offset, verdict, listed in doubted:
+            job = self.job(offset)
+            is_kept = offset < self.saved.kept_at.get((self.queues[number], to_bytes(job.id)), 0)
+            was_deleted = listed in ("wait", "paused") or witness.was_deleted(job)
+            if was_deleted:
+                decided = "back"
+            elif not is_kept:
+                decided = "before"
+            else:  # a server that knows the file would have recorded the removal too
+                decided = "uncertain" if was_deleted is None and verdict == "back" else "kept"
+            self.update("verdict = ?", "offset = ?", [(decided, offset)])
+
+    def _resolve_repeats(self) -> None:
+        """In joined files, the same job returns once, and another with its id is a conflict."""
+        earlier = (
+            "SELECT 1 FROM jobs AS other WHERE other.queue = jobs.queue AND other.id = jobs.id"
+            " AND other.offset < jobs.offset"
+        )
+        # A job that was kept in one state may have been saved again, and removed from another.
+        later = f"{earlier.replace('<', '>')} AND NOT other.is_doubted"
+        self.update("verdict = 'kept'", f"is_doubted AND EXISTS ({later})")
+        wanted = "verdict IN ('back', 'staged', 'unplaced', 'conflict')"
+        same = f"{earlier} AND other.timestamp = jobs.timestamp AND other.{wanted}"
+        self.update("verdict = 'present'", f"{wanted} AND EXISTS ({same})")
+        other = f"{earlier} AND other.verdict = 'back'"
+        self.update("verdict = 'conflict'", f"verdict = 'back' AND EXISTS ({other})")
+
+
+def _in_live_state(job: JobLine, details: str) -> JobLine | None:
+    """Return a job whose hash is in no state, in the state that suits the hash; None: leave it."""
+    stamp, is_locked, is_completed = details.split()
+    started, finished, _placed = stamp.split("/")
+    has_run_since = started != job.fields.get("processedOn", "")
+    if job.state == ORPHANED or (has_run_since and is_locked == "1"):
+        return None
+    if finished and (job.state not in FINISHED or finished != job.fields.get("finishedOn")):
+        return replace(job, state="completed" if is_completed == "1" else "failed", place=finished)
+    if not finished and has_run_since and job.state in FINISHED:  # it was retried
+        return replace(job, state="waiting", place="")
+    return job

@@ -1,0 +1,100 @@
+"""Decides where the queues of a file go, and by which release of BullMQ they are written."""
+
+from msgspec import Struct
+
+from sturdis.bullmq.queues import Queue
+from sturdis.errors import UsageError
+from sturdis.jobs import history, releases
+from sturdis.jobs.restore.destination import Destination
+from sturdis.jobs.restore_file import Saved
+from sturdis.redis import queues
+from sturdis.redis.client import Link
+from sturdis.redis.masters import Masters
+
+
+class Options(Struct, frozen=True):
+    """The user's choices for a plan or a restore."""
+
+    again: bool = False
+    """Restore also the jobs that may have run since they were saved."""
+    release: int = 0
+    """The major release of BullMQ; 0: as the queue says, or the file."""
+    new_ids: bool = False
+    """Restore also the jobs whose custom ids or deduplication ids other jobs have."""
+    source_db: int | None = None
+    """Restore the queues of this database alone."""
+
+
+def destinations(link: Link, saved: Saved, source_db: int | None = None) -> dict[Queue, Queue]:
+    """Return where the saved queues go: into their databases, or the one that the target names.
+
+    With `source_db`, the queues of all other databases are left out.
+
+    Raises:
+        UsageError: `usage`: several databases would be mixed in one, or the file lacks `source_db`.
+    """
+    chosen = [queue for queue in saved.releases if source_db in (None, queue.db or 0)]
+    numbers = ", ".join(map(str, sorted({queue.db or 0 for queue in saved.releases})))
+    if source_db is not None and not chosen:
+        raise UsageError(
+            "usage",
+            f"the file has no queue of database {source_db}",
+            why=f"its databases are: {numbers}",
+            do="name one of those with --source-db",
+        )
+    if not ((link.is_of_db or link.db) and (saved.databases or source_db is not None)):
+        return {queue: queue for queue in chosen}
+    if len({queue.db for queue in chosen}) > 1:
+        raise UsageError(
+            "usage",
+            f"the file has queues of several databases, and the target names database {link.db}",
+            why=f"those of the databases {numbers} would be mixed",
+            do="leave the database out of the target, or choose one with --source-db N",
+        )
+    return {queue: Queue(queue.prefix, queue.name) for queue in chosen}
+
+
+def targets(masters: Masters, saved: Saved, options: Options) -> dict[Queue, Destination]:
+    """Return the destinations, once each is known to be usable.
+
+    Raises:
+        UsageError: `usage`: a queue is of an unknown release; as for `destinations`.
+        TargetError: `target.not_allowed`: the server refused it.
+        FormatError: `format.newer`, of a queue's record of removed jobs.
+    """
+    found = {}
+    for source, queue in destinations(masters.entry, saved, options.source_db).items():
+        link = masters.link_of(queue)
+        with queues.selected(link, queue.db):
+            history.require_readable(link, queue)
+            major = _release(link, queue, source, saved, options.release)
+        found[source] = Destination(link, queue, major, options.again, options.new_ids)
+        found[source].wait_list()
+    return found
+
+
+def _release(link: Link, queue: Queue, source: Queue, saved: Saved, asked: int) -> int:
+    """Return the release that works on a queue now, or did if the queue is gone or began anew."""
+    found = queues.look(link, [queue])
+    known = releases.release_of(link, queue) if found and found[0].major else saved.releases[source]
+    release = asked or known
+    if release > releases.NEWEST:
+        raise UsageError(
+            "usage",
+            f"the jobs of {queue} are of BullMQ {release}, which Sturdis does not restore",
+            why=f"it knows the keys of Bull and of BullMQ 3 to {releases.NEWEST}",
+            do="upgrade Sturdis, and run the command again",
+        )
+    if release:
+        return release
+    if source in saved.in_turn:
+        raise releases.unknown_release(
+            queue, "each keeps the order of jobs with a priority elsewhere"
+        )
+    was_paused = source in saved.settings and saved.settings[source].is_paused
+    if was_paused and (saved.jobs[source, "paused"] or saved.jobs[source, "waiting"]):
+        return 5 if saved.jobs[source, "paused"] else 6  # by where its pause had left the jobs
+    if (found and found[0].is_paused) or (was_paused and saved.jobs[source, "active"]):
+        why = "some would lose what is put back in a paused queue when it is resumed"
+        raise releases.unknown_release(queue, why)
+    return 0
