@@ -115,7 +115,8 @@ def _protected(verb: str, words: Sequence[str]) -> Sequence[str]:
 
 def _argument_places(verb: str, words: Sequence[str]) -> list[int]:
     """Return the positions of the words that are neither options nor their values."""
-    places, is_value = [], False
+    places: list[int] = []
+    is_value = False
     for at, word in enumerate(words):
         if word == "--" and not is_value and words[at + 1 :] and verb not in _TAKE_PATHS:
             return [*places, *range(at + 1, len(words))]

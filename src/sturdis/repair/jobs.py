@@ -79,7 +79,10 @@ def _states_from(
                 yield from ((job, _GONE) for job in _jobs_at(db, key))
         return
     base, part = split(words[1])
-    if part in LISTS:
+    if _sets_processed_on(words):
+        if _locks(unit, words[1]):
+            yield from ((job, _IN_LIST[b"active"]) for job in _jobs_at(db, words[1]))
+    elif part in LISTS:
         # BullMQ 3 places jobs with a priority by LINSERT
         added = {b"LPUSH": words[2:], b"RPUSH": words[2:], b"LINSERT": words[4:5]}.get(name, ())
         yield from ((Job(db, _intern(base), word), _IN_LIST[part]) for word in added)
@@ -89,8 +92,6 @@ def _states_from(
             yield from (
                 (Job(db, base, one), JobLastSeen(part, score)) for score, one in _members(words)
             )
-    elif _sets_processed_on(words) and _locks(unit, words[1]):
-        yield from ((job, _IN_LIST[b"active"]) for job in _jobs_at(db, words[1]))
 
 
 def _jobs_at(db: int, key: bytes) -> Iterator[Job]:
