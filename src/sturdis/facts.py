@@ -219,6 +219,8 @@ class SentinelView(Struct, frozen=True):
     """Its reply to whether enough sentinels could promote a replica: `OK …`, or what is missing."""
     down_after: int = 0
     """Milliseconds of silence after which it takes the master for down; 0: not known."""
+    epoch: int = 0
+    """Its `config-epoch`, which grows with each failover that it knows of."""
 
 
 class ReplicaView(Struct, frozen=True):

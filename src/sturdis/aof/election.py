@@ -7,7 +7,7 @@ docs/decisions/sentinel.md#who-is-master.
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Literal, get_args
+from typing import Literal, TypeVar, get_args
 
 from msgspec import Struct, structs
 
@@ -15,6 +15,8 @@ from sturdis import units
 from sturdis.aof.stamp import Stamp
 
 State = Literal["whole", "empty", "repaired", "damaged", "unseen"]
+
+Place = TypeVar("Place")
 
 MAJORITY = 2
 """Members with whole data that may decide without the third."""
@@ -91,6 +93,20 @@ def elect(holdings: Sequence[Holding], named: int | None) -> int | None:
     best = _furthest(holdings, whole, named)
     doubts = others | {n for n in filled if _may_be_further(holdings[n], holdings[best])}
     return best if not doubts or len(set(whole) - doubts) >= MAJORITY else None
+
+
+def named_master(views: Sequence[tuple[int, Place]]) -> Place | None:
+    """Return the master that the sentinels name; None: none of them names one.
+
+    The latest failover counts, even if only one sentinel knows of it yet. Within an epoch most
+    sentinels decide, and then the first. render/scripts/master.sh does the same in pods.
+
+    Args:
+        views: Each sentinel's `config-epoch`, and the master that it gives to clients.
+    """
+    if not views:
+        return None
+    return max(views, key=lambda view: (view[0], views.count(view)))[1]
 
 
 def foreign(holdings: Sequence[Holding]) -> set[int]:

@@ -89,7 +89,7 @@ def archivers(info: Mapping[str, str], server: Address) -> list[Mapping[str, str
 
 
 def named_master(sentinel: Address) -> Address:
-    """Return the master after the latest failover that a sentinel behind one host name knows of.
+    """Return the master that the sentinels behind one host name name.
 
     Args:
         sentinel: A name that resolves to every sentinel, with the login of all members.
@@ -107,20 +107,20 @@ def named_master(sentinel: Address) -> Address:
             at = replace(sentinel, host=host)
             with Link(at, reply_seconds=sentinels.SENTINEL_SECONDS) as link:
                 masters = link.call("SENTINEL", "MASTERS")
+                if isinstance(masters, tuple) and len(masters) == 1:
+                    name = sentinels.fields(masters[0])["name"]
+                    views.append(sentinels.ask_master(link.call, name))
         except TargetError as error:
             why = error.why
-            continue
-        if isinstance(masters, tuple) and len(masters) == 1:
-            views.append(sentinels.fields(masters[0]))
-    if not views:
+    named = sentinels.place(sentinels.choose_master(views))
+    if named is None:
         raise TargetError(
             "target.unreachable",
             f"no sentinel at {sentinel.without_login()} names a master",
             why=why,
             do="sturdis doctor    shows the state of each sentinel",
         )
-    latest = max(views, key=lambda view: replies.number(view, "config-epoch"))
-    return replace(sentinel, host=latest["ip"], port=replies.number(latest, "port"))
+    return replace(sentinel, host=named[0], port=named[1])
 
 
 def _replication(server: Address) -> Mapping[str, str]:

@@ -1,6 +1,5 @@
 """Where a server that was reached answers after a failover, for commands that keep running."""
 
-from collections import Counter
 from dataclasses import replace
 
 from sturdis.address import Address
@@ -24,7 +23,7 @@ def sentinel_addresses(server: Reached) -> list[Address]:
 
 
 def current_address(server: Reached) -> Address:
-    """Return the master that most sentinels name, or a node of a Cluster that answers.
+    """Return the master that the sentinels name, or a node of a Cluster that answers.
 
     If nobody knows better, it is the address that was reached.
     """
@@ -35,7 +34,7 @@ def current_address(server: Reached) -> Address:
         return server.address
     name = server.sentinels.master_name
     views = (sentinels.ask(str(at), at, name)[0] for at in sentinel_addresses(server))
-    for master, _votes in Counter(view.master for view in views if view.master).most_common(1):
+    if master := sentinels.named_in(views):
         host, _colon, port = master.rpartition(":")
         return replace(server.address, host=host, port=int(port))
     return server.address

@@ -1,12 +1,15 @@
 """From a sentinel's address to its master."""
 
 from collections.abc import Collection, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import NamedTuple
 
 from sturdis import replies
 from sturdis.address import Address, Sentinels
-from sturdis.errors import TargetError
+from sturdis.errors import SturdisError, TargetError
 from sturdis.reach import login
 from sturdis.reach.login import Identity
 from sturdis.redis import client, sentinels
@@ -39,14 +42,27 @@ def ask(found: ResolvedTarget, sentinel: Address) -> Watched:
             "name the master itself, or allow this user +sentinel|masters",
         )
         master = _choose(name, _entries(listed), found.master_name)
-        # Until a failover has ended, only this names the promoted replica, as it does to clients.
-        now = replies.texts(link.call("SENTINEL", "GET-MASTER-ADDR-BY-NAME", master["name"]))
-        master = {**master, **dict(zip(("ip", "port"), now, strict=False))}
+        master = sentinels.ask_master(link.call, master["name"]) or master
         others = _entries(link.call("SENTINEL", "SENTINELS", master["name"]))
         ids = {replies.text(link.call("SENTINEL", "MYID")), *(one["runid"] for one in others)}
     peers = (Address(one.get("ip", ""), replies.number(one, "port")) for one in others)
     group = Sentinels(master["name"], (sentinel.without_login(), *peers))
-    return Watched(group, master, ids)
+    # This sentinel may have missed a failover. Unreachable ones cost one timeout, not one each.
+    with ThreadPoolExecutor() as pool:
+        views = list(pool.map(partial(_ask_peer, sentinel, group.master_name), others))
+    return Watched(group, sentinels.choose_master([master, *views]), ids)
+
+
+def _ask_peer(login_at: Address, master_name: str, peer: Fields) -> Fields:
+    """Return the master as another sentinel knows it; empty: that one cannot be asked."""
+    if {"s_down", "disconnected"} & set(peer.get("flags", "").split(",")):
+        return {}
+    at = replace(login_at, host=peer.get("ip", ""), port=replies.number(peer, "port"), path="")
+    with suppress(SturdisError), Link(at, reply_seconds=sentinels.SENTINEL_SECONDS) as link:
+        # Through a tunnel or a mapped port, its address may be another sentinel's.
+        if replies.text(link.call("SENTINEL", "MYID")) == peer["runid"]:
+            return sentinels.ask_master(link.call, master_name)
+    return {}
 
 
 def follow(found: ResolvedTarget, sentinel: Address) -> tuple[Identity, Sentinels]:

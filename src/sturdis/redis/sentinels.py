@@ -1,12 +1,14 @@
 """Questions to sentinels."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 
 from msgspec import structs
 
 from sturdis import replies
 from sturdis.address import Address, Sentinels
+from sturdis.aof import election
 from sturdis.errors import SturdisError
 from sturdis.facts import ReplicaView, SentinelFacts, SentinelView, Unseen
 from sturdis.redis import client
@@ -27,28 +29,52 @@ class SentinelLinks:
         self._links = [ReconnectingLink(address) for address in sentinels]
 
     def master(self) -> tuple[str, int] | None:
-        """Return host and port of the master after the latest failover that a sentinel knows of.
-
-        None: no sentinel answers.
-        """
-        known = [fields for fields in map(self._ask_master, self._links) if fields]
-        if not known:
-            return None
-        latest = max(known, key=lambda fields: replies.number(fields, "config-epoch"))
-        return latest["ip"], replies.number(latest, "port")
+        """Return host and port of the master that the sentinels name; None: none answers."""
+        views = (ask_master(partial(_ask, link), self._name) for link in self._links)
+        return place(choose_master(views))
 
     def agree(self) -> bool:
         """Return whether each sentinel could promote a replica with the others."""
         asked = ("SENTINEL", "CKQUORUM", self._name)
-        return all(replies.text(_ask(link, asked)).startswith("OK") for link in self._links)
-
-    def _ask_master(self, link: ReconnectingLink) -> Mapping[str, str]:
-        return fields(_ask(link, ("SENTINEL", "MASTER", self._name)))
+        return all(replies.text(_ask(link, *asked)).startswith("OK") for link in self._links)
 
     def close(self) -> None:
         """Close the connections."""
         for link in self._links:
             link.close()
+
+
+def ask_master(call: Callable[..., Reply], master_name: str) -> dict[str, str]:
+    """Return the fields of a master as one sentinel knows it; empty: it does not say.
+
+    Args:
+        call: Sends the words of a command to the sentinel.
+        master_name: The master's.
+    """
+    master = fields(call("SENTINEL", "MASTER", master_name))
+    if "ip" not in master:
+        return {}
+    # Until a failover has ended, its leader lists the former master with the new epoch.
+    now = replies.texts(call("SENTINEL", "GET-MASTER-ADDR-BY-NAME", master_name))
+    return master | dict(zip(("ip", "port"), now, strict=False))
+
+
+def choose_master(views: Iterable[Mapping[str, str]]) -> Mapping[str, str]:
+    """Return the result of `ask_master` that counts among several sentinels'; empty: none does."""
+    known = [view for view in views if view]
+    ranked = [(replies.number(view, "config-epoch"), place(view)) for view in known]
+    named = election.named_master(ranked)
+    return next((view for view in known if place(view) == named), {})
+
+
+def place(master: Mapping[str, str]) -> tuple[str, int] | None:
+    """Return host and port in a result of `ask_master`; None: it is empty."""
+    return (master["ip"], replies.number(master, "port")) if master else None
+
+
+def named_in(views: Iterable[SentinelView]) -> str | None:
+    """Return the master that these sentinels name; None: none of them names one."""
+    return election.named_master([(view.epoch, view.master) for view in views if view.master])
 
 
 def find(found: ResolvedTarget) -> tuple[ResolvedTarget, Sentinels | None]:
@@ -69,6 +95,7 @@ def find(found: ResolvedTarget) -> tuple[ResolvedTarget, Sentinels | None]:
         if not isinstance(masters, tuple) or len(masters) != 1:
             return found, None
         (master,) = map(fields, masters)
+        master = ask_master(link.call, master["name"]) or master
         others = link.call("SENTINEL", "SENTINELS", master["name"])
     peers = map(_address, map(fields, others if isinstance(others, tuple) else ()))
     sentinels = Sentinels(master["name"], (found.address.without_login(), *peers))
@@ -111,17 +138,18 @@ def ask(
     """
     try:
         with Link(client.admitted(address), reply_seconds=SENTINEL_SECONDS) as link:
-            named = fields(link.call("SENTINEL", "MASTER", master_name))
+            named = ask_master(link.call, master_name)
             agreement = replies.text(link.call("SENTINEL", "CKQUORUM", master_name))
             listed = link.call("SENTINEL", "REPLICAS", master_name)
     except SturdisError as error:
         return SentinelView(name, trouble=error.why), ()
-    place = f"{named['ip']}:{named['port']}" if "ip" in named else ""
+    master = f"{named['ip']}:{named['port']}" if "ip" in named else ""
     entries = listed if isinstance(listed, tuple) else ()
     # An archiver follows the master with port 0. It is no server, and sentinels never forget it.
     replicas = tuple(_replica(one) for one in entries if fields(one).get("port") != "0")
     down_after = replies.number(named, "down-after-milliseconds")
-    return SentinelView(name, master=place, agreement=agreement, down_after=down_after), replicas
+    epoch = replies.number(named, "config-epoch")
+    return SentinelView(name, "", master, agreement, down_after, epoch), replicas
 
 
 def _replica(listed: Reply) -> ReplicaView:
@@ -141,7 +169,7 @@ def _address(found: Mapping[str, str]) -> Address:
     return Address(found.get("ip", ""), replies.number(found, "port"))
 
 
-def _ask(link: ReconnectingLink, command: Sequence[str]) -> Reply:
+def _ask(link: ReconnectingLink, *command: str) -> Reply:
     try:
         (reply,) = link.call_all([command])
     except SturdisError:
