@@ -36,6 +36,8 @@ RECORD = "server.json"
 UNFINISHED_RECORD = f"{RECORD}.new"
 GROUP_RECORD = "sentinel.json"
 """In the folder of a Sentinel deployment, beside the data folders of its servers."""
+POSITION = "position"
+"""File in a kept copy with its term, sequence, and bytes after the stamp."""
 LOCK = "sturdis.lock"
 UP_LOCK = "up.lock"
 CONF = "redis.conf"
@@ -354,10 +356,13 @@ def refusing(
 def require_named_server(folder: DataFolder, asked: str | None) -> None:
     """Refuse data of an unknown server unless the user names the server to run on it.
 
+    A copy that a pod has kept names no server. Any that can read it may open it for an export.
+
     Raises:
         DataError: `data.unknown_server`.
     """
-    if asked is None and not folder.fresh and folder.record() is None:
+    is_kept_copy = (folder.path / POSITION).exists()
+    if asked is None and not folder.fresh and folder.record() is None and not is_kept_copy:
         named = PLAIN.sturdis("up", "--data", str(folder.path), "--server", "PATH")
         raise DataError(
             "data.unknown_server",
@@ -374,7 +379,7 @@ def _require_nothing_else(path: Path) -> None:
         forms.refuse_running(found, _again(path))
     names = {item.name for item in path.iterdir() if not is_of_the_system(item.name)}
     of_redis = {AOF_FOLDER, guard.SNAPSHOT, guard.SINGLE_FILE, *guard.stale(names)}
-    of_ours = {LOCK, UP_LOCK, CUT_FOLDER, guard.KEPT_FOLDER, UNFINISHED_RECORD}
+    of_ours = {LOCK, UP_LOCK, CUT_FOLDER, guard.KEPT_FOLDER, UNFINISHED_RECORD, POSITION}
     if CONF in names and files.read_small(path / CONF).startswith(redis_conf.HEAD.encode()):
         of_ours.add(CONF)  # of a start that was refused
     if strange := sorted(names - of_redis - of_ours):

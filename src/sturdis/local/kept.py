@@ -12,11 +12,8 @@ from pathlib import Path
 from sturdis.aof import guard
 from sturdis.aof.election import Holding
 from sturdis.local import data_folder, files
-from sturdis.local.data_folder import AOF_FOLDER
+from sturdis.local.data_folder import AOF_FOLDER, POSITION
 from sturdis.local.survey import free_copy
-
-POSITION = "position"
-"""File in a copy with its term, sequence, and bytes after the stamp."""
 
 DATA = (AOF_FOLDER, guard.SNAPSHOT, guard.SINGLE_FILE)
 """The forms of data in a server's folder."""
