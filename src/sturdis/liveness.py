@@ -69,6 +69,19 @@ def start_budget(maxmemory: int) -> float:
     return min(max(START_SECONDS, START_MARGIN * loading), DAY_SECONDS)
 
 
+SPARE_PROBES = 3
+"""Probes without a reply that a server may have beyond those which a long script explains."""
+
+
+def silent_probes(longest_script: int) -> int:
+    """Return the probes in a row without a reply after which a server is dead.
+
+    Args:
+        longest_script: Seconds for which it may run a script without answering.
+    """
+    return max(SILENT_PROBES, longest_script // round(PROBE_SECONDS) + SPARE_PROBES)
+
+
 def next_wait(last: float | None) -> float:
     """Return the seconds to wait before a restart: 0, then 1, doubling up to 300.
 

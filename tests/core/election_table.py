@@ -70,3 +70,17 @@ PROOFS = {
     "no stamp in the source": (None, Holding("whole", OLD), False),
 }
 """The source's stamp, a member, and whether the source is known to have all of it."""
+
+A, B, C = "10.0.0.1", "10.0.0.2", "10.0.0.3"
+
+NAMED_MASTERS = {
+    "all agree": (((1, B), (1, B), (1, B)), B),
+    "only one knows of the failover yet": (((1, A), (2, B), (1, A)), B),
+    "one has lost its volume": (((0, A), (3, C), (3, C)), C),
+    "epochs are numbers": (((9, C), (10, A), None), A),
+    "most decide within an epoch": (((2, C), (2, A), (2, A)), A),
+    "an earlier epoch adds no vote": (((2, B), (1, C), (2, C)), B),
+    "the first decides a tie": ((None, (0, A), (0, C)), A),
+    "none answers": ((None, None, None), None),
+}
+"""What each sentinel says (epoch and master; None: nothing), and the master that they name."""

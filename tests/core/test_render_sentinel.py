@@ -1,11 +1,14 @@
 """The objects of a deployment with sentinels."""
 
+import re
+
 import pytest
 
 from sturdis.errors import SpecError
 from sturdis.render import objects
 from sturdis.render.sentinel_conf import KnownMaster, known_master
 from sturdis.spec import Access, Spec, Storage
+from sturdis.spec.failover import Failover
 from sturdis.spec.proxy import Proxy
 
 SENTINEL = Spec(topology="sentinel")
@@ -25,6 +28,24 @@ def test_three_pods_have_a_server_and_a_sentinel_each_and_an_address_that_stays(
         assert service["type"] == "ClusterIP"
         assert "clusterIP" not in service
         assert service["selector"]["statefulset.kubernetes.io/pod-name"] == f"redis-{number}"
+
+
+@pytest.mark.parametrize("seconds", [0, 10, 24, 600])
+def test_every_limit_outlasts_the_longest_script_and_the_proxy_gives_up_first(seconds):
+    spec = Spec(topology="sentinel", failover=Failover(seconds))
+    found = objects.deployment(spec)
+    files = found["configmap.yaml"]["data"] | found["proxy-configmap.yaml"]["data"]
+
+    def number(file, before):
+        return int(re.search(rf"{before}(\d+)", files[file])[1])
+
+    proxy = number("haproxy.cfg", r"backend master\n  timeout check ")
+    sentinels = number("sentinel-0.conf", r"down-after-milliseconds \S+ ")
+    assert 1000 * seconds < proxy < sentinels == number("probe.sh", "down_after_busy='")
+    assert proxy < number("redis.conf", "\nbusy-reply-threshold ")
+    assert sentinels < 1000 * number("redis.conf", "\nrepl-timeout ")
+    alive = containers(spec)["redis"]["livenessProbe"]
+    assert sentinels < 1000 * alive["periodSeconds"] * (alive["failureThreshold"] - 1)
 
 
 def test_no_two_deployments_have_a_master_name_or_a_secret_in_common():

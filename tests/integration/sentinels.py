@@ -53,10 +53,10 @@ class Deployment:
 
 
 @contextlib.contextmanager
-def deployment(data: Path, *arguments: str) -> Iterator[Deployment]:
+def deployment(data: Path, *arguments: str, more_spec: str = "") -> Iterator[Deployment]:
     """Run a deployment on `data` until the block ends."""
     spec = data.with_suffix(".yaml")
-    spec.write_text("topology: sentinel\n")
+    spec.write_text(f"topology: sentinel\n{more_spec}")
     with running("--spec", str(spec), "--data", str(data), *arguments) as up:
         yield Deployment(up, data)
 
@@ -79,3 +79,14 @@ def sentinel(folder: Path, *lines: str, **masters: int) -> Iterator[Server]:
             yield Server(port, process)
         finally:
             process.kill()
+
+
+LONG_SCRIPT = """
+local function now()
+  return tonumber(redis.call('INFO', 'cpu'):match('used_cpu_user:([%d.]+)'))
+end
+local runs, stop = redis.call('INCR', KEYS[1]), now() + ARGV[1]
+while now() < stop do for _ = 1, 1e5 do end end
+return runs
+"""
+"""Counts its runs, and then uses so many seconds of processor time; TIME may stand still in it."""

@@ -59,6 +59,47 @@ def test_the_script_elects_the_same_member(sh):
     assert [int(word) if word else None for word in printed] == expected
 
 
+def test_the_script_and_python_find_the_same_master_among_sentinels(sh):
+    """`ask` is a stand-in, which prints what redis-cli prints of the two replies."""
+
+    def command(views):
+        replies = "".join(
+            f"{number}) printf '%s\\n' ip 1.1.1.1 config-epoch {view[0]} quorum 2 {view[1]} 1 ;; "
+            for number, view in enumerate(views)
+            if view
+        )
+        ask = f"ask() {{ cat > /dev/null; case $1 in {replies} esac; }}"
+        return f"{ask}; ADDRESSES='0 1 2'; echo $(named_master)"
+
+    table = election_table.NAMED_MASTERS.values()
+    expected = [named for _views, named in table]
+    assert [election.named_master(list(filter(None, views))) for views, _ in table] == expected
+    assert [line or None for line in sh(*(command(views) for views, _ in table))] == expected
+    assert sh(command((None, (1, "10.0.0.1"), None))) == [""], "a start trusted one sentinel"
+
+
+@pytest.mark.parametrize(
+    ("change", "is_same"),
+    [
+        ("printf more >> i.aof", True),
+        ("truncate -s 99 i.aof", False),
+        ("printf '%0200d' 7 > i.aof", False),
+        ("printf 'old base' > b.rdb", False),
+        ("rm b.rdb", False),
+        ("echo 'file other.aof seq 1 type i' > $manifest_name", False),
+    ],
+)
+def test_the_script_sees_files_change_after_it_has_examined_them(sh, tmp_path, change, is_same):
+    parts = tmp_path / "data" / guard.FOLDER
+    parts.mkdir(parents=True)
+    (parts / guard.MANIFEST).write_text("file b.rdb seq 1 type b\nfile i.aof seq 1 type i\n")
+    (parts / "b.rdb").write_text("new base")
+    (parts / "i.aof").write_text(f"{1:0100}")
+    examine = 'cd "$parts"; sizes=$(stat -c "%s %n" "$parts"/*); examined=$(file_ends)'
+    compare = 'if [ "$(file_ends)" = "$examined" ]; then echo True; else echo False; fi'
+    assert sh(examine, change, compare) == [str(is_same)]
+
+
 def test_the_script_accepts_the_same_proofs(sh):
     def command(source, member):
         stamp = source.code.rpartition("position 1 ")[2] if source else ""
@@ -109,6 +150,16 @@ def test_beyond_their_number_the_poorest_older_copy_is_removed_and_named(sh, tmp
     left = {(copy / kept.POSITION).read_text() for copy in kept.copies(parts.parent)}
     assert left == {"20 30 0\n", "30 20 0\n", "49 1 0\n"}
     assert len(said) == 1
+
+
+def test_a_copy_that_a_pod_has_kept_opens_without_a_named_server(sh, tmp_path):
+    data = tmp_path / "data"
+    with running("--data", str(data)) as up:
+        up.cli("set", "job", "kept")
+    sh('keep "$parts"')
+    (copy,) = kept.copies(data)
+    with running("--data", str(copy.rename(tmp_path / "fetched"))) as up:
+        assert up.cli("get", "job").strip() == "kept"
 
 
 def test_held_files_outlive_their_replacement(sh, tmp_path):

@@ -80,6 +80,7 @@ CHOICES = {
     "monitoring.thresholds.connections": [1, 1_000_000],
     "monitoring.thresholds.memoryPercent": [7, 50, 99],
     "monitoring.thresholds.waitingJobs": [5, 10**10],
+    "failover.longestScriptSeconds": [0, 19, 600],
 }  # fmt: skip
 ROOMY = {"storage": {"size": "90Ti"}}
 

@@ -16,6 +16,7 @@ from sturdis.redis.client import Link
 from sturdis.redis.sentinels import fields
 from sturdis.render import sentinel_conf
 from sturdis.replies import parts
+from sturdis.spec.failover import Failover
 from tests.integration.loads import account, drain, events_in, load, unpromised, wait_for_events
 from tests.integration.moves import AT_ONCE, Service, url
 from tests.integration.running import STURDIS, sturdis
@@ -23,6 +24,8 @@ from tests.integration.sentinels import deployment
 from tests.integration.servers import LOOPBACK, PATIENCE, start_server, wait_until
 
 pytestmark = pytest.mark.tier("embedded")
+
+USUAL = sentinel_conf.down_after(Failover().longest_script_seconds)
 
 
 @pytest.fixture
@@ -67,7 +70,7 @@ def test_no_job_is_lost_under_load_nor_by_a_failover_afterwards(servers, tmp_pat
         jobs.wait_until_added(PATIENCE)
         drain(group.master)
         jobs.end()
-    assert down_after(group) == {sentinel_conf.DOWN_AFTER}
+    assert down_after(group) == {USUAL}
     with Link(group.master) as link:
         assert link.call("CONFIG", "GET", "masterauth")[1] == group.password.encode()
     group.signal(signal.SIGKILL)
@@ -88,11 +91,11 @@ def test_a_killed_run_is_taken_back_and_a_copy_goes_there_and_back(servers):
         with subprocess.Popen((*STURDIS, *command), stderr=subprocess.DEVNULL) as process:
             wait_until(lambda: group.call("GET", "before") == "1", "the data has arrived")
             process.kill()
-    assert down_after(group) == {sentinel_conf.DOWN_AFTER + SUSPENDED_MS}
+    assert down_after(group) == {USUAL + SUSPENDED_MS}
     back = sturdis(*command, "--abort")
     assert back.returncode == 0, back.stderr
     assert group.info("replication")["role"] == "master"
-    assert down_after(group) == {sentinel_conf.DOWN_AFTER}
+    assert down_after(group) == {USUAL}
 
     assert group.call("FLUSHALL") == "OK"
     there = sturdis(*command, "--copy")

@@ -17,11 +17,12 @@ import pytest
 from sturdis.local import ports
 from sturdis.render import haproxy_conf, metadata
 from sturdis.spec import Spec
+from sturdis.spec.failover import Failover
 from tests.integration.servers import PATIENCE, wait_until
 
 pytestmark = [pytest.mark.tier("redis-server"), pytest.mark.tier("haproxy")]
 
-SPEC = Spec(topology="sentinel")
+SPEC = Spec(topology="sentinel", failover=Failover(8))
 NAME = metadata.master_name(SPEC)
 PASSWORD = 'with blank, "quote", $dollar and %[percent]'
 PROXY = "127.0.0.1"
@@ -129,8 +130,8 @@ def rig(tmp_path):
     with contextlib.ExitStack() as stack:
         found = Rig(port, sentinel_port, health_port, {})
         for host in HOSTS:
-            announced = ("--replica-announce-ip", host)
-            found.servers[host] = start_redis(stack, tmp_path / host, host, port, *announced)
+            options = ("--replica-announce-ip", host, "--enable-debug-command", "yes")
+            found.servers[host] = start_redis(stack, tmp_path / host, host, port, *options)
             start_redis(stack, tmp_path / f"{host}-sentinel", host, sentinel_port, "--sentinel")
         found.name(HOSTS[1], *HOSTS)
         start(stack, "haproxy", "-db", "-f", tmp_path / "haproxy.cfg", env=os.environ | environ)
@@ -150,8 +151,9 @@ def test_of_several_masters_only_the_one_that_most_sentinels_name_has_clients(ri
     assert rig.health(haproxy_conf.READY_PATH) == rig.health(haproxy_conf.ALIVE_PATH) == 200
 
 
-def test_a_frozen_master_acknowledges_nothing_when_it_wakes(rig):
+def test_a_busy_master_keeps_its_clients_and_a_frozen_one_acknowledges_nothing_later(rig):
     with rig.connect(HOSTS[1]) as client:
+        assert client.call("DEBUG", "SLEEP", 3) == "+OK\r\n"
         rig.servers[HOSTS[1]].send_signal(signal.SIGSTOP)
         assert client.call("SET", "job", "1") == ""
     rig.name(HOSTS[2], *HOSTS)

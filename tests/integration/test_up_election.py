@@ -14,9 +14,11 @@ import pytest
 
 from sturdis.address import Address
 from sturdis.errors import AccessError
+from sturdis.local import binaries, holdings
+from sturdis.up.sentinel.cold_start import ElectedData
 from tests.documents import ROOT
 from tests.integration import damaged
-from tests.integration.running import error_code, sturdis
+from tests.integration.running import error_code, program, sturdis
 from tests.integration.sentinels import deployment, shell
 from tests.integration.servers import LOOPBACK, wait_until
 from tests.promises import jobs
@@ -85,6 +87,35 @@ def test_a_master_with_less_does_not_overwrite_its_replicas(data, harm, copies):
         (status,) = json.loads(sturdis("status", "--json").stdout)
     assert {path.split("/")[-3] for path in status["kept"]} >= set(copies)
     assert not list(data.glob("server-[23]/kept")), "a copy of data that the master has"
+
+
+@pytest.mark.parametrize(
+    "harm",
+    [
+        "rm -r appendonlydir",
+        "truncate -s -300 appendonlydir/*.incr.aof",
+        "rm -r appendonlydir; mv ../../older appendonlydir",
+    ],
+    ids=["wiped", "cut", "backup"],
+)
+def test_no_replica_copies_a_master_whose_files_changed_after_its_election(data, tmp_path, harm):
+    once = tmp_path / "once"
+    once.touch()
+    hook = f'case "$1" in */server-1/*) if rm {once}; then {harm}; fi ;; esac'
+    server = program(tmp_path / "server", f'{hook}\nexec {binaries.find_embedded()} "$@"')
+    with deployment(data, "--server", server) as again:
+        assert again.call("DBSIZE") == str(KEYS)
+        (elected,) = (event for event in again.up.before if event["event"] == "elected")
+        assert elected["why"] == "server-1 started without the data that it was elected for"
+
+
+def test_a_base_that_was_replaced_is_not_the_elected_data_whatever_the_position(data):
+    folder = data / "server-1"
+    elected = ElectedData(holdings.read(folder), holdings.closed_files(folder))
+    assert elected.is_in(folder)
+    (base,) = folder.glob("appendonlydir/*.base.rdb")
+    shutil.copy(max(data.glob("server-2/appendonlydir/*.base.rdb")), base)
+    assert not elected.is_in(folder)
 
 
 def test_where_the_furthest_is_unknown_nothing_changes_until_one_is_chosen(data):

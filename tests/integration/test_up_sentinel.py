@@ -14,6 +14,7 @@ from sturdis.archive.notices import Followed
 from sturdis.archive.status import await_stored
 from sturdis.drill import ledger
 from sturdis.drill.events import Acknowledged, Done
+from sturdis.errors import TargetError
 from sturdis.local import binaries
 from sturdis.redis.client import Link
 from sturdis.render.redis_conf import MOST_LAG
@@ -23,10 +24,14 @@ from sturdis.restore.run import RestoreRequest
 from sturdis.up import background
 from tests.integration import damaged, loads
 from tests.integration.running import SERVERS, STURDIS, error_code, program, running, sturdis
-from tests.integration.sentinels import deployment, shell
+from tests.integration.sentinels import LONG_SCRIPT, deployment, shell
 from tests.integration.servers import LOOPBACK, wait_until
 
 embedded = pytest.mark.tier("embedded")
+
+
+def longest(seconds):
+    return f"failover: {{longestScriptSeconds: {seconds}}}"
 
 
 @pytest.mark.in_turns
@@ -82,7 +87,7 @@ def kept_by_the_first_master(data: Path) -> bytes:
 @embedded
 def test_a_master_keeps_its_last_writes_if_up_ends_before_it_is_a_replica(tmp_path):
     data = tmp_path / "data"
-    with deployment(data, "--server", "embedded") as deployed:
+    with deployment(data, "--server", "embedded", more_spec=longest(0)) as deployed:
         deployed.up.process.send_signal(signal.SIGSTOP)
         try:
             deployed.call("SET", "k", "last")
@@ -127,13 +132,29 @@ def test_a_master_that_loses_its_data_and_its_life_does_not_empty_the_others(tmp
 
 
 @embedded
-def test_a_frozen_master_is_replaced_and_returns_as_a_replica(tmp_path):
-    with deployment(tmp_path / "data", "--server", "embedded") as deployed:
+def test_a_master_that_is_busy_for_too_long_is_replaced_and_the_key_is_named(tmp_path):
+    with deployment(tmp_path / "data", "--server", "embedded", more_spec=longest(1)) as deployed:
+        with pytest.raises(TargetError), Link(deployed.master, reply_seconds=None) as link:
+            link.call("EVAL", LONG_SCRIPT, 1, "runs", 300)
+        assert deployed.up.next_event("busy")["seconds"] == 1
+        deployed.wait_for_promotion()
+        assert deployed.call("EXISTS", "runs") == "0"
+
+
+@embedded
+@pytest.mark.skipif(sys.platform != "linux", reason="processor time is read from /proc")
+def test_a_busy_master_stays_and_a_frozen_one_is_replaced_without_waiting_as_long(tmp_path):
+    with deployment(tmp_path / "data", "--server", "embedded", more_spec=longest(600)) as deployed:
+        assert "socketTimeout: 605000," in sturdis("connect").stdout
         first = deployed.master
+        with Link(first, reply_seconds=None) as link:
+            assert link.call("EVAL", LONG_SCRIPT, 1, "runs", "3.5") == 1
+            assert link.call("WAIT", 2, 0) == 2
         deployed.signal(signal.SIGSTOP)
         deployed.wait_for_promotion()
         deployed.up.next_event("serving")
         assert deployed.info("replication", first)["role"] == "slave"
+        assert deployed.call("GET", "runs") == "1"
 
 
 @embedded

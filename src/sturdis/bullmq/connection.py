@@ -30,6 +30,9 @@ CONNECT_SECONDS = 2
 SILENT_SECONDS = 15
 """Longest wait for a reply: docs/decisions/clients.md#silent-connections."""
 
+SCRIPT_MARGIN = 5
+"""Seconds by which clients wait longer than the longest script that the sentinels allow."""
+
 COMPLETED_KEPT = 1_000
 """Completed jobs that a queue keeps."""
 
@@ -58,6 +61,13 @@ class Login(Struct, frozen=True):
     """Warnings for the user, such as what could not be seen of the server."""
     is_assumed: bool = False
     """Whether the server did not say what it is, and is taken for a single one."""
+    longest_script: int = 0
+    """Seconds for which the deployment's sentinels let a master be busy; 0: none, or not known."""
+
+    @property
+    def silent_seconds(self) -> int:
+        """The longest wait for a reply. A client that gives up on a script sends it again."""
+        return max(SILENT_SECONDS, self.longest_script + SCRIPT_MARGIN)
 
     @property
     def topology(self) -> str:
@@ -221,7 +231,7 @@ def typescript(login: Login) -> str:
     figures = {
         "retry": round(1000 * RETRY_SECONDS),
         "connect": 1000 * CONNECT_SECONDS,
-        "silent": 1000 * SILENT_SECONDS,
+        "silent": 1000 * login.silent_seconds,
         "completed": COMPLETED_KEPT,
         "failed": FAILED_KEPT_DAYS,
     }
@@ -308,7 +318,7 @@ def python(login: Login) -> str:
     figures = {
         "retry": RETRY_SECONDS,
         "connect": CONNECT_SECONDS,
-        "silent": SILENT_SECONDS,
+        "silent": login.silent_seconds,
         "completed": COMPLETED_KEPT,
         "failed": FAILED_KEPT_DAYS,
     }

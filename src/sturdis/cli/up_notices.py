@@ -123,6 +123,9 @@ def _lines(notice: Notice) -> Iterator[str]:
         case supervisor.Failed(what=what, why=why):
             yield f"{paint('cannot run', 'red', sys.stderr)}, the others go on: {what}"
             yield from why.splitlines()
+        case supervisor.TooBusy(seconds=seconds):
+            yield f"killed, since it has not answered for over {seconds} s"
+            yield "if a script or command takes that long, raise failover.longestScriptSeconds"
         case GuardResult():
             yield from _repaired(notice)
         case _:
@@ -165,6 +168,7 @@ EVENTS: Mapping[type[Notice], str] = {
     supervisor.Elected: "elected",
     supervisor.Kept: "kept",
     supervisor.Failed: "failed",
+    supervisor.TooBusy: "busy",
     supervisor.Loading: "loading",
     supervisor.Answers: "reply",
     supervisor.Silent: "silent",

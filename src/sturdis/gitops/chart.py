@@ -18,7 +18,15 @@ from sturdis.gitops.helm import skeleton, values
 from sturdis.gitops.tree import CHARTS, NOTE, SUMS, Tree
 from sturdis.kubernetes.helm import RECORD
 from sturdis.manifests import NAMESPACE, Manifest
-from sturdis.render import metadata, objects, redis_conf, workload, yamltext
+from sturdis.render import (
+    haproxy_conf,
+    metadata,
+    objects,
+    redis_conf,
+    sentinel_conf,
+    workload,
+    yamltext,
+)
 from sturdis.servers import REDIS_PORT
 from sturdis.spec import Spec, overrides, rules
 from sturdis.spec.file import SpecFile
@@ -78,6 +86,12 @@ CONSTANTS = {
     "loadBytesPerSecond": liveness.LOAD_BYTES_PER_SECOND,
     "shortestStart": round(liveness.START_SECONDS),
     "longestStart": round(liveness.DAY_SECONDS),
+    "downAfter": sentinel_conf.DOWN_AFTER,
+    "replTimeout": sentinel_conf.REPL_TIMEOUT,
+    "replyTimeout": haproxy_conf.REPLY_TIMEOUT,
+    "probeSeconds": round(liveness.PROBE_SECONDS),
+    "silentProbes": liveness.SILENT_PROBES,
+    "spareProbes": liveness.SPARE_PROBES,
     "configDigest": workload.CONFIG_DIGEST,
     "ownKeys": "|".join(
         [f"^{re.escape(key)}$" for key in rules.OWN_LABELS]
@@ -158,7 +172,6 @@ def _deployment(base: Spec, spec: Spec, options: str, template: str) -> dict[str
     return {
         "name": spec.name,
         "namespace": spec.namespace,
-        "configMap": workload.name(spec),
         "claim": None if spec.storage.existing_claim else metadata.claim_name(spec),
         "open": spec.access.open,
         "storageFactor": specs.STORAGE_FACTOR * (2 if metadata.is_replicated(spec) else 1),
@@ -178,6 +191,8 @@ def _unused(spec: Spec) -> Iterator[tuple[str, str]]:
         yield "tools.image", "only the archiver runs it, and the spec has no archive.store"
     if not metadata.has_proxy(spec):
         yield "proxy.image", "the spec has no proxy"
+    if not metadata.is_replicated(spec):
+        yield "failover.longestScriptSeconds", "the spec has no sentinels"
     if not spec.monitoring.queues:
         yield "monitoring.thresholds.waitingJobs", "the spec has no monitoring.queues"
     if claim := spec.storage.existing_claim:

@@ -22,6 +22,9 @@ from sturdis.rdb import encoding
 IS_REPLICA = re.compile(r"^replicaof \S+ \d+", re.MULTILINE)
 """A line of redis.conf; sentinels have the server rewrite it when they change its role."""
 
+END_BYTES = 64
+"""How much of its end identifies a file: the checksum of a base, or the last write."""
+
 _LIBRARY = re.compile(rb"\xf5(?=[\x40\xc3])")
 """The RDB opcode of a function library, before a short or a compressed string."""
 
@@ -38,7 +41,7 @@ def read(folder: Path) -> Holding:
         try:
             found = _position(parts, _verify(folder))
         except DataError as error:
-            return as_damaged(_claim(parts), error.what)
+            return as_damaged(claim(parts), error.what)
         record = parts / guard.REPAIRED
         if record.exists() and int(record.stat().st_mtime) >= found.stamped[0]:
             found = structs.replace(found, state="repaired")  # and not master since
@@ -60,6 +63,20 @@ def deleted_file(folder: Path) -> Path | None:
         return path
     except (OSError, ValueError):
         return None
+
+
+def closed_files(folder: Path) -> dict[str, tuple[int, bytes]]:
+    """Return the size and the end of each file that a server loads and never appends to."""
+    parts, found = folder / AOF_FOLDER, {}
+    with contextlib.suppress(OSError, ValueError):  # what cannot be read is left out
+        listed = manifest.parse(files.read_small(parts / guard.MANIFEST))
+        for entry in listed.loaded[: -1 if listed.increments else None]:
+            name = os.fsdecode(entry.name)
+            with (parts / name).open("rb") as file:
+                size = file.seek(0, os.SEEK_END)
+                file.seek(max(0, size - END_BYTES))
+                found[name] = size, file.read()
+    return found
 
 
 def was_replica(folder: Path) -> bool:
@@ -88,8 +105,8 @@ def _verify(folder: Path) -> int | None:
     return None if cut is None else cut.offset
 
 
-def _claim(parts: Path) -> Holding:
-    """Return the position that damaged files show, although writes before it may be missing."""
+def claim(parts: Path) -> Holding:
+    """Return the position that files show, unverified: writes before it may be missing."""
     with contextlib.suppress(OSError, ValueError):
         if parts.exists():
             return _position(parts, None)

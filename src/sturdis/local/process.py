@@ -142,6 +142,19 @@ class Adopted:
             os.kill(self._pid, number)
 
 
+CPU_FIELDS = slice(11, 13)
+"""Where /proc/PID/stat has user and system time, counted after the name in brackets: proc(5)."""
+
+
+def cpu_ticks(pid: int) -> int | None:
+    """Return the processor time that a process has used, in clock ticks; None: not known."""
+    try:
+        fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2].split()
+    except OSError:
+        return None
+    return sum(map(int, fields[CPU_FIELDS]))
+
+
 def _is_zombie(pid: int) -> bool:
     """Return whether a process has ended and was not reaped, where /proc shows that."""
     try:

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from sturdis import spec as specs
 from sturdis.render import metadata
 from sturdis.render.redis_conf import STURDIS
 from sturdis.render.sentinel_conf import QUORUM
@@ -15,8 +16,7 @@ INTERVAL = 1000
 """Milliseconds between two checks, and the longest wait for a check's connection."""
 
 REPLY_TIMEOUT = 1500
-"""Milliseconds of silence after which a server's connections are closed. Less than the sentinels
-wait, so that a frozen master acknowledges nothing when it wakes after a failover."""
+"""Milliseconds of silence after which a check fails."""
 
 HANDOVER = 2 * INTERVAL + 500
 """Milliseconds for which a new master must have passed its check before it gets clients. Every
@@ -35,6 +35,15 @@ OWN_ADDRESS = "POD_IP"
 def address_variable(number: int) -> str:
     """Return the name of the environment variable with the address of a pod's Service."""
     return f"ADDRESS_{number}"
+
+
+def master_timeout(longest_script: int) -> int:
+    """Return the milliseconds of silence after which the master's connections are closed.
+
+    That is less than the sentinels wait, so that a frozen master acknowledges nothing when it wakes
+    after a failover.
+    """
+    return REPLY_TIMEOUT + 1000 * longest_script
 
 
 def haproxy_conf(spec: Spec) -> str:
@@ -177,6 +186,7 @@ def _master(spec: Spec) -> str:
 # single server that they have not replaced. A check can only judge a reply, so the server echoes
 # the counts; the backend with a server's name counts its votes.
 backend master
+  timeout check {master_timeout(specs.longest_script(spec))}
 {_LOGIN}
   tcp-check send ROLE\r\n
   tcp-check expect min-recv 1 string $6\r\nmaster\r\n

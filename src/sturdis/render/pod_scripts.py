@@ -340,6 +340,7 @@ def probe_script(
     run_folder: str = metadata.RUN_FOLDER,
     *,
     master_name: str = "",
+    longest_script: int = 0,
 ) -> str:
     """Return the text of `probe.sh alive|ready`, in POSIX sh.
 
@@ -352,6 +353,7 @@ def probe_script(
         run_folder: Where the digest of the certificate is kept that the server has read.
         master_name: The name by which sentinels know the server's master; empty: there are none.
             The script then takes another port, that of a sentinel, after the word.
+        longest_script: Seconds for which the sentinels let a master be busy.
     """
     script = _script("probe.sh")
     assigned = ""
@@ -364,7 +366,7 @@ def probe_script(
         parts = map(_script, (*OF_MEMBERS, "duties.sh", "replica.sh"))
         script = f"{before}{''.join(parts)}{loop}{rest}"
         assigned += _assigned(_values_of_members(metadata.DATA_FOLDER, run_folder, port))
-        assigned += _assigned(_values_of_duties(master_name, run_folder))
+        assigned += _assigned(_values_of_duties(master_name, run_folder, longest_script))
     ready = " ".join(reply.lstrip("+-") for reply in liveness.READY)
     return (
         "# Written by sturdis; edit the spec, not this file.\n"
@@ -377,8 +379,14 @@ def probe_script(
     )
 
 
-def _values_of_duties(master_name: str, run_folder: str) -> Iterator[tuple[str, str]]:
+def _values_of_duties(
+    master_name: str, run_folder: str, longest_script: int
+) -> Iterator[tuple[str, str]]:
     yield "master_name", master_name
+    yield "sentinel_port", str(SENTINEL_PORT)
+    yield "down_after_ended", str(sentinel_conf.DOWN_AFTER)
+    yield "down_after_busy", str(sentinel_conf.down_after(longest_script))
+    yield "suspended", str(sentinel_conf.SUSPENDED)
     yield "received", f"{metadata.DATA_FOLDER}/{RECEIVED}"
     yield "stamped", f"{run_folder}/stamped"
     yield "library_code", stamp.CODE

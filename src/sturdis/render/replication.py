@@ -3,6 +3,7 @@
 import hashlib
 from collections.abc import Iterator
 
+from sturdis import spec as specs
 from sturdis.errors import SpecError
 from sturdis.manifests import DISRUPTION_BUDGET, Manifest
 from sturdis.render import metadata, sentinel_conf
@@ -80,6 +81,7 @@ def sentinel_confs(spec: Spec) -> Iterator[tuple[str, str]]:
             replicas=servers[1:],
             users=f"{metadata.RUN_FOLDER}/sentinel-users.acl",
             announced=hosts[number],
+            longest_script=specs.longest_script(spec),
         )
         yield conf_name(number), f"{notes}{sentinel_conf.sentinel_conf(setup)}"
 

@@ -10,10 +10,19 @@ from dataclasses import dataclass, field
 
 from msgspec import Struct
 
-from sturdis.render.redis_conf import Directive
+from sturdis import spec as specs
+from sturdis.render import redis_conf
+from sturdis.render.redis_conf import Directive, ServerSetup
+from sturdis.spec import Spec
 
 DOWN_AFTER = 2000
-"""Milliseconds without a reply after which a server counts as down."""
+"""Milliseconds without a reply after which a master counts as down, if it cannot be busy."""
+
+SUSPENDED = 1_000_000_000
+"""From this down-after-milliseconds on, `apply` or `migrate` has suspended failovers."""
+
+REPL_TIMEOUT = 60
+"""The server's default for `repl-timeout`, in seconds."""
 
 FAILOVER_TIMEOUT = 10_000
 """Milliseconds after which a failover that does not proceed is given up, and tried again."""
@@ -53,6 +62,33 @@ class SentinelSetup:
     """File with the users; empty: there is only the password."""
     announced: str = ""
     """Where the others reach it, if not at the address that it sees itself."""
+    longest_script: int = 0
+    """Seconds for which the master may be busy."""
+
+
+def down_after(longest_script: int) -> int:
+    """Return the sentinels' down-after-milliseconds while the master may be running a script.
+
+    Once it is known to have ended, they get `DOWN_AFTER`: docs/decisions/sentinel.md#long-scripts.
+    """
+    return DOWN_AFTER + 1000 * longest_script
+
+
+def server_conf(spec: Spec, setup: ServerSetup) -> str:
+    """Return redis.conf; that of one of several servers has limits that follow the sentinels'."""
+    text = redis_conf.redis_conf(spec, setup)
+    if setup.replication is None:
+        return text
+    longest = specs.longest_script(spec)
+    source = "docs/decisions/sentinel.md#long-scripts; spec failover.longestScriptSeconds"
+    busy = "Clients and the proxy's checks wait for a long script, instead of getting BUSY."
+    limits = (
+        _directive("busy-reply-threshold", f"{down_after(longest)}", busy, source),
+        _directive(
+            "repl-timeout", f"{REPL_TIMEOUT + longest}", "Replicas wait for it too.", source
+        ),
+    )
+    return "\n".join((text, *map(str, limits)))
 
 
 def sentinel_conf(setup: SentinelSetup) -> str:
@@ -105,7 +141,10 @@ def _failover(setup: SentinelSetup) -> Iterator[Directive]:
         login = (name, setup.password)
         yield Directive("sentinel auth-pass", login, "The servers' password.", source)
     settings = {
-        "down-after-milliseconds": (f"{DOWN_AFTER}", "A shorter silence is no failure."),
+        "down-after-milliseconds": (
+            f"{down_after(setup.longest_script)}",
+            "A shorter silence may be a script. Sturdis lowers this when the master has ended.",
+        ),
         "failover-timeout": (f"{FAILOVER_TIMEOUT}", "A failover that hangs is tried again."),
         "parallel-syncs": ("1", "One replica at a time copies the new master."),
     }

@@ -9,7 +9,7 @@ import msgspec
 from sturdis import liveness, manifests, units
 from sturdis import spec as specs
 from sturdis.manifests import Manifest
-from sturdis.render import metadata, pod_scripts, redis_conf, replication
+from sturdis.render import metadata, pod_scripts, redis_conf, replication, sentinel_conf
 from sturdis.render.pod_scripts import ArchivePlace, probe_script, start_script
 from sturdis.render.redis_conf import Replication, ServerSetup
 from sturdis.servers import REDIS_PORT, SENTINEL_PORT, TLS_PORT
@@ -56,11 +56,12 @@ def config_map(spec: Spec) -> Manifest:
         SpecError: `monitoring.queues` is too long.
     """
     files = {
-        CONF: redis_conf.redis_conf(spec, _setup(spec)),
+        CONF: sentinel_conf.server_conf(spec, _setup(spec)),
         START: start_script(spec),
         PROBE: probe_script(
             certificate=_certificate(spec),
             master_name=metadata.master_name(spec) if metadata.is_replicated(spec) else "",
+            longest_script=specs.longest_script(spec),
         ),
         pod_scripts.EVERY_QUEUE: pod_scripts.every_queue_script(),
     }
@@ -367,13 +368,14 @@ def _probes(spec: Spec) -> Manifest:
         {"timeoutSeconds": round(liveness.PROBE_SECONDS)},
     )
     attempts = math.ceil(_budget(spec) / START_PERIOD)
+    silent = liveness.silent_probes(specs.longest_script(spec))
     # a replica has started before it has a master to copy
     started, ready = ("alive", 2) if metadata.is_replicated(spec) else ("ready", period)
     return {
         "startupProbe": _probe(started)
         | {"periodSeconds": START_PERIOD, **answer, "failureThreshold": attempts},
         "livenessProbe": _probe("alive")
-        | {"periodSeconds": period, **answer, "failureThreshold": liveness.SILENT_PROBES},
+        | {"periodSeconds": period, **answer, "failureThreshold": silent},
         "readinessProbe": _probe("ready")
         | {"periodSeconds": ready, **answer, "failureThreshold": UNREADY_PROBES},
     }

@@ -14,6 +14,7 @@ from msgspec import Meta
 
 from sturdis import units
 from sturdis.spec.archive import Archive as Archive
+from sturdis.spec.failover import Failover
 from sturdis.spec.forms import (
     DNS_LABEL,
     LABEL_VALUE,
@@ -490,6 +491,9 @@ class Spec(Section, frozen=True):
     proxy: Annotated[
         Proxy, Meta(description="With topology: sentinel, what leads port 6379 to the master.")
     ] = Proxy()
+    failover: Annotated[
+        Failover, Meta(description="With topology: sentinel, when a master is replaced.")
+    ] = Failover()
 
 
 def memory_limit(spec: Spec) -> int:
@@ -502,6 +506,11 @@ def maxmemory(spec: Spec) -> int:
     if spec.memory.maxmemory is not None:
         return units.parse_bytes(spec.memory.maxmemory)
     return memory_limit(spec) * MAXMEMORY_PERCENT // 100
+
+
+def longest_script(spec: Spec) -> int:
+    """Return the seconds for which a master may be busy without a failover; 0 without sentinels."""
+    return spec.failover.longest_script_seconds if spec.topology == "sentinel" else 0
 
 
 def max_loss(spec: Spec) -> int | None:

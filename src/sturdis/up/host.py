@@ -186,6 +186,10 @@ class LocalHost:
         if isinstance(self._process, subprocess.Popen):
             self._process.send_signal(number)
 
+    def cpu_ticks(self) -> int | None:
+        """Return the processor time that the server has used; None: not known."""
+        return None if self._process is None else local_process.cpu_ticks(self._process.pid)
+
     def signals(self) -> AbstractContextManager[None]:
         """Turn SIGINT, SIGTERM and SIGHUP into requests to stop while the context lasts."""
         return emitted(self.events.put)

@@ -92,8 +92,25 @@ class Failed(Struct, frozen=True):
     why: str
 
 
+class TooBusy(Struct, frozen=True):
+    """The master has worked without answering for longer than the spec allows, and is killed."""
+
+    seconds: int
+    """The spec's limit."""
+
+
 OfServerNotice = (
-    GuardResult | Ready | Loading | Answers | Silent | Overdue | Ended | ServesAgain | Kept | Failed
+    GuardResult
+    | TooBusy
+    | Ready
+    | Loading
+    | Answers
+    | Silent
+    | Overdue
+    | Ended
+    | ServesAgain
+    | Kept
+    | Failed
 )
 
 

@@ -15,11 +15,21 @@ from sturdis import liveness, units
 from sturdis.gitops.helm import variants
 from sturdis.gitops.helm.variants import Variant
 from sturdis.manifests import NAMESPACE, STATEFUL_SET, Manifest
-from sturdis.render import metadata, objects, redis_conf, workload, yamltext
+from sturdis.render import (
+    haproxy_conf,
+    metadata,
+    objects,
+    redis_conf,
+    sentinel_conf,
+    workload,
+    yamltext,
+)
 from sturdis.spec import Memory, Pod, Spec, Thresholds, Toleration
+from sturdis.spec.failover import Failover
 
 LIMIT, MAXMEMORY, SIZE = 1_234_567_891, 612_745_679, 9_876_543_211
 CPU, CPU_LIMIT = "4091m", "4093m"
+LONGEST_SCRIPT = 7_364_519
 THRESHOLDS = Thresholds(connections=918_273, memory_percent=9173, waiting_jobs=564_738_291)
 """Markers of numbers. What is derived from them is below every cap, and so a marker too."""
 
@@ -40,6 +50,10 @@ NUMBERS = {
     f"{THRESHOLDS.memory_percent} %": "<<value:memoryPercent>> %",
     f"> {THRESHOLDS.memory_percent / 100}": "> <<value:memoryShare>>",
     f"{THRESHOLDS.waiting_jobs}": "<<value:waitingJobs>>",
+    f"{sentinel_conf.down_after(LONGEST_SCRIPT)}": "<<value:downAfter>>",
+    f"{sentinel_conf.REPL_TIMEOUT + LONGEST_SCRIPT}": "<<value:replTimeout>>",
+    f"{haproxy_conf.master_timeout(LONGEST_SCRIPT)}": "<<value:masterTimeout>>",
+    f"{liveness.silent_probes(LONGEST_SCRIPT)}": "<<value:silentProbes>>",
 }
 _NUMBER = re.compile(rf"(?<![\w.])(?:{'|'.join(map(re.escape, NUMBERS))})(?!\w)")
 
@@ -97,6 +111,7 @@ def marked(spec: Spec, on: Variant = frozenset()) -> Spec:
         memory=Memory(limit=LIMIT, maxmemory=MAXMEMORY),
         storage=replace(spec.storage, storage_class="<<value:storageClass?>>", size=SIZE),
         access=replace(spec.access, password_secret=secret),
+        failover=Failover(LONGEST_SCRIPT),
         pod=pod, monitoring=monitoring, labels={}, annotations={},
     )  # fmt: skip
 
@@ -145,7 +160,8 @@ def _text(manifest: Manifest, spec: Spec) -> str:
         for field, marker in PLACEMENT.items():
             if pod["spec"].get(field) == marker:
                 pod["spec"][field] = f"<<value:{field}?>>"
-        if manifest["kind"] == STATEFUL_SET.kind:  # objects.tpl computes it from the ConfigMap
+        is_proxy = manifest["metadata"]["name"] == metadata.proxy_name(spec)
+        if manifest["kind"] == STATEFUL_SET.kind or is_proxy:  # values.tpl computes it
             pod["metadata"]["annotations"][workload.CONFIG_DIGEST] = ""
     return yamltext.document(manifest)
 

@@ -21,6 +21,7 @@ KEYS = (
     "monitoring.serviceMonitor", "monitoring.rules", "monitoring.dashboard",
     "monitoring.thresholds.connections", "monitoring.thresholds.memoryPercent",
     "monitoring.thresholds.waitingJobs",
+    "failover.longestScriptSeconds",
 )  # fmt: skip
 """The values. Each has the name and the meaning of a key of the spec."""
 

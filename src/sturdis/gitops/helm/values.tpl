@@ -49,6 +49,7 @@ Each of these templates takes one dictionary, and may add to it:
   {{- $cpuLimit := "" -}}
   {{- with get $s "pod.cpuLimit" -}}{{- $cpuLimit = include "sturdis.cores" . -}}{{- end -}}
   {{- $percent := get $s "monitoring.thresholds.memoryPercent" | int64 -}}
+  {{- $script := get $s "failover.longestScriptSeconds" | int64 -}}
   {{- $_ := set . "fields" (dict
     "limitBytes" $limit
     "limit" (include "sturdis.quantity" $limit)
@@ -82,29 +83,40 @@ Each of these templates takes one dictionary, and may add to it:
     "memoryPercent" $percent
     "memoryShare" (divf $percent 100)
     "waitingJobs" (get $s "monitoring.thresholds.waitingJobs" | int64)
+    "downAfter" (add $c.downAfter (mul $script 1000))
+    "masterTimeout" (add $c.replyTimeout (mul $script 1000))
+    "replTimeout" (add $c.replTimeout $script)
+    "silentProbes" (max $c.silentProbes (add (div $script $c.probeSeconds) $c.spareProbes))
   ) -}}
 {{- end -}}
 
-{{- /* Prints the objects, with the user's labels and annotations and the ConfigMap's digest. */ -}}
+{{- /* Prints the objects, with the user's labels and annotations and the ConfigMaps' digests. */ -}}
 {{- define "sturdis.objects" -}}
   {{- $labels := get .settings "labels" -}}
   {{- $annotations := get .settings "annotations" -}}
-  {{- $config := "" -}}
+  {{- $digests := dict -}}
   {{- range include .deployment.template .fields | splitList "\n---\n" | rest -}}
     {{- $object := fromYaml (print . "\n") -}}
     {{- with $object.Error -}}{{- fail . -}}{{- end -}}
     {{- $places := list $object.metadata -}}
-    {{- if and (eq $object.kind "ConfigMap") (eq $object.metadata.name $.deployment.configMap) -}}
+    {{- if eq $object.kind "ConfigMap" -}}
+      {{- $config := "" -}}
       {{- range $name, $text := $object.data -}}
         {{- $config = print $config $name "\x00" $text "\x00" -}}
       {{- end -}}
+      {{- $_ := set $digests $object.metadata.name (sha256sum $config) -}}
     {{- else if eq $object.kind "CronJob" -}}
       {{- $_ := mergeOverwrite $object.spec.jobTemplate.spec.template.metadata.labels $labels -}}
     {{- else if has $object.kind (list "StatefulSet" "Deployment") -}}
       {{- $places = append $places $object.spec.template.metadata -}}
-    {{- end -}}
-    {{- if eq $object.kind "StatefulSet" -}}
-      {{- $_ := set $object.spec.template.metadata.annotations $.constants.configDigest (sha256sum $config) -}}
+      {{- $own := $object.spec.template.metadata.annotations | default dict -}}
+      {{- if eq (dig $.constants.configDigest "none" $own) "" -}}
+        {{- range $object.spec.template.spec.volumes -}}
+          {{- with get $digests (dig "configMap" "name" "" .) -}}
+            {{- $_ := set $own $.constants.configDigest . -}}
+          {{- end -}}
+        {{- end -}}
+      {{- end -}}
     {{- end -}}
     {{- range $places -}}
       {{- $_ := mergeOverwrite .labels $labels -}}

@@ -62,14 +62,23 @@ stand_for_election() (
   ask 127.0.0.1 "$server_port" config set replica-priority "$promotable"
 )
 
+# To a sentinel, a master that runs a script is as silent as one that has ended. A replica can tell
+# them apart by its link: docs/decisions/sentinel.md#long-scripts
+set_down_after() (
+  now=$(ask 127.0.0.1 "$sentinel_port" sentinel master "$master_name" |
+    sed -n '/^down-after-milliseconds$/{n;p;}')
+  [ "${now:-$1}" != "$1" ] && [ "$now" -lt "$suspended" ] || return 0
+  ask 127.0.0.1 "$sentinel_port" sentinel set "$master_name" down-after-milliseconds "$1" > /dev/null
+)
+
 do_duties() {
   role=$(field "$state" role)
   history=$(field "$state" master_replid | head -c "$history_digits")
   case $role:$(field "$state" master_link_status) in
-    master:) write_stamp ;;
-    slave:up) rm -f "$leading" ;;
-    slave:down) stand_for_election; return ;;
-    *) return ;;
+    master:) write_stamp; set_down_after "$down_after_busy" ;;
+    slave:up) rm -f "$leading"; set_down_after "$down_after_busy" ;;
+    slave:down) set_down_after "$down_after_ended"; stand_for_election; return ;;
+    *) [ ! -e "$starting" ] || set_down_after "$down_after_ended"; return ;;
   esac
   reset_choice
   case $state in

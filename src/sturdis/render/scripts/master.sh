@@ -7,15 +7,29 @@ wait_for() {
   sleep 0.5
 }
 
-# The master after the latest failover that a sentinel knows of. One alone may have lost its volume,
-# and with it what it knew.
+# The master that the sentinels name, by the rule of aof/election.py. It takes two answers: one
+# sentinel may have lost its volume, and with it what it knew.
 named_master() {
   for address in $ADDRESSES; do
-    ask "$address" "$sentinel_port" sentinel master "$master_name" | awk '
-      NR % 2 { name = $0; next }
-      { value[name] = $0 }
-      END { if ("ip" in value) print value["config-epoch"], value["ip"] }'
-  done | sort -n | awk '{ latest = $2 } END { if (NR > 1) print latest }'
+    printf 'sentinel %s %s\n' master "$master_name" get-master-addr-by-name "$master_name" |
+      ask "$address" "$sentinel_port" | awk '
+        { line[NR] = $0 }
+        line[NR - 1] == "config-epoch" { epoch = $0 }
+        END { if (epoch != "" && line[NR - 1] ~ /[.:]/) print epoch, line[NR - 1] }'
+  done | awk '
+    { votes = ++count[$0] }
+    NR == 1 || $1 > epoch || ($1 == epoch && votes > most) { epoch = $1; most = votes; named = $2 }
+    END { if (NR > 1) print named }'
+}
+
+# The name of each file that the server loads, and its last bytes at the size in `sizes`.
+file_ends() {
+  for name in $(listed "$parts" b) $(listed "$parts" i); do
+    size=$(echo "$sizes" | awk -v path="$parts/$name" '$2 == path { print $1 }')
+    [ "${size:-0}" = 0 ] ||
+      echo "$name $(od -A n -t x1 -j $((size > 64 ? size - 64 : 0)) -N $((size > 64 ? 64 : size)) \
+        "$parts/$name" 2>&1)"
+  done
 }
 
 # Sets `own_holding`, after the guard has cut off what an interrupted write left.
@@ -24,6 +38,8 @@ examine_files() {
   if is_replaced; then keep "$held_parts"; fi
   (guard) 2> "$starting.refusal" &
   if wait $!; then
+    sizes=$(stat -c '%s %n' "$parts"/* 2>/dev/null) || :
+    examined=$(file_ends)
     own_holding=$(holding_in "$parts")
   else
     own_holding="damaged $(holding_in "$parts" | sed 's/^[a-z]* //')"
@@ -114,6 +130,33 @@ write_conf() {
   rm -f "$data/$received"
 }
 
+# Lets replicas copy the server once it has loaded the files that were examined. If they have changed
+# meanwhile, it is stopped, and they no longer count as whole: docs/decisions/sentinel.md#who-is-master
+admit_replicas() {
+  set +e
+  here() { ask 127.0.0.1 "$server_port" "$@"; }
+  until state=$(here info persistence) && [ "$(field "$state" loading)" = 0 ]; do
+    kill -0 $$ 2>/dev/null || return
+    sleep 0.1
+  done
+  if [ "$(file_ends)" != "$examined" ]; then
+    # The server may have replaced them itself, by a copy of the master or by a rewrite.
+    state=$(here info) stamp=$(stamp_at 127.0.0.1)
+    case $(field "$state" master_link_status):$(field "$state" aof_rewrites):$own_holding in
+      up:* | *:[1-9]*:*" $(echo "${stamp:-0 0}" | awk '{ print $1, $2 }') "*) ;;
+      *)
+        echo "error: the files in $parts changed during the start; stopping for another election" >&2
+        true > "$parts/$repaired"
+        here shutdown nosave now force
+        return
+        ;;
+    esac
+  fi
+  write_acl
+  until [ "$(here acl setuser sturdis +@all)" = OK ]; do kill -0 $$ 2>/dev/null || return; sleep 0.1; done
+  here acl log reset
+}
+
 # A signal that comes meanwhile ends the start: to process 1 it does nothing by itself.
 trap 'exit 143' TERM INT
 
@@ -128,6 +171,11 @@ examine_files
 choose_master
 hold_files
 write_conf
+if [ -n "${examined:-}" ]; then
+  (umask 077 && sed '/^user sturdis /s/$/ -psync -sync/' "$acl_file" > "$acl_file.new")
+  mv -f "$acl_file.new" "$acl_file"
+  admit_replicas > /dev/null &
+fi
 unset REDISCLI_AUTH STURDIS_PASSWORD EXPORTER_PASSWORD PREVIOUS_PASSWORD
 [ -z "$master" ] || echo "copying the master, $master"
 rm -f "$starting" "$leading"

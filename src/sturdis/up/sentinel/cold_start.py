@@ -10,9 +10,27 @@ from sturdis.aof.election import Holding
 from sturdis.errors import UsageError
 from sturdis.local import holdings as stored
 from sturdis.local import members
+from sturdis.local.data_folder import AOF_FOLDER
 from sturdis.render import sentinel_conf
 from sturdis.up.sentinel import layout
 from sturdis.up.sentinel.layout import Parts
+
+
+@dataclass(frozen=True)
+class ElectedData:
+    """The data for which a server was elected."""
+
+    holding: Holding
+    closed_files: Mapping[str, tuple[int, bytes]]
+    """Its position does not show whether these were replaced."""
+
+    def is_in(self, folder: Path) -> bool:
+        """Return whether a server's folder has all of it. A master may have appended to it."""
+        if self.holding.state == "empty":
+            return True
+        if stored.closed_files(folder) != self.closed_files:
+            return False
+        return stored.claim(folder / AOF_FOLDER).position >= self.holding.position
 
 
 @dataclass(frozen=True)
@@ -26,6 +44,7 @@ class Outcome:
     """The same, unless that cannot run: another one then starts with a copy of its data."""
     surprise: str
     """Why the last master does not simply go on; empty: it does."""
+    data: ElectedData | None = None
 
     def covers(self, number: int) -> bool:
         """Return whether the elected data is known to have all of a server's."""
@@ -54,6 +73,7 @@ def elect(
         DataError: `data.undecided`.
         UsageError: The chosen server has nothing to start with.
     """
+    closed = [stored.closed_files(path / name) for name in members.SERVERS]
     holdings = [stored.read(path / name) for name in members.SERVERS]
     for name, problem in unloadable.items():
         number = members.SERVERS.index(name)
@@ -77,7 +97,9 @@ def elect(
         "it is further along than the last master": is_replaced,
     }
     surprise = next((reason for reason, applies in reasons.items() if applies), "")
-    return Outcome(holdings, source, master, surprise)
+    return Outcome(
+        holdings, source, master, surprise, ElectedData(holdings[source], closed[source])
+    )
 
 
 def _chosen(name: str, holdings: Sequence[Holding]) -> int:
@@ -99,5 +121,5 @@ def _named_master(path: Path, parts: Parts) -> int | None:
         with suppress(OSError):
             text = (path / name / layout.CONF).read_text(errors="replace")
             known.append(sentinel_conf.known_master(text, parts.master_name))
-    latest = max((one for one in known if one and one.port in parts.servers), default=None)
-    return None if latest is None else parts.servers.index(latest.port)
+    ours = [one for one in known if one and one.port in parts.servers]
+    return election.named_master([(one.epoch, parts.servers.index(one.port)) for one in ours])

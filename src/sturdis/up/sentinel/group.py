@@ -30,7 +30,7 @@ from sturdis.up import deployment
 from sturdis.up.deployment import UpRequest
 from sturdis.up.host import LocalHost
 from sturdis.up.sentinel import cold_start, layout
-from sturdis.up.sentinel.cold_start import Outcome
+from sturdis.up.sentinel.cold_start import ElectedData, Outcome
 from sturdis.up.sentinel.layout import Parts
 from sturdis.up.sentinel.member import GroupEvent, Member
 from sturdis.up.sentinel.server import ReplicatedServer
@@ -59,6 +59,9 @@ class Group:
     watch: MasterWatch = field(default_factory=lambda: MasterWatch(Address(LOOPBACK)))
     program: str | None = None
     """The path of the members' server program."""
+    longest_script: int = 0
+    """Seconds for which the master may be busy."""
+    elected_for: ElectedData | None = None
 
     def address(self, member: Member) -> Address:
         """Return where a member answers, with the password."""
@@ -116,7 +119,8 @@ def prepare(request: UpRequest, stack: ExitStack, site: Site | None = None, why:
     master = next(member for member in servers if member.at.port == watch.master.port)
     return Group(
         servers, sentinels, master, addresses, links, password, site.path / layout.PASSWORD,
-        site.events, making.stopping, watch, offer.server.path,
+        site.events, making.stopping, watch, offer.server.path, specs.longest_script(request.spec),
+        outcome.data,
     )  # fmt: skip
 
 
@@ -246,7 +250,10 @@ class _Making:
         folder = server.folder
         place = ProbeAddress(LOOPBACK, server.setup.port, folder.conf, self.password)
         host = LocalHost(self.offer.server, folder, place, before_start=server.before_start)
-        limits = Limits(start=liveness.start_budget(specs.maxmemory(self.request.spec)))
+        limits = Limits(
+            start=liveness.start_budget(specs.maxmemory(self.request.spec)),
+            silent_probes=liveness.silent_probes(specs.longest_script(self.request.spec)),
+        )
         return self._member(folder, host, limits)
 
     def sentinel(self, folder: DataFolder) -> Member:
@@ -284,6 +291,7 @@ class _Making:
             master=(LOOPBACK, master),
             replicas=[(LOOPBACK, port) for port in replicas],
             password=self.password,
+            longest_script=specs.longest_script(self.request.spec),
         )
 
     def _member(self, folder: DataFolder, host: LocalHost, limits: Limits) -> Member:

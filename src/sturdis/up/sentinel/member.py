@@ -90,6 +90,10 @@ class Member:
         """
         self._host.send(signal.SIGVTALRM)
 
+    def cpu_ticks(self) -> int | None:
+        """Return the processor time that its process has used; None: not known."""
+        return self._host.cpu_ticks()
+
     def _run(self) -> None:
         error = None
         try:

@@ -2,6 +2,8 @@
 
 import time
 from collections.abc import Mapping
+from functools import partial
+from pathlib import Path
 
 from sturdis import replies
 from sturdis.address import Address
@@ -11,11 +13,12 @@ from sturdis.local import ports
 from sturdis.redis import sentinels
 from sturdis.redis.reconnecting import ReconnectingLink
 from sturdis.render.redis_conf import PROMOTABLE
-from sturdis.render.sentinel_conf import PATIENCE, QUORUM
+from sturdis.render.sentinel_conf import DOWN_AFTER, PATIENCE, QUORUM, SUSPENDED, down_after
 from sturdis.replies import Reply
 from sturdis.up.sentinel.group import Group
-from sturdis.up.sentinel.member import Member
+from sturdis.up.sentinel.member import Member, Reported
 from sturdis.up.sentinel.watch import find_stamp
+from sturdis.up.supervisor import TooBusy
 
 
 class Monitor:
@@ -34,7 +37,8 @@ class Monitor:
 
     def start(self) -> None:
         """Begin to stamp and watch the master."""
-        self._group.watch.start(self._fence)
+        self._group.watch.down_after = down_after(self._group.longest_script) / 1000
+        self._group.watch.start(self._fence, lambda: self.master.cpu_ticks())  # noqa: PLW0108  it changes
 
     def close(self) -> None:
         """Write the last stamp, and close the connections."""
@@ -51,10 +55,22 @@ class Monitor:
 
     def _fence(self, silent: Address) -> None:
         """Keep a frozen master from acknowledging writes that its successor will not have."""
-        master = self.master
+        master, group = self.master, self._group
         if master.at.port == silent.port:
+            if master not in self._lost and not group.watch.is_idle:
+                group.events.put(Reported(master, TooBusy(group.longest_script)))
             master.fence()
             self._lost.setdefault(master, time.monotonic())
+
+    def has_elected_data(self, folder: Path) -> bool:
+        """Return whether the first master has loaded, from `folder`, what it was elected for."""
+        data = self._group.elected_for
+        if data is None or data.is_in(folder):
+            return True
+        # A server may replace its files by a rewrite as soon as it has loaded a long increment.
+        info = replies.parse(replies.text(self._call(self.master, "INFO", "persistence") or b""))
+        stamp = find_stamp(self._call(self.master, *stamps.READ))
+        return replies.number(info, "aof_rewrites") > 0 and stamp == data.holding.stamp
 
     def is_replicated(self) -> bool:
         """Return whether each replica that can run has all data, and may be promoted."""
@@ -95,6 +111,23 @@ class Monitor:
         self._group.watch.master = self._group.address(master)
         return 0.0 if lost is None else time.monotonic() - lost
 
+    def set_down_after(self) -> None:
+        """Have the sentinels wait for a master that may be busy, and not for one that is lost."""
+        name, setting = self._group.addresses.master_name, "down-after-milliseconds"
+        wanted = DOWN_AFTER if self.master in self._lost else down_after(self._group.longest_script)
+        settings = []
+        for member in self._group.sentinels:
+            view = sentinels.fields(self._call(member, "SENTINEL", "MASTER", name))
+            if setting not in view:
+                continue
+            now = replies.number(view, setting)
+            if now != wanted and now < SUSPENDED:
+                self._call(member, "SENTINEL", "SET", name, setting, wanted)
+                now = wanted
+            settings.append(now)
+        if settings:
+            self._group.watch.down_after = min(settings) / 1000
+
     def why_elect(self) -> str:
         """Return why a lost master's successor cannot be left to the sentinels; empty: it can."""
         lost = self._lost.get(self.master)
@@ -122,16 +155,12 @@ class Monitor:
         return last is None or (own is not None and own >= last)
 
     def _named(self) -> Member | None:
-        """Return the master after the latest failover that a sentinel knows of."""
-        question = ("SENTINEL", "MASTER", self._group.addresses.master_name)
-        asked = (self._call(member, *question) for member in self._group.sentinels)
-        views = [view for view in map(sentinels.fields, asked) if "port" in view]
-        if not views:
-            return None
-        down_after = min(replies.number(view, "down-after-milliseconds") for view in views)
-        self._group.watch.down_after = down_after / 1000
-        latest = max(views, key=lambda view: replies.number(view, "config-epoch"))
-        port = replies.number(latest, "port")
+        """Return the master that the sentinels name."""
+        name = self._group.addresses.master_name
+        views = (
+            sentinels.ask_master(partial(self._call, one), name) for one in self._group.sentinels
+        )
+        port = replies.number(sentinels.choose_master(views), "port")
         return next((member for member in self._group.servers if member.at.port == port), None)
 
     def _replicas(self) -> list[Member]:

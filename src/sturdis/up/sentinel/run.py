@@ -148,7 +148,9 @@ class _Run:
         The command starts as soon as a failover is possible.
         """
         group, monitor = self._group, self._monitor
-        self._start(group.servers)
+        self._start([group.master])
+        self._check_master()
+        self._start([member for member in group.servers if member is not group.master])
         if self._goes_on:
             monitor.start()
         self._until(monitor.is_replicated)
@@ -167,6 +169,13 @@ class _Run:
             self._notify(Ready(serving))
             self._begin_command()
         self._until(lambda: False, EVERY)
+
+    def _check_master(self) -> None:
+        """Call another election unless the master, which no replica copies yet, has its data."""
+        name = self._group.master.name
+        if self._goes_on and not self._monitor.has_elected_data(self._site.path / name):
+            self._site.unloadable[name] = "its files changed between the election and its start"
+            self._election = f"{name} started without the data that it was elected for"
 
     @property
     def _goes_on(self) -> bool:
@@ -277,7 +286,9 @@ class _Run:
         """Follow a failover, call an election where none is safe, and retry failed members."""
         monitor = self._monitor
         monitor.allow_promotion()
-        if (seconds := monitor.follow_failover()) is not None and self._has_served:
+        seconds = monitor.follow_failover()
+        monitor.set_down_after()
+        if seconds is not None and self._has_served:
             self._publication.publish(self._group, monitor.master)
             self._notify(Promoted(monitor.master.at.url, seconds))
         self._election = monitor.why_elect()

@@ -16,7 +16,7 @@ from sturdis.local import aof_guard, binaries, data_folder, holdings, kept
 from sturdis.local.data_folder import DataFolder
 from sturdis.redis.client import Link
 from sturdis.redis.sentinels import SentinelLinks
-from sturdis.render import redis_conf
+from sturdis.render import sentinel_conf
 from sturdis.render.redis_conf import Replication, ServerSetup
 from sturdis.servers import LOADING_FAILED, Server
 from sturdis.spec import Spec
@@ -60,7 +60,7 @@ class ReplicatedServer:
             DataError: `data.not_writable`.
         """
         setup = replace(self.setup, replication=Replication(master))
-        self.folder.write_conf(redis_conf.redis_conf(self.spec, setup))
+        self.folder.write_conf(sentinel_conf.server_conf(self.spec, setup))
 
     def keep(self, holding: Holding) -> None:
         """Keep a copy of its data, and report it.

@@ -11,7 +11,7 @@ from sturdis.aof import stamp as stamps
 from sturdis.aof.stamp import Stamp
 from sturdis.errors import SturdisError
 from sturdis.redis.client import Link
-from sturdis.render.sentinel_conf import DOWN_AFTER
+from sturdis.render.sentinel_conf import DOWN_AFTER, SUSPENDED
 from sturdis.replies import Reply
 
 EVERY = 0.1
@@ -23,6 +23,9 @@ STAMP_EVERY = 0.5
 HEAD_START = 0.2
 """Seconds by which a silent master is fenced before a sentinel can take it for down."""
 
+REPLY_SECONDS = DOWN_AFTER / 1000 - HEAD_START
+"""Longest wait for one reply of the master."""
+
 LAST_PAUSE = 10_000
 """Milliseconds for which writes are held back after the last stamp."""
 
@@ -32,6 +35,21 @@ def find_stamp(reply: Reply) -> Stamp | None:
     if isinstance(reply, tuple):
         return next(filter(None, map(find_stamp, reply)), None)
     return stamps.parse(reply) if isinstance(reply, bytes) else None
+
+
+def must_fence(silent: float, down_after: float, *, is_idle: bool) -> bool:
+    """Return whether a master that has just left a question unanswered must be fenced.
+
+    Args:
+        silent: Seconds since the first question that it has not answered.
+        down_after: The sentinels' setting, in seconds.
+        is_idle: Whether it is known to have used no processor time during the last question, so
+            that it cannot be running a script.
+    """
+    if silent < REPLY_SECONDS or down_after >= SUSPENDED / 1000:
+        return False
+    # After one more unanswered question, the sentinels would have been first.
+    return is_idle or silent + DOWN_AFTER / 1000 >= down_after
 
 
 class MasterWatch:
@@ -51,10 +69,19 @@ class MasterWatch:
         self._seen: tuple[str, int] | None = None
         """Replication ID and count of changes at the last stamp."""
         self._due = 0.0
+        self.is_idle = False
+        """Whether the master used no processor time during the last unanswered question."""
 
-    def start(self, fence: Callable[[Address], None]) -> None:
-        """Begin to watch; `fence` is called with a master that has been silent for too long."""
-        self._thread = threading.Thread(target=self._run, args=(fence,), daemon=True)
+    def start(
+        self, fence: Callable[[Address], None], cpu_ticks: Callable[[], int | None] = lambda: None
+    ) -> None:
+        """Begin to watch.
+
+        Args:
+            fence: Called with a master that has been silent for too long.
+            cpu_ticks: Returns the processor time that the master has used; None: not known.
+        """
+        self._thread = threading.Thread(target=self._run, args=(fence, cpu_ticks), daemon=True)
         self._thread.start()
 
     def close(self) -> None:
@@ -63,22 +90,21 @@ class MasterWatch:
         if self._thread is not None:
             self._thread.join()
 
-    def _run(self, fence: Callable[[Address], None]) -> None:
+    def _run(self, fence: Callable[[Address], None], cpu_ticks: Callable[[], int | None]) -> None:
         watched, asked = self.master, time.monotonic()
         while not self._closing.wait(EVERY):
             if watched != self.master:
                 watched, asked = self.master, time.monotonic()
-            with (
-                suppress(SturdisError),
-                Link(watched, reply_seconds=DOWN_AFTER / 1000 - HEAD_START) as link,
-            ):
+            used = cpu_ticks()
+            with suppress(SturdisError), Link(watched, reply_seconds=REPLY_SECONDS) as link:
                 while watched == self.master:
                     is_last = self._closing.wait(EVERY)
-                    asked = time.monotonic()
+                    asked, used = time.monotonic(), cpu_ticks()
                     self._stamp(link, is_last=is_last)
                     if is_last:
                         return
-            if time.monotonic() - asked >= self.down_after - HEAD_START:
+            self.is_idle = used is not None and used == cpu_ticks()
+            if must_fence(time.monotonic() - asked, self.down_after, is_idle=self.is_idle):
                 fence(watched)
 
     def _stamp(self, link: Link, *, is_last: bool) -> None:
