@@ -45,7 +45,7 @@ end
 -- Compares the end of the copied part, which begins at the index `start`, with the list. Returns how
 -- many of its entries are still there, and what follows them; nothing if the list has shifted.
 local function compare_tail(ids, start)
-  local live, kept, is_copied = call("LRANGE", list, start, start + #ids + STEP), 0, {}
+  local live, kept, is_copied = call("LRANGE", list, start, start < 0 and start or start + #ids + STEP), 0, {}
   if #live > #ids + STEP then return end
   while kept < #ids and live[kept + 1] == ids[kept + 1] do kept = kept + 1 end
   for at = kept + 1, #ids do is_copied[ids[at]] = true end
@@ -64,8 +64,9 @@ local function replace()
   local new, kept, extra = length, 0, {}
   if read > 0 then
     new = call("LPOS", list, first, "MAXLEN", MOST_SEARCHED)
-    if new then kept, extra = compare_tail(ids, new + read - #ids) end
-    if not kept or not new and length > STEP then return void() end
+    -- If the first is gone, workers have taken all, and the tail of the list is none of them.
+    kept, extra = compare_tail(ids, new and new + read - #ids or -1)
+    if not kept or not new and kept > 0 then return void() end
   end
   for at = kept + 1, #ids do write("LSET", copy, indexes[at], TOMBSTONE) end  -- workers took them
   if read > 0 and kept == 0 then return more(#ids, {}) end
