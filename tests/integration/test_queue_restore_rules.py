@@ -71,6 +71,12 @@ def test_two_restores_place_a_hash_once(link, tmp_path):
     assert (others[-1], waiting(link)) == (2, [1, 2])
 
 
+def test_a_staged_job_that_another_has_listed_is_not_doubled(link, tmp_path):
+    add(link, 1)
+    link.call("HSET", "bull:mails:sturdis:removed", "1@1", "staged")
+    assert (put_back(link, save(tmp_path / "jobs", [1])).back, waiting(link)) == (0, [1])
+
+
 def add_deduplicated(link, job, name, timestamp, *expiry):
     add(link, job, timestamp=timestamp, deid=name)
     link.call("SET", f"bull:mails:de:{name}", job, *expiry)
@@ -201,7 +207,7 @@ def test_expiries_return_unless_they_have_passed(link, tmp_path):
     assert link.call("PTTL", "bull:mails:1:logs") == -1
 
 
-@pytest.mark.parametrize("seed", (0, 3, 7, 11))
+@pytest.mark.parametrize("seed", [0, 3, 7, 11])
 def test_a_worker_takes_the_restored_jobs_in_their_order(link, tmp_path, seed):
     chance = random.Random(seed)  # noqa: S311
     survivors, newer = chance.choice([0, 3, 400]), chance.choice([2, 300, 2_500])

@@ -101,8 +101,8 @@ def run(output: Output, server: Reached, path: Path, origin: Origin, choices: Ch
             result = _restore(
                 output, server.name, link, path, plan=plan, origin=origin, options=options
             )
-        if result.renamed and not set(result.renamed) <= set(plan.renamed):
-            mapping = _write_mapping(output, server, result.renamed, mapping)
+        if since := set(result.renamed) - set(plan.renamed):  # ids that were taken meanwhile
+            mapping = _write_mapping(output, server, [*since], mapping)
         summary = [*_summary(result, origin, mapping), *(() if plan.is_empty else origin.closing)]
     for warning in _warnings(result):
         output.warning(warning)

@@ -221,6 +221,8 @@ class Survey:
                         changes, "offset = ?", [(job.state, job.state not in FINISHED, offset)]
                     )
         self.update("verdict = CASE WHEN is_doubted THEN 'kept' ELSE 'present' END", unscored)
+        # After an interrupted restore, `queues repair` may have put staged jobs into a list.
+        self.update("verdict = 'present'", f"queue = {number} AND verdict = 'staged' AND list > ''")
 
     def _resolve_doubts(self, number: int, to: Destination) -> None:
         """Decide about the jobs that are gone, although they were not recorded as removed."""
