@@ -33,6 +33,9 @@ STEP_MS = 10
 CLEAN_LIMIT, SAVED_CLEAN_LIMIT = 1.0, 1.0
 FILLED_AT_ONCE = 5_000
 
+ROUNDS = 2
+"""Of `clean`, in turns with BullMQ. The best of each counts, since other processes only add."""
+
 SAMPLED = 100
 """Jobs that BullMQ removes: it searches the list for each, so all would take minutes."""
 
@@ -148,11 +151,17 @@ def cleaning(server: Server, link: Measured, size: int) -> Iterator[bool]:
         (False, "clean", f"clean {size:,} --no-export over clean()", CLEAN_LIMIT),
         (True, "read-and-clean", f"clean {size:,} over getJobs() and clean()", SAVED_CLEAN_LIMIT),
     ):
-        theirs = cost_ms(server, "completed", size, partial(bullmq, server, task))
-        assert server.call("EXISTS", QUEUE.key("completed")) == 0
-        ours = cost_ms(server, "completed", size, partial(clean_all, link, saves=saves))
-        assert server.call("EXISTS", QUEUE.key("completed"), QUEUE.key(str(size))) == 0
-        yield at_most(f"{name} ({ours:.0f} / {theirs:.0f} ms of CPU)", ours / theirs, limit, "x")
+        theirs, ours, steps = [], [], []
+        for _round in range(ROUNDS):
+            theirs.append(cost_ms(server, "completed", size, partial(bullmq, server, task)))
+            assert server.call("EXISTS", QUEUE.key("completed")) == 0
+            link.steps = []
+            ours.append(cost_ms(server, "completed", size, partial(clean_all, link, saves=saves)))
+            assert server.call("EXISTS", QUEUE.key("completed"), QUEUE.key(str(size))) == 0
+            steps.append(link.steps)
+        figures = f"{min(ours):.0f} / {min(theirs):.0f} ms of CPU"
+        yield at_most(f"{name} ({figures})", min(ours) / min(theirs), limit, "x")
+        link.steps = min(steps, key=max)
         yield longest_step(name, link)
 
 

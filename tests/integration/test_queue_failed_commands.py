@@ -5,13 +5,15 @@ from itertools import count
 
 import pytest
 
-from sturdis.address import Address
+from sturdis.address import Address, parse
 from sturdis.bullmq.keys import is_marker
 from sturdis.errors import TargetError
 from sturdis.queues import changes
 from sturdis.queues.export import Export
 from sturdis.redis.client import Link
 from sturdis.replies import ErrorReply, texts
+from tests.integration import dragonfly
+from tests.integration.running import sturdis
 from tests.integration.servers import LOOPBACK, start_server
 from tests.integration.test_queue_changes import put_back
 from tests.integration.test_queue_refusals import QUEUE, change
@@ -168,3 +170,28 @@ def test_cleaning_by_rank_says_what_it_has_deleted(link, fault):
             assert (fault, states(link)) == ("refused", before)
             deleted = ()
         assert len(whole_jobs(link)) == 3 - len(deleted)
+
+
+def test_the_full_stand_in_for_dragonfly_refuses_a_retry_but_can_be_emptied(tmp_path):
+    with (
+        dragonfly.with_backend(tmp_path / "data", dragonfly.UNDECLARED) as (url, backend),
+        Link(Address(LOOPBACK, backend.port)) as link,
+        Link(parse(url)) as front,
+    ):
+
+        def run(*words):
+            return sturdis("queues", *words, "--yes", "--target", url, cwd=tmp_path)
+
+        fill(link, "failed")
+        before = states(link)
+        front.call("CONFIG", "SET", "maxmemory", 1)
+        assert "queues clean" in run("retry", "mails").stderr
+        assert (states(link), whole_jobs(link)) == (before, ["1", "2", "3"])
+        assert run("clean", "mails", "--keep-failed", "0s").returncode == 0
+        assert whole_jobs(link) == []
+        fill(link, "wait")
+        assert run("remove", "mails", "--state", "waiting", "--export", "saved").returncode == 0
+        assert whole_jobs(link) == []
+        front.call("CONFIG", "SET", "maxmemory", "256mb")
+        assert run("restore", "saved").returncode == 0
+        assert (states(link)["wait"], whole_jobs(link)) == (("3", "2", "1"), ["1", "2", "3"])
