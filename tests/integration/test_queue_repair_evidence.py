@@ -1,6 +1,7 @@
 """`queues repair` deletes only what the queue shows to be a leak, and its undo omits nothing."""
 
 import json
+import shlex
 
 import pytest
 
@@ -13,7 +14,7 @@ from sturdis.queues import repair_undo
 from sturdis.queues.repair_plan import Choices
 from sturdis.redis import schedulers
 from tests.integration import test_queue_check
-from tests.integration.running import error_code
+from tests.integration.running import error_code, sturdis
 from tests.integration.test_queue_check import add, fix, found, queues, undo
 from tests.integration.test_queue_export import contents
 
@@ -142,3 +143,15 @@ def test_an_undo_puts_back_what_it_can_and_names_the_rest(link, tmp_path):
         failed = [line.partition(" in ")[0] for line in not_undone(link, path)]
         assert failed == ["drop of 8", "requeue of lost", "forget of user"]
         assert link.call("LRANGE", "bull:q:7:logs", 0, -1) == (b"old", b"older", b"new")
+    assert queues(link, "restore", path, "--yes").returncode == 1
+
+
+def test_the_advised_repair_of_a_queue_called_yes_asks_and_covers_no_other(link):
+    for name in ("--yes", "other"):
+        add(link, 1, base=f"bull:{name}")
+        link.call("RPUSH", f"bull:{name}:7:logs", "line")
+    (problem,) = json.loads(queues(link, "check", "bull:--yes", "--json").stdout)["problems"]
+    _program, *words = shlex.split(problem["cures"][0]["command"])
+    assert "usage.not_agreed" in sturdis(*words).stderr
+    assert sturdis(*words, "--yes", "--no-export").returncode == 0
+    assert link.call("KEYS", "*:logs") == (b"bull:other:7:logs",)

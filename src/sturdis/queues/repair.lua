@@ -5,7 +5,7 @@ local action, now, cursor = ARGV[3], ARGV[4], 4
 local fixes = {}
 
 -- A script that has written may go on writing when memory is full, and DEL always passes.
-call("DEL", base .. "sturdis")
+call("DEL", base .. "sturdis:spare")
 
 -- Short lists are searched whole. Longer ones only at their ends: `ListWatch` has just read the rest.
 local SEARCHED_WHOLE, END_ENTRIES, at_ends, short = 5000, 500, nil, {}

@@ -86,12 +86,11 @@ def _states_from(
         # BullMQ 3 places jobs with a priority by LINSERT
         added = {b"LPUSH": words[2:], b"RPUSH": words[2:], b"LINSERT": words[4:5]}.get(name, ())
         yield from ((Job(db, _intern(base), word), _IN_LIST[part]) for word in added)
-    elif part in SETS:
-        if name == b"ZADD":
-            base, part = _intern(base), _intern(part)
-            yield from (
-                (Job(db, base, one), JobLastSeen(part, score)) for score, one in _members(words)
-            )
+    elif part in SETS and name == b"ZADD":
+        base, part = _intern(base), _intern(part)
+        yield from (
+            (Job(db, base, one), JobLastSeen(part, score)) for score, one in _members(words)
+        )
 
 
 def _jobs_at(db: int, key: bytes) -> Iterator[Job]:
