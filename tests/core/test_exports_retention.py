@@ -5,11 +5,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from sturdis.bullmq.queues import DELAY_UNIT
-from sturdis.exports import fates, inventory, retention
-from sturdis.exports.fates import Evidence, LastEvent
+from sturdis.exports import inventory, retention
 from sturdis.exports.records import DATA, RECORD, Listing, Progress, Record, object_name, time_of
+from sturdis.jobs import rules
 from sturdis.jobs.export_format import JobLine
-from sturdis.restore.lost_jobs import Policy
+from sturdis.recover.events import Evidence, LastEvent, interpret
 
 TIMES = st.integers(1_700_000_000_000, 1_700_000_000_040)
 
@@ -77,5 +77,6 @@ def test_the_fate_of_a_job_follows_the_evidence(state, due, event, seen, expecte
     place = str(due * DELAY_UNIT)
     job = JobLine(prefix="bull", queue="q", state=state, id="1", fields={}, place=place)
     evidence = Evidence(is_complete=seen != "part", was_cleaned=seen == "cleaned", now_ms=1000)
-    fate, line = fates.decide(job, LastEvent(event), evidence, Policy())
-    assert (fate, line.state) == expected
+    known, line = interpret(job, LastEvent(event), evidence)
+    fate = rules.fate_of(known, rules.Policy())
+    assert (fate, rules.returning(line, fate, 1000).state) == expected

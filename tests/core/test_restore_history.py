@@ -14,9 +14,10 @@ from sturdis.archive.layout import Segment, SegmentHead
 from sturdis.archive.stream_commands import StreamCommand, Unit, commands, units
 from sturdis.bullmq.queues import Queue
 from sturdis.jobs.export_format import JobLine
+from sturdis.jobs.rules import Policy
+from sturdis.recover.history import History
+from sturdis.recover.lost_jobs import LostJobs
 from sturdis.redis.client import packed
-from sturdis.restore.history import History
-from sturdis.restore.lost_jobs import LostJobs, Policy
 
 BASE = "bull:mails"
 PARTS = ("", ":logs", ":dependencies", ":processed", ":failed", ":unsuccessful")
@@ -140,7 +141,7 @@ def test_exactly_the_lost_jobs_return_each_once_and_in_its_last_state(first_seed
         app = Application(seed)
         for step in app.random.choices([*weights], [*weights.values()], k=120):
             getattr(app, step)()
-        history, lines = follow(app.units, Policy(new_ids=True))
+        history, lines = follow(app.units, Policy())
         found = sorted((int(line.fields["data"]), line.state) for line in lines)
         assert found == sorted((job[1], state) for job, state in app.lost.items()), seed
         assert len({line.id for line in lines}) == len(lines), seed

@@ -96,7 +96,7 @@ def test_jobs_that_a_power_cut_took_are_listed_and_put_back_once(tmp_path):
             add(back, "order", queue="orders", jobId="order-A")  # the same job once more
             archiver.next(Followed)
             saved = tmp_path / "saved.jsonl"
-            found = missing(back, store, "--export", str(saved))
+            found = missing(back, store, "--export", str(saved), "--rerun-active")
             (done,), ran = found.pop(("mails", "completed"))
             assert done.startswith("2-")
             assert ran == "yes"

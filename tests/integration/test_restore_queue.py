@@ -188,6 +188,7 @@ def test_a_deletion_that_the_archive_may_have_missed_is_unknown(tmp_path):
     store = open_store(f"file://{tmp_path}/store")
     with start_server(tmp_path / "live", *SETTINGS) as server:
         site, undo = Site(server, store, None, tmp_path), ("--queue", "mails", "--to", "1h ago")
+        server.call("HSET", "bull:mails:meta", "opts.maxLenEvents", 10_000)
         with archiving(server, store) as archiver:
             archiver.next(Followed)
             assert "nothing  was deleted" in site.try_restore(*undo).stdout

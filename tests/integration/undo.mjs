@@ -1,4 +1,4 @@
-// An application for test_restore_queue.py: `node undo.mjs PORT PACKAGE`.
+// An application for the tests of restores: `node undo.mjs PORT PACKAGE`.
 // Each line of input is the body of an async function; its result is printed as JSON.
 import { createRequire } from 'node:module';
 import { createInterface } from 'node:readline';

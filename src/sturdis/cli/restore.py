@@ -28,11 +28,9 @@ from sturdis.local import clock
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from sturdis.archive.store import Store
-    from sturdis.bullmq.queues import Queue
     from sturdis.reach.reached import Reached
     from sturdis.restore.plan import Wanted
-    from sturdis.restore.points import Resolved
+    from sturdis.restore.points import AmbiguousError, Resolved
     from sturdis.restore.run import Restored
 
 SHOWN = 10
@@ -44,7 +42,7 @@ SHOWN_GAPS = 3
 SHOWN_FLUSHES = 3
 """Flushes that are named beside the one that was chosen."""
 
-_QUEUE_OPTIONS = ("include_removed", "new_ids", "rerun_active", "release")
+_QUEUE_OPTIONS = ("include_removed", "new_ids", "rerun_active", "release", "only")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -57,6 +55,8 @@ class _Typed:
     """--into, or the target."""
     is_server: bool
     queue: "Sequence[str]"
+    all_queues: bool
+    only: bool
     replace: bool
     include_removed: bool
     new_ids: bool
@@ -83,7 +83,7 @@ class _Typed:
     "--into",
     "place",
     metavar="DIR|ADDRESS",
-    help="A new or empty folder, or a server: an empty one unless --queue is given.",
+    help="A new or empty folder, or a server: an empty one unless queues are restored.",
 )
 @click.option(
     "--queue",
@@ -93,10 +93,18 @@ class _Typed:
     help="Only put back what was deleted from this queue after TIME; repeatable.",
 )
 @click.option(
+    "--all-queues",
+    is_flag=True,
+    help="As --queue for every queue; by default it undoes the last flush or empty restart.",
+)
+@click.option("--only", is_flag=True, help="With --queue: undo only the first accident after TIME.")
+@click.option(
     "--include-removed", is_flag=True, help="With --queue: also jobs that were removed one by one."
 )
 @click.option(
-    "--new-ids", is_flag=True, help="With --queue: give a job a new id if its id is in use."
+    "--new-ids",
+    is_flag=True,
+    help="With --queue: also jobs whose custom or deduplication id was used again.",
 )
 @click.option(
     "--rerun-active",
@@ -139,8 +147,8 @@ def command(output: Output, /, target: str | None, place: str | None, **options:
     Without --queue, all data goes into a folder or an empty server. At an earlier point the queues
     are paused, since jobs that have finished would run again.
 
-    With --queue, the jobs that an accident deleted return to the running server. Jobs that have run
-    or are still there are left alone, and so are all other queues.
+    With --queue or --all-queues, the jobs that an accident deleted return to the running server.
+    Jobs that have run, are still there or are new are left alone.
     """
     from sturdis.restore import plan
 
@@ -149,16 +157,14 @@ def command(output: Output, /, target: str | None, place: str | None, **options:
     is_server = target is not None or "://" in (place or "")
     typed = _Typed(place=place if target is None else target, is_server=is_server, **options)
     wanted = plan.parse_moment(typed.moment, clock.now_ms())
-    exports = store_of_exports(typed.store) if typed.queue else None
-    if typed.again and not exports:
+    is_of_queues = bool(typed.queue) or typed.all_queues
+    is_of_exports = is_of_queues and store_of_exports(typed.store) is not None
+    if typed.again and not is_of_exports:
         why = "it is for --queue with a store of exports, which do not show what has run"
         raise UsageError("usage", "--again would have no effect", why=why, do="leave --again out")
-    if typed.queue:
+    if is_of_queues:
         try:
-            if exports:
-                _restore_from_exports(output, typed, wanted, exports)
-            else:
-                _restore_queues(output, typed, wanted)
+            _restore_queues(output, typed, wanted, is_of_exports=is_of_exports)
         except KeyboardInterrupt:
             if not typed.again:
                 output.aside("restore: it is safe to run this again; no job is restored twice")
@@ -167,49 +173,59 @@ def command(output: Output, /, target: str | None, place: str | None, **options:
         option = f"--{unused[0].replace('_', '-')}"
         raise UsageError(
             "usage", f"{option} needs --queue", why="a whole server is restored as it was",
-            do=f"add --queue QUEUE, or leave {option} out",
+            do=f"add --queue QUEUE or --all-queues, or leave {option} out",
         )  # fmt: skip
     else:
         _restore_all(output, typed, wanted)
 
 
-def _resolve(
-    output: Output, typed: _Typed, wanted: "Wanted", queues: "Sequence[Queue]"
-) -> "Resolved":
-    """Return the restore point; on a terminal, ask which of several accidents is meant."""
+def _resolve(output: Output, typed: _Typed, wanted: "Wanted") -> "Resolved":
+    """Return the restore point of a whole server."""
     from msgspec.structs import replace
 
     from sturdis.archive import segments
     from sturdis.archive.store import open_store
-    from sturdis.restore import plan, points, run, times
+    from sturdis.restore import points, run
 
     store = open_store(typed.store)
     chains = segments.chains(store)
     points.refuse_time_of_day(store, chains, typed.moment)
-    deleted_jobs = run.flush_check(typed.store, typed.server, show_copying, queues)
+    deleted_jobs = run.flush_check(typed.store, typed.server, show_copying)
     try:
-        found = points.resolve(
-            store, chains, wanted, queues, show_copying, deleted_jobs=deleted_jobs
-        )
+        found = points.resolve(store, chains, wanted, (), show_copying, deleted_jobs=deleted_jobs)
     except points.AmbiguousError as error:
-        if typed.yes or output.json or not cli_output.can_ask():
-            raise
-        choices = error.choices[-points.SHOWN :]
-        output.aside(f"{len(error.choices):,} accidents fit; the last {len(choices)}:")
-        for number, one in enumerate(filter(None, (one.accident for one in choices)), start=1):
-            output.aside(f"{number:>3}  {times.shown(one.time_ms)}  {one}")
-        numbers = click.IntRange(1, len(choices))
-        found = choices[click.prompt("Go back to before which?", type=numbers, err=True) - 1]
+        found = _ask_which(output, typed, error)
     _name_other_flushes(output, found)
-    if isinstance(found.point, plan.AtTime) and found.point.time_ms > clock.now_ms():
-        effect = "nothing was deleted after it" if queues else "this is the same as --to latest"
-        output.warning(f"{times.shown(found.point.time_ms)} is in the future: {effect}")
-    if not queues and (earlier := points.shrinkage_before(store, chains, found.point)):
+    _warn_of_future(output, found.point, "this is the same as --to latest")
+    if earlier := points.shrinkage_before(store, chains, found.point):
         output.warning(
             f"an earlier point has far more data: {earlier}; see --to {earlier.position}"
         )
         return replace(found, earlier=earlier)
     return found
+
+
+def _ask_which(output: Output, typed: _Typed, error: "AmbiguousError") -> "Resolved":
+    """On a terminal, ask which of several accidents is meant; else raise the error."""
+    from sturdis.restore import points, times
+
+    if typed.yes or output.json or not cli_output.can_ask():
+        raise error
+    choices = error.choices[-points.SHOWN :]
+    output.aside(f"{len(error.choices):,} accidents fit; the last {len(choices)}:")
+    for number, one in enumerate(filter(None, (one.accident for one in choices)), start=1):
+        output.aside(f"{number:>3}  {times.shown(one.time_ms)}  {one}")
+    number = click.prompt(
+        "Go back to before which?", type=click.IntRange(1, len(choices)), err=True
+    )
+    return choices[number - 1]
+
+
+def _warn_of_future(output: Output, point: "Wanted", effect: str) -> None:
+    from sturdis.restore import plan, times
+
+    if isinstance(point, plan.AtTime) and point.time_ms > clock.now_ms():
+        output.warning(f"{times.shown(point.time_ms)} is in the future: {effect}")
 
 
 def _name_other_flushes(output: Output, found: "Resolved") -> None:
@@ -228,75 +244,74 @@ def _name_other_flushes(output: Output, found: "Resolved") -> None:
         output.warning(f"{more:,} more were not chosen; `sturdis archive log --accidents` has all")
 
 
-def _live_server(output: Output, typed: _Typed) -> "Reached | None":
-    """Return the master that queues are restored into; a dry run may do without."""
+def _live_server(output: Output, typed: _Typed, *, is_needed: bool) -> "Reached | None":
+    """Return the master that queues are restored into."""
     from sturdis.reach.server import at_address
 
     try:
         server = at_address(typed.reach.server(output, typed.place, "restore", typed.store))
     except TargetError as error:
-        if typed.dry_run and error.code == "target.none":
+        if not is_needed and error.code == "target.none":
             return None
         raise
     server.require_master("restore")
     return server
 
 
-def _restore_queues(output: Output, typed: _Typed, wanted: "Wanted") -> None:
-    from sturdis.bullmq.queues import Queue, named
-    from sturdis.cli import restore_queue
-    from sturdis.restore import plan
-    from sturdis.restore.lost_jobs import Policy
-    from sturdis.restore.undo import UndoRequest
-
-    if (
-        typed.replace
-        or typed.pause is not None
-        or (typed.place is not None and not typed.is_server)
-    ):
+def _refuse_other_options(typed: _Typed, *, is_of_exports: bool) -> None:
+    option = "--all-queues" if typed.all_queues else "--queue"
+    others = {
+        "--queue": typed.all_queues and typed.queue,
+        "a folder": typed.place is not None and not typed.is_server,
+        "--replace": typed.replace,
+        "--server for a store of exports": is_of_exports and typed.server,
+    }
+    for other in (other for other, is_typed in others.items() if is_typed):
+        chosen = option if typed.all_queues else "--queue QUEUE"
         raise UsageError(
             "usage",
-            "--queue cannot be combined with a folder, --replace or --pause",
-            why="it restores into the running server, whose workers go on",
-            do="sturdis restore STORE --queue QUEUE --to TIME --into redis://HOST:PORT",
+            f"{option} cannot be combined with {other}",
+            why="it adds what was lost to the running server, whose workers go on",
+            do=f"sturdis restore STORE {chosen} --into redis://HOST:PORT",
         )
-    queues = [*map(named, dict.fromkeys(typed.queue))]
+
+
+def _restore_queues(
+    output: Output, typed: _Typed, wanted: "Wanted", *, is_of_exports: bool
+) -> None:
+    from msgspec.structs import replace
+
+    from sturdis.archive import segments
+    from sturdis.archive.store import open_store
+    from sturdis.cli import restore_queue
+    from sturdis.jobs.rules import Policy
+    from sturdis.recover import run
+    from sturdis.recover.outcomes import Options
+    from sturdis.restore import points
+
+    _refuse_other_options(typed, is_of_exports=is_of_exports)
+    # A dry run from the stream can do without a server.
+    server = _live_server(output, typed, is_needed=is_of_exports or not typed.dry_run)
     is_current = True
-    if server := _live_server(output, typed):
+    if server and not is_of_exports:
         server.require_one_server("restore --queue", "name the single server that was archived")
         with server.link() as link:
             is_current = restore_queue.wait_for_archiver(output, typed.store, link)
-        if server.address.is_of_db:
-            queues = [Queue(one.prefix, one.name, server.address.db) for one in queues]
-    wanted = plan.BeforeAccident() if isinstance(wanted, plan.Latest) else wanted
-    since = _resolve(output, typed, wanted, queues).point
-    assert isinstance(since, plan.AtTime | plan.AtOffset)  # noqa: S101  nothing else can be typed
+    store = open_store(typed.store)
+    points.refuse_time_of_day(store, () if is_of_exports else segments.chains(store), typed.moment)
+    _warn_of_future(output, wanted, "nothing was deleted after it")
+    queues = run.look_up(typed.store, typed.queue, typed.server, show_copying)
     policy = Policy(typed.include_removed, typed.new_ids, typed.rerun_active)
-    choices = restore_queue.Choices(typed.dry_run, typed.yes, typed.new_ids, typed.release or 0)
-    request = UndoRequest(typed.store, since, queues, policy, typed.server)
-    restore_queue.run(output, request, server, choices, is_current=is_current)
-
-
-def _restore_from_exports(output: Output, typed: _Typed, wanted: "Wanted", store: "Store") -> None:
-    from sturdis.bullmq.queues import named
-    from sturdis.cli import restore_exports, restore_queue
-    from sturdis.reach.server import at_address
-    from sturdis.restore.lost_jobs import Policy
-
-    if typed.replace or typed.server or (typed.place is not None and not typed.is_server):
-        raise UsageError(
-            "usage",
-            "a restore from exports cannot be combined with a folder, --replace or --server",
-            why="it adds the missing jobs to the running server, and needs no other",
-            do="sturdis restore STORE --queue QUEUE --into redis://HOST:PORT",
-        )
-    names = [*dict.fromkeys(map(named, typed.queue))]
-    server = at_address(typed.reach.server(output, typed.place, "restore", typed.store))
-    server.require_master("restore")
-    policy = Policy(typed.include_removed, typed.new_ids, typed.rerun_active)
-    choices = restore_queue.Choices(typed.dry_run, typed.yes, typed.new_ids, typed.release or 0)
-    request = restore_exports.Request(store, names, wanted, policy, typed.pause, typed.again)
-    restore_exports.run(output, request, server, choices)
+    options = Options(policy, typed.pause, typed.release or 0, typed.again)
+    request = run.Request(
+        typed.store, queues, wanted, options, typed.only, typed.server, is_current
+    )
+    flags = {"dry_run": typed.dry_run, "yes": typed.yes}
+    try:
+        restore_queue.recover_queues(output, request, server, **flags)
+    except points.AmbiguousError as error:
+        request = replace(request, wanted=_ask_which(output, typed, error).point, only=True)
+        restore_queue.recover_queues(output, request, server, **flags)
 
 
 def _require_destination(typed: _Typed) -> None:
@@ -325,7 +340,7 @@ def _restore_all(output: Output, typed: _Typed, wanted: "Wanted") -> None:
 
     store, place = typed.store, typed.place
     _require_destination(typed)
-    found = _resolve(output, typed, wanted, ())
+    found = _resolve(output, typed, wanted)
     request = run.RestoreRequest(store, found.point, typed.server, typed.pause)
 
     def describe(planned: "Restored") -> str:
@@ -403,8 +418,8 @@ def _text(restored: "Restored", asked: "Resolved | None" = None) -> str:
     lines.append(f"keys     {restored.keys}{functions}")
     if restored.place and restored.paused and restored.jobs:
         target = ("--target", restored.place) if "://" in restored.place else ()
-        resume = PLAIN.sturdis("queues resume", *target, "QUEUE")
-        lines.append(f"paused   all queues; `{resume}` resumes one")
+        resume = PLAIN.sturdis("queues resume", *target, "--restored")
+        lines.append(f"paused   all queues; `{resume}` resumes them")
     if restored.place:
         lines.append(f"to       {restored.described or restored.place}")
     if "://" in restored.place:

@@ -1,10 +1,10 @@
-"""`sturdis restore --queue`: undo what an accident deleted from queues, on a running server."""
+"""`sturdis restore --queue` and `--all-queues`: what the source says, around the one restore."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterator, Sequence
+from functools import partial
 from pathlib import Path
 
-from sturdis import units
+from sturdis import former, units
 from sturdis.archive.layout import shown_time
 from sturdis.archive.status import status_of
 from sturdis.archive.store import open_store
@@ -12,41 +12,50 @@ from sturdis.bullmq.queues import Queue
 from sturdis.cli import restore_jobs
 from sturdis.cli.output import Output
 from sturdis.cli.progress import show_copying
-from sturdis.cli.restore_jobs import Choices as Choices  # noqa: PLC0414
 from sturdis.commands import PLAIN
 from sturdis.errors import ArchiveError
+from sturdis.jobs import restore_file as export_reader
+from sturdis.jobs import scripts
 from sturdis.jobs.restore.plan import Plan
-from sturdis.local import signals
-from sturdis.queues.restore import Saved, read
+from sturdis.local import clock, signals
 from sturdis.reach.reached import Reached
+from sturdis.recover import pauses
+from sturdis.recover import run as recover
+from sturdis.recover.outcomes import NAMED, Found, Outcome
 from sturdis.redis.client import Link
-from sturdis.restore import times, undo
-from sturdis.restore.plan import AtTime
+from sturdis.restore import times
 from sturdis.restore.run import temporary_folder
-from sturdis.restore.undo import Recovered, UndoRequest
 
 SHOWN = 8
 """Events or ids that are named; JSON has all."""
 
-
-@dataclass(frozen=True)
-class Origin:
-    """Where the jobs of an export file came from, for the plan."""
-
-    heading: Sequence[str] = ()
-    """The first lines of the plan."""
-    values: Mapping[str, object] = field(default_factory=dict)
-    """Further fields for JSON."""
-    recovered: Recovered | None = None
-    """What the stream says about the jobs; None if the file is a plain export."""
-    notes: Sequence[str] = ()
-    """The last lines of the plan."""
-    prepare: Callable[[Link], None] = lambda _link: None
-    """Called after the user has agreed, before the first job is written."""
-    closing: Sequence[str] = ()
-    """The last lines of the result."""
-    again: bool = False
-    """Whether the file has jobs that are to return although they were restored before."""
+_FATES = {
+    "ran": ("skips", "that ran since", ""),
+    "expired": ("skips", "that had finished, and that the queue has dropped since", ""),
+    "later": ("skips", "that another accident deleted", ""),
+    "restored_before": (
+        "skips",
+        "that were restored before, and may have run since",
+        "--again restores them anyway",
+    ),
+    "removed": ("skips", "that the application removed", "--include-removed restores them too"),
+    "vanished": (
+        "unknown",
+        "that went in a gap of the archive, and may have run in it",
+        "they are left out; --include-removed restores them too",
+    ),
+    "reused": (
+        "skips",
+        "whose custom ids or deduplication ids were used again",
+        "--new-ids restores them too",
+    ),
+    "interrupted": (
+        "running",
+        "that workers had, and may have finished",
+        "they return as failed, for `sturdis queues retry`; --rerun-active runs them again",
+    ),
+}
+"""For each fate in the plan: its label, its description, and what the user can do."""
 
 
 def wait_for_archiver(output: Output, store: str, link: Link) -> bool:
@@ -54,58 +63,90 @@ def wait_for_archiver(output: Output, store: str, link: Link) -> bool:
     found = status_of(open_store(store), link)
     if found.behind != 0:
         output.warning(
-            f"the archive may lack the latest writes: {found.problems[0]}. Later deletions are not"
-            " undone, and a job that was restored in another way since may run again"
+            f"the archive may lack the latest writes: {found.problems[0]}. Later deletions may be"
+            " missed, and a job that was restored in another way since may run again"
         )
     return found.behind == 0
 
 
-def run(
+def recover_queues(
     output: Output,
-    request: UndoRequest,
+    request: recover.Request,
     server: Reached | None,
-    choices: Choices,
     *,
-    is_current: bool = True,
+    dry_run: bool,
+    yes: bool,
 ) -> None:
-    """Recover the deleted jobs from the archive, show the plan, and restore them.
+    """Have the store's source write what was lost, show the plan, and restore it.
 
-    Without a server it only shows what the archive has. `is_current` is the result of
-    `wait_for_archiver`.
+    Without a server it only shows what the archive has.
 
     Raises:
         ArchiveError: `archive.behind`: no deletion was found, but the archive may have missed one.
     """
+    choices = restore_jobs.Choices(
+        dry_run, yes, request.options.policy.new_ids, request.options.release
+    )
     with signals.unwinding(), temporary_folder("undo") as folder:
-        path = folder / "deleted.jsonl"
-        found = undo.recover(request, path, show_copying)
-        origin = Origin([*_heading(request, found)], _recovered_values(found), found)
-        if found.queues and server:
-            restore_file(output, server, path, origin, choices)
+        path = folder / "lost.jsonl"
+        found = _find(request, server, path)
+        origin = origin_of(found, server)
+        if found.outcomes and server:
+            restore_jobs.run(output, server, path, origin, choices)
             return
-        saved = read(path) if found.queues else Saved()
-    plan, names = Plan(saved, saved.jobs), ", ".join(queue.base for queue in request.queues)
-    if not found.queues:
-        _require_coverage(request, found, is_current=is_current, has_server=server is not None)
+        saved = export_reader.read(path) if found.outcomes else export_reader.Saved()
+    names = ", ".join(queue.base for queue in request.queues) or "any queue"
+    if not (found.outcomes or found.is_of_exports):
+        _require_coverage(request, names, found, has_server=server is not None)
+    plan = Plan(saved, saved.jobs, schedulers=saved.schedulers)
     if output.json:
-        run_values = {"target": server and server.name, "dry_run": choices.dry_run}
+        run_values = {"target": server and server.name, "dry_run": dry_run}
         output.value({**run_values, **origin.values, **restore_jobs.plan_values(plan)})
-    elif found.queues:
+    elif found.outcomes:
         unseen = "unknown  which of them the server has, and which ids are in use: add --into"
-        lines = (*restore_jobs.plan_lines(plan), *_exceptions(found), unseen)
-        output.text("\n".join((*origin.heading, *lines)))
+        lines = (*origin.heading, *restore_jobs.plan_lines(plan, origin), *origin.notes, unseen)
+        output.text("\n".join(lines))
     else:
-        nothing = f"nothing  was deleted from {names} in the time that the archive covers"
-        output.text("\n".join((*origin.heading, nothing)))
+        extent = (
+            "that the exports show"
+            if found.is_of_exports
+            else "in the time that the archive covers"
+        )
+        nothing = f"nothing  was deleted from {names} {extent}"
+        output.text("\n".join((*origin.heading, nothing, *origin.notes)))
+
+
+def _find(request: recover.Request, server: Reached | None, path: Path) -> Found:
+    if server is None:
+        return recover.find(request, None, path, show_copying)
+    with server.link() as link, scripts.allowed(link, f"{server.name} refuses to show its queues"):
+        return recover.find(request, link, path, show_copying)
+
+
+def origin_of(found: Found, server: Reached | None) -> restore_jobs.Origin:
+    """Return what the plan and the result say about the source."""
+    paused = [str(one.queue) for one in found.outcomes if one.pause_as]
+    closing = []
+    if paused and server:
+        resume = server.commands.sturdis("queues resume", "--restored")
+        closing.append(f"paused   {units.listed(paused, SHOWN)}; to let workers go on: {resume}")
+    return restore_jobs.Origin(
+        heading=[*(_export_heading(found) if found.is_of_exports else _stream_heading(found))],
+        values=_values(found),
+        notes=[*fate_lines(found.outcomes), *_limits(found)],
+        prepare=partial(pauses.pause, outcomes=found.outcomes),
+        closing=closing,
+        skipped=_back_already(found),
+        again=any(one.has_repeats for one in found.outcomes),
+    )
 
 
 def _require_coverage(
-    request: UndoRequest, found: Recovered, *, is_current: bool, has_server: bool
+    request: recover.Request, names: str, found: Found, *, has_server: bool
 ) -> None:
     """Refuse to report that nothing was deleted if writes after the point were not archived."""
-    since = request.since
-    is_after_end = isinstance(since, AtTime) and since.time_ms > found.end_ms
-    if not is_current or (is_after_end and not has_server):
+    is_after_end = found.since_ms is not None and found.since_ms > found.end_ms
+    if not request.is_current or (is_after_end and not has_server):
         last_ms = found.end_ms
         why = f"the archive ends at {times.shown(last_ms)}, and the server may have written since"
     elif found.gaps:
@@ -113,7 +154,6 @@ def _require_coverage(
         why = f"nothing was archived between {times.shown(last_ms)} and {until}"
     else:
         return
-    names = ", ".join(queue.base for queue in request.queues)
     last = PLAIN.sturdis("restore", request.store, "--to", shown_time(last_ms), "--into", "DIR")
     do = f"{last}    gives the jobs as they were before that; some may have run since"
     raise ArchiveError(
@@ -124,22 +164,9 @@ def _require_coverage(
     )
 
 
-def restore_file(
-    output: Output, server: Reached, path: Path, origin: Origin, choices: Choices
-) -> None:
-    """Show what an export file would restore, with counts by state; ask; and restore it."""
-    found = origin.recovered
-    notes = [*_exceptions(found), *origin.notes]
-    shared = restore_jobs.Origin(
-        origin.heading, origin.values, notes, origin.prepare, origin.closing, origin.again,
-        skipped=found.back if found else 0,
-    )  # fmt: skip
-    restore_jobs.run(output, server, path, shared, choices)
-
-
-def _heading(request: UndoRequest, found: Recovered) -> Iterator[str]:
-    if isinstance(request.since, AtTime):
-        yield f"since    {times.shown(request.since.time_ms)}"
+def _stream_heading(found: Found) -> Iterator[str]:
+    if found.since_ms is not None:
+        yield f"since    {times.shown(found.since_ms)}"
     accidents = [event for event in found.events if event.kind != "remove"]
     for event in accidents[:SHOWN]:
         yield f"undoes   {times.shown(event.time_ms)}  {event}"
@@ -148,59 +175,116 @@ def _heading(request: UndoRequest, found: Recovered) -> Iterator[str]:
     for gap in found.gaps[:SHOWN]:
         yield f"gap      {times.shown(gap.since_ms)} to {times.shown(gap.until_ms)}"
     if found.gaps:
-        yield "         jobs deleted in a gap are unknown; `sturdis archive missing` looks there"
-    if isinstance(request.since, AtTime) and request.since.time_ms < found.start_ms:
+        yield "         jobs added in a gap are unknown; a lost job that ran in one runs again"
+    if found.since_ms is not None and found.since_ms < found.start_ms:
         yield f"archive  begins at {times.shown(found.start_ms)}"
     yield f"archive  ends at {times.shown(found.end_ms)}"
 
 
-def _exceptions(found: Recovered | None) -> Iterator[str]:
-    """Yield the lines about jobs that do not return as they were."""
-    if found and found.interrupted:
-        yield f"unknown  the outcome of {_ids(found.interrupted)} that workers were running"
-        yield "         they return as failed, for `sturdis queues retry`; --rerun-active runs them"
-    if found and (found.removed or found.removed_schedulers):
-        some = (_ids(found.removed), _ids(found.removed_schedulers, "scheduler"))
-        yield f"skips    {' and '.join(filter(None, some))} that the application removed"
+def _export_heading(found: Found) -> Iterator[str]:
+    for time_ms in found.exports[:SHOWN]:
+        age = units.lasting((clock.now_ms() - time_ms) / 1000)
+        yield f"export   {times.shown(time_ms)}, {age} ago; --to TIME chooses another"
+    if len(found.exports) > SHOWN:
+        yield f"export   {len(found.exports) - SHOWN:,} more; --json lists all"
+    if found.exports:
+        yield "         jobs that were added after it are not in it, and do not return"
+        yield "         it cannot tell apart the deletions before the next export"
+
+
+def fate_lines(outcomes: Sequence[Outcome]) -> Iterator[str]:
+    """Yield the lines about the jobs and schedulers that do not return as they were."""
+    for fate, (label, description, advice) in _FATES.items():
+        if number := sum(one.jobs[fate] for one in outcomes):
+            ids = _ids(outcomes, [one.examples.get(fate, ()) for one in outcomes])
+            yield f"{label:8} {_counted(number, 'job')}{ids} {description}"
+            yield from [f"         {advice}"] if advice else []
+    names = [one.removed_schedulers for one in outcomes]
+    if number := sum(map(len, names)):
+        schedulers = f"{_counted(number, 'scheduler')}{_ids(outcomes, names)}"
+        yield f"skips    {schedulers} that the application removed"
         yield "         --include-removed restores them too"
-    if found and found.reused:
-        yield f"skips    {_ids(found.reused)} whose ids or deduplication ids were used again"
-        yield "         --new-ids restores them too"
+
+
+def _limits(found: Found) -> Iterator[str]:
+    """Yield what the source cannot know or leaves as it is, and the pauses."""
+    doubtful = [one for one in found.outcomes if one.jobs["unknown"]]
+    for one in doubtful[:SHOWN]:
+        why = "were deleted with it" if one.was_deleted else "do not reach back to the export"
+        jobs = _counted(one.jobs["unknown"], "job")
+        yield f"unknown  whether {jobs} of {one.queue.short} ran since: its events {why}"
+    if len(doubtful) > SHOWN:
+        yield f"unknown  the same for {len(doubtful) - SHOWN:,} more queues; --json lists all"
+    if doubtful:
+        yield "         those that did will run again"
+    if paused := [str(one.queue) for one in found.outcomes if one.pause_as]:
+        yield f"pauses   {units.listed(paused, SHOWN)}, until you resume; --no-pause does not"
+    if found.unseen:
+        names = units.listed([queue.short for queue in found.unseen], SHOWN)
+        yield f"leaves   {names}: no deletion shows, though a drain might not"
+        yield "         --queue QUEUE --to TIME restores what such a queue lacks"
+    for other in found.others[:SHOWN]:
+        yield f"leaves   {times.shown(other.time_ms)}  {other.what}; see --to {other.point}"
+    if len(found.others) > SHOWN:
+        yield f"leaves   {len(found.others) - SHOWN:,} more accidents; --json lists all"
+
+
+def _back_already(found: Found) -> int:
+    return sum(one.jobs["back"] + one.jobs["present"] for one in found.outcomes)
 
 
 def _counted(number: int, noun: str) -> str:
     return f"{number:,} {noun}{'s' * (number != 1)}"
 
 
-def _ids(by_queue: Mapping[Queue, Sequence[str]], noun: str = "job") -> str:
+def _ids(outcomes: Sequence[Outcome], by_queue: Sequence[Sequence[str]]) -> str:
     ids = [
-        units.printable(job if len(by_queue) == 1 else f"{queue.short} {job}")
-        for queue, some in by_queue.items()
+        units.printable(job if len(outcomes) == 1 else f"{one.queue.short} {job}")
+        for one, some in zip(outcomes, by_queue, strict=True)
         for job in some
     ]
-    return (
-        f"{_counted(len(ids), noun)} (id{'s' * (len(ids) > 1)} {units.listed(ids, SHOWN)})"
-        if ids
-        else ""
-    )
+    return f" (id{'s' * (len(ids) > 1)} {units.listed(ids, SHOWN)})" if ids else ""
 
 
-def _queue_values(queue: Queue) -> dict[str, object]:
+def _named(queue: Queue) -> dict[str, object]:
     return {"prefix": queue.prefix, "queue": queue.name, "db": queue.db or 0}
 
 
-def _id_values(by_queue: Mapping[Queue, Sequence[str]]) -> list[dict[str, object]]:
-    return [_queue_values(queue) | {"id": one} for queue, some in by_queue.items() for one in some]
-
-
-def _recovered_values(found: Recovered) -> dict[str, object]:
-    return {
-        "accidents": [one.values() for one in found.events if one.kind != "remove"],
-        "archive_end_ms": found.end_ms,
-        "gaps": [{"since_ms": gap.since_ms, "until_ms": gap.until_ms} for gap in found.gaps],
-        "back_already": found.back,
-        "interrupted": _id_values(found.interrupted),
-        "removed": _id_values(found.removed),
-        "removed_schedulers": _id_values(found.removed_schedulers),
-        "reused": _id_values(found.reused),
+def _values(found: Found) -> dict[str, object]:
+    outcomes = found.outcomes
+    values: dict[str, object] = {
+        fate: [
+            _named(one.queue) | {"id": job}
+            for one in outcomes
+            for job in one.examples.get(fate, ())
+        ]
+        for fate in NAMED
     }
+    values["removed_schedulers"] = [
+        _named(one.queue) | {"id": name} for one in outcomes for name in one.removed_schedulers
+    ]
+    values["back_already"] = _back_already(found)
+    values["not_undone"] = [
+        {"time_ms": one.time_ms, "description": one.what, "to": one.point} for one in found.others
+    ]
+    if not found.is_of_exports:
+        return values | {
+            "accidents": [one.values() for one in found.events if one.kind != "remove"],
+            "archive_end_ms": found.end_ms,
+            "gaps": [{"since_ms": gap.since_ms, "until_ms": gap.until_ms} for gap in found.gaps],
+        }
+    since_export = [
+        _named(one.queue)
+        | {"jobs": dict(one.jobs), "removed_schedulers": one.removed_schedulers}
+        | {"has_all_events": one.has_all_events, "paused": bool(one.pause_as)}
+        for one in outcomes
+    ]
+    return values | {
+        "export_ms": max(found.exports, default=found.end_ms),
+        "exports_ms": found.exports,
+        "since_export": since_export,
+        "unseen": [*map(_named, found.unseen)],
+    }
+
+
+former.forward(__name__)

@@ -3,7 +3,7 @@
 import errno
 import os
 import secrets
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
@@ -11,32 +11,44 @@ from pathlib import Path
 from sturdis.errors import OutputError
 from sturdis.jobs.export_format import End, Header, QueuePart, Source, encode
 
+OTHER_OUTPUT = "name another file with --output FILE"
+OTHER_TMPDIR = "set TMPDIR to a folder with free space, and run this again"
+
 
 class ExportFile(AbstractContextManager["ExportFile"]):
     """A new file, readable by its user alone. Without `finish`, nothing is left of it.
+
+    Args:
+        path: The file.
+        source: Where its jobs were read.
+        name: By which a server knows its jobs; empty: a random one.
+        advice: What the user can do if it cannot be written.
 
     Raises:
         OutputError: `output.file`, also from each method: it exists, or cannot be written.
     """
 
-    def __init__(self, path: Path, source: Source) -> None:
-        self.path, self.name = path, secrets.token_hex(6)
+    def __init__(
+        self, path: Path, source: Source, name: str = "", advice: str = OTHER_OUTPUT
+    ) -> None:
+        self.path, self.name, self._advice = path, name or secrets.token_hex(6), advice
         self._lines = 0
         with self._reported():
             self._require_free()
-            self._partial = path.with_name(f"{path.name[:48]}.{self.name}.partial")
+            self._partial = path.with_name(f"{path.name[:48]}.{secrets.token_hex(6)}.partial")
             descriptor = os.open(self._partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
             self._file = os.fdopen(descriptor, "wb")
             started = datetime.now(UTC).isoformat(timespec="seconds")
             self._file.write(encode(Header(file=self.name, source=source, started=started)))
 
-    def write(self, lines: Sequence[QueuePart]) -> None:
+    def write(self, lines: Iterable[QueuePart]) -> None:
         """Append lines."""
         with self._reported():
-            self._file.write(b"".join(map(encode, lines)))
-        self._lines += len(lines)
+            for line in lines:
+                self._file.write(encode(line))
+                self._lines += 1
 
-    def finish(self, gaps: Sequence[str]) -> int:
+    def finish(self, gaps: Sequence[str] = ()) -> int:
         """Write the last line, give the file its name durably, and return its size."""
         with self._reported():
             self._file.write(encode(End(file=self.name, lines=self._lines, gaps=gaps)))
@@ -68,7 +80,7 @@ class ExportFile(AbstractContextManager["ExportFile"]):
                 "output.file",
                 f"{self.path} cannot be written, so nothing was exported",
                 why=error.strerror or str(error),
-                do="name another file with --output FILE",
+                do=self._advice,
             ) from error
 
 

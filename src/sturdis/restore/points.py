@@ -57,17 +57,18 @@ class Resolved(Struct, frozen=True):
 class AmbiguousError(UsageError):
     """Several accidents fit; `choices` has them, oldest first."""
 
-    def __init__(self, choices: Sequence[Resolved]) -> None:
+    def __init__(self, choices: Sequence[Resolved], option: str = "") -> None:
         found = [one.accident for one in choices if one.accident]
         lines = [
-            f"--to {one.position}  {times.shown(one.time_ms)}  {one}" for one in found[-SHOWN:]
+            f"--to {one.position}{option}  {times.shown(one.time_ms)}  {one}"
+            for one in found[-SHOWN:]
         ]
         earlier = ["`sturdis archive log --accidents` lists all"] if len(found) > SHOWN else []
         super().__init__(
             "usage.moment",
             f"{len(found):,} accidents fit, so nothing was restored",
             why="\n".join(lines + earlier),
-            do="run the command again with the --to of the one to undo",
+            do=f"run the command again with the --to{option} of the one to undo",
         )
         self.choices = choices
 
@@ -94,7 +95,7 @@ def resolve(
         index, others = flushes.choose(
             [one.accident for one in found if one.accident],
             deleted_jobs,
-            lambda: _empty_flushes(store, whole, tell),
+            lambda: empty_flushes(store, whole, tell),
         )
         return replace(found[index], other_flushes=tuple(others))
     if isinstance(wanted, BeforeAccident):
@@ -176,7 +177,7 @@ def shrinkage_before(store: Store, chains: Sequence[Chain], point: Point) -> Shr
 def hits(event: Event, queues: Collection[Queue]) -> bool:
     """Return whether an event can have hit one of the queues; a `db` of None means any."""
     return any(
-        event.base in (b"", queue.base.encode())
+        event.base in (b"", queue.base_bytes)
         and (None in (event.db, queue.db) or event.db == queue.db)
         for queue in queues
     )
@@ -199,10 +200,7 @@ def _before(
     tell: Tell,
 ) -> list[Resolved]:
     """Return the point before each accident that fits, oldest first; at least one."""
-    is_flush = isinstance(wanted, BeforeFlush)
-    kind = wanted.kind if isinstance(wanted, BeforeAccident) else "flushall"
-    kinds = ("flushall", "flushdb") if is_flush else (kind,) if kind else ACCIDENTS
-    found, damaged = _search(store, whole, kinds, queues, tell)
+    found, damaged = search(store, whole, wanted, queues, tell)
 
     between = cache(lambda number: gaps_between(store, whole[number:]))
 
@@ -214,24 +212,33 @@ def _before(
         Resolved(AtOffset(event.offset, event.history), event, gaps_after(number, event.time_ms))
         for number, event in found
     ]
-    if choices:
-        return choices
-    if is_flush:
-        raise plan.no_flush(gaps_after(0, 0))
+    if not choices:
+        raise none_fits(wanted, queues, gaps_after(0, 0))
+    return choices
+
+
+def none_fits(
+    wanted: BeforeFlush | BeforeAccident, queues: Collection[Queue], gaps: Sequence[Gap]
+) -> ArchiveError:
+    """Return the error that the archive has no such accident; the newest gap comes first."""
+    if isinstance(wanted, BeforeFlush):
+        return plan.no_flush(gaps)
     names = " or ".join(queue.base for queue in queues)
-    sought = f"{kind or 'accident'}{f' of {names}' if names else ''}"
-    raise plan.no_accident(sought, gaps_after(0, 0))
+    return plan.no_accident(f"{wanted.kind or 'accident'}{f' of {names}' if names else ''}", gaps)
 
 
-def _search(
+def search(
     store: Store,
     whole: Sequence[Chain],
-    kinds: Collection[str],
+    wanted: BeforeFlush | BeforeAccident,
     queues: Collection[Queue],
     tell: Tell,
 ) -> tuple[list[tuple[int, Event]], list[Gap]]:
     """Return the events with the index of their chain, and the intervals that are damaged."""
-    found, damaged, bases = [], [], [queue.base.encode() for queue in queues]
+    kinds: Collection[str] = ("flushall", "flushdb")
+    if isinstance(wanted, BeforeAccident):
+        kinds = (wanted.kind,) if wanted.kind else ACCIDENTS
+    found, damaged, bases = [], [], [queue.base_bytes for queue in queues]
     for number, chain in enumerate(whole):
         skipped: list[SegmentObject] = []
         total = sum(stored.count for stored in chain.segments)
@@ -246,7 +253,8 @@ def _search(
     return found, damaged
 
 
-def _empty_flushes(store: Store, whole: Sequence[Chain], tell: Tell) -> Iterator[flushes.Identity]:
+def empty_flushes(store: Store, whole: Sequence[Chain], tell: Tell) -> Iterator[flushes.Identity]:
+    """Yield the flushes that the stream shows to have deleted no jobs."""
     for chain in whole:
         skipped: list[SegmentObject] = []
         total = sum(stored.count for stored in chain.segments)

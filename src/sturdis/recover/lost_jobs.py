@@ -4,11 +4,11 @@ from collections.abc import Callable, Iterator, Mapping
 from itertools import chain
 from typing import Any
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.bullmq import layout
-from sturdis.bullmq.queues import FINISHED, Queue
+from sturdis.bullmq.queues import Queue
+from sturdis.jobs import rules
 from sturdis.jobs.export_format import (
     WHOLE,
     WHOLE_FORMAT,
@@ -19,58 +19,63 @@ from sturdis.jobs.export_format import (
     SchedulerLine,
     to_text,
 )
-from sturdis.restore.history import History, Job, Loss, Words, scored_members, update_hash
-
-INTERRUPTED = "deleted while a worker was running it; its outcome is unknown"
-"""The `failedReason` of a job that is restored as failed, so that it does not run twice."""
+from sturdis.jobs.rules import Policy
+from sturdis.recover.history import History, Job, Loss, Words, scored_members, update_hash
+from sturdis.recover.outcomes import Outcome
 
 Load = Callable[[int], QueuePart]
 """Returns the exported line of a reference that `History.begin` was given."""
 
 
-class Policy(Struct, frozen=True):
-    """The user's choices about doubtful jobs."""
-
-    removed: bool = False
-    """Also restore jobs and schedulers that the application removed one by one."""
-    new_ids: bool = False
-    """Also restore jobs whose ids or deduplication ids have been used again."""
-    rerun_active: bool = False
-    """Restore jobs that a worker was running as waiting instead of failed."""
-
-
 class LostJobs:
-    """Decides which losses of a queue are undone, and in which state each job returns."""
+    """Applies the rules to the losses of a queue."""
 
     def __init__(self, queue: Queue, history: History, policy: Policy) -> None:
-        self.queue, self._history, self._policy = queue, history, policy
-        fates = ("lost", "added again") if policy.new_ids else ("lost",)
-        self._newest = {one.job.id: one for one in history.losses if one.fate in fates}
-        self.restored: list[Loss] = []
-        self.reused: list[Loss] = []
-        """Left out, since the application or a later lost job has used their ids."""
-        for loss in history.losses:
-            if loss.fate in fates and (policy.new_ids or self._newest[loss.job.id] is loss):
-                self.restored.append(loss)
-            elif loss.fate in ("lost", "added again"):
-                self.reused.append(loss)
+        self.queue, self.history, self._policy = queue, history, policy
+        wanted = ("lost", "added again") if policy.new_ids else ("lost",)
+        self._newest = {one.job.id: one for one in history.losses if one.fate in wanted}
         self._next_jobs = {
             job
             for name, scheduler in history.lost_schedulers.items()
             for job in layout.next_job_ids(name, int(float(scheduler.next)))
         }
+        self.outcome = Outcome(queue, major=history.major)
+        self.outcome.removed_schedulers += sorted(map(to_text, history.removed_schedulers))
+        self.restored: list[Loss] = []
+        self.reused: list[Loss] = []
+        """Left out, since the application has added the same work again."""
+        for loss in history.losses:
+            self.outcome.count(to_text(loss.job.id), fate := self.fate_of(loss))
+            if fate in rules.RESTORED:
+                self.restored.append(loss)
+            elif fate == "reused":
+                self.reused.append(loss)
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether nothing of the queue returns."""
+        return not (self.restored or self.history.lost_schedulers or self.history.lost_settings)
+
+    def fate_of(self, loss: Loss) -> rules.Fate:
+        """Return what becomes of a job."""
+        job = loss.job
+        if loss.fate != "lost" and loss.fate != "added again":  # noqa: PLR1714  narrows the type
+            return rules.fate_of(rules.Knowledge(explained=loss.fate), self._policy)
+        is_older = self._newest.get(job.id) is not loss and rules.names_its_work(to_text(job.id))
+        known = rules.Knowledge(
+            is_added_again=loss.fate == "added again" or is_older,
+            was_running=job.state == "active" and loss.was_locked,
+            drives_scheduler=job.id in self._next_jobs and not is_older,
+        )
+        return rules.fate_of(known, self._policy)
 
     def is_interrupted(self, loss: Loss) -> bool:
-        """Return whether a job returns as failed: deleting it did not stop its worker.
-
-        A scheduler's job that has no successor yet must run, or the scheduler would end.
-        """
-        is_running = loss.job.state == "active" and loss.was_locked
-        return is_running and not self._policy.rerun_active and loss.job.id not in self._next_jobs
+        """Return whether a job returns as failed."""
+        return loss.job.state == "active" and self.fate_of(loss) == "interrupted"
 
     def lines(self, load: Load, file: str) -> Iterator[QueuePart]:
         """Yield the lines of an export named `file`, with children before their parents."""
-        history, queue = self._history, self.queue
+        history, queue = self.history, self.queue
         common: dict[str, Any] = {"format": WHOLE_FORMAT, "file": file, "reason": WHOLE}
         common |= {"prefix": queue.prefix, "queue": queue.name, "db": queue.db or 0}
         empty = JobLine(state="", id="", fields={}, place="", **common)
@@ -106,23 +111,17 @@ class LostJobs:
             for loss in self.restored
             if loss.job.state in ("waiting", "active") and not self.is_interrupted(loss)
         ]
-        survivors = (job for job in self._history.jobs.values() if job.state == "waiting")
+        survivors = (job for job in self.history.jobs.values() if job.state == "waiting")
         order = sorted(chain(listed, ((True, job.rank, to_text(job.id), 0) for job in survivors)))
         names = ("", *(name for _waits, _rank, name, _loss in order))
         return {entry[-1]: name for entry, name in zip(order, names, strict=False)}
 
     def _placed(self, line: JobLine, loss: Loss, ahead: Mapping[int, str]) -> JobLine:
         state, place = loss.job.state, ahead.get(id(loss), to_text(loss.job.score))
-        fields = dict(line.fields)
-        if self.is_interrupted(loss):
-            state, place, fields["failedReason"] = "failed", str(loss.time_ms), INTERRUPTED
-            if "parentKey" not in fields:  # a parent would act on the failure of a finished child
-                fields["finishedOn"] = place
-        elif state == "waiting" and self._history.has_paused_list:
-            state = "paused" if "paused" in self._history.lost_settings else state
-        is_released = state in FINISHED and line.deduplication[1:2] == ["-1"]
-        deduplication = () if is_released else line.deduplication
-        return replace(line, state=state, place=place, fields=fields, deduplication=deduplication)
+        if state == "waiting" and self.history.has_paused_list:
+            state = "paused" if "paused" in self.history.lost_settings else state
+        line = replace(line, state=state, place=place)
+        return rules.returning(line, self.fate_of(loss), loss.time_ms)
 
 
 def _file_order(loss: Loss) -> tuple[bool, float]:

@@ -5,7 +5,7 @@ puts a job into a state names it, so its last such command says where it was whe
 """
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Literal
 
 from msgspec import Struct, field
@@ -13,6 +13,7 @@ from msgspec import Struct, field
 from sturdis.archive.deletions import Kind
 from sturdis.archive.stream_commands import DELETES, Write, members_of
 from sturdis.bullmq import layout
+from sturdis.bullmq.keys import RESERVED
 from sturdis.bullmq.layout import Role
 from sturdis.bullmq.queues import FINISHED
 from sturdis.jobs.export_format import (
@@ -27,11 +28,11 @@ from sturdis.jobs.export_format import (
     to_bytes,
     to_text,
 )
+from sturdis.jobs.rules import names_its_work
 
-Fate = Literal["lost", "removed", "back", "added again"]
-"""`removed`: by the application. `back`: it was restored since, and is there or has run; or its
-scheduler has moved on. `added again`: the application has added a job with the same custom id, or
-with the deduplication id of one that had not finished."""
+Fate = Literal["lost", "removed", "back", "added again", "later", "vanished"]
+"""As in `rules.Fate`; `back` also if its scheduler has moved on. `added again`: the application has
+added a job with the same custom id, or with the deduplication id of one that had not finished."""
 
 Words = Sequence[bytes]
 
@@ -75,6 +76,8 @@ class Loss(Struct, gc=False):
     """Whether only its state was deleted, and its hash is still on the server."""
     new_id: bytes = b""
     """The id under which it is back, if that is another."""
+    is_of_gap: bool = False
+    """Whether it went in a gap of the archive, which began at `time_ms`."""
 
 
 class Scheduler(Struct):
@@ -116,12 +119,13 @@ class History:
 
     def begin(self, lines: Iterable[tuple[int, QueuePart]]) -> None:
         """Continue from an export, given with a reference to each line; also after a gap."""
+        known = self.jobs
         self.jobs, self._schedulers, self._settings, self._keys = {}, {}, {}, []
         self._counter = 0
         for reference, line in lines:
             match line:
                 case JobLine():
-                    self._load_job(reference, line)
+                    self._load_job(reference, line, known.get(to_bytes(line.id)))
                 case SchedulerLine():
                     self._schedule(to_bytes(line.id), to_bytes(line.next))
                     self._schedulers[to_bytes(line.id)].fields = dict(line.fields)
@@ -135,7 +139,47 @@ class History:
                     self._was_paused, self.major = line.is_paused, line.major or self.major
                     self._set_counter(line.last_id)
 
-    def _load_job(self, reference: int, line: JobLine) -> None:
+    def resume(
+        self, lines: Callable[[], Iterable[tuple[int, QueuePart]]], time_ms: int, *, went_back: bool
+    ) -> bool:
+        """Continue from the export after a gap, and return whether the server has lost anything.
+
+        Args:
+            lines: Reads that export.
+            time_ms: When the gap began.
+            went_back: Whether the queue is known to be in an earlier state than before the gap.
+                Otherwise what it lacks may have been finished or removed in the gap.
+        """
+        jobs, schedulers, settings, keys = self.jobs, self._schedulers, self._settings, self._keys
+        self.begin(lines())
+        gone = [job for job in jobs.values() if not _is_same(job, self.jobs.get(job.id))]
+        went_back |= any(job.id.isdigit() and job.id in self.jobs for job in gone)
+        fate: Fate = "lost" if went_back or self._undo_removals else "vanished"
+        ended = {name: one for name, one in schedulers.items() if name not in self._schedulers}
+        for job in self._without_rescheduled(gone, schedulers):
+            self._lose(
+                job, Loss(job, fate, time_ms, was_locked=True, has_hash=False, is_of_gap=True)
+            )
+        if fate == "lost":
+            self.lost_schedulers |= {name: one for name, one in ended.items() if one.next}
+        else:
+            self.removed_schedulers.update(ended)
+        unset = {name: settings[name] for name in settings.keys() - self._settings.keys()}
+        if went_back:
+            self.lost_settings |= unset
+            self.lost_keys += keys
+        if gone:  # again, to find those that are back or were added again
+            self.begin(lines())
+        return fate == "lost" and bool(gone or ended or (went_back and unset))
+
+    def _without_rescheduled(self, gone: list[Job], before: dict[bytes, Scheduler]) -> list[Job]:
+        """Leave out the jobs of schedulers that are still there: those have their own next job."""
+        rescheduled: set[bytes] = set()
+        for name in before.keys() & self._schedulers.keys():
+            rescheduled.update(layout.next_job_ids(name, int(float(before[name].next or 0))))
+        return [job for job in gone if job.id not in rescheduled]
+
+    def _load_job(self, reference: int, line: JobLine, known: Job | None) -> None:
         job = self._create(to_bytes(line.id), to_bytes(line.fields["timestamp"]))
         job.source = reference
         job.deduplication_id = to_bytes(line.fields.get("deid", ""))
@@ -146,6 +190,8 @@ class History:
             self._place(job, "active" if line.state == "active" else "waiting")
         elif line.state != ORPHANED:
             self._place(job, line.state, to_bytes(line.place))
+        if known and _is_same(job, known) and job.state == known.state:
+            job.rank = known.rank  # keeps its place among the lost jobs
 
     def write(self, writes: Sequence[Write]) -> None:
         """Apply a unit of normal processing, as `Detector.by_queue` gives it."""
@@ -159,9 +205,12 @@ class History:
             if name == b"SET" and words[1].startswith(b"de:") and (job := self.jobs.get(words[2])):
                 job.writes += ((name, b"de", words[1][3:], *words[3:]),)
 
-    def delete(self, kind: Kind, writes: Sequence[Write], time_ms: int) -> None:
+    def delete(
+        self, kind: Kind, writes: Sequence[Write], time_ms: int, *, is_undone: bool = True
+    ) -> None:
         """Apply a unit that deletes jobs or keys of the queue, or flushes its database."""
         fate: Fate = "lost" if kind != "remove" or self._undo_removals else "removed"
+        fate = fate if is_undone else "later"
         deleted = [suffix for _db, name, words in writes if name in DELETES for suffix in words[1:]]
         if kind in ("flushall", "flushdb"):
             deleted = [*self.jobs, b"repeat", b"meta", b"id"]
@@ -183,10 +232,10 @@ class History:
         for name in [*self._schedulers] if b"repeat" in keys else ended:
             self._lose_scheduler(name, fate)
         if not keys.isdisjoint((b"meta", b"meta-paused")):
-            self._lose_settings(is_own_pause=kind == "obliterate")
+            self._lose_settings(is_own_pause=kind == "obliterate", is_undone=is_undone)
         if b"id" in keys:
             self._counter = 0
-        if fate == "removed":  # else a parent keeps waiting for its children, which come back
+        if fate != "lost":  # else a parent keeps waiting for its children, which come back
             self.write([write for write in writes if write[1] not in DELETES])
 
     def _trimmed_with(self, drained: Sequence[Job]) -> list[Job]:
@@ -214,15 +263,16 @@ class History:
         if fate == "lost":
             self.lost_schedulers[name] = scheduler
         else:
-            self.removed_schedulers.add(name)
-            self._supersede(name, scheduler, "removed")
+            self.removed_schedulers.update([name] if fate == "removed" else [])
+            self._supersede(name, scheduler, fate)
 
-    def _lose_settings(self, *, is_own_pause: bool) -> None:
+    def _lose_settings(self, *, is_own_pause: bool, is_undone: bool) -> None:
         if is_own_pause and not self._was_paused:
             self._settings.pop("paused", None)
-        self.lost_settings.pop("paused", None)
-        self.lost_settings |= self._settings
-        self.lost_keys += self._keys
+        if is_undone:
+            self.lost_settings.pop("paused", None)
+            self.lost_settings |= self._settings
+            self.lost_keys += self._keys
         self._settings, self._keys, self._was_paused = {}, [], False
 
     def _forget(self, suffix: bytes) -> None:
@@ -248,7 +298,7 @@ class History:
                 self._schedule(member, score)
         elif suffix in (b"meta", b"meta-paused"):
             self._write_settings(name, words)
-        elif suffix not in layout.QUEUE_KEYS:
+        elif suffix not in RESERVED:
             self._write_job(name, words)
 
     def _write_settings(self, name: bytes, words: Words) -> None:
@@ -277,7 +327,10 @@ class History:
     def _write_job(self, name: bytes, words: Words) -> None:
         suffix, names = words[1], words[2::2] if name in _HASH_WRITES else ()
         job, part = self.jobs.get(suffix), b""
-        if b"timestamp" in names and layout.classify(suffix).role not in _NEVER_JOBS:
+        # Some keys of a queue, such as `limiter`, are legal ids where the queue does not use them.
+        if b"timestamp" in names and (
+            suffix in layout.QUEUE_KEYS or layout.classify(suffix).role not in _NEVER_JOBS
+        ):
             timestamp = words[3 + 2 * names.index(b"timestamp")]
             if job is None or job.timestamp != timestamp:
                 job = self._create(suffix, timestamp)
@@ -303,7 +356,7 @@ class History:
                 continue
             if loss.job.timestamp == timestamp:
                 job.undoes, loss.new_id = loss, b"" if name == loss.job.id else name
-            elif loss.fate == "lost" and not name.isdigit() and name == loss.job.id:
+            elif loss.fate == "lost" and name == loss.job.id and names_its_work(to_text(name)):
                 loss.fate = "back" if name.startswith(layout.SCHEDULED) else "added again"
         return job
 
@@ -339,6 +392,10 @@ class History:
 
     def _set_counter(self, value: int) -> None:
         self._counter, self.last_id = value, max(self.last_id, value)
+
+
+def _is_same(job: Job, other: Job | None) -> bool:
+    return other is not None and other.timestamp == job.timestamp
 
 
 def scored_members(words: Words) -> Iterable[tuple[bytes, bytes]]:

@@ -3,11 +3,13 @@
 import sqlite3
 from collections.abc import Iterator
 
-from sturdis.bullmq.queues import Queue
+from msgspec import Struct
+
+from sturdis.bullmq.queues import DELAY_UNIT, FINISHED, Queue
 from sturdis.exports import live, retention
-from sturdis.exports.fates import Evidence, LastEvent
 from sturdis.exports.records import QueueState, event_order
-from sturdis.jobs.export_format import to_bytes, to_text
+from sturdis.jobs import rules
+from sturdis.jobs.export_format import ORPHANED, JobLine, to_bytes, to_text
 from sturdis.local import clock
 from sturdis.redis.client import Link, ask
 from sturdis.replies import Reply, strings
@@ -32,6 +34,51 @@ WHERE NOT is_reused AND NOT (kind = 'completed' AND ?3 = 'removed')
 _NOTE_REUSE = """
 INSERT INTO events VALUES (?, ?, '', x'', 0, 1) ON CONFLICT (queue, id) DO UPDATE SET is_reused = 1
 """
+
+
+class LastEvent(Struct, frozen=True):
+    """The last change of a job's state."""
+
+    kind: str = ""
+    """Empty: the stream shows none."""
+    detail: str = ""
+    """The return value, or the reason of the failure."""
+    time_ms: int = 0
+    is_reused: bool = False
+    """Whether another job was added under its id afterwards; that one's events are ignored."""
+
+
+class Evidence(Struct, frozen=True):
+    """How much a queue's events stream shows of the time since the export."""
+
+    is_complete: bool
+    was_cleaned: bool
+    """Whether `Queue.clean` has removed jobs; its event does not say which."""
+    now_ms: int
+
+
+def interpret(job: JobLine, last: LastEvent, seen: Evidence) -> tuple[rules.Knowledge, JobLine]:
+    """Return what the events say about an exported job that is gone, and the job as it last was."""
+    had_ended = job.state in FINISHED or job.state == ORPHANED
+    has_ended = had_ended or last.kind == "failed"
+    explained: rules.Fate | None = None
+    if last.kind == "removed":
+        explained = "removed"
+    elif last.kind == "completed" and job.state != "completed":
+        explained = "ran"
+    elif has_ended and seen.is_complete and not seen.was_cleaned:
+        is_retried = last.kind in ("waiting", "delayed")
+        explained = None if is_retried else "expired" if had_ended else "ran"
+    elif has_ended and not had_ended:
+        job = rules.as_failed(job, last.detail, last.time_ms)
+    is_not_due = job.state == "delayed" and float(job.place) / DELAY_UNIT > seen.now_ms
+    known = rules.Knowledge(
+        explained,
+        is_added_again=last.is_reused and rules.names_its_work(job.id),
+        was_running=not has_ended and (last.kind or job.state) == "active",
+        may_have_run=not (has_ended or seen.is_complete or is_not_due),
+    )
+    return known, job
 
 
 class Events:

@@ -1,0 +1,185 @@
+"""The sources of lost jobs as b8210ee offered them, on top of `recover`."""
+
+from collections.abc import Generator, Mapping, Sequence
+from pathlib import Path
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis import units
+from sturdis.archive.deletions import Event
+from sturdis.archive.layout import shown_time
+from sturdis.archive.store import Store
+from sturdis.bullmq.queues import Queue
+from sturdis.errors import ArchiveError
+from sturdis.exports import storage
+from sturdis.exports.records import QueueState, Record
+from sturdis.jobs import restore_file, rules
+from sturdis.jobs.export_format import JobLine, to_bytes, to_text
+from sturdis.jobs.reader import DEDUPLICATION, MORE, Job
+from sturdis.jobs.restore.conflicts import Conflict, JobKey
+from sturdis.queues.export import Export
+from sturdis.recover import choice, events, exports, missing, stream
+from sturdis.recover.outcomes import Options, Outcome
+from sturdis.recover.replay import Scratch
+from sturdis.redis.client import Link
+from sturdis.restore import plan
+from sturdis.restore.fetching import Tell
+from sturdis.restore.run import temporary_folder
+
+EXAMPLES = 8
+
+
+class Recovered(Struct, frozen=True):
+    """What the archive says about the deleted jobs."""
+
+    events: Sequence[Event]
+    """The accidents and removals after the point. If there is none, no file was written."""
+    start_ms: int
+    end_ms: int
+    gaps: Sequence[plan.Gap]
+    queues: Sequence[Queue] = ()
+    back: int = 0
+    removed: Mapping[Queue, Sequence[str]] = {}
+    removed_schedulers: Mapping[Queue, Sequence[str]] = {}
+    reused: Mapping[Queue, Sequence[str]] = {}
+    interrupted: Mapping[Queue, Sequence[str]] = {}
+    unlinked: frozenset[JobKey] = frozenset()
+
+
+def recover_from_stream(
+    request: stream.UndoRequest,
+    path: Path,
+    tell: Tell = lambda _step: None,
+    scratch: Scratch | None = None,
+) -> Recovered:
+    """Write each job that was deleted after a point into a new export file."""
+    with temporary_folder("undo") as folder:
+        search = stream.Search(request, folder, tell, scratch)
+        lost = search.follow()
+        found = search.found(lost)
+        if not found.events:
+            return Recovered((), found.start_ms, found.end_ms, found.gaps)
+        search.write(lost, path)
+
+    def ids(fate: str) -> dict[Queue, list[str]]:
+        return {one.queue: one.examples[fate] for one in found.outcomes if fate in one.examples}
+
+    return Recovered(
+        found.events,
+        found.start_ms,
+        found.end_ms,
+        found.gaps,
+        [one.queue for one in lost if not one.is_empty],
+        sum(one.jobs["back"] for one in found.outcomes),
+        ids("removed"),
+        {one.queue: one.removed_schedulers for one in found.outcomes if one.removed_schedulers},
+        ids("reused"),
+        ids("interrupted"),
+        frozenset(
+            (one.queue.db, one.queue.key(to_text(loss.job.id)))
+            for one in lost
+            for loss in one.restored
+            if loss.has_hash
+        ),
+    )
+
+
+def recover_from_export(
+    store: Store,
+    record: Record,
+    chosen: Sequence[QueueState],
+    link: Link,
+    path: Path,
+    *,
+    options: Options,
+) -> list[Outcome]:
+    """Write the jobs of some queues that the server lacks and has not seen run."""
+    return exports.find(store, [exports.Part(record, chosen)], link, path, options)
+
+
+def choose(
+    store: Store, link: Link, names: Sequence[Queue], wanted: plan.Wanted, options: Options
+) -> Record:
+    """Return the last export that ended before a time, or before the one accident that fits."""
+    chooser = choice.Chooser(store, link, names, options)
+    if isinstance(wanted, plan.AtTime) and (time_ms := chooser.last_before(wanted.time_ms)):
+        return storage.read_record(store, time_ms)
+    parts = chooser.choose(wanted, only=True).parts
+    return parts[-1].record if parts else storage.read_record(store, chooser.listing.times[-1])
+
+
+def require_queues(store: Store, record: Record, names: Sequence[Queue]) -> None:
+    """Refuse names that an export lacks, with `archive.moment`."""
+    bases = {one.name.base for one in record.queues}
+    for name in (one for one in names if one.base not in bases):
+        raise ArchiveError(
+            "archive.moment",
+            f"the export of {shown_time(record.time_ms)} has no queue {name}",
+            why=f"it has {units.listed([one.name.short for one in record.queues], 8) or 'none'}",
+            do=f"name a time with --to; `sturdis archive list {store}` shows the exports",
+        )
+
+
+def decide(
+    job: JobLine, last: events.LastEvent, seen: events.Evidence, policy: rules.Policy
+) -> tuple[rules.Fate, JobLine]:
+    """Return the fate of an exported job, and the line that restores it."""
+    known, job = events.interpret(job, last, seen)
+    fate = rules.fate_of(known, policy)
+    return fate, rules.returning(job, fate, seen.now_ms)
+
+
+class Missing(Struct, frozen=True):
+    """Jobs of one state of a queue that are missing after a gap."""
+
+    gap: missing.Gap
+    queue: Queue
+    state: str
+    ran: str
+    jobs: Sequence[Job]
+    release: int
+
+    def save(self, export: Export) -> int:
+        """Save the jobs for `queues restore`, and return how many: none that may be finished."""
+        if self.ran == "unknown":
+            return 0
+        if self.state == "active":
+            some = [replace(job, place=b"") for job in self.jobs]
+            export.save(self.queue, "waiting", some, self.release)
+        else:
+            export.save(self.queue, self.state, self.jobs, self.release)
+        return len(self.jobs)
+
+
+def find_missing(
+    request: missing.MissingRequest, live: Link | None, tell: Tell
+) -> Generator[Missing, None, None]:
+    """Yield the jobs that a server came back without, the oldest loss first."""
+    with temporary_folder("missing") as folder:
+        path, policy = folder / "missing.jsonl", rules.Policy(removed=True, rerun_active=True)
+        groups = missing.search(request, live, None, tell).ids
+        if (
+            not groups
+            or missing.search(replace(request, policy=policy), live, path, tell).saved is None
+        ):
+            return
+        lines = {
+            (restore_file.queue_of(line), name): line
+            for _offset, line in restore_file.lines(path)
+            if isinstance(line, JobLine)
+            for name in (line.id, Conflict.of(line).new_id)
+        }
+    for group, ids in groups.items():
+        some = {name: lines[group.queue, name] for name in ids if (group.queue, name) in lines}
+        if some:
+            jobs = [_job(name, line) for name, line in some.items()]
+            release = next(iter(some.values())).major or 0
+            yield Missing(group.gap, group.queue, group.state, group.ran, jobs, release)
+
+
+def _job(name: str, line: JobLine) -> Job:
+    fields = {to_bytes(field): to_bytes(value) for field, value in line.fields.items()}
+    parts = ((part, getattr(line, part)) for part in (*MORE, DEDUPLICATION))
+    more = {part: tuple(map(to_bytes, values)) for part, values in parts if values}
+    return Job(id=to_bytes(name), fields=fields, more=more, place=to_bytes(line.place))

@@ -1,0 +1,81 @@
+"""The steps of `restore --queue` on the command line, as b8210ee offered them."""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from sturdis.archive.store import Store
+from sturdis.bullmq.queues import Queue
+from sturdis.cli import restore_jobs
+from sturdis.cli.output import Output
+from sturdis.cli.restore_jobs import Choices
+from sturdis.cli.restore_queue import recover_queues
+from sturdis.former.recovery import Recovered
+from sturdis.jobs.rules import Policy
+from sturdis.reach.reached import Reached
+from sturdis.recover import run as recover
+from sturdis.recover.outcomes import Options
+from sturdis.recover.stream import UndoRequest
+from sturdis.redis.client import Link
+from sturdis.restore.plan import Wanted
+
+
+@dataclass(frozen=True)
+class Origin:
+    """Where the jobs of an export file came from, for the plan."""
+
+    heading: Sequence[str] = ()
+    values: Mapping[str, object] = field(default_factory=dict)
+    recovered: Recovered | None = None
+    notes: Sequence[str] = ()
+    prepare: Callable[[Link], None] = lambda _link: None
+    closing: Sequence[str] = ()
+    again: bool = False
+
+
+@dataclass(frozen=True)
+class Request:
+    """What is to be restored from exports."""
+
+    store: Store
+    queues: Sequence[Queue]
+    wanted: Wanted
+    policy: Policy
+    pause: bool | None
+    again: bool = False
+
+
+def restore_file(
+    output: Output, server: Reached, path: Path, origin: Origin, choices: Choices
+) -> None:
+    """Show what an export file would restore; ask; and restore it."""
+    values = {name: value for name, value in vars(origin).items() if name != "recovered"}
+    restore_jobs.run(output, server, path, restore_jobs.Origin(**values), choices)
+
+
+def run(
+    output: Output,
+    request: UndoRequest,
+    server: Reached | None,
+    choices: Choices,
+    *,
+    is_current: bool = True,
+) -> None:
+    """Recover the deleted jobs from the archive, show the plan, and restore them."""
+    options = Options(request.policy, release=choices.release)
+    asked = recover.Request(
+        request.store,
+        request.queues,
+        request.since,
+        options,
+        server=request.server,
+        is_current=is_current,
+    )
+    recover_queues(output, asked, server, dry_run=choices.dry_run, yes=choices.yes)
+
+
+def run_from_exports(output: Output, request: Request, server: Reached, choices: Choices) -> None:
+    """Take the jobs from an export that the server lacks, show the plan, and restore them."""
+    options = Options(request.policy, request.pause, choices.release, request.again)
+    asked = recover.Request(str(request.store), request.queues, request.wanted, options)
+    recover_queues(output, asked, server, dry_run=choices.dry_run, yes=choices.yes)

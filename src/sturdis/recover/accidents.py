@@ -1,0 +1,111 @@
+"""Chooses the accident in the stream that `latest` and `before:` mean for a restore of queues."""
+
+from collections.abc import Iterator, Sequence
+from itertools import pairwise
+
+from msgspec.structs import replace
+
+from sturdis.archive import segments, shrinkage
+from sturdis.archive.deletions import BATCH_GAP_MS, Event
+from sturdis.archive.layout import Chain
+from sturdis.archive.store import Store, open_store
+from sturdis.recover.outcomes import Scope
+from sturdis.restore import flushes, points, run
+from sturdis.restore.fetching import Tell
+from sturdis.restore.plan import AtOffset, BeforeAccident, BeforeFlush, Gap, Latest
+
+
+class Restart(Event):
+    """The end of a chain, after which the server came back with less. It acts like a flush."""
+
+    @classmethod
+    def after(cls, store: Store, chain: Chain) -> "Restart":
+        """Return the restart at the end of a chain that has a snapshot."""
+        found = segments.end_of(store, chain)
+        assert found is not None  # noqa: S101
+        last, end = found
+        return cls("flushall", None, b"", last.history, end.offset, last.time_ms, end=end.offset)
+
+    def values(self) -> dict[str, object]:
+        """Return it for JSON."""
+        return super().values() | {"accident": "restart"}
+
+    def __str__(self) -> str:
+        return "the server came back with less than it had"
+
+
+def is_one_accident(first: Event, other: Event) -> bool:
+    """Return whether two events are one command or script that has hit several queues."""
+    is_elsewhere = (first.db, first.base) != (other.db, other.base)
+    is_near = abs(other.time_ms - first.time_ms) <= BATCH_GAP_MS
+    return first.kind == other.kind and is_elsewhere and is_near
+
+
+class Chooser:
+    """Finds the accidents that can have hit some queues.
+
+    Args:
+        address: The store.
+        scope: The queues.
+        server: The program for the scratch server.
+        tell: Called with the progress.
+    """
+
+    def __init__(self, address: str, scope: Scope, server: str | None, tell: Tell) -> None:
+        self._store, self._scope, self._tell = open_store(address), scope, tell
+        self._whole = [chain for chain in segments.chains(self._store) if chain.snapshots]
+        self._flush_check = run.flush_check(address, server, tell, scope.queues)
+        self._damaged: list[Gap] = []
+
+    def choose(self, wanted: Latest | BeforeFlush | BeforeAccident) -> tuple[Event, list[Event]]:
+        """Return the accident that is meant, and the earlier flushes and restarts that fit too.
+
+        Raises:
+            SturdisError: As for `points.resolve`.
+        """
+        restarts = [] if isinstance(wanted, BeforeAccident) else [*self._empty_restarts()]
+        is_flush = isinstance(wanted, BeforeFlush)
+        if is_flush or (isinstance(wanted, Latest) and not self._scope.queues):
+            found = sorted((*restarts, *self._search(BeforeFlush())), key=lambda one: one.time_ms)
+            if found:
+                index, passed = flushes.choose(found, self._deleted_jobs, self._empty_flushes)
+                if is_flush or self._deleted_jobs(found[index]):
+                    return found[index], [one.event for one in passed if one.deleted_jobs is None]
+        sought = BeforeAccident() if isinstance(wanted, Latest) else wanted
+        found = [] if is_flush else self._distinct([*restarts, *self._search(sought)])
+        if len(found) > 1:
+            choices = [points.Resolved(AtOffset(one.offset, one.history), one) for one in found]
+            raise points.AmbiguousError(choices, " --only")
+        if not found and isinstance(wanted, Latest) and self._whole[1:]:
+            found = [Restart.after(self._store, self._whole[-2])]  # key counts miss a small loss
+        if not found:
+            gaps = (*points.gaps_between(self._store, self._whole), *self._damaged)
+            newest_first = sorted(gaps, key=lambda gap: -gap.since_ms)
+            raise points.none_fits(sought, self._scope.queues, newest_first)
+        return found[0], []
+
+    def _search(self, wanted: BeforeFlush | BeforeAccident) -> list[Event]:
+        queues = self._scope.queues
+        found, self._damaged = points.search(self._store, self._whole, wanted, queues, self._tell)
+        return [event for _chain, event in found if self._scope.covers(event.db, event.base)]
+
+    @staticmethod
+    def _distinct(events: Sequence[Event]) -> list[Event]:
+        found: list[Event] = []
+        for event in sorted(events, key=lambda one: one.time_ms):
+            if not (found and is_one_accident(found[-1], event)):
+                found.append(event)
+        return found
+
+    def _empty_restarts(self) -> Iterator[Event]:
+        for before, after in pairwise(self._whole):
+            # Only its start counts: producers soon make up for the number of keys.
+            start = replace(after, snapshots=after.snapshots[:1], segments=())
+            if shrinkage.find(self._store, [before, start]):
+                yield Restart.after(self._store, before)
+
+    def _deleted_jobs(self, event: Event) -> bool:
+        return isinstance(event, Restart) or self._flush_check(event)
+
+    def _empty_flushes(self) -> Iterator[flushes.Identity]:
+        return points.empty_flushes(self._store, self._whole, self._tell)

@@ -1,0 +1,299 @@
+"""Periodic exports as a source: writes the jobs that may return into an export file.
+
+An export does not know what happened after it. The live server does, in part: it has some of the
+jobs, and its events stream says which have run; docs/backup.md#exports.
+"""
+
+import sqlite3
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis.archive.store import Store
+from sturdis.bullmq import layout
+from sturdis.bullmq.queues import FINISHED, Queue
+from sturdis.exports import storage
+from sturdis.exports.records import QueueState, Record
+from sturdis.jobs import restore_file, rules
+from sturdis.jobs.export_file import OTHER_TMPDIR, ExportFile
+from sturdis.jobs.export_format import (
+    LISTED,
+    JobLine,
+    QueueLine,
+    QueuePart,
+    SchedulerLine,
+    Source,
+    to_bytes,
+    to_text,
+)
+from sturdis.jobs.restore import survey
+from sturdis.jobs.restore.conflicts import Conflict
+from sturdis.jobs.restore.destination import Destination
+from sturdis.jobs.restore_file import queue_of
+from sturdis.jobs.spill import spill
+from sturdis.recover import events, pauses
+from sturdis.recover.events import Events
+from sturdis.recover.outcomes import Options, Outcome
+from sturdis.redis import queues
+from sturdis.redis.client import Link, ask
+from sturdis.redis.masters import Masters
+from sturdis.restore.run import temporary_folder
+
+SCHEMA = "CREATE TABLE verdicts (at INTEGER PRIMARY KEY, verdict TEXT);"
+"""What a restore would do with the job at an offset of the file, unless it would put it back."""
+
+
+class Part(Struct, frozen=True):
+    """Some queues of an export."""
+
+    record: Record
+    queues: Sequence[QueueState]
+    following: Record | None = None
+    """The export after the accident, if later deletions are not undone: its jobs stay out."""
+    is_drain: bool = False
+    """Whether only a drain is undone, which takes no finished jobs."""
+
+
+class SeenJobs:
+    """The jobs of newer exports, on disk."""
+
+    SCHEMA = "CREATE TABLE seen (job BLOB PRIMARY KEY) WITHOUT ROWID;"
+
+    def __init__(self, database: sqlite3.Connection) -> None:
+        self._database = database
+
+    def add(self, line: JobLine | SchedulerLine) -> bool:
+        """Record a job or scheduler, and return whether it is new."""
+        query = "INSERT OR IGNORE INTO seen VALUES (?)"
+        return bool(self._database.execute(query, (self._key(line),)).rowcount)
+
+    def has(self, line: JobLine | SchedulerLine) -> bool:
+        """Return whether a job or scheduler is recorded."""
+        query = "SELECT 1 FROM seen WHERE job = ?"
+        return self._database.execute(query, (self._key(line),)).fetchone() is not None
+
+    @staticmethod
+    def _key(line: JobLine | SchedulerLine) -> bytes:
+        added = line.fields["timestamp"] if isinstance(line, JobLine) else ""
+        return to_bytes(f"{line.db}:{line.prefix}:{line.queue}:{line.id}@{added}")
+
+
+def destination(link: Link, queue: Queue) -> Queue:
+    """Return where an exported queue goes: into its database, or the one that the target names."""
+    return Queue(queue.prefix, queue.name) if link.is_of_db or link.db else queue
+
+
+def find(
+    store: Store, parts: Sequence[Part], link: Link, path: Path, options: Options
+) -> list[Outcome]:
+    """Write the jobs that the server lacks and has not seen run into a new file; it only reads.
+
+    The newest part comes first, and decides about a job that several have.
+
+    Raises:
+        ArchiveError: `archive.damaged`; `archive.store`.
+        OutputError: `output.file`.
+        UsageError: `usage`: the release of BullMQ matters, and is not known.
+        RefusedError: The user may not read the queues.
+    """
+    outcomes: dict[Queue, Outcome] = {}
+    with temporary_folder("undo") as folder, Masters(link) as masters, spill(SeenJobs.SCHEMA) as db:
+        newer, written = SeenJobs(db), [folder / f"{at}.jsonl" for at in range(len(parts))]
+        for part, output in zip(parts, written, strict=True):
+            if part.following:
+                _remember(newer, _fetch(store, part.following, folder))
+            source = _fetch(store, part.record, folder)
+            with spill(SCHEMA + events.SCHEMA) as database:
+                one = _Comparison(masters, database, part, options, newer=newer, outcomes=outcomes)
+                one.write(source, output)
+            if part is not parts[-1]:
+                _remember(newer, source, {one.name for one in part.queues})
+        # Each export keeps its name, by which a server knows its jobs. Older jobs run first.
+        storage.write_file(path, (chunk for one in reversed(written) for chunk in _chunks(one)))
+    return [*outcomes.values()]
+
+
+def _fetch(store: Store, record: Record, folder: Path) -> Path:
+    path = folder / "stored.jsonl"
+    path.unlink(missing_ok=True)
+    storage.write_file(path, storage.read(store, record))
+    return path
+
+
+def _remember(seen: SeenJobs, path: Path, names: set[Queue] | None = None) -> None:
+    for _offset, line in restore_file.lines(path):
+        if isinstance(line, JobLine | SchedulerLine) and (names is None or queue_of(line) in names):
+            seen.add(line)
+
+
+def _chunks(path: Path) -> Iterator[bytes]:
+    with path.open("rb") as file:
+        while chunk := file.read(restore_file.CHUNK):
+            yield chunk
+
+
+class _Comparison:
+    """Compares a part of one export with the live server."""
+
+    def __init__(
+        self,
+        masters: Masters,
+        database: sqlite3.Connection,
+        part: Part,
+        options: Options,
+        *,
+        newer: SeenJobs,
+        outcomes: dict[Queue, Outcome],
+    ) -> None:
+        self._masters, self._database, self._part = masters, database, part
+        self._options, self._newer, self._outcomes = options, newer, outcomes
+        self._chosen = {one.name: one for one in part.queues}
+        for name in self._chosen:
+            outcomes.setdefault(name, Outcome(destination(masters.entry, name)))
+        self._events: dict[Queue, Events] = {}
+        self._schedulers: dict[tuple[Queue, str], SchedulerLine] = {}
+        self._next_jobs: dict[tuple[Queue, str], bool] = {}
+        """Whether the next job of a scheduler is needed to make it fire again."""
+        self._ahead: dict[Queue, str] = {}
+        self._by_priority: set[Queue] = set()
+        """Queues whose waiting jobs have priorities, as in BullMQ 3."""
+        self._file = ""
+
+    def write(self, source: Path, path: Path) -> None:
+        # In this order: a job that is gone first cannot run after its events were read.
+        self._compare(source)
+        self._read_events()
+        self._compare_schedulers()
+        with ExportFile(path, Source(), self._file, OTHER_TMPDIR) as file:
+            file.write(filter(None, (self._kept(*pair) for pair in self._lines(source))))
+            file.finish()
+
+    def _compare(self, source: Path) -> None:
+        """Note which jobs the server has, or has got back before."""
+        targets = {}
+        for name in self._chosen:
+            queue = self._outcomes[name].queue
+            targets[name] = Destination(self._masters.link_of(queue), queue, 0, again=False)
+        rows = (row for row in survey.verdicts(source, targets) if row[1] != "back")
+        self._database.executemany("INSERT INTO verdicts VALUES (?, ?)", rows)
+        for _offset, line in self._lines(source):
+            self._file = line.file
+            if isinstance(line, SchedulerLine):
+                self._schedulers[queue_of(line), line.id] = line
+            elif (
+                isinstance(line, JobLine)
+                and line.state in LISTED
+                and restore_file.priority_of(line)
+            ):
+                self._by_priority.add(queue_of(line))
+
+    def _read_events(self) -> None:
+        for number, (name, exported) in enumerate(self._chosen.items()):
+            outcome = self._outcomes[name]
+            with queues.selected(link := self._masters.link_of(outcome.queue), outcome.queue.db):
+                found = Events(link, outcome.queue, exported, self._database, number)
+            self._events[name] = found
+            outcome.was_deleted = found.was_deleted
+            outcome.has_all_events = found.evidence.is_complete
+
+    def _compare_schedulers(self) -> None:
+        """Keep the schedulers that an accident took, and the next jobs that they need."""
+        for (name, scheduler), line in [*self._schedulers.items()]:
+            outcome, member, due = self._outcomes[name], to_bytes(scheduler), int(float(line.next))
+            with queues.selected(link := self._masters.link_of(outcome.queue), outcome.queue.db):
+                (score,) = ask(link, [("ZSCORE", outcome.queue.key("repeat"), member)])
+            if isinstance(score, bytes):
+                is_needed = float(score) == due
+            elif self._newer.has(line):
+                is_needed = False
+            else:
+                is_needed = self._options.policy.removed or not outcome.has_all_events
+                outcome.removed_schedulers += [] if is_needed else [scheduler]
+            if isinstance(score, bytes) or not is_needed:
+                del self._schedulers[name, scheduler]
+            for job in layout.next_job_ids(member, due):
+                self._next_jobs[name, to_text(job)] = is_needed
+
+    def _kept(self, offset: int, line: QueuePart) -> QueuePart | None:
+        name = queue_of(line)
+        if isinstance(line, JobLine):
+            return self._job(name, offset, line)
+        if isinstance(line, SchedulerLine):
+            return self._schedulers.get((name, line.id))
+        if isinstance(line, QueueLine):  # it follows the queue's jobs
+            outcome, has_priorities = self._outcomes[name], name in self._by_priority
+            outcome.major = line.major
+            pauses.plan(self._masters, outcome, self._options, has_priorities=has_priorities)
+            return replace(line, major=outcome.pause_as or line.major)
+        return line
+
+    def _job(self, name: Queue, offset: int, job: JobLine) -> JobLine | None:
+        query = "SELECT verdict FROM verdicts WHERE at = ?"
+        (verdict,) = self._database.execute(query, (offset,)).fetchone() or ("back",)
+        is_in_newer = self._newer.has(job)
+        if is_in_newer and not self._part.following:
+            return None
+        known, job = self._knowledge(name, job, verdict)
+        is_later = is_in_newer or (self._part.is_drain and job.state in FINISHED)
+        if is_later and not known.explained:
+            known = rules.Knowledge("later")
+        fate = rules.fate_of(known, self._options.policy)
+        self._outcomes[name].count(job.id, fate)
+        if fate in rules.RESTORED:
+            self._outcomes[name].has_repeats |= verdict == "before"
+            job = rules.returning(job, fate, self._events[name].evidence.now_ms)
+        if job.state in LISTED and fate in (*rules.RESTORED, "present"):
+            # The job that was ahead of it may be left out.
+            job, self._ahead[name] = replace(job, place=self._ahead.get(name, "")), job.id
+        return job if fate in rules.RESTORED else None
+
+    def _knowledge(
+        self, name: Queue, job: JobLine, verdict: str
+    ) -> tuple[rules.Knowledge, JobLine]:
+        """Return what the server shows of a job, and the job as it last was."""
+        found = self._events[name]
+        last, is_needed = found.last(job.id), self._next_jobs.get((name, job.id))
+        if verdict == "present":
+            return rules.Knowledge("present"), job
+        if is_needed is False:
+            return rules.Knowledge("removed" if last.kind == "removed" else "ran"), job
+        # The queue's own retention leaves no hash behind.
+        seen = (
+            replace(found.evidence, was_cleaned=True) if verdict == "unplaced" else found.evidence
+        )
+        job = rules.with_results(job, dict(self._results(name, job)))
+        known, as_seen = events.interpret(job, last, seen)
+        if is_needed:
+            known, as_seen = replace(known, drives_scheduler=True, is_added_again=False), job
+        if verdict == "duplicate":
+            known = replace(known, is_added_again=True)
+        if verdict == "before":
+            known = self._after_restore(found, job, known)
+        return known, as_seen
+
+    def _after_restore(
+        self, found: Events, job: JobLine, known: rules.Knowledge
+    ) -> rules.Knowledge:
+        """Return what is known about a job that was restored before, and is gone again."""
+        if found.last(Conflict.of(job).new_id).kind in FINISHED:
+            return rules.Knowledge("ran")
+        # Under a reused id the events are another job's, and this one may be there as `new_id`.
+        if found.covers_restores and not found.last(job.id).is_reused:
+            return known
+        if self._options.again:
+            return replace(known, may_have_run=True)
+        return rules.Knowledge(known.explained or "restored_before")
+
+    def _results(self, name: Queue, parent: JobLine) -> Iterator[tuple[str, str]]:
+        """Yield the awaited children that have completed since, with their return values."""
+        for queue, found in self._events.items() if parent.dependencies else ():
+            base = queue.key("")
+            for child in parent.dependencies if queue.db == name.db else ():
+                last = found.last(child.removeprefix(base)) if child.startswith(base) else None
+                if last and last.kind == "completed":
+                    yield child, last.detail
+
+    def _lines(self, source: Path) -> Iterator[tuple[int, QueuePart]]:
+        return (pair for pair in restore_file.lines(source) if queue_of(pair[1]) in self._chosen)

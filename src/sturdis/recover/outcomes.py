@@ -1,0 +1,107 @@
+"""What every source takes and returns: the user's choices, and the fates of each queue's jobs."""
+
+from collections import Counter
+from collections.abc import Sequence
+
+from msgspec import Struct, field
+
+from sturdis.archive.deletions import Event
+from sturdis.bullmq.queues import Queue
+from sturdis.jobs.rules import Fate, Policy
+from sturdis.restore.plan import Gap
+
+NAMED: tuple[Fate, ...] = ("interrupted", "removed", "restored_before", "reused", "vanished")
+"""The fates that the user can overrule; the ids of their jobs are kept."""
+
+
+class Scope(Struct, frozen=True):
+    """The queues to recover."""
+
+    queues: Sequence[Queue] = ()
+    """Empty: all. A `db` of None means every database that has a queue of that name."""
+    db: int | None = None
+    """The only database whose queues count."""
+
+    def covers(self, db: int | None, base: bytes) -> bool:
+        """Return whether a deletion can have hit one of them; None and no base mean any."""
+        if None not in (db, self.db) and db != self.db:
+            return False
+        return not self.queues or any(
+            base in (b"", queue.base_bytes) and (None in (db, queue.db) or db == queue.db)
+            for queue in self.queues
+        )
+
+
+class Options(Struct, frozen=True):
+    """The user's choices."""
+
+    policy: Policy = Policy()
+    pause: bool | None = None
+    """None: only queues with jobs that may have run."""
+    release: int = 0
+    """Of BullMQ; 0: as the queue says, or the source."""
+    again: bool = False
+    """Also restore jobs that were restored before, where the events cannot tell if they ran."""
+
+
+class Outcome(Struct):
+    """What becomes of the jobs of one queue."""
+
+    queue: Queue
+    """On the live server."""
+    pause_as: int = 0
+    """The release of BullMQ in whose way it is to be paused; 0: it is not to be paused."""
+    jobs: Counter[str] = field(default_factory=Counter)
+    """By `rules.Fate`."""
+    has_repeats: bool = False
+    """Whether jobs return that were restored before."""
+    examples: dict[str, list[str]] = field(default_factory=dict)
+    """The ids of the jobs, for each fate of `NAMED`."""
+    removed_schedulers: list[str] = field(default_factory=list)
+    was_deleted: bool = False
+    """Whether its events were deleted after the export."""
+    has_all_events: bool = False
+    """Whether its events reach back to the export."""
+    major: int = 0
+    """The release of its BullMQ according to the source; 0: not known."""
+
+    def count(self, job: str, fate: Fate) -> None:
+        """Record the fate of a job."""
+        self.jobs[fate] += 1
+        if fate in NAMED:
+            self.examples.setdefault(fate, []).append(job)
+
+
+class OtherAccident(Struct, frozen=True):
+    """An accident that is not undone."""
+
+    time_ms: int
+    what: str
+    point: str
+    """The `--to` that undoes it."""
+
+    @classmethod
+    def of(cls, event: Event) -> "OtherAccident":
+        """Return an accident of the stream."""
+        return cls(event.time_ms, str(event), event.position)
+
+
+class Found(Struct, frozen=True, kw_only=True):
+    """Describes the file that a source has written."""
+
+    outcomes: Sequence[Outcome] = ()
+    others: Sequence[OtherAccident] = ()
+    since_ms: int | None = None
+    """The time that the user has named."""
+    start_ms: int
+    end_ms: int
+    """The interval that the store covers; what happened later is unknown."""
+    events: Sequence[Event] = ()
+    """From the stream: the accidents that are undone, and the removals."""
+    gaps: Sequence[Gap] = ()
+    """From the stream: the intervals after the point in which nothing was archived."""
+    is_of_exports: bool = False
+    exports: Sequence[int] = ()
+    """From exports: the times of those that the jobs are taken from, the newest first."""
+    unseen: Sequence[Queue] = ()
+    """From exports: queues that are left out, although a deletion might not show in them."""

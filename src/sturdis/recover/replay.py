@@ -1,0 +1,230 @@
+"""Feeds the archived stream to the history of each queue, starting from a scratch server."""
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
+from functools import partial
+from pathlib import Path
+from typing import BinaryIO
+
+from msgspec.structs import replace
+
+from sturdis.archive.deletions import Deletion, Detector, Event
+from sturdis.archive.layout import Segment
+from sturdis.archive.stream_commands import Unit, units
+from sturdis.bullmq.queues import Queue, at_base
+from sturdis.errors import UsageError
+from sturdis.exports import live, retention
+from sturdis.exports.records import Progress, event_order
+from sturdis.jobs import discovery, export_format, releases, restore_file
+from sturdis.jobs.export_format import QueuePart
+from sturdis.queues import export_run
+from sturdis.recover.history import History
+from sturdis.recover.outcomes import Scope
+from sturdis.redis import queues
+from sturdis.redis.client import Link, ask
+from sturdis.redis.masters import Masters
+from sturdis.restore.live import staging_databases
+from sturdis.restore.plan import AtOffset
+
+Scratch = Callable[[AtOffset], AbstractContextManager[Link]]
+"""Runs a server with exactly the data of a position. It is only read."""
+
+_REPLACING = (b"RESTORE", b"SWAPDB")
+"""Commands whose effect on a queue cannot be read from the stream."""
+
+_FILE_UNIT = 1 << 48
+"""A reference to an exported line is the number of its file times this, plus its offset."""
+
+
+class Replay:
+    """The histories of some queues. A queue's `db` is None in database 0.
+
+    Args:
+        scope: The queues. All are those that a scratch server has, and those of accidents.
+        scratch: Runs the scratch server.
+        folder: Takes temporary files.
+        undo_removals: As for `History`.
+    """
+
+    def __init__(
+        self, scope: Scope, scratch: Scratch, folder: Path, *, undo_removals: bool
+    ) -> None:
+        self._scope, self._scratch = scope, scratch
+        self._folder, self._undo_removals = folder, undo_removals
+        self._bases = {queue.base_bytes for queue in scope.queues}
+        self._detector = Detector(self._bases)
+        self._exports = 0
+        self._reading: BinaryIO | None = None
+        self.histories: dict[Queue, History] = {}
+
+    def follow(self, found: Iterable[Segment], start: int, undone: Sequence[Event]) -> None:
+        """Apply one chain from an offset on. Only the deletions of `undone` lose jobs."""
+        self._add_bases(event.base for event in undone if event.base)
+        last = max((event.end for event in undone), default=0)
+        accidents = [event for event in undone if event.kind != "remove"]
+        flushes = {event.offset for event in accidents if not event.base}
+        needs_export = True
+        for unit in (unit for segment in found for unit in units(segment) if unit.offset >= start):
+            writes = self._detector.by_queue(unit)
+            deletions = {(one.db, one.base): one for one in self._detector.deletions(unit)}
+            if any(name in _REPLACING for _db, name, _words in unit.writes):
+                known = {queue.db or 0 for queue in self.histories}  # not a staging database
+                needs_export |= any(db in known for db, _base in writes)
+                needs_export |= any(name == b"SWAPDB" for _db, name, _words in unit.writes)
+                continue
+            # A flush may hit queues that nothing has named so far.
+            finds_more = not self._scope.queues and unit.offset in flushes
+            if finds_more or (needs_export and (writes or deletions)):
+                self._begin(AtOffset(unit.offset, unit.history), finds_more=finds_more)
+                needs_export = False
+            for (db, base), own in writes.items():
+                if history := self._history(db, base):
+                    history.keeps_content = unit.offset <= last
+                    if deletion := deletions.get((db, base)):
+                        is_undone = _is_part(deletion, unit, accidents)
+                        history.delete(deletion.kind, own, unit.time_ms, is_undone=is_undone)
+                    else:
+                        history.write(own)
+            for flush in (one for one in deletions.values() if not one.base):
+                for queue, history in self.histories.items():
+                    if flush.db in (None, queue.db or 0):
+                        is_undone = unit.offset in flushes
+                        history.delete(flush.kind, (), unit.time_ms, is_undone=is_undone)
+
+    def cross(self, end: AtOffset, start: AtOffset | Link, time_ms: int) -> bool:
+        """Compare the end of a chain with what follows, and return whether anything was lost.
+
+        `start` is that of the next chain, or the live server if the archive has not seen it since.
+        Only one scratch server runs at a time, since each takes as much memory as the live one.
+        """
+        with self._scratch(end) as link:
+            before = {}
+            for queue in self._queues(link, finds_more=not self._scope.queues):
+                with queues.selected(link, queue.db):
+                    before[queue] = live.progress(link, queue)
+        if not before:
+            return False
+        with self._scratch(start) if isinstance(start, AtOffset) else nullcontext(start) as link:
+            went_back = {queue: _went_back(link, queue, one) for queue, one in before.items()}
+            doubtful = [queue for queue in before if went_back[queue] is not False]
+            there = set(self._queues(link, finds_more=False))
+            after = {queue: self._export(link, queue) for queue in doubtful if queue in there}
+        if not doubtful:
+            return False
+        has_lost = False
+        with self._scratch(end) as link:
+            for queue in doubtful:
+                history = self._load(link, queue)
+                lines = partial(self._lines, after.get(queue))
+                has_lost |= history.resume(lines, time_ms, went_back=bool(went_back[queue]))
+        return has_lost
+
+    def load(self, reference: int) -> QueuePart:
+        """Return an exported line."""
+        number, offset = divmod(reference, _FILE_UNIT)
+        if self._reading is None or self._reading.name != str(self._path(number)):
+            self.close()  # one at a time: there may be thousands of queues
+            self._reading = self._path(number).open("rb")
+        self._reading.seek(offset)
+        line = export_format.decode(self._reading.readline(), self._reading.name)
+        assert isinstance(line, QueuePart)  # noqa: S101  `restore_file.lines` has yielded it
+        return line
+
+    def close(self) -> None:
+        """Close the file that `load` has opened."""
+        if self._reading:
+            self._reading.close()
+
+    def _add_bases(self, bases: Iterable[bytes]) -> None:
+        self._bases.update(bases)
+        self._detector = Detector(self._bases)
+
+    def _history(self, db: int, base: bytes) -> History | None:
+        queue = at_base(base, db or None, any_bytes=True)
+        if queue is None or base not in self._bases or not self._scope.covers(db, queue.base_bytes):
+            return None
+        if queue not in self.histories:
+            self.histories[queue] = History(undo_removals=self._undo_removals)
+        return self.histories[queue]
+
+    def _queues(self, link: Link, *, finds_more: bool) -> list[Queue]:
+        """Return the followed queues that a server has."""
+        if finds_more:
+            self._add_bases(queue.base_bytes for queue in every_queue(link))
+        found: list[Queue] = []
+        for db in _databases(link):
+            names = filter(
+                None, (at_base(base, db or None, any_bytes=True) for base in sorted(self._bases))
+            )
+            with queues.selected(link, db):
+                some = [queue for queue in names if self._scope.covers(db, queue.base_bytes)]
+                found += (one.queue for one in queues.look(link, some))
+        return found
+
+    def _begin(self, position: AtOffset, *, finds_more: bool) -> None:
+        """Start every history anew from the data at a position."""
+        with self._scratch(position) as link:
+            there = self._queues(link, finds_more=finds_more)
+            for queue in self.histories.keys() - there:
+                self.histories[queue].begin(())
+            for queue in there:
+                self._load(link, queue)
+
+    def _load(self, link: Link, queue: Queue) -> History:
+        history = self.histories.setdefault(queue, History(undo_removals=self._undo_removals))
+        history.begin(self._lines(self._export(link, queue)))
+        # The restore says so if it needs a release that cannot be told.
+        with queues.selected(link, queue.db), suppress(UsageError):
+            history.major = releases.release_of(link, queue) or history.major
+        return history
+
+    def _export(self, link: Link, queue: Queue) -> int:
+        """Export a queue, and return the number of the file."""
+        self._exports += 1
+        export_run.export(link, self._path(self._exports), [replace(queue, db=queue.db or 0)])
+        return self._exports
+
+    def _lines(self, number: int | None) -> Iterator[tuple[int, QueuePart]]:
+        if number is not None:
+            for offset, line in restore_file.lines(self._path(number)):
+                yield number * _FILE_UNIT + offset, line
+
+    def _path(self, number: int) -> Path:
+        return self._folder / f"{number}.jsonl"
+
+
+def every_queue(link: Link) -> list[Queue]:
+    """Return the queues of a scratch server."""
+    with Masters(link, one_node=True) as masters:
+        found, _coverage = discovery.find(masters)
+    return [one.queue for one in found]
+
+
+def _databases(link: Link) -> list[int]:
+    """Return the databases with keys, without those that `restore --replace` has staged."""
+    staging = staging_databases(link)
+    found = (link.db if db is None else db for db in queues.databases(link))
+    return [db for db in found if db not in staging]
+
+
+def _is_part(deletion: Deletion, unit: Unit, accidents: Sequence[Event]) -> bool:
+    """Return whether a deletion belongs to one of the accidents; a removal needs none."""
+    return deletion.kind == "remove" or any(
+        (one.db, one.base) == (deletion.db, deletion.base) and one.offset <= unit.offset <= one.end
+        for one in accidents
+    )
+
+
+def _went_back(link: Link, queue: Queue, before: Progress) -> bool | None:
+    """Return whether a queue is in an earlier state than it was before; None: unknown.
+
+    BullMQ keeps the last events of a queue. If the last one is still there, the queue went on from
+    there, and its jobs were finished or removed meanwhile.
+    """
+    last = before.last_event
+    with queues.selected(link, queue.db or 0):
+        if last and all(ask(link, [("XRANGE", queue.key("events"), last, last)])):
+            return False
+        now = live.progress(link, queue)
+    is_passed_over = last and event_order(now.first_event) <= event_order(last)
+    return True if is_passed_over or retention.was_deleted(before, now) else None

@@ -1,0 +1,114 @@
+"""`restore --queue` and `--all-queues`: has the store's source write what was lost into a file."""
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis.archive import segments
+from sturdis.archive.deletions import Event
+from sturdis.archive.store import Store, open_store
+from sturdis.bullmq.queues import Queue, named
+from sturdis.exports.detect import store_of_exports
+from sturdis.recover import accidents, choice, exports, names, pauses, stream
+from sturdis.recover.outcomes import Found, Options, OtherAccident, Scope
+from sturdis.redis.client import Link
+from sturdis.redis.masters import Masters
+from sturdis.restore import points
+from sturdis.restore.fetching import Tell
+from sturdis.restore.plan import AtOffset, AtTime, BeforeAccident, BeforeFlush, Latest, Wanted
+
+
+class Request(Struct, frozen=True):
+    """What is to be recovered."""
+
+    store: str
+    queues: Sequence[Queue]
+    """As `look_up` returns them; empty: all."""
+    wanted: Wanted
+    """A time or position undoes every accident after it; the other forms name one accident."""
+    options: Options = Options()
+    only: bool = False
+    """Whether only the first accident after a time or position is undone."""
+    server: str | None = None
+    """The program for the scratch server; None: an installed one that reads the snapshot."""
+    is_current: bool = True
+    """Whether an archive of the stream has all that the live server has written."""
+
+
+def look_up(store: str, typed: Sequence[str], server: str | None, tell: Tell) -> list[Queue]:
+    """Return the store's queues of these names; errors as for `names.look_up` and `find`."""
+    expected = [*map(named, typed)]
+    if not expected:
+        return []
+    if of_exports := store_of_exports(store):
+        return names.look_up(typed, choice.stored_queues(of_exports))
+    return names.look_up(typed, stream.stored_queues(store, expected, server, tell))
+
+
+def find(request: Request, link: Link | None, path: Path, tell: Tell) -> Found:
+    """Write what may return into a new export file. The live server is only read.
+
+    Args:
+        request: What to recover.
+        link: The connection to the live server. The stream can do without.
+        path: The file.
+        tell: Called with the progress.
+
+    Raises:
+        AmbiguousError: Several accidents of the stream fit.
+        SturdisError: As for `restore.run.restore` and `exports.find`.
+    """
+    if (store := store_of_exports(request.store)) is None:
+        return _from_stream(request, link, path, tell)
+    if link is None:
+        raise ValueError("exports are compared with a live server")
+    return _from_exports(request, store, link, path)
+
+
+def _from_exports(request: Request, store: Store, link: Link, path: Path) -> Found:
+    chooser = choice.Chooser(store, link, request.queues, request.options)
+    chosen = chooser.choose(request.wanted, only=request.only)
+    return Found(
+        outcomes=exports.find(store, chosen.parts, link, path, request.options),
+        others=chosen.others,
+        start_ms=chooser.listing.times[0],
+        end_ms=chooser.listing.times[-1],
+        exports=[part.record.time_ms for part in chosen.parts],
+        unseen=chosen.unseen,
+        is_of_exports=True,
+    )
+
+
+def _from_stream(request: Request, link: Link | None, path: Path, tell: Tell) -> Found:
+    db = link.db if link and link.is_of_db else None
+    queues = [one if db is None else Queue(one.prefix, one.name, db) for one in request.queues]
+    store, unseen = open_store(request.store), None if request.is_current else link
+    whole = [chain for chain in segments.chains(store) if chain.snapshots]
+
+    def undo(since: AtTime | AtOffset, *, only: bool) -> Found:
+        path.unlink(missing_ok=True)
+        policy, server = request.options.policy, request.server
+        asked = stream.UndoRequest(request.store, since, queues, policy, server, only, db)
+        return stream.find(asked, path, tell, unseen)
+
+    found, earlier, wanted = None, list[Event](), request.wanted
+    if not isinstance(wanted, Latest | BeforeFlush | BeforeAccident):
+        since = points.resolve(store, whole, wanted).point
+        assert isinstance(since, AtTime | AtOffset)  # noqa: S101  nothing else can be typed
+        found = undo(since, only=request.only)
+    else:
+        if unseen and whole and not isinstance(wanted, BeforeAccident):
+            # The archiver may have gone down with the server, and missed the accident.
+            end = accidents.Restart.after(store, whole[-1])
+            found = undo(AtOffset(end.offset, end.history), only=True)
+        if not (found and found.events):
+            chooser = accidents.Chooser(request.store, Scope(queues, db), request.server, tell)
+            accident, earlier = chooser.choose(wanted)
+            found = undo(AtOffset(accident.offset, accident.history), only=True)
+    if link and request.options.pause:
+        with Masters(link) as masters:
+            for outcome in found.outcomes:
+                pauses.plan(masters, outcome, request.options)
+    return replace(found, others=[*map(OtherAccident.of, earlier), *found.others])

@@ -1,0 +1,266 @@
+"""The stream as a source: writes what accidents and restarts took from queues into an export.
+
+It needs the archive and a scratch server, but not the live one: docs/backup.md#undo-an-accident.
+"""
+
+import hashlib
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis.archive import layout, log, segments
+from sturdis.archive.deletions import ACCIDENTS, Event
+from sturdis.archive.layout import Chain, Segment
+from sturdis.archive.store import Store, open_store
+from sturdis.bullmq.queues import Queue, at_base
+from sturdis.jobs.export_file import OTHER_TMPDIR, ExportFile
+from sturdis.jobs.export_format import JobLine, QueuePart, Source, to_text
+from sturdis.jobs.restore.conflicts import Conflict, Renames
+from sturdis.jobs.rules import Policy
+from sturdis.local import clock
+from sturdis.recover.accidents import Restart, is_one_accident
+from sturdis.recover.lost_jobs import LostJobs
+from sturdis.recover.outcomes import Found, OtherAccident, Scope
+from sturdis.recover.replay import Replay, Scratch, every_queue
+from sturdis.redis.client import Link
+from sturdis.restore import plan, points, run
+from sturdis.restore.fetching import Tell
+from sturdis.restore.plan import AtOffset, AtTime
+
+_QUEUE_KEY = re.compile(rb":(?:id|meta|wait)\r\n")
+
+
+@dataclass(frozen=True)
+class UndoRequest:
+    """The queues to recover, and the point after which deletions are undone."""
+
+    store: str
+    since: AtTime | AtOffset
+    queues: Sequence[Queue]
+    """Empty: all. A `db` of None means every database that has a queue of that name."""
+    policy: Policy = field(default_factory=Policy)
+    server: str | None = None
+    """The program for the scratch server; None: an installed one that reads the snapshot."""
+    only: bool = False
+    """Whether only the first accident after the point is undone."""
+    db: int | None = None
+    """The only database whose queues count."""
+
+
+class _Span(Struct, frozen=True):
+    """The part of a chain from an offset and after a time."""
+
+    chain: Chain
+    offset: int = 0
+    time_ms: int = 0
+
+    def read(self, store: Store, tell: Tell, doing: str) -> Iterator[Segment]:
+        """Yield its segments, each checked against the one before."""
+        stored = self.chain.segments
+        passed = sum(
+            one.place.offset <= self.offset or one.place.time_ms <= self.time_ms for one in stored
+        )
+        objects = stored[max(0, passed - 1) :]
+        found = segments.read_segments(store, self.chain, objects)
+        previous = None
+        for one in points.with_progress(found, sum(each.count for each in objects), tell, doing):
+            if previous:
+                link = layout.Link(previous.head.end, previous.sha256)
+                layout.require_successor(self.chain.name, one.head, previous.head.number + 1, link)
+            if one.head.end > self.offset and one.head.time_ms > self.time_ms:
+                yield one
+            previous = one
+
+
+class Search:
+    """Follows the queues from a point to the end of the archive.
+
+    Every method raises `SturdisError` as `run.restore` does.
+
+    Args:
+        request: The queues and the point.
+        folder: Takes temporary files.
+        tell: Called with the progress.
+        scratch: Runs the scratch server; None: it runs on this machine.
+    """
+
+    def __init__(
+        self, request: UndoRequest, folder: Path, tell: Tell, scratch: Scratch | None = None
+    ) -> None:
+        self._request, self._tell, self._store = request, tell, open_store(request.store)
+        self._chains = segments.chains(self._store)
+        self._spans = _spans(self._store, self._chains, request.since)
+        scratch = scratch or local_scratch(request.store, request.server, tell)
+        self._scope = Scope(request.queues, request.db)
+        self.replay = Replay(self._scope, scratch, folder, undo_removals=request.policy.removed)
+        self.gaps = points.gaps_between(self._store, [span.chain for span in self._spans])
+        self._undone: list[Event] = []
+        self._left: list[Event] = []
+
+    def follow(self, live: Link | None = None, *, restarts_only: bool = False) -> list[LostJobs]:
+        """Return the losses of each queue.
+
+        Args:
+            live: The server, if the archive has not followed it until now.
+            restarts_only: Whether the accidents in the stream are left as they are.
+        """
+        for before, span in zip([None, *self._spans], self._spans, strict=False):
+            if before:
+                self._cross(before.chain, _start_of(self._store, span.chain))
+            events = [] if restarts_only else self._choose(self._events(span))
+            if any(one.losses or one.lost_schedulers for one in self.replay.histories.values()):
+                followed = span  # from its start: lost jobs may have come back
+            elif events:
+                followed = _Span(span.chain, min(event.offset for event in events))
+            else:
+                continue
+            read = followed.read(self._store, self._tell, "following the jobs")
+            self.replay.follow(read, followed.offset, events)
+        if live and self._cross(self._spans[-1].chain, live):
+            self.gaps.append(plan.Gap(self._undone[-1].time_ms, clock.now_ms(), None))
+        return [LostJobs(*pair, self._request.policy) for pair in self.replay.histories.items()]
+
+    def write(self, lost: Sequence[LostJobs], path: Path, advice: str = OTHER_TMPDIR) -> None:
+        """Write the jobs that return into a new file; raise `output.file` with `advice`."""
+        earlier = (
+            Conflict(queue, to_text(loss.job.id), to_text(loss.new_id), loss.job.state)
+            for queue, history in self.replay.histories.items()
+            for loss in history.losses
+            if loss.new_id and loss.fate == "back"
+        )
+        renames, name = Renames({one.key: one for one in earlier}), _file_name(self._undone)
+        with closing(self.replay), ExportFile(path, Source(), name, advice) as file:
+            for one in (one for one in lost if not one.is_empty):
+                file.write(_relinked(line, renames) for line in one.lines(self.replay.load, name))
+            file.finish()
+
+    def found(self, lost: Sequence[LostJobs]) -> Found:
+        """Describe the losses."""
+        since = self._request.since
+        return Found(
+            outcomes=[
+                one.outcome
+                for one in lost
+                if not one.is_empty or one.outcome.jobs or one.outcome.removed_schedulers
+            ],
+            others=[*map(OtherAccident.of, self._left)],
+            since_ms=since.time_ms if isinstance(since, AtTime) else None,
+            start_ms=min(chain.snapshots[0].time_ms for chain in self._chains if chain.snapshots),
+            end_ms=segments.end_place(self._store, self._spans[-1].chain).time_ms,
+            events=self._undone,
+            gaps=self.gaps,
+        )
+
+    def _cross(self, before: Chain, start: AtOffset | Link) -> bool:
+        """Return whether the server lost anything in the gap after a chain."""
+        if self._request.only and self._first():
+            return False
+        restart = Restart.after(self._store, before)
+        if not self.replay.cross(AtOffset(restart.offset, restart.history), start, restart.time_ms):
+            return False
+        self._undone.append(restart)
+        return True
+
+    def _events(self, span: _Span) -> Iterator[Event]:
+        read = span.read(self._store, self._tell, "searching the archive")
+        bases = [queue.base_bytes for queue in self._request.queues]
+        found = log.find_events(read, (*ACCIDENTS, "remove"), bases, span.offset)
+        return (event for event in found if self._scope.covers(event.db, event.base))
+
+    def _choose(self, events: Iterator[Event]) -> list[Event]:
+        """Return the events that are undone."""
+        start = len(self._undone)
+        for event in events:
+            first = self._first() if self._request.only and event.kind != "remove" else None
+            is_undone = first is None or is_one_accident(first, event)
+            (self._undone if is_undone else self._left).append(event)
+        return self._undone[start:]
+
+    def _first(self) -> Event | None:
+        return next((event for event in self._undone if event.kind != "remove"), None)
+
+
+def find(request: UndoRequest, path: Path, tell: Tell, live: Link | None = None) -> Found:
+    """Write what was deleted after a point, as it was then, into a new file; as `Search`."""
+    with run.temporary_folder("undo") as folder:
+        search = Search(request, folder, tell)
+        lost = search.follow(live)
+        search.write(lost, path)
+    return search.found(lost)
+
+
+def stored_queues(
+    address: str, expected: Sequence[Queue], server: str | None, tell: Tell
+) -> Iterator[set[Queue]]:
+    """Yield the queues that an archive has had: those of its stream, and of each chain's start.
+
+    The stream comes first, since it needs no scratch server; it suffices if it has all `expected`.
+    """
+    store, scratch = open_store(address), local_scratch(address, server, tell)
+    whole = [chain for chain in segments.chains(store) if chain.snapshots]
+    if not whole:
+        raise plan.no_snapshot()
+    bases: set[bytes] = set()
+
+    def written() -> set[Queue]:
+        return {*filter(None, map(at_base, bases))}
+
+    for chain in reversed(whole):
+        read, total = log.read_intact(store, chain), sum(one.count for one in chain.segments)
+        for segment in points.with_progress(read, total, tell, "looking for the queue"):
+            ends = (match.start() for match in _QUEUE_KEY.finditer(segment.body))
+            bases.update(segment.body[segment.body.rfind(b"\n", 0, end) + 1 : end] for end in ends)
+            if all(queue.base_bytes in bases for queue in expected):
+                yield written()
+    for chain in reversed(whole):
+        with scratch(_start_of(store, chain)) as link:
+            found = {*every_queue(link)}
+        yield written() | found
+
+
+def local_scratch(store: str, server: str | None, tell: Tell) -> Scratch:
+    """Return a function that runs a scratch server on this machine."""
+
+    @contextmanager
+    def scratch(position: AtOffset) -> Iterator[Link]:
+        restoring = run.Restoring(run.RestoreRequest(store, position, server), tell)
+        with run.as_it_was(restoring) as (_fetched, started):
+            yield started.link
+
+    return scratch
+
+
+def _start_of(store: Store, chain: Chain) -> AtOffset:
+    first = chain.snapshots[0]
+    return AtOffset(first.offset, segments.read_record(store, chain, first).history)
+
+
+def _spans(store: Store, chains: Sequence[Chain], since: AtTime | AtOffset) -> list[_Span]:
+    whole = [chain for chain in chains if chain.snapshots]
+    if isinstance(since, AtOffset):
+        first = _Span(points.choose(store, chains, since).chain, offset=since.offset)
+    elif whole:
+        begun = [chain for chain in whole if chain.snapshots[0].time_ms <= since.time_ms]
+        first = _Span(begun[-1] if begun else whole[0], time_ms=since.time_ms)
+    else:
+        raise plan.no_snapshot()
+    return [first, *(_Span(chain) for chain in whole if chain.name > first.chain.name)]
+
+
+def _file_name(events: Sequence[Event]) -> str:
+    """Return a name that every run for the same accident shares, so the server knows its jobs."""
+    last = ([event for event in events if event.kind != "remove"] or events)[-1:]
+    position = "".join(layout.position(event.history, event.end) for event in last)
+    return hashlib.sha256(position.encode()).hexdigest()[:12]
+
+
+def _relinked(line: QueuePart, renames: Renames) -> QueuePart:
+    """Return a line with the new ids of parents and children that an earlier run has renamed."""
+    if isinstance(line, JobLine) and renames.conflicts:
+        return replace(renames.apply(line), id=line.id, place=line.place)
+    return line
