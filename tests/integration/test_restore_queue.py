@@ -162,6 +162,18 @@ def test_keys_that_were_deleted_by_hand_return(site, keys):
     assert site.content() == before
 
 
+def test_jobs_that_a_restore_has_merged_into_the_list_are_followed(site):
+    site.app("for (let n = 0; n < 70; n++) await add('mails')")
+    since = site.now()
+    site.app("await queue('mails').drain(); await add('mails')")
+    assert site.restore()["jobs"] == 70
+    assert site.restore("--dry-run")["back_already"] == 70
+    before = site.content()
+    site.app("await queue('mails').drain()")
+    assert site.restore("--to", since)["jobs"] == 71
+    assert site.content() == before
+
+
 def test_removed_jobs_are_listed_and_return_only_on_request(site):
     since = site.now()
     site.app("await (await add('mails')).remove(); await schedule('mails', 3600000)")

@@ -5,6 +5,7 @@ puts a job into a state names it, so its last such command says where it was whe
 """
 
 import math
+from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Literal
 
@@ -39,6 +40,8 @@ Words = Sequence[bytes]
 _STATES = {b"wait": "waiting", b"paused": "waiting", b"active": "active"} | {
     name.encode(): name for name in SCORED
 }
+_MERGE = b"sturdis:merge:"
+"""Prefix of the copy in which a restore merges jobs with the wait list."""
 _BULL = 2
 """The `major` of Bull in an export."""
 _HASH_WRITES = (b"HSET", b"HMSET")
@@ -113,6 +116,8 @@ class History:
         self._keys: list[int] = []
         self.lost_keys: list[int] = []
         """References to the exported metrics and expiring deduplication keys."""
+        self._merges: dict[bytes, deque[bytes]] = {}
+        """The ids in each `_MERGE` list, from its head to its tail."""
         self.has_paused_list = False
         self._counter = self.last_id = self.major = 0
         self._first = self._last = 0
@@ -298,8 +303,21 @@ class History:
                 self._schedule(member, score)
         elif suffix in (b"meta", b"meta-paused"):
             self._write_settings(name, words)
+        elif suffix.startswith(_MERGE):
+            self._write_merge(name, words)
         elif suffix not in RESERVED:
             self._write_job(name, words)
+
+    def _write_merge(self, name: bytes, words: Words) -> None:
+        copy = self._merges.setdefault(words[1], deque())
+        if name == b"RPUSH":
+            copy.extend(words[2:])
+        elif name == b"LPUSH":
+            copy.extendleft(words[2:])
+        elif name == b"RENAME":
+            for job in filter(None, map(self.jobs.get, reversed(self._merges.pop(words[1])))):
+                if job.state in ("", "waiting"):  # else a worker took it while it was copied
+                    self._place(job, "waiting")
 
     def _write_settings(self, name: bytes, words: Words) -> None:
         if words[1] == b"meta-paused":
