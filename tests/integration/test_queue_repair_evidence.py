@@ -155,3 +155,16 @@ def test_the_advised_repair_of_a_queue_called_yes_asks_and_covers_no_other(link)
     assert "usage.not_agreed" in sturdis(*words).stderr
     assert sturdis(*words, "--yes", "--no-export").returncode == 0
     assert link.call("KEYS", "*:logs") == (b"bull:other:7:logs",)
+
+
+def test_advice_on_a_job_names_its_database(link):
+    job = f"repeat:removed:{now_ms() + HOUR_MS}"
+    add(link, job, "waiting-children")  # a namesake, which must stay
+    link.call("SELECT", 3)
+    add(link, job, "delayed", rjk="removed")
+    link.call("SELECT", 0)
+    problems = json.loads(queues(link, "check", "--json").stdout)["problems"]
+    (stray,) = (problem for problem in problems if problem["kind"] == "scheduler.stray_job")
+    _program, *words = shlex.split(stray["cures"][0]["command"])
+    assert sturdis(*words, "--yes", "--no-export").returncode == 0
+    assert link.call("EXISTS", f"bull:q:{job}") == 1

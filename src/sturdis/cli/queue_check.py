@@ -102,7 +102,8 @@ def problem_lines(
         if more := len(problems) - len(shown):
             yield f"      the same in {more:,} more queues; --json lists all"
         yield from _wrapped(problems[0].effect)
-        yield from (f"      {cure_line(cure, commands)}" for cure in problems[0].cure)
+        db = problems[0].queue.db
+        yield from (f"      {cure_line(cure, commands, db)}" for cure in problems[0].cure)
         yield ""
 
 
@@ -111,13 +112,17 @@ def headline(problem: "Problem") -> str:
     return problem.summary + (f" ({human_bytes(problem.size)})" if problem.size else "")
 
 
-def cure_line(cure: "Cure", commands: "Commands") -> str:
-    """Return a cure as a command with its note, or as the note alone."""
-    return f"{_command(cure, commands)}    {cure.note}" if cure.words else cure.note
+def cure_line(cure: "Cure", commands: "Commands", db: int | None = None) -> str:
+    """Return a cure for a queue in a database as a command with its note, or as the note alone."""
+    return f"{_command(cure, commands, db)}    {cure.note}" if cure.words else cure.note
 
 
-def _command(cure: "Cure", commands: "Commands") -> str:
-    return commands.sturdis(" ".join(cure.words[:2]), *cure.words[2:])
+def _command(cure: "Cure", commands: "Commands", db: int | None) -> str:
+    from sturdis.doctor.advice import in_database
+
+    # These two search all databases. Another task would act on a namesake in the target's.
+    place = None if cure.words[1] in ("check", "repair") else db
+    return in_database(commands, place, " ".join(cure.words[:2]), *cure.words[2:])
 
 
 def _examples(problem: "Problem") -> str:
@@ -173,7 +178,10 @@ def problem_values(problem: "Problem", commands: "Commands") -> dict[str, object
         "evidence": problem.evidence,
         "effect": problem.effect,
         "cures": [
-            {"command": _command(cure, commands) if cure.words else None, "note": cure.note}
+            {
+                "command": _command(cure, commands, problem.queue.db) if cure.words else None,
+                "note": cure.note,
+            }
             for cure in problem.cure
         ],
     }
