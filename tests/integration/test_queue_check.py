@@ -138,8 +138,10 @@ def test_damage_is_found_fixed_and_undone_and_then_each_job_runs_once(link, pack
 @pytest.mark.parametrize("package", ["bullmq-5", "bullmq-4", "bull"])
 def test_a_repeatable_is_restarted_from_its_last_job(link, package, tmp_path):
     node(link, package, "repeatable")
-    (job,) = link.call("ZRANGE", "bull:mails:delayed", 0, -1)
-    link.call("DEL", "bull:mails:delayed")
+    # It waits if it was due when it was added, as on a busy machine.
+    waiting = [one for one in link.call("LRANGE", "bull:mails:wait", 0, -1) if one[:2] != b"0:"]
+    (job,) = (*link.call("ZRANGE", "bull:mails:delayed", 0, -1), *waiting)
+    link.call("DEL", "bull:mails:delayed", "bull:mails:wait")
     link.call("ZADD", "bull:mails:failed", now_ms(), job)
     link.call("HSET", b"bull:mails:" + job, "finishedOn", now_ms(), "failedReason", "stalled")
     assert fix(link, tmp_path / "file") == {Kind.SCHEDULER_DEAD: 1}
