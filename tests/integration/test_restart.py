@@ -27,7 +27,7 @@ from tests.integration.examining import add
 from tests.integration.running import sturdis
 from tests.integration.servers import LOOPBACK, PATIENCE, start_server, wait_until
 from tests.integration.shells import IMAGES
-from tests.integration.started import PASSWORDS, WITH_PASSWORDS, started
+from tests.integration.started import WITH_PASSWORDS, started
 from tests.integration.test_archive_serving import PASSWORD, Pod, next_of
 
 LOOKALIKE = b"\0\1\r\n" + packed(("EXEC",)) + packed(("MULTI",)) + packed(("SWAPDB", 0, 3))
@@ -35,6 +35,8 @@ LOOKALIKE = b"\0\1\r\n" + packed(("EXEC",)) + packed(("MULTI",)) + packed(("SWAP
 
 CHECKING = matrix.BY_NAME["redis-7.0"]
 """A release that checks the transactions of its file."""
+
+APPLICATION = "on >application ~* &* +@all -swapdb -flushdb"
 
 LIBRARY = "#!lua name=own\nredis.register_function('own', function() return 1 end)"
 
@@ -290,10 +292,9 @@ def waiting(link):
 @pytest.mark.tier(CHECKING.tier)
 @pytest.mark.parametrize("has_address", [True, False], ids=["address", "deployment"])
 def test_doctor_finds_an_undone_restore_and_its_advice_brings_the_jobs_back(has_address, tmp_path):
-    default, folder = f"on >{PASSWORDS['STURDIS_PASSWORD']} ~* &* +@all -swapdb -flushdb", tmp_path
-    with own_server(folder, default) as link:
+    with own_server(tmp_path, APPLICATION) as link:
         restore_as_in_0_1(link, 30)
-    with own_server(folder, default) as link:
+    with own_server(tmp_path, APPLICATION) as link:
         assert waiting(link) == 0
         add_jobs(link, 4)  # with the ids of four restored ones
         target = url(link.address.port)
@@ -304,13 +305,29 @@ def test_doctor_finds_an_undone_restore_and_its_advice_brings_the_jobs_back(has_
         assert (found.what, "30 restored jobs" in found.seen) == (
             "a restart has undone a restore", True,
         )  # fmt: skip
-        type_advice(found.do, folder, STURDIS_TARGET=target)
+        type_advice(found.do, tmp_path, STURDIS_TARGET=target)
         assert waiting(link) == 34
         wait_until(lambda: b"aof_rewrite_in_progress:0" in link.call("INFO"), "the rewrite")
-    with own_server(folder, default) as link:
+    with own_server(tmp_path, APPLICATION) as link:
         assert waiting(link) == 34
         if has_address:  # without ACL LOG, the keys that are left in database 15 still show it
             assert "may have" in diagnosed(link, "restore.undone").what
+
+
+@pytest.mark.tier(CHECKING.tier)
+@pytest.mark.parametrize("shell_name", shells.SHELLS)
+def test_a_pod_that_went_on_without_the_restore_starts_as_it_last_ran(shell_name, tmp_path):
+    def as_in_0_1():
+        return own_server(tmp_path / "data", APPLICATION, "--aof-timestamp-enabled", "yes")
+
+    with as_in_0_1() as link:
+        restore_as_in_0_1(link, 30)
+        link.call("SET", "before", "the restart")
+    with as_in_0_1() as link:
+        add_jobs(link, 4)  # loaded after the swap, they would overwrite four restored jobs
+        expected = everything(link)
+    with running(pod_of(CHECKING.server, shell_name, tmp_path)) as link:
+        assert everything(link) == expected
 
 
 @pytest.mark.tier(CHECKING.tier)
