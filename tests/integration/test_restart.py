@@ -162,6 +162,8 @@ def changes(pod, link):
         ask(link(), [("FUNCTION", "FLUSH"), ("SELECT", 5), ("SET", "newer", 1)])
         said = run("restore", *into, "--to", point, "--replace")
         stored(link())
+        accidents = run("archive", "log", pod.store, "--accidents")
+        assert re.findall(r"FLUSHDB of database (\d+)", accidents) == ["0"], "a restore is none"
     yield "restore --replace"
     with archived(pod):
         run("restore", *into, "--to", re.search(r"undo .* --to (\S+)", said)[1], "--replace")

@@ -11,6 +11,7 @@ from typing import Literal
 
 from msgspec import Struct, field
 
+from sturdis.aof.resp import OWN_FLUSH
 from sturdis.archive import layout
 from sturdis.archive.stream_commands import DELETES, Unit, Write, keys_of
 from sturdis.bullmq.layout import Role, classify
@@ -126,9 +127,9 @@ class Detector:
         for db, name, words in unit.writes:
             if name == b"FLUSHALL":
                 found.append(Deletion("flushall", None))
-            elif name == b"FLUSHDB":
+            elif name == b"FLUSHDB" and OWN_FLUSH not in words:
                 found.append(Deletion("flushdb", db))
-            elif name == b"SWAPDB":  # `restore --replace`, which then flushes the old data
+            elif name in (b"SWAPDB", b"FLUSHDB"):  # `restore --replace`, which drops the old data
                 return []
             elif len(words) > 1:
                 deletes |= name in DELETES or (name == b"ZREM" and words[1].endswith(b":repeat"))

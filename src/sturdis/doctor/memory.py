@@ -121,7 +121,7 @@ def _reclaim(share: MemoryShare, commands: Commands) -> Iterator[str]:
     if share.kind.startswith("leak."):
         repair = queue_task(commands, "repair", share.queue)
         yield f"{repair}    saves the leaked keys in a file and deletes them; it asks first"
-    elif share.kind in (Kind.UNKNOWN_KEYS.value, Kind.JOB_LOST.value):
+    elif share.kind in (Kind.UNKNOWN_KEYS.value, Kind.JOB_LOST.value, Kind.UNPROVEN.value):
         yield f"{queue_task(commands, 'check', share.queue)}    names the {share.what}"
 
 

@@ -326,11 +326,21 @@ def _job_commands(queue: Queue) -> tuple[Command, ...]:
     )
 
 
-def _chosen(link: Link, queue: Queue, ids: Collection[str], counter: int) -> set[str]:
-    """Return those ids above the counter that a client chose, as Bull and BullMQ 1 to 4 allow."""
-    above = [job for job in ids if Numbers.of((job.encode(),)).given > counter]
+def _not_counted(
+    link: Link, queue: Queue, listed: Collection[str], others: Collection[str], counter: int
+) -> set[str]:
+    """Return those ids above the counter that it has not given out.
+
+    A client may choose such an id in Bull and BullMQ 1 to 4. A key that is in no list and has no
+    options is the application's own.
+    """
+    above = [job for job in {*listed, *others} if Numbers.of((job.encode(),)).given > counter]
     options = ask(link, [("HGET", queue.key(job), "opts") for job in above]) if above else ()
-    return {job for job, found in zip(above, options, strict=True) if '"jobId"' in text(found)}
+    return {
+        job
+        for job, found in zip(above, options, strict=True)
+        if (b'"jobId"' in found if isinstance(found, bytes) else job not in listed)
+    }
 
 
 def _sample_jobs(
@@ -341,8 +351,9 @@ def _sample_jobs(
     replies = ask_each(link, map(_job_commands, jobs))
     for queue, (*lists, checked, counter) in zip(jobs, replies, strict=True):
         active, head, tail, completed, failed, repeat = map(_ids, lists)
-        ids = {*jobs[queue], *head, *tail, *active, *completed, *failed}
-        ids -= _chosen(link, queue, ids, count(counter))
+        listed = {*head, *tail, *active, *completed, *failed}
+        ids = {*listed, *jobs[queue]}
+        ids -= _not_counted(link, queue, listed, jobs[queue], count(counter))
         sample = replace(
             seen[queue],
             counter=count(counter),
