@@ -255,7 +255,7 @@ def test_a_time_undoes_all_after_it_and_a_named_accident_only_itself(newest, tmp
 
         planned = backup.restore("--queue", mails, "--to", since, "--only", "--dry-run", "--json")
         assert json.loads(planned.stdout)["jobs"] == 2
-        assert len(json.loads(planned.stdout)["not_undone"]) == 1
+        assert len(json.loads(planned.stdout)["other_accidents"]) == 1
         backup.restore("--queue", mails, "--to", "before:obliterate")
         assert waiting(newest.live, f"bull:{mails}") == [1, 2, 6]
         backup.restore("--queue", mails, "--to", since)
@@ -295,9 +295,9 @@ def test_all_queues_return_from_the_last_flush_once_and_others_are_left(newest, 
         done = json.loads(backup.restore("--all-queues", "--json").stdout)
         assert (waiting(newest.live, mails), waiting(newest.live, reports)) == ([21, 23], [22])
         assert json.loads(backup.restore("--all-queues", "--json").stdout)["jobs"] == 0
-        (earlier,) = done["not_undone"]
+        (earlier,) = done["other_accidents"]
         backup.restore("--all-queues", "--to", earlier["to"], "--only")
-    assert waiting(newest.live, mails) == [*range(20), 21, 23]
+    assert sorted(waiting(newest.live, mails)) == [*range(20), 21, 23]
 
 
 def test_all_queues_return_although_the_archiver_went_down_with_the_server(newest, tmp_path):

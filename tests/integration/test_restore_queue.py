@@ -152,6 +152,25 @@ def test_one_of_three_busy_queues_is_obliterated_and_nothing_is_lost_or_run_twic
     assert not any("bull:mails:delay " in line for line in lines)  # one of its commands
 
 
+def test_five_busy_queues_are_flushed_and_nothing_is_lost_or_run_twice(site):
+    names = [*"abcde"]
+    site.app(f"for (const one of {names}) {{ produce(one); work(one, 100) }}")
+    lists = [("LLEN", f"bull:{one}:wait") for one in names]
+    wait_until(lambda: min(site.server.call_all(lists)) > 9, "every queue has a backlog")
+    site.server.call("FLUSHALL")
+    answer = site.try_restore("--all-queues")
+    assert answer.returncode == 0, answer.stderr
+    site.app(f"await stopProducing(); for (const one of {names}) work(one)")
+
+    def has_run_all():
+        ledger = site.app("return ledger")
+        return all({*ledger["added"][one]} <= {*ledger["ran"][one]} for one in names)
+
+    wait_until(has_run_all, "every acknowledged job has run")
+    ran = site.app("return ledger.ran")
+    assert max(Counter(job for one in names for job in ran[one]).values()) == 1
+
+
 @pytest.mark.parametrize("keys", ["*", "wait", "[0-9]*", "[cd][oe][ml]*ed"])
 def test_keys_that_were_deleted_by_hand_return(site, keys):
     site.app("await fill('mails')")

@@ -217,6 +217,9 @@ def _limits(found: Found) -> Iterator[str]:
         yield f"unknown  the same for {len(doubtful) - SHOWN:,} more queues; --json lists all"
     if doubtful:
         yield "         those that did will run again"
+    if number := sum(one.deduplicated for one in found.outcomes):
+        jobs = _counted(number, "deduplicated job")
+        yield f"unknown  whether the application has added {jobs} again, and that has run"
     if paused := [str(one.queue) for one in found.outcomes if one.pause_as]:
         yield f"pauses   {units.listed(paused, SHOWN)}, until you resume; --no-pause does not"
     if found.unseen:
@@ -264,7 +267,7 @@ def _values(found: Found) -> dict[str, object]:
         _named(one.queue) | {"id": name} for one in outcomes for name in one.removed_schedulers
     ]
     values["back_already"] = _back_already(found)
-    values["not_undone"] = [
+    values["other_accidents"] = [
         {"time_ms": one.time_ms, "description": one.what, "to": one.point} for one in found.others
     ]
     if not found.is_of_exports:

@@ -23,8 +23,8 @@ class Restart(Event):
         """Return the restart at the end of a chain that has a snapshot."""
         found = segments.end_of(store, chain)
         assert found is not None  # noqa: S101
-        last, end = found
-        return cls("flushall", None, b"", last.history, end.offset, last.time_ms, end=end.offset)
+        (last, end), time_ms = found, segments.end_place(store, chain).time_ms  # as its gap has it
+        return cls("flushall", None, b"", last.history, end.offset, time_ms, end=end.offset)
 
     def values(self) -> dict[str, object]:
         """Return it for JSON."""

@@ -244,6 +244,7 @@ class _Comparison:
         if fate in rules.RESTORED:
             self._outcomes[name].has_repeats |= verdict == "before"
             job = rules.returning(job, fate, self._events[name].evidence.now_ms)
+            self._outcomes[name].deduplicated += "deid" in job.fields and job.state not in FINISHED
         if job.state in LISTED and fate in (*rules.RESTORED, "present"):
             # The job that was ahead of it may be left out.
             job, self._ahead[name] = replace(job, place=self._ahead.get(name, "")), job.id

@@ -122,6 +122,11 @@ class History:
         self._counter = self.last_id = self.major = 0
         self._first = self._last = 0
 
+    @property
+    def has_lost(self) -> bool:
+        """Whether a job or scheduler is lost, and has not come back so far."""
+        return bool(self.lost_schedulers) or any(one.fate == "lost" for one in self.losses)
+
     def begin(self, lines: Iterable[tuple[int, QueuePart]]) -> None:
         """Continue from an export, given with a reference to each line; also after a gap."""
         known = self.jobs

@@ -64,6 +64,8 @@ class Outcome(Struct):
     """Whether its events reach back to the export."""
     major: int = 0
     """The release of its BullMQ according to the source; 0: not known."""
+    deduplicated: int = 0
+    """Returning jobs with a deduplication id, whose successors an export cannot see once done."""
 
     def count(self, job: str, fate: Fate) -> None:
         """Record the fate of a job."""

@@ -113,7 +113,7 @@ class Search:
             if before:
                 self._cross(before.chain, _start_of(self._store, span.chain))
             events = [] if restarts_only else self._choose(self._events(span))
-            if any(one.losses or one.lost_schedulers for one in self.replay.histories.values()):
+            if any(one.has_lost for one in self.replay.histories.values()):
                 followed = span  # from its start: lost jobs may have come back
             elif events:
                 followed = _Span(span.chain, min(event.offset for event in events))
