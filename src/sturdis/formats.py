@@ -4,12 +4,17 @@ Each stored JSON object has the field `format`. Without it, the version is the f
 the version before they decode anything else, so that a newer format is never taken for damage.
 """
 
+import json
+from typing import TypeVar
+
 import msgspec
 
 from sturdis.errors import FormatError
 
 FIRST = 1
 """The version of everything that was stored without one."""
+
+_T = TypeVar("_T")
 
 
 class _Versioned(msgspec.Struct):
@@ -49,3 +54,28 @@ def require_readable(name: str, content: bytes | str, newest: int = FIRST) -> No
         FormatError: `format.newer`.
     """
     require_known(name, version_of(content), newest)
+
+
+def encode(value: object) -> bytes:
+    """Return JSON. A name that is not UTF-8 has lone surrogates, which only `json` can write."""
+    try:
+        return msgspec.json.encode(value)
+    except UnicodeEncodeError:
+        return json.dumps(msgspec.to_builtins(value, str_keys=True)).encode()
+
+
+def decode(content: bytes, kind: type[_T]) -> _T:
+    """Return what `encode` was given.
+
+    Raises:
+        ValueError: It is damaged.
+    """
+    try:
+        return msgspec.json.decode(content, type=kind)
+    except msgspec.ValidationError as error:
+        raise ValueError(str(error)) from error
+    except msgspec.DecodeError:
+        try:
+            return msgspec.convert(json.loads(content), kind, str_keys=True)
+        except (msgspec.ValidationError, RecursionError) as error:
+            raise ValueError(str(error)) from error

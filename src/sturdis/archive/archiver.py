@@ -17,6 +17,7 @@ from sturdis.archive import damage, layout, segments, stream, succession
 from sturdis.archive.integrity import ChainWatch
 from sturdis.archive.key_count import KeyCount
 from sturdis.archive.layout import Chain, Place, SegmentHead, SegmentObject, SnapshotRecord
+from sturdis.archive.loss_watch import LossWatch
 from sturdis.archive.master_watch import MasterWatch
 from sturdis.archive.merging import Merging
 from sturdis.archive.notices import (
@@ -26,7 +27,6 @@ from sturdis.archive.notices import (
     Notice,
     Position,
     Recovered,
-    Shrunk,
     SnapshotBegun,
     Stored,
     Unguarded,
@@ -148,7 +148,8 @@ class Archiver:
         self.wants_snapshot = Event()
         """Set it to start a new chain with a full resync."""
         self.chain_watch: ChainWatch | None = None
-        self._shrinkage: Shrinkage | None = None
+        self.losses = LossWatch(store)
+        self._told: set[tuple[str, ...]] = set()
         self._failures = 0
         self._failing_since: float | None = None
         self._last_ms = 0
@@ -157,7 +158,7 @@ class Archiver:
     def is_healthy(self) -> bool:
         """Whether the server is followed, and no problem with the store or its chain is known."""
         watch = self.chain_watch
-        is_intact = watch is not None and watch.is_reachable and watch.shrinkage is None
+        is_intact = watch is not None and watch.is_reachable and self.losses.is_well
         return self.stored is not None and is_intact and self._failures < TOLD_FAILURE
 
     def run(self, stop: Event) -> None:
@@ -174,6 +175,7 @@ class Archiver:
         with (
             ThreadPoolExecutor(2, "archive") as uploads,
             ThreadPoolExecutor(1, "merging") as background,
+            self.losses.running(),
         ):
             while not stop.is_set():
                 session = _Session(self, position, uploads, background, stop)
@@ -209,7 +211,7 @@ class Archiver:
             self.report_delay(found.what, found.why)
             position = None
         if position is not None:
-            self.chain_watch = ChainWatch(self.store, chains[-1], self.watch)
+            self.chain_watch = ChainWatch(self.store, chains[-1], self.watch, self.losses.look)
         places = (chain.last.time_ms for chain in chains if chain.snapshots)
         self._last_ms = max((*places, *(chain.begun_ms for chain in chains)), default=0)
         if not is_guarded(self.store):
@@ -274,10 +276,10 @@ class Archiver:
 
     def report_shrinkage(self, found: Shrinkage | None) -> None:
         """Report each shrinkage once."""
-        if found is not None and found != self._shrinkage:
-            why = "a restore of the latest point would lack them; nothing that holds them is pruned"
-            self.tell(Shrunk(str(found), why, found.advice(str(self.store))))
-        self._shrinkage = found
+        if found and (name := (found.held_chain, found.position, found.unknown)) not in self._told:
+            self._told.add(name)
+            server = self.recorded_as or str(self.address.without_login())
+            self.tell(found.notice(str(self.store), server))
 
 
 @contextmanager
@@ -401,7 +403,7 @@ class _Session:
         )  # fmt: skip
         succession.require_alone(store, chain, others)
         store.create(chain.record(place), segments.packed_record(record))
-        archiver.chain_watch = ChainWatch(store, chain, archiver.watch)
+        archiver.chain_watch = ChainWatch(store, chain, archiver.watch, archiver.losses.look)
         return Position(
             chain.name, answer.history, 1, answer.offset, record.db, began, upload.sha256
         )
@@ -485,6 +487,7 @@ class _Session:
         """Start the upload of all complete units that were received."""
         at, time_ms = self._end, self._archiver.now_ms()
         end, db = pending.end, pending.db
+        self._archiver.losses.note(at.chain, at.offset, end, has_flush=pending.has_flush)
         body = (stream.select(pending.first_db), pending.take())
         head = SegmentHead(
             at.number, at.history, at.offset, end, db, time_ms, at.previous, sum(map(len, body)),
@@ -555,7 +558,8 @@ class _Session:
         elif self._check is not None and self._check.done():
             check, self._check = self._check, None
             check.result()
-            self._archiver.report_shrinkage(self._watch.shrinkage)
+        for found in self._archiver.losses.found:
+            self._archiver.report_shrinkage(found)
 
     def _flush(self, pending: Pending) -> None:
         """Store what was received before the link ended: the server may be gone.

@@ -1,8 +1,9 @@
 """Checks that the chain being written is still in the store, and not known to be damaged."""
 
 import time
+from collections.abc import Callable, Mapping
 
-from sturdis.archive import damage, layout, segments, shrinkage
+from sturdis.archive import damage, layout, segments
 from sturdis.archive import store as stores
 from sturdis.archive.layout import Chain, Place
 from sturdis.archive.store import Store
@@ -22,16 +23,22 @@ class ChainWatch:
         store: Where the chain is.
         chain: The chain, with at least one snapshot.
         seconds: Time between two checks. A listing of N pages is due N times as rarely.
+        listed: Called with the sizes of all objects after each periodic listing.
     """
 
-    def __init__(self, store: Store, chain: Chain, seconds: float) -> None:
+    def __init__(
+        self,
+        store: Store,
+        chain: Chain,
+        seconds: float,
+        listed: Callable[[Mapping[str, int]], None] = lambda _sizes: None,
+    ) -> None:
         self._store = store
         self.chain = chain.name
         self._snapshot: Place = chain.snapshots[-1]
         self._seconds = seconds
         self._list_at = 0.0
-        self._has_compared = False
-        self.shrinkage: shrinkage.Shrinkage | None = None
+        self._listed = listed
         self.is_reachable = True
         """Whether the store answered the last periodic check."""
 
@@ -53,7 +60,7 @@ class ChainWatch:
         try:
             is_due = time.monotonic() >= self._list_at
             if is_due or not self._has_snapshot() or damage.is_marked(self._store, self.chain):
-                self._compare(self._require_complete(number))
+                self._listed(self._require_complete(number))
         except ArchiveError as error:
             if error.code == "archive.damaged":
                 raise
@@ -66,27 +73,18 @@ class ChainWatch:
         names = (chain.snapshot(place), chain.record(place))
         return all(stores.exists(self._store, name) for name in names)
 
-    def _require_complete(self, number: int) -> tuple[Chain, ...]:
-        """List the store, and return its chains."""
+    def _require_complete(self, number: int) -> dict[str, int]:
+        """List the store, and return the sizes of its objects."""
         objects = self._store.objects()
         if segments.first_missing(objects, self.chain, number):
             objects = self._store.objects()  # a listing may overlap a prune or a merge
             if missing := segments.first_missing(objects, self.chain, number):
                 raise stores.lacking(str(self._store), missing)
-        chains = layout.chains(objects)
-        chain = next(one for one in chains if one.name == self.chain)
+        chain = next(one for one in layout.chains(objects) if one.name == self.chain)
         self._snapshot = chain.snapshots[-1]
         is_marked = any(name == f"{self.chain}/{layout.DAMAGED}" for name, _size in objects)
         if is_marked and (found := damage.recorded(self._store, chain)):
             raise ArchiveError("archive.damaged", found.what, why=found.why, do=damage.RECORDED)
         pause = min(self._seconds * (len(objects) // PAGE), LONGEST_SECONDS)
         self._list_at = time.monotonic() + pause
-        return chains
-
-    def _compare(self, chains: tuple[Chain, ...]) -> None:
-        """Look for a shrinkage once, and then for as long as there is one."""
-        before = self.shrinkage
-        if before is not None or not self._has_compared:
-            self.shrinkage, self._has_compared = shrinkage.find(self._store, chains), True
-        if before is not None and self.shrinkage != before:
-            shrinkage.accept(self._store, before)  # the keys are back; queues may drain again
+        return dict(objects)

@@ -1,4 +1,4 @@
-"""Samples the key count of the archived server for the header of each segment."""
+"""Samples the key count of the archived server for each segment's header, and reads it back."""
 
 import time
 from concurrent import futures
@@ -7,7 +7,10 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from msgspec import UNSET, UnsetType
 
 from sturdis.address import Address
+from sturdis.archive import segments
+from sturdis.archive.layout import Chain
 from sturdis.archive.primary import count_keys
+from sturdis.archive.store import Store
 from sturdis.errors import SturdisError
 from sturdis.facts import Unseen
 from sturdis.redis import client
@@ -15,6 +18,31 @@ from sturdis.redis.client import Link
 
 WAIT_SECONDS = 0.05
 """Longest that a segment waits for a fresh count; then it gets the previous one."""
+
+LEAST_LOST = 10
+"""Missing keys that count although some are left: locks and the like expire in any restart."""
+
+TAIL_OBJECTS = 3
+"""Objects at the end of a chain that are searched for a key count; the end marker has none."""
+
+
+def is_far_less(after: int, before: int) -> bool:
+    """Return whether a key count has fallen to zero, or to less than half."""
+    return 2 * after < before and (not after or before - after >= LEAST_LOST)
+
+
+def keys_at_end(store: Store, chain: Chain) -> tuple[int, bool]:
+    """Return the last recorded key count of a chain, and whether no write followed it."""
+    snapshot, is_at_end = chain.snapshots[-1], True
+    later = [stored for stored in chain.segments if stored.behind > snapshot.number]
+    for stored in reversed(later[-TAIL_OBJECTS:]):
+        heads = [segment.head for segment in segments.read_segments(store, chain, (stored,))]
+        for head in reversed(heads):
+            if head.keys is not UNSET:
+                return head.keys, is_at_end
+            is_at_end &= head.start == head.end
+    keys = segments.read_record(store, chain, snapshot).keys
+    return keys, is_at_end and len(later) <= TAIL_OBJECTS
 
 
 class KeyCount:

@@ -29,7 +29,13 @@ BEGUN = "begun"
 """Name of a chain's first object. With no snapshot after it, some writes are not archived."""
 
 ACCEPTED = "accepted"
-"""Name of an empty object: that its chain began with far fewer keys needs no more attention."""
+"""Name of an empty object: that its chain began with far fewer keys needs no more attention.
+
+With a dash and a digest after it, it says the same of jobs that only its chain has.
+"""
+
+REVIEW = "lost-jobs.json.zst"
+"""Name of the object that lists the lost jobs, and says how far the archive was read for them."""
 
 DAMAGED = "damaged.json"
 """Name of the object that says why the end of its chain cannot be restored."""

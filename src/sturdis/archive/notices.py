@@ -127,7 +127,7 @@ class RestoreFailed(Struct, frozen=True):
 
 
 class Shrunk(Struct, frozen=True):
-    """The server came back with far fewer keys than the archive holds of it."""
+    """The server lacks jobs that the archive holds, or came back with far fewer keys."""
 
     what: str
     why: str

@@ -132,6 +132,12 @@ class Primary(AbstractContextManager["Primary"]):
             ArchiveError: `archive.refused`.
             TargetError: `target.lost`, or `target.refused`: it is not ready.
         """
+        if servers.is_dragonfly(self.info):  # first: it may pose as a Redis Cluster
+            what, why = (
+                f"{self._address} is a Dragonfly",
+                "it has no PSYNC, so it cannot be followed",
+            )
+            raise ArchiveError("archive.refused", what, why=why, do=USE_EXPORTS)
         if self.info.get("cluster_enabled") == "1":
             raise ArchiveError(
                 "archive.refused",

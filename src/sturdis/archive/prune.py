@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 from msgspec import Struct
 
-from sturdis.archive import retention, segments, shrinkage
+from sturdis.archive import layout, retention, review, segments, shrinkage
 from sturdis.archive.layout import Chain
 from sturdis.archive.shrinkage import Shrinkage
 from sturdis.archive.store import Store, open_store
@@ -22,7 +22,7 @@ class Expired(Struct, frozen=True):
     objects: tuple[str, ...]
     size: int
     held_by: Shrinkage | None = None
-    """The reason why more stays than was asked for."""
+    """The reason why more stays than was asked for; of several, the earliest."""
 
 
 def prune(
@@ -49,18 +49,19 @@ def remove_expired(
 ) -> Expired:
     """Remove what only restore points before `since`, in ms since 1970, need.
 
-    Chains of a server at another address stay, and so does the last point before a shrinkage.
+    Chains of a server at another address stay, and so does the last point before each shrinkage.
     Nothing is removed if the oldest snapshot that would remain is damaged.
 
     Raises:
         ArchiveError: `archive.none`, `archive.foreign`, `archive.damaged`; `archive.store`.
     """
-    chains, sizes = segments.chains(store), dict(store.objects())
-    held_by = shrinkage.find(store, chains)
-    if held_by is not None and held_by.time_ms < since:
-        since = held_by.time_ms
-    else:
-        held_by = None
+    segments.chains(store)  # refuses what is not an archive
+    sizes = dict(store.objects())  # one listing, so that nothing is removed that was not reviewed
+    chains, seen = layout.chains(sizes.items()), shrinkage.reviewed(store, sizes)
+    held = [one for one in shrinkage.listed(store, chains, seen) if one.time_ms <= since]
+    held_by = next(iter(held), None)
+    # Just before, since a snapshot with the time of a flush comes after it.
+    since = min((since, *(one.time_ms - 1 for one in held if not one.unknown)))
     oldest = retention.oldest_snapshot_to_keep(chains, since)
     if oldest is None:
         return Expired(since, (), 0, held_by)
@@ -69,6 +70,7 @@ def remove_expired(
     others = tuple(
         f"{one.name}/" for one in chains if one.snapshots and _address(store, one) != record.address
     )
+    others += tuple(f"{one.held_chain}/" for one in held if one.unknown)
     expired = retention.expired(tuple(sizes), chains, since)
     names = tuple(name for name in expired if not name.startswith(others))
     found = Expired(since, names, sum(map(sizes.__getitem__, names)), held_by)
@@ -76,6 +78,8 @@ def remove_expired(
         for _chunk in segments.read_snapshot(store, chain, snapshot, record):
             pass  # checks its hash
         agree(found)
+        if seen.losses or seen.explained or layout.REVIEW in sizes:
+            review.save(store, seen)  # what it has compared may be about to go
         for name in names:
             store.remove(name)
     return found

@@ -38,7 +38,7 @@ def expired(names: Sequence[str], chains: Sequence[Chain], until_ms: int) -> tup
     for name in names:
         part = layout.parse(name)
         chain, _slash, leaf = name.partition("/")
-        if leaf in (layout.ACCEPTED, layout.DAMAGED) and chain < first.name:
+        if leaf.partition("-")[0] in (layout.ACCEPTED, layout.DAMAGED) and chain < first.name:
             removed.append(name)
         if part is None or part.chain > first.name:
             continue

@@ -26,6 +26,7 @@ from sturdis.archive.layout import (
     SnapshotRecord,
 )
 from sturdis.archive.store import ExistsError, Store
+from sturdis.commands import PLAIN
 from sturdis.errors import ArchiveError
 
 LEVEL = 3
@@ -314,18 +315,19 @@ def chains(store: Store) -> tuple[Chain, ...]:
             f"there is no archive at {store}",
             why=f"it has no object {layout.MARKER}"
             + (f", but {len(objects)} others" if objects else ""),
-            do=f"sturdis archive run TARGET {store}    starts one",
+            do=f"{PLAIN.sturdis('archive', 'run', 'TARGET', str(store))}    starts one",
         )
     return found
 
 
 def _refuse_exports(store: Store, objects: Sequence[tuple[str, int]]) -> None:
     if any(name == layout.EXPORTS_MARKER for name, _size in objects):
+        restore = PLAIN.sturdis("restore", str(store), "--queue", "QUEUE", "--into", "TARGET")
         raise ArchiveError(
             "archive.foreign",
             f"{store} holds periodic exports, and this needs an archive of every write",
             why="exports have only the queues, and nothing of the time between two of them",
-            do=f"sturdis restore {store} --queue QUEUE --into TARGET    restores a queue; "
+            do=f"{restore}    restores a queue; "
             "`archive list` shows the exports, and `archive run --exports` adds to them",
         )
 

@@ -1,113 +1,219 @@
-"""Finds a server that came back with far fewer keys than the archive held of it.
+"""Finds what only the archive still holds: lost jobs, or the keys of a server that lost most.
 
-Its new chain is intact and current, so nothing else shows that the latest restore point is the
-wrong one: docs/decisions/archive.md#what-status-checks.
+The archive is intact and current all the same, so nothing else shows that its latest point is the
+wrong one: docs/decisions/archive.md#lost-jobs.
 """
 
-from collections.abc import Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
+from itertools import pairwise
 
-from msgspec import UNSET, Struct
+from msgspec import Struct
 
-from sturdis.archive import layout, segments
+from sturdis import former, units
+from sturdis.archive import layout, losses, review, segments
 from sturdis.archive import store as stores
+from sturdis.archive.key_count import is_far_less, keys_at_end
 from sturdis.archive.layout import Chain
+from sturdis.archive.losses import Cause, Loss
+from sturdis.archive.notices import Shrunk
+from sturdis.archive.review import Review
 from sturdis.archive.store import ExistsError, Store
+from sturdis.bullmq.queues import Queue
 from sturdis.commands import PLAIN
 from sturdis.errors import ArchiveError
 
 MOST_CHAINS = 50
-"""How many of the newest chains are compared; each takes a few requests."""
+"""How many of the newest chains are compared by their key counts; each takes a few requests."""
 
-LEAST_LOST = 10
-"""Missing keys that count although some are left: locks and the like expire in any restart."""
+MADE_UP = b"the key count has recovered"
+"""Content of `layout.ACCEPTED` if the archiver wrote it. That says nothing about lost jobs."""
 
-TAIL_OBJECTS = 3
-"""Objects at the end of a chain that are searched for a key count; the end marker has none."""
+
+class MissingJobs(Struct, frozen=True):
+    """The lost jobs of a queue that are not back."""
+
+    prefix: str
+    queue: str
+    db: int
+    jobs: int
+
+    @property
+    def name(self) -> Queue:
+        """The queue."""
+        return Queue(self.prefix, self.queue, self.db or None)
 
 
 class Shrinkage(Struct, frozen=True):
-    """A chain that began with far fewer keys than the one before it ended with."""
+    """A point after which the server lacked jobs, or had far fewer keys."""
 
     chain: str
-    """The later chain."""
+    """The chain that goes on after it."""
     keys_before: int
     keys_after: int
+    """Both are 0 after a flush, where keys are not counted."""
     position: str
-    """The end of the earlier chain, as `restore --to` takes it."""
+    """The point, as `restore --to` takes it."""
     time_ms: int
     """The time of that position."""
+    cause: Cause = "restart"
+    held_chain: str = ""
+    """The chain that has the jobs; empty: only keys were counted."""
+    queues: tuple[MissingJobs, ...] = ()
+    unknown: str = ""
+    """Why it is not known whether jobs were lost. They are kept then, but raise no alarm."""
+    is_partly_accepted: bool = False
 
     def __str__(self) -> str:
-        return (
-            f"the server came back with {self.keys_after} keys, and the archive holds "
-            f"{self.keys_before} at {layout.shown_time(self.time_ms)}"
-        )
+        when = layout.shown_time(self.time_ms)
+        if not self.held_chain:
+            return (
+                f"the server came back with {self.keys_after} keys, and the archive holds "
+                f"{self.keys_before} at {when}"
+            )
+        event = "the server came back" if self.cause == "restart" else f"a {self.cause.upper()}"
+        if not self.queues:
+            return f"jobs of {when} may be missing since {event}: {self.unknown}"
+        count = sum(one.jobs for one in self.queues)
+        names = units.listed([one.name.short for one in self.queues], 5)
+        jobs = f"{count:,} job{'s' * (count != 1)} of {names}, which the archive holds at {when}"
+        if self.unknown:
+            return f"since {event}, it may lack {jobs}: {self.unknown}"
+        return f"since {event}, {'it' if self.cause == 'restart' else 'the server'} lacks {jobs}"
 
-    def advice(self, store: str) -> str:
-        """Return the commands that restore the keys, or accept their loss."""
+    def advice(self, store: str, target: str = "TARGET") -> str:
+        """Return the commands that restore what is missing, or accept its loss."""
+        accept = PLAIN.sturdis("archive", "accept", store)
+        if self.held_chain and not self.unknown:
+            only = [one.name for one in self.queues] if self.is_partly_accepted else []
+            return losses.advice(store, self.position, target, only)
+        if self.held_chain:
+            return f"that point is kept, for --to {self.position}, until you run {accept}"
         restore = PLAIN.sturdis("restore", store, "--to", self.position, "--dry-run")
-        return f"{restore}; if the loss is intended, {PLAIN.sturdis('archive', 'accept', store)}"
+        return f"{restore}; if the loss is intended, {accept}"
 
-
-def is_far_less(after: int, before: int) -> bool:
-    """Return whether a key count has fallen to zero, or to less than half."""
-    return 2 * after < before and (not after or before - after >= LEAST_LOST)
+    def notice(self, store: str, target: str) -> Shrunk:
+        """Return it as an archiver reports it."""
+        why = "a restore of the latest point would lack them; nothing that holds them is pruned"
+        return Shrunk(str(self), why, self.advice(store, target))
 
 
 def find(store: Store, chains: Sequence[Chain]) -> Shrinkage | None:
-    """Return the latest shrinkage that was neither accepted nor made up for since.
+    """Return the latest time that the server came back with less, at the start of one of `chains`.
+
+    Raises:
+        ArchiveError: `archive.store`.
+    """
+    later = [chain.name for chain in chains if chain.snapshots][1:]
+    if not later:
+        return None
+    found = listed(store, chains, reviewed(store))
+    certain = [one for one in found if one.cause == "restart" and not one.unknown]
+    return next((one for one in reversed(certain) if one.chain in later), None)
+
+
+def restarts_with_less(store: Store, chains: Sequence[Chain]) -> list[Chain]:
+    """Return the chains after which the server lacked jobs that are not back, or most keys.
+
+    Raises:
+        ArchiveError: `archive.store`.
+    """
+    whole = [chain for chain in chains if chain.snapshots]
+    lost = reviewed(store).losses if whole[1:] else []
+    names = {one.chain for one in lost if one.cause == "restart" and not one.unknown}
+    found = []
+    for before, after in pairwise(whole):
+        # Only its start counts: producers soon make up for the number of keys.
+        start = Chain(after.name, after.snapshots[:1], ())
+        if before.name in names or any(of_keys(store, [before, start], ())):
+            found.append(before)
+    return found
+
+
+def reviewed(store: Store, sizes: Mapping[str, int] | None = None) -> Review:
+    """Return the review of an archive up to its end; `sizes` are its objects. Nothing is written.
+
+    Raises:
+        ArchiveError: `archive.store`.
+    """
+    sizes = dict(store.objects()) if sizes is None else sizes
+    found = review.load(store, sizes)
+    review.update(store, found, sizes)
+    return found
+
+
+def listed(store: Store, chains: Sequence[Chain], seen: Review) -> list[Shrinkage]:
+    """Return all that was neither accepted nor made up for, the oldest first.
+
+    Raises:
+        ArchiveError: `archive.store`.
+    """
+    found = [*of_keys(store, chains, seen.explained), *map(of_jobs, seen.losses)]
+    return sorted(found, key=lambda one: one.time_ms)
+
+
+def of_jobs(loss: Loss) -> Shrinkage:
+    """Return the summary of a loss."""
+    queues = tuple(
+        MissingJobs(one.queue.prefix, one.queue.name, one.queue.db or 0, one.jobs)
+        for one in loss.queues
+    )
+    return Shrinkage(
+        loss.next_chain, loss.keys_before, loss.keys_after, loss.position, loss.time_ms, loss.cause,
+        loss.chain, queues, loss.unknown, loss.is_partly_accepted,
+    )  # fmt: skip
+
+
+def of_keys(store: Store, chains: Sequence[Chain], skipped: Collection[str]) -> Iterator[Shrinkage]:
+    """Yield the chains that began with far fewer keys and have not recovered, the newest first.
 
     Raises:
         ArchiveError: `archive.store`.
     """
     complete = [chain for chain in chains if chain.snapshots][-MOST_CHAINS:]
-    if not complete[1:]:
-        return None
+    if all(chain.name in skipped for chain in complete[1:]):
+        return
     most_since, later = 0, None
     for chain in reversed(complete):
         try:
-            keys, is_at_end = _keys_at_end(store, chain)
-            if later is not None and is_far_less(most_since, keys):
+            keys, is_at_end = keys_at_end(store, chain)
+            if later is not None and later.name not in skipped and is_far_less(most_since, keys):
                 after = segments.read_record(store, later, later.snapshots[0]).keys
                 # An older count proves nothing against a server that has kept some keys.
                 is_loss = is_far_less(after, keys) and (is_at_end or not after)
                 if is_loss and not stores.exists(store, _acceptance(later.name)):
-                    return Shrinkage(later.name, keys, after, *_end(store, chain))
+                    yield Shrinkage(later.name, keys, after, *_end(store, chain))
         except ArchiveError as error:
             if error.code != "archive.damaged":  # `status` and `verify` report damage
                 raise
             keys = 0
         most_since, later = max(most_since, keys), chain
-    return None
 
 
-def accept(store: Store, found: Shrinkage) -> None:
-    """Record that a shrinkage needs no more attention.
+def accept(store: Store, found: Shrinkage, queues: Collection[Queue] = ()) -> None:
+    """Record that a shrinkage needs no more attention, or only its part in some queues.
+
+    Raises:
+        ArchiveError: `archive.store`.
+    """
+    names = [review.acceptance(found.held_chain, found.position, one) for one in queues or (None,)]
+    for name in names if found.held_chain else (_acceptance(found.chain),):
+        with suppress(ExistsError):
+            store.create(name, b"")
+
+
+def note_recovery(store: Store, found: Shrinkage) -> None:
+    """Record that the key count has recovered, since it may fall again in the normal course.
 
     Raises:
         ArchiveError: `archive.store`.
     """
     with suppress(ExistsError):
-        store.create(_acceptance(found.chain), b"")
+        store.create(_acceptance(found.chain), MADE_UP)
 
 
 def _acceptance(chain: str) -> str:
     return f"{chain}/{layout.ACCEPTED}"
-
-
-def _keys_at_end(store: Store, chain: Chain) -> tuple[int, bool]:
-    """Return the last recorded key count of a chain, and whether no write followed it."""
-    snapshot, is_at_end = chain.snapshots[-1], True
-    later = [stored for stored in chain.segments if stored.behind > snapshot.number]
-    for stored in reversed(later[-TAIL_OBJECTS:]):
-        heads = [segment.head for segment in segments.read_segments(store, chain, (stored,))]
-        for head in reversed(heads):
-            if head.keys is not UNSET:
-                return head.keys, is_at_end
-            is_at_end &= head.start == head.end
-    keys = segments.read_record(store, chain, snapshot).keys
-    return keys, is_at_end and len(later) <= TAIL_OBJECTS
 
 
 def _end(store: Store, chain: Chain) -> tuple[str, int]:
@@ -115,3 +221,6 @@ def _end(store: Store, chain: Chain) -> tuple[str, int]:
     if last is None or end is None:
         raise ValueError(f"{chain.name} has no snapshot")
     return layout.position(last.history, end.offset), last.time_ms
+
+
+former.forward(__name__)

@@ -13,6 +13,7 @@ from sturdis.archive import damage, layout, replicas, segments, shrinkage
 from sturdis.archive.inventory import ArchivedChain, describe
 from sturdis.archive.layout import Proof
 from sturdis.archive.primary import USE_EXPORTS, Continued, Primary, lost_master
+from sturdis.archive.shrinkage import Shrinkage
 from sturdis.archive.store import Store, open_store
 from sturdis.archive.stream import NOISE_BYTES, Pending, StreamError
 from sturdis.errors import SturdisError
@@ -46,6 +47,8 @@ class Status(Struct, frozen=True):
     """The last test restore."""
     problems: tuple[str, ...]
     """Empty: the listing shows no gap, and the server, if one was named, has no later write."""
+    losses: tuple[Shrinkage, ...] = ()
+    """What only the archive holds. Those that are certain are among the problems too."""
 
 
 def status(address: str, target: TargetRequest | None) -> Status:
@@ -66,11 +69,11 @@ def status(address: str, target: TargetRequest | None) -> Status:
     server = at_address(target, reads_only=True)
     server.require_one_server("archive status", FOR_A_CLUSTER)
     with Link(server.address) as link:
-        return status_of(store, link)
+        return status_of(store, link, server.name)
 
 
-def status_of(store: Store, link: Link | None) -> Status:
-    """Do the same for an open store and connection.
+def status_of(store: Store, link: Link | None, name: str = "TARGET") -> Status:
+    """Do the same for an open store and connection; `name` is that of the server in advice.
 
     Raises:
         SturdisError: As for `status`.
@@ -91,12 +94,12 @@ def status_of(store: Store, link: Link | None) -> Status:
     elif link is not None and info is not None:
         behind, found = _compare(link.address, info, acknowledged, newest)
         problems += found
-    if shrunk := shrinkage.find(store, chains):
-        problems.append(f"{shrunk}: {shrunk.advice(str(store))}")
+    losses = shrinkage.listed(store, chains, shrinkage.reviewed(store))
+    problems += [f"{one}: {one.advice(str(store), name)}" for one in losses if not one.unknown]
     proof = segments.last_proof(store)
     if proof is not None and proof.differences and not proof.damaged_chain:  # that has its record
         problems.append(f"the last restore was not what the server had: {proof.differences[0]}")
-    return Status(newest, behind, proof, tuple(problems))
+    return Status(newest, behind, proof, tuple(problems), tuple(losses))
 
 
 def stored_offset(info: Mapping[str, str]) -> int | None:

@@ -51,10 +51,11 @@ def status_command(output: Output, source: Source) -> int:
     """Check that the archive is restorable and current.
 
     Exit status 1: objects are missing or were found damaged, the store lacks writes of TARGET,
-    TARGET is a replica without its master, the server came back with far fewer keys, or the last
-    proof failed. Without TARGET only the store is checked.
+    TARGET is a replica without its master, jobs that the server lost in a restart or a flush are
+    not back, it came back with far fewer keys, or the last proof failed. Without TARGET only the
+    store is checked.
 
-    With exports: the last one is missing, the next is overdue, or the server has lost its queues.
+    With exports: the last one is missing, the next is overdue, or lost jobs are not back.
     """
     from sturdis.archive import run
 
@@ -67,14 +68,15 @@ def status_command(output: Output, source: Source) -> int:
     if output.json:
         chain = None if found.chain is None else _fields(found.chain)
         proof = None if found.proof is None else _fields(found.proof)
-        values = {"chain": chain, "behind": found.behind, "proof": proof}
+        values: dict[str, object] = {"chain": chain, "behind": found.behind, "proof": proof}
+        values["losses"] = [_fields(one) for one in found.losses]
         output.value(values | {"problems": found.problems, "server_checked": server is not None})
     else:
-        output.text(_status_text(found, has_server=server is not None))
+        output.text(_status_text(found, source.store, has_server=server is not None))
     return CHECK_FAILED if found.problems else OK
 
 
-def _status_text(found: "Status", *, has_server: bool) -> str:
+def _status_text(found: "Status", store: str, *, has_server: bool) -> str:
     from sturdis.archive import run
     from sturdis.archive.layout import shown_time
 
@@ -94,31 +96,37 @@ def _status_text(found: "Status", *, has_server: bool) -> str:
         lines.append(f"proven   {units.lasting(run.age_seconds(found.proof.time_ms))} ago")
     elif found.proof.damaged_chain:
         lines.append("proven   not since damage was found; `sturdis archive prove` tries again")
+    lines += [f"unknown  {one}; {one.advice(store)}" for one in found.losses if one.unknown]
     lines += [f"{paint('problem', 'red')}  {problem}" for problem in found.problems]
     return "\n".join(lines)
 
 
 @command.command("accept")
+@click.option(
+    "--queue", multiple=True, metavar="QUEUE", help="Only the lost jobs of this queue; repeatable."
+)
 @json_option
 @store_options
 @click.pass_obj
-def accept_command(output: Output, store: str) -> None:
-    """Accept that the server came back with far fewer keys.
+def accept_command(output: Output, store: str, queue: tuple[str, ...]) -> None:
+    """Give up the lost jobs that `status` reports.
 
-    `status` and `prove` pass again, and the earlier chain is pruned when it leaves the retention.
+    `status` and `prove` pass again. Nothing is removed now, but the restore points that have the
+    jobs are pruned once they leave the retention.
     """
     from sturdis.archive import run
 
     if exports := store_of_exports(store):
         from sturdis.cli import archive_exports
 
-        archive_exports.accept(output, exports)
+        archive_exports.accept(output, exports, queue)
         return
-    found = run.accept(store)
+    found = run.accept_losses(store, queue)
     if output.json:
-        output.value({"accepted": _fields(found) if found else None})
+        losses = [_fields(one) for one in found]
+        output.value({"accepted": losses[-1] if losses else None, "losses": losses})
     else:
-        output.text(f"accepted {found}" if found else "nothing to accept")
+        output.text("\n".join(f"accepted: {one}" for one in found) or "nothing to accept")
 
 
 @command.command("list")

@@ -2,7 +2,7 @@
 
 import socket
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 
 import msgspec
@@ -27,6 +27,9 @@ from sturdis.target import TargetRequest
 
 SHOWN = 10
 """Exports in the text of `archive list`; JSON has all."""
+
+SHOWN_UNKNOWN = 3
+"""Deleted queues in the text of `archive status`."""
 
 POLL_SECONDS = 0.2
 
@@ -155,13 +158,14 @@ def status(output: Output, store: Store, target: TargetRequest | None) -> int:
         newest = found.newest and _record_values(found.newest)
         values = {"chain": None, "behind": None, "proof": msgspec.to_builtins(found.proof)}
         checked = {"problems": found.problems, "server_checked": target is not None}
-        output.value({"export": newest, **values, **checked})
+        losses = msgspec.to_builtins(found.held)
+        output.value({"export": newest, **values, **checked, "losses": losses})
     else:
-        output.text("\n".join(_status_lines(found, has_server=target is not None)))
+        output.text("\n".join(_status_lines(found, store, has_server=target is not None)))
     return CHECK_FAILED if found.problems else OK
 
 
-def _status_lines(found: Status, *, has_server: bool) -> Iterator[str]:
+def _status_lines(found: Status, store: Store, *, has_server: bool) -> Iterator[str]:
     if record := found.newest:
         yield f"exported {shown_time(record.time_ms)}, {_age(record.time_ms)}: {_content(record)}"
         yield from _limits(record)
@@ -171,8 +175,10 @@ def _status_lines(found: Status, *, has_server: bool) -> Iterator[str]:
         yield "proven   never; `sturdis archive prove` restores the last export and counts"
     elif not found.proof.differences:
         yield f"proven   {_age(found.proof.time_ms)}"
-    for loss in (one for one in found.held if one.is_made_up):
-        yield f"kept     the export of {shown_time(loss.export_ms)}, until `sturdis archive accept`"
+    minor = [one for one in found.held if not one.is_major]
+    if earlier := len(minor[:-SHOWN_UNKNOWN]):
+        yield f"unknown  {earlier} earlier deletions, whose exports are kept too; --json shows all"
+    yield from (f"unknown  {inventory.describe_loss(one, store)}" for one in minor[-SHOWN_UNKNOWN:])
     yield from (f"{paint('problem', 'red')}  {problem}" for problem in found.problems)
 
 
@@ -239,9 +245,9 @@ def prune(
     return found
 
 
-def accept(output: Output, store: Store) -> None:
+def accept(output: Output, store: Store, queues: Sequence[str] = ()) -> None:
     """Accept the loss of queues, so that their last exports are pruned like the others."""
-    found = inventory.accept(store)
+    found = inventory.accept(store, queues)
     if output.json:
         output.value({"accepted": msgspec.to_builtins(found) or None})
         return

@@ -1,14 +1,18 @@
-"""The diagnosis `archive`: the server's backup is not current, or not restorable."""
+"""The diagnosis `archive`: the backup is not current or not restorable, or holds lost jobs."""
 
+from collections.abc import Iterator, Sequence
+
+from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis import replies
 from sturdis.archive import status
 from sturdis.archive.primary import lost_master
-from sturdis.archive.store import open_store
+from sturdis.archive.store import Store, open_store
 from sturdis.commands import PLAIN
 from sturdis.doctor.diagnosis import Diagnoses, Diagnosis, ranked
 from sturdis.errors import ArchiveError, SturdisError
+from sturdis.exports.detect import store_of_exports
 from sturdis.facts import Unseen
 from sturdis.reach.reached import Reached
 from sturdis.redis import client
@@ -16,38 +20,85 @@ from sturdis.redis.client import Link
 from sturdis.report import Severity
 
 
+class _Checked(Struct, frozen=True):
+    """What is wrong with an archive."""
+
+    problems: Sequence[str]
+    losses: Sequence[tuple[str, str]] = ()
+    """What the server has lost, and the commands for it."""
+    unknown: Sequence[str] = ()
+
+
 def with_archive(found: Diagnoses, server: Reached, store: str | None = None) -> Diagnoses:
     """Add what `archive status` finds in `store`, or in that of `up`, or else what INFO shows."""
     address = store or (server.running.archive if server.running else "")
+    ask = PLAIN.sturdis("archive", "status", server.name, address or "STORE")
     try:
-        with Link(server.address) as link:
-            problems = _check_store(address, link) if address else _check_server(link)
+        if address:
+            checked = _check_store(address, server)
+        else:
+            with Link(server.address) as link:
+                problems = _check_server(link)
+            if problems is None:
+                return found
+            if not problems:
+                note = f"an archiver follows the server; its store was not checked: {ask}"
+                return replace(found, notes=(*found.notes, note))
+            checked = _Checked(problems)
     except SturdisError as error:
         return replace(found, unseen=(*found.unseen, Unseen(f"the archive: {error.why}")))
-    if problems is None:
-        return found
-    ask = PLAIN.sturdis("archive", "status", server.name, address or "STORE")
-    if not problems:
-        note = f"an archiver follows the server; its store was not checked: {ask}"
-        return found if address else replace(found, notes=(*found.notes, note))
-    diagnosis = Diagnosis(
-        "archive",
-        Severity.SERIOUS,
-        "the backup is not current, or not restorable",
-        "; ".join(problems),
-        "If the server's data were lost now, a restore would not bring all of it back.",
-        f"read the archiver's messages, then {ask}",
-    )
-    return replace(found, found=ranked([*found.found, diagnosis]))
+    notes = [f"unknown: {one}; see {ask}" for one in checked.unknown]
+    diagnoses = ranked([*found.found, *_diagnoses(checked, ask)])
+    return replace(found, found=diagnoses, notes=(*found.notes, *notes))
 
 
-def _check_store(address: str, link: Link) -> tuple[str, ...]:
+def _diagnoses(checked: _Checked, ask: str) -> Iterator[Diagnosis]:
+    if checked.losses:
+        yield Diagnosis(
+            "archive",
+            Severity.SERIOUS,
+            "the server has lost data that the backup holds",
+            "; ".join(what for what, _do in checked.losses),
+            "Lost jobs do not run. The backup keeps them until they are restored, or given up.",
+            "\n".join(do for _what, do in checked.losses),
+        )
+    reported = {f"{what}: {do}" for what, do in checked.losses}
+    if problems := [one for one in checked.problems if one not in reported]:
+        yield Diagnosis(
+            "archive",
+            Severity.SERIOUS,
+            "the backup is not current, or not restorable",
+            "; ".join(problems),
+            "If the server's data were lost now, a restore would not bring all of it back.",
+            f"read the archiver's messages, then {ask}",
+        )
+
+
+def _check_store(address: str, server: Reached) -> _Checked:
     try:
-        return status.status_of(open_store(address), link).problems
+        if exports := store_of_exports(address):
+            return _check_exports(exports, server)
+        store = open_store(address)
+        with Link(server.address) as link:
+            found = status.status_of(store, link, server.name)
     except ArchiveError as error:
         if error.code == "archive.store" and address.startswith("s3:"):
             raise  # this shell may lack the archiver's credentials
-        return (f"{error.what}: {error.why}",)
+        return _Checked((f"{error.what}: {error.why}",))
+    certain = [one for one in found.losses if not one.unknown]
+    losses = [(str(one), one.advice(str(store), server.name)) for one in certain]
+    return _Checked(found.problems, losses, [str(one) for one in found.losses if one.unknown])
+
+
+def _check_exports(store: Store, server: Reached) -> _Checked:
+    from sturdis.exports import inventory
+
+    found = inventory.status(store, server)
+    major = [one for one in found.held if one.is_major]
+    losses = [(str(one), inventory.advice(one, store, server.name)) for one in major]
+    return _Checked(
+        found.problems, losses, [str(one) for one in found.held if not one.is_major][-1:]
+    )
 
 
 def _check_server(link: Link) -> tuple[str, ...] | None:

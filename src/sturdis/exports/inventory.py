@@ -7,14 +7,13 @@ from contextlib import suppress
 
 from msgspec import Struct
 
-from sturdis import units
+from sturdis.archive import losses as lost_jobs
 from sturdis.archive import segments
 from sturdis.archive.layout import Proof, shown_time
 from sturdis.archive.prune import Expired
 from sturdis.archive.store import ExistsError, Store
-from sturdis.commands import PLAIN
 from sturdis.errors import ArchiveError
-from sturdis.exports import live, records, retention, storage
+from sturdis.exports import live, losses, records, retention, storage
 from sturdis.exports.records import ACCEPTED, DATA, Listing, Loss, Record
 from sturdis.jobs import scripts
 from sturdis.local import clock
@@ -42,7 +41,7 @@ class Status(Struct, frozen=True):
     proof: Proof | None
     problems: tuple[str, ...]
     held: tuple[Loss, ...] = ()
-    """Losses whose exports are kept beyond the retention."""
+    """Losses whose exports are kept beyond the retention; the major ones are problems too."""
 
 
 def list_exports(store: Store, last: int = 0, *, verify: bool = False) -> Iterator[Stored]:
@@ -90,7 +89,7 @@ def status(store: Store, server: Reached | None = None) -> Status:
     if is_overdue(record, clock.now_ms()):
         due = shown_time(record.time_ms + record.window_ms)
         problems.append(f"the next export was due by {due}: `archive run --exports` stores none")
-    queues = record.queues
+    found = retention.losses(record, record.queues, listing)
     if server is not None:
         with (
             server.link() as link,
@@ -98,11 +97,14 @@ def status(store: Store, server: Reached | None = None) -> Status:
             Masters(link) as masters,
         ):
             if {*live.sources(server, masters)} & {*record.sources}:
-                queues = tuple(live.survey(masters).values())
+                found = losses.find(
+                    store, listing, record, masters, [*live.survey(masters).values()]
+                )
             else:
                 problems.append(f"the exports are of {record.sources[0]}, not of this server")
-    held = tuple(one for one in retention.losses(record, queues, listing) if one.is_major)
-    problems += [describe_loss(one, store) for one in held if not one.is_made_up]
+    held = retention.undecided(found, listing)
+    target = server.name if server else "TARGET"
+    problems += [describe_loss(one, store, target) for one in held if one.is_major]
     if proof is not None and proof.differences:
         problems.append(f"the last test restore failed: {proof.differences[0]}")
     return Status(record, proof, tuple(problems), held)
@@ -113,26 +115,36 @@ def is_overdue(newest: Record, now_ms: int) -> bool:
     return now_ms > newest.time_ms + newest.window_ms + newest.took_ms + GRACE_MS
 
 
-def describe_loss(loss: Loss, store: Store) -> str:
-    """Return a loss with the commands that restore it, or accept it."""
-    names, when = [queue.short for queue in loss.queues], shown_time(loss.export_ms)
-    restore = ("--queue", loss.queues[0].base, "--to", when, "--into", "TARGET")
-    return (
-        f"the server has lost {units.listed(names, 3)}, with {loss.jobs:,} jobs in the export of "
-        f"{when}: {PLAIN.sturdis('restore', str(store), *restore)}; once they are back, or if the "
-        f"loss is intended, {PLAIN.sturdis('archive', 'accept', str(store))}"
-    )
+def describe_loss(loss: Loss, store: Store, target: str = "TARGET") -> str:
+    """Return a loss with the commands that restore it into `target`, or accept it."""
+    return f"{loss}: {advice(loss, store, target)}"
 
 
-def accept(store: Store) -> Sequence[Loss]:
-    """Record that the losses which the newest export knows of need no more attention."""
-    listing = storage.listing(store)
+def advice(loss: Loss, store: Store, target: str) -> str:
+    """Return those commands alone."""
+    only = loss.queues if loss.is_partly_accepted or not loss.is_major else ()
+    return lost_jobs.advice(str(store), shown_time(loss.export_ms), target, only)
+
+
+def accept(store: Store, queues: Sequence[str] = ()) -> Sequence[Loss]:
+    """Give up the losses that the newest export knows of, or their part in some queues.
+
+    Raises:
+        UsageError: `usage`: a queue has lost no jobs.
+    """
+    listing, accepted = storage.listing(store), []
     newest = next(storage.newest_first(store, listing.times), None)
     found = retention.losses(newest, newest.queues, listing) if newest else ()
-    for loss in found:
-        with suppress(ExistsError):
-            store.create(records.object_name(loss.export_ms, ACCEPTED), b"")
-    return found
+    missing = [(loss, retention.missing(loss, listing)) for loss in found]
+    chosen = lost_jobs.chosen((queue for _loss, some in missing for queue in some), queues)
+    for loss, left in missing:
+        some = [queue for queue in left if queue in chosen or not queues]
+        for ending in map(records.acceptance, some) if queues else (ACCEPTED,):
+            with suppress(ExistsError):
+                store.create(records.object_name(loss.export_ms, ending), b"")
+        if some:
+            accepted.append(retention.narrowed(loss, some, listing))
+    return accepted
 
 
 def prune(
@@ -154,8 +166,8 @@ def prune(
     earlier = [one for one in listing.times if one <= since_ms]
     if not earlier:
         return Expired(since_ms, (), 0), ()
-    losses = retention.held(storage.read_record(store, listing.times[-1]), listing)
-    held = tuple(one for one in losses if one.export_ms < earlier[-1])
+    kept = retention.held(storage.read_record(store, listing.times[-1]), listing)
+    held = tuple(one for one in kept if one.export_ms < earlier[-1])
     names = retention.expired(listing, since_ms, [one.export_ms for one in held])
     found = Expired(since_ms, names, sum(listing.sizes[name] for name in names))
     if names and not dry_run:

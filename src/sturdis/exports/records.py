@@ -6,8 +6,8 @@ from datetime import UTC, datetime
 
 from msgspec import Struct
 
-from sturdis import formats
-from sturdis.archive import layout
+from sturdis import formats, units
+from sturdis.archive import layout, losses
 from sturdis.bullmq.queues import Queue
 
 VERSION = formats.FIRST
@@ -17,7 +17,7 @@ FOLDER = "exports/"
 DATA, RECORD, ACCEPTED = ".jsonl.zst", ".json", ".accepted"
 """Name endings: an export file, its record, and the note that a loss after it was intended."""
 
-_NAME = re.compile(rf"{FOLDER}(\d{{8}}T\d{{6}}\.\d{{3}})Z(\.jsonl\.zst|\.json|\.accepted)")
+_NAME = re.compile(rf"{FOLDER}(\d{{8}}T\d{{6}}\.\d{{3}})Z(\.jsonl\.zst|\.json|\.accepted(-\w+)?)")
 
 
 class Progress(Struct, frozen=True):
@@ -33,6 +33,14 @@ class Progress(Struct, frozen=True):
     """Whether the stream is known to have all of them."""
 
 
+class Witness(Struct, frozen=True):
+    """An unfinished job with a generated id, by which a queue without events is known again."""
+
+    id: str
+    timestamp: str
+    due_ms: int
+
+
 class QueueState(Struct, frozen=True):
     """A queue in an export, or on the live server."""
 
@@ -46,6 +54,7 @@ class QueueState(Struct, frozen=True):
     """After it was read."""
     before: Progress
     """Before it was read: whatever happened to its jobs later follows this last event."""
+    witness: Witness | None = None
 
     @property
     def name(self) -> Queue:
@@ -66,9 +75,25 @@ class Loss(Struct, frozen=True):
     queues: tuple[Queue, ...]
     jobs: int
     is_major: bool
-    """Whether they held most jobs of the server, or of one master: it came back empty."""
+    """Whether the server has lost them: it restarted, or lost a database or most of its jobs.
+    Otherwise it is not known whether they were deleted on purpose."""
     is_made_up: bool = False
-    """Whether they have held a similar number of jobs since."""
+    """Whether nothing is left to restore. Earlier releases went by the number of jobs."""
+    counts: tuple[int, ...] = ()
+    """The jobs of each queue; earlier releases did not record them."""
+    back: tuple[Queue, ...] = ()
+    """The queues whose jobs are back."""
+    is_finished: bool = False
+    """Whether all the jobs were completed."""
+    is_partly_accepted: bool = False
+    """Whether other queues of the same loss were given up."""
+
+    def __str__(self) -> str:
+        names = units.listed([one.short for one in self.queues], 5)
+        what = "has lost" if self.is_major else "has lost, or was told to delete,"
+        jobs = f"{self.jobs:,} job{'s' * (self.jobs != 1)}"
+        when = layout.shown_time(self.export_ms)
+        return f"the server {what} {names}, with {jobs} in the export of {when}"
 
 
 class Record(Struct, frozen=True, kw_only=True):
@@ -89,6 +114,8 @@ class Record(Struct, frozen=True, kw_only=True):
     queues: tuple[QueueState, ...]
     losses: tuple[Loss, ...] = ()
     """All that were noticed up to this export, the oldest first."""
+    run_ids: tuple[str, ...] = ()
+    """Of the masters, as far as they tell; one changes with each restart."""
 
     @property
     def jobs(self) -> int:
@@ -128,6 +155,11 @@ class Listing(Struct, frozen=True):
 def object_name(time_ms: int, ending: str) -> str:
     """Return the name of an object of an export; names sort by time."""
     return f"{FOLDER}{layout.compact(time_ms)}{ending}"
+
+
+def acceptance(queue: Queue) -> str:
+    """Return the ending of the note that the loss of one queue was intended."""
+    return f"{ACCEPTED}-{losses.digest(queue.base, queue.db)}"
 
 
 def time_of(name: str) -> int | None:

@@ -38,7 +38,7 @@ class Exported(Struct, frozen=True):
 
 
 class Lost(Struct, frozen=True):
-    """The server has lost most of its jobs since the export before."""
+    """The server has lost queues since the export before."""
 
     what: str
 
@@ -142,7 +142,7 @@ class Exporter:
         known = {one.export_ms for one in before.losses} if before else set()
         for loss in record.losses:
             if loss.is_major and not loss.is_made_up and loss.export_ms not in known:
-                self._notify(Lost(inventory.describe_loss(loss, self._store)))
+                self._notify(Lost(inventory.describe_loss(loss, self._store, server.name)))
         return record
 
     def _maintain(self, record: Record) -> None:

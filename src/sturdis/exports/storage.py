@@ -17,7 +17,6 @@ from sturdis.archive.layout import EXPORTS_MARKER
 from sturdis.archive.store import ExistsError, Store
 from sturdis.errors import ArchiveError, OutputError
 from sturdis.exports.records import (
-    ACCEPTED,
     DATA,
     FOLDER,
     RECORD,
@@ -71,14 +70,16 @@ def listing(store: Store) -> Listing:
 def listing_for(store: Store, record: Record) -> Listing | None:
     """Return the objects that the export after `record` depends on; None: some are gone.
 
-    Sizes are left out, and minor losses are assumed to stand: readers check them in a full listing.
+    Sizes are left out, and only losses that raise the alarm are looked up: readers list the store.
     """
     names = [EXPORTS_MARKER, object_name(record.time_ms, RECORD)]
     if not all(stores.exists(store, name) for name in names):
         return None
     for loss in record.losses:
-        own = [object_name(loss.export_ms, ending) for ending in (RECORD, ACCEPTED)]
-        names += [name for name in own if stores.exists(store, name)] if loss.is_major else own[:1]
+        if loss.is_major and not loss.is_made_up:
+            names += [name for name, _size in store.objects(object_name(loss.export_ms, ""))]
+        else:
+            names.append(object_name(loss.export_ms, RECORD))
     return Listing.of((name, 0) for name in names)
 
 
@@ -96,7 +97,7 @@ def upload(store: Store, time_ms: int, chunks: Iterable[bytes]) -> tuple[int, st
 
 def complete(store: Store, record: Record) -> None:
     """Store the record of an uploaded export."""
-    store.upload(object_name(record.time_ms, RECORD), (msgspec.json.encode(record),))
+    store.upload(object_name(record.time_ms, RECORD), (formats.encode(record),))
 
 
 def read_record(store: Store, time_ms: int) -> Record:
@@ -110,8 +111,8 @@ def read_record(store: Store, time_ms: int) -> Record:
     content = b"".join(store.read(name))
     formats.require_readable(name, content, VERSION)
     try:
-        record = msgspec.json.decode(content, type=Record)
-    except (msgspec.MsgspecError, UnicodeError) as error:
+        record = formats.decode(content, Record)
+    except ValueError as error:
         raise layout.damaged(name, str(error)) from error
     if record.time_ms != time_ms:
         raise layout.damaged(name, "it describes another export")

@@ -11,8 +11,8 @@ from sturdis.archive.primary import lost_master
 from sturdis.archive.store import Store
 from sturdis.bullmq.queues import Queue
 from sturdis.errors import ArchiveError, OutputError, TargetError, UsageError
-from sturdis.exports import live, retention, storage
-from sturdis.exports.records import QueueState, Record
+from sturdis.exports import live, losses, retention, storage
+from sturdis.exports.records import Loss, QueueState, Record
 from sturdis.facts import Unseen
 from sturdis.jobs import scripts
 from sturdis.local import clock
@@ -59,18 +59,25 @@ def take(
         with server.link() as link, scripts.allowed(link, f"{server.name} cannot be exported"):
             with Masters(link) as masters:
                 sources, count = live.sources(server, masters), masters.count
+                run_ids = losses.run_ids(masters)
             if previous and not adopt:
                 _require_same_server(store, previous, sources)
             # After a step of the clock, the newest name must still be the newest export.
             began = max(clock.now_ms(), max(listing.times, default=0) + 1)
-            states = _export(link, server.name, path, checkpoint)
+            states = losses.with_witnesses(_export(link, server.name, path, checkpoint), path)
+            lost: tuple[Loss, ...] = ()
+            if previous:
+                with Masters(link) as masters:
+                    lost = losses.find(
+                        store, listing, previous, masters, states, checkpoint=checkpoint
+                    )
         if EXPORTS_MARKER not in listing.sizes:
             storage.mark(store)
         size, sha256 = storage.upload(store, began, _chunks(path, checkpoint))
     record = Record(
         time_ms=began, took_ms=max(0, clock.now_ms() - began), every_ms=every_ms, sources=sources,
         masters=count, size=size, sha256=sha256, queues=states,
-        losses=retention.losses(previous, states, listing) if previous else (),
+        losses=lost, run_ids=run_ids,
     )  # fmt: skip
     storage.complete(store, record)
     return record

@@ -5,8 +5,9 @@ from sturdis.metrics.samples import Metric
 ARCHIVE_HEALTHY = Metric(
     "sturdis_archive_healthy",
     "gauge",
-    "1 if the archiver follows the server, its chain is complete in the store, the server did not "
-    "come back with far fewer keys, and the last proof did not fail",
+    "1 if the archiver follows the server, its chain is complete in the store, no lost jobs wait "
+    "for a restore or for `archive accept`, the server did not come back with far fewer keys, and "
+    "the last proof did not fail",
 )
 ARCHIVE_STORED = Metric(
     "sturdis_archive_last_stored_timestamp_seconds",

@@ -1,0 +1,267 @@
+"""Decides whether a server has lost jobs, and whether they are back.
+
+A job is known by its `timestamp`, the time at which it was added. A restore keeps that even under a
+new id, and a new job with a reused id has another: docs/decisions/archive.md#lost-jobs.
+"""
+
+import hashlib
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Literal
+
+from msgspec import Struct, field
+
+from sturdis import units
+from sturdis.bullmq.layout import SCHEDULED
+from sturdis.bullmq.queues import Queue, named
+from sturdis.commands import PLAIN
+from sturdis.errors import UsageError
+
+MARKS = b"sturdis:removed"
+"""Suffix of the hash in which a restore marks each job that it has put back."""
+
+EventId = tuple[int, ...]
+"""The id of an entry of a stream, as it sorts; empty: there is none."""
+
+Cause = Literal["restart", "flushall", "flushdb"]
+
+Verdict = Literal["lost", "intact", "unknown"]
+
+
+class Marks(Struct, omit_defaults=True):
+    """Follows the hash `MARKS`, in which a job goes from `staged` to `merging TOKEN` or `restored`.
+
+    A staged job has its hash, but is in no list yet. A field TOKEN restores all that are merging.
+    """
+
+    staged: set[tuple[bytes, int]] = set()
+    merging: dict[bytes, set[tuple[bytes, int]]] = {}
+
+    def read(self, fields: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, int]]:
+        """Take in fields and values, and yield id and timestamp of the jobs that they restore."""
+        tokens = []
+        for mark, value in fields:
+            if (job := marked_job(mark)) is None:
+                tokens.append(mark)
+            elif value in (b"restored", b"replaced"):  # replaced: by one with its deduplication id
+                self.staged.discard(job)
+                yield job
+            elif value == b"staged" or value.startswith(b"merging "):
+                self.staged.add(job)
+                if token := value.partition(b" ")[2]:
+                    self.merging.setdefault(token, set()).add(job)
+        for token in tokens:
+            jobs = self.merging.pop(token, set())
+            self.staged -= jobs
+            yield from jobs
+
+
+class LostQueue(Struct, omit_defaults=True):
+    """The lost jobs of one queue that are not back yet."""
+
+    queue: Queue
+    last_event: EventId = ()
+    """The end of its events stream before the loss."""
+    by_timestamp: dict[int, int] = {}
+    """How many jobs with each timestamp are missing; jobs that are added in bulk share one."""
+    counted: set[tuple[bytes, int]] = set()
+    """Id and timestamp of the jobs that share one with missing jobs, and are not missing."""
+    schedulers: set[bytes] = set()
+    """The schedulers of lost jobs. Any job that one adds again stands for the lost ones."""
+    marks: Marks = field(default_factory=Marks)
+
+    @property
+    def jobs(self) -> int:
+        """How many are still missing."""
+        return sum(self.by_timestamp.values()) + len(self.schedulers)
+
+    def add(self, job: bytes, timestamp: int) -> None:
+        """Count a job as lost."""
+        if scheduler := scheduler_of(job):
+            self.schedulers.add(scheduler)
+        else:
+            self.by_timestamp[timestamp] = self.by_timestamp.get(timestamp, 0) + 1
+
+    def see(self, job: bytes, timestamp: int) -> None:
+        """Take note of a job that the server has."""
+        if scheduler := scheduler_of(job):
+            self.schedulers.discard(scheduler)
+            return
+        saved = (saved_id(job, timestamp), timestamp)
+        if (
+            timestamp not in self.by_timestamp
+            or saved in self.counted
+            or saved in self.marks.staged
+        ):
+            return
+        self.counted.add(saved)
+        self.by_timestamp[timestamp] -= 1
+        if not self.by_timestamp[timestamp]:
+            del self.by_timestamp[timestamp]
+
+    def see_marks(self, fields: Iterable[tuple[bytes, bytes]]) -> None:
+        """Take note of fields and values of the hash `MARKS`; before `see` for the same jobs."""
+        for job in self.marks.read(fields):
+            self.see(*job)
+
+    def clear(self) -> None:
+        """Take all jobs for back."""
+        self.by_timestamp, self.schedulers = {}, set()
+
+
+def saved_id(job: bytes, timestamp: int) -> bytes:
+    """Return the id that a job was lost under; if it is taken, a restore appends the timestamp."""
+    return job.removesuffix(b"-%d" % timestamp)
+
+
+def scheduler_of(job: bytes) -> bytes:
+    """Return what the ids of all jobs of a scheduler begin with; empty for any other job."""
+    return job.rpartition(b":")[0] if job.startswith(SCHEDULED) else b""
+
+
+def marked_job(mark: bytes) -> tuple[bytes, int] | None:
+    """Return id and timestamp in `ID@TIMESTAMP` or `ID@TIMESTAMP@FILE`; an id may contain `@`."""
+    rest, _at, last = mark.rpartition(b"@")
+    job, at, timestamp = rest.rpartition(b"@")
+    is_file = not last.isdigit() or (len(last) != len(timestamp) == len(b"1700000000000"))
+    if at and timestamp.isdigit() and is_file:
+        return job, int(timestamp)
+    return (rest, int(last)) if rest and last.isdigit() else None
+
+
+class Loss(Struct):
+    """A point of an archive after which the server lacked jobs."""
+
+    cause: Cause
+    chain: str
+    """The chain that has the jobs."""
+    position: str
+    """The last point with them, as `restore --to` takes it."""
+    time_ms: int
+    next_chain: str
+    """The chain that goes on without them; after a flush, the same one."""
+    keys_before: int = 0
+    keys_after: int = 0
+    most_keys: int = 0
+    """The highest key count since."""
+    queues: list[LostQueue] = []
+    unknown: str = ""
+    """Why it is not known whether jobs were lost; empty: they were."""
+    is_partly_accepted: bool = False
+
+    @property
+    def offset(self) -> int:
+        """The replication offset of `position`."""
+        return int(self.position.rpartition(":")[2])
+
+
+class Events(Struct, frozen=True):
+    """What the events stream of a queue shows of the time since one of its entries."""
+
+    has_entry: bool = False
+    is_complete: bool = True
+    """Whether nothing since that entry's time was trimmed."""
+    ran: frozenset[bytes] = frozenset()
+    """Jobs from before that time which the queue has worked on since."""
+
+
+def events_since(
+    since: EventId, entries: Iterable[tuple[EventId, Mapping[bytes, bytes]]], *, is_untrimmed: bool
+) -> Events:
+    """Return what entries show; they begin with the first of the stream, or at most at `since`."""
+    has_entry, is_complete = False, is_untrimmed
+    added: set[bytes] = set()
+    ran: set[bytes] = set()
+    for entry, fields in entries:
+        has_entry |= entry == since
+        is_complete |= entry <= since
+        if entry > since and (job := fields.get(b"jobId")):
+            event = fields.get(b"event")
+            if event == b"added":  # from here on, the id is that of another job
+                added.add(job)
+            elif event in (b"completed", b"failed", b"removed") and job not in added:
+                ran.add(job)
+    return Events(has_entry, is_complete, frozenset(ran if is_complete else ()))
+
+
+class Comparison(Struct, kw_only=True):
+    """A queue after a gap in the archive, beside the same queue before it."""
+
+    exists: bool
+    counter_fell: bool
+    events: Events | None
+    """None: it had no events, as in Bull."""
+    survivors: int = 0
+    """Jobs that it has on both sides."""
+    gone: int = 0
+    has_reused_id: bool = False
+    """Whether its counter has given the id of a job that is gone to another."""
+    lacks_job_not_due: bool = False
+    """Whether a job is gone that was delayed until after the gap."""
+
+    @property
+    def went_on(self) -> bool:
+        """Whether its events have no gap."""
+        return self.events is not None and self.events.has_entry
+
+    @property
+    def went_back(self) -> bool:
+        """Whether it has certainly been deleted, or put into an earlier state."""
+        lacks_event = self.events is not None and self.events.is_complete
+        signs = (not self.exists, self.counter_fell, self.has_reused_id, lacks_event)
+        return not self.went_on and any(signs)
+
+
+def judge(queues: Mapping[Queue, Comparison], *, is_same_history: bool) -> dict[Queue, Verdict]:
+    """Return for each queue whether the jobs that are gone were lost, or have left as usual.
+
+    Args:
+        queues: All queues that the server had before the gap.
+        is_same_history: Whether the server has kept its replication ID, and so has not restarted.
+    """
+    has_old_data = is_same_history or any(one.survivors or one.went_on for one in queues.values())
+    went_back = any(one.went_back for one in queues.values())
+    verdicts: dict[Queue, Verdict] = {}
+    for queue, one in queues.items():
+        if one.went_on or not one.gone:
+            verdicts[queue] = "intact"
+        elif one.went_back or (not has_old_data and (went_back or one.lacks_job_not_due)):
+            verdicts[queue] = "lost"
+        else:
+            verdicts[queue] = "intact" if has_old_data and not went_back else "unknown"
+    return verdicts
+
+
+def chosen(lost: Iterable[Queue], names: Sequence[str]) -> set[Queue]:
+    """Return the lost queues that a user names; a name without a prefix means any prefix.
+
+    Raises:
+        UsageError: `usage`: one is not among them.
+    """
+    queues, found = list(dict.fromkeys(lost)), set[Queue]()
+    for name in names:
+        base = named(name).base
+        some = [one for one in queues if one.base == base]
+        some = some or [one for one in queues if one.name == name]
+        if not some:
+            others = units.listed([one.short for one in queues], 8)
+            raise UsageError(
+                "usage",
+                f"no lost jobs of {name} are kept, so nothing was accepted",
+                why=f"those of {others} are" if queues else "no queue is known to have lost any",
+                do="name one of the queues that `sturdis archive status` shows",
+            )
+        found.update(some)
+    return found
+
+
+def digest(*words: object) -> str:
+    """Return a short name that is safe in the name of any object."""
+    return hashlib.sha256(repr(words).encode()).hexdigest()[:16]
+
+
+def advice(store: str, point: str, target: str, only: Sequence[Queue] = ()) -> str:
+    """Return the commands that restore the jobs of all queues or `only` some, or give them up."""
+    bases = dict.fromkeys(one.base for one in only)
+    which = [word for base in bases for word in ("--queue", base)] or ["--all-queues"]
+    restore = PLAIN.sturdis("restore", store, *which, "--into", target, "--to", point, "--only")
+    return f"{restore}; if the loss is intended, {PLAIN.sturdis('archive', 'accept', store)}"

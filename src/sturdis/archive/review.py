@@ -1,0 +1,369 @@
+"""Reads an archive for jobs that its server lost in a restart or a flush, and for their return.
+
+All of it follows from the snapshots and the stream, whichever release stored them. The object
+`layout.REVIEW` only saves reading them again: docs/decisions/archive.md#lost-jobs.
+"""
+
+import re
+import sqlite3
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, closing, contextmanager
+from itertools import chain as joined
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis import formats
+from sturdis.aof.resp import OWN_FLUSH
+from sturdis.archive import census, layout, losses, segments, snapshot_keys
+from sturdis.archive.census import Census
+from sturdis.archive.key_count import is_far_less, keys_at_end
+from sturdis.archive.layout import Chain, Segment
+from sturdis.archive.log import read_intact
+from sturdis.archive.losses import MARKS, Cause, Loss, LostQueue
+from sturdis.archive.store import Store
+from sturdis.archive.stream_commands import Unit, Write, has_flush, units
+from sturdis.bullmq.layout import Owners
+from sturdis.bullmq.queues import Queue
+from sturdis.errors import ArchiveError
+
+_FLUSHES: Mapping[bytes, Cause] = {b"FLUSHALL": "flushall", b"FLUSHDB": "flushdb"}
+_SWAP = re.compile(rb"\r\nSWAPDB\r\n", re.IGNORECASE)
+
+NO_EVIDENCE = "nothing shows whether they have run meanwhile"
+
+
+class Review(Struct):
+    """The content of `layout.REVIEW`."""
+
+    format: int = formats.FIRST
+    chain: str = ""
+    offset: int = 0
+    """Everything up to this point was read."""
+    losses: list[Loss] = []
+    """Those that are neither made up for nor accepted, the oldest first."""
+    explained: list[str] = []
+    """Chains before which the server had mostly jobs, so that its key count adds nothing."""
+
+
+class Quiet(Struct, frozen=True):
+    """A part of a chain in which its archiver has seen no flush."""
+
+    chain: str = ""
+    start: int = 0
+    end: int = 0
+
+
+class _UnreadableError(Exception):
+    """The jobs at a point of the archive cannot be read."""
+
+
+def load(store: Store, sizes: Mapping[str, int]) -> Review:
+    """Return the stored review; an empty one if there is none, or it is damaged.
+
+    Raises:
+        ArchiveError: `archive.store`.
+        FormatError: `format.newer`.
+    """
+    if layout.REVIEW not in sizes:
+        return Review()
+    try:
+        content = b"".join(segments.decompress(layout.REVIEW, store.read(layout.REVIEW)))
+        formats.require_readable(layout.REVIEW, content)
+        return formats.decode(content, Review)
+    except ValueError:
+        return Review()
+    except ArchiveError as error:
+        if error.code != "archive.damaged":
+            raise
+        return Review()
+
+
+def save(store: Store, review: Review) -> None:
+    """Store a review. One that is overwritten by an older one is only read again.
+
+    Raises:
+        ArchiveError: `archive.store`.
+    """
+    store.upload(layout.REVIEW, segments.SnapshotUpload((formats.encode(review),)))
+
+
+def acceptance(chain: str, position: str, queue: Queue | None = None) -> str:
+    """Return the name of the object that accepts a loss, or its part in one queue."""
+    which = (queue.base, queue.db) if queue else ()
+    return f"{chain}/{layout.ACCEPTED}-{losses.digest(position, *which)}"
+
+
+def update(
+    store: Store,
+    review: Review,
+    sizes: Mapping[str, int],
+    quiet: Quiet | None = None,
+    checkpoint: Callable[[], None] = lambda: None,
+) -> None:
+    """Bring a review up to the end of the archive.
+
+    Args:
+        store: The archive's store.
+        review: Changed in place; after an error it can be updated again.
+        sizes: The objects of the store.
+        quiet: Need not be read while no job is missing.
+        checkpoint: Called between two steps; raises to cancel.
+
+    Raises:
+        ArchiveError: `archive.store`.
+    """
+    chains = [one for one in layout.chains(sizes.items()) if one.snapshots]
+    for before, chain in zip([None, *chains], chains, strict=False):
+        if chain.name < review.chain:
+            continue
+        with closing(_Reader(store, chain, review, checkpoint)) as reader:
+            if chain.name > review.chain:
+                if before is not None:
+                    reader.read_gap(before)
+                review.chain, review.offset = chain.name, chain.snapshots[0].offset
+            if quiet and quiet.chain == chain.name and not review.losses:
+                listed = chain.segments[-1].place.offset if chain.segments else 0
+                if quiet.start <= review.offset:
+                    review.offset = max(review.offset, min(quiet.end, listed))
+            reader.read_stream()
+    starts = {one.name: one.snapshots[0].offset for one in chains}
+    review.explained = [name for name in review.explained if name in starts]
+    kept = [one for one in review.losses if starts.get(one.chain, one.offset + 1) <= one.offset]
+    review.losses = [one for one in kept if _is_open(one, sizes)]
+
+
+def _is_open(loss: Loss, sizes: Mapping[str, int]) -> bool:
+    """Take the accepted queues off a loss, and return whether anything is left to decide."""
+    if acceptance(loss.chain, loss.position) in sizes:
+        return False
+    if loss.cause == "restart" and sizes.get(f"{loss.next_chain}/{layout.ACCEPTED}") == 0:
+        # Earlier releases wrote this for the user, but also once the key count had recovered.
+        if is_far_less(loss.most_keys, loss.keys_before):
+            return False
+        loss.unknown = (
+            "an earlier release ended the alarm, perhaps only since other keys were added"
+        )
+    missing = [one for one in loss.queues if one.jobs]
+    left = [one for one in missing if acceptance(loss.chain, loss.position, one.queue) not in sizes]
+    if loss.queues and not left:
+        return False
+    for queue in left:
+        queue.counted = {job for job in queue.counted if job[1] in queue.by_timestamp}
+    loss.queues, loss.is_partly_accepted = left, loss.is_partly_accepted or len(left) < len(missing)
+    return True
+
+
+@contextmanager
+def _reading() -> Iterator[None]:
+    try:
+        yield
+    except ArchiveError as error:
+        if error.code != "archive.damaged":
+            raise
+        raise _UnreadableError(error.what) from error
+    except (ValueError, IndexError) as error:
+        raise _UnreadableError(f"the archived keys cannot be read: {error}") from error
+    except sqlite3.Error as error:
+        raise _UnreadableError(f"a temporary file cannot be written: {error}") from error
+
+
+class _Replay:
+    """A census that moves forward through a chain, from its last snapshot up to an offset."""
+
+    def __init__(
+        self, store: Store, chain: Chain, offset: int, checkpoint: Callable[[], None]
+    ) -> None:
+        self._store, self._chain, self._checkpoint = store, chain, checkpoint
+        self._place = [one for one in chain.snapshots if one.offset <= offset][-1]
+        self._units: Iterator[Unit] | None = None
+        self.census = Census()
+
+    def advance(self, offset: int) -> Census:
+        """Apply the units before an offset, and return the census."""
+        if self._units is None:
+            self._units = self._load()
+        if offset > self._place.offset:
+            for unit in self._units:
+                if unit.offset >= offset:
+                    self._units = joined((unit,), self._units)
+                    break
+                for write in unit.writes:
+                    self.census.apply(write)
+        return self.census
+
+    def _load(self) -> Iterator[Unit]:
+        store, chain, place = self._store, self._chain, self._place
+        record = segments.read_record(store, chain, place)
+        for db, key in snapshot_keys.keys(segments.read_snapshot(store, chain, place, record)):
+            self._checkpoint()
+            self.census.load(db, key.name, key)
+        later = [one for one in chain.segments if one.behind > place.number]
+        return self._units_of(segments.read_chained(store, chain, later, place.number, record.link))
+
+    def _units_of(self, found: Iterator[Segment]) -> Iterator[Unit]:
+        for segment in found:
+            self._checkpoint()
+            yield from units(segment)
+
+
+class _Reader:
+    """Adds what one chain shows to a review."""
+
+    def __init__(
+        self, store: Store, chain: Chain, review: Review, checkpoint: Callable[[], None]
+    ) -> None:
+        self._store, self._chain = store, chain
+        self._review, self._checkpoint = review, checkpoint
+        self._replay: _Replay | None = None
+
+    def close(self) -> None:
+        if self._replay is not None:
+            self._replay.census.close()
+        self._replay = None
+
+    def _census(self, offset: int) -> Census:
+        """Return the census at an offset, which is not before that of the last call."""
+        try:
+            with _reading():
+                if self._replay is None:
+                    self._replay = _Replay(self._store, self._chain, offset, self._checkpoint)
+                return self._replay.advance(offset)
+        except _UnreadableError:
+            self.close()  # a later snapshot may be intact
+            raise
+
+    def _missing(self) -> list[LostQueue]:
+        return [queue for loss in self._review.losses for queue in loss.queues]
+
+    def _add(self, loss: Loss) -> None:
+        known = [(one.chain, one.position, one.unknown) for one in self._review.losses]
+        if (loss.queues or loss.unknown) and (loss.chain, loss.position, loss.unknown) not in known:
+            self._review.losses.append(loss)
+
+    def read_gap(self, before: Chain) -> None:
+        """Compare the end of the chain before with the snapshot that this one begins with."""
+        first, last = self._chain.snapshots[0], before.last
+        position = layout.position(before.history, last.offset)
+        loss = Loss("restart", before.name, position, last.time_ms, self._chain.name)
+        try:
+            with _reading(), ExitStack() as stack:
+                after = self._census(first.offset)
+                for lost in self._missing():
+                    after.credit(lost)
+                self._describe(loss, before)
+                replay = _Replay(self._store, before, loss.offset, self._checkpoint)
+                stack.callback(replay.census.close)
+                self._compare(loss, replay.advance(loss.offset), after)
+        except _UnreadableError as error:
+            if not loss.position.startswith(self._chain.history):  # else it has not restarted
+                self._add(replace(loss, unknown=str(error)))
+
+    def _describe(self, loss: Loss, before: Chain) -> None:
+        store, chain = self._store, self._chain
+        if found := segments.end_of(store, before):
+            loss.position = layout.position(found[0].history, found[1].offset)
+            loss.time_ms = found[0].time_ms
+        loss.keys_before = keys_at_end(store, before)[0]
+        loss.keys_after = segments.read_record(store, chain, chain.snapshots[0]).keys
+        loss.most_keys = loss.keys_after
+
+    def _compare(self, loss: Loss, before: Census, after: Census) -> None:
+        time_ms = self._chain.snapshots[0].time_ms
+        queues = [one for one in before.queues() if (one.db or 0) not in before.staging]
+        seen = {queue: census.compare(queue, before, after, time_ms) for queue in queues}
+        verdicts = losses.judge(seen, is_same_history=loss.position.startswith(self._chain.history))
+        for verdict, unknown in (("lost", ""), ("unknown", NO_EVIDENCE)):
+            some = (queue for queue in queues if verdicts[queue] == verdict)
+            lost = (census.lost_jobs(queue, before, after, seen[queue]) for queue in some)
+            if missing := [one for one in lost if one.jobs]:
+                self._add(replace(loss, queues=missing, unknown=unknown))
+        if "unknown" not in verdicts.values() and 2 * before.count_keys() >= loss.keys_before:
+            self._review.explained.append(self._chain.name)
+
+    def read_stream(self) -> None:
+        """Read the segments that the review has not seen."""
+        review, objects = self._review, self._chain.segments
+        start = max(0, sum(one.place.offset <= review.offset for one in objects) - 1)
+        unread = replace(self._chain, segments=objects[start:])
+        for segment in read_intact(self._store, unread):
+            self._checkpoint()
+            if segment.head.end > review.offset:
+                self._read_segment(segment)
+                review.offset = segment.head.end
+
+    def _read_segment(self, segment: Segment) -> None:
+        body, missing = segment.body, self._missing()
+        for loss in self._review.losses:
+            loss.most_keys = max(loss.most_keys, segment.head.keys or 0)
+        may_restore = bool(missing) and (
+            any(one.queue.key(b"") in body for one in missing) or _SWAP.search(body) is not None
+        )
+        if not (may_restore or has_flush(body)):
+            return
+        returns = _Returns(missing)
+        for unit in units(segment):
+            names = {name for _db, name, words in unit.writes if words[1:] != [OWN_FLUSH]}
+            if unit.offset < self._review.offset:
+                continue
+            if b"SWAPDB" in names:  # a whole restore, which flushes what it has replaced
+                self._read_swap(unit)
+            elif not names.isdisjoint(_FLUSHES):
+                self._read_flush(unit)
+                returns = _Returns(self._missing())
+            else:
+                returns.see(unit)
+
+    def _read_swap(self, unit: Unit) -> None:
+        try:
+            with _reading():
+                for lost in self._missing():
+                    self._census(unit.offset + 1).credit(lost)
+        except _UnreadableError:
+            pass  # the jobs are not known to be back
+
+    def _read_flush(self, unit: Unit) -> None:
+        flushed = {(name, db) for db, name, _words in unit.writes if name in _FLUSHES}
+        is_all = any(name == b"FLUSHALL" for name, _db in flushed)
+        chain, cause = self._chain.name, _FLUSHES[b"FLUSHALL" if is_all else b"FLUSHDB"]
+        loss = Loss(cause, chain, unit.position, unit.time_ms, chain)
+        try:
+            with _reading():
+                before = self._census(unit.offset)
+                for queue in before.queues():
+                    db = queue.db or 0
+                    if (is_all or (b"FLUSHDB", db) in flushed) and db not in before.staging:
+                        loss.queues.append(census.lost_jobs(queue, before))
+        except _UnreadableError as error:
+            loss.queues, loss.unknown = [], str(error)
+        self._add(loss)
+
+
+class _Returns:
+    """Finds the commands that write a missing job again."""
+
+    def __init__(self, missing: list[LostQueue]) -> None:
+        self._missing: dict[tuple[int, str], list[LostQueue]] = {}
+        for lost in missing:
+            self._missing.setdefault((lost.queue.db or 0, lost.queue.base), []).append(lost)
+        self._owners = Owners(lost.queue for lost in missing)
+
+    def see(self, unit: Unit) -> None:
+        writes = [one for one in unit.writes if one[1] in (b"HSET", b"HMSET", b"RESTORE")]
+        for write in sorted(writes, key=lambda one: not one[2][1].endswith(MARKS)):
+            self._see(write)
+
+    def _see(self, write: Write) -> None:
+        db, name, words = write
+        if (located := self._owners.locate(words[1])) is None:
+            return
+        try:
+            fields = census.hash_fields(name, words)
+        except (ValueError, IndexError):  # the payload of a newer server
+            return
+        (queue, suffix), timestamp = located, census.timestamp_of(fields)
+        for lost in self._missing.get((db, queue.base), ()):
+            if suffix == MARKS:
+                lost.see_marks(fields.items())
+            elif timestamp is not None:
+                lost.see(suffix, timestamp)
