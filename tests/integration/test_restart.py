@@ -6,6 +6,7 @@ import os
 import re
 import shlex
 import shutil
+from itertools import chain
 
 import pytest
 
@@ -123,10 +124,9 @@ def archived(pod):
         yield
 
 
-def changes(pod, link):
+def changes_of_queues(pod, link):
     """Yield the name of each command that changes data, after it has run; `link()` is connected."""
     target, file = ("--target", url(pod.port)), pod.folder / "saved.jobs"
-    into = (pod.store, "--into", url(pod.port), "--yes")
 
     def queues(task, *words):
         run("queues", task, *target, *words, cwd=pod.folder)
@@ -152,6 +152,11 @@ def changes(pod, link):
     yield queues("restore", file, "--yes")
     link().call("DEL", "bull:mails:5")
     yield queues("repair", "mails", "--yes")
+
+
+def changes_of_everything(pod, server, link):
+    """Do the same for the commands that restore or move data."""
+    into = (pod.store, "--into", url(pod.port), "--yes", "--server", server)
     with archived(pod):
         point = stored(link())
         link().call("FLUSHDB")
@@ -174,13 +179,23 @@ def changes(pod, link):
     link().close()
     run("restore", *into, "--to", point)
     yield "restore into an empty server"
+    ask(link(), [("FLUSHALL",), ("FUNCTION", "FLUSH")])
+    link().close()
+    with own_server(pod.folder / "source", "off ~* &* +@all", server=server) as source:
+        add_jobs(source, 3)
+        source.close()
+        run("migrate", "--from", url(source.address.port), "--to", url(pod.port), "--yes")
+    yield "migrate"
 
 
 @pytest.mark.in_turns
 @pytest.mark.parametrize(("server", "shell_name"), IMAGES)
 def test_every_change_survives_a_restart_of_the_pod(server, shell_name, tmp_path):
     pod = pod_of(server, shell_name, tmp_path)
-    steps, last, expected = changes(pod, lambda: link), "the first start", {"functions": ()}
+    steps = chain(
+        changes_of_queues(pod, lambda: link), changes_of_everything(pod, server, lambda: link)
+    )
+    last, expected = "the first start", {"functions": ()}
     while last:
         with running(pod) as link:
             assert everything(link) == expected, last
