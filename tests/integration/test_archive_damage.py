@@ -148,7 +148,7 @@ def test_the_hint_to_resume_names_the_server_that_is_replaced(site):
         site.server.call("HSET", "bull:mails:meta", "opts.maxLenEvents", 10000)
         write(site, "bull:mails:id")
         plan = sturdis("restore", str(site.store), "--into", site.url, "--replace", "--dry-run")
-    assert f"sturdis queues resume --target {site.url} QUEUE" in plan.stdout
+    assert f"sturdis queues resume --restored --target {site.url}" in plan.stdout
 
 
 UP = ("up", "--port", "0", "--metrics-port", "0")

@@ -209,6 +209,7 @@ def test_the_queues_return_as_on_a_twin_without_the_accident(twins, tmp_path, ac
             twins.run(CALLS[accident])
         twins.run(AFTER)
         twins.run(AFTER, on_twin=True)
+        backup.catch_up()
 
         if source == "missing":
             file = str(tmp_path / "missing.jsonl")
@@ -216,6 +217,8 @@ def test_the_queues_return_as_on_a_twin_without_the_accident(twins, tmp_path, ac
             plan = succeed("queues", "restore", twins.url, file, "--yes").stderr
         else:
             one_queue = ("--queue", f"mails{twins.number}", "--to", before)
+            if source == "exports":  # the export after the accident must hide nothing
+                one_queue += ("--only",)
             which = ("--all-queues",) if accident in DISASTERS else one_queue
             plan = backup.restore(*which).stderr
     assert content(twins.live, tmp_path / "live") == content(twins.twin, tmp_path / "twin"), plan

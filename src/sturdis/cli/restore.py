@@ -418,7 +418,7 @@ def _text(restored: "Restored", asked: "Resolved | None" = None) -> str:
     lines.append(f"keys     {restored.keys}{functions}")
     if restored.place and restored.paused and restored.jobs:
         target = ("--target", restored.place) if "://" in restored.place else ()
-        resume = PLAIN.sturdis("queues resume", *target, "--restored")
+        resume = PLAIN.sturdis("queues resume", "--restored", *target)
         lines.append(f"paused   all queues; `{resume}` resumes them")
     if restored.place:
         lines.append(f"to       {restored.described or restored.place}")

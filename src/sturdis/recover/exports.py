@@ -20,6 +20,7 @@ from sturdis.jobs import restore_file, rules
 from sturdis.jobs.export_file import OTHER_TMPDIR, ExportFile
 from sturdis.jobs.export_format import (
     LISTED,
+    ORPHANED,
     JobLine,
     QueueLine,
     QueuePart,
@@ -124,6 +125,8 @@ def _fetch(store: Store, record: Record, folder: Path) -> Path:
 
 def _remember(seen: SeenJobs, path: Path, names: set[Queue] | None = None) -> None:
     for _offset, line in restore_file.lines(path):
+        if isinstance(line, JobLine) and line.state == ORPHANED:
+            continue  # what an accident has left of it: only an older export has its state
         if isinstance(line, JobLine | SchedulerLine) and (names is None or queue_of(line) in names):
             seen.add(line)
 
