@@ -49,6 +49,11 @@ class Archiving:
         except SturdisError as error:
             self.error = error
 
+    @property
+    def is_healthy(self) -> bool:
+        """What its metric says."""
+        return self._archiver.is_healthy
+
     def next(self, *kinds: type[Notice]) -> Any:
         """Return the next notice of these kinds."""
         while True:

@@ -115,14 +115,16 @@ class Stream(Site):
 
 
 class Exports(Site):
+    """Each block has an exporter of its own, too."""
+
     @contextmanager
     def backed_up(self):
-        self._export()
+        first = self.export()
         yield
-        self._export()
+        self.export(first)
 
-    def _export(self):
-        taking.take(at_address(self.url), self.store, HOUR_MS)
+    def export(self, previous=None):
+        return taking.take(at_address(self.url), self.store, HOUR_MS, previous=previous)
 
     def losses(self):
         found = inventory.status(self.store).held
@@ -131,7 +133,7 @@ class Exports(Site):
         return [({q.name: jobs for q, jobs in some}, not one.is_major) for some, one in pairs]
 
     def prune(self):
-        self._export()
+        self.export()
         inventory.prune(self.store, clock.now_ms() + HOUR_MS)
         return len(storage.listing(self.store).times) - 1
 
@@ -261,11 +263,14 @@ def test_a_flush_is_a_loss(site, flush, lost):
         site.plant("small", 200, db=3)
         if isinstance(site, Stream):
             assert flush.upper() in site.archiver.next(Shrunk).what
+            assert not site.archiver.is_healthy
     assert site.prune()
     assert site.losses() == [(lost, False)]
     with site.backed_up():
         site.follow_advice(site.status()["problems"][0])
         assert site.unfinished("small", db=3) == 202
+        if isinstance(site, Stream):
+            wait_until(lambda: site.archiver.is_healthy, "the archiver has seen the jobs")
     assert (site.unfinished("large"), site.losses()) == (100, [])
 
 
@@ -366,3 +371,16 @@ def test_a_loss_that_an_earlier_release_took_for_made_up_raises_the_alarm(site):
     del record["run_ids"]
     path.write_text(json.dumps(record))
     assert "has lost mails" in site.status()["problems"][0]
+
+
+@only_exports
+def test_a_queue_that_was_given_up_stays_so_for_a_running_exporter(site):
+    site.plant("mails", 20)
+    record = site.export()
+    site.server.call("FLUSHALL")
+    record = site.export(record)
+    assert not record.losses[0].is_made_up
+    site.accept("--queue", "mails")
+    for _export in range(3):
+        record = site.export(record)
+        assert record.losses[0].is_made_up

@@ -69,6 +69,7 @@ def find(
     states: Sequence[QueueState],
     *,
     checkpoint: Callable[[], None] = lambda: None,
+    is_checked: bool = False,
 ) -> tuple[Loss, ...]:
     """Return the unaccepted losses up to now, each with the queues that are back.
 
@@ -79,6 +80,7 @@ def find(
         masters: The live server.
         states: Its queues.
         checkpoint: Called between two steps; raises to cancel.
+        is_checked: Whether `newest` already says what is back of its major losses.
 
     Raises:
         ArchiveError: `archive.store`.
@@ -88,7 +90,10 @@ def find(
     found = []
     for loss in retention.losses(newest, states, listing, _signs(newest, masters, now)):
         there = [now[queue] for queue in retention.missing(loss, listing) if queue in now]
-        if not loss.is_major and loss.export_ms != newest.time_ms:
+        is_known = loss.export_ms != newest.time_ms
+        if is_known and loss.is_major and is_checked:
+            there = []
+        elif is_known and not loss.is_major:
             # Some applications delete queues all day: read an export only after a restore.
             there = [one for one in there if _has_marks(masters, one)]
         back = _queues_back(store, loss, masters, there, checkpoint) if there else []

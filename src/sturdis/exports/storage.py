@@ -76,7 +76,7 @@ def listing_for(store: Store, record: Record) -> Listing | None:
     if not all(stores.exists(store, name) for name in names):
         return None
     for loss in record.losses:
-        if loss.is_major and not loss.is_made_up:
+        if loss.is_major and len(loss.back) < len(loss.queues):
             names += [name for name, _size in store.objects(object_name(loss.export_ms, ""))]
         else:
             names.append(object_name(loss.export_ms, RECORD))

@@ -12,7 +12,7 @@ from sturdis.archive.store import Store
 from sturdis.bullmq.queues import Queue
 from sturdis.errors import ArchiveError, OutputError, TargetError, UsageError
 from sturdis.exports import live, losses, retention, storage
-from sturdis.exports.records import Loss, QueueState, Record
+from sturdis.exports.records import Listing, Loss, QueueState, Record
 from sturdis.facts import Unseen
 from sturdis.jobs import scripts
 from sturdis.local import clock
@@ -64,23 +64,53 @@ def take(
                 _require_same_server(store, previous, sources)
             # After a step of the clock, the newest name must still be the newest export.
             began = max(clock.now_ms(), max(listing.times, default=0) + 1)
+            previous = previous and _with_returns(store, listing, previous, link, checkpoint)
             states = losses.with_witnesses(_export(link, server.name, path, checkpoint), path)
-            lost: tuple[Loss, ...] = ()
-            if previous:
-                with Masters(link) as masters:
-                    lost = losses.find(
-                        store, listing, previous, masters, states, checkpoint=checkpoint
-                    )
+            lost = previous and _losses(
+                store, listing, previous, link, states, checkpoint=checkpoint
+            )
         if EXPORTS_MARKER not in listing.sizes:
             storage.mark(store)
         size, sha256 = storage.upload(store, began, _chunks(path, checkpoint))
     record = Record(
         time_ms=began, took_ms=max(0, clock.now_ms() - began), every_ms=every_ms, sources=sources,
         masters=count, size=size, sha256=sha256, queues=states,
-        losses=lost, run_ids=run_ids,
+        losses=lost or (), run_ids=run_ids,
     )  # fmt: skip
     storage.complete(store, record)
     return record
+
+
+def _with_returns(
+    store: Store, listing: Listing, previous: Record, link: Link, checkpoint: Checkpoint
+) -> Record:
+    """Return the last record with the queues that are back by now.
+
+    This comes before the next export, so that an export is released only once a later one has
+    its jobs.
+    """
+    if not any(one.is_major for one in retention.held(previous, listing)):
+        return previous
+    with Masters(link) as masters:
+        states = [*live.survey(masters).values()]
+        found = losses.find(store, listing, previous, masters, states, checkpoint=checkpoint)
+    return replace(previous, losses=tuple(one for one in found if one.export_ms < previous.time_ms))
+
+
+def _losses(
+    store: Store,
+    listing: Listing,
+    previous: Record,
+    link: Link,
+    states: tuple[QueueState, ...],
+    *,
+    checkpoint: Checkpoint,
+) -> tuple[Loss, ...]:
+    """Return the losses of the last record, and the one since."""
+    with Masters(link) as masters:
+        return losses.find(
+            store, listing, previous, masters, states, checkpoint=checkpoint, is_checked=True
+        )
 
 
 def _require_same_server(store: Store, previous: Record, sources: tuple[str, ...]) -> None:
