@@ -50,7 +50,7 @@ MERGES = 3
 
 STAGED_AT_ONCE, ENTRIES_AT_ONCE = 120, 1_500
 
-COMPARED_AT_ONCE = 500
+COMPARED_AT_ONCE = 400
 """Entries at the tail of the list that one step of a merge finds to be taken by workers."""
 
 Tell = Callable[[Sequence[Entry], Sequence[str]], None]
