@@ -9,11 +9,14 @@ from pathlib import Path
 import pytest
 
 from sturdis.address import Address
+from sturdis.archive.store import open_store
 from sturdis.bullmq.queues import Queue
 from sturdis.errors import OutputError
+from sturdis.exports import taking
 from sturdis.jobs.lists import ListWalk
 from sturdis.queues import restore
 from sturdis.queues.export_run import export
+from sturdis.reach.server import at_address
 from sturdis.redis.client import Link, RefusedError
 from tests.integration.running import error_code, sturdis
 from tests.integration.servers import LOOPBACK, start_server, wait_until
@@ -226,6 +229,17 @@ def test_names_that_are_not_utf8_are_listed_exported_removed_and_restored(link, 
     assert link.call("LRANGE", b"bull:caf\xe9:wait", 0, -1) == (b"1",)
     queues(link, "restore", tmp_path / "one", "--yes")
     assert contents(link) == before
+
+
+def test_a_periodic_export_has_a_queue_whose_name_is_not_utf8(link, tmp_path):
+    add_to(link, b"bull:caf\xe9", b"1", b"2")
+    url, store = f"redis://{LOOPBACK}:{link.address.port}", str(tmp_path / "store")
+    taking.take(at_address(url), open_store(store), 3_600_000)
+    link.call("FLUSHALL")
+    done = sturdis("restore", store, "--queue", "caf\udce9", "--into", url, "--yes")
+    assert done.returncode == 0, done.stderr
+    lists = (link.call("LRANGE", b"bull:caf\xe9:" + part, 0, -1) for part in (b"wait", b"paused"))
+    assert [job for some in lists for job in some] == [b"2", b"1"]
 
 
 def test_ids_that_are_words_of_the_library_are_jobs_and_make_no_queue(link, tmp_path):

@@ -125,6 +125,17 @@ def test_jobs_that_change_after_the_plan_are_named(link):
     assert stayed == {b"1": "no longer waiting", b"2": "awaited by a parent"}
 
 
+def test_the_undo_of_a_removal_restores_expiries(link, run):
+    for job in "12":
+        add(link, job, "failed")
+    link.call("RPUSH", QUEUE.key("1:logs"), "began")
+    link.call_all([("EXPIRE", QUEUE.key("1"), 9_000), ("EXPIRE", QUEUE.key("1:logs"), 5_000)])
+    assert run("remove", "mails", "1", "2", "--export", "saved", "--yes").returncode == 0
+    assert run("restore", "saved", "--yes").returncode == 0
+    job, logs, other = (link.call("TTL", QUEUE.key(key)) for key in ("1", "1:logs", "2"))
+    assert (round(job, -3), round(logs, -3), other) == (9_000, 5_000, -1)
+
+
 def test_attempts_are_reset_only_on_request(link, run):
     counters = ("atm", "ats", "attemptsMade")
     for job in "12":

@@ -89,6 +89,8 @@ def read(link: Link, queue: Queue, places: Mapping[bytes, bytes]) -> Iterator[li
         RefusedError: The user may not read them.
     """
     for some in _portions(link, queue, [*places]):
+        found = [*_whole(link, queue, some).values()]
+        _add_expiries(link, queue, found)
         yield [
             Job(
                 job.id,
@@ -96,7 +98,7 @@ def read(link: Link, queue: Queue, places: Mapping[bytes, bytes]) -> Iterator[li
                 {name: tuple(map(to_bytes, values)) for name, values in job.parts.items()},
                 places[job.id],
             )
-            for job in _whole(link, queue, some).values()
+            for job in found
         ]
 
 
@@ -272,6 +274,19 @@ def _add_deduplication(link: Link, base: bytes, jobs: Sequence[ReadJob]) -> None
                 ends,
                 *map(to_text, strings(following)),
             ]
+
+
+def _add_expiries(link: Link, queue: Queue, jobs: Sequence[ReadJob]) -> None:
+    """Add when keys of the jobs expire. BullMQ sets no expiry, but some applications do."""
+    keys = [
+        (job, suffix)
+        for job in jobs
+        for suffix in (b"", *(MORE[name] for name in job.parts if name in MORE))
+    ]
+    replies = ask(link, [("PTTL", queue.key(job.id + suffix)) for job, suffix in keys])
+    for (job, suffix), left in zip(keys, replies, strict=True):
+        if ends := expiry(left):
+            job.parts.setdefault("expiries", []).extend((to_text(suffix), str(ends)))
 
 
 def expiry(left: Reply) -> int | None:
