@@ -137,13 +137,11 @@ def _is_open(loss: Loss, sizes: Mapping[str, int]) -> bool:
     """Take the accepted queues off a loss, and return whether anything is left to decide."""
     if acceptance(loss.chain, loss.position) in sizes:
         return False
-    if loss.cause == "restart" and sizes.get(f"{loss.next_chain}/{layout.ACCEPTED}") == 0:
-        # Earlier releases wrote this for the user, but also once the key count had recovered.
-        if is_far_less(loss.most_keys, loss.keys_before):
-            return False
-        loss.unknown = (
-            "an earlier release ended the alarm, perhaps only since other keys were added"
-        )
+    # Earlier releases wrote this for the user, but also by themselves once any keys had made up for
+    # the lost ones. Only without such keys is it known to be a decision.
+    has_note = loss.cause == "restart" and sizes.get(f"{loss.next_chain}/{layout.ACCEPTED}") == 0
+    if has_note and is_far_less(loss.most_keys, loss.keys_before):
+        return False
     missing = [one for one in loss.queues if one.jobs]
     left = [one for one in missing if acceptance(loss.chain, loss.position, one.queue) not in sizes]
     if loss.queues and not left:

@@ -339,7 +339,7 @@ def _prune(
         return archive_exports.prune(output, exports, days, agree, dry_run=dry_run)
     found = run.prune(store, days, agree, dry_run=dry_run)
     if found.held_by is not None:
-        output.warning(f"more is kept, since {found.held_by}: {found.held_by.advice(store)}")
+        output.warning(f"more is kept: {found.held_by}: {found.held_by.advice(store)}")
     return found
 
 
