@@ -247,7 +247,7 @@ def test_jobs_that_a_rollback_has_kept_or_run_are_not_missing(site):
         site.follow_advice(site.status()["problems"][0])
         waiting = site.server.call("LRANGE", "bull:mails:wait", 0, -1)
         waiting += site.server.call("LRANGE", "bull:mails:paused", 0, -1)
-        assert {*range(4, 15)} <= {*map(int, waiting)}
+        assert sorted(map(int, waiting)) == [*range(4, 15)]
         assert site.status()["problems"] == []
 
 

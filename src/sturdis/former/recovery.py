@@ -27,7 +27,7 @@ from sturdis.restore import plan
 from sturdis.restore.fetching import Tell
 from sturdis.restore.run import temporary_folder
 
-EXAMPLES = 8
+EXAMPLES, PAGE = 8, 500
 
 
 class Recovered(Struct, frozen=True):

@@ -1,9 +1,6 @@
 """Chooses the accident in the stream that `latest` and `before:` mean for a restore of queues."""
 
 from collections.abc import Iterator, Sequence
-from itertools import pairwise
-
-from msgspec.structs import replace
 
 from sturdis.archive import segments, shrinkage
 from sturdis.archive.deletions import BATCH_GAP_MS, Event
@@ -98,11 +95,8 @@ class Chooser:
         return found
 
     def _empty_restarts(self) -> Iterator[Event]:
-        for before, after in pairwise(self._whole):
-            # Only its start counts: producers soon make up for the number of keys.
-            start = replace(after, snapshots=after.snapshots[:1], segments=())
-            if shrinkage.find(self._store, [before, start]):
-                yield Restart.after(self._store, before)
+        for before in shrinkage.restarts_with_less(self._store, self._whole):
+            yield Restart.after(self._store, before)
 
     def _deleted_jobs(self, event: Event) -> bool:
         return isinstance(event, Restart) or self._flush_check(event)

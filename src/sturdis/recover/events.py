@@ -1,18 +1,16 @@
 """Reads from a queue's events stream what became of its jobs after an export."""
 
 import sqlite3
-from collections.abc import Iterator
 
 from msgspec import Struct
 
 from sturdis.bullmq.queues import DELAY_UNIT, FINISHED, Queue
-from sturdis.exports import live, retention
+from sturdis.exports import live, losses, retention
 from sturdis.exports.records import QueueState, event_order
 from sturdis.jobs import rules
 from sturdis.jobs.export_format import ORPHANED, JobLine, to_bytes, to_text
 from sturdis.local import clock
 from sturdis.redis.client import Link, ask
-from sturdis.replies import Reply, strings
 
 SCHEMA = """
 CREATE TABLE events (
@@ -20,8 +18,6 @@ CREATE TABLE events (
     PRIMARY KEY (queue, id)
 ) WITHOUT ROWID;
 """
-
-PAGE = 500
 
 _CHANGES = ("active", "completed", "delayed", "failed", "removed", "waiting", "waiting-children")
 
@@ -107,7 +103,9 @@ class Events:
         self._was_cleaned = False
         # A new queue reuses ids, and only the `added` events tell its jobs from the exported ones.
         if now.last_event and (now.is_untrimmed or not self.was_deleted):
-            for event, fields in _entries(link, key, exported.before.last_event, now.last_event):
+            for event, fields in losses.events(
+                link, key, exported.before.last_event, now.last_event
+            ):
                 self._note(event, fields)
         ends = (exported.before.last_event, exported.progress.last_event)
         # Checked last, since the stream is trimmed while it is read.
@@ -132,19 +130,3 @@ class Events:
         elif kind in _CHANGES:
             detail = fields.get(b"returnvalue") or fields.get(b"failedReason") or b""
             self._database.execute(_NOTE, (self._number, job, kind, detail, event_order(event)[0]))
-
-
-def _entries(
-    link: Link, key: str, after: str, last: str
-) -> Iterator[tuple[str, dict[bytes, bytes]]]:
-    while event_order(after) < event_order(last):
-        start = f"({after}" if after else "-"
-        (reply,) = ask(link, [("XRANGE", key, start, last, "COUNT", PAGE)])
-        page: tuple[Reply, ...] = reply if isinstance(reply, tuple) else ()
-        for entry in page:
-            match entry:
-                case (bytes(event), fields):
-                    after, words = event.decode(), strings(fields)
-                    yield after, dict(zip(words[::2], words[1::2], strict=True))
-        if len(page) < PAGE:
-            return

@@ -6,7 +6,7 @@ puts a job into a state names it, so its last such command says where it was whe
 
 import math
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Literal
 
 from msgspec import Struct, field
@@ -150,19 +150,26 @@ class History:
                     self._set_counter(line.last_id)
 
     def resume(
-        self, lines: Callable[[], Iterable[tuple[int, QueuePart]]], time_ms: int, *, went_back: bool
+        self,
+        lines: Callable[[], Iterable[tuple[int, QueuePart]]],
+        time_ms: int,
+        done: Collection[bytes],
+        *,
+        went_back: bool,
     ) -> bool:
         """Continue from the export after a gap, and return whether the server has lost anything.
 
         Args:
             lines: Reads that export.
             time_ms: When the gap began.
+            done: The jobs that are known to have been finished or removed in it.
             went_back: Whether the queue is known to be in an earlier state than before the gap.
                 Otherwise what it lacks may have been finished or removed in the gap.
         """
         jobs, schedulers, settings, keys = self.jobs, self._schedulers, self._settings, self._keys
         self.begin(lines())
         gone = [job for job in jobs.values() if not _is_same(job, self.jobs.get(job.id))]
+        gone = [job for job in gone if job.id not in done]
         went_back |= any(job.id.isdigit() and job.id in self.jobs for job in gone)
         fate: Fate = "lost" if went_back or self._undo_removals else "vanished"
         ended = {name: one for name, one in schedulers.items() if name not in self._schedulers}

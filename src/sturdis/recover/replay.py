@@ -13,7 +13,7 @@ from sturdis.archive.layout import Segment
 from sturdis.archive.stream_commands import Unit, units
 from sturdis.bullmq.queues import Queue, at_base
 from sturdis.errors import UsageError
-from sturdis.exports import live, retention
+from sturdis.exports import live, losses, retention
 from sturdis.exports.records import Progress, event_order
 from sturdis.jobs import discovery, export_format, releases, restore_file
 from sturdis.jobs.export_format import QueuePart
@@ -107,6 +107,7 @@ class Replay:
         with self._scratch(start) if isinstance(start, AtOffset) else nullcontext(start) as link:
             went_back = {queue: _went_back(link, queue, one) for queue, one in before.items()}
             doubtful = [queue for queue in before if went_back[queue] is not False]
+            done = {queue: _done_since(link, queue, before[queue]) for queue in doubtful}
             there = set(self._queues(link, finds_more=False))
             after = {queue: self._export(link, queue) for queue in doubtful if queue in there}
         if not doubtful:
@@ -116,7 +117,8 @@ class Replay:
             for queue in doubtful:
                 history = self._load(link, queue)
                 lines = partial(self._lines, after.get(queue))
-                has_lost |= history.resume(lines, time_ms, went_back=bool(went_back[queue]))
+                is_older = bool(went_back[queue])
+                has_lost |= history.resume(lines, time_ms, done[queue], went_back=is_older)
         return has_lost
 
     def load(self, reference: int) -> QueuePart:
@@ -228,3 +230,20 @@ def _went_back(link: Link, queue: Queue, before: Progress) -> bool | None:
         now = live.progress(link, queue)
     is_passed_over = last and event_order(now.first_event) <= event_order(last)
     return True if is_passed_over or retention.was_deleted(before, now) else None
+
+
+def _done_since(link: Link, queue: Queue, before: Progress) -> set[bytes]:
+    """Return the jobs that a queue with older data still had, and has finished or removed since."""
+    last, done, added = before.last_event, set[bytes](), set[bytes]()
+    with queues.selected(link, queue.db or 0):
+        now = live.progress(link, queue)
+        # Without all events since, a new job under a reused id would pass for the lost one.
+        if not (last and now.first_event) or event_order(now.first_event) > event_order(last):
+            return done
+        for _id, fields in losses.events(link, queue.key("events"), last, now.last_event):
+            kind, job = fields.get(b"event"), fields.get(b"jobId", b"")
+            if kind == b"added":
+                added.add(job)
+            elif kind in (b"completed", b"failed", b"removed") and job not in added:
+                done.add(job)
+    return done
