@@ -2,20 +2,23 @@
 
 It is sent once through the connection that Sturdis prints, to `up` and to plain Sentinel: three
 servers and three sentinels with default settings but for `down-after-milliseconds`. The script
-counts its runs; `drain` is BullMQ's `queue.drain()` on 300,000 jobs.
+counts its runs.
 """
 
 import contextlib
+import json
 import os
 import re
+import shutil
 import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
-from tests.integration.sentinels import LONG_SCRIPT, deployment, sentinel
+from tests.integration.sentinels import sentinel
 from tests.integration.servers import LOOPBACK, start_server, wait_until
 
 from sturdis import replies
@@ -27,24 +30,27 @@ from sturdis.redis.client import Link
 
 NODE_MODULES = Path(__file__).parents[1] / "tests/bullmq/node_modules"
 
-WORK = ("4", "8", "drain")
-"""Seconds of a script, or the drain."""
+SERVER = shutil.which("redis-server") or "redis-server"
+"""Redis 7.0: in later releases, TIME stands still within a script."""
+
+SCRIPT = """
+local function now() local time = redis.call('TIME') return time[1] + time[2] / 1e6 end
+local stop = now() + ARGV[1]
+redis.call('INCR', KEYS[1])
+while now() < stop do end
+"""
+
+SECONDS = ("4", "8")
+"""How long the scripts run."""
 
 SETTLE = 25
 """Seconds after the reply in which a former master becomes a replica, and loses its last writes."""
 
 CLIENT = """
-const [work, script] = process.argv.slice(1);
-const queue = new (require('bullmq').Queue)('q', { connection }).on('error', () => {});
-(async () => {
-  if (work === 'drain') {
-    for (let n = 0; n < 300; n++) await queue.addBulk(Array(1000).fill({ name: 'j', data: {} }));
-  }
-  setTimeout(() => process.exit(1), 60000);
-  const client = new (require('ioredis'))(connection).on('error', () => {});
-  await (work === 'drain' ? queue.drain() : client.eval(script, 1, 'runs', work));
-  process.exit(0);
-})();
+const [seconds, script] = process.argv.slice(1);
+setTimeout(() => process.exit(1), 60000);
+const client = new (require('ioredis'))(connection).on('error', () => {});
+client.eval(script, 1, 'runs', seconds).then(() => process.exit(0));
 """
 
 
@@ -52,10 +58,12 @@ const queue = new (require('bullmq').Queue)('q', { connection }).on('error', () 
 def plain(folder: Path, down_after: int) -> Iterator[tuple[Sentinels, str | None]]:
     """Run Sentinel without Sturdis."""
     with contextlib.ExitStack() as stack:
-        master = stack.enter_context(start_server(folder / "master"))
+        master = stack.enter_context(start_server(folder / "master", server=SERVER))
         for name in "ab":
             stack.enter_context(
-                start_server(folder / name, "--replicaof", LOOPBACK, str(master.port))
+                start_server(
+                    folder / name, "--replicaof", LOOPBACK, str(master.port), server=SERVER
+                )
             )
         wait_until(lambda: str(master.info("replication")).count("online") == len("ab"), "replicas")
         lines = (
@@ -70,39 +78,48 @@ def plain(folder: Path, down_after: int) -> Iterator[tuple[Sentinels, str | None
 @contextlib.contextmanager
 def ours(folder: Path) -> Iterator[tuple[Sentinels, str | None]]:
     """Run `up` with the default spec."""
-    with deployment(folder / "data", "--server", "embedded") as deployed:
-        yield deployed.sentinels, deployed.password
+    (folder / "sturdis.yaml").write_text("topology: sentinel\n")
+    options = ("--data", "data", "--server", SERVER, "--port", "0", "--metrics-port", "0")
+    command = [sys.executable, "-m", "sturdis", "up", "--json", *options]
+    with subprocess.Popen(command, cwd=folder, stdout=subprocess.PIPE) as up:
+        try:
+            events = map(json.loads, up.stdout or ())
+            told = next(event for event in events if event["event"] == "ready")["sentinels"]
+            ports = (int(at.rpartition(":")[2]) for at in told["addresses"])
+            group = Sentinels(told["master_name"], tuple(Address(LOOPBACK, at) for at in ports))
+            yield group, (folder / "data/password").read_text().strip()
+        finally:
+            up.terminate()
 
 
-def measure(group: Sentinels, password: str | None, work: str) -> str:
-    """Send the work, and return what came of it."""
+def measure(group: Sentinels, password: str | None, seconds: str) -> str:
+    """Send a script of that length, and return what came of it."""
     login = Login(group.addresses[0], needs_password=password is not None, sentinels=group)
     printed = re.findall(r"(?s)const connection = \{.*?\n\};", connection.javascript(login))[0]
     environ = os.environ | {"NODE_PATH": str(NODE_MODULES), "REDIS_PASSWORD": password or ""}
-    command = ["node", "-e", printed + CLIENT, work, LONG_SCRIPT]
+    command = ["node", "-e", printed + CLIENT, seconds, SCRIPT]
     ran = subprocess.run(command, env=environ, capture_output=True, check=False)
     time.sleep(SETTLE)
     first = replace(group.addresses[0], password=password)
     with Link(first) as link:
         named = sentinels.ask_master(link.call, group.master_name)
     with Link(replace(first, port=int(named["port"])), reply_seconds=None) as link:
-        left = replies.count(link.call("LLEN", "bull:q:wait"))
         runs = int(replies.text(link.call("GET", "runs") or b"0"))
-    effect = f"{left} jobs left" if work == "drain" else f"took effect {runs} times"
+    effect = f"took effect {runs} times"
     return f"{'failed' if ran.returncode else 'succeeded'}, {effect}, epoch {named['config-epoch']}"
 
 
 def main() -> None:
-    """Print a line for each deployment and each piece of work."""
+    """Print a line for each deployment and each script."""
     setups = {
         "up": ours,
         "plain, down after 2 s": lambda folder: plain(folder, 2000),
         "plain, down after 30 s": lambda folder: plain(folder, 30_000),
     }
     for name, setup in setups.items():
-        for work in WORK:
+        for seconds in SECONDS:
             with tempfile.TemporaryDirectory() as folder, setup(Path(folder)) as (group, password):
-                print(f"{name}: {work}: {measure(group, password, work)}", flush=True)
+                print(f"{name}: {seconds} s: {measure(group, password, seconds)}", flush=True)
 
 
 if __name__ == "__main__":
