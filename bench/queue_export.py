@@ -58,6 +58,7 @@ def exporting(server: Server, folder: Path, size: int) -> tuple[bool, float, flo
     name = f"export of {size:,}: CPU over getJobs() ({ours:,.0f} ms / {theirs:,.0f} ms)"
     kept = at_most(name, ours / theirs, 1.0, "x")
     with contextlib.closing(queues.Measured(server)) as link:
+        link.step_limit = queues.STEP_MS
         export(link, folder / f"again-{size}")
         kept &= queues.longest_step(f"export of {size:,}", link)
     server.call("FLUSHALL")
