@@ -173,6 +173,8 @@ def _deployment(base: Spec, spec: Spec, options: str, template: str) -> dict[str
         "name": spec.name,
         "namespace": spec.namespace,
         "claim": None if spec.storage.existing_claim else metadata.claim_name(spec),
+        "pod": metadata.pod_name(spec),
+        "volume": metadata.claim_name(spec),
         "open": spec.access.open,
         "storageFactor": specs.STORAGE_FACTOR * (2 if metadata.is_replicated(spec) else 1),
         "options": options,

@@ -52,14 +52,21 @@
   {{- end -}}
 {{- end -}}
 
-{{- /* An upgrade without --reuse-values forgets the values of the install. */ -}}
+{{- /* An upgrade without --reuse-values forgets the values of the install, and so does an uninstall. */ -}}
 {{- define "sturdis.checkPassword" -}}
-  {{- if not (or .fields.passwordSecret .deployment.open) -}}
-    {{- with lookup "apps/v1" "StatefulSet" .deployment.namespace .deployment.name -}}
-      {{- range (first .spec.template.spec.containers).env -}}
+  {{- $d := .deployment -}}
+  {{- if not (or .fields.passwordSecret $d.open) -}}
+    {{- /* While a volume grows, its pod runs without a StatefulSet. */ -}}
+    {{- $set := lookup "apps/v1" "StatefulSet" $d.namespace $d.name -}}
+    {{- with or (dig "spec" "template" "" $set) (lookup "v1" "Pod" $d.namespace $d.pod) -}}
+      {{- range (first .spec.containers).env -}}
         {{- with dig "valueFrom" "secretKeyRef" "name" "" . -}}
           {{- fail (printf "access.passwordSecret: this would remove the server's password. Use --set access.passwordSecret=%s, or set access.open: true in the spec" .) -}}
         {{- end -}}
+      {{- end -}}
+    {{- else -}}
+      {{- if lookup "v1" "PersistentVolumeClaim" $d.namespace $d.volume -}}
+        {{- fail (printf "access.passwordSecret: the claim %s exists, and without a password every pod could read and delete the jobs on it. Use --set access.passwordSecret=NAME (kubectl -n %s get secret lists the names), or set access.open: true in the spec" $d.volume $d.namespace) -}}
       {{- end -}}
     {{- end -}}
   {{- end -}}

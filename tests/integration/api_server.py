@@ -1,0 +1,80 @@
+"""A stand-in for a Kubernetes API server that can only be read: discovery, get and list."""
+
+import contextlib
+import http.server
+import json
+import threading
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from urllib.parse import parse_qs, urlsplit
+
+from sturdis.manifests import Manifest
+
+GROUPS = {
+    "/api/v1": ("ConfigMap", "PersistentVolumeClaim", "Pod", "Service"),
+    "/apis/apps/v1": ("DaemonSet", "Deployment", "StatefulSet"),
+    "/apis/monitoring.coreos.com/v1": ("PrometheusRule", "ServiceMonitor"),
+    "/apis/networking.k8s.io/v1": ("NetworkPolicy",),
+    "/apis/policy/v1": ("PodDisruptionBudget",),
+}
+NOT_FOUND = {"apiVersion": "v1", "kind": "Status", "reason": "NotFound", "code": 404}
+
+
+def _plural(kind: str) -> str:
+    return f"{kind.lower()}s"
+
+
+def _answer(url: str, held: Sequence[Manifest]) -> Manifest:
+    path, query = urlsplit(url).path, parse_qs(urlsplit(url).query)
+    if path == "/version":
+        return {"major": "1", "minor": "31", "gitVersion": "v1.31.0"}
+    if path == "/api":
+        return {"versions": ["v1"]}
+    if path == "/apis":
+        names = [group.split("/")[2] for group in GROUPS if group.startswith("/apis/")]
+        versions = {name: [{"groupVersion": f"{name}/v1", "version": "v1"}] for name in names}
+        return {"groups": [{"name": name, "versions": versions[name]} for name in names]}
+    if path in GROUPS:
+        kinds = [{"name": _plural(kind), "kind": kind, "namespaced": True} for kind in GROUPS[path]]
+        return {"groupVersion": path.split("/", 2)[2], "resources": kinds}
+    below = path.partition("/v1/")[2].split("/")
+    plural, *name = below[2:] if below[0] == "namespaces" and below[2:] else below
+    found = [one for one in held if _plural(one["kind"]) == plural]
+    if name:
+        return next((one for one in found if [one["metadata"]["name"]] == name), NOT_FOUND)
+    pairs = [pair for text in query.get("labelSelector", ()) for pair in text.split(",")]
+    labels = dict(pair.split("=") for pair in pairs).items()
+    items = [one for one in found if labels <= one["metadata"].get("labels", {}).items()]
+    return {"kind": "List", "metadata": {}, "items": items}
+
+
+@contextlib.contextmanager
+def holding(held: Sequence[Manifest], folder: Path) -> Iterator[Path]:
+    """Serve these objects in every namespace; give a kubeconfig with the context `there`."""
+
+    class Handler(http.server.BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            answer = _answer(self.path, held)
+            body = json.dumps(answer).encode()
+            self.send_response(answer.get("code", 200))
+            self.send_header("Content-Type", "application/json")
+            self.send_header("Content-Length", str(len(body)))
+            self.end_headers()
+            self.wfile.write(body)
+
+        def log_message(self, *_words: object) -> None:
+            """Say nothing."""
+
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        address = f"http://127.0.0.1:{server.server_port}"
+        (folder / "kubeconfig").write_text(
+            f'clusters: [{{name: there, cluster: {{server: "{address}"}}}}]\n'
+            "users: [{name: nobody, user: {}}]\n"
+            "contexts: [{name: there, context: {cluster: there, user: nobody}}]\n"
+            "current-context: there\n"
+        )
+        threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
+        try:
+            yield folder / "kubeconfig"
+        finally:
+            server.shutdown()
