@@ -1,4 +1,4 @@
-"""`verify` finds the environment that is deployed from Git; a stand-in is the API server."""
+"""`verify` and `doctor` find the environment deployed from Git; a stand-in is the API server."""
 
 import copy
 import json
@@ -12,6 +12,7 @@ from sturdis.kubernetes.owners import TRACKING_ID
 from sturdis.render import objects
 from sturdis.spec.load import load_spec_file
 from sturdis.verify.environment import closest
+from tests.integration.api_server import holding
 from tests.integration.test_cluster_answers import answering
 
 ALIKE = "environments: {stage: {}, prod: {}}\n"
@@ -64,3 +65,19 @@ def test_it_is_only_taken_from_git_and_if_none_was_chosen(annotations, found, tm
             [sys.executable, "-c", CONNECTING], cwd=tmp_path, env=environ, text=True
         )
     assert printed.splitlines() == [found, "stage 5Gi"]
+
+
+def test_doctor_advises_commands_for_the_deployed_environment(tmp_path):
+    _file, live = deployed(tmp_path, "", "prod")
+    live["metadata"].setdefault("annotations", {})[TRACKING_ID] = "redis:apps"
+    live["spec"]["replicas"] = 1
+    with holding([live], tmp_path) as kubeconfig:
+        done = subprocess.run(
+            [sys.executable, "-m", "sturdis", "doctor", "--context", "there", "--json"],
+            cwd=tmp_path, env=os.environ | {"KUBECONFIG": str(kubeconfig)},
+            capture_output=True, text=True, check=False,
+        )  # fmt: skip
+    assert done.returncode == 1, done.stdout + done.stderr
+    (found,) = json.loads(done.stdout)["findings"]
+    assert found["id"] == "pod.waiting"
+    assert "--env prod" in found["do"]
