@@ -56,6 +56,11 @@ def holding(held: Sequence[Manifest], folder: Path) -> Iterator[Path]:
         def do_GET(self) -> None:
             answer = _answer(self.path, held)
             body = json.dumps(answer).encode()
+            if "watch=" in self.path:  # nothing ever changes
+                body = b""
+                threading.Event().wait(
+                    int(parse_qs(urlsplit(self.path).query)["timeoutSeconds"][0])
+                )
             self.send_response(answer.get("code", 200))
             self.send_header("Content-Type", "application/json")
             self.send_header("Content-Length", str(len(body)))

@@ -12,7 +12,8 @@ from sturdis.errors import ClusterError
 from sturdis.kubernetes import pod as kubernetes_pod
 from sturdis.kubernetes.api import Cluster
 from sturdis.kubernetes.troubles import DeploymentState, Trouble, troubles
-from sturdis.manifests import DEPLOYMENT, POD, Manifest, Ref
+from sturdis.kubernetes.watch import archiver_pod
+from sturdis.manifests import DEPLOYMENT, Manifest, Ref
 from sturdis.render import archive, pod_scripts
 from sturdis.spec import Spec
 
@@ -43,16 +44,14 @@ def look(cluster: Cluster, spec: Spec) -> Archiving:
         ClusterError: The API server does not answer.
     """
     try:
-        pods = cluster.list(POD, spec.namespace, labels=archive.selector(spec))
+        newest = archiver_pod(cluster, spec)
     except ClusterError as error:
         if error.code != "cluster.forbidden":
             raise
         return Archiving(is_known=True)
-    pods = [one for one in pods if not one["metadata"].get("deletionTimestamp")]
-    if not pods:
+    if newest is None:
         trouble = _not_created(cluster, spec)
         return Archiving(is_known=trouble is not None, trouble=trouble)
-    newest = max(pods, key=lambda one: str(one["metadata"]["creationTimestamp"]))
     log = kubernetes_pod.log(cluster, newest, archive.COMPONENT)
     return judge(spec, newest, log, cluster.commands)
 

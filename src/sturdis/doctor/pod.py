@@ -27,6 +27,7 @@ KINDS = {
     "node": ("pod.unscheduled", "No node can take the pod, so no server can start."),
     "volumes": ("pod.volumes", "Without its volume and network the pod cannot start."),
     "restore": ("pod.restoring", "The server starts when it has its data."),
+    "archiver": ("pod.archiver", "On an empty volume no server starts until the archiver answers."),
     "image": ("pod.image", "Without the image the container cannot be created."),
     "container": ("pod.container", "The kubelet cannot create the container as it is configured."),
     "memory": ("memory.killed", MEMORY),
@@ -52,6 +53,19 @@ def not_serving(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
             _conditions(state.pod),
             "It is starting or stopping, or a newer revision is being rolled out.",
             f"{deployment.commands.sturdis('doctor')}    again in a moment, or {follow}",
+        )  # fmt: skip
+
+
+def not_archived(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
+    """Yield that the archiver does not run, before a pod waits for it; then `not_serving` does."""
+    state = deployment.state
+    if state.pod is not None and kubernetes_troubles.is_restoring(state.pod):
+        return
+    if cause := kubernetes_troubles.stopped_archiver(state, deployment.commands):
+        name, effect = KINDS["archiver"]
+        yield Diagnosis(
+            name, Severity.SERIOUS, f"the archiver does not run: {cause.what}", cause.why,
+            f"Nothing is backed up. {effect}", cause.do,
         )  # fmt: skip
 
 

@@ -6,6 +6,7 @@ from typing import Any
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from sturdis import servers
 from sturdis.commands import Commands
@@ -134,6 +135,8 @@ class DeploymentState(Struct, frozen=True):
     """All events of the namespace, in any order."""
     logs: Mapping[str, str] = msgspec.field(default_factory=dict)
     """For each container the last lines of its latest run that ended."""
+    archiver: Manifest | None = None
+    """The archiver's newest pod."""
 
 
 class Trouble(Struct, frozen=True):
@@ -161,7 +164,7 @@ def _troubles(state: DeploymentState, commands: Commands) -> Iterator[Trouble]:
     if state.pod is not None:
         yield from _of_the_schedule(state, state.pod, commands)
         yield from _of_the_volumes(state, state.pod, commands)
-        yield from _of_the_archive(state.pod, commands)
+        yield from _of_the_archive(state, state.pod, commands)
         for status in container_statuses(state.pod):
             yield from _of_a_container(state, state.pod, status, commands)
 
@@ -326,17 +329,41 @@ def _of_the_volumes(state: DeploymentState, pod: Manifest, commands: Commands) -
     yield Trouble("volumes", "the pod's volumes or network are not ready", event["message"], do)
 
 
-def _of_the_archive(pod: Manifest, commands: Commands) -> Iterator[Trouble]:
-    if is_restoring(pod):
-        name = pod["metadata"]["name"]
-        log = commands.kubectl("logs", name, "-c", metadata.RESTORING)
-        yield Trouble(
-            "restore",
-            f"the volume of pod {name} is empty, and its archive gives the data back",
-            f"its container {metadata.RESTORING} is running",
-            f"{log}    says how far it is, or what it waits for; leave archive.store in the spec, "
-            "or the server starts empty",
+def _of_the_archive(state: DeploymentState, pod: Manifest, commands: Commands) -> Iterator[Trouble]:
+    if not is_restoring(pod):
+        return
+    name = pod["metadata"]["name"]
+    if cause := stopped_archiver(state, commands):
+        what = f"pod {name} waits for the archiver, which does not run: {cause.what}"
+        yield Trouble("archiver", what, cause.why, cause.do)
+        return
+    log = commands.kubectl("logs", name, "-c", metadata.RESTORING)
+    yield Trouble(
+        "restore",
+        f"the volume of pod {name} is empty, and it waits for what its archive has",
+        f"its container {metadata.RESTORING} is running",
+        f"{log}    says how far it is, or what it waits for; leave archive.store in the spec, "
+        "or the server starts empty",
+    )
+
+
+def stopped_archiver(state: DeploymentState, commands: Commands) -> Trouble | None:
+    """Return why the archiver's container does not run; None: it does, or no cause is seen."""
+    pod = state.archiver
+    if pod is None or any("running" in (one.get("state") or {}) for one in container_statuses(pod)):
+        return None
+    cause = next(_troubles(DeploymentState(pod=pod, events=state.events), commands), None)
+    if cause is None:
+        return None
+    if cause.about.startswith("image"):
+        do = (
+            "correct tools.image in the spec, push that image, or name its login in pod.pullSecrets"
         )
+        return replace(cause, do=do)
+    if "secret" in cause.why.lower():
+        secrets = commands.kubectl("get", "secret")
+        return replace(cause, do=f"create the Secret that is missing, with its keys: {secrets}")
+    return cause
 
 
 def _of_a_container(

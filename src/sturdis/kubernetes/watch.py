@@ -1,5 +1,6 @@
 """Follows a deployment in a cluster until it serves."""
 
+import contextlib
 import itertools
 import queue
 import threading
@@ -13,9 +14,9 @@ from sturdis.errors import ClusterError
 from sturdis.kubernetes import pod as kubernetes_pod
 from sturdis.kubernetes.api import Cluster, is_gone
 from sturdis.kubernetes.progress import Progress, TroubleTimer, serves
-from sturdis.kubernetes.troubles import DeploymentState, Trouble, container_statuses
+from sturdis.kubernetes.troubles import DeploymentState, Trouble, container_statuses, is_restoring
 from sturdis.manifests import CLAIM, EVENT, POD, STATEFUL_SET, Manifest, Ref
-from sturdis.render import metadata
+from sturdis.render import archive, metadata
 from sturdis.spec import Spec
 
 TICK_SECONDS = 1.0
@@ -47,6 +48,17 @@ def wait(
         progress = Progress(time.monotonic() - start, *explain(state))
         waiting(replace(progress, troubles=timer.lasting(progress.troubles, progress.seconds)))
     return progress
+
+
+def archiver_pod(cluster: Cluster, spec: Spec) -> Manifest | None:
+    """Return the archiver's newest pod that is not terminating; None: there is none.
+
+    Raises:
+        ClusterError: The user may not list pods, or the API server does not answer.
+    """
+    pods = cluster.list(POD, spec.namespace, labels=archive.selector(spec))
+    staying = (one for one in pods if not one["metadata"].get("deletionTimestamp"))
+    return max(staying, key=lambda one: str(one["metadata"]["creationTimestamp"]), default=None)
 
 
 @dataclass
@@ -132,6 +144,9 @@ class DeploymentWatch:
             )
             if not serves(state):
                 break
+        if state.pod is not None and is_restoring(state.pod):
+            with contextlib.suppress(ClusterError):  # it only helps to explain
+                state = replace(state, archiver=archiver_pod(self.cluster, self.spec))
         return replace(state, logs=self._read_logs(state.pod))
 
     def _batch(self, seconds: float) -> Iterator[Manifest | ClusterError]:
