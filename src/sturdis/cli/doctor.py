@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from sturdis.cli import doctor_mend, findings
+from sturdis.cli import doctor_copies, doctor_mend, findings
 from sturdis.cli import output as cli_output
 from sturdis.cli.findings import Entry
 from sturdis.cli.options import (
@@ -55,6 +55,12 @@ if TYPE_CHECKING:
     is_flag=True,
     help="Delete completed jobs and old events if full.",
 )
+@click.option(
+    "--copies",
+    type=click.Path(path_type=Path, exists=True, file_okay=False),
+    metavar="DIR",
+    help="Compare kept copies with the master.",
+)
 @cluster_options
 @click.option(
     "--node-is-off",
@@ -88,6 +94,7 @@ def command(
     *,
     dry_run: bool = False,
     archive: str | None = None,
+    copies: Path | None = None,
 ) -> int:
     """Explain why jobs are stuck, and what to type next.
 
@@ -96,10 +103,10 @@ def command(
 
     Exit status: 0 without problems, 1 with, 3 when that could not be determined.
     """
-    asked = DoctorOptions(node_is_off, node_returned, data, append_only, heal, free_memory, promote)
+    asked = DoctorOptions(
+        node_is_off, node_returned, data, append_only, heal, free_memory, promote, copies
+    )
     asked.refuse_both()
-    from sturdis.doctor import run
-
     spec = named_spec(spec_file, environment)
     typed = typed_spec(spec_file, environment)
     request = reach.anywhere(output, target, where, "doctor", typed=typed)
@@ -109,11 +116,27 @@ def command(
         return _declare_returned(output, _cluster(request), spec, node_returned, dry_run=dry_run)
     if promote is not None:
         return _promote(output, _cluster(request), spec, promote, dry_run=dry_run)
+    if copies is not None:
+        return doctor_copies.compare(output, request, spec, copies, yes=yes, dry_run=dry_run)
     if append_only or heal or free_memory:
         mend = doctor_mend.switch_on if append_only else doctor_mend.free_memory
         return (doctor_mend.heal if heal else mend)(output, request, spec, yes=yes, dry_run=dry_run)
+    return _examine(output, request, spec, asked.folder(target, where), archive, verbose=verbose)
+
+
+def _examine(
+    output: Output,
+    request: "TargetRequest | ClusterRequest",
+    spec: "Spec | None",
+    data: Path | None,
+    archive: str | None,
+    *,
+    verbose: bool,
+) -> int:
+    from sturdis.doctor import run
+
     with shown_meanwhile("looking; this takes a few seconds"):
-        found = run.doctor(request, spec, data=asked.folder(target, where), store=archive)
+        found = run.doctor(request, spec, data=data, store=archive)
     output.value(_values(found)) if output.json else output.text(_text(found, verbose=verbose))
     return found.exit_status
 
@@ -129,6 +152,7 @@ class DoctorOptions:
     heal: bool
     frees: bool
     promote: str | None = None
+    copies: Path | None = None
 
     def refuse_both(self) -> None:
         """Refuse options that do not go together.
@@ -143,6 +167,7 @@ class DoctorOptions:
             "--append-only": self.switches,
             "--heal": self.heal,
             "--free-memory": self.frees,
+            "--copies": self.copies is not None,
             "--data": self.data is not None,
         }
         named = [option for option, is_given in given.items() if is_given]

@@ -1,0 +1,200 @@
+"""`doctor --copies`: what kept copies hold that the master lacks; docs/repair.md#with-sentinels."""
+
+import os
+import re
+import shutil
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis import scratch
+from sturdis.aof import guard, manifest, stamp
+from sturdis.bullmq.queues import Queue
+from sturdis.bullmq.text import to_bytes
+from sturdis.errors import SturdisError, UsageError
+from sturdis.jobs import restore_file
+from sturdis.jobs.restore import plan
+from sturdis.jobs.restore.conflicts import Conflict
+from sturdis.jobs.restore.survey import surveyed
+from sturdis.jobs.restore.targets import Options, targets
+from sturdis.local import binaries, data_folder, members
+from sturdis.queues.export_run import export
+from sturdis.reach.reached import Reached
+from sturdis.redis import client, queues
+from sturdis.redis.client import Link, RefusedError
+from sturdis.redis.masters import Masters
+from sturdis.replies import Command, Reply, text
+from sturdis.up.snapshot import SETTINGS
+
+MOVING = (
+    "wait", "paused", "active", "delayed", "prioritized", "priority", "waiting-children", "stalled",
+    "marker", "events", "id", "pc",
+)  # fmt: skip
+"""Keys of a queue that change as its jobs move on. The jobs are compared instead."""
+
+EXPIRING = (b":lock", b":stalled-check", b":limiter")
+"""Endings of a queue's keys that only last for a moment."""
+
+ANY_RELEASE = 5
+"""For queues that do not name their BullMQ: nothing is written, so any release will do."""
+
+READS: dict[str, Command] = {
+    "string": ("GET",), "hash": ("HGETALL",), "set": ("SMEMBERS",),
+    "zset": ("ZRANGE", 0, -1, "WITHSCORES"), "list": ("LRANGE", 0, -1),
+}  # fmt: skip
+
+AT_ONCE = 1000
+"""Most elements that the master is asked for in one command; even, since some come in pairs."""
+
+
+class Compared(Struct, frozen=True):
+    """A kept copy, compared with the master."""
+
+    path: Path
+    jobs: Sequence[Conflict] = ()
+    """The jobs that the master lacks."""
+    keys: Sequence[bytes] = ()
+    """The keys with something that the master lacks, those of `jobs` among them."""
+    unknown: str = ""
+    """Why it may hold more than was compared."""
+
+    @property
+    def is_redundant(self) -> bool:
+        """Whether it was shown to hold nothing more than the master."""
+        return not (self.jobs or self.keys or self.unknown)
+
+
+def find(folder: Path) -> list[Path]:
+    """Return the kept copies of a deployment's data folder, or the folder if it is a copy.
+
+    Raises:
+        UsageError: `usage`: it is neither.
+    """
+    if data_folder.is_group(folder):
+        return [*map(Path, members.copies(folder))]
+    if not (folder / guard.FOLDER).is_dir() or data_folder.is_served(folder):
+        raise UsageError(
+            "usage",
+            f"{folder} is neither a kept copy nor the data folder of a deployment with sentinels",
+            why=f"a copy holds {guard.FOLDER}/, and no server runs on it",
+            do="sturdis doctor    lists the kept copies",
+        )
+    return [folder]
+
+
+def is_kept_by(server: Reached, copy: Path) -> bool:
+    """Return whether a copy is one that the running deployment of this master keeps."""
+    group = data_folder.group_of(Path(server.running.at.data)) if server.running else None
+    places = [group / name / guard.KEPT_FOLDER for name in members.SERVERS] if group else []
+    return any(copy.resolve().parent == place.resolve() for place in places)
+
+
+def remove(copy: Path) -> None:
+    """Remove a copy; if that is interrupted, what is left no longer counts as one.
+
+    Raises:
+        DataError: `data.not_writable`.
+    """
+    with data_folder.refusing(copy):
+        shutil.rmtree(copy.resolve().rename(copy.resolve().with_name(f"removed-{copy.name}")))
+
+
+def compare(copy: Path, master: Link, work: Path) -> Compared:
+    """Load a duplicate of a copy in the empty folder `work`, and compare it with the master."""
+    said = "no server is installed"
+    try:
+        # A pod's copy does not say which release wrote it.
+        for server in binaries.installed():
+            try:
+                return _compare_with(server.path, copy, master, work / "data")
+            except scratch.EndedError as error:
+                said = str(error).strip().rpartition("\n")[2]
+                shutil.rmtree(work / "data")
+    except (SturdisError, RefusedError, OSError, ValueError) as error:
+        return Compared(copy, unknown=str(error))
+    return Compared(copy, unknown=f"no server on this machine can load it: {said}")
+
+
+def _compare_with(program: str, copy: Path, master: Link, folder: Path) -> Compared:
+    shutil.copytree(copy / guard.FOLDER, folder / guard.FOLDER)
+    settings = ("--appendonly", "yes", "--aof-load-truncated", "no", *SETTINGS)
+    with scratch.serving(program, folder, settings) as (link, _address):
+        exported = export(link, folder / "export.jsonl")
+        jobs, gaps = _lacking_jobs(master, folder / "export.jsonl")
+        keys = [*_lacking_keys(link, master, exported.queues)]
+        return Compared(copy, jobs, keys, "; ".join((*gaps, *_not_compared(copy, link))))
+
+
+def _not_compared(copy: Path, link: Link) -> Iterator[str]:
+    """Yield what a copy has besides the keys that a server loads from it."""
+    parts = copy / guard.FOLDER
+    loaded = manifest.parse((parts / guard.MANIFEST).read_bytes()).loaded
+    known = {parts, copy / data_folder.POSITION, copy / data_folder.RECORD, parts / guard.MANIFEST}
+    known |= {parts / os.fsdecode(entry.name) for entry in loaded}
+    for path in sorted({*copy.iterdir(), *parts.iterdir()} - known):
+        yield f"{path.relative_to(copy)} was not compared"
+    if link.call("FUNCTION", "LIST") != link.call("FUNCTION", "LIST", "LIBRARYNAME", stamp.LIBRARY):
+        yield "its function libraries were not compared"
+
+
+def _lacking_jobs(master: Link, file: Path) -> tuple[list[Conflict], list[str]]:
+    """Return the jobs of an export that the master does not have, and what the export lacks."""
+    saved = restore_file.read(file)
+    options = Options(release=0 if all(saved.releases.values()) else ANY_RELEASE)
+    with Masters(master) as masters:
+        found = targets(masters, saved, options)
+        looking = {queue: replace(to, is_plan=True) for queue, to in found.items()}
+        with surveyed(file, saved, looking) as survey:
+            plan.decide(survey, options)
+            jobs = [Conflict.of(survey.job(at)) for at in survey.offsets("verdict != 'present'")]
+    return jobs, [*saved.gaps, *saved.causes.values()]
+
+
+def _lacking_keys(copy: Link, master: Link, found: Sequence[Queue]) -> Iterator[bytes]:
+    """Yield the keys of a copy whose content is not all in the same key of the master."""
+    (keyspace,) = client.ask(copy, [("INFO", "keyspace")])
+    for db in map(int, re.findall(r"^db(\d+):", text(keyspace), re.MULTILINE)):
+        own = [queue for queue in found if (queue.db or 0) == db]
+        moving = {to_bytes(queue.key(name)) for queue in own for name in MOVING}
+        prefixes = tuple(to_bytes(queue.key("")) for queue in own)
+        with queues.selected(copy, db), queues.selected(master, db):
+            for step in client.steps(copy):
+                times = client.ask(copy, (("PTTL", key) for key in step))
+                locks = {
+                    key
+                    for key, time in zip(step, times, strict=True)
+                    if time != -1 and key.startswith(prefixes) and key.endswith(EXPIRING)
+                }
+                yield from _differing(copy, master, sorted({*step} - moving - locks))
+
+
+def _differing(copy: Link, master: Link, keys: Sequence[bytes]) -> Iterator[bytes]:
+    kinds = dict(zip(keys, client.ask(copy, (("TYPE", key) for key in keys)), strict=True))
+    reads = {key: READS[text(kind)] for key, kind in kinds.items() if text(kind) in READS}
+    yield from (key for key in keys if key not in reads)
+    values = client.ask(copy, ((read[0], key, *read[1:]) for key, read in reads.items()))
+    questions = [
+        (key, command, answer)
+        for key, value in zip(reads, values, strict=True)
+        for command, answer in _questions(key, kinds[key], value)
+    ]
+    replies = master.call_all([command for _key, command, _answer in questions])
+    asked = zip(questions, replies, strict=True)
+    yield from dict.fromkeys(key for (key, _command, answer), reply in asked if reply != answer)
+
+
+def _questions(key: bytes, kind: Reply, value: Reply) -> Iterator[tuple[Command, object]]:
+    """Yield commands, each with the reply of a server that has all of this value."""
+    if isinstance(value, bytes) or not isinstance(value, Sequence):
+        yield ("GET", key), value
+        return
+    for start in range(0, len(value), AT_ONCE):
+        part = tuple(one for one in value[start : start + AT_ONCE] if isinstance(one, bytes))
+        if kind == b"list":
+            yield ("LRANGE", key, start, start + len(part) - 1), part
+        elif kind == b"set":
+            yield ("SMISMEMBER", key, *part), (1,) * len(part)
+        else:
+            yield ("HMGET" if kind == b"hash" else "ZMSCORE", key, *part[::2]), part[1::2]
