@@ -134,6 +134,7 @@ def test_a_master_that_loses_its_data_and_its_life_does_not_empty_the_others(tmp
 @embedded
 def test_a_master_that_is_busy_for_too_long_is_replaced_and_the_key_is_named(tmp_path):
     with deployment(tmp_path / "data", "--server", "embedded", more_spec=longest(1)) as deployed:
+        deployed.call("CONFIG", "SET", "busy-reply-threshold", 100)  # BUSY counts as silence
         with pytest.raises(TargetError), Link(deployed.master, reply_seconds=None) as link:
             link.call("EVAL", LONG_SCRIPT, 1, "runs", 300)
         assert deployed.up.next_event("busy")["seconds"] == 1

@@ -91,7 +91,7 @@ class MasterWatch:
             self._thread.join()
 
     def _run(self, fence: Callable[[Address], None], cpu_ticks: Callable[[], int | None]) -> None:
-        watched, asked = self.master, time.monotonic()
+        watched, asked, is_answered = self.master, time.monotonic(), True
         while not self._closing.wait(EVERY):
             if watched != self.master:
                 watched, asked = self.master, time.monotonic()
@@ -99,23 +99,32 @@ class MasterWatch:
             with suppress(SturdisError), Link(watched, reply_seconds=REPLY_SECONDS) as link:
                 while watched == self.master:
                     is_last = self._closing.wait(EVERY)
-                    asked, used = time.monotonic(), cpu_ticks()
-                    self._stamp(link, is_last=is_last)
+                    used = cpu_ticks()
+                    if is_answered:
+                        asked, is_answered = time.monotonic(), False
+                    is_answered = self._stamp(link, is_last=is_last)
                     if is_last:
                         return
+                    if not is_answered:  # to the sentinels, BUSY is no answer either
+                        used = None
+                        break
             self.is_idle = used is not None and used == cpu_ticks()
             if must_fence(time.monotonic() - asked, self.down_after, is_idle=self.is_idle):
                 fence(watched)
 
-    def _stamp(self, link: Link, *, is_last: bool) -> None:
-        info = replies.parse(replies.text(link.call("INFO", "replication", "persistence")))
+    def _stamp(self, link: Link, *, is_last: bool) -> bool:
+        """Write a stamp if one is due; return False if a script keeps the master from answering."""
+        reply = replies.text(link.call("INFO", "replication", "persistence"))
+        if reply.startswith("BUSY"):
+            return False
+        info = replies.parse(reply)
         if info.get("role") != "master" or info.get("min_slaves_good_slaves") == "0":
-            return
+            return True
         history = info["master_replid"]
         changes = replies.number(info, "rdb_changes_since_last_save")
         is_due = (history, changes) != self._seen and time.monotonic() >= self._due
         if not (is_due or is_last or self.wanted.is_set()):
-            return
+            return True
         stamp = stamps.advance(find_stamp(link.call(*stamps.READ)), history, int(time.time()))
         pause = [("CLIENT", "PAUSE", LAST_PAUSE, "WRITE")] if is_last else []
         loaded, *_ = link.call_all([("FUNCTION", "LOAD", "REPLACE", stamp.code), *pause])
@@ -123,3 +132,4 @@ class MasterWatch:
             self.stamp, self._seen = stamp, (history, changes + 1)
         self._due = time.monotonic() + STAMP_EVERY
         self.wanted.clear()
+        return True
