@@ -20,9 +20,10 @@ from tests.integration.servers import Server, start_server
 from bench import queues
 from bench.figures import at_most
 from bench.queue_export import client_cost
-from sturdis.queues import check, repair_plan
-from sturdis.queues.export import Export
-from sturdis.queues.repair import repair
+from sturdis.queues.check import run as check
+from sturdis.queues.repair import plan as repair_plan
+from sturdis.queues.repair.run import repair
+from sturdis.queues.undo_file import Export
 
 GROWTH = 1.2
 """Most that a job may cost in the large queue, over the small one."""

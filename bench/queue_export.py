@@ -15,10 +15,10 @@ from tests.integration.servers import LOOPBACK, Server, start_server
 
 from bench import queues
 from bench.figures import at_most
-from sturdis.queues import restore, tasks
-from sturdis.queues.export import Export
+from sturdis.queues import change_rules, restore
 from sturdis.queues.export_run import export
 from sturdis.queues.find import Search
+from sturdis.queues.undo_file import Export
 
 GET_JOBS = """
 const { Queue } = require('bullmq');
@@ -72,9 +72,9 @@ def restoring_tenth(server: Server, folder: Path, size: int) -> tuple[bool, floa
     file, jobs = folder / f"tenth-{size}", size // 10
 
     def remove(link: queues.Measured) -> None:
-        plan = tasks.plan(link, queues.QUEUE, "remove", Search(["waiting"], name="tenth"))
+        plan = change_rules.plan(link, queues.QUEUE, "remove", Search(["waiting"], name="tenth"))
         with Export(file) as saved:
-            list(tasks.carry_out(link, plan, saved))
+            list(change_rules.carry_out(link, plan, saved))
 
     with contextlib.closing(queues.Measured(server)) as link:
         queues.cost_ms(server, "wait", size, partial(remove, link))

@@ -21,9 +21,9 @@ from tests.integration.servers import LOOPBACK, Server, start_server
 from bench.figures import at_most
 from sturdis.address import Address
 from sturdis.bullmq.queues import Queue
-from sturdis.queues import clean, tasks
-from sturdis.queues.export import Export
+from sturdis.queues import change_rules, clean
 from sturdis.queues.find import Search
+from sturdis.queues.undo_file import Export
 from sturdis.redis.client import Link
 from sturdis.replies import Command, Reply
 
@@ -112,9 +112,9 @@ def export(*, saves: bool) -> Iterator[Export]:
 
 def remove_tenth(link: Link) -> None:
     """Do what `queues remove --state waiting --name tenth` does."""
-    plan = tasks.plan(link, QUEUE, "remove", Search(["waiting"], name="tenth"))
+    plan = change_rules.plan(link, QUEUE, "remove", Search(["waiting"], name="tenth"))
     with export(saves=True) as file:
-        list(tasks.carry_out(link, plan, file))
+        list(change_rules.carry_out(link, plan, file))
 
 
 def clean_all(link: Link, *, saves: bool) -> None:

@@ -11,7 +11,7 @@ from sturdis.bullmq.dialects import Traces
 from sturdis.errors import UsageError
 from sturdis.jobs.reader import Job
 from sturdis.queues import table, where
-from sturdis.queues.data import UnevaluableError, data_filter
+from sturdis.queues.data_filter import UnevaluableError, data_filter
 from sturdis.queues.find import Search
 
 PIECES = ("4", "2", "\0", "\x01", "\ud83d", "\ude00", "😀", "é", '"', "\\", "\n", "u0000", "\u2028")

@@ -8,7 +8,7 @@ from sturdis.bullmq.invariants import JobFacts, JobFields, judge_job
 from sturdis.bullmq.problems import Kind, Problem
 from sturdis.bullmq.queues import Queue
 from sturdis.bullmq.schedulers import ScheduledJob, Scheduler, duplicates, judge
-from sturdis.queues.repair_plan import Choices, plan
+from sturdis.queues.repair.plan import Choices, plan
 
 QUEUE = Queue("bull", "mails")
 DELETED = (Kind.FINISHED_ORPHAN, Kind.REMNANT, Kind.JOB_PARTS, Kind.JOB_MISSING, Kind.DANGLING)

@@ -4,9 +4,10 @@ import contextlib
 import subprocess
 from pathlib import Path
 
-from sturdis.queues import check, repair_plan
-from sturdis.queues.export import Export
-from sturdis.queues.repair import repair
+from sturdis.queues.check import run as check
+from sturdis.queues.repair import plan as repair_plan
+from sturdis.queues.repair.run import repair
+from sturdis.queues.undo_file import Export
 
 PACKAGES = ("bull", "bullmq-4", "bullmq-5", "bullmq")
 EVERY_FIX = repair_plan.Choices("drop", "fail", "remove", "move", abandoned=True)

@@ -16,8 +16,8 @@ from sturdis.bullmq.queues import Pause, Queue
 from sturdis.jobs import lists, pausing, reader, releases
 from sturdis.queues import changes, clean, find, restore
 from sturdis.queues.changes import Action
-from sturdis.queues.export import Export
 from sturdis.queues.find import Search
+from sturdis.queues.undo_file import Export
 from sturdis.redis.client import Link
 from sturdis.replies import count, texts
 from tests.integration.running import sturdis

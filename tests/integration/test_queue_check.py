@@ -10,10 +10,12 @@ from sturdis.address import Address
 from sturdis.bullmq.problems import Kind
 from sturdis.bullmq.queues import Queue
 from sturdis.local.clock import now_ms
-from sturdis.queues import check, repair_plan, restore
-from sturdis.queues.export import Export
-from sturdis.queues.repair import repair
-from sturdis.queues.repair_plan import Choices
+from sturdis.queues import restore
+from sturdis.queues.check import run as check
+from sturdis.queues.repair import plan as repair_plan
+from sturdis.queues.repair.plan import Choices
+from sturdis.queues.repair.run import repair
+from sturdis.queues.undo_file import Export
 from sturdis.redis import flows, schedulers
 from sturdis.redis.client import Link
 from tests.integration.healthy import false_alarms

@@ -9,7 +9,7 @@ from sturdis.address import Address, parse
 from sturdis.bullmq.keys import is_marker
 from sturdis.errors import TargetError
 from sturdis.queues import changes
-from sturdis.queues.export import Export
+from sturdis.queues.undo_file import Export
 from sturdis.redis.client import Link
 from sturdis.replies import ErrorReply, texts
 from tests.integration import dragonfly

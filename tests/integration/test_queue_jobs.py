@@ -10,9 +10,9 @@ import pytest
 from sturdis.address import Address
 from sturdis.bullmq.queues import Queue
 from sturdis.jobs import discovery, lists
-from sturdis.queues import changes, tasks
-from sturdis.queues.export import Export
+from sturdis.queues import change_rules, changes
 from sturdis.queues.find import Search
+from sturdis.queues.undo_file import Export
 from sturdis.redis import queues
 from sturdis.redis.client import Link
 from tests.integration.running import sturdis
@@ -118,10 +118,10 @@ def test_the_plan_and_the_result_say_which_jobs_stay_and_why(link, run):
 def test_jobs_that_change_after_the_plan_are_named(link):
     for job in "123":
         add(link, job, "wait", "{}", "parentKey", "bull:orders:1")
-    plan, stayed = tasks.plan(link, QUEUE, "remove", Search(["waiting"])), {}
+    plan, stayed = change_rules.plan(link, QUEUE, "remove", Search(["waiting"])), {}
     link.call("RPOPLPUSH", QUEUE.key("wait"), QUEUE.key("active"))
     link.call("SADD", "bull:orders:1:dependencies", QUEUE.key("2"))
-    assert [*tasks.carry_out(link, plan, Export(None), stayed)][-1] == 1
+    assert [*change_rules.carry_out(link, plan, Export(None), stayed)][-1] == 1
     assert stayed == {b"1": "no longer waiting", b"2": "awaited by a parent"}
 
 
@@ -171,7 +171,7 @@ def test_the_table_has_a_column_for_parents_once_any_wait(link, run):
 
 
 def test_a_note_is_one_line_and_ends_with_its_pause(link):
-    assert tasks.pause(link, QUEUE, FORGED)
+    assert change_rules.pause(link, QUEUE, FORGED)
     assert discovery.existing(link, QUEUE).paused_by.endswith(r"deploy\nsturdis cli flushall")
     link.call("HDEL", QUEUE.key("meta"), "paused")  # as BullMQ resumes, and pauses again
     assert not discovery.existing(link, QUEUE).paused_by
@@ -190,7 +190,7 @@ def test_idle_queues_of_bull_are_listed_with_whole_names(link, run):
     names = {line.split()[0] for line in run("list").stdout.splitlines()[1:-1]}
     assert names == {"mails", f"{long}a", f"{long}b", "jobs:held", "jobs:watched"}
     assert len(queues.look(link, [Queue("jobs", "watched"), Queue("cart", "42")])) == 1
-    assert tasks.resume(link, Queue("jobs", "held"))
+    assert change_rules.resume(link, Queue("jobs", "held"))
 
 
 FILL = """

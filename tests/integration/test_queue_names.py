@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from sturdis.bullmq.keys import PART_TYPES, QUEUE_PARTS, RESERVED
-from sturdis.queues import check
-from sturdis.queues.repair_plan import Choices
+from sturdis.queues.check import run as check
+from sturdis.queues.repair.plan import Choices
 from tests import tiers
 from tests.integration import test_queue_check
 from tests.integration.test_queue_check import QUICK, fix, undo

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from sturdis.bullmq.queues import Queue
-from sturdis.queues import tasks
+from sturdis.queues import change_rules
 from sturdis.restore.jobs import readied
 from sturdis.restore.run import every_snapshot
 from tests.integration.test_queue_export import add, link, queues, started
@@ -24,7 +24,7 @@ def test_the_queues_that_a_restore_paused_are_resumed_together(link):
     link.call("XADD", "bull:flows:events", "*", "event", "added")
     link.call("SET", "bull:flows:id", 2)
     link.call("LPUSH", "bull:flows:paused", 1)
-    tasks.pause(link, Queue("bull", "held"), "the printer is broken")
+    change_rules.pause(link, Queue("bull", "held"), "the printer is broken")
     for snapshot, db in [*every_snapshot(link)]:
         link.call_all([one.words for one in readied(snapshot, db, pause=True)])
 

@@ -13,8 +13,8 @@ from sturdis.bullmq.queues import Pause, Queue
 from sturdis.errors import TargetError
 from sturdis.jobs import pausing
 from sturdis.queues import find
-from sturdis.queues.export import Export
 from sturdis.queues.find import Search
+from sturdis.queues.undo_file import Export
 from sturdis.redis.client import Link
 from sturdis.replies import texts
 from tests.integration.running import SERVERS, sturdis

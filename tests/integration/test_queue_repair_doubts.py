@@ -7,8 +7,9 @@ import pytest
 from sturdis.bullmq.problems import Kind
 from sturdis.bullmq.queues import Queue
 from sturdis.local.clock import now_ms
-from sturdis.queues import check, detail
-from sturdis.queues.repair_plan import Choices
+from sturdis.queues import detail
+from sturdis.queues.check import run as check
+from sturdis.queues.repair.plan import Choices
 from sturdis.redis import schedulers
 from tests.integration import test_queue_check
 from tests.integration.running import error_code

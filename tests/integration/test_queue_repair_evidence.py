@@ -10,8 +10,8 @@ from sturdis.bullmq.queues import Queue
 from sturdis.jobs.export_format import FixLine, decode
 from sturdis.jobs.restore.destination import Destination
 from sturdis.local.clock import now_ms
-from sturdis.queues import repair_undo
-from sturdis.queues.repair_plan import Choices
+from sturdis.queues.repair import undo as repair_undo
+from sturdis.queues.repair.plan import Choices
 from sturdis.redis import schedulers
 from tests.integration import test_queue_check
 from tests.integration.running import error_code, sturdis

@@ -8,10 +8,11 @@ import pytest
 from msgspec.structs import replace
 
 from sturdis.errors import TargetError
-from sturdis.queues import check, repair_plan
-from sturdis.queues.export import Export
-from sturdis.queues.repair import repair
-from sturdis.queues.repair_plan import Choices
+from sturdis.queues.check import run as check
+from sturdis.queues.repair import plan as repair_plan
+from sturdis.queues.repair.plan import Choices
+from sturdis.queues.repair.run import repair
+from sturdis.queues.undo_file import Export
 from sturdis.redis.masters import Masters
 from tests.integration import test_queue_check
 from tests.integration.test_queue_check import QUICK, add, undo

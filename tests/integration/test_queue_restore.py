@@ -8,7 +8,7 @@ from sturdis.address import Address
 from sturdis.bullmq.queues import Queue
 from sturdis.jobs.reader import Job
 from sturdis.queues import restore
-from sturdis.queues.export import Export
+from sturdis.queues.undo_file import Export
 from sturdis.redis.client import Link
 from tests.integration.servers import LOOPBACK, start_server
 from tests.integration.test_queue_export import add, put_back, queues

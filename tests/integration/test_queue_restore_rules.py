@@ -10,8 +10,8 @@ from sturdis.errors import TargetError
 from sturdis.jobs import scripts
 from sturdis.jobs.reader import Job
 from sturdis.queues import restore
-from sturdis.queues.export import Export
 from sturdis.queues.export_run import export
+from sturdis.queues.undo_file import Export
 from sturdis.redis.client import Link
 from tests.integration.test_queue_export import add, contents, link, put_back, queues, started
 from tests.integration.test_queue_restore import FIELDS, QUEUE, WAIT, restore_watched, save, waiting

@@ -52,7 +52,7 @@ class JobFields(NamedTuple):
 
     @property
     def stamp(self) -> bytes:
-        """All values in one string, as repair.lua joins them."""
+        """All values in one string, as fix.lua joins them."""
         return b"|".join(value or b"" for value in self)
 
 

@@ -192,7 +192,7 @@ def _clean(
     """Carry out a plan, and print and log what was deleted, also if it is interrupted."""
     from sturdis.queues import clean as cleaning
     from sturdis.queues import memory
-    from sturdis.queues.export import Export
+    from sturdis.queues.undo_file import Export
     from sturdis.redis.masters import Masters
 
     done: dict[str, object] = {"jobs": 0, "events": 0, "export": file and str(file.absolute())}

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from sturdis.bullmq.problems import Cure, Problem
     from sturdis.commands import Commands
-    from sturdis.queues.check import Report
+    from sturdis.queues.check.run import Report
 
 SHOWN = 3
 """Queues that are listed for each kind of problem, unless queues are named."""
@@ -48,7 +48,7 @@ def check(output: Output, target: str | None, queues: tuple[str, ...], place: Pl
     finds a problem, and with 3 if it finds none but could not read everything.
     """
     from sturdis.bullmq.queues import named
-    from sturdis.queues import check as checking
+    from sturdis.queues.check import run as checking
 
     names = [*map(named, queues)]
     opened = place.opened(output, target, "queues check", *queues, reads_only=True)

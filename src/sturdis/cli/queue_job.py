@@ -8,8 +8,8 @@ from datetime import UTC, datetime
 
 from sturdis.bullmq.queues import DELAY_UNIT
 from sturdis.bullmq.text import escaped
-from sturdis.queues import export
-from sturdis.queues.data import UnevaluableError, loads
+from sturdis.queues import undo_file
+from sturdis.queues.data_filter import UnevaluableError, loads
 from sturdis.queues.lookup import JobDetail
 from sturdis.units import printable
 
@@ -109,7 +109,7 @@ def values(found: JobDetail) -> dict[str, object]:
     fields = found.job.fields
     texts = {"name": b"name", "error": b"failedReason", "parent": b"parentKey"}
     return {
-        **export.values(found.queue, found.state or "unknown", found.job),
+        **undo_file.values(found.queue, found.state or "unknown", found.job),
         **{key: _text(fields[name]) if name in fields else None for key, name in texts.items()},
         **{key: _decoded(found, name) for key, name in VALUES.items()},
         "attempts": _attempts(found),

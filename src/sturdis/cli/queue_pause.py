@@ -33,13 +33,13 @@ def pause(
 ) -> None:
     """Stop workers from fetching jobs; adds still work."""
     from sturdis.bullmq.queues import named
-    from sturdis.queues import tasks
+    from sturdis.queues import change_rules
 
     one = named(queue)
     with place.opened(output, target, "queues pause", queue) as (link, server, commands):
         done: dict[str, object] = {"queue": one.base, "changed": False, "why": why}
         with logged(output, "pause", server, done):
-            done["changed"] = tasks.pause(link, one, why, release)
+            done["changed"] = change_rules.pause(link, one, why, release)
     if output.json:
         output.value({"target": server, **_names(one), **done})
     else:
@@ -60,7 +60,7 @@ def resume(
 ) -> int:
     """Let workers fetch the jobs of a paused queue again."""
     from sturdis.bullmq.queues import named
-    from sturdis.queues import tasks
+    from sturdis.queues import change_rules
 
     if restored == (queue is not None):
         raise click.UsageError("Name either a QUEUE or --restored.")
@@ -70,7 +70,7 @@ def resume(
     with place.opened(output, target, "queues resume", queue) as (link, server, _commands):
         done: dict[str, object] = {"queue": one.base, "changed": False}
         with logged(output, "resume", server, done):
-            done["changed"] = tasks.resume(link, one)
+            done["changed"] = change_rules.resume(link, one)
     if output.json:
         output.value({"target": server, **_names(one), **done})
     else:
@@ -80,7 +80,7 @@ def resume(
 
 def _resume_restored(output: Output, target: str | None, place: Place) -> int:
     from sturdis.jobs import discovery, pausing
-    from sturdis.queues import tasks
+    from sturdis.queues import change_rules
     from sturdis.redis import queues
     from sturdis.redis.masters import Masters
 
@@ -94,7 +94,7 @@ def _resume_restored(output: Output, target: str | None, place: Place) -> int:
             done: dict[str, object] = {"queue": queue.base, "changed": False}
             master = masters.link_of(queue)
             with logged(output, "resume", server, done), queues.selected(master, queue.db):
-                done["changed"] = tasks.resume(master, queue)
+                done["changed"] = change_rules.resume(master, queue)
             resumed.append(queue)
     for gap in coverage.gaps:
         output.warning(f"more queues may be paused: {gap}")

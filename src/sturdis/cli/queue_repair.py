@@ -18,9 +18,9 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from sturdis.commands import Commands
-    from sturdis.queues.check import Checked, Report
-    from sturdis.queues.repair import Outcome
-    from sturdis.queues.repair_plan import Choices, Plan, Step
+    from sturdis.queues.check.run import Checked, Report
+    from sturdis.queues.repair.plan import Choices, Plan, Step
+    from sturdis.queues.repair.run import Outcome
 
 SHOWN = 12
 """Steps that are listed."""
@@ -85,7 +85,9 @@ def repair(
     is exported first, and `queues restore` undoes it. Exits with 1 if a problem is left.
     """
     from sturdis.bullmq.queues import named
-    from sturdis.queues import check, repair_effects, repair_plan
+    from sturdis.queues.check import run as check
+    from sturdis.queues.repair import effects as repair_effects
+    from sturdis.queues.repair import plan as repair_plan
 
     chosen = repair_plan.Choices(**{name: value for name, value in choices.items() if value})
     _require_names(chosen, queues)
@@ -145,8 +147,8 @@ def _apply(
     release: int | None,
     at: "tuple[str, Commands]",
 ) -> "list[Outcome]":
-    from sturdis.queues.export import Export
-    from sturdis.queues.repair import repair as run
+    from sturdis.queues.repair.run import repair as run
+    from sturdis.queues.undo_file import Export
 
     server, commands = at
     done: dict[str, object] = {"jobs": 0, "export": file and str(file.absolute())}

@@ -283,7 +283,7 @@ def _restore_queues(
 
     from sturdis.archive import segments
     from sturdis.archive.store import open_store
-    from sturdis.cli import restore_queue
+    from sturdis.cli import recover
     from sturdis.jobs.rules import Policy
     from sturdis.recover import run
     from sturdis.recover.outcomes import Options
@@ -296,7 +296,7 @@ def _restore_queues(
     if server and not is_of_exports:
         server.require_one_server("restore --queue", "name the single server that was archived")
         with server.link() as link:
-            is_current = restore_queue.wait_for_archiver(output, typed.store, link)
+            is_current = recover.wait_for_archiver(output, typed.store, link)
     store = open_store(typed.store)
     points.refuse_time_of_day(store, () if is_of_exports else segments.chains(store), typed.moment)
     _warn_of_future(output, wanted, "nothing was deleted after it")
@@ -308,10 +308,10 @@ def _restore_queues(
     )
     flags = {"dry_run": typed.dry_run, "yes": typed.yes}
     try:
-        restore_queue.recover_queues(output, request, server, **flags)
+        recover.recover_queues(output, request, server, **flags)
     except points.AmbiguousError as error:
         request = replace(request, wanted=_ask_which(output, typed, error).point, only=True)
-        restore_queue.recover_queues(output, request, server, **flags)
+        recover.recover_queues(output, request, server, **flags)
 
 
 def _require_destination(typed: _Typed) -> None:

@@ -15,8 +15,8 @@ from sturdis.doctor import memory
 from sturdis.jobs import scripts
 from sturdis.queues import clean, log
 from sturdis.queues.clean import Part, Retention
-from sturdis.queues.export import Export
 from sturdis.queues.memory import ENOUGH_PERCENT, MemoryUse, memory_use
+from sturdis.queues.undo_file import Export
 from sturdis.redis.client import Link
 from sturdis.redis.search import Progress
 from sturdis.units import human_bytes

@@ -25,7 +25,7 @@ from sturdis.doctor.observe_history import NO_KEY as NO_KEY  # noqa: PLC0414  re
 from sturdis.doctor.observe_history import seconds_left
 from sturdis.errors import OutputError
 from sturdis.facts import Unseen
-from sturdis.queues.check import Budget, can_measure, check
+from sturdis.queues.check.run import Budget, can_measure, check
 from sturdis.redis import queues
 from sturdis.redis.client import Link, RefusedError, ask, ask_each
 from sturdis.redis.queues import FoundQueues

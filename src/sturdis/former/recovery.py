@@ -18,7 +18,7 @@ from sturdis.jobs import restore_file, rules
 from sturdis.jobs.export_format import JobLine, to_bytes, to_text
 from sturdis.jobs.reader import DEDUPLICATION, MORE, Job
 from sturdis.jobs.restore.conflicts import Conflict, JobKey
-from sturdis.queues.export import Export
+from sturdis.queues.undo_file import Export
 from sturdis.recover import choice, events, exports, missing, stream
 from sturdis.recover.outcomes import Options, Outcome
 from sturdis.recover.replay import Scratch

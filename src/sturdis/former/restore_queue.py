@@ -8,8 +8,8 @@ from sturdis.archive.store import Store
 from sturdis.bullmq.queues import Queue
 from sturdis.cli import restore_jobs
 from sturdis.cli.output import Output
+from sturdis.cli.recover import recover_queues
 from sturdis.cli.restore_jobs import Choices
-from sturdis.cli.restore_queue import recover_queues
 from sturdis.former.recovery import Recovered
 from sturdis.jobs.rules import Policy
 from sturdis.reach.reached import Reached

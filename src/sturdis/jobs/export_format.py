@@ -165,7 +165,7 @@ class SavedKey(Struct, frozen=True, omit_defaults=True):
 
 
 class FixLine(QueuePart, kw_only=True):
-    """A change by `queues repair`, with what repair_undo.lua needs."""
+    """A change by `queues repair`, with what undo.lua needs."""
 
     action: str
     id: str

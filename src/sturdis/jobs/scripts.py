@@ -34,8 +34,8 @@ def _script(*paths: str) -> bytes:
 SCRIPTS: Mapping[Name, bytes] = {
     "change": _script("queues/change"),
     "pause": _script("jobs/pause"),
-    "repair": _script("queues/repair_common", "queues/repair"),
-    "undo": _script("jobs/restore/common", "queues/repair_common", "queues/repair_undo"),
+    "repair": _script("queues/repair/common", "queues/repair/fix"),
+    "undo": _script("jobs/restore/common", "queues/repair/common", "queues/repair/undo"),
     "restore": _script("jobs/restore/common", "jobs/restore/jobs"),
     "restore_merge": _script("jobs/restore/common", "jobs/restore/merge"),
     "restore_queue": _script("jobs/restore/common", "jobs/restore/settings"),

@@ -9,7 +9,7 @@ import re
 from collections.abc import Mapping
 
 from sturdis.jobs.reader import Job
-from sturdis.queues.data import UnevaluableError, loads
+from sturdis.queues.data_filter import UnevaluableError, loads
 
 TEXTS = ("id", "name", "state", "failedReason")
 NUMBERS = ("attempts", "timestamp", "processedOn", "finishedOn", "delay", "priority")

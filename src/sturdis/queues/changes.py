@@ -14,7 +14,7 @@ from sturdis.errors import TargetError
 from sturdis.jobs import history, lists, reader, scripts
 from sturdis.jobs.lists import WINDOW, ListCursor
 from sturdis.queues import lookup
-from sturdis.queues.export import Export
+from sturdis.queues.undo_file import Export
 from sturdis.redis.client import Link, RefusedError
 from sturdis.replies import Reply, strings, text
 

@@ -12,8 +12,8 @@ from sturdis.bullmq.queues import EVENTS_KEPT, Queue, QueueFigures
 from sturdis.jobs import discovery, lists
 from sturdis.queues import changes, memory, reading
 from sturdis.queues.changes import Step
-from sturdis.queues.export import Export
 from sturdis.queues.memory import MemoryUse
+from sturdis.queues.undo_file import Export
 from sturdis.redis import queues, search
 from sturdis.redis.client import Link, ask
 from sturdis.redis.masters import Masters

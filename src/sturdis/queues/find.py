@@ -12,10 +12,10 @@ from sturdis import former
 from sturdis.bullmq.queues import Queue
 from sturdis.jobs import discovery, lists, reader
 from sturdis.jobs.reader import Job
-from sturdis.queues import changes, data, lookup
+from sturdis.queues import changes, data_filter, lookup
 from sturdis.queues.changes import Action
-from sturdis.queues.data import DataFilter, UnevaluableError
-from sturdis.queues.export import Export
+from sturdis.queues.data_filter import DataFilter, UnevaluableError
+from sturdis.queues.undo_file import Export
 from sturdis.queues.where import Condition
 from sturdis.redis import queues
 from sturdis.redis.client import Link
@@ -89,10 +89,10 @@ class Search(Struct, frozen=True):
                 return False
         stored = get(b"data") or b"{}"
         if self.data:
-            decoded = data.loads("data", stored)
+            decoded = data_filter.loads("data", stored)
             if not all(one.holds(decoded) for one in self.data):
                 return False
-        if not all(data.contains(stored, text) for text in self.contains):
+        if not all(data_filter.contains(stored, text) for text in self.contains):
             return False
         return self.where is None or (self.where.evaluate or self.where)(job, state)
 

@@ -15,7 +15,8 @@ from sturdis.jobs.restore.run import Restored
 from sturdis.jobs.restore.targets import Options, destinations, targets
 from sturdis.jobs.restore_file import KeptJobs, Saved, queue_of, read
 from sturdis.local import clock
-from sturdis.queues import log, repair_undo
+from sturdis.queues import log
+from sturdis.queues.repair import undo as repair_undo
 from sturdis.redis.client import Link
 from sturdis.redis.masters import Masters
 

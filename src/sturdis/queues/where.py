@@ -15,7 +15,7 @@ from sturdis.errors import UsageError
 from sturdis.jobs.reader import Job
 from sturdis.queues import cel_values
 from sturdis.queues.cel_values import DISTINCT, NEAREST, Substitution
-from sturdis.queues.data import UnevaluableError
+from sturdis.queues.data_filter import UnevaluableError
 from sturdis.units import shortened
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from sturdis.bullmq.queues import FINISHED, Queue, QueueSnapshot
 from sturdis.jobs.export_format import SCORED
 from sturdis.jobs.lists import ListWalk
 from sturdis.jobs.reader import scan_members
-from sturdis.queues.check_index import Index, Topic
+from sturdis.queues.check.index import Index, Topic
 from sturdis.queues.export_jobs import LISTS
 from sturdis.redis import flows
 from sturdis.redis.client import Link, ask

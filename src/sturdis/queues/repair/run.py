@@ -15,13 +15,14 @@ from sturdis.jobs import reader, releases, scripts
 from sturdis.jobs.export_format import FIX, ORPHANED, SCORED, to_text
 from sturdis.jobs.lists import ListCursor, ListWatch
 from sturdis.local import clock
-from sturdis.queues import repair_abandoned, repair_cases
-from sturdis.queues.check import Checked
-from sturdis.queues.check_index import Finding
-from sturdis.queues.export import Export
+from sturdis.queues.check.index import Finding
+from sturdis.queues.check.run import Checked
 from sturdis.queues.export_jobs import LISTS
-from sturdis.queues.repair_cases import Case
-from sturdis.queues.repair_plan import Plan, Step
+from sturdis.queues.repair import abandoned as repair_abandoned
+from sturdis.queues.repair import cases as repair_cases
+from sturdis.queues.repair.cases import Case
+from sturdis.queues.repair.plan import Plan, Step
+from sturdis.queues.undo_file import Export
 from sturdis.redis import queues
 from sturdis.redis.client import Link, ask
 from sturdis.replies import count

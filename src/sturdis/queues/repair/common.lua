@@ -1,4 +1,4 @@
--- What repair.lua and repair_undo.lua share, after queue.lua.
+-- What fix.lua and undo.lua share, after queue.lua.
 local LISTS = {"wait", "paused", "active"}
 local SORTED = {"prioritized", "delayed", "waiting-children", "completed", "failed"}  -- liveliest first
 local PARTS = {logs = "list", dependencies = "set", processed = "hash", failed = "hash", unsuccessful = "zset"}

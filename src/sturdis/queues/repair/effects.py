@@ -6,13 +6,13 @@ from collections.abc import Iterator, Sequence
 from sturdis.bullmq import layout
 from sturdis.bullmq.problems import Kind, Problem
 from sturdis.bullmq.queues import Queue, QueueSnapshot
-from sturdis.queues import check_links
-from sturdis.queues.check import Checked
-from sturdis.queues.check_index import BATCH, Finding
-from sturdis.queues.check_keys import EXAMPLES
-from sturdis.queues.check_report import to_problem
-from sturdis.queues.check_states import CheckedQueue
-from sturdis.queues.repair import Outcome
+from sturdis.queues.check import links as check_links
+from sturdis.queues.check.index import BATCH, Finding
+from sturdis.queues.check.keys import EXAMPLES
+from sturdis.queues.check.report import to_problem
+from sturdis.queues.check.run import Checked
+from sturdis.queues.check.states import CheckedQueue
+from sturdis.queues.repair.run import Outcome
 from sturdis.redis import queues
 
 

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
 
-from sturdis import former, units
+from sturdis import units
 from sturdis.archive.layout import shown_time
 from sturdis.archive.status import status_of
 from sturdis.archive.store import open_store
@@ -288,6 +288,3 @@ def _values(found: Found) -> dict[str, object]:
         "since_export": since_export,
         "unseen": [*map(_named, found.unseen)],
     }
-
-
-former.forward(__name__)

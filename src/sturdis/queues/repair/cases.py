@@ -12,7 +12,7 @@ from sturdis.bullmq.queues import Queue
 from sturdis.jobs import reader
 from sturdis.jobs.export_format import SCORED, SavedKey, to_bytes, to_text
 from sturdis.local import clock
-from sturdis.queues.check_index import Finding
+from sturdis.queues.check.index import Finding
 from sturdis.redis import flows
 from sturdis.redis.client import Link, ask, ask_each
 from sturdis.replies import Reply, strings, text
@@ -57,7 +57,7 @@ def with_keys(link: Link, queue: Queue, found: Sequence[Finding]) -> list[Case]:
 
 
 def deletion(fields: int, parts: Iterable[str]) -> list[bytes | int | str]:
-    """Return the details that tell repair.lua what was exported of an id, so may be deleted."""
+    """Return the details that tell fix.lua what was exported of an id, so may be deleted."""
     return [fields, "".join(f":{part}" for part in parts)]
 
 

@@ -9,7 +9,7 @@ from sturdis.jobs import scripts
 from sturdis.jobs.export_format import FixLine, to_bytes
 from sturdis.jobs.restore.destination import REPLY_SECONDS, Destination
 from sturdis.jobs.restore_file import queue_of
-from sturdis.queues.repair import cases_per_script
+from sturdis.queues.repair.run import cases_per_script
 from sturdis.redis import queues
 
 _WHY_NOT = dict.fromkeys(

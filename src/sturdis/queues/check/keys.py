@@ -10,8 +10,8 @@ from sturdis.bullmq.keys import ID_DIGITS, RESERVED
 from sturdis.bullmq.layout import KeyKind, Role
 from sturdis.bullmq.problems import Kind
 from sturdis.bullmq.queues import FINISHED, Queue, holding
-from sturdis.queues.check_index import Topic
-from sturdis.queues.check_states import CheckedQueue, scored_states
+from sturdis.queues.check.index import Topic
+from sturdis.queues.check.states import CheckedQueue, scored_states
 from sturdis.redis.client import Link, ask, ask_each
 from sturdis.replies import Command, Reply, strings
 

@@ -10,8 +10,8 @@ from sturdis.errors import UsageError
 from sturdis.jobs import pausing, releases
 from sturdis.queues import find, log, lookup
 from sturdis.queues.changes import Action, Change
-from sturdis.queues.export import Export
 from sturdis.queues.find import Search, Selection, Unevaluated
+from sturdis.queues.undo_file import Export
 from sturdis.redis.client import Link
 from sturdis.replies import text
 from sturdis.units import joined, printable

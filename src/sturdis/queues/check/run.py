@@ -14,10 +14,10 @@ from sturdis.bullmq.problems import Kind, Problem, Severity
 from sturdis.bullmq.queues import MemoryShare, Queue, QueueSnapshot
 from sturdis.jobs import discovery
 from sturdis.jobs.spill import spill
-from sturdis.queues import check_index
-from sturdis.queues.check_database import LAST_ROUND, Budget, DatabaseCheck, Progress
-from sturdis.queues.check_index import Finding, Index
-from sturdis.queues.check_report import merge_shares, problems_of, shares_of
+from sturdis.queues.check import index as check_index
+from sturdis.queues.check.database import LAST_ROUND, Budget, DatabaseCheck, Progress
+from sturdis.queues.check.index import Finding, Index
+from sturdis.queues.check.report import merge_shares, problems_of, shares_of
 from sturdis.redis import queues, search
 from sturdis.redis.client import Link, RefusedError
 from sturdis.redis.masters import Masters

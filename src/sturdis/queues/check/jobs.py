@@ -6,9 +6,9 @@ from sturdis.bullmq import invariants, layout
 from sturdis.bullmq.invariants import JobFacts, JobFields
 from sturdis.bullmq.keys import RESERVED
 from sturdis.bullmq.problems import Kind
-from sturdis.queues import check_evidence
-from sturdis.queues.check_index import Finding
-from sturdis.queues.check_states import CheckedQueue, scored_states
+from sturdis.queues.check import evidence as check_evidence
+from sturdis.queues.check.index import Finding
+from sturdis.queues.check.states import CheckedQueue, scored_states
 from sturdis.redis.client import ask, ask_each
 from sturdis.replies import Command, Reply, count, strings, text
 from sturdis.units import lasting, printable

@@ -9,7 +9,7 @@ from sturdis.bullmq.keys import RESERVED, KeyKind
 from sturdis.bullmq.queues import Queue
 from sturdis.jobs import scripts
 from sturdis.queues import export_run
-from sturdis.queues.check import Checked
+from sturdis.queues.check.run import Checked
 from sturdis.redis import queues
 from sturdis.redis.client import Link, ask, ask_each, steps
 from sturdis.replies import text
@@ -50,7 +50,7 @@ def delete(checked: Checked, queue: Queue, export: Path | None) -> bool:
 
 
 def _activity(link: Link, queue: Queue) -> bytes:
-    """Return the counter and the id of the last event, as repair.lua joins them."""
+    """Return the counter and the id of the last event, as fix.lua joins them."""
     asked = [("GET", queue.key("id")), ("XREVRANGE", queue.key("events"), "+", "-", "COUNT", 1)]
     counter, events = ask(link, asked)
     last = events[0][0] if isinstance(events, tuple) and events else b""

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 
 from sturdis.bullmq import invariants, layout
 from sturdis.bullmq.invariants import JobFacts
-from sturdis.queues.check_states import CheckedQueue
+from sturdis.queues.check.states import CheckedQueue
 from sturdis.redis import schedulers
 from sturdis.redis.client import ask, ask_each
 from sturdis.replies import Command, count, strings

@@ -12,9 +12,9 @@ from sturdis.bullmq.problems import Kind, Problem
 from sturdis.bullmq.queues import DELAY_UNIT, FINISHED, MemoryShare, Queue, at_base
 from sturdis.bullmq.text import escaped, to_text
 from sturdis.local import clock
-from sturdis.queues.check_database import LAST_ROUND, DatabaseCheck
-from sturdis.queues.check_index import Finding
-from sturdis.queues.check_keys import EXAMPLES, OTHER, SAMPLES, Tally
+from sturdis.queues.check.database import LAST_ROUND, DatabaseCheck
+from sturdis.queues.check.index import Finding
+from sturdis.queues.check.keys import EXAMPLES, OTHER, SAMPLES, Tally
 from sturdis.queues.memory import NORMAL
 from sturdis.redis.client import ask_each
 from sturdis.redis.queues import WorkerConnection

@@ -11,10 +11,11 @@ from msgspec import Struct
 from sturdis.bullmq import invariants, layout
 from sturdis.bullmq.queues import Queue, QueueSnapshot, holding, unfinished
 from sturdis.local import clock
-from sturdis.queues import check_jobs, check_links
-from sturdis.queues.check_index import Finding, Index, Topic
-from sturdis.queues.check_keys import Census
-from sturdis.queues.check_states import CheckedQueue
+from sturdis.queues.check import jobs as check_jobs
+from sturdis.queues.check import links as check_links
+from sturdis.queues.check.index import Finding, Index, Topic
+from sturdis.queues.check.keys import Census
+from sturdis.queues.check.states import CheckedQueue
 from sturdis.redis.client import Link, ask, steps
 from sturdis.replies import count
 

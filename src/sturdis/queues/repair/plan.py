@@ -12,7 +12,7 @@ Action = Literal[
     "collect", "delete", "drop", "fail", "forget", "move", "raise", "release", "relist", "requeue",
     "restart", "single", "unlist", "unschedule",
 ]  # fmt: skip
-"""A function of repair.lua."""
+"""A function of fix.lua."""
 
 
 class Choices(Struct, frozen=True):

@@ -9,10 +9,10 @@ from sturdis.bullmq.invariants import JobFields
 from sturdis.bullmq.problems import Kind
 from sturdis.bullmq.schedulers import ScheduledJob, Scheduler
 from sturdis.jobs.reader import scan_members
-from sturdis.queues import check_evidence
-from sturdis.queues.check_index import BATCH, Finding
-from sturdis.queues.check_jobs import fields_command, to_fields
-from sturdis.queues.check_states import CheckedQueue
+from sturdis.queues.check import evidence as check_evidence
+from sturdis.queues.check.index import BATCH, Finding
+from sturdis.queues.check.jobs import fields_command, to_fields
+from sturdis.queues.check.states import CheckedQueue
 from sturdis.redis import flows, schedulers
 from sturdis.redis.client import ask, ask_each
 from sturdis.replies import count, strings, text
