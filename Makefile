@@ -115,7 +115,7 @@ repair-record: .venv/dev.stamp examples/bullmq/node_modules/.stamp
 
 picture: .venv/dev.stamp tests/bullmq/node_modules/.stamp
 	@$(RUN)/python scripts/picture.py docs/picture.svg
-	@BOARD_PICTURE=$(CURDIR)/docs/board.png $(RUN)/python -m pytest -q tests/integration/test_queue_board.py -k picture
+	@BOARD_PICTURE=$(CURDIR)/docs/board.png $(RUN)/python -m pytest -q tests/queues/test_board.py -k picture
 
 lock:
 	@scripts/lock

@@ -15,7 +15,7 @@ from pathlib import Path
 from threading import Event
 from typing import NamedTuple
 
-from tests.integration.servers import wait_until
+from tests.support.servers import wait_until
 
 from bench import bare
 from bench.bare import Bare

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.integration.servers import wait_until
+from tests.support.servers import wait_until
 
 from sturdis.address import Address
 from sturdis.local import ports

@@ -14,8 +14,8 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from tests.integration import healthy
-from tests.integration.servers import Server, start_server
+from tests.support import healthy
+from tests.support.servers import Server, start_server
 
 from bench import queues
 from bench.figures import at_most

@@ -14,7 +14,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from tests.integration.servers import LOOPBACK, Server, start_server
+from tests.support.servers import LOOPBACK, Server, start_server
 
 from bench.figures import PAIRS, times_baseline
 from sturdis.address import Address

@@ -18,8 +18,8 @@ from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
-from tests.integration.sentinels import sentinel
-from tests.integration.servers import LOOPBACK, start_server, wait_until
+from tests.support.sentinels import sentinel
+from tests.support.servers import LOOPBACK, start_server, wait_until
 
 from sturdis import replies
 from sturdis.address import Address, Sentinels

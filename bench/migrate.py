@@ -12,10 +12,10 @@ from itertools import pairwise
 from pathlib import Path
 
 from tests import matrix
-from tests.integration.loads import account, drain, events_in, load, wait_for_events
-from tests.integration.moves import two_servers, url
-from tests.integration.running import STURDIS
-from tests.integration.servers import LOOPBACK, PATIENCE, wait_until
+from tests.support.loads import account, drain, events_in, load, wait_for_events
+from tests.support.moves import two_servers, url
+from tests.support.running import STURDIS
+from tests.support.servers import LOOPBACK, PATIENCE, wait_until
 
 from sturdis.address import Address
 from sturdis.drill.events import Acknowledged, Done

@@ -24,8 +24,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from bullmq import Queue
-from tests.integration.servers import LOOPBACK, Server, start_server
 from tests.matrix import CACHE
+from tests.support.servers import LOOPBACK, Server, start_server
 
 from sturdis.address import Address
 from sturdis.bullmq import connection

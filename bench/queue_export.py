@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
-from tests.integration.servers import LOOPBACK, Server, start_server
+from tests.support.servers import LOOPBACK, Server, start_server
 
 from bench import queues
 from bench.figures import at_most

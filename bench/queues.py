@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 
-from tests.integration.servers import LOOPBACK, Server, start_server
+from tests.support.servers import LOOPBACK, Server, start_server
 
 from bench.figures import at_most
 from sturdis.address import Address

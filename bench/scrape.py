@@ -9,7 +9,7 @@ import sys
 import time
 from contextlib import closing
 
-from tests.integration.servers import wait_until
+from tests.support.servers import wait_until
 
 from bench import bare
 from bench.figures import times_baseline

@@ -9,7 +9,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.integration.servers import wait_until
+from tests.support.servers import wait_until
 
 from bench import bare
 from bench.startup import STURDIS

@@ -11,9 +11,9 @@ import tempfile
 import time
 from pathlib import Path
 
-from tests.integration.archives import archiving, wait_until_stored
-from tests.integration.servers import LOOPBACK, start_server
-from tests.integration.test_archive_bound import BOUNDED, MAX_LOSS
+from tests.archive.test_bound import BOUNDED, MAX_LOSS
+from tests.support.archives import archiving, wait_until_stored
+from tests.support.servers import LOOPBACK, start_server
 
 from sturdis.address import Address
 from sturdis.archive.archiver import EVERY

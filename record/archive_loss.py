@@ -13,10 +13,10 @@ import time
 from pathlib import Path
 
 from msgspec import Struct
-from tests.integration import loads
-from tests.integration.archives import SETTINGS, restored
-from tests.integration.running import STURDIS
-from tests.integration.servers import LOOPBACK, start_server
+from tests.support import loads
+from tests.support.archives import SETTINGS, restored
+from tests.support.running import STURDIS
+from tests.support.servers import LOOPBACK, start_server
 
 from sturdis.address import Address
 from sturdis.archive.store import open_store

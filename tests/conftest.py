@@ -16,7 +16,7 @@ import pytest
 from sturdis.__main__ import FEW_COLLECTIONS
 from tests import tiers, turns
 from tests.cluster.machine.processes import THRIFTY_GO
-from tests.integration import preloaded
+from tests.support import preloaded
 
 # A shell that runs the tests in the background has them ignore Ctrl-C, and nohup the end of its
 # terminal: so would all that they start.
@@ -40,13 +40,13 @@ PROCESSES_A_CORE = 5
 LONG = tuple(
     f"tests/{path}"
     for path in (
-        "drills/test_process_faults.py", "integration/test_advice.py",
-        "integration/test_alerts_exporter.py", "integration/test_archive",
-        "integration/test_contract.py", "integration/test_migrate.py",
-        "integration/test_manifest_damage.py", "integration/test_up_sentinel.py",
-        "integration/test_verify.py", "integration/test_verify_sentinel.py",
-        "integration/test_verify_targets.py", "drills/test_kill9.py", "repair/test_corpus.py",
-        "integration/test_releases.py", "integration/test_targets.py", "test_accounting.py",
+        "drill/test_process_faults.py", "doctor/test_advice.py",
+        "render/test_alerts_exporter.py", "archive/", "recover/",
+        "connect/test_contract.py", "migrate/test_migrate.py",
+        "aof/test_manifest_damage.py", "up/test_sentinel.py",
+        "verify/test_verify.py", "verify/test_sentinel.py",
+        "verify/test_targets.py", "drill/test_kill9.py", "repair/test_corpus.py",
+        "redis/test_releases.py", "reach/test_targets.py", "test_accounting.py",
         "test_docs.py", "promises/",
         "cluster/drills/", "cluster/test_archive.py", "cluster/test_doctor.py",
         "cluster/test_migrate.py", "cluster/test_node_failure.py", "cluster/test_rights.py",
@@ -57,9 +57,6 @@ LONG = tuple(
 
 LONGEST = tuple(f"tests/cluster/test_{name}.py" for name in ("gitops", "monitoring", "topology"))
 """Files of the groups that decide how long the cluster's tests take."""
-
-PURE = "tests/core/"
-"""Files that are short, and never wait."""
 
 
 @pytest.hookimpl(optionalhook=True)
@@ -117,7 +114,7 @@ def place(item: pytest.Item) -> float:
     if item.nodeid.startswith(LONGEST):
         return 0
     share = zlib.crc32(group) / 2**32
-    if item.nodeid.startswith(PURE):
+    if item.get_closest_marker("pure"):  # short, and never waits
         return share
     return share * (0.15 if item.nodeid.startswith(LONG) else 0.75)
 

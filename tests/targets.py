@@ -18,10 +18,10 @@ import pytest
 from sturdis.address import Address
 from sturdis.redis.client import Link
 from sturdis.replies import text
-from tests.integration import preloaded
-from tests.integration.running import sturdis
-from tests.integration.servers import LOOPBACK, start_server, wait_until
-from tests.integration.test_queue_board import asked
+from tests.queues.test_board import asked
+from tests.support import preloaded
+from tests.support.running import sturdis
+from tests.support.servers import LOOPBACK, start_server, wait_until
 from tests.tiers import ROOT
 
 QUEUES = ("{a}", "{b}")

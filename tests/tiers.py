@@ -22,7 +22,7 @@ from tests import matrix
 from tests.accounting import LEFT_OUT
 from tests.cluster import clusters
 from tests.cluster.machine import binaries
-from tests.integration import buckets
+from tests.support import buckets
 
 ROOT = Path(__file__).parent.parent
 OLDEST_NODE = 20  # ioredis 6 asks for it

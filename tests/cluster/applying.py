@@ -13,8 +13,8 @@ from typing import Any
 from sturdis.spec import Spec, load
 from tests.cluster import clusters
 from tests.cluster.clusters import Cluster
-from tests.integration.running import STURDIS, sturdis
-from tests.integration.servers import wait_until
+from tests.support.running import STURDIS, sturdis
+from tests.support.servers import wait_until
 
 REDIS = "redis:8.0.2"
 PATIENCE = "120"

@@ -13,7 +13,7 @@ from typing import Any
 from sturdis.render import metadata, objects
 from sturdis.spec import Spec, load
 from tests.cluster.clusters import Cluster
-from tests.integration.running import sturdis
+from tests.support.running import sturdis
 
 IMAGE = "redis:8.0.2"
 POD = "redis-0"

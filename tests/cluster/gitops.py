@@ -11,7 +11,7 @@ from typing import Any
 from tests.cluster.clusters import Cluster
 from tests.cluster.deployments import IMAGE, Deployed
 from tests.cluster.machine import argocd
-from tests.integration.running import sturdis
+from tests.support.running import sturdis
 
 WATCH_SECONDS = 240
 """Longest that a change of an Application is waited for, with what it deploys coming to serve."""

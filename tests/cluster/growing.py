@@ -9,7 +9,7 @@ from typing import Any
 
 from tests.cluster import pods
 from tests.cluster.applying import Applying
-from tests.integration.running import sturdis
+from tests.support.running import sturdis
 
 WRITING = "while n=$(redis-cli -h redis incr written); do echo $n; sleep 0.05; done"
 """One acknowledged write after the other, by a client in another pod; ends at the first error."""

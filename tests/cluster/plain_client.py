@@ -7,7 +7,7 @@ from typing import Any
 
 from tests.cluster import pods
 from tests.cluster.clusters import Cluster
-from tests.integration.servers import wait_until
+from tests.support.servers import wait_until
 
 IMAGE = "cluster.test/bullmq-node:1"
 POD = "application"

@@ -19,8 +19,8 @@ from tests.cluster.diagnosed import doctor, kubelet, redis
 from tests.cluster.machine import processes
 from tests.cluster.plain_client import PlainClient
 from tests.cluster.test_node_failure import lost, stopped
-from tests.integration.running import sturdis
-from tests.integration.servers import wait_until
+from tests.support.running import sturdis
+from tests.support.servers import wait_until
 
 PODS = ("redis-0", "redis-1", "redis-2")
 SECRET = "redis-passwords"

@@ -10,7 +10,7 @@ from sturdis.apply.plan import Step
 from sturdis.target import ClusterRequest
 from tests.cluster import pods
 from tests.cluster.applying import REDIS, Applying, changed
-from tests.integration.servers import wait_until
+from tests.support.servers import wait_until
 
 ARGUMENTS = ("--appendonly", "yes", "--appendfsync", "everysec", "--maxmemory-policy", "noeviction")
 OPEN = ("--protected-mode", "no", "--dir", "/data")

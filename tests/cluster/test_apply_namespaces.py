@@ -7,7 +7,7 @@ import pytest
 from tests.cluster.applying import Applying, changed
 from tests.cluster.deployments import grant
 from tests.cluster.machine.places import LIMITED
-from tests.integration.servers import wait_until
+from tests.support.servers import wait_until
 
 EVERYTHING = ["get", "list", "watch", "create", "patch"]
 KINDS = ("configmaps", "services", "statefulsets", "pods", "persistentvolumeclaims")

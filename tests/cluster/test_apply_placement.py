@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.applying import Applying, changed
-from tests.integration.tls_servers import Authority
+from tests.support.tls_servers import Authority
 
 POD = {
     "cpu": 0.05,

@@ -10,7 +10,7 @@ from sturdis.render import objects, yamltext
 from tests.cluster.applying import Applying, changed
 from tests.cluster.deployments import grant
 from tests.cluster.machine.places import LIMITED
-from tests.integration.servers import wait_until
+from tests.support.servers import wait_until
 
 MONITORS = "servicemonitors.monitoring.coreos.com"
 

@@ -16,9 +16,9 @@ from tests.cluster.clusters import Cluster
 from tests.cluster.deployments import POD, Deployed
 from tests.cluster.machine.images import STURDIS
 from tests.cluster.machine.places import GATEWAY
-from tests.integration import buckets
-from tests.integration.buckets import BUCKET, S3Server
-from tests.integration.servers import wait_until
+from tests.support import buckets
+from tests.support.buckets import BUCKET, S3Server
+from tests.support.servers import wait_until
 
 pytestmark = [pytest.mark.tier("s3"), pytest.mark.xdist_group("archive")]
 

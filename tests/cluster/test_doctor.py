@@ -11,7 +11,7 @@ from tests.cluster.clusters import Cluster
 from tests.cluster.deployments import POD, SECRET, Deployed
 from tests.cluster.diagnosed import Diagnosed, doctor, redis, restarted, scale, small_disk, volume
 from tests.cluster.machine.places import LIMITED
-from tests.integration.running import error_code, sturdis
+from tests.support.running import error_code, sturdis
 
 pytestmark = pytest.mark.xdist_group("doctor")
 

@@ -13,7 +13,7 @@ import pytest
 from tests.cluster import deployments
 from tests.cluster.deployments import POD
 from tests.cluster.diagnosed import doctor, redis, restarted, server
-from tests.integration.servers import wait_until
+from tests.support.servers import wait_until
 
 pytestmark = [pytest.mark.tier("strace"), pytest.mark.usefixtures("machine")]
 

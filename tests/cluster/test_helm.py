@@ -9,7 +9,7 @@ from tests import tiers
 from tests.cluster import pods
 from tests.cluster.applying import REDIS
 from tests.cluster.growing import Growing
-from tests.integration.servers import wait_until
+from tests.support.servers import wait_until
 
 pytestmark = pytest.mark.tier("helm")
 

@@ -27,10 +27,10 @@ from sturdis.target import ClusterRequest
 from sturdis.verify.cluster_target import ClusterTarget
 from tests.cluster import charts, pods
 from tests.cluster.applying import REDIS, Applying
-from tests.integration import loads
-from tests.integration.running import STURDIS
-from tests.integration.servers import wait_until
-from tests.integration.tls_servers import Authority
+from tests.support import loads
+from tests.support.running import STURDIS
+from tests.support.servers import wait_until
+from tests.support.tls_servers import Authority
 
 # One after the other: several of these loads at once stretch a hand-over until adds time out.
 pytestmark = pytest.mark.xdist_group("migrate")

@@ -11,7 +11,7 @@ from tests.cluster.clusters import Cluster
 from tests.cluster.deployments import POD, Deployed
 from tests.cluster.machine import images, monitoring, processes
 from tests.cluster.prometheus import Prometheus
-from tests.integration import promtool
+from tests.support import promtool
 
 pytestmark = [pytest.mark.tier("monitoring"), pytest.mark.xdist_group("monitoring")]
 

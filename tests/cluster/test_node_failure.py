@@ -16,7 +16,7 @@ from tests.cluster.deployments import POD, Deployed
 from tests.cluster.diagnosed import doctor, kubelet, redis, server
 from tests.cluster.machine import processes
 from tests.cluster.machine.places import LIMITED
-from tests.integration.running import error_code
+from tests.support.running import error_code
 
 OUT_OF_SERVICE = "node.kubernetes.io/out-of-service"
 UNKNOWN = "--for=condition=Ready=Unknown"

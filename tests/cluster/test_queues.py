@@ -24,8 +24,8 @@ from tests.cluster import deployments
 from tests.cluster.clusters import Cluster
 from tests.cluster.deployments import Deployed
 from tests.cluster.machine import images
-from tests.integration.running import sturdis
-from tests.integration.servers import wait_until
+from tests.support.running import sturdis
+from tests.support.servers import wait_until
 
 pytestmark = pytest.mark.xdist_group("queues")
 

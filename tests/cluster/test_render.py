@@ -4,7 +4,6 @@ import contextlib
 import json
 import lzma
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -17,9 +16,10 @@ from sturdis.render.objects import Source
 from sturdis.spec import Spec
 from sturdis.spec import file as specfile
 from tests.cluster.clusters import Cluster
-from tests.integration.servers import wait_until
+from tests.support import SUPPORT
+from tests.support.servers import wait_until
 
-DEFINITIONS = Path(__file__).parents[1] / "core/definitions"
+DEFINITIONS = SUPPORT / "definitions"
 
 EVERYTHING = """\
 engine: {kind: valkey, image: "registry.local:5000/valkey:9.1.2"}

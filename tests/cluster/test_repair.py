@@ -11,7 +11,7 @@ import pytest
 from tests import matrix
 from tests.cluster.drills.faulty import NAME, Faulty, faulty
 from tests.cluster.machine.places import ROOT
-from tests.integration.servers import wait_until
+from tests.support.servers import wait_until
 
 pytestmark = pytest.mark.xdist_group("namespace redis or Argo CD")
 

@@ -26,9 +26,9 @@ from sturdis.replies import ErrorReply, parse, text
 from sturdis.target import ClusterRequest
 from tests.cluster import deployments
 from tests.cluster.test_archive import SPEC, bucket, prove_now  # noqa: F401  a fixture
-from tests.integration.running import STURDIS, sturdis
-from tests.integration.servers import wait_until
-from tests.integration.tls_servers import Authority
+from tests.support.running import STURDIS, sturdis
+from tests.support.servers import wait_until
+from tests.support.tls_servers import Authority
 from tests.tiers import ROOT
 
 pytestmark = [pytest.mark.tier("s3"), pytest.mark.xdist_group("archive")]

@@ -15,7 +15,7 @@ from tests.cluster import deployments, pods
 from tests.cluster.clusters import Cluster
 from tests.cluster.deployments import POD, Deployed
 from tests.cluster.machine.places import HOOKS
-from tests.integration.running import sturdis
+from tests.support.running import sturdis
 
 pytestmark = pytest.mark.xdist_group("rights")
 

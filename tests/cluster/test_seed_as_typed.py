@@ -8,7 +8,7 @@ from tests.cluster import gitops, plain_client
 from tests.cluster.deployments import IMAGE
 from tests.cluster.machine import argocd
 from tests.cluster.test_seed import Shell
-from tests.integration.servers import wait_until
+from tests.support.servers import wait_until
 
 pytestmark = [pytest.mark.tier("gitops"), pytest.mark.xdist_group("namespace redis or Argo CD")]
 

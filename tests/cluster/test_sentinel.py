@@ -22,8 +22,8 @@ from sturdis.target import ClusterRequest
 from sturdis.verify.cluster_target import ClusterTarget
 from tests.cluster.applying import Applying
 from tests.cluster.deployments import Deployed
-from tests.integration import loads
-from tests.integration.servers import wait_until
+from tests.support import loads
+from tests.support.servers import wait_until
 
 PODS = ("redis-0", "redis-1", "redis-2")
 SHORT = {"lock_duration": 5000, "stalled_interval": 1000, "most_stalls": 100, "settle": 60_000}

@@ -23,7 +23,7 @@ from tests.cluster.deployments import Deployed
 from tests.cluster.machine import argocd
 from tests.cluster.test_sentinel import under_load
 from tests.documents import ROOT
-from tests.integration import loads
+from tests.support import loads
 
 pytestmark = [pytest.mark.sentinels, pytest.mark.timeout(900)]
 

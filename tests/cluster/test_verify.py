@@ -11,7 +11,7 @@ from sturdis.verify import checks, cluster_target
 from tests.cluster import deployments
 from tests.cluster.clusters import Cluster
 from tests.cluster.deployments import IMAGE, POD, Deployed
-from tests.integration.running import error_code, sturdis
+from tests.support.running import error_code, sturdis
 
 pytestmark = pytest.mark.xdist_group("verify")
 

@@ -15,7 +15,7 @@ from tests.cluster import deployments
 from tests.cluster.applying import Applying
 from tests.cluster.clusters import Cluster
 from tests.cluster.deployments import POD, SECRET, Deployed
-from tests.integration.running import error_code, sturdis
+from tests.support.running import error_code, sturdis
 
 pytestmark = pytest.mark.xdist_group("verify explains")
 

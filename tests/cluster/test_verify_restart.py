@@ -8,7 +8,7 @@ import pytest
 from tests.cluster import deployments
 from tests.cluster.clusters import Cluster
 from tests.cluster.deployments import POD, Deployed
-from tests.integration.running import error_code
+from tests.support.running import error_code
 
 pytestmark = pytest.mark.xdist_group("verify restart")
 

@@ -8,7 +8,7 @@ from tests.cluster import deployments
 from tests.cluster.clusters import Cluster
 from tests.cluster.deployments import POD, SECRET, Deployed
 from tests.cluster.machine.places import LIMITED
-from tests.integration.running import error_code
+from tests.support.running import error_code
 
 # The user of few rights is our cluster's
 pytestmark = [pytest.mark.usefixtures("machine"), pytest.mark.xdist_group("verify rights")]

@@ -7,8 +7,8 @@ import subprocess
 import sys
 
 from tests.documents import ROOT
-from tests.integration.compose_services import engine, project
 from tests.promises import jobs
+from tests.support.compose_services import engine, project
 
 SPEC = "access: {passwordSecret: env}\nengine: {image: 'redis:8.0.2'}\n"
 

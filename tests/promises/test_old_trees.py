@@ -12,9 +12,9 @@ from sturdis.gitops import tree
 from sturdis.manifests import ref_of
 from sturdis.render.narrowing import narrowing_warnings
 from sturdis.spec import Access, Spec
-from tests.core.cluster_objects import running
 from tests.promises import releases
 from tests.promises.today import Today
+from tests.support.cluster_objects import running
 
 ROOT = "apps/infrastructure/jobs"
 OLD = releases.FOLDER / "71b5e86/samples"

@@ -8,10 +8,10 @@ import pytest
 import redis
 
 from sturdis.migrate.plan import Note
-from tests.integration.servers import LOOPBACK, wait_until
 from tests.promises import compose, frozen, jobs, releases, samples
 from tests.promises.build import EMBEDDED
 from tests.promises.today import Today
+from tests.support.servers import LOOPBACK, wait_until
 
 
 class Samples(Today):

@@ -1,8 +1,8 @@
 """Today's build, without the start of an interpreter for each command."""
 
-from tests.integration import preloaded
-from tests.integration.servers import PATIENCE
 from tests.promises.build import Build
+from tests.support import preloaded
+from tests.support.servers import PATIENCE
 
 
 class Today(Build):

@@ -13,9 +13,9 @@ import redis
 
 from sturdis.aof.guard import FOLDER, MANIFEST, SINGLE_FILE, SNAPSHOT
 from tests import matrix
-from tests.integration.servers import wait_until
 from tests.repair import obeying, orders, serving
 from tests.repair.serving import Serving
+from tests.support.servers import wait_until
 
 RELEASES = [
     pytest.param(row.server, id=str(row), marks=pytest.mark.tier(row.tier))

@@ -4,8 +4,8 @@ import pytest
 
 from sturdis.rdb import checksum
 from sturdis.rdb.checksum import Checksum, verify
-from tests.integration.running import SERVERS
 from tests.rdb import bases
+from tests.support.running import SERVERS
 
 ONE = SERVERS[3:]
 """The embedded server, which every machine has."""

@@ -6,10 +6,10 @@ from hypothesis import strategies as st
 
 from sturdis.rdb import checksum, correction
 from sturdis.rdb.correction import Correction, correct
-from tests.integration.running import SERVERS
 from tests.rdb import bases
 from tests.rdb.damaging import KINDS, dice, mapped
 from tests.rdb.test_checksum import COMMANDS, ONE
+from tests.support.running import SERVERS
 
 ERRORS = st.binary(min_size=1, max_size=3).filter(any)
 

@@ -9,11 +9,11 @@ import pytest
 from sturdis.rdb import checksum, writer
 from sturdis.rdb.records import STRING, read
 from sturdis.rdb.salvage import salvage
-from tests.integration.running import SERVERS
-from tests.integration.servers import start_server
 from tests.rdb import bases
 from tests.rdb.damaging import KINDS, PAGE, SECTOR, dice, records, untrue
 from tests.rdb.test_checksum import COMMANDS, ONE
+from tests.support.running import SERVERS
+from tests.support.servers import start_server
 
 CASES = 12
 

@@ -23,9 +23,9 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from sturdis.local import binaries
-from tests.integration.servers import wait_until
 from tests.repair.obeying import connect
 from tests.repair.orders import QUEUES
+from tests.support.servers import wait_until
 
 LISTS = ("wait", "paused", "active")
 SETS = ("delayed", "prioritized", "waiting-children", "completed", "failed")

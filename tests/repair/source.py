@@ -20,10 +20,10 @@ from sturdis.aof.guard import FOLDER, MANIFEST, SINGLE_FILE
 from sturdis.aof.manifest import Manifest
 from sturdis.drill.load import process
 from tests import tiers
-from tests.integration.servers import wait_until
 from tests.repair import obeying, orders, serving
 from tests.repair.serving import JOBS, Held, Serving, View
 from tests.repair.units import units
+from tests.support.servers import wait_until
 
 
 @dataclass(frozen=True)

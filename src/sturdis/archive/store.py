@@ -1,6 +1,6 @@
 """The store of an archive: a folder, or an S3 bucket.
 
-tests/integration/test_archive_stores.py is the contract of every store.
+tests/archive/test_stores.py is the contract of every store.
 """
 
 import contextlib

@@ -23,7 +23,7 @@ from sturdis.drill.verdict import Outcome
 from sturdis.report import Verdict
 from tests.cluster.drills.faulty import Faulty
 from tests.cluster.machine.places import HOOKS
-from tests.integration.running import sturdis
+from tests.support.running import sturdis
 
 LOAD = LoadSpec(rate=20.0, lock_duration=2000, stalled_interval=1000)
 """BullMQ's own 30 s and 30 s would make the last verdict wait for 90 s."""

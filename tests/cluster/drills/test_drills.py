@@ -10,7 +10,7 @@ from tests.cluster import deployments
 from tests.cluster.drills.faulty import Faulty, faulty, marked_node
 from tests.cluster.drills.scenes import drill, left, passes, where
 from tests.cluster.machine.places import HOOKS, LIMITED
-from tests.integration.running import error_code, sturdis
+from tests.support.running import error_code, sturdis
 
 pytestmark = pytest.mark.xdist_group("drills")
 

@@ -24,7 +24,7 @@ from tests.cluster.drills.scenes import (
     told,
     under_load,
 )
-from tests.integration.servers import wait_until
+from tests.support.servers import wait_until
 
 pytestmark = pytest.mark.xdist_group("faults")
 

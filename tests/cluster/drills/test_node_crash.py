@@ -10,7 +10,7 @@ import pytest
 from tests.cluster.conftest import on_nodes_to_crash
 from tests.cluster.drills.faulty import NAME, Faulty, faulty, marked_node
 from tests.cluster.drills.scenes import drill, left, passes, typed
-from tests.integration.running import STURDIS, error_code, sturdis
+from tests.support.running import STURDIS, error_code, sturdis
 
 pytestmark = pytest.mark.xdist_group("crashes")
 

@@ -15,8 +15,8 @@ from sturdis.errors import DrillError
 from sturdis.report import Verdict
 from tests.cluster.drills.faulty import Faulty, faulty
 from tests.cluster.drills.scenes import SCENARIO, Act, act, drill, left, typed, under_load
-from tests.integration.running import STURDIS, sturdis
-from tests.integration.servers import wait_until
+from tests.support.running import STURDIS, sturdis
+from tests.support.servers import wait_until
 
 pytestmark = pytest.mark.xdist_group("safety")
 

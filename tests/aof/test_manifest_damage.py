@@ -1,0 +1,96 @@
+"""Manifests damaged at every byte: what the guard accepts never costs a server data."""
+
+import contextlib
+import os
+import shutil
+import signal
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from sturdis.aof.manifest import ManifestError, parse
+from sturdis.errors import DataError
+from sturdis.local import aof_guard
+from tests.support.running import SERVERS
+from tests.support.servers import Server, start_server, wait_until
+
+MANIFEST = "appendonlydir/appendonly.aof.manifest"
+AOF = ("--appendonly", "yes", "--appendfsync", "no")
+
+
+def rewrite(server: Server, *, killed: bool = False) -> None:
+    """Rewrite the append-only file; the child that does it ends, or is killed."""
+    server.call("CONFIG", "SET", "rdb-key-save-delay", 10_000_000 if killed else 0)
+    server.call("BGREWRITEAOF")
+    if killed:
+        pid = server.process.pid
+        (child,) = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
+        os.kill(int(child), signal.SIGKILL)
+    wait_until(
+        lambda: server.info("persistence")["aof_rewrite_in_progress"] == "0", "the rewrite's end"
+    )
+
+
+def keys(server: Server) -> set[str]:
+    found = server.call("KEYS", "*")
+    assert isinstance(found, tuple)
+    return {key.decode() for key in found if isinstance(key, bytes)}
+
+
+def damaged(text: bytes) -> Iterator[bytes]:
+    """Give the manifest with one bit wrong, one byte changed or lost, or one line lost or twice."""
+    for at in range(len(text)):
+        before, behind = text[:at], text[at + 1 :]
+        yield from (before + bytes([text[at] ^ 1 << bit]) + behind for bit in range(8))
+        yield from (before + new + behind for new in (b"", b"\n", b"#", b" ", b"0", b"1", b"9"))
+        yield before
+    lines = text.splitlines(keepends=True)
+    for number, line in enumerate(lines):
+        yield b"".join(lines[:number] + lines[number + 1 :])
+        yield b"".join([*lines[:number], line, *lines[number:]])
+
+
+def accepted(data: Path) -> list[bytes]:
+    """Give one damaged manifest of each meaning that the guard accepts."""
+    path = data / MANIFEST
+    text = path.read_bytes()
+    found: dict[object, bytes] = {}
+    for other in damaged(text):
+        with contextlib.suppress(DataError, ManifestError):
+            meaning = tuple((e.name, e.sequence, e.kind) for e in parse(other).entries)
+            if meaning not in found:
+                path.write_bytes(other)
+                aof_guard.read_manifest(data, path.parent)
+                found[meaning] = other
+    path.write_bytes(text)
+    return list(found.values())
+
+
+@pytest.mark.in_turns
+@pytest.mark.parametrize("server", SERVERS)
+@pytest.mark.parametrize("rewrites", ["", "done", "done killed", "killed done"])
+def test_no_manifest_that_is_accepted_costs_data(rewrites, server, tmp_path):
+    data = tmp_path / "data"
+    with start_server(data, *AOF, server=server) as run:
+        run.call("SET", "first", "v")
+        for ending in rewrites.split():
+            rewrite(run, killed=ending == "killed")
+            run.call("SET", ending, "v")
+        written = keys(run)
+        run.kill()
+    found = accepted(data)
+    assert found, "the manifest that is whole"
+    for number, text in enumerate(found):
+        copied = tmp_path / str(number)
+        shutil.copytree(data, copied)
+        (copied / MANIFEST).write_bytes(text)
+        with start_server(copied, *AOF, server=server) as run:
+            assert keys(run) == written, text
+            rewrite(run)
+            run.call("SET", "later", "v")
+            rewrite(run, killed=True)
+            run.call("SET", "last", "v")
+        with start_server(copied, *AOF, server=server) as run:
+            assert keys(run) == written | {"later", "last"}, text
+        shutil.rmtree(copied)

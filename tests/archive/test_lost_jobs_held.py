@@ -1,0 +1,387 @@
+"""Lost jobs raise the alarm, and outlive the retention, until they are back or given up."""
+
+import json
+import re
+import shutil
+import subprocess
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import pytest
+
+from sturdis.archive import layout, run, segments, shrinkage
+from sturdis.archive.notices import Followed, Shrunk
+from sturdis.archive.store import open_store
+from sturdis.exports import inventory, storage, taking
+from sturdis.local import clock
+from sturdis.reach.server import at_address
+from tests import tiers
+from tests.support import SUPPORT
+from tests.support.archives import SETTINGS, archiving, wait_until_stored
+from tests.support.running import error_code, sturdis, type_line
+from tests.support.servers import LOOPBACK, start_server, wait_until
+
+pytestmark = pytest.mark.tier("embedded")
+
+HOUR_MS = 3_600_000
+
+
+class Site:
+    """A server that can be restarted, its application, and its backup."""
+
+    def __init__(self, folder, stack):
+        self.folder, self._stack, self.address = folder, stack, str(folder / "store")
+        self.store = open_store(self.address)
+        self.server = stack.enter_context(start_server(folder / "live", *SETTINGS))
+        self.url = f"redis://{LOOPBACK}:{self.server.port}"
+
+    def save(self):
+        """Return the server's data as it is now."""
+        self.server.call("SAVE")
+        return shutil.move(self.folder / "live/dump.rdb", self.folder / f"{clock.now_ms()}.rdb")
+
+    def restart(self, saved=None):
+        """Let the server come back empty, or with what it has saved."""
+        self.server.kill()
+        if saved:
+            shutil.copy(saved, self.folder / "live/dump.rdb")
+        started = start_server(self.folder / "live", *SETTINGS, port=self.server.port)
+        self.server = self._stack.enter_context(started)
+        (self.folder / "live/dump.rdb").unlink(missing_ok=True)
+        self.server.call("DEBUG", "CHANGE-REPL-ID")  # as after a start from the append-only file
+
+    def app(self, code, package="bullmq"):
+        """Run JavaScript in undo.mjs."""
+        script = SUPPORT / "undo.mjs"
+        command = [tiers.program("node"), script, str(self.server.port), package]
+        subprocess.run(command, input=code, text=True, check=True, stdout=subprocess.DEVNULL)
+
+    def plant(self, name, jobs, db=0):
+        """Write waiting jobs as BullMQ does, for tests that need no worker."""
+        base, now = f"bull:{name}", clock.now_ms()
+        script = """
+            redis.call('HSET', ARGV[1] .. ':meta', 'opts.maxLenEvents', 10000)
+            for _ = 1, ARGV[2] do
+              local id = redis.call('INCR', ARGV[1] .. ':id')
+              redis.call('HSET', ARGV[1] .. ':' .. id, 'name', 'job', 'data', '{}', 'opts', '{}',
+                'timestamp', ARGV[3])
+              redis.call('LPUSH', ARGV[1] .. ':wait', id)
+              redis.call('XADD', ARGV[1] .. ':events', '*', 'event', 'added', 'jobId', id)
+            end"""
+        self.server.call_all([("SELECT", db), ("EVAL", script, 0, base, jobs, now)])
+        wait_until(lambda: clock.now_ms() > now, "the next jobs get another timestamp")
+
+    def unfinished(self, name, db=0):
+        parts = (("LLEN", "wait"), ("LLEN", "paused"), ("ZCARD", "delayed"))
+        counts = [(count, f"bull:{name}:{part}") for count, part in parts]
+        return sum(self.server.call_all([("SELECT", db), *counts])[1:])
+
+    def status(self):
+        answer = sturdis("archive", "status", self.url, self.address, "--json")
+        found = json.loads(answer.stdout)
+        assert answer.returncode == bool(found["problems"])
+        return found
+
+    def follow_advice(self, text):
+        type_line(re.search(r"sturdis restore [^;\n]*", text)[0] + " --yes")
+
+    def accept(self, *options):
+        answer = sturdis("archive", "accept", self.address, *options)
+        assert answer.returncode == 0, answer.stderr
+
+
+class Stream(Site):
+    """Each block has an archiver of its own, so each also tests a restart of the archiver."""
+
+    @contextmanager
+    def backed_up(self):
+        with archiving(self.server, self.store, known=True, watch=0.05) as self.archiver:
+            self.archiver.next(Followed)
+            yield
+            wait_until_stored(self.server)
+
+    def losses(self):
+        found = shrinkage.listed(
+            self.store, segments.chains(self.store), shrinkage.reviewed(self.store)
+        )
+        return [({q.queue: q.jobs for q in one.queues}, bool(one.unknown)) for one in found]
+
+    def prune(self):
+        """Prune all but the latest point; return the number of older ones that are left."""
+        self.server.call("DEBUG", "CHANGE-REPL-ID")
+        with self.backed_up():
+            pass
+        run.remove_expired(self.store, clock.now_ms() + HOUR_MS, print)
+        return len(segments.chains(self.store)) - 1
+
+
+class Exports(Site):
+    """Each block has an exporter of its own, too."""
+
+    @contextmanager
+    def backed_up(self):
+        first = self.export()
+        yield
+        self.export(first)
+
+    def export(self, previous=None):
+        return taking.take(at_address(self.url), self.store, HOUR_MS, previous=previous)
+
+    def losses(self):
+        found = inventory.status(self.store).held
+        counts = (zip(one.queues, one.counts, strict=True) for one in found)
+        pairs = zip(counts, found, strict=True)
+        return [({q.name: jobs for q, jobs in some}, not one.is_major) for some, one in pairs]
+
+    def prune(self):
+        self.export()
+        inventory.prune(self.store, clock.now_ms() + HOUR_MS)
+        return len(storage.listing(self.store).times) - 1
+
+
+@pytest.fixture(params=[Stream, Exports])
+def site(request, tmp_path):
+    with ExitStack() as stack:
+        yield request.param(tmp_path, stack)
+
+
+only_stream = pytest.mark.parametrize("site", [Stream], indirect=True)
+only_exports = pytest.mark.parametrize("site", [Exports], indirect=True)
+
+
+def add(name, number, options="{ removeOnComplete: true }"):
+    return f"for (let n = 0; n < {number}; n++) await add('{name}', {options});"
+
+
+def finish(name, number):
+    """Return code that completes waiting jobs, in Bull or BullMQ."""
+    return (
+        f"{{ const q = queue('{name}');"
+        "const w = isBull ? q : new library.Worker(q.name, null, { connection });"
+        f"await q.resume(); for (let n = 0; n < {number}; n++)"
+        "await (await w.getNextJob('token')).moveToCompleted('done', isBull || 'token', isBull); }"
+    )
+
+
+def test_the_advised_restore_ends_the_alarm_also_after_the_jobs_have_run(site):
+    with site.backed_up():
+        site.app(add("mails", 30) + add("small", 1) + "await fill('mixed');")
+    mixed = site.unfinished("mixed")
+    site.restart()
+    site.app(add("mails", 40) + add("other", 100))  # with the same ids, and more keys than before
+    with site.backed_up():
+        (problem,) = site.status()["problems"]
+        assert f"--all-queues --into {site.url}" in problem
+        doctor = json.loads(sturdis("doctor", site.url, "--archive", site.address, "--json").stdout)
+        (told,) = (one["do"] for one in doctor["findings"] if one["id"] == "archive")
+        assert told in problem
+        site.follow_advice(told)
+        assert [site.unfinished(one) for one in ("mails", "small", "mixed")] == [70, 1, mixed]
+        site.app(finish("mails", 70) + finish("small", 1))
+        assert site.status()["problems"] == []
+    assert (site.losses(), site.prune()) == ([], 0)
+
+
+def test_each_queue_and_each_loss_waits_for_its_own_decision(site):
+    with site.backed_up():
+        site.plant("large", 300)
+        site.plant("small", 2)
+        site.plant("spam", 50)
+    site.restart()
+    with site.backed_up():
+        site.plant("small", 400)
+    site.restart()
+    with site.backed_up():
+        site.plant("other", 1000)
+    assert site.prune()
+    assert site.losses() == [
+        ({"large": 300, "small": 2, "spam": 50}, False),
+        ({"small": 400}, False),
+    ]
+
+    refused = sturdis("archive", "accept", site.address, "--queue", "spam", "--queue", "typo")
+    assert error_code(refused) == "usage"
+    assert "spam" in site.losses()[0][0]
+    site.accept("--queue", "spam")
+    with site.backed_up():
+        first, second = site.status()["problems"]
+        site.follow_advice(second)
+        site.follow_advice(first.replace("--queue bull:small", ""))
+    assert [site.unfinished(one) for one in ("large", "small", "spam")] == [300, 400, 0]
+    assert site.prune()
+    assert site.losses() == [({"small": 2}, False)]
+    site.accept()
+    assert (site.losses(), site.prune()) == ([], 0)
+
+
+@pytest.mark.parametrize("package", ["bullmq", "bull"])
+def test_older_data_is_a_loss_and_the_same_data_is_none(site, package):
+    delayed = f"{{ delay: {HOUR_MS} }}"
+    with site.backed_up():
+        site.app(add("large", 60) + add("mails", 5), package)
+    site.restart(site.save())
+    site.app(finish("large", 20) + finish("mails", 5) + add("mails", 2), package)  # unseen
+    older = site.save()
+    with site.backed_up():
+        site.app(add("small", 3, delayed), package)
+    assert site.losses() == []
+
+    site.restart(older)
+    site.app(finish("large", 5) + add("small", 9, delayed), package)
+    with site.backed_up():
+        pass
+    assert site.prune()
+    # Without events, the five jobs that ran after the rollback may as well have been lost in it.
+    unknown = [({"large": 5}, True)] * (package == "bull" and isinstance(site, Stream))
+    assert site.losses() == [({"small": 3}, False), *unknown]
+
+
+def test_jobs_that_a_rollback_has_kept_or_run_are_not_missing(site):
+    site.app(add("mails", 10))
+    older = site.save()
+    with site.backed_up():
+        site.app(add("mails", 4))
+    site.restart(older)
+    site.app(finish("mails", 3))
+    with site.backed_up():
+        assert site.losses() == [({"mails": 4 if isinstance(site, Stream) else 14}, False)]
+        site.follow_advice(site.status()["problems"][0])
+        waiting = site.server.call("LRANGE", "bull:mails:wait", 0, -1)
+        waiting += site.server.call("LRANGE", "bull:mails:paused", 0, -1)
+        assert sorted(map(int, waiting)) == [*range(4, 15)]
+        assert site.status()["problems"] == []
+
+
+@pytest.mark.parametrize(
+    ("flush", "lost"), [("FLUSHDB", {"small": 2}), ("flushall", {"large": 100, "small": 2})]
+)
+def test_a_flush_is_a_loss(site, flush, lost):
+    with site.backed_up():
+        site.plant("large", 100)
+        site.plant("small", 2, db=3)
+    with site.backed_up():
+        site.server.call_all([("SELECT", 3), (flush,)])
+        site.plant("small", 200, db=3)
+        if isinstance(site, Stream):
+            assert flush.upper() in site.archiver.next(Shrunk).what
+            assert not site.archiver.is_healthy
+    assert site.prune()
+    assert site.losses() == [(lost, False)]
+    with site.backed_up():
+        site.follow_advice(site.status()["problems"][0])
+        assert site.unfinished("small", db=3) == 202
+        if isinstance(site, Stream):
+            wait_until(lambda: site.archiver.is_healthy, "the archiver has seen the jobs")
+    assert (site.unfinished("large"), site.losses()) == (100, [])
+
+
+@only_stream
+def test_a_snapshot_after_a_flush_does_not_replace_the_one_before(site):
+    with site.backed_up():
+        site.plant("mails", 5)
+        site.server.call("FLUSHALL")
+    (chain,) = segments.chains(site.store)
+    assert sturdis("archive", "snapshot", site.address).returncode == 0
+    assert run.remove_expired(site.store, clock.now_ms() + HOUR_MS, print).held_by
+    assert segments.chains(site.store)[0].snapshots[0] == chain.snapshots[0]
+
+
+@only_stream
+def test_a_whole_restore_ends_the_alarm_and_raises_none(site):
+    with site.backed_up():
+        site.plant("mails", 5)
+        site.server.call("FLUSHALL")
+        site.plant("newer", 3)
+        site.archiver.next(Shrunk)
+        options = ("--to", "before:flushall", "--into", site.url, "--replace", "--yes")
+        done = sturdis("restore", site.address, *options)
+        assert done.returncode == 0, done.stderr
+    assert (site.unfinished("mails"), site.losses()) == (5, [])
+
+
+@only_stream
+def test_jobs_of_bull_that_may_have_run_unseen_are_kept_without_an_alarm(site):
+    with site.backed_up():
+        site.app(add("mails", 3), "bull")
+    site.restart(site.save())
+    site.app(finish("mails", 3), "bull")
+    with site.backed_up():
+        answer = sturdis("archive", "status", site.url, site.address)
+    assert (answer.returncode, "\nunknown  " in answer.stdout) == (0, True)
+    assert (site.prune(), site.losses()) == (1, [({"mails": 3}, True)])
+    site.accept()
+    assert site.prune() == 0
+
+
+@only_exports
+def test_the_export_of_a_queue_that_was_deleted_alone_is_kept_without_an_alarm(site):
+    with site.backed_up():
+        site.plant("large", 100)
+        site.plant("small", 2)
+    site.server.call("DEL", *site.server.call("KEYS", "bull:small:*"))
+    assert (site.prune(), site.losses()) == (1, [({"small": 2}, True)])
+    assert site.status()["problems"] == []
+
+
+@only_stream
+@pytest.mark.parametrize(("added", "left"), [(100, [({"mails": 50}, False)]), (0, [])])
+def test_what_an_earlier_release_accepted_by_itself_is_still_lost(site, added, left):
+    """It wrote the same object for the user, and when any keys had made up for the lost ones."""
+    site.plant("mails", 50)
+    with site.backed_up():
+        pass
+    site.restart()
+    with site.backed_up():
+        site.plant("other", added)
+        wait_until(
+            lambda: (
+                site.server.call("INCR", "tick")
+                and getattr(
+                    segments.end_of(site.store, segments.chains(site.store)[-1])[0], "keys", 0
+                )
+                >= added
+            ),
+            "a key count",
+        )
+    site.store.remove(layout.REVIEW)
+    assert site.losses() == [({"mails": 50}, False)]
+    site.store.create(f"{segments.chains(site.store)[-1].name}/{layout.ACCEPTED}", b"")
+    assert (site.losses(), bool(site.prune())) == (left, bool(left))
+
+
+@only_stream
+def test_a_damaged_review_is_made_again(site):
+    with site.backed_up():
+        site.plant("mails", 5)
+        site.server.call("FLUSHDB")
+        site.archiver.next(Shrunk)
+    site.store.upload(layout.REVIEW, (b"damage",))
+    assert site.losses() == [({"mails": 5}, False)]
+
+
+@only_exports
+def test_a_loss_that_an_earlier_release_took_for_made_up_raises_the_alarm(site):
+    site.plant("mails", 20)
+    with site.backed_up():
+        site.server.call("FLUSHALL")
+        site.plant("mails", 20)
+    path = max(Path(site.address).glob("exports/*.json"))
+    record = json.loads(path.read_text())
+    fields = ("export_ms", "queues", "jobs", "is_major")
+    record["losses"] = [{one: record["losses"][0][one] for one in fields} | {"is_made_up": True}]
+    del record["run_ids"]
+    path.write_text(json.dumps(record))
+    assert "has lost mails" in site.status()["problems"][0]
+
+
+@only_exports
+def test_a_queue_that_was_given_up_stays_so_for_a_running_exporter(site):
+    site.plant("mails", 20)
+    record = site.export()
+    site.server.call("FLUSHALL")
+    record = site.export(record)
+    assert not record.losses[0].is_made_up
+    site.accept("--queue", "mails")
+    for _export in range(3):
+        record = site.export(record)
+        assert record.losses[0].is_made_up

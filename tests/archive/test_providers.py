@@ -1,0 +1,185 @@
+"""Providers that differ from Amazon, and the ways to credentials.
+
+The bucket and STS are a stand-in on loopback, which checks no signature. It is the metadata
+endpoint too, so that no client can ask a cloud's.
+"""
+
+import contextlib
+import json
+import os
+import re
+import shlex
+import ssl
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+import pytest
+
+from sturdis.archive import aws
+from sturdis.archive.store import ExistsError, is_guarded, open_store
+from sturdis.errors import ArchiveError
+from tests.support.servers import LOOPBACK
+from tests.support.tls_servers import Authority
+
+ASSUMED = b"""<AssumeRoleWithWebIdentityResponse><AssumeRoleWithWebIdentityResult><Credentials>
+<AccessKeyId>of-role</AccessKeyId><SecretAccessKey>s</SecretAccessKey><SessionToken>t</SessionToken>
+<Expiration>2100-01-01T00:00:00Z</Expiration>
+</Credentials></AssumeRoleWithWebIdentityResult></AssumeRoleWithWebIdentityResponse>"""
+
+
+class StandInHandler(BaseHTTPRequestHandler):
+    def log_message(self, *_words):
+        pass
+
+    def reply(self):  # noqa: PLR0911  one for each kind of request
+        provider, objects = self.server.provider, self.server.objects
+        body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        if "WebIdentityToken=of-the-pod" in self.path + body.decode(errors="replace"):
+            return 200, ASSUMED
+        self.server.signers += re.findall(
+            r"Credential=([^/]+)/\d+/([^/]+)", self.headers.get("Authorization", "")
+        )
+        if self.command == "GET":
+            return (200, objects[self.path]) if self.path in objects else (404, b"")
+        if self.command == "DELETE":
+            if provider == "no delete":
+                return 403, b"<Error><Code>AccessDenied</Code></Error>"
+            objects.pop(self.path, None)
+            return 200, b""
+        if "If-None-Match" in self.headers and provider == "501":
+            return 501, b"<Error><Code>NotImplemented</Code></Error>"
+        if "If-None-Match" in self.headers and self.path in objects and provider != "ignores":
+            return 412, b""
+        objects[self.path] = body
+        return 200, b""
+
+    def do_GET(self):
+        status, body = self.reply()
+        self.send_response(status)
+        self.send_header("Content-Length", str(len(body)))
+        self.send_header("ETag", '"1"')
+        self.send_header("Last-Modified", self.date_time_string(0))
+        self.end_headers()
+        self.wfile.write(body)
+
+    do_PUT = do_POST = do_DELETE = do_GET  # noqa: N815
+
+
+@contextlib.contextmanager
+def stand_in(provider="", certificate=None):
+    with ThreadingHTTPServer((LOOPBACK, 0), StandInHandler) as server:
+        server.provider, server.objects, server.signers = provider, {}, []
+        if certificate:
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+            context.load_cert_chain(*certificate)
+            server.socket = context.wrap_socket(server.socket, server_side=True)
+        server.url = f"http{'s' if certificate else ''}://{LOOPBACK}:{server.server_port}"
+        for name in [name for name in os.environ if name.startswith("AWS_")]:
+            del os.environ[name]
+        for name in ("AWS_ENDPOINT_URL", "AWS_METADATA_ENDPOINT", "AWS_ENDPOINT_URL_STS"):
+            os.environ[name] = server.url
+        threading.Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()
+        try:
+            yield server
+        finally:
+            server.shutdown()
+
+
+KEYS = {"AWS_ACCESS_KEY_ID": "of-variable", "AWS_SECRET_ACCESS_KEY": "s"}
+
+
+@pytest.mark.parametrize(
+    ("provider", "guarded"), [("", True), ("no delete", True), ("501", False), ("ignores", False)]
+)
+def test_a_provider_stores_objects_and_is_known_to_be_atomic_or_not(provider, guarded):
+    with stand_in(provider) as server:
+        os.environ.update(KEYS)
+        for _start in range(2):
+            store = open_store("s3://bucket/a")
+            assert is_guarded(store) is guarded
+        store.create("one", b"first")
+        store.create("one", b"first")
+        if provider != "ignores":
+            with pytest.raises(ExistsError):
+                store.create("one", b"second")
+        assert b"".join(store.read("one")) == b"first"
+        assert len(server.objects) == (2 if provider == "no delete" else 1)
+
+
+PRINTED = json.dumps(
+    {"Version": 1, "AccessKeyId": "of-process", "SecretAccessKey": "s",
+     "Expiration": "2100-01-01T00:00:00+01:00"}
+)  # fmt: skip
+
+
+def write_profiles(folder, url):
+    (folder / "credentials").write_text(
+        "[default]\naws_access_key_id = of-default\naws_secret_access_key = s\n"
+        "[backup]\naws_access_key_id = of-backup\naws_secret_access_key = 100%\n"
+    )
+    (folder / "config").write_text(
+        f"[profile backup]\nregion = eu-west-1\ns3 =\n  endpoint_url = {url}\n"
+        f"[profile process]\ncredential_process = echo {shlex.quote(PRINTED)}\n"
+        "[profile expired]\ncredential_process = sh -c 'echo top-secret; exit 1'\n"
+    )
+    os.environ["AWS_SHARED_CREDENTIALS_FILE"] = str(folder / "credentials")
+    os.environ["AWS_CONFIG_FILE"] = str(folder / "config")
+
+
+@pytest.mark.parametrize(
+    ("environ", "signer"),
+    [
+        ({}, ("of-default", "us-east-1")),
+        ({"AWS_PROFILE": "backup"}, ("of-backup", "eu-west-1")),
+        ({"AWS_PROFILE": "backup", "AWS_REGION": "auto", **KEYS}, ("of-variable", "auto")),
+        ({"AWS_PROFILE": "process"}, ("of-process", "us-east-1")),
+    ],
+)
+def test_credentials_come_from_variables_or_else_a_profile(environ, signer, tmp_path):
+    with stand_in() as server:
+        write_profiles(tmp_path, server.url)
+        os.environ.update(environ)
+        open_store("s3://bucket/a").create("one", b"")
+    assert server.signers == [signer]
+
+
+def test_a_profile_names_the_endpoint(tmp_path):
+    write_profiles(tmp_path, f"http://{LOOPBACK}:9")
+    environ = {
+        name: os.environ[name] for name in ("AWS_SHARED_CREDENTIALS_FILE", "AWS_CONFIG_FILE")
+    }
+    found = aws.settings(environ | {"AWS_PROFILE": "backup"})
+    assert (found.config["endpoint"], found.allow_http) == (f"http://{LOOPBACK}:9", True)
+
+
+@pytest.mark.parametrize(
+    ("environ", "why"),
+    [
+        ({"AWS_PROFILE": "typo"}, "there is no AWS profile typo"),
+        ({"AWS_PROFILE": "expired"}, "gave no credentials"),
+        ({"AWS_CA_BUNDLE": "/nowhere.pem"}, "/nowhere.pem cannot be read"),
+    ],
+)
+def test_settings_that_cannot_be_used_are_named(environ, why, tmp_path):
+    with stand_in() as server:
+        write_profiles(tmp_path, server.url)
+        os.environ.update(environ)
+        with pytest.raises(ArchiveError) as caught:
+            open_store("s3://bucket/a").create("one", b"")
+    assert why in caught.value.why
+    assert "top-secret" not in caught.value.why
+    assert not server.objects
+
+
+def test_a_web_identity_gets_a_role_behind_a_private_ca(tmp_path):
+    authority = Authority(tmp_path / "authority")
+    (tmp_path / "token").write_text("of-the-pod")
+    with stand_in(certificate=authority.certificate("s3", LOOPBACK)) as server:
+        os.environ["AWS_WEB_IDENTITY_TOKEN_FILE"] = str(tmp_path / "token")
+        os.environ["AWS_ROLE_ARN"] = "arn:aws:iam::1:role/backup"
+        with pytest.raises(ArchiveError) as caught:
+            open_store("s3://bucket/a").create("one", b"")
+        assert "AWS_CA_BUNDLE" in caught.value.do
+        os.environ["AWS_CA_BUNDLE"] = authority.ca
+        open_store("s3://bucket/a").create("one", b"")
+    assert server.signers == [("of-role", "us-east-1")]

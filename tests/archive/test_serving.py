@@ -1,0 +1,277 @@
+"""A lost volume: the scripts of a pod get back what the archive has, in the server's image."""
+
+import contextlib
+import os
+import queue
+import shutil
+import subprocess
+import threading
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, TypeVar
+
+import pytest
+
+from sturdis.address import Address
+from sturdis.archive import layout, segments
+from sturdis.archive import run as archive
+from sturdis.archive.notices import (
+    Followed,
+    Notice,
+    Proven,
+    Removed,
+    Renewed,
+    ServerRestored,
+)
+from sturdis.archive.store import open_store
+from sturdis.bullmq.queues import SPARE_IDS
+from sturdis.errors import SturdisError
+from sturdis.local import ports
+from sturdis.redis.client import Link
+from sturdis.render import pod_scripts
+from sturdis.render.pod_scripts import ArchivePlace, ScriptPaths
+from sturdis.restore import serving
+from sturdis.spec import Archive, Spec
+from sturdis.target import TargetRequest
+from tests.support import buckets, shells
+from tests.support.bad_links import BadLink
+from tests.support.servers import LOOPBACK, wait_until
+from tests.support.shells import IMAGES, Shell
+from tests.support.started import PASSWORDS, WITH_PASSWORDS, started, write_script
+
+Told = TypeVar("Told", bound=Notice)
+
+PASSWORD = 'of "Sturdis" \\ $(id)'
+
+
+@dataclass
+class Pod:
+    """A pod whose volume is lost now and then, and its archive."""
+
+    shell: Shell
+    folder: Path
+    spec: Spec
+    port: int = field(default_factory=ports.free_port)
+    archive_port: int = field(default_factory=ports.free_port)
+    bucket: str = ""
+
+    @property
+    def environ(self) -> dict[str, str]:
+        own = PASSWORDS | {"STURDIS_PASSWORD": PASSWORD}
+        return {"POD_IP": LOOPBACK} | (own if self.spec.access.password_secret else {})
+
+    @property
+    def store(self) -> str:
+        return self.bucket or (self.folder / "archive").as_uri()
+
+    @contextlib.contextmanager
+    def archived(self, **options: Any) -> Iterator[queue.SimpleQueue[Notice]]:
+        """Archive it until the block ends."""
+        password = self.environ.get("STURDIS_PASSWORD")
+        user = "sturdis@" if password else ""
+        target = TargetRequest(f"redis://{user}{LOOPBACK}:{self.port}", password)
+        notices: queue.SimpleQueue[Notice] = queue.SimpleQueue()
+        stop, own = threading.Event(), {"port": self.archive_port, "every": 0.05}
+        run = threading.Thread(
+            target=serving.run, args=(target, self.store, notices.put, stop),
+            kwargs=own | options,
+        )  # fmt: skip
+        run.start()
+        try:
+            yield notices
+        finally:
+            stop.set()
+            run.join()
+
+    def start_restoring(self, *words: str) -> subprocess.Popen[str]:
+        """Start what runs before the server, or beside it."""
+        write_script(self.folder, self.spec, self.port)
+        paths = ScriptPaths(
+            str(self.folder / "data"), str(self.folder / "redis.conf"),
+            str(self.folder / "run/users.acl"),
+        )  # fmt: skip
+        place = ArchivePlace(LOOPBACK, self.archive_port, ports.free_port())
+        script = self.folder / "restore.sh"
+        script.write_text(pod_scripts.restore_script(self.spec, place, paths))
+        return self.shell.start(script, *words, environ=self.environ)
+
+    def restore(self, *words: str) -> str:
+        """Run it to its end."""
+        with self.start_restoring(*words) as process:
+            out, err = process.communicate()
+            assert process.returncode == 0, out + err
+            return out
+
+    @contextlib.contextmanager
+    def running(self) -> Iterator[Link]:
+        with started(self.shell, self.folder, self.spec, self.environ, self.port) as one:
+            password = self.environ.get("REDISCLI_AUTH")
+            with Link(Address(LOOPBACK, one.port, password=password)) as link:
+                yield link
+
+
+def next_of(kind: type[Told], notices: queue.SimpleQueue[Notice]) -> Told:
+    while not isinstance(notice := notices.get(timeout=300), kind):
+        pass
+    return notice
+
+
+def await_stored(pod: Pod, word: bytes) -> None:
+    def is_stored() -> bool:
+        return any(archive.log(pod.store, lambda command: word in command.words))
+
+    wait_until(is_stored, "the archive has it")
+
+
+@pytest.mark.in_turns
+@pytest.mark.parametrize("spec", [Spec(), WITH_PASSWORDS], ids=["open", "passwords"])
+@pytest.mark.parametrize(("server", "shell_name"), IMAGES)
+def test_a_lost_volume_gets_its_jobs_back(server, shell_name, spec, tmp_path):
+    shell = shells.shell(shell_name, server, tmp_path / "image", client=True)
+    pod = Pod(shell, tmp_path, spec)
+    with pod.archived() as notices:
+        assert "this is a new server" in pod.restore()
+        with pod.running() as link:
+            next_of(Followed, notices)
+            link.call("HSET", "bull:mails:meta", "opts.maxLenEvents", "10000")
+            link.call("SET", "bull:mails:id", "7")
+            link.call("SELECT", 3)
+            link.call("SET", "elsewhere", "last")
+            await_stored(pod, b"elsewhere")
+        shutil.rmtree(tmp_path / "data")
+        assert "the data is back" in pod.restore()
+        assert next_of(ServerRestored, notices)
+        assert [one.name for one in (tmp_path / "data").iterdir()] == ["appendonlydir"]
+        with pod.running() as link:
+            assert link.call("GET", "bull:mails:id") == b"%d" % (7 + SPARE_IDS)
+            link.call("SELECT", 3)
+            assert link.call("GET", "elsewhere") == b"last"
+    # Nobody answers now, and nobody is asked.
+    assert pod.restore() == ""
+
+
+@pytest.fixture
+def pod(tmp_path):
+    """Return a pod without a password, of this machine's Redis."""
+    server = str(shutil.which("redis-server"))
+    return Pod(shells.shell("dash", server, tmp_path / "image", client=True), tmp_path, Spec())
+
+
+@pytest.mark.tier("redis-server")
+@pytest.mark.tier("s3")
+def test_a_lost_volume_comes_back_over_a_link_that_drops_connections(pod, tmp_path):
+    value, pod.bucket = os.urandom(2 << 20), f"s3://{buckets.BUCKET}/pod"
+    with buckets.s3_server(tmp_path / "s3") as bucket, BadLink(bucket.port) as link:
+        os.environ["AWS_ENDPOINT_URL"] = f"http://{LOOPBACK}:{link.port}"
+        with pod.running() as server:
+            server.call("SET", "in the snapshot", value)
+            with pod.archived() as notices:
+                next_of(Followed, notices)
+                server.call("SET", "in the stream", value)
+                await_stored(pod, b"in the stream")
+        shutil.rmtree(tmp_path / "data")
+        link.fault, link.after, link.times = "dropping", 1 << 20, 100
+        with pod.archived():
+            assert "the data is back" in pod.restore()
+    assert link.hits >= 2
+    with pod.running() as server:
+        assert server.call("MGET", "in the snapshot", "in the stream") == (value, value)
+
+
+@pytest.mark.tier("redis-server")
+def test_queues_are_paused_if_the_server_wrote_more_than_the_archive_has(pod):
+    with pod.archived() as notices:
+        pod.restore()
+        with pod.running() as link:
+            next_of(Followed, notices)
+            link.call("HSET", "bull:mails:meta", "version", "bullmq:5.0.0")
+            link.call("SET", "bull:mails:id", "7")
+            await_stored(pod, b"bull:mails:id")
+    chain = layout.chain_name("f" * 40, time.time_ns() // 1_000_000)
+    open_store(pod.store).create(f"{chain}/{layout.BEGUN}", b"")
+    shutil.rmtree(pod.folder / "data")
+    with pod.archived() as notices:
+        pod.restore()
+        assert next_of(ServerRestored, notices).paused
+        with pod.running() as link:
+            assert link.call("HGET", "bull:mails:meta", "paused") == b"1"
+
+
+UNSEEN = "redis.set_repl(redis.REPL_NONE) return redis.call('SET', 'unseen', 1)"
+"""Writes what no replica gets."""
+
+
+@pytest.mark.tier("redis-server")
+def test_a_trial_beside_the_server_proves_the_archive_or_fails(pod):
+    with pod.archived() as notices:
+        pod.restore()
+        with pod.running() as link:
+            next_of(Followed, notices)
+            link.call("SET", "greeting", "hello")
+            assert "holds what the server has" in pod.restore("prove")
+            proof = next_of(Proven, notices).proof
+            assert (proof.keys, proof.differences) == (1, ())
+            assert segments.last_proof(open_store(pod.store)) == proof
+            link.call("EVAL", UNSEEN, 0)
+            with pod.start_restoring("prove") as process:
+                out, _err = process.communicate()
+            assert process.returncode == 1, out
+            (difference,) = next_of(Proven, notices).proof.differences
+            assert difference == "db0: 2 keys on the server, 1 restored"
+
+
+@pytest.mark.parametrize(("server", "shell_name"), IMAGES[::3])
+def test_a_proven_server_gives_the_next_snapshot_and_what_is_older_goes(
+    server, shell_name, tmp_path
+):
+    shell = shells.shell(shell_name, server, tmp_path / "image", client=True)
+    pod = Pod(shell, tmp_path, Spec(archive=Archive(store="s3://any/place")))
+    store = open_store(pod.store)
+    with pod.archived(keep=0.0) as notices:
+        pod.restore()
+        with pod.running() as link:
+            next_of(Followed, notices)
+            for turn in (b"first", b"second"):
+                link.call("SET", turn, "1")
+                pod.restore("prove")
+                renewed = next_of(Renewed, notices)
+            assert next_of(Removed, notices).since_ms < renewed.time_ms  # what was proven stays
+            (chain,) = segments.chains(store)
+            assert len(chain.snapshots) == 2
+            assert chain.snapshots[0].number > 1
+            link.call("SELECT", 3)
+            link.call("SET", "third", "1")
+            await_stored(pod, b"third")
+        shutil.rmtree(tmp_path / "data")
+        pod.restore()
+        with pod.running() as link:
+            assert link.call("EXISTS", "first", "second") == 2
+            link.call("SELECT", 3)
+            assert link.call("GET", "third") == b"1"
+    found, *_begun_since = archive.verify(pod.store, lambda _done, _total: None)
+    assert not found.damage
+    assert not found.chain.problems
+
+
+@pytest.mark.tier("redis-server")
+def test_an_empty_volume_waits_for_an_archive_that_does_not_answer(pod):
+    with pod.start_restoring() as process:
+        assert process.stdout is not None
+        assert "the volume is empty, and the archive does not" in process.stdout.readline()
+        assert "kubectl -n redis logs deployment/redis-archive" in process.stdout.readline()
+        with pod.archived():
+            assert "this is a new server" in process.stdout.readline()
+
+
+def test_the_archive_of_another_cluster_is_left_alone(tmp_path):
+    ours, other = tmp_path / "ours.crt", tmp_path / "other.crt"
+    ours.write_text("ours")
+    other.write_text("other")
+    target, store = TargetRequest(f"redis://{LOOPBACK}:1"), (tmp_path / "archive").as_uri()
+    owner = serving.owner_of(Address(LOOPBACK, 1), ours)
+    assert not segments.begin_archive(open_store(store), owner)
+    with pytest.raises(SturdisError) as caught:
+        serving.run(target, store, lambda _notice: None, threading.Event(), port=0, authority=other)
+    assert caught.value.code == "archive.not_ours"

@@ -1,0 +1,218 @@
+"""What every store of archives does: a folder, and a bucket on a real S3 server."""
+
+import contextlib
+import os
+import threading
+
+import pytest
+
+from sturdis.archive import layout
+from sturdis.archive.folder_store import FolderStore
+from sturdis.archive.notices import Followed, Interrupted, Recovered
+from sturdis.archive.store import ExistsError, exists, is_guarded, open_store
+from sturdis.errors import ArchiveError, UsageError
+from tests.support import buckets
+from tests.support.archives import SETTINGS, archiving, digest, restored, wait_until_stored
+from tests.support.servers import start_server
+
+ADDRESSES = (
+    pytest.param("folder", id="folder"),
+    pytest.param("bucket", id="s3", marks=pytest.mark.tier("s3")),
+)
+
+
+@pytest.fixture(scope="module")
+def bucket(tmp_path_factory):
+    with buckets.s3_server(tmp_path_factory.mktemp("s3")) as server:
+        yield server
+
+
+@pytest.fixture(params=ADDRESSES)
+def store(request, tmp_path):
+    if request.param == "folder":
+        return open_store(f"{tmp_path.as_uri()}/a%20b")
+    server = request.getfixturevalue("bucket")
+    os.environ.update(server.environ())  # each test has an environment of its own
+    return open_store(f"s3://{buckets.BUCKET}/{tmp_path.name}/prefix")
+
+
+def content(store, name: str) -> bytes:
+    return b"".join(store.read(name))
+
+
+def test_an_object_is_created_once_and_the_same_again_does_no_harm(store):
+    store.create("chain/one", b"first")
+    store.create("chain/one", b"first")
+    with pytest.raises(ExistsError):
+        store.create("chain/one", b"second")
+    assert content(store, "chain/one") == b"first"
+
+
+def test_of_many_that_create_the_same_object_one_wins(store):
+    together, won = threading.Barrier(8), []
+
+    def create(number: int) -> None:
+        together.wait()
+        try:
+            store.create("raced", b"%d" % number)
+            won.append(b"%d" % number)
+        except ExistsError:
+            pass
+
+    threads = [threading.Thread(target=create, args=(number,)) for number in range(8)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    assert won == [content(store, "raced")]
+
+
+def test_a_store_that_replaces_what_is_to_be_created_is_told(store, tmp_path):
+    class Replacing(FolderStore):
+        def create(self, name: str, content: bytes) -> None:
+            self.upload(name, (content,))
+
+    assert is_guarded(store)
+    assert not is_guarded(Replacing(str(tmp_path / "replacing")))
+    assert store.objects() == []
+
+
+def test_a_large_object_comes_back_as_it_was(store):
+    parts = [bytes([number]) * 3_000_001 for number in range(10)]
+    store.upload("chain/large", iter(parts))
+    assert content(store, "chain/large") == b"".join(parts)
+    store.upload("chain/large", iter([b"replaced"]))
+    assert content(store, "chain/large") == b"replaced"
+
+
+def test_an_upload_that_fails_leaves_nothing(store):
+    def broken():
+        yield b"x" * 20_000_000
+        raise ConnectionResetError("the server is gone")
+
+    with pytest.raises((ArchiveError, ConnectionResetError)):
+        store.upload("chain/broken", broken())
+    assert store.objects() == []
+
+
+def test_objects_are_listed_in_order_below_any_beginning(store):
+    assert store.objects() == []
+    for name in ("b/2", "b/1", "ba/1", "a", "b/10"):
+        store.create(name, b"abc")
+    assert store.objects() == [("a", 3), ("b/1", 3), ("b/10", 3), ("b/2", 3), ("ba/1", 3)]
+    assert store.objects("b/1") == [("b/1", 3), ("b/10", 3)]
+    assert store.objects("c") == []
+
+
+def test_what_is_missing_is_told_and_may_be_removed(store):
+    with pytest.raises(ArchiveError) as caught:
+        content(store, "gone")
+    assert caught.value.code == "archive.damaged"
+    store.create("a/b", b"")
+    assert (exists(store, "a/b"), exists(store, "a/c")) == (True, False)
+    assert content(store, "a/b") == b""
+    store.remove("a/b")
+    store.remove("a/b")
+    assert store.objects() == []
+
+
+@pytest.mark.parametrize(
+    "address",
+    ["", "/", "key:secret@bucket/a", "s3:/bucket", "redis://host",
+     "file:relative", "file://host/a", "file:///", "s3://", "gs://a/b",
+     "s3://key:secret@bucket/a", "file:///a?b", "http://[::1"],
+)  # fmt: skip
+def test_an_address_that_is_no_store_is_refused(address):
+    with pytest.raises(UsageError) as caught:
+        open_store(address)
+    assert caught.value.code == "usage.store"
+    assert "secret" not in str(caught.value.why)
+
+
+@pytest.mark.tier("s3")
+@pytest.mark.parametrize(
+    ("place", "environ", "why"),
+    [
+        ("s3://missing/a", {}, "NoSuchBucket"),
+        ("s3://jobs/a", {"AWS_SECRET_ACCESS_KEY": "wrong"}, "the credentials are refused"),
+        ("s3://jobs/a", {"AWS_ACCESS_KEY_ID": "nobody"}, "the credentials are refused"),
+    ],
+)
+def test_a_bucket_that_cannot_be_used_says_why(place, environ, why, bucket):
+    os.environ.update(bucket.environ(**environ))
+    with pytest.raises(ArchiveError) as caught:
+        open_store(place).create("a", b"")
+    assert caught.value.code == "archive.store"
+    assert why in caught.value.why
+
+
+def test_a_plain_path_is_a_folder(tmp_path):
+    with contextlib.chdir(tmp_path):
+        for path in ("a #b", "./a #b/", str(tmp_path / "a #b")):
+            assert str(open_store(path)) == (tmp_path / "a #b").as_uri()
+
+
+def test_a_folder_that_cannot_be_used_says_why(tmp_path):
+    (tmp_path / "file").write_text("")
+    store = open_store((tmp_path / "file").as_uri())
+    for use in (lambda: store.create("a", b""), store.objects):
+        with pytest.raises(ArchiveError) as caught:
+            use()
+        assert caught.value.code == "archive.store"
+
+
+def _lose_the_first(names):
+    """As a rule of the bucket does, which removes what is old."""
+    return [name for name in names if name == layout.MARKER or name.endswith(layout.BEGUN)]
+
+
+def _lose_all_but_one(names):
+    return names[:-1]
+
+
+def _lose_the_snapshot(names):
+    return [name for name in names if ".rdb" in name]
+
+
+def _lose_a_segment(names):
+    return [name for name in names if name.endswith(layout.SEGMENT)][:1]
+
+
+@pytest.mark.tier("embedded")
+@pytest.mark.parametrize(
+    "lose", [_lose_the_first, _lose_all_but_one, _lose_the_snapshot, _lose_a_segment]
+)
+def test_an_archive_that_lost_what_a_restore_needs_gets_a_new_snapshot(lose, store, tmp_path):
+    live = start_server(tmp_path / "live", *SETTINGS)
+    with live as server, archiving(server, store, watch=0.1) as archiver:
+        archiver.next(Followed)
+        for number in range(3):
+            server.call("SET", "key", number)
+            wait_until_stored(server)
+        for name in lose([name for name, _size in store.objects()]):
+            store.remove(name)
+        assert "is missing" in archiver.next(Interrupted).what
+        assert archiver.next(Followed).anew
+        archiver.next(Recovered)
+        server.call("SET", "last", 1)
+        wait_until_stored(server)
+        expected = digest(server)
+    with restored(store, "latest", tmp_path / "latest") as again:
+        assert digest(again) == expected
+
+
+@pytest.mark.tier("embedded")
+@pytest.mark.parametrize("left", [None, b"", b'{"format'])
+def test_all_is_restored_where_only_the_first_object_is_lost_or_damaged(left, tmp_path):
+    store = open_store((tmp_path / "archive").as_uri())
+    live = start_server(tmp_path / "live", *SETTINGS)
+    with live as server, archiving(server, store) as archiver:
+        archiver.next(Followed)
+        server.call("SET", "key", 1)
+        wait_until_stored(server)
+        expected = digest(server)
+    store.remove(layout.MARKER)
+    if left is not None:
+        store.create(layout.MARKER, left)
+    with restored(store, "latest", tmp_path / "latest") as again:
+        assert digest(again) == expected

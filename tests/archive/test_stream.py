@@ -1,0 +1,98 @@
+"""The replication stream: what is whole, what changes data, and which database is selected."""
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from sturdis.aof.scan import scan
+from sturdis.archive import stream
+from sturdis.archive.stream import Pending, StreamError
+from tests.support.append_only import COMMANDS, EXEC, MULTI, TRANSACTIONS, command, pieces
+
+pytestmark = pytest.mark.pure
+
+SET = command(b"SET", b"k", b"v")
+PING = command(b"PING")
+GETACK = command(b"REPLCONF", b"GETACK", b"*")
+SELECT = st.integers(0, 20).map(stream.select)
+UNITS = st.lists(st.one_of(COMMANDS, TRANSACTIONS, SELECT, st.just(PING)), max_size=8)
+CUTS = st.lists(st.integers(0, 10_000), max_size=6)
+
+
+def fed(*chunks: bytes, db: int = 0) -> Pending:
+    pending = Pending(100, db)
+    for chunk in chunks:
+        pending.feed(chunk)
+    return pending
+
+
+@given(UNITS, CUTS, st.integers(0, 10_000))
+def test_only_whole_units_are_taken_however_they_arrive(units, cuts, end):
+    whole = b"".join(units)[:end]
+    pending = fed(*pieces(whole, cuts))
+    safe = scan([whole]).safe_end
+    assert pending.end == 100 + safe
+    assert pending.take() == whole[:safe]
+    assert len(pending) == len(whole) - safe
+
+
+@given(UNITS, CUTS)
+def test_taking_in_between_loses_nothing(units, cuts):
+    whole, pending, taken = b"".join(units), Pending(0, 0), b""
+    for piece in pieces(whole, cuts):
+        pending.feed(piece)
+        taken += pending.take()
+    assert (taken, pending.start) == (whole, len(whole))
+
+
+@pytest.mark.parametrize(
+    ("chunk", "has_data"),
+    [
+        (b"", False),
+        (PING + GETACK + stream.select(3) + command(b"publish", b"c", b"m"), False),
+        (MULTI + PING + EXEC, False),
+        (SET + PING, True),
+        (MULTI + SET + EXEC, True),
+        (MULTI + SET, False),
+        (SET[:-1], False),
+    ],
+)
+def test_what_changes_no_data_is_no_reason_for_a_segment(chunk, has_data):
+    assert fed(chunk).has_data is has_data
+
+
+def test_a_client_that_waits_is_noticed_until_more_is_written():
+    assert fed(SET + GETACK).is_awaited
+    assert not fed(SET + GETACK + SET).is_awaited
+
+
+def test_each_segment_knows_the_database_that_it_begins_and_ends_with():
+    pending = fed(SET + stream.select(12) + SET, MULTI + stream.select(7), db=5)
+    assert (pending.first_db, pending.db) == (5, 12), "the transaction is not whole"
+    pending.take()
+    pending.feed(SET + EXEC)
+    assert (pending.first_db, pending.db) == (12, 7)
+
+
+@pytest.mark.parametrize("wrong", [b"x", b"*0\r\n", b"*1\r\n+OK\r\n", SET + b"\n"])
+def test_bytes_that_are_no_commands_are_refused(wrong):
+    with pytest.raises(StreamError):
+        fed(wrong)
+
+
+@given(UNITS)
+def test_every_command_is_read_with_its_unit_and_database(units):
+    body = stream.select(3) + b"".join(units)
+    found = list(stream.commands(body))
+    assert b"".join(command(*one.words) for one in found) == body
+    assert {one.start for one in found} <= {
+        len(stream.select(3)) + sum(map(len, units[:count])) for count in range(len(units))
+    } | {0}
+
+
+def test_the_last_flush_is_found_and_not_its_name_in_a_value():
+    flush = command(b"flushall", b"ASYNC")
+    named = command(b"SET", b"k", b"\r\nFLUSHALL\r\n")
+    assert stream.last_flush(SET + named) is None
+    assert stream.last_flush(SET + flush + named) == len(SET)
+    assert stream.last_flush(SET + MULTI + SET + flush + EXEC) == len(SET)

@@ -1,0 +1,80 @@
+"""The judgements of `queues check`, on plain values."""
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from sturdis.bullmq.invariants import JobFacts, JobFields, judge_job
+from sturdis.bullmq.problems import Kind, Problem
+from sturdis.bullmq.queues import Queue
+from sturdis.bullmq.schedulers import ScheduledJob, Scheduler, duplicates, judge
+from sturdis.queues.repair.plan import Choices, plan
+
+pytestmark = pytest.mark.pure
+
+QUEUE = Queue("bull", "mails")
+DELETED = (Kind.FINISHED_ORPHAN, Kind.REMNANT, Kind.JOB_PARTS, Kind.JOB_MISSING, Kind.DANGLING)
+
+facts = st.builds(
+    JobFacts,
+    fields=st.builds(JobFields, finishedOn=st.sampled_from([None, b"5"])),
+    states=st.lists(st.sampled_from(["waiting", "active", "completed"]), max_size=2).map(tuple),
+    is_job=st.booleans(),
+    names=st.frozensets(st.sampled_from([b"progress", b"data", b"color"])),
+    parts=st.sampled_from([(), ("logs",)]),
+    is_claimed=st.booleans(),
+    are_lists_known=st.booleans(),
+    displaced_to=st.sampled_from([None, QUEUE]),
+)
+
+
+@settings(derandomize=True, max_examples=300)
+@given(facts)
+def test_nothing_that_may_still_run_or_is_not_understood_is_a_leak(job):
+    if judge_job(job) in DELETED:
+        assert not job.is_job or (job.fields.finishedOn and not job.states)
+        assert job.is_job or b"color" not in job.names
+        assert not (job.displaced_to if job.states else job.is_claimed)
+
+
+@pytest.mark.parametrize(
+    ("member", "shown", "end_ms"),
+    [
+        (b"__default__:::10000", "__default__ (every 10 s)", 0),
+        (b"sync::::5000", "sync (every 5 s)", 0),
+        (b"sync:a:b:99::5000", "sync (every 5 s)", 99),
+        (b"sync:::Europe/Berlin:0 3 * * *", "sync (0 3 * * * Europe/Berlin)", 0),
+        (b"sync:id:99::*/5 * * * *", "sync (*/5 * * * *)", 99),
+    ],
+)
+def test_a_legacy_repeatable_is_read_from_its_key(member, shown, end_ms):
+    scheduler = Scheduler.of(member, 1, {})
+    assert (str(scheduler), scheduler.end_ms, scheduler.has_template) == (shown, end_ms, False)
+
+
+def test_the_limit_of_a_legacy_repeatable_is_read_from_its_last_job():
+    scheduler = Scheduler.of(b"sync::::5000", 1, {})
+    for count, expected in ((3, None), (2, Kind.SCHEDULER_DEAD)):
+        last = ScheduledJob(
+            b"", is_finished=True, options=b'{"repeat":{"limit":3,"count":%d}}' % count
+        )
+        assert judge(scheduler, last, 10**6) is expected
+
+
+def test_repeatables_are_similar_only_with_the_same_data():
+    members = {b"a::::0 3 * * *": b"1", b"a::::0 4 * * *": b"1", b"a::::0 5 * * *": b"2"}
+    running = [(Scheduler.of(m, 1, {}), ScheduledJob(m, data=data)) for m, data in members.items()]
+    found = {one.pattern: kind for one, kind in duplicates(running)}
+    assert found == dict.fromkeys([b"0 3 * * *", b"0 4 * * *"], Kind.SCHEDULER_SIMILAR)
+
+
+@pytest.mark.parametrize("kind", Kind)
+def test_each_suggested_repair_has_a_step_and_unread_queues_have_none(kind):
+    problem = Problem(kind, QUEUE, 2, ("7",), related=QUEUE)
+    assert not {"|", "{"} & {*problem.summary}
+    for words, _note in problem.cure:
+        if words[1:2] == ("repair",) and kind is not Kind.QUEUE_REMAINS:
+            option, value = (*words[3:], True, True)[:2]
+            choices = Choices(**{option[2:].replace("-", "_"): value}) if words[3:] else Choices()
+            assert len(plan([problem], choices).steps) == 1
+            assert not plan([problem], choices, partial=[QUEUE]).steps

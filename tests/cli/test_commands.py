@@ -1,0 +1,193 @@
+"""Suggested commands act on the target that was named, and a shell reads every word back."""
+
+import importlib
+import shlex
+import subprocess
+from dataclasses import replace
+from pathlib import Path
+
+import click
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from sturdis.address import Tls, has_scheme
+from sturdis.bullmq.problems import Kind, Problem
+from sturdis.bullmq.queues import Queue, named
+from sturdis.cli.main import VERBS
+from sturdis.cli.output import Output
+from sturdis.commands import PLAIN, Commands, shell_command
+from sturdis.doctor.advice import queue_task
+
+pytestmark = pytest.mark.pure
+
+WORD = st.text(
+    st.characters(exclude_categories=("C", "Z"), include_characters=" "), min_size=1
+).filter(lambda text: not text.startswith("-"))
+MAYBE = st.none() | WORD
+SPEC = {"spec_file": MAYBE, "environment": MAYBE, "password_file": MAYBE}
+SERVERS = st.builds(
+    Commands, address=st.none() | st.just("rediss://h"), tls=st.builds(Tls, ca=MAYBE), **SPEC
+)
+CLUSTERS = st.builds(Commands, context=WORD, namespace=WORD, spec_namespace=WORD, **SPEC)
+
+REST = {
+    "cli": ("lrange", "a b", "0", "-1"),
+    "copy": ("DIR",),
+    "probe": ("QUEUE",),
+    "repair": ("DATA", "--yes"),
+}
+"""What a verb needs, or is suggested with."""
+
+IN_A_CLUSTER = Commands(
+    context="my ctx",
+    namespace="redis",
+    spec_namespace="redis",
+    spec_file="a b.yaml",
+    environment="stage",
+    password_file="/p",
+)
+SPEC_WORDS = "--context 'my ctx' --spec 'a b.yaml' --env stage"
+
+
+def parsed(command: str) -> dict[str, object]:
+    """Parse a command of ours as the command line does; what it does not take is an error."""
+    program, verb, *words = shlex.split(command)
+    assert program == "sturdis"
+    group = importlib.import_module(VERBS[verb][0]).command
+    found: dict[str, object] = group.make_context(verb, words, obj=Output()).params
+    return found
+
+
+@pytest.mark.parametrize(
+    "verb", ["cli", "copy", "doctor", "probe", "queues", "render", "repair", "up", "verify"]
+)
+@given(commands=SERVERS)
+def test_each_verb_takes_what_is_suggested_about_a_server(verb, commands):
+    found = parsed(commands.sturdis(verb, *REST.get(verb, ())))
+    if verb in {"cli", "copy", "doctor", "probe", "verify"}:
+        assert found["target"] == commands.address
+        assert found["password_file"] == commands.password_file
+        assert found["tls_ca"] == commands.tls.ca
+
+
+@pytest.mark.parametrize("verb", ["apply", "cli", "connect", "doctor", "grow", "render", "verify"])
+@given(commands=CLUSTERS)
+def test_each_verb_takes_what_is_suggested_about_a_deployment(verb, commands):
+    found = parsed(commands.sturdis(verb, *REST.get(verb, ())))
+    assert found["environment"] == commands.environment
+    if verb != "render":
+        assert found["context"] == commands.context
+    if verb != "render" and commands.namespace != commands.spec_namespace:
+        assert found["namespace"] == commands.namespace
+
+
+def test_a_namespace_is_named_only_if_it_differs_from_the_spec():
+    elsewhere = replace(IN_A_CLUSTER, namespace="other")
+    for verb in ("apply", "grow"):
+        assert IN_A_CLUSTER.sturdis(verb) == f"sturdis {verb} {SPEC_WORDS}"
+        assert " -n other " in elsewhere.sturdis(verb)
+    assert " -n other " in elsewhere.sturdis("verify")
+
+
+def test_kubectl_looks_where_the_deployment_is():
+    assert IN_A_CLUSTER.kubectl("get", "pods") == "kubectl --context 'my ctx' -n redis get pods"
+    nodes = IN_A_CLUSTER.kubectl("get", "nodes", namespace="")
+    assert nodes == "kubectl --context 'my ctx' get nodes"
+    assert PLAIN.kubectl("get", "pods") == "kubectl get pods"
+
+
+@given(words=st.lists(WORD, min_size=1))
+def test_a_shell_reads_back_the_names_that_a_server_gave(words):
+    assert shlex.split(shell_command(*words)) == words
+    assert shlex.split(PLAIN.redis(*words))[2:] == words
+    assert shlex.split(PLAIN.kubectl(*words))[1:] == words
+
+
+def test_a_hostile_name_is_one_word_on_one_line_and_shows_all_that_is_in_it():
+    names = [chr(code) for code in range(1, 0x250)]
+    names += ["a;b", "$(x)", "`x`", "it's\n\\n", "\x1b[2J", "\u202eoj", "\udcff", "7\n7", "", "-n"]
+    command = shell_command("printf", "%s\\0", *names)
+    assert command.isprintable()
+    printed = subprocess.run(["bash", "-c", command], capture_output=True, check=True).stdout
+    assert printed.decode(errors="surrogateescape").split("\0") == [*names, ""]
+
+
+ODD = (
+    "--yes", "-y", "--", "-", "--target=redis://elsewhere", "--help", "list", "repair",
+    "redis://elsewhere", "db.example.com:6379", "a b", "$(reboot)", "it's", "*", "=ls", "~",
+    "two\nlines", "\x1b[2J", "\udcff",
+)  # fmt: skip
+"""Names that look like an option, a task or a target, or mean something to a shell."""
+
+HERE = Commands(address="redis://here")
+
+
+def as_typed(commands: list[str]) -> list[dict[str, object]]:
+    """Let a shell split each command, and return the parameters that the command line reads."""
+    script = 'sturdis() { printf "%s\\0" "$@"; printf "\\1"; }\n' + "\n".join(commands)
+    printed = subprocess.run(["bash"], input=script.encode(), capture_output=True, check=True)
+    found = []
+    for line in printed.stdout.decode(errors="surrogateescape").split("\0\1")[:-1]:
+        verb, *words = line.split("\0")
+        command = importlib.import_module(VERBS[verb][0]).command
+        if isinstance(command, click.Group):
+            verb, *words = words
+            command = command.commands[verb]
+        found.append(command.make_context(verb, words, obj=Output()).params)
+    assert len(found) == len(commands)
+    assert not any(one.get("yes") for one in found)
+    return found
+
+
+@pytest.mark.parametrize("name", ODD)
+def test_each_cure_names_its_queue_and_job_and_nothing_else(name):
+    plain = name.replace(":", "")
+    for queue in (Queue("bull", plain), Queue(name, "mails")):
+        if has_scheme(queue.base):
+            continue  # no queue may be named so on the command line
+        problems = (Problem(kind, queue, 1, children=(name, "7"), first=name) for kind in Kind)
+        cures = [cure for problem in problems for cure in problem.cure if cure.words]
+        lines = [HERE.sturdis(" ".join(cure.words[:2]), *cure.words[2:]) for cure in cures]
+        for cure, found in zip(cures, as_typed(lines), strict=True):
+            (typed,) = found.get("queues") or (found["queue"],)
+            assert (named(typed), found["target"]) == (queue, HERE.address)
+            ids = {"retry": (name, "7"), "remove": (name,)}.get(cure.words[1], ())
+            assert found.get("ids", ()) == ids
+
+
+@pytest.mark.parametrize("name", ODD)
+def test_a_suggested_name_stays_a_name(name):
+    queue = Queue("-p", "mails")
+    show, promote, find, resume, clean, probe, delete = as_typed([
+        queue_task(HERE, "show", queue, name),
+        queue_task(HERE, "promote", queue, name),
+        queue_task(HERE, "find", queue, "--state", "failed"),
+        HERE.sturdis("queues resume", name),
+        HERE.repeated("queues clean", "mails", name),
+        HERE.repeated("probe", name),
+        HERE.redis("del", "key", name, db=3),
+    ])  # fmt: skip
+    assert {show["queue"], promote["queue"], find["queue"]} == {queue.base}
+    assert (show["job"], promote["ids"], resume["queue"]) == (name, (name,), name)
+    assert (clean["queues"], probe["queues"]) == (("mails", name), (name,))
+    assert ("del", "key", name) in delete.values()
+    assert {one["target"] for one in (show, find, resume, clean, probe, delete)} == {HERE.address}
+
+
+@pytest.mark.parametrize("path", ODD)
+def test_a_suggested_path_stays_a_path(path):
+    restore, repair, undo, up = as_typed([
+        HERE.sturdis("queues restore", path) + " --new-ids",
+        PLAIN.sturdis("repair", path, "--dry-run"),
+        PLAIN.sturdis("repair", "--undo", path),
+        PLAIN.sturdis("up", "--data", path),
+    ])  # fmt: skip
+    assert (restore["new_ids"], repair["dry_run"], undo["undo"]) == (True, True, True)
+    assert {*map(Path, (restore["file"], repair["data"], undo["data"], up["data"]))} == {Path(path)}
+
+
+def test_other_tools_get_no_path_as_an_option_and_no_name_is_cut_short():
+    assert shell_command("cp", "-a", "-rf", "new") == "cp -a ./-rf new"
+    assert shell_command("rm", "-rf") == "rm ./-rf"
+    assert shlex.split(shell_command("echo", "7\0x")) == ["echo", "7\\x00x"]

@@ -1,0 +1,163 @@
+"""Every command spells the same idea the same way, and the help leads to the right command."""
+
+import re
+import runpy
+import shlex
+
+import click
+import pytest
+
+from sturdis.cli import help as hints
+from sturdis.cli import main
+from tests.documents import ROOT
+
+pytestmark = pytest.mark.pure
+
+REFERENCE = runpy.run_path(str(ROOT / "scripts/reference.py"))
+
+
+def contexts(command=main.group, parent=None, name="sturdis"):
+    ctx = click.Context(command, parent, info_name=name)
+    yield ctx
+    if isinstance(command, click.Group):
+        for below in command.list_commands(ctx):
+            yield from contexts(command.get_command(ctx, below), ctx, below)
+
+
+COMMANDS = {ctx.command_path: ctx for ctx in contexts()}
+LEAVES = {path: ctx for path, ctx in COMMANDS.items() if not isinstance(ctx.command, click.Group)}
+
+
+def options(ctx):
+    return [one for one in ctx.command.params if isinstance(one, click.Option) and not one.hidden]
+
+
+def names(ctx):
+    return {name for one in options(ctx) for name in one.opts}
+
+
+def printed(capsys, *words):
+    status = main.run(list(words))
+    return status, *capsys.readouterr()
+
+
+def test_the_overview_fits_a_terminal_together_with_the_prompt(capsys):
+    status, out, _err = printed(capsys, "--help")
+    lines = out.splitlines()
+    assert status == 0
+    assert len(lines) < 24
+    assert max(map(len, lines)) < 80
+    assert [line[13:].split()[0] for line in lines[3:]] == list(main.VERBS)
+
+
+@pytest.mark.parametrize(
+    ("word", "flag"),
+    [
+        ("help", "--help"),
+        ("version", "--version"),
+        ("help queues retry", "queues retry --help"),
+        ("help cli", "cli --help"),
+        ("help up true", "up --help"),  # as arguments of `up`, these would start a server
+    ],
+)
+def test_help_and_version_are_commands_too(capsys, word, flag):
+    assert printed(capsys, *word.split()) == printed(capsys, *flag.split())
+
+
+@pytest.mark.parametrize(
+    ("word", "hint"),
+    [
+        ("backup", "sturdis archive run"),
+        ("help backup", "sturdis archive run"),
+        ("stop", "sturdis down"),
+        ("logs", "server.log"),
+        ("init", "sturdis spec show"),
+        ("retry", "sturdis queues retry"),
+        ("docter", "sturdis doctor"),
+    ],
+)
+def test_another_word_for_a_command_names_it_and_runs_nothing(capsys, word, hint):
+    status, out, err = printed(capsys, *word.split())
+    assert (status, out) == (2, "")
+    assert hint in err
+
+
+def test_every_hint_names_a_command_and_options_that_exist():
+    assert not {word for words in hints.HINTS for word in words} & set(main.VERBS)
+    tasks = [f"sturdis queues {task}" for task in hints.QUEUE_TASKS]
+    for hint in (*hints.HINTS.values(), *tasks):
+        for line in re.findall(r"sturdis(?: [^ ,\n]+)+", hint):
+            words = shlex.split(line)
+            path = " ".join(word for word in words if re.fullmatch("[a-z]+", word))
+            flags = {word for word in words if word.startswith("-")} - {"--help"}
+            assert flags <= names(COMMANDS[path]), line
+
+
+def test_a_command_names_every_shared_option_and_the_topic_describes_it(capsys):
+    topic = printed(capsys, "help", "targets")[1]
+    for ctx in LEAVES.values():
+        shown = re.findall(r"-[\w-]+", ctx.get_help())
+        assert names(ctx) <= set(shown), ctx.command_path
+        for one in options(ctx):
+            assert not isinstance(one, hints.SharedOption) or one.opts[-1] in topic
+
+
+COMPANIONS = {
+    "--yes": {"-y", "--dry-run"},
+    "--context": {"-n", "--namespace"},
+    "--spec": {"--env"},
+    "--verbose": {"-v"},
+    "--output": {"-o"},
+    "--tls-ca": {"--tls-cert", "--tls-key", "--password-file", "--master-name"},
+}
+
+
+def test_options_come_with_their_companions():
+    missing = [
+        (path, name)
+        for path, ctx in LEAVES.items()
+        for option, companions in COMPANIONS.items()
+        if option in names(ctx)
+        for name in {"--json", *companions} - names(ctx)
+    ]
+    assert not missing
+
+
+PLACEHOLDERS = {
+    "ADDRESS", "AGE", "COMMAND", "CONTEXT", "DAYS", "DIR", "EXPRESSION", "FILE", "HOST", "ID", "N",
+    "NAME", "NAMESPACE", "NODE", "PATH", "POD", "PORT", "QUEUE", "RUN", "SECONDS", "SERVER",
+    "STATE", "STORE", "TARGET", "TEXT", "TIME", "URL", "VALUE",
+}  # fmt: skip
+
+
+def test_one_thing_has_one_placeholder():
+    unknown = {
+        (path, word)
+        for path, ctx in LEAVES.items()
+        for one in ctx.command.params
+        if not getattr(one, "is_flag", False) and not getattr(one, "hidden", False)
+        for word in re.findall(r"\b[A-Z]+\b", one.make_metavar(ctx))
+        if word not in PLACEHOLDERS
+    }
+    assert not unknown
+
+
+def test_every_option_has_a_sentence_with_its_default_in_parentheses():
+    odd = [
+        (path, one.opts[-1], one.help)
+        for path, ctx in LEAVES.items()
+        for one in options(ctx)
+        if not (one.help or "").endswith(".") or re.search(r"(?i)(?<!\()default:", one.help)
+    ]
+    assert not odd
+
+
+def test_no_summary_in_a_list_of_subcommands_is_cut():
+    groups = (ctx for path, ctx in COMMANDS.items() if path not in LEAVES and ctx.parent)
+    lines = (line for ctx in groups for line in ctx.get_help().splitlines()[1:])
+    assert not [line for line in lines if line.endswith("...")]
+
+
+@pytest.mark.parametrize("page", REFERENCE["PAGES"])
+def test_the_reference_is_current(page):
+    assert (ROOT / "docs" / page).read_text() == REFERENCE["current"](page), "run `make docs`"

@@ -1,0 +1,62 @@
+"""`sturdis cli` without a command: a prompt on a terminal."""
+
+import os
+import pty
+import subprocess
+
+import pytest
+
+from sturdis.cli import prompt
+from tests.support.running import STURDIS, error_code, sturdis
+from tests.support.servers import start_server
+
+
+@pytest.mark.parametrize(
+    ("line", "secret"),
+    [
+        ("AUTH s3cr3t", True),
+        ("hello 3 auth default s3cr3t", True),
+        ('config set "requirepass" s3cr3t', True),
+        ("acl setuser app >s3cr3t", True),
+        ("migrate h 6379 k 0 1000 AUTH2 app s3cr3t", True),
+        ("config set maxmemory 1gb", False),
+        ("get author", False),
+    ],
+)
+def test_what_may_hold_a_password_is_known(line, secret):
+    assert prompt.has_secret(line) is secret
+
+
+@pytest.mark.tier("embedded")
+def test_a_prompt_answers_and_remembers_no_password(tmp_path):
+    typed = ["set k 'a b'", "config set requirepass s3cr3t", "get 'k", "select 2", "subscribe x"]
+    leader, follower = pty.openpty()
+    environ = {**os.environ, "HOME": str(tmp_path), "XDG_STATE_HOME": str(tmp_path)}
+    with start_server(tmp_path / "data") as server:
+        url = f"redis://127.0.0.1:{server.port}"
+        with subprocess.Popen(
+            [*STURDIS, "cli", "--target", url], stdin=follower, stdout=follower, stderr=follower,
+            env=environ,
+        ) as process:  # fmt: skip
+            os.close(follower)
+            shown = b""
+            for line in [*typed, "exit"]:
+                while not shown.endswith(b"> "):
+                    shown += os.read(leader, 1000)
+                os.write(leader, f"{line}\n".encode())
+                shown += os.read(leader, 1)
+            assert process.wait() == 0
+    os.close(leader)
+    text = shown.decode()
+    assert "OK" in text
+    assert "the command is not complete" in text
+    assert f"{url}[2]> " in text
+    assert "subscribe x does not get exactly one reply" in text
+    kept = (tmp_path / "sturdis" / "cli_history").read_text().replace("\\040", " ")  # libedit
+    assert "set k 'a b'" in kept
+    assert "s3cr3t" not in kept
+
+
+def test_without_a_terminal_a_command_is_needed():
+    answer = sturdis("cli", "--target", "redis://127.0.0.1:1")
+    assert (answer.returncode, error_code(answer)) == (2, "usage")

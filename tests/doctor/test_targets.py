@@ -1,0 +1,67 @@
+"""`doctor` and `verify` name the server that they change, and work on every release."""
+
+import json
+import os
+
+import pytest
+
+from sturdis.doctor import run
+from sturdis.queues import log
+from sturdis.report import Verdict
+from sturdis.verify.run import verify
+from tests import matrix
+from tests.support.examining import COMPLETED, examined, fill_with_completed_jobs, ids
+from tests.support.faults import url_of
+from tests.support.running import sturdis
+from tests.support.servers import start_server
+
+
+@pytest.mark.tier("embedded")
+def test_changes_to_the_server_of_redis_url_say_so_and_are_logged(tmp_path):
+    with start_server(tmp_path) as server:
+        url = url_of(server)
+        env = {**os.environ, "REDIS_URL": url}
+        named = f"server   {url} (from REDIS_URL)"
+        assert named in sturdis("verify", "--write", env=env).stderr
+        on = sturdis("doctor", "--append-only", "--yes", env=env)
+        assert named in on.stderr
+        fill_with_completed_jobs(server)
+        declined = sturdis("doctor", "--free-memory", env=env)
+        assert named in declined.stderr
+        assert "usage.not_agreed" in declined.stderr
+        freed = json.loads(sturdis("doctor", "--free-memory", "--yes", "--json", env=env).stdout)
+        deleted = COMPLETED - server.call("ZCARD", "bull:mails:completed")
+    assert (freed["origin"], freed["jobs"], freed["coverage"]["complete"]) == (
+        "REDIS_URL", deleted, True,
+    )  # fmt: skip
+    entries = [json.loads(line) for line in log.path().read_text().splitlines()]
+    *_of_earlier_tests, switched, cleaned = (one for one in entries if one["target"] == url)
+    assert (switched["task"], switched["origin"]) == ("append-only", "REDIS_URL")
+    assert (cleaned["task"], cleaned["jobs"]) == ("clean", deleted)
+
+
+@pytest.mark.parametrize("row", matrix.params(matrix.EXTRA_ROWS))
+def test_looking_twice_finds_no_change_of_settings(tmp_path, row):
+    settings = ("--appendonly", "yes", "--maxmemory", "200mb")
+    with start_server(tmp_path, *settings, server=row.server) as server:
+        verify(url_of(server))
+        found = {one.check: one.verdict for one in verify(url_of(server), write=True).findings}
+        examination = examined(server)
+    assert found["persistence.lasting"] is found["bullmq.job"] is Verdict.PASS
+    assert found["settings.lasting"] is not Verdict.WARN
+    assert Verdict.UNKNOWN not in found.values()
+    assert (ids(examination), examination.unseen) == (set(), ())
+
+
+@pytest.mark.parametrize("row", matrix.params(matrix.EXTRA_ROWS))
+def test_each_release_is_mended(tmp_path, row):
+    with start_server(tmp_path, server=row.server) as server:
+        url = url_of(server)
+        server.call("SET", "key", 1)
+        assert run.switch_on(url, agree=lambda _plan: None).seconds
+        assert server.info("persistence")["aof_enabled"] == "1"
+        lasting = next(one for one in verify(url).findings if one.check == "persistence.lasting")
+        assert lasting.verdict is Verdict.WARN
+        assert run.heal(url, agree=lambda _plan: None).steps == ()
+        fill_with_completed_jobs(server)
+        assert run.free_memory(url, agree=lambda _plan: None).jobs > 0

@@ -1,0 +1,64 @@
+"""When a doctor says that what is written is not forced to the disk, and when it does not."""
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from sturdis.commands import PLAIN
+from sturdis.doctor import server
+from sturdis.doctor.facts import DiskSample, ServerActivity
+from tests.support import healthy_facts as healthy
+
+pytestmark = pytest.mark.pure
+
+
+def disk_sample(at: int, turns: int | None, size: int, *, is_syncing: bool = False) -> DiskSample:
+    return DiskSample(at / 10, turns, size, is_syncing)
+
+
+def disk_samples(*, grew: int, fsync: int | None = None, count: int = 21) -> list[DiskSample]:
+    """Glances a tenth of a second apart: the file grew before one of them, and was fsynced."""
+    return [
+        disk_sample(at, 7 + (fsync is not None and at >= fsync), 100 + (at >= grew))
+        for at in range(count)
+    ]
+
+
+def told(seen: list[DiskSample], fsync: str = "everysec", **info: str) -> list[str]:
+    live = ServerActivity(2.0, dict(healthy.INFO), healthy.INFO | info, disk_samples=seen)
+    return [one.id for one in server.unsynced(live, fsync, PLAIN)]
+
+
+def test_a_write_that_no_fsync_follows_is_told_with_what_lets_them_come_again():
+    assert told(disk_samples(grew=3)) == ["disk.unsynced"]
+    live = ServerActivity(2.0, {}, {}, disk_samples=disk_samples(grew=3))
+    (one,) = server.unsynced(live, "everysec", PLAIN)
+    assert "in the 1.7 s" in one.seen
+    assert one.do.splitlines()[0] == "sturdis cli config set appendfsync always"
+    assert one.do.splitlines()[2].startswith("sturdis cli config set appendfsync everysec")
+
+
+@given(st.integers(1, 20), st.integers(1, 20))
+def test_a_write_that_is_fsynced_at_any_time_after_it_is_not_told(grew, later):
+    assert told(disk_samples(grew=grew, fsync=min(20, grew + later))) == []
+    assert told(disk_samples(grew=grew, fsync=grew)) == [], "between two disk_samples"
+
+
+@pytest.mark.parametrize(
+    ("seen", "fsync", "info"),
+    [
+        ([], "everysec", {}),
+        (disk_samples(grew=0), "everysec", {}),
+        (disk_samples(grew=6), "everysec", {}),
+        (disk_samples(grew=3), "always", {}),
+        (disk_samples(grew=3), "no", {}),
+        (disk_samples(grew=3), "", {}),
+        (disk_samples(grew=3), "everysec", {"aof_rewrite_in_progress": "1"}),
+        ([disk_sample(at, 7, at, is_syncing=at == 20) for at in range(21)], "everysec", {}),
+        ([disk_sample(at, None, at) for at in range(21)], "everysec", {}),
+    ],
+)
+def test_nothing_is_told_where_none_was_due_or_one_is_under_way_or_it_cannot_be_seen(
+    seen, fsync, info
+):
+    assert told(seen, fsync, **info) == []

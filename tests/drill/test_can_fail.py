@@ -1,0 +1,141 @@
+"""Each shipped drill can fail: by each figure that it expects, by its losses, and by its code."""
+
+import ast
+import functools
+import inspect
+import textwrap
+from collections.abc import Iterator, Mapping
+
+import pytest
+
+from sturdis.drill import ledger, scenario_files, verdict
+from sturdis.drill.cluster import faults as cluster_faults
+from sturdis.drill.events import Destroyed
+from sturdis.drill.fault_options import MemoryFull
+from sturdis.drill.faults import FAULTS, files, memory
+from sturdis.drill.ledger import account
+from sturdis.drill.scenario import AllowedLoss, Expectation, Scenario
+from sturdis.drill.verdict import RunResult
+from sturdis.report import Verdict
+from tests.support import drills
+
+DRILLS = scenario_files.shipped()
+FIGURES = [
+    pytest.param(one, name, id=f"{one.name}-{name}")
+    for one in DRILLS
+    for name in one.expect.figures
+]
+
+
+def met(expectation: Expectation) -> float:
+    """Give a figure that is as expected."""
+    limits = (expectation.equals, expectation.at_least, expectation.at_most)
+    return next(one for one in limits if one is not None)
+
+
+def missed(expectation: Expectation) -> float:
+    """Give a count or a time, so not less than 0, that is not as expected."""
+    tried = (met(expectation) + 1, met(expectation) / 2)
+    return next(one for one in tried if not expectation.holds(one))
+
+
+def concluded(scenario: Scenario, ran: RunResult, left: drills.Drill | None = None) -> Verdict:
+    return verdict.conclude(scenario, left.events if left else (), ran).verdict
+
+
+@pytest.mark.parametrize(("scenario", "name"), FIGURES)
+def test_a_figure_that_is_not_as_expected_fails_the_drill(scenario, name):
+    expected = scenario.expect.figures
+    fine: dict[str, float | None] = {one: met(what) for one, what in expected.items()}
+    assert concluded(scenario, RunResult(None, fine)) is Verdict.PASS
+    broken = fine | {name: missed(expected[name])}
+    # Where the fault had no effect, nothing is known of what it would have cost.
+    wrong = Verdict.UNKNOWN if name == "unmet" else Verdict.FAIL
+    assert concluded(scenario, RunResult(None, broken)) is wrong
+    assert concluded(scenario, RunResult(None, fine | {name: None})) is Verdict.UNKNOWN
+
+
+def unexcused() -> drills.Drill:
+    """An acknowledged job that is lost without a kill."""
+    lost = drills.acknowledged("lost", 50)
+    return drills.drill(*drills.acknowledged("fine", 5), drills.done("fine"), *lost)
+
+
+def taken(*, everything: bool) -> drills.Drill:
+    """One that went with destroyed bytes, or with all of the data."""
+    gone = Destroyed(9_800, 1, 100, () if everything else ("lost",), everything)
+    lost = (*drills.acknowledged("lost", 9_500), *drills.killed(1, 9_700), gone)
+    return drills.drill(*drills.acknowledged("fine", 5), drills.done("fine"), *lost)
+
+
+WORSE: Mapping[AllowedLoss, drills.Drill] = {
+    AllowedLoss.NONE: taken(everything=False),
+    AllowedLoss.WINDOW: taken(everything=False),
+    AllowedLoss.DAMAGE: taken(everything=True),
+    AllowedLoss.ALL: unexcused(),
+}
+"""What a drill may lose to the run that lost more than that."""
+
+
+@pytest.mark.parametrize("scenario", [one for one in DRILLS if one.load], ids=lambda one: one.name)
+def test_a_loss_that_the_drill_does_not_allow_fails_it(scenario):
+    fine: dict[str, float | None] = {
+        one: met(what) for one, what in scenario.expect.figures.items()
+    }
+    for left in (unexcused(), WORSE[scenario.expect.lost]):
+        assert concluded(scenario, RunResult(left.survey, fine), left) is Verdict.FAIL
+
+
+@functools.cache
+def tree_of(kind: type) -> ast.Module:
+    return ast.parse(textwrap.dedent(inspect.getsource(kind)))
+
+
+def counted(of: type) -> Iterator[str]:
+    """Name the figures that a class counts: what it only sets at the beginning is none.
+
+    Read are `x[name] += …`, where `name` may be chosen among words of the same method, and what
+    `figures` gives that is no constant.
+    """
+    for method in (node for node in ast.walk(tree_of(of)) if isinstance(node, ast.FunctionDef)):
+        words = [str(one.value) for one in ast.walk(method) if isinstance(one, ast.Constant)]
+        for node in ast.walk(method):
+            if isinstance(node, ast.AugAssign) and isinstance(node.target, ast.Subscript):
+                key = node.target.slice
+                yield from [str(key.value)] if isinstance(key, ast.Constant) else words
+            if isinstance(node, ast.Dict) and method.name == "figures":
+                pairs = zip(node.keys, node.values, strict=True)
+                yield from (
+                    str(key.value)
+                    for key, value in pairs
+                    if isinstance(key, ast.Constant) and not isinstance(value, ast.Constant)
+                )
+
+
+@pytest.mark.parametrize(("scenario", "name"), FIGURES)
+def test_a_figure_that_is_expected_is_one_that_the_fault_or_the_ledger_counts(scenario, name):
+    assert name in of_the_fault(scenario) | of_the_ledger()
+
+
+@pytest.mark.parametrize("scenario", [one for one in DRILLS if one.load], ids=lambda one: one.name)
+def test_no_figure_of_a_fault_has_the_name_of_one_of_the_ledger(scenario):
+    assert not of_the_fault(scenario) & of_the_ledger(), "the ledger's would be judged instead"
+
+
+def of_the_fault(scenario: Scenario) -> set[str]:
+    options = type(scenario.fault)
+    kind = FAULTS.get(options) or cluster_faults.FAULTS[options]
+    makers = [one for one in kind.__mro__ if one is not object]
+    if isinstance(scenario.fault, MemoryFull):
+        makers.append(memory.FullMemory)
+    return {figure for maker in makers for figure in counted(maker)}
+
+
+def of_the_ledger() -> set[str]:
+    left = unexcused()
+    return set(ledger.figures(account(left.events, left.survey), left.events))
+
+
+def test_what_is_only_set_at_the_beginning_is_not_counted():
+    assert {"untold", "unmet"} <= {*counted(files.BitFlipFault)}
+    assert "unmet" not in {*counted(files.NulTailFault)} | {*counted(files.TornFault)}

@@ -1,0 +1,49 @@
+"""The configurations that drills compare with say what they write, and the rest is the server's."""
+
+import pytest
+
+from sturdis.drill.configurations import CONFIGURATIONS, DEPLOYMENT, SERVER_DEFAULTS
+from sturdis.render import redis_conf
+from sturdis.spec import Spec
+from tests.support.running import SERVERS
+from tests.support.servers import LOOPBACK, Server, start_server
+
+OF_THE_PLACE = {"bind", "port", "dir", "protected-mode", "rename-command"}
+"""Where a server runs, and who may do what: not what a drill compares."""
+
+
+def setting(server: Server, name: str) -> str:
+    reply = server.call("CONFIG", "GET", name)
+    assert isinstance(reply, tuple)
+    assert isinstance(reply[1], bytes)
+    return reply[1].decode()
+
+
+@pytest.mark.parametrize("server", SERVERS)
+def test_what_the_deployment_sets_is_said_of_each_or_is_the_servers_default(server, tmp_path):
+    place = redis_conf.ServerSetup("/data", LOOPBACK, 6379)
+    ours = {one.name: " ".join(one.arguments) for one in redis_conf.directives(Spec(), place)}
+    with start_server(tmp_path, server=server) as bare:
+        for name in ours.keys() - OF_THE_PLACE - {"save", "appendonly"}:  # which the tests set
+            assert SERVER_DEFAULTS.get(name, ours[name]) == setting(bare, name), name
+
+
+@pytest.mark.parametrize("server", SERVERS)
+def test_a_server_without_a_file_has_the_defaults_that_are_written_down(server, tmp_path):
+    asked = {name: SERVER_DEFAULTS[name] for name in ("save", "appendonly")}
+    words = [word for name, value in asked.items() for word in (f"--{name}", value)]
+    with start_server(tmp_path, *words, server=server) as bare:
+        for name, value in SERVER_DEFAULTS.items():
+            assert setting(bare, name) == value
+
+
+@pytest.mark.parametrize("name", sorted(CONFIGURATIONS.keys() - {DEPLOYMENT}))
+def test_every_other_configuration_undoes_all_that_ours_sets(name):
+    assert CONFIGURATIONS[name].keys() >= SERVER_DEFAULTS.keys()
+
+
+def test_the_seed_is_the_three_arguments_and_no_more():
+    seed = CONFIGURATIONS["seed"]
+    differs = {name: value for name, value in seed.items() if SERVER_DEFAULTS.get(name) != value}
+    assert differs == {"appendonly": "yes", "appendfsync": "everysec"}
+    assert seed["maxmemory-policy"] == "noeviction"

@@ -1,0 +1,85 @@
+"""How a drill ends that an error ends, after what was found or before: a failure stays one."""
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import pytest
+
+from sturdis.drill import run as drill_run
+from sturdis.drill import scenario as drill_scenario
+from sturdis.drill.fault_options import Kill
+from sturdis.drill.local.target import LocalTarget
+from sturdis.drill.report import Choices
+from sturdis.drill.run import Notice, PhaseBegun
+from sturdis.drill.scenario import Scenario
+from sturdis.drill.stage import DrillRun, Stage
+from sturdis.errors import DrillError
+from sturdis.report import Verdict
+from tests.drill.rigs import faulty
+
+pytestmark = pytest.mark.tier("embedded")
+
+KILLS = """\
+name: kills
+hypothesis: the server can be killed
+fault: {kind: kill}
+undo: it is started again
+needs: [kill, restart]
+load: null
+expect: {figures: {kills: {equals: %d}}}
+rounds: 1
+"""
+
+
+class LeftBadly:
+    """A server of a drill's own whose stage cannot be taken down."""
+
+    def __init__(self) -> None:
+        self._local = LocalTarget("embedded")
+        self.server = self._local.server
+
+    def lacking(self, scenario: Scenario) -> Sequence[str]:
+        return self._local.lacking(scenario)
+
+    @contextlib.contextmanager
+    def stage(self, run: DrillRun) -> Iterator[Stage]:
+        with self._local.stage(run) as stage:
+            yield stage
+        raise DrillError("drill.load_failed", "a load did not end", why="it hung", do="look")
+
+
+@pytest.mark.parametrize(("kills", "verdict"), [(1, Verdict.UNKNOWN), (99, Verdict.FAIL)])
+def test_a_stage_that_cannot_be_taken_down_hides_no_failure(kills, verdict, tmp_path):
+    scenario = drill_scenario.read(KILLS % kills, source="kills.yaml")
+    run = DrillRun(scenario, 1, 1, tmp_path, "kills")
+    outcome, _survey = drill_run.run_on(LeftBadly(), run)
+    assert outcome.verdict is verdict
+    assert "a load did not end: it hung" in outcome.reasons
+    assert outcome.figures["kills"] == 1
+
+
+def test_a_repair_that_is_too_slow_is_no_finding(tmp_path):
+    with faulty(tmp_path, Kill(), "embedded") as fault:
+        fault.rig.end_all()
+        with pytest.raises(DrillError) as slow:
+            fault.repair(1, seconds=0.01)
+        assert slow.value.code == "drill.lacking"
+        assert (fault.rig.data / "appendonlydir").exists()  # it is what it was
+        fault.rig.start()
+
+
+def break_down(notice: Notice) -> None:
+    """Fail as a program with a defect does, once a phase begins."""
+    if isinstance(notice, PhaseBegun):
+        raise ZeroDivisionError
+
+
+def test_a_defect_is_not_kept_as_an_interruption(tmp_path):
+    path = tmp_path / "kills.yaml"
+    path.write_text(KILLS % 1)
+    with pytest.raises(ZeroDivisionError):
+        drill_run.run_drills([str(path)], Choices(server="embedded"), seed=1, notify=break_down)
+    told = drill_run.report_drill()
+    assert [one.what for one in told.run.reasons] == ["a bug in sturdis ended it"]
+    assert not (Path(told.folder) / "run.json.new").exists()

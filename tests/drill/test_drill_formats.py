@@ -1,0 +1,84 @@
+"""The files of a run have a format version; a newer one is refused, and left as it is."""
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+from sturdis.drill import journal, run, store, undo
+from sturdis.drill.load.log import SUFFIX
+from sturdis.errors import FormatError
+from tests.drill.test_drill_command import drill, runs
+from tests.drill.test_earlier import EARLIER
+from tests.support.running import error_code
+
+REPORTED = (store.RESULT, store.SURVEY, f"*{SUFFIX}")
+NEWER = b'{"format": 2, "shape": "unknown"}\n'
+
+
+def stored_run(name: str) -> Path:
+    """Return a copy of a run without versions in the state folder."""
+    return shutil.copytree(EARLIER / "run", store.home() / f"2020{name}Z-power-cut-1")
+
+
+def objects(path: Path) -> list[dict]:
+    text = path.read_text()
+    return [*map(json.loads, text.splitlines() if path.suffix == ".jsonl" else [text])]
+
+
+def contents(folder: Path) -> dict[str, bytes]:
+    return {path.name: path.read_bytes() for path in folder.iterdir()}
+
+
+@pytest.mark.tier("embedded")
+def test_every_record_of_a_run_has_version_1():
+    ran = drill("run", "kill-9", "--rounds", "1", "--server", "embedded", "--seed", "1")
+    assert ran.returncode == 0, ran.stdout + ran.stderr
+    (folder,) = runs()
+    for pattern in (*REPORTED, journal.NAME):
+        records = [record for path in folder.glob(pattern) for record in objects(path)]
+        assert {record.get("format") for record in records} == {1}, pattern
+    assert run.report_drill().account
+
+
+@pytest.mark.parametrize("pattern", REPORTED)
+def test_a_newer_run_is_refused_and_the_others_are_still_reported(pattern):
+    older, newer = stored_run("01"), stored_run("02")
+    path = next(newer.glob(pattern))
+    path.write_bytes(NEWER)
+    with pytest.raises(FormatError) as refused:
+        run.report_drill()
+    assert str(path) in refused.value.what
+    assert f"sturdis drill report {older.name} " in refused.value.do
+    assert run.report_drill(older.name).account
+
+
+def test_a_newer_run_is_never_pruned():
+    newer = [stored_run(f"0{number}") for number in range(4)]
+    for folder, pattern in zip(newer, REPORTED, strict=False):
+        next(folder.glob(pattern)).write_bytes(NEWER)
+    (newer[-1] / journal.NAME).write_bytes(NEWER)
+    readable = stored_run("10")
+    before = [*map(contents, newer)]
+    for seed in range(store.KEPT):
+        store.new_folder("kill-9", seed)
+    assert not readable.exists()
+    assert [*map(contents, newer)] == before
+
+
+def test_a_newer_journal_is_left_alone_and_the_others_are_undone(tmp_path):
+    made = [tmp_path / name for name in "abc"]
+    folders = [store.new_folder("left", seed) for seed in range(3)]
+    for folder, path, tail in zip(folders, made, (NEWER + b'{"torn', NEWER, b""), strict=True):
+        path.mkdir()
+        noted = undo.encode(undo.StepNoted(1, undo.RemoveFolder(str(path))))
+        (folder / journal.NAME).write_bytes(noted + tail)
+    before = [*map(contents, folders[:2])]
+
+    refused = drill("undo")
+    assert error_code(refused) == "format.newer"
+    assert all(str(folder) in refused.stderr for folder in folders[:2])
+    assert [path.exists() for path in made] == [True, True, False]
+    assert error_code(drill("run", "kill-9")) == "format.newer"
+    assert [*map(contents, folders[:2])] == before

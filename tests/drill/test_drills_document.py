@@ -1,0 +1,62 @@
+"""docs/drills.md names all fields, faults, abilities and figures of the ledger."""
+
+import re
+from typing import get_args
+
+import msgspec
+import pytest
+
+from sturdis.drill import fault_options, ledger, scenario_files
+from sturdis.drill.ledger import account
+from sturdis.drill.scenario import Ability, AllowedLoss, Expected, LoadSpec, Scenario, SteadyState
+from tests.support import drills
+from tests.tiers import ROOT
+
+pytestmark = pytest.mark.pure
+
+TEXT = (ROOT / "docs/drills.md").read_text()
+DRILLS = scenario_files.shipped()
+
+
+def named(title: str) -> str:
+    """Give the part of the document below a heading."""
+    return re.split(r"(?m)^#+ ", TEXT.partition(f"# {title}\n")[2])[0]
+
+
+def test_a_drill_is_in_the_file_of_its_name():
+    assert [one.name for one in DRILLS] == [
+        path.stem for path in sorted(scenario_files.FOLDER.iterdir())
+    ]
+
+
+def test_each_field_is_told():
+    shown = named("A drill of your own")
+    for kind in (Scenario, Expected, LoadSpec, SteadyState):
+        for field in msgspec.structs.fields(kind):
+            assert re.search(rf"`(expect\.)?{field.name}[`.]", shown), field.name
+    for one in AllowedLoss:
+        assert f"`{one.value}`" in shown
+
+
+def test_each_fault_is_listed_with_its_options():
+    listed = re.findall(r"`([a-z-]+)`(?: \((.*?)\))?", named("Faults"))
+    assert {kind: re.findall(r"\w+", options) for kind, options in listed} == {
+        kind.__struct_config__.tag: list(kind.__struct_fields__)
+        for kind in get_args(fault_options.Fault)
+    }
+
+
+def test_each_figure_of_the_ledger_is_told():
+    left = drills.drill(*drills.acknowledged("a"), drills.done("a"))
+    for name in ledger.figures(account(left.events, left.survey), left.events):
+        assert f"`{name}`" in named("Figures")
+
+
+def test_each_ability_is_listed():
+    (row,) = re.findall(r"(?m)^\| `needs` \| (.*)$", TEXT)
+    assert sorted(re.findall(r"`(.*?)`", row)) == sorted(one.value for one in Ability)
+
+
+def test_the_example_of_a_file_is_the_one_that_is_run():
+    (shown,) = re.findall(r"(?s)```yaml\n(.*?)```", named("A drill of your own"))
+    assert shown == (ROOT / "examples/drills/loading.yaml").read_text()

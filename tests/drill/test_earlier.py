@@ -1,0 +1,58 @@
+"""Runs and undo journals that an earlier release wrote are still read; `earlier/` holds them.
+
+`run/` is a power cut under load. The two other files have each event and each step once.
+"""
+
+import json
+from pathlib import Path
+from typing import get_args
+
+import pytest
+from msgspec.structs import replace
+
+from sturdis.cli.drill import run_text
+from sturdis.drill import events, run, undo
+from sturdis.drill.report import StoredReason
+from sturdis.drill.scenario import Expectation, judge_figures
+from sturdis.report import Verdict
+
+pytestmark = pytest.mark.pure
+
+EARLIER = Path(__file__).with_name("earlier")
+
+
+def test_an_earlier_run_is_reported_with_its_figures():
+    found = run.report_drill(str(EARLIER / "run"))
+    assert found.run.verdict is Verdict.PASS
+    assert found.account
+    assert len(found.account.entries) == found.run.figures["acknowledged"] == 27
+    (lost,) = found.lost
+    assert lost.uuid == "29b7670e-dfb2-436c-aca1-ae955290f46a"
+    assert lost.what == "pass: LOST within 2 s of power cut 1, not fsynced"
+    assert len(found.doubled) == 2
+
+
+def test_each_event_of_an_earlier_log_is_read():
+    lines = (EARLIER / "events.jsonl").read_bytes().splitlines(keepends=True)
+    read = [events.decode(line) for line in lines]
+    assert {type(one) for one in read} == {*get_args(events.Event)}
+    for event, line in zip(read, lines, strict=True):
+        assert event
+        assert json.loads(events.encode(event)).items() >= json.loads(line).items()
+
+
+def test_each_step_of_an_earlier_journal_can_be_undone():
+    journal = (EARLIER / "undo.jsonl").read_bytes()
+    assert undo.damaged(journal) == []
+    assert {type(one.step) for one in undo.still_open(journal)} == {*get_args(undo.Step)}
+
+
+def test_a_pass_with_a_loss_counts_it_and_omits_the_figures_that_are_as_expected():
+    stored = run.report_drill(str(EARLIER / "run")).run
+    (met,) = judge_figures({"kills": 1}, {"kills": Expectation(at_least=1)})
+    stored = replace(stored, reasons=(*stored.reasons, StoredReason(*met)))
+    _head, *reasons = (line.strip() for line in run_text(stored).splitlines())
+    assert reasons == [
+        "1 of 27 jobs lost, all within what this drill expects:",
+        "1 acknowledged job lost within 2 s of power cut 1, not fsynced",
+    ]

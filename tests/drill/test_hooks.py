@@ -1,0 +1,98 @@
+"""The file of hooks: what is understood, what it lets a drill do, and what is refused in it."""
+
+import pytest
+
+from sturdis.drill import scenario
+from sturdis.drill.cluster import hooks, target
+from sturdis.drill.cluster.hooks import Hooks, NodeServer
+from sturdis.drill.fault_options import Fault, Kill, NodeCrash, Partition, PodDelete
+from sturdis.drill.scenario import Ability, Scenario
+from sturdis.errors import DrillError
+from tests.cluster.machine.places import HOOKS
+
+pytestmark = pytest.mark.pure
+
+SERVER = NodeServer("node1", "redis", "redis-0", "a-uid", "an-id")
+
+
+def test_the_hooks_of_our_own_cluster_give_every_ability_on_a_node():
+    told = hooks.parse_hooks(HOOKS.read_text(), str(HOOKS))
+    needed = (Ability.KILL, Ability.NODE, Ability.FIREWALL, Ability.DELETE_POD)
+    assert scenario.missing_abilities(needed, hooks.abilities(told)) == []
+    assert told.images.node
+
+
+def test_without_hooks_a_pod_can_be_deleted_and_nothing_done_to_its_node():
+    has = hooks.abilities(hooks.NONE)
+    assert scenario.missing_abilities([Ability.DELETE_POD, Ability.RESTART], has) == []
+    told = scenario.missing_abilities([Ability.KILL, Ability.NODE], has)
+    assert told == [
+        "kill: no command `kill` for it in the file of --hooks",
+        "node: no command `node-crash` for it in the file of --hooks",
+    ]
+    assert "never" in scenario.missing_abilities([Ability.PRELOAD], has)[0]
+
+
+def test_the_servers_words_stand_in_the_place_of_braces_and_no_shell_reads_them():
+    command = ("ssh", "{node}", "kill {container-id} of {namespace}/{pod}", "{pod-uid}{pod-uid}")
+    assert hooks.about(command, SERVER) == (
+        "ssh",
+        "node1",
+        "kill an-id of redis/redis-0",
+        "a-uida-uid",
+    )
+
+
+def test_a_name_that_looks_like_a_place_is_not_replaced_twice():
+    named = NodeServer("{pod}", "redis", "redis-0", "a-uid", "an-id")
+    assert hooks.about(("{node}",), named) == ("{pod}",)
+
+
+@pytest.mark.parametrize(
+    ("text", "told"),
+    [
+        ("kil: [a]", 'unknown field `kil`; did you mean "kill"'),
+        ("kill: reboot now", "Expected `array`"),
+        ("node-crash: [halt]", "needs `node-return`"),
+        ("partition-end: [heal]", "needs `partition`"),
+        ("kill: [end, '{pid}']", "names {pid}; there are node, "),
+        ("kill: [kill, -9, '1']", "line 1: word 2 of `kill` is not text"),
+        ("\nkill: [ssh, {node}]", "line 2: word 2 of `kill` is not text"),
+        ("- kill", "Expected `object`"),
+        ("kill: [", "line 1: "),
+        ("kill: [a]\nkill: [b]", "line 2: "),
+        ("images: {ruby: x}", "unknown field `ruby`"),
+    ],
+)
+def test_what_is_not_understood_is_refused_with_its_reason(text, told):
+    with pytest.raises(DrillError) as refusal:
+        hooks.parse_hooks(text, "hooks.yaml")
+    assert (refusal.value.code, told in refusal.value.why) == ("drill.invalid", True), (
+        refusal.value.why
+    )
+
+
+def test_an_empty_file_lets_nothing_be_done():
+    assert hooks.parse_hooks("", "hooks.yaml") == hooks.NONE
+
+
+@pytest.mark.parametrize(
+    ("command", "is_of_node"),
+    [
+        (("end", "{container-id}"), False),
+        (("ssh", "{node}", "cut {pod-uid}"), False),
+        (("end", "{namespace}/{pod}"), False),
+        (("reboot", "{node}"), True),
+        (("end", "pod-uid", "{namespace}"), True),
+    ],
+)
+def test_a_command_that_names_no_pod_strikes_the_node(command, is_of_node):
+    kill, cut = Hooks(kill=command), Hooks(partition=command, partition_end=("heal", "{pod-uid}"))
+    for fault, told in ((Kill(), kill), (Partition(), cut)):
+        assert target.affects_node(drill(fault), told) is is_of_node
+    assert target.affects_node(drill(NodeCrash()), kill)
+    assert not target.affects_node(drill(PodDelete()), kill)
+
+
+def drill(fault: Fault) -> Scenario:
+    return Scenario("a-drill", "It holds.", fault, "It is undone.", ())

@@ -1,0 +1,69 @@
+"""What a load adds follows from its seed, and what a refusal says from its first word."""
+
+from collections import Counter
+
+import msgspec
+import pytest
+
+from sturdis.address import Address
+from sturdis.drill.load import plan as load_plan
+from sturdis.drill.load.plan import JobKind, LoadPlan
+
+pytestmark = pytest.mark.pure
+
+PLAN = LoadPlan("python", "/log", Address("127.0.0.1", 1, password="secret"), ("one", "two"))
+
+
+def orders(plan: LoadPlan) -> list[load_plan.JobOrder]:
+    return [load_plan.order(plan, number) for number in range(500)]
+
+
+def test_the_same_seed_orders_the_same_and_another_does_not():
+    assert orders(PLAN) == orders(PLAN)
+    assert orders(PLAN) != orders(msgspec.structs.replace(PLAN, seed=1))
+
+
+def test_all_kinds_and_queues_come_in_even_shares():
+    kinds = Counter(one.kind for one in orders(PLAN))
+    assert set(kinds) == set(JobKind)
+    assert min(kinds.values()) > 70  # of 100 expected
+    assert min(Counter(one.queue for one in orders(PLAN)).values()) > 200
+
+
+def test_a_kind_that_is_left_out_of_the_mix_does_not_come():
+    plan = msgspec.structs.replace(PLAN, mix=(JobKind.PLAIN, JobKind.PLAIN, JobKind.FLOW))
+    kinds = Counter(one.kind for one in orders(plan))
+    assert set(kinds) == {JobKind.PLAIN, JobKind.FLOW}
+    assert kinds[JobKind.PLAIN] > kinds[JobKind.FLOW]
+
+
+def test_a_plan_is_the_same_after_its_way_to_the_process_and_keeps_its_password_to_itself():
+    sent = msgspec.json.encode(PLAN)
+    assert msgspec.json.decode(sent, type=LoadPlan) == PLAN
+    assert "secret" not in repr(PLAN)
+
+
+def test_each_kind_has_what_makes_it_so():
+    for one in orders(PLAN):
+        assert (one.delay > 0) == (one.kind is JobKind.DELAYED)
+        assert (one.priority > 0) == (one.kind is JobKind.PRIORITISED)
+        assert (one.failures > 0) == (one.kind is JobKind.RETRIED)
+        assert one.delay <= PLAN.longest_delay
+        assert one.failures <= PLAN.most_failures
+
+
+@pytest.mark.parametrize(
+    ("reason", "definite"),
+    [
+        ("OOM command not allowed when used memory > 'maxmemory'.", True),
+        ("READONLY You can't write against a read only replica.", True),
+        ("NOREPLICAS Not enough good replicas to write.", True),
+        ("MISCONF Errors writing to the AOF file: No space left on device", True),
+        ("Connection closed by server.", False),
+        ("NOSCRIPT No matching script.", False),
+        ("EXECABORT Transaction discarded because of previous errors.", False),
+        ("", False),
+    ],
+)
+def test_only_a_refusal_at_the_first_write_is_definite(reason, definite):
+    assert load_plan.definite(reason) is definite

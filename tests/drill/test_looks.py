@@ -1,0 +1,37 @@
+"""Looks at a server's fsyncs that go on until it is dead."""
+
+import os
+import signal
+import time
+from dataclasses import replace
+
+import pytest
+
+from sturdis.address import Address
+from sturdis.drill.local.server import FsyncSample, FsyncWatch
+from tests.support.servers import LOOPBACK, start_server
+
+pytestmark = pytest.mark.tier("embedded")
+
+
+@pytest.mark.parametrize("appendonly", ["yes", "no"])
+def test_the_last_look_at_a_server_that_was_killed_is_told(tmp_path, appendonly):
+    with start_server(tmp_path, "--appendonly", appendonly) as server:
+        began = time.time_ns() // 1_000_000
+        looks = FsyncWatch(Address(LOOPBACK, server.port))
+        os.kill(server.process.pid, signal.SIGKILL)
+        last = looks.last()
+    assert replace(last, at=None) == FsyncSample(0, pending=False, late=0)
+    if appendonly == "no":
+        assert last.at is None
+    else:
+        assert last.at is not None
+        assert began <= last.at <= time.time_ns() // 1_000_000
+
+
+def test_of_a_server_that_answers_nothing_nothing_is_seen(tmp_path):
+    with start_server(tmp_path) as server:
+        port = server.port
+        server.process.kill()
+        server.process.wait()
+        assert FsyncWatch(Address(LOOPBACK, port)).last() == FsyncSample()

@@ -1,0 +1,130 @@
+"""One verdict: of the ledger, of what the drill's file expects, and of how the run went."""
+
+import msgspec
+import pytest
+
+from sturdis.drill import report
+from sturdis.drill import scenario as drill_scenario
+from sturdis.drill import verdict as drill_verdict
+from sturdis.drill.events import Destroyed, Event, Phase, PhaseName, SurveyedJob
+from sturdis.drill.scenario import AllowedLoss, Expectation, Expected
+from sturdis.drill.verdict import RunResult
+from sturdis.report import Verdict
+from tests.support import drills
+
+pytestmark = pytest.mark.pure
+
+SCENARIO = drill_scenario.read(
+    "{name: x, hypothesis: h, fault: {kind: kill}, undo: u, needs: []}", source="x"
+)
+
+
+def concluded(
+    *parts: Event | SurveyedJob,
+    expected: Expected | None = None,
+    figures: dict[str, float | None] | None = None,
+    found: tuple[tuple[Verdict, str], ...] = (),
+):
+    left = drills.drill(*drills.acknowledged("fine", 5), drills.done("fine"), *parts)
+    scenario = msgspec.structs.replace(SCENARIO, expect=expected or Expected())
+    survey = None if found else left.survey
+    return drill_verdict.conclude(scenario, left.events, RunResult(survey, figures or {}, found))
+
+
+def excused():
+    return (*drills.acknowledged("lost", 9_500), *drills.killed(1, 10_000, pending=True))
+
+
+def destroyed(*, everything: bool = False):
+    event = Destroyed(9_800, 1, 100, uuids=("lost",), everything=everything)
+    return (*drills.acknowledged("lost", 9_500), *drills.killed(1, 9_700), event)
+
+
+def test_all_processed_and_nothing_expected_beside_is_a_pass():
+    assert concluded().verdict is Verdict.PASS
+
+
+@pytest.mark.parametrize(
+    ("allowed", "parts", "expected"),
+    [
+        (AllowedLoss.NONE, excused(), Verdict.FAIL),
+        (AllowedLoss.WINDOW, excused(), Verdict.PASS),
+        (AllowedLoss.WINDOW, destroyed(), Verdict.FAIL),
+        (AllowedLoss.DAMAGE, excused(), Verdict.PASS),
+        (AllowedLoss.DAMAGE, destroyed(), Verdict.PASS),
+        (AllowedLoss.DAMAGE, destroyed(everything=True), Verdict.FAIL),
+        (AllowedLoss.ALL, destroyed(everything=True), Verdict.PASS),
+        # evidence decides first: whatever the file allows, what nothing excuses fails
+        (AllowedLoss.ALL, (*drills.acknowledged("lost", 50), *drills.killed(1, 100)), Verdict.FAIL),
+    ],
+)
+def test_a_loss_needs_evidence_and_the_drills_leave(allowed, parts, expected):
+    assert concluded(*parts, expected=Expected(allowed)).verdict is expected
+
+
+def test_losses_to_ids_that_came_again_need_a_drill_that_may_lose_jobs_or_names_their_figure():
+    parts = (
+        *drills.acknowledged("old", 9_500, "7"), *drills.killed(1, 10_000, pending=True),
+        *drills.acknowledged("new", 10_200, "7"), drills.done("old", 10_300, job_id="7"),
+    )  # fmt: skip
+    told = concluded(*parts, expected=Expected(AllowedLoss.NONE))
+    assert (told.verdict, told.reasons[0]) == (Verdict.FAIL, "lost_to_reused_ids 1; expected 0")
+    assert any(line.startswith("reused ids    1 ") for line in report.outcome_lines(told))
+    assert concluded(*parts, expected=Expected(AllowedLoss.WINDOW)).verdict is Verdict.PASS
+    few = Expected(AllowedLoss.WINDOW, {"lost_to_reused_ids": Expectation(at_most=0)})
+    assert concluded(*parts, expected=few).verdict is Verdict.FAIL
+
+
+@pytest.mark.parametrize(
+    ("figures", "verdict"),
+    [({"kills": 3.0}, Verdict.PASS), ({"kills": 2.0}, Verdict.FAIL), ({}, Verdict.UNKNOWN)],
+)
+def test_figures_that_are_expected_join_the_verdict(figures, verdict):
+    expected = Expected(figures={"kills": Expectation(equals=3)})
+    assert concluded(expected=expected, figures=figures).verdict is verdict
+
+
+def test_a_fault_that_hit_nothing_proves_nothing():
+    expected = Expected(figures={"unmet": Expectation(equals=0)})
+    assert concluded(expected=expected, figures={"unmet": 1.0}).verdict is Verdict.UNKNOWN
+
+
+def test_the_ledgers_own_figures_can_be_expected():
+    expected = Expected(figures={"processed": Expectation(equals=1)})
+    assert concluded(expected=expected).verdict is Verdict.PASS
+
+
+def test_what_ended_a_run_is_its_verdict_and_the_figures_of_a_part_are_not_judged():
+    expected = Expected(figures={"kills": Expectation(equals=3)})
+    found = ((Verdict.FAIL, "after fault 1: it did not serve"),)
+    told = concluded(expected=expected, figures={"kills": 1.0}, found=found)
+    assert told.found == found
+    assert told.figures == {"kills": 1.0}
+
+
+def test_the_worst_reason_comes_first():
+    expected = Expected(figures={"b": Expectation(equals=1), "a": Expectation(equals=1)})
+    told = concluded(expected=expected, figures={"a": 2.0})
+    verdicts = [verdict for verdict, _reason in told.found]
+    assert verdicts == [Verdict.FAIL, Verdict.UNKNOWN, Verdict.PASS]
+    assert told.verdict is Verdict.FAIL
+
+
+def test_the_longest_fsync_that_was_measured_widens_the_window():
+    told = concluded(figures={"longest_fsync": 3.0})
+    assert told.timing.window == 4000
+
+
+def test_a_drill_that_nothing_was_seen_of_is_unknown():
+    told = drill_verdict.conclude(SCENARIO, (), RunResult(None))
+    assert told.verdict is Verdict.UNKNOWN
+
+
+def test_phases_are_no_events_of_jobs():
+    told = concluded(Phase(1, PhaseName.STEADY, 0, 4))
+    assert told.verdict is Verdict.PASS
+
+
+def test_what_was_not_run_is_unknown_with_every_reason():
+    told = drill_verdict.not_run(["preload: no cc", "node: none"])
+    assert (told.verdict, told.reasons) == (Verdict.UNKNOWN, ("preload: no cc", "node: none"))

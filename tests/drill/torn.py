@@ -1,0 +1,45 @@
+"""What a server of the matrix wrote, for trials on copies of it, and trials by a pod's script."""
+
+import contextlib
+import subprocess
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+
+from sturdis.drill.faults import files, trials
+from sturdis.drill.faults.trials import Trial, WrittenFiles
+from sturdis.drill.journal import Journal
+from sturdis.drill.local.rig import Rig, RigPlan
+from sturdis.render import pod_scripts
+from sturdis.render.pod_scripts import ScriptPaths
+from sturdis.spec import Spec
+from tests.support.shells import Shell
+
+
+@contextlib.contextmanager
+def written(server: str, folder: Path) -> Iterator[tuple[WrittenFiles, Path]]:
+    """Let BullMQ work on a server of its own; give what that wrote, and a folder for copies."""
+    plan = RigPlan(server=server)
+    with Journal(folder) as journal, Rig(plan, folder, journal) as rig:
+        rig.start()
+        home = trials.short_folder(journal)
+        yield trials.write(rig, home / "load", files.LAST), home
+
+
+class ByScript(Trial):
+    """A trial whose guard is the start script of a pod, which becomes the server."""
+
+    def __init__(self, written: WrittenFiles, increment: bytes, home: Path, shell: Shell) -> None:
+        super().__init__(written, increment, home, guarded=False)
+        self._shell = shell
+
+    def run_script_alone(self) -> None:
+        """Run the script where the server, let start, ends at once: its settings are missing."""
+        command = self.command({})
+        (self.home / "redis.conf").unlink()
+        subprocess.run(command, capture_output=True, check=False)
+
+    def command(self, settings: Mapping[str, str]) -> Sequence[str]:
+        conf, script = self.home / "redis.conf", self.home / "start.sh"
+        conf.write_text("".join(f'{name} "{value}"\n' for name, value in settings.items()))
+        script.write_text(pod_scripts.start_script(Spec(), ScriptPaths(str(self.data), str(conf))))
+        return ["env", "-i", f"PATH={self._shell.path}", *self._shell.command, str(script)]

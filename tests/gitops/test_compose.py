@@ -1,0 +1,221 @@
+"""`render --as compose`: what Compose reads from the file, and its services on the test images."""
+
+import json
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from sturdis.render import objects
+from sturdis.spec import load
+from tests.support import buckets
+from tests.support.compose_services import compose_config, engine, project
+from tests.support.running import sturdis
+from tests.support.servers import wait_until
+
+pytestmark = pytest.mark.tier("compose")
+
+CLOSED = {"access": {"passwordSecret": "auth"}}
+ARCHIVED = CLOSED | {
+    "engine": {"image": "redis:8.0.2"},
+    "tools": {"image": "cluster.test/sturdis:1"},
+    "archive": {"store": f"s3://{buckets.BUCKET}/prod", "secret": "bucket"},
+}
+PASSWORD = "s3cret-of-the-application"
+VARIABLES = {
+    "REDIS_PASSWORD": PASSWORD, "REDIS_EXPORTER_PASSWORD": "s3cret-of-the-exporter",
+    "REDIS_STURDIS_PASSWORD": "s3cret-of-sturdis", "REDIS_INSTALLATION": "host-1",
+    **buckets.S3Server(9000, None).environ(),
+}  # fmt: skip
+
+
+def render(folder, spec, *words, **variables):
+    folder.mkdir(exist_ok=True)
+    (folder / "sturdis.yaml").write_text(json.dumps(spec))
+    (folder / ".env").write_text("".join(f"{key}={value}\n" for key, value in variables.items()))
+    where = ("--spec", str(folder / "sturdis.yaml"), "-o", str(folder))
+    return sturdis("render", "--as", "compose", *where, *words)
+
+
+def addresses(model):
+    return [port["host_ip"] for one in model["services"].values() for port in one.get("ports", ())]
+
+
+def test_compose_reads_the_configuration_that_a_cluster_gets(tmp_path):
+    spec = {"memory": {"limit": "2Gi"}, "monitoring": {"queues": ["${HOME}"]}}
+    assert "has no password" in render(tmp_path, spec, REDIS_PUBLISH_ADDRESS="192.0.2.1").stderr
+    model = project(tmp_path)
+    files = objects.deployment(load.load_spec(tmp_path / "sturdis.yaml"))["configmap.yaml"]["data"]
+    for name in files.keys() - {"start.sh"}:
+        assert model["configs"][f"redis-{name}"]["content"] == files[name]
+    assert int(model["services"]["redis"]["mem_limit"]) == 2 << 30
+    assert addresses(model) == ["127.0.0.1", "127.0.0.1"]
+    printed = sturdis("render", "--as", "compose", "--spec", str(tmp_path / "sturdis.yaml"))
+    assert printed.stdout == (tmp_path / "compose.yaml").read_text()
+
+
+def test_passwords_are_required_variables_and_let_the_server_be_published(tmp_path):
+    render(tmp_path, ARCHIVED)
+    assert "set it in .env" in compose_config(tmp_path).stderr
+    render(tmp_path, ARCHIVED, **VARIABLES, REDIS_PUBLISH_ADDRESS="192.0.2.1")
+    model = project(tmp_path)
+    assert addresses(model) == ["192.0.2.1", "127.0.0.1"]
+    for service in model["services"].values():
+        del service["environment"]
+    assert "s3cret" not in json.dumps(model) + (tmp_path / "compose.yaml").read_text()
+
+
+def test_a_changed_file_in_another_folder_replaces_the_server_and_keeps_the_volume(tmp_path):
+    render(tmp_path / "one", {})
+    render(tmp_path / "two", {"persistence": {"fsync": "always"}})
+    before, after = project(tmp_path / "one"), project(tmp_path / "two")
+    assert before["volumes"] == after["volumes"]
+    assert before["services"]["redis"]["labels"] != after["services"]["redis"]["labels"]
+
+
+@pytest.mark.parametrize(
+    ("change", "said"),
+    [
+        ({"name": "jobs"}, "new, empty volume"),
+        ({"engine": {"image": "redis:7.0.15"}}, "cannot read"),
+    ],
+)
+def test_a_change_that_strands_the_data_is_not_written_unasked(change, said, tmp_path):
+    render(tmp_path, {})
+    assert render(tmp_path, {}, "--check").returncode == 0
+    before = (tmp_path / "compose.yaml").read_text()
+    refused = render(tmp_path, change)
+    assert (refused.returncode, said in refused.stderr) == (2, True)
+    assert (tmp_path / "compose.yaml").read_text() == before
+
+
+def test_the_environment_and_the_archiver_are_not_dropped_silently(tmp_path):
+    spec = {"environments": {"prod": ARCHIVED}}
+    assert render(tmp_path, spec, "--env", "prod").returncode == 0
+    refused = render(tmp_path, spec)
+    assert (refused.returncode, "rendered with --env prod" in refused.stderr) == (2, True)
+    assert render(tmp_path, spec, "--env", "prod", "--check").returncode == 0
+    agreed = render(tmp_path, spec, "--yes")
+    assert (agreed.returncode, "the archiver is removed" in agreed.stderr) == (0, True)
+
+
+def test_a_shadowed_file_is_named(tmp_path):
+    (tmp_path / "docker-compose.yml").write_text("services: {app: {image: app}}\n")
+    assert "instead of docker-compose.yml" in render(tmp_path, {}).stderr
+
+
+def test_the_scripts_give_no_advice_for_a_cluster(tmp_path):
+    render(tmp_path, ARCHIVED, **VARIABLES)
+    for script in ("start", "restore"):
+        code = re.sub(
+            r"(?m)^ *#.*", "", project(tmp_path)["configs"][f"redis-{script}.sh"]["content"]
+        )
+        assert re.findall(r"kubectl|sturdis apply|\bpod\b|\bclaim\b|Secret", code) == []
+
+
+def test_the_compose_file_of_an_application_is_not_overwritten_unasked(tmp_path):
+    (tmp_path / "compose.yaml").write_text("services: {app: {image: app}}\n")
+    assert render(tmp_path, {}).returncode == 2
+    assert "app" in project(tmp_path)["services"]
+
+
+@pytest.mark.parametrize("spec", [{"topology": "sentinel"}, {"access": {"tlsSecret": "tls"}}])
+def test_what_needs_a_cluster_is_refused(spec, tmp_path):
+    assert "cannot be rendered for Compose" in render(tmp_path, spec).stderr
+    assert not (tmp_path / "compose.yaml").exists()
+
+
+JOBS = """
+import asyncio, os, sys
+from bullmq import Queue
+
+async def main():
+    queue = Queue("mails", {"connection": {"password": os.environ["PASSWORD"]}})
+    for number in range(int(sys.argv[1])):
+        await queue.add("send", {"number": number})
+    print((await queue.getJobCounts("waiting"))["waiting"])
+    await queue.close()
+
+asyncio.run(main())
+"""
+
+
+def waiting(docker, add=0):
+    """Add jobs with BullMQ, and return how many are waiting."""
+    command = [*docker.enter, sys.executable, "-c", JOBS, str(add)]
+    return int(subprocess.check_output(command, env={"PASSWORD": PASSWORD}))
+
+
+def start_bucket(docker):
+    (docker.folder / "s3" / buckets.BUCKET).mkdir(parents=True)
+    command = [buckets.MINIO, "server", "--quiet", "--address", "127.0.0.1:9000", "s3"]
+    login = {"MINIO_ROOT_USER": buckets.KEY, "MINIO_ROOT_PASSWORD": buckets.SECRET}
+    docker.running["s3"] = subprocess.Popen(
+        [*docker.enter, *command], cwd=docker.folder, stdout=subprocess.DEVNULL,
+        env=login | {"HOME": str(docker.folder), "PATH": "/usr/bin:/bin"},
+    )  # fmt: skip
+
+
+@pytest.mark.tier("sandbox")
+@pytest.mark.tier("s3")
+def test_the_jobs_survive_a_kill_a_changed_file_and_the_loss_of_the_volume(tmp_path):
+    render(tmp_path, ARCHIVED, **VARIABLES)
+    model = project(tmp_path)
+    with engine(tmp_path / "engine") as docker:
+        start_bucket(docker)
+        for name in model["services"]:
+            docker.start(model, name)
+        docker.await_healthy(model, "redis")
+        assert waiting(docker, add=300) == 300
+        metrics = docker.run(model, "redis-exporter", "wget", "-qO-", "redis-exporter:9121/metrics")
+        assert 'key="waiting bull:mails"} 300' in metrics.stdout, metrics.stdout
+
+        docker.kill("redis")
+        volume = docker.volume(model["volumes"]["redis-data"]["name"])
+        with max(volume.glob("appendonlydir/*.incr.aof")).open("ab") as increment:
+            increment.write(bytes(12))  # what a power cut leaves; a bare server refuses it
+        render(tmp_path, ARCHIVED | {"memory": {"limit": "512Mi"}}, **VARIABLES)
+        model = project(tmp_path)
+        docker.start(model, "redis")
+        docker.await_healthy(model, "redis")
+        assert "mended: cut 12 bytes" in docker.log("redis")
+        assert waiting(docker, add=1) == 301
+
+        prove = ("sh", "/etc/redis/restore.sh", "prove")
+        wait_until(lambda: docker.run(model, "redis-proof", *prove).returncode == 0, "a proof")
+        docker.kill("redis")
+        shutil.rmtree(volume)
+        docker.start(model, "redis")
+        docker.await_healthy(model, "redis")
+        assert waiting(docker) == 301
+        assert [name for name, one in docker.running.items() if one.poll() is not None] == []
+
+        undo_a_flush(docker, project(tmp_path, "--profile", "tools"))
+        assert waiting(docker) == 301
+
+
+def undo_a_flush(docker, model):
+    """Run the commands of docs/compose.md."""
+    store = ARCHIVED["archive"]["store"]
+    page = (Path(__file__).parents[2] / "docs/compose.md").read_text().replace("\\\n", "")
+    lines = re.findall(r"(?m)^docker compose run --rm redis-tools (.*)", page)
+    status, log, restore = (shlex.split(line.replace("STORE", store)) for line in lines)
+
+    def tools(*words):
+        done = docker.run(model, "redis-tools", "sturdis", *words)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout
+
+    copied = docker.run(model, "redis-engine")
+    assert copied.returncode == 0, copied.stderr
+    stored = "REDISCLI_AUTH=$STURDIS_PASSWORD redis-cli --user sturdis wait 1 0"
+    assert docker.run(model, "redis", "sh", "-c", stored).stdout == "1\n"
+    tools(*status)
+    flush = "REDISCLI_AUTH=$STURDIS_PASSWORD redis-cli --user sturdis flushall"
+    assert docker.run(model, "redis", "sh", "-c", flush).stdout == "OK\n"
+    wait_until(lambda: "FLUSHALL" in tools(*log).upper(), "the archived flush")
+    tools(*restore, "--no-pause", "--yes")

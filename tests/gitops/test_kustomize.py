@@ -1,0 +1,82 @@
+"""Kustomize makes of the rendered tree what the spec says, object by object."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+from hypothesis import HealthCheck, given, settings
+
+from sturdis import __version__
+from sturdis.gitops import tree
+from sturdis.render import objects
+from sturdis.render.objects import Source
+from sturdis.spec import file as specfile
+from sturdis.spec.file import SpecFile
+from tests import tiers
+from tests.support import valid_specs
+
+pytestmark = pytest.mark.tier("kubectl")
+
+ENVIRONMENTS_DIFFER = """\
+access: {networkPolicy: true}
+gitops: {environment: big}
+storage: {size: 30Gi}
+environments:
+  open: {access: {networkPolicy: false}, monitoring: {rules: false}}
+  shut: {access: {passwordSecret: redis-auth}, monitoring: {queues: ["a, b", "é"]}}
+  big: {memory: {limit: 8Gi}, engine: {kind: valkey}, persistence: {fsync: always}}
+"""
+
+
+def composed(folder: Path) -> list[Any]:
+    """Give the objects that kustomize makes of a folder."""
+    made = subprocess.run(
+        [tiers.kubectl() or "kubectl", "kustomize", folder], capture_output=True, check=False
+    )
+    assert made.returncode == 0, made.stderr.decode()
+    return list(yaml.load_all(made.stdout, yaml.CSafeLoader))
+
+
+def by_name(manifests) -> dict[tuple[str, str], Any]:
+    return {(one["kind"], one["metadata"]["name"]): one for one in manifests}
+
+
+def write(files: tree.Tree, root: Path) -> None:
+    for path, text in files.items():
+        (root / path).parent.mkdir(parents=True, exist_ok=True)
+        (root / path).write_text(text)
+
+
+def check(file: SpecFile, root: Path) -> None:
+    write(tree.tree(file, Source("ssh://git.local/app.git")), root)
+    below = root / "apps/infrastructure" / file.base.spec.name
+    folders = {"base": file.base} | {
+        f"overlays/{name}": deployment for name, deployment in file.environments.items()
+    }
+    for folder, deployment in folders.items():
+        ours = objects.deployment(deployment.spec).values()
+        assert by_name(composed(below / folder)) == by_name(ours), folder
+
+
+@pytest.mark.parametrize("text", ["", ENVIRONMENTS_DIFFER], ids=["defaults", "differing"])
+def test_kustomize_composes_what_we_do(text, tmp_path):
+    check(specfile.read(text, source="sturdis.yaml"), tmp_path)
+
+
+@given(file=valid_specs.files())
+@settings(max_examples=15, suppress_health_check=[HealthCheck.function_scoped_fixture])
+def test_kustomize_composes_any_valid_spec_as_we_do(file, tmp_path_factory):
+    check(file, tmp_path_factory.mktemp("tree"))
+
+
+def test_kubectl_finds_sturdis_as_a_plugin():
+    found = subprocess.run(
+        [tiers.kubectl() or "kubectl", "sturdis", "--version"],
+        env=os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"},
+        capture_output=True, text=True, check=False,
+    )  # fmt: skip
+    assert found.stdout == f"sturdis {__version__}\n", found.stderr

@@ -1,0 +1,76 @@
+"""`render` over an earlier tree or chart, when the server would not get its data."""
+
+import json
+from pathlib import Path
+
+import pytest
+import yaml
+
+from tests.support.running import sturdis
+
+GIT = {"gitops": {"repoURL": "ssh://git.local/app.git"}}
+ARCHIVED = {"archive": {"store": "s3://bucket/prod"}, "tools": {"image": "sturdis:1"}}
+
+
+@pytest.fixture(params=[(), ("--helm",)], ids=["tree", "chart"])
+def render(request, home):
+    def run(spec, *words, file="sturdis.yaml"):
+        (home / file).write_text(json.dumps(GIT | spec))
+        return sturdis("render", "-o", "out", "--spec", file, *request.param, *words)
+
+    return run
+
+
+def written():
+    return {path: path.read_bytes() for path in Path("out").rglob("*") if path.is_file()}
+
+
+def test_a_change_that_strands_the_data_needs_a_yes(render):
+    assert render({}).returncode == 0
+    before = written()
+    for change, said in [
+        ({"namespace": "other"}, "sturdis migrate"),
+        ({"name": "jobs"}, "sturdis migrate"),
+        ({"environments": {}, "namespace": "other"}, "prod to base: redis/redis becomes"),
+        ({"engine": {"image": "redis:7.0.15"}}, "cannot read"),
+        ({"engine": {"kind": "valkey"}}, "cannot read"),
+    ]:
+        refused = render(change)
+        assert (refused.returncode, said in refused.stderr) == (2, True), change
+        assert "--yes" in refused.stderr
+        assert written() == before
+    assert render({"name": "jobs"}, "--yes").returncode == 0
+    assert render({"name": "jobs"}, "--check").returncode == 0
+
+
+def test_a_second_spec_is_no_rename_and_a_moved_one_is_no_change(render):
+    assert render({}).returncode == 0
+    assert render({"name": "two"}, file="two.yaml").returncode == 0
+    assert render({}, "--check", file="moved.yaml").returncode == 0
+
+
+def test_an_existing_claim_is_not_dropped_unasked(render):
+    assert render({"storage": {"existingClaim": "old"}, "environments": {}}).returncode == 0
+    refused = render({"environments": {}})
+    assert (refused.returncode, "the claim old" in refused.stderr) == (2, True)
+
+
+def test_a_lost_archiver_another_environment_and_an_old_server_are_warned_of(render):
+    old = {"engine": {"image": "redis:6.2.14"}}
+    assert "will refuse to start" in render(old | ARCHIVED, "--env", "stage").stderr
+    done = render({})
+    assert done.returncode == 0
+    assert "prod: the archiver is removed" in done.stderr
+    assert "changes from stage to prod" in done.stderr
+    assert "no way back" in done.stdout
+
+
+def test_a_chart_warns_of_a_narrower_network_policy(home):
+    (home / "sturdis.yaml").write_text("access: {networkPolicy: true}")
+    sturdis("render", "--helm", "-o", "out")
+    path = home / "out/charts/redis/environments/prod.yaml"
+    objects = list(yaml.safe_load_all(path.read_text()))
+    (policy,) = (one for one in objects if one["kind"] == "NetworkPolicy")
+    policy["spec"]["ingress"].append({"ports": [{"port": "metrics"}]})  # as early releases had it
+    path.write_text(yaml.safe_dump_all(objects))
+    assert "gets narrower" in sturdis("render", "--helm", "-o", "out", "--check").stderr

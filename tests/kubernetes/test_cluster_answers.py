@@ -1,0 +1,177 @@
+"""What answers in place of an API server, and what this machine does not give: told plainly."""
+
+import http.server
+import json
+import os
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from sturdis.render import objects
+from sturdis.spec import Access, Spec
+from tests.support.running import STURDIS, error_code, sturdis
+
+VERBS = [
+    ("apply", "--dry-run"),
+    ("grow", "--dry-run"),
+    ("doctor", "--context", "there"),
+    ("verify", "--context", "there"),
+    ("cli", "--context", "there", "ping"),
+    ("connect", "--context", "there"),
+]
+
+
+@contextmanager
+def answering(kind: str, body: bytes, status: int = 200, *, busy: str = "") -> Iterator[str]:
+    """Answer every request alike; give the address.
+
+    Where `busy` is given, the first answer is that the client should try again after so many
+    seconds.
+    """
+    first = [busy] if busy else []
+
+    class Handler(http.server.BaseHTTPRequestHandler):
+        def answer(self) -> None:
+            self.rfile.read(int(self.headers.get("Content-Length", "0")))
+            self.send_response(504 if first else status)
+            if first:
+                self.send_header("Retry-After", first.pop())
+            self.send_header("Content-Type", kind)
+            self.send_header("Content-Length", str(len(body)))
+            self.end_headers()
+            self.wfile.write(body)
+
+        do_GET = do_POST = do_PATCH = do_DELETE = answer  # noqa: N815
+
+        def log_message(self, *_words: object) -> None:
+            """Say nothing."""
+
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        thread = threading.Thread(target=server.serve_forever)
+        thread.start()
+        yield f"http://127.0.0.1:{server.server_port}"
+        server.shutdown()
+        thread.join()
+
+
+@pytest.fixture
+def environ(tmp_path: Path) -> Callable[[str], dict[str, str]]:
+    """Give a function that gives an environment whose current context leads to an address."""
+
+    def written(server: str) -> dict[str, str]:
+        config = tmp_path / "config"
+        config.write_text(
+            f"""\
+apiVersion: v1
+kind: Config
+clusters: [{{name: there, cluster: {{server: "{server}"}}}}]
+users: [{{name: nobody, user: {{}}}}]
+contexts: [{{name: there, context: {{cluster: there, user: nobody}}}}]
+current-context: there
+"""
+        )
+        return os.environ | {"KUBECONFIG": str(config)}
+
+    return written
+
+
+@pytest.mark.parametrize("words", VERBS, ids=lambda words: words[0])
+def test_a_page_for_people_is_no_api_server(environ, words):
+    with answering("text/html", b"<html>Please log in</html>") as server:
+        answer = sturdis(*words, env=environ(server))
+    assert (answer.returncode, error_code(answer)) == (18, "cluster.unreachable")
+    assert f"{server} answers, but is not an API server" in answer.stderr
+    assert "status 200 and text/html" in answer.stderr
+
+
+@pytest.mark.parametrize(("body", "status"), [(b"[]", 200), (b"{}", 200), (b"{", 200), (b"", 302)])
+def test_what_is_no_object_of_kubernetes_is_not_taken_for_one(environ, body, status):
+    with answering("application/json", body, status) as server:
+        for words in (("apply", "--dry-run"), ("verify", "--context", "there")):
+            answer = sturdis(*words, env=environ(server))
+            assert (answer.returncode, error_code(answer)) == (18, "cluster.unreachable")
+            assert f"status {status}" in answer.stderr
+
+
+ASKING = """
+from sturdis.errors import ClusterError
+from sturdis.kubernetes.api import Cluster
+from sturdis.manifests import POD, Ref
+with Cluster() as cluster:
+    try:
+        print({ask})
+    except ClusterError as error:
+        print(error.code)
+"""
+READ = "cluster.get(Ref(POD, 'redis-0', 'redis'))['kind']"
+WATCH = "next(cluster.watch(POD, 'redis', seconds=10))['kind']"
+
+
+@pytest.mark.parametrize(
+    ("ask", "busy", "printed"),
+    [(READ, "1", "Pod"), (WATCH, "1", "Pod"), (READ, "3600", "cluster.refused")],
+)
+def test_a_busy_api_server_is_asked_again_if_that_is_soon(environ, ask, busy, printed):
+    body = b'{"kind": "Pod", "type": "ADDED", "object": {"kind": "Pod"}}'
+    with answering("application/json", body, busy=busy) as server:
+        answer = subprocess.run(
+            [sys.executable, "-c", ASKING.format(ask=ask)], env=environ(server),
+            capture_output=True, text=True, check=True,
+        )  # fmt: skip
+    assert answer.stdout == f"{printed}\n"
+
+
+def test_an_interrupt_while_modules_load_is_one(tmp_path):
+    (tmp_path / "hiredis.py").write_text(
+        "import signal\n"
+        "class Interrupted:\n"
+        "    def __set_name__(self, owner, name):\n"
+        "        signal.raise_signal(signal.SIGINT)\n"
+        "class Loaded:\n"
+        "    field = Interrupted()\n"
+    )
+    answer = subprocess.run(
+        [*STURDIS, "cli", "--target", "redis://127.0.0.1:1", "ping"],
+        env=os.environ | {"PYTHONPATH": str(tmp_path)}, capture_output=True, text=True, check=False,
+    )  # fmt: skip
+    assert (answer.returncode, answer.stdout, answer.stderr) == (130, "", "interrupted\n")
+
+
+@pytest.mark.parametrize("manager", ["sturdis", "argocd-controller"])
+def test_the_connection_to_a_deployment_names_the_secret_that_it_runs_with(environ, manager):
+    spec = Spec(access=Access(password_secret="of-the-team"))
+    objects_of_spec = objects.deployment(spec).values()
+    (running,) = (one for one in objects_of_spec if one["kind"] == "StatefulSet")
+    running["metadata"]["managedFields"] = [{"manager": manager, "operation": "Apply"}]
+    with answering("application/json", json.dumps(running).encode()) as server:
+        answer = sturdis("connect", "--context", "there", "--variables", env=environ(server))
+    assert answer.returncode == 0
+    assert 'value: "redis://redis.redis.svc.cluster.local:6379"' in answer.stdout
+    assert "secretKeyRef: {name: of-the-team, key: password}" in answer.stdout
+
+
+def test_the_connection_to_a_deployment_that_does_not_exist_is_not_guessed(environ):
+    missing = b'{"kind": "Status", "reason": "NotFound", "code": 404}'
+    with answering("application/json", missing, 404) as server:
+        answer = sturdis("connect", "--context", "there", env=environ(server))
+    assert error_code(answer) == "cluster.no_pod"
+
+
+@pytest.mark.parametrize(
+    ("verb", "namespace", "why"),
+    [
+        ("apply", "kube-system", "is a system namespace"),
+        ("apply", "", "not a valid name"),
+        ("grow", "Not_A_Label", "not a valid name"),
+    ],
+)
+def test_a_namespace_that_the_spec_could_not_name_is_refused(environ, verb, namespace, why):
+    with answering("text/html", b"") as server:
+        answer = sturdis(verb, "-n", namespace, "--dry-run", env=environ(server))
+    assert (answer.returncode, error_code(answer)) == (2, "usage")
+    assert why in answer.stderr

@@ -1,0 +1,214 @@
+"""The page of `sturdis queues board` and `sturdis up --board`, by the real bull-board."""
+
+import contextlib
+import json
+import os
+import re
+import signal
+import subprocess
+import tempfile
+import urllib.error
+import urllib.request
+from base64 import b64encode
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from sturdis.local import binaries
+from sturdis.queues import board
+from tests import tiers
+from tests.support import preloaded
+from tests.support.clusters import clustered, owner
+from tests.support.failovers import watched
+from tests.support.running import error_code, running, sturdis
+from tests.support.servers import LOOPBACK, Server, start_server, wait_until
+
+TIMED_OUT = 124
+"""The status of timeout(1)."""
+
+pytestmark = [pytest.mark.tier("embedded"), pytest.mark.tier("older-bullmq")]
+
+MODULES = Path(__file__).parents[1] / "bullmq"
+
+
+@contextlib.contextmanager
+def page_of(address: str, *options: str) -> Iterator[str]:
+    """Serve the page of a server, and give its address."""
+    arguments = ("queues", "board", "--json", "--modules", str(MODULES), "--target", address)
+    reading, writing = os.pipe()
+    with os.fdopen(reading) as output, tempfile.TemporaryFile() as errors:
+        process = preloaded.Process([*arguments, *options], stdout=writing, stderr=errors)
+        os.close(writing)
+        try:
+            line = output.readline()
+            assert line, preloaded.text_of(errors)
+            yield json.loads(line)["url"]
+        finally:
+            process.send_signal(signal.SIGINT)
+            assert process.wait() == 0, preloaded.text_of(errors)
+
+
+def asked(url: str, method: str = "GET", *, password: str = "") -> tuple[int, str]:
+    login = b64encode(f"anyone:{password}".encode()).decode()
+    request = urllib.request.Request(
+        url, method=method, headers={"Authorization": f"Basic {login}"}
+    )
+    try:
+        with urllib.request.urlopen(request) as answer:
+            return answer.status, answer.read().decode()
+    except urllib.error.HTTPError as refusal:
+        return refusal.code, ""
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    with start_server(tmp_path_factory.mktemp("server") / "data") as server:
+        server.call("HSET", "bull:mails:meta", "version", "bullmq:5.1.0")
+        server.call("HSET", "{b}:reports:meta", "version", "bullmq:6.7.0")
+        yield server
+
+
+def test_at_a_sentinel_it_follows_a_failover(tmp_path):
+    with watched(tmp_path) as group:
+        group.master.call("HSET", "bull:mails:meta", "version", "bullmq:6.7.0")
+        with page_of(group.url) as url:
+            wait_until(lambda: "mails" in asked(f"{url}api/queues")[1], "the queue")
+            group.fail_over()
+            group.replica.call("LPUSH", "bull:mails:wait", *range(1, 8))
+            wait_until(lambda: '"waiting":7' in asked(f"{url}api/queues")[1], "the new master")
+
+
+def test_in_a_cluster_it_shows_the_queues_of_all_masters_or_refuses(tmp_path):
+    with clustered(tmp_path, binaries.find_embedded()) as servers:
+        at, names = f"redis://{LOOPBACK}:{servers[0].port}", ("{a}", "{b}")
+        for name in names:
+            owner(servers, name).call("HSET", f"bull:{name}:meta", "version", "bullmq:6.7.0")
+        with page_of(at) as url:
+            wait_until(lambda: all(name in asked(f"{url}api/queues")[1] for name in names), "both")
+        servers[1].kill()
+        refused = sturdis("queues", "board", "--modules", str(MODULES), at)
+        assert error_code(refused) == "target.cluster"
+
+
+def test_it_shows_the_queues_and_changes_nothing(server):
+    with page_of(f"redis://{LOOPBACK}:{server.port}") as url:
+        wait_until(lambda: "reports" in asked(f"{url}api/queues")[1], "the queues")
+        assert asked(f"{url}api/queues/bull%3Amails/pause", "PUT")[0] == 405
+        assert asked(re.sub(r"/[^/]+/$", "/", url))[0] == 404
+        assert asked(re.sub(r"/[^/]+/$", "/api/queues", url))[0] == 404
+    meta = server.call("HGETALL", "bull:mails:meta")
+    assert meta == (b"version", b"bullmq:5.1.0"), "what the application wrote"
+
+
+def test_with_write_it_can_pause_a_queue(server):
+    with page_of(f"redis://{LOOPBACK}:{server.port}", "--write") as url:
+        wait_until(lambda: "reports" in asked(f"{url}api/queues")[1], "the queues")
+        assert asked(f"{url}api/queues/%7Bb%7D%3Areports/pause", "PUT")[0] == 200
+    assert server.call("HEXISTS", "{b}:reports:meta", "paused") == 1
+
+
+def in_a_pod(redis: dict[str, Any], passwords: Path) -> dict[str, str]:
+    """Return the environment of the page as `render` writes it."""
+    settings = {"redis": redis, "port": 0, "path": "/jobs", "passwords": str(passwords)}
+    return {**os.environ, "STURDIS_BOARD": json.dumps(settings)}
+
+
+def test_in_a_pod_it_asks_for_the_password_and_serves_below_its_path(server, tmp_path):
+    (tmp_path / "page").write_text("right\n")
+    redis = {"host": LOOPBACK, "port": server.port}
+    process = subprocess.Popen(
+        board.command(MODULES), env=in_a_pod(redis, tmp_path),
+        stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True,
+    )  # fmt: skip
+    with process:
+        assert process.stdout is not None
+        url = f"http://{LOOPBACK}:{int(process.stdout.readline())}"
+        assert asked(f"{url}/healthz")[0] == 200
+        assert asked(f"{url}/jobs/")[0] == asked(f"{url}/jobs/", password="wrong")[0] == 401
+        assert '<base href="/jobs/"' in asked(url, password="right")[1]
+        (tmp_path / "page").write_text("new")
+        assert asked(url, password="right")[0] == 401
+        process.terminate()
+    assert process.returncode == 0
+
+
+def test_with_an_old_password_of_the_server_it_ends_to_read_the_new_one(tmp_path):
+    with start_server(tmp_path / "data", "--requirepass", "new", ready="") as server:
+        (tmp_path / "redis").write_text("outdated")
+        redis = {"host": LOOPBACK, "port": server.port, "hasPassword": True}
+        done = subprocess.run(
+            board.command(MODULES), env=in_a_pod(redis, tmp_path), stdin=subprocess.DEVNULL,
+            capture_output=True, text=True, check=False,
+        )  # fmt: skip
+    assert done.returncode == 1
+    assert "WRONGPASS" in done.stderr
+    assert "outdated" not in done.stderr
+
+
+JOBS = {
+    "mails": {"wait": 12, "failed": 3, "completed": 240},
+    "reports": {"delayed": 5, "completed": 31},
+    "thumbnails": {"active": 2, "completed": 88},
+}
+"""What the picture in docs/queues.md shows: jobs by queue and state."""
+
+
+def fill(server: Server) -> None:
+    for queue, states in JOBS.items():
+        key = f"bull:{queue}:"
+        server.call("HSET", f"{key}meta", "version", "bullmq:6.3.2", "opts.maxLenEvents", 10_000)
+        for state, count in states.items():
+            ids = [f"{state}-{number}" for number in range(count)]
+            if state in {"wait", "active"}:
+                server.call("LPUSH", key + state, *ids)
+            else:
+                server.call("ZADD", key + state, *(word for job in ids for word in (1, job)))
+
+
+@pytest.mark.tier("browser")
+def draw(command: list[str]) -> subprocess.CompletedProcess[str]:
+    """Run a browser; on a busy machine Chromium may stand still for good, and is started again."""
+    limited = ["timeout", "--kill-after=5", "60", *command]
+    for _attempt in range(3):
+        drawn = subprocess.run(limited, capture_output=True, text=True, check=False)
+        if drawn.returncode != TIMED_OUT:
+            break
+    assert drawn.returncode == 0, drawn.stderr
+    return drawn
+
+
+def test_a_browser_draws_what_the_picture_in_the_docs_shows(tmp_path):
+    """`make picture` keeps what it draws."""
+    picture = os.environ.get("BOARD_PICTURE") or tmp_path / "board.png"
+    with start_server(tmp_path / "data") as server:
+        fill(server)
+        with page_of(f"redis://{LOOPBACK}:{server.port}") as url:
+            wait_until(lambda: "thumbnails" in asked(f"{url}api/queues")[1], "the queues")
+            options = ("--headless", "--no-sandbox", "--disable-gpu", "--virtual-time-budget=20000")
+            profile = f"--user-data-dir={tmp_path / 'profile'}"
+            drawing = ("--window-size=1000,400", "--hide-scrollbars", f"--screenshot={picture}")
+            command = [str(tiers.browser()), *options, profile, *drawing, "--dump-dom", url]
+            drawn = draw(command)
+    texts = re.findall(r">([^<>]+)<", drawn.stdout[drawn.stdout.index("<main") :])
+    read = " ".join(texts)
+    assert re.search(r"\bmails No workers Failed 3 255 Jobs\b", read), read
+    assert re.search(r"\breports No workers 36 Jobs\b", read), read
+    assert re.search(r"\bthumbnails No workers Active 2 90 Jobs\b", read), read
+    assert Path(picture).read_bytes().startswith(b"\x89PNG")
+
+
+def test_up_serves_it_or_says_what_is_missing(tmp_path):
+    folder = Path.cwd()
+    missing = sturdis("up", "--ephemeral", "--board", cwd=tmp_path)
+    assert error_code(missing) == "machine.no_board"
+    os.chdir(MODULES)
+    try:
+        with running("--ephemeral", "--board") as up:
+            url = up.next_event("board")["url"]
+            assert asked(url)[0] == 200
+    finally:
+        os.chdir(folder)
+    with pytest.raises(urllib.error.URLError):
+        asked(url)

@@ -1,0 +1,481 @@
+"""What `sturdis queues` changes is left as each release of BullMQ leaves it."""
+
+import ast
+import re
+import shlex
+import subprocess
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from sturdis.address import Address, parse
+from sturdis.bullmq.keys import is_marker
+from sturdis.bullmq.queues import Pause, Queue
+from sturdis.jobs import lists, pausing, reader, releases
+from sturdis.queues import changes, clean, find, restore
+from sturdis.queues.changes import Action
+from sturdis.queues.find import Search
+from sturdis.queues.undo_file import Export
+from sturdis.redis.client import Link
+from sturdis.replies import count, texts
+from tests import tiers
+from tests.support import SUPPORT
+from tests.support.running import sturdis
+from tests.support.servers import LOOPBACK, start_server
+
+pytestmark = [pytest.mark.tier("embedded"), pytest.mark.tier("node")]
+
+OF_THE_MOMENT = (
+    "timestamp", "processedOn", "finishedOn", "retriedOn", "stacktrace", "sturdis:paused",
+)  # fmt: skip
+"""Fields that differ between two queues, or are ours."""
+
+PACKAGES = {
+    "bullmq": 6,
+    **{f"bullmq-{release}": release for release in (5, 4, 3)},
+    "bull": releases.BULL,
+}
+
+
+@pytest.fixture(params=PACKAGES, scope="module")
+def changed(request, tmp_path_factory):
+    """Give a server on which a release of BullMQ has changed one queue of each pair."""
+    with start_server(tmp_path_factory.mktemp("server") / "data") as server:
+        script = SUPPORT / "changes.mjs"
+        command = [tiers.program("node"), str(script), str(server.port), request.param]
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
+        assert done.returncode == 0, done.stderr
+        with Link(Address(LOOPBACK, server.port)) as link:
+            yield link, PACKAGES[request.param]
+
+
+def carry_out(
+    link: Link, action: Action, queue: Queue, state: str, ids: Sequence[bytes], *, release: int = 0
+) -> int:
+    """Change jobs without saving them, and give how many were changed."""
+    places = dict.fromkeys(ids, b"")
+    steps = changes.change(link, action, queue, state, places, export=Export(None), release=release)
+    return sum(len(step.changed) for step in steps)
+
+
+def state(link: Link, queue: Queue) -> dict[str, Any]:
+    """Return all keys of a queue without what depends on the moment."""
+    found = {}
+    for key in texts(link.call("KEYS", queue.key("*"))):
+        kind = link.call("TYPE", key)
+        part = key.removeprefix(queue.key(""))
+        value: Any
+        if kind == b"list":
+            ids = texts(link.call("LRANGE", key, 0, -1))
+            value = ["marker" if is_marker(job) else job for job in ids]
+        elif kind == b"hash":
+            flat = texts(link.call("HGETALL", key))
+            pairs = zip(flat[::2], flat[1::2], strict=True)
+            value = {name: value for name, value in pairs if name not in OF_THE_MOMENT}
+        elif kind == b"zset":
+            flat = texts(link.call("ZRANGE", key, 0, -1, "WITHSCORES"))
+            value = flat if part == "prioritized" else flat[::2]
+        elif kind == b"stream":
+            entries = link.call("XRANGE", key, "-", "+")
+            assert isinstance(entries, tuple)
+            events = [texts(fields) for _id, fields in entries]
+            value = [one for one in events if "delay" not in one]  # which has a time
+        else:
+            value = texts((link.call("GET", key),)) or sorted(texts(link.call("SMEMBERS", key)))
+        found[part] = value
+    return {part: _alike(value, queue) for part, value in found.items()}
+
+
+def _alike(value: Any, queue: Queue) -> Any:
+    """Return a value with the same name of the queue in both, and no time in Bull's options."""
+    text = repr(value).replace(queue.name, "QUEUE")
+    return ast.literal_eval(re.sub(r'"timestamp":\d+', '"timestamp":0', text))
+
+
+FAILED = ["failed-1", "failed-2", "failed-3"]
+LATE = ["late-1", "late-2"]
+CHANGED: dict[str, tuple[Action, str, list[str]]] = {
+    "clean": ("clean", "completed", ["done-1", "done-2"]),
+    "remove": ("remove", "failed", FAILED),
+    "cancel": ("remove", "delayed", LATE),
+    "drop": ("remove", "waiting", ["waits"]),
+    "retry": ("retry", "failed", FAILED),
+    "promote": ("promote", "delayed", LATE),
+}
+"""By the names in changes.mjs: what to do, in which state, to which jobs."""
+
+
+def put_back(link: Link, file: Path) -> int:
+    return restore.restore(link, file, restore.read(file), lambda _back: None).back
+
+
+def pair(task: str, found: str) -> tuple[Queue, Queue]:
+    return Queue("bull", f"{task}-{found}-ours"), Queue("bull", f"{task}-{found}-theirs")
+
+
+CASES = [(change, found) for change in CHANGED for found in ("open", "paused")]
+
+
+@pytest.mark.parametrize(("change", "found"), [*CASES, ("pause", "open"), ("resume", "paused")])
+def test_a_change_leaves_what_bullmq_leaves(changed, change, found):
+    link, release = changed
+    ours, theirs = pair(change, found)
+    if change == "pause":
+        assert pausing.pause(link, ours, release, Pause("me", "why", "now"))
+    elif change == "resume":
+        assert pausing.resume(link, ours, release)
+    else:
+        action, part, ids = CHANGED[change]
+        if part == "waiting" and found == "paused" and release < 6:
+            part = "paused"
+        some = [job.encode() for job in ids]
+        assert carry_out(link, action, ours, part, some, release=release) == len(ids)
+        assert carry_out(link, action, ours, part, some, release=release) == 0, "once"
+    if (release, change, found) == (releases.BULL, "retry", "paused"):  # it loses them when resumed
+        assert pausing.resume(link, ours, release)
+        assert {*FAILED, "waits"} < set(texts(link.call("LRANGE", ours.key("wait"), 0, -1)))
+    else:
+        assert state(link, ours) == state(link, theirs)
+
+
+@pytest.mark.parametrize("is_lost", [False, True], ids=["removed", "lost"])
+@pytest.mark.parametrize("found", ["open", "paused"])
+def test_what_was_removed_is_put_back_as_it_was(changed, found, is_lost, tmp_path):
+    """Also on a server that has lost the queue, and whose application has not opened it again."""
+    link, release = changed
+    _ours, queue = pair("pause", "paused") if found == "paused" else pair("resume", "open")
+    before = state(link, queue)
+    file = tmp_path / "jobs.jsonl"
+    search = Search(["completed", "failed", "delayed", "waiting", "prioritized"])
+    with Export(file) as export:
+        selected = find.select(find.find(link, queue, search, lambda _total: None))
+        *_, removed = find.change(link, queue, "remove", selected, export, release=release)
+    assert standing(state(link, queue)) == {"failed": [], "waiting": []}
+    if is_lost:
+        for key in texts(link.call("KEYS", queue.key("*"))):
+            link.call("DEL", key)
+    assert put_back(link, file) == removed
+    assert put_back(link, file) == 0, "once"
+    assert standing(state(link, queue)) == standing(before)
+    scores = texts(link.call("ZRANGE", queue.key("prioritized"), 0, -1, "WITHSCORES"))[1::2]
+    given = max((int(score) % 2**32 for score in scores), default=0)
+    assert count(link.call("GET", queue.key("pc"))) >= given, "later jobs come after them"
+
+
+def standing(found: dict[str, Any]) -> dict[str, Any]:
+    """Give the jobs of a queue in their places, but for a flow that has not ended."""
+    own = ("events", "id", "marker", "meta", "meta-paused", "pc", "sturdis:removed")
+    flow = ("child", "parent", "parent:dependencies", "waiting-children")
+    jobs = {part: value for part, value in found.items() if part not in own + flow}
+    waiting = jobs.pop("wait", []) + jobs.pop("paused", [])
+    return jobs | {
+        "failed": [job for job in jobs.get("failed", ()) if job != "child"],
+        "waiting": [job for job in waiting if job != "marker"],
+    }
+
+
+def test_a_queue_is_not_paused_or_resumed_twice(changed):
+    link, release = changed
+    paused, _theirs = pair("pause", "paused")
+    before = state(link, paused)
+    assert not pausing.pause(link, paused, release, Pause("me", "why", "now"))
+    assert state(link, paused) == before
+    resumed, _theirs = pair("resume", "open")
+    before = state(link, resumed)
+    assert not pausing.resume(link, resumed, release)
+    assert state(link, resumed) == before
+
+
+def test_a_child_that_its_parent_waits_for_stays(changed):
+    link, release = changed
+    if release == releases.BULL:
+        pytest.skip("Bull 3 has no flows")
+    queue = Queue("bull", "clean-open-ours")
+    assert carry_out(link, "remove", queue, "failed", [b"child"]) == 0
+    assert count(link.call("EXISTS", queue.key("child"))) == 1
+
+
+@pytest.fixture
+def server(tmp_path):
+    with start_server(tmp_path / "data") as server:
+        yield server
+
+
+@pytest.fixture
+def link(server):
+    with Link(Address(LOOPBACK, server.port)) as link:
+        yield link
+
+
+def fail(link: Link, queue: Queue, *ids: str) -> None:
+    """Give a queue some jobs that have failed."""
+    link.call("SET", queue.key("id"), 100)
+    for job in ids:
+        link.call("HSET", queue.key(job), "name", "x", "opts", "{}", "timestamp", 1)
+        link.call("ZADD", queue.key("failed"), 2, job)
+
+
+def line(link: Link, queue: Queue) -> list[str]:
+    """Return the waiting jobs, the next one last."""
+    return [*texts(link.call("LRANGE", queue.key("wait"), 0, -1))]
+
+
+def test_keys_of_a_queue_stay_that_are_named_like_those_of_a_job(link):
+    """The job `b` of the queue `a`, and the queue `b` with the prefix `bull:a`."""
+    queue, other = Queue("bull", "a"), Queue("bull:a", "b")
+    fail(link, queue, "b")
+    fail(link, other, "1", "processed", "logs")
+    before = state(link, other)
+    link.call("ZADD", queue.key("b:unsuccessful"), 3, "bull:children:7")
+    assert carry_out(link, "remove", queue, "failed", [b"b"]) == 1
+    assert state(link, other) == before
+
+
+def test_children_that_failed_come_back_with_their_parent(link, tmp_path):
+    queue = Queue("bull", "parents")
+    fail(link, queue, "1")
+    link.call("ZADD", queue.key("1:unsuccessful"), 3, "bull:children:7", 4, "bull:children:8")
+    before = state(link, queue)
+    with Export(tmp_path / "jobs") as export:
+        for found in reader.read(link, queue, {b"1": b"2"}):
+            export.save(queue, "failed", found, release=6)
+        export.sync()
+    assert carry_out(link, "remove", queue, "failed", [b"1"]) == 1
+    assert put_back(link, tmp_path / "jobs") == 1
+    assert state(link, queue) == before
+    assert link.call("ZSCORE", queue.key("1:unsuccessful"), "bull:children:8") == b"4"
+
+
+def test_no_new_job_gets_the_id_of_one_that_came_back(link, tmp_path):
+    queue = Queue("bull", "anew")
+    fail(link, queue, "7", "b-9")
+    with Export(tmp_path / "jobs") as export:
+        for found in reader.read(link, queue, {b"7": b"2", b"b-9": b"2"}):
+            export.save(queue, "failed", found, release=6)
+        export.sync()
+    link.call("FLUSHALL")
+    assert put_back(link, tmp_path / "jobs") == 2
+    assert link.call("INCR", queue.key("id")) == 8
+
+
+@pytest.mark.parametrize("depends", ["priority", "parentKey", "paused"])
+def test_a_job_is_not_put_where_an_older_bullmq_would_not_find_it(server, link, depends):
+    """Before 3.16, 4.18 and 5.21 BullMQ did not write which release it is."""
+    queue = Queue("bull", "mails")
+    fail(link, queue, "1", "2")
+    link.call("HSET", queue.key("meta"), "opts.maxLenEvents", 10_000)
+    if depends == "paused":
+        link.call("HSET", queue.key("meta"), "paused", 1)
+    else:
+        link.call("HSET", queue.key("2"), depends, 3)
+    retry = ("queues", "retry", "mails", "--yes", "--target", f"redis://{LOOPBACK}:{server.port}")
+    refused = sturdis(*retry)
+    assert "add --release" in refused.stderr
+    assert link.call("ZCARD", queue.key("failed")) == 2
+    assert sturdis(*retry, "--release", "5").returncode == 0
+    assert link.call("ZCARD", queue.key("failed")) == 0
+
+
+def test_a_job_with_a_priority_is_not_put_back_where_an_older_bullmq_has_no_order(
+    server, link, tmp_path
+):
+    queue, file = Queue("bull", "mails"), tmp_path / "jobs"
+    link.call("HSET", queue.key("meta"), "opts.maxLenEvents", 10_000)
+    link.call("HSET", queue.key("1"), "opts", "{}", "timestamp", 1, "priority", 7, "name", "x")
+    link.call("RPUSH", queue.key("wait"), 1)
+    at = ("--yes", "--target", f"redis://{LOOPBACK}:{server.port}")
+    sturdis("queues", "remove", "mails", "--state", "waiting", "--export", str(file), *at)
+    refused = sturdis("queues", "restore", str(file), *at)
+    assert "add --release" in refused.stderr
+    assert link.call("LLEN", queue.key("wait")) == 0
+    assert sturdis("queues", "restore", str(file), "--release", "3", *at).returncode == 0
+    assert link.call("ZSCORE", queue.key("priority"), "1") == b"7"
+
+
+def test_many_jobs_are_retried_in_their_order(link):
+    """A large sorted set is read in the order of its hashes."""
+    queue = Queue("bull", "many")
+    names = [str(number) for number in range(600)]
+    fail(link, queue, *names)
+    for name in names:
+        link.call("ZADD", queue.key("failed"), 1000 - int(name), name)
+    found = find.select(find.find(link, queue, Search(["failed"]), lambda _total: None))
+    *_, retried = find.change(link, queue, "retry", found, Export(None), release=6)
+    assert retried == len(names)
+    assert line(link, queue) == names
+
+
+@pytest.mark.parametrize("waiting", [1, 5])
+def test_jobs_that_waited_before_a_pause_are_next_after_it(link, waiting):
+    """BullMQ 5 has paused the queue, and BullMQ 6 has added to it since."""
+    queue = Queue("bull", "mails")
+    link.call("HSET", queue.key("meta"), "paused", 1, "version", "bullmq:6.3.0")
+    added = [f"new-{number}" for number in range(waiting)]
+    link.call("LPUSH", queue.key("paused"), "1", "2", "3")
+    link.call("LPUSH", queue.key("wait"), *added)
+    assert pausing.resume(link, queue, 6)
+    assert line(link, queue)[::-1] == ["1", "2", "3", *added]
+    assert link.call("EXISTS", queue.key("paused")) == 0
+
+
+def test_a_job_of_bull_whose_id_looks_like_a_marker_is_not_lost(link):
+    queue = Queue("bull", "shard")
+    link.call("HSET", queue.key("later"), "name", "x", "opts", "{}", "timestamp", 1)
+    link.call("ZADD", queue.key("delayed"), 4_000_000_000_000 * 0x1000, "later")
+    link.call("LPUSH", queue.key("wait"), "0:orders:41")
+    assert carry_out(link, "promote", queue, "delayed", [b"later"], release=releases.BULL) == 1
+    assert line(link, queue) == ["later", "0:orders:41"]
+
+
+def test_an_address_with_a_database_has_only_that_one_cleaned(tmp_path):
+    with start_server(tmp_path / "data") as server:
+        for db in (0, 1, 2):
+            with Link(Address(LOOPBACK, server.port, db=db)) as link:
+                fail(link, Queue("bull", "mails"), "1")
+        retention = clean.Retention(0, failed=0)
+        for path, cleaned in (("", {None, 1, 2}), ("/0", {None}), ("/1", {None})):
+            with Link(parse(f"redis://{LOOPBACK}:{server.port}{path}")) as link:
+                assert {part.queue.db for part in clean.plan(link, (), retention).parts} == cleaned
+
+
+def test_the_next_job_of_a_scheduler_waits_for_its_time(link):
+    queue, job = Queue("bull", "nightly"), "repeat:report:4000000000000"
+    for name in (job, "once"):
+        link.call("HSET", queue.key(name), "name", "x", "opts", "{}", "timestamp", 1)
+        link.call("ZADD", queue.key("delayed"), 2, name)
+    link.call("HSET", queue.key(job), "rjk", "report")
+    link.call("ZADD", queue.key("repeat"), 4000000000000, "report")
+    some = [job.encode(), b"once"]
+    assert carry_out(link, "promote", queue, "delayed", some, release=6) == 1
+    assert link.call("ZRANGE", queue.key("delayed"), 0, -1) == (job.encode(),)
+
+
+REPEAT = """
+const [port, folder, name] = process.argv.slice(1);
+const library = require('node:module').createRequire(folder + '/')(name);
+const Queue = name === 'bull' ? library : library.Queue;
+const queue = new Queue('nightly', { connection: { port }, redis: { port } });
+queue.add('job', {}, { repeat: { every: 3600000 } }).then(() => queue.close());
+"""
+
+
+@pytest.mark.tier("older-bullmq")
+@pytest.mark.parametrize("package", ["bullmq-4", "bullmq-3", "bull"])
+def test_the_next_job_of_an_older_repeatable_stays(link, package):
+    packages = Path(__file__).parents[1] / "bullmq"
+    port = link.call("CONFIG", "GET", "port")[1].decode()
+    subprocess.run([tiers.program("node"), "-e", REPEAT, port, str(packages), package], check=True)
+    queue = Queue("bull", "nightly")
+    (job,) = link.call("ZRANGE", queue.key("delayed"), 0, -1)
+    assert carry_out(link, "remove", queue, "delayed", [job], release=PACKAGES[package]) == 0
+    assert link.call("ZRANGE", queue.key("delayed"), 0, -1) == (job,)
+
+
+def saved_jobs(link: Link, file: Path) -> list[bytes]:
+    """Give the lines of a file with three jobs, which were then lost."""
+    queue = Queue("bull", "mails")
+    fail(link, queue, "1", "2", "3")
+    with Export(file) as export:
+        selected = find.select(find.find(link, queue, Search(["failed"]), lambda _total: None))
+        list(find.change(link, queue, "remove", selected, export, release=6))
+    return file.read_bytes().splitlines(keepends=True)
+
+
+def test_a_file_whose_end_is_cut_off_gives_back_the_others(server, tmp_path):
+    with Link(Address(LOOPBACK, server.port)) as link:
+        lines = saved_jobs(link, tmp_path / "jobs")
+        (tmp_path / "jobs").write_bytes(b"".join(lines)[:-9])
+        target = f"redis://{LOOPBACK}:{server.port}"
+        done = sturdis("queues", "restore", "jobs", "--yes", "--target", target, cwd=tmp_path)
+        assert "the file is cut off" in done.stderr
+        assert "restored 2 jobs" in done.stdout
+        assert count(link.call("ZCARD", "bull:mails:failed")) == 2
+
+
+def test_a_damaged_line_is_named_and_left_out_only_if_that_is_asked_for(server, tmp_path):
+    with Link(Address(LOOPBACK, server.port)) as link:
+        first, second, third = saved_jobs(link, tmp_path / "jobs")
+        (tmp_path / "jobs").write_bytes(first + second[9:] + third)
+        target = f"redis://{LOOPBACK}:{server.port}"
+        refused = sturdis("queues", "restore", "jobs", "--yes", "--target", target, cwd=tmp_path)
+        assert "line 2 of jobs cannot be read" in refused.stderr
+        assert not link.call("EXISTS", "bull:mails:failed")
+        advice = re.search(r"sturdis (queues restore .*?)   ", refused.stderr)
+        assert advice
+        assert "restored 2 jobs" in sturdis(*shlex.split(advice[1]), "--yes", cwd=tmp_path).stdout
+
+
+def test_a_job_that_was_saved_but_not_removed_is_never_put_back(link, tmp_path):
+    """A worker took it before it could be removed, and it is done by now."""
+    queue = Queue("bull", "mails")
+    fail(link, queue, "1", "2", "3")
+    selected = find.select(find.find(link, queue, Search(["failed"]), lambda _total: None))
+    link.call("ZREM", queue.key("failed"), "2")
+    with Export(tmp_path / "jobs") as export:
+        assert [*find.change(link, queue, "remove", selected, export, release=6)] == [2]
+    link.call("DEL", queue.key("2"))
+    assert put_back(link, tmp_path / "jobs") == 2
+    assert link.call("ZRANGE", queue.key("failed"), 0, -1) == (b"1", b"3")
+
+
+def wait(link: Link, queue: Queue, count: int) -> dict[bytes, bytes]:
+    """Give a queue some jobs that wait; return them with their places."""
+    for job in range(1, count + 1):
+        link.call("HSET", queue.key(str(job)), "name", "x", "opts", "{}", "timestamp", job)
+        link.call("LPUSH", queue.key("wait"), job)
+    ((places),) = lists.places(link, queue, "waiting", count)
+    return dict(places)
+
+
+def test_a_waiting_job_is_put_back_once_whatever_ended_the_restore(link, tmp_path):
+    """Those that are back may be done before it is repeated."""
+    queue, file = Queue("bull", "mails"), tmp_path / "jobs"
+    with Export(file) as export:
+        places = wait(link, queue, 3)
+        list(changes.change(link, "remove", queue, "waiting", places, export=export, release=6))
+
+    def stop(back: int) -> None:
+        if back == 2:
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        restore.restore(link, file, restore.read(file), stop, batch=2)
+    link.call("DEL", queue.key("wait"), *(queue.key(str(job)) for job in range(1, 4)))
+    once = restore.restore(link, file, restore.read(file), lambda _back: None)
+    assert (once.back, once.before) == (1, 2)
+    again = restore.restore(link, file, restore.read(file), lambda _back: None, again=True)
+    assert (again.back, again.in_use) == (2, 1)
+    link.call("FLUSHALL")
+    assert put_back(link, file) == 3, "on a server that has lost them"
+
+
+def test_a_job_that_a_killed_remove_had_only_saved_is_not_put_back(link, tmp_path):
+    """A worker has done it by then."""
+    queue, file = Queue("bull", "mails"), tmp_path / "jobs"
+    with Export(file) as export:
+        places = wait(link, queue, 150)
+        steps = changes.change(link, "remove", queue, "waiting", places, export=export, release=6)
+        removed = len(next(steps).changed)
+        file.with_name("killed").write_bytes(file.read_bytes())
+        steps.close()
+    left = link.call("LRANGE", queue.key("wait"), 0, -1)
+    assert isinstance(left, tuple)
+    assert len(left) == 150 - removed > 0
+    link.call("DEL", queue.key("wait"), *(queue.key(job) for job in texts(left)))
+    assert put_back(link, file.with_name("killed")) == removed
+
+
+def test_a_parent_that_comes_back_has_the_result_of_a_child_that_ended_meanwhile(link, tmp_path):
+    queue, file = Queue("bull", "parents"), tmp_path / "jobs"
+    fail(link, queue, "1")
+    for child in ("7", "8"):
+        link.call("SADD", queue.key("1:dependencies"), f"bull:children:{child}")
+        link.call("HSET", f"bull:children:{child}", "timestamp", 1)
+    with Export(file) as export:
+        list(changes.change(link, "remove", queue, "failed", {b"1": b"2"}, export=export))
+    link.call("HSET", "bull:children:8", "finishedOn", 3, "returnvalue", '"done"')
+    assert put_back(link, file) == 1
+    assert link.call("SMEMBERS", queue.key("1:dependencies")) == (b"bull:children:7",)
+    assert link.call("HGETALL", queue.key("1:processed")) == (b"bull:children:8", b'"done"')

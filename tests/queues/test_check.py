@@ -1,0 +1,371 @@
+"""`queues check` finds each broken invariant, `repair` fixes it, and `restore` undoes that."""
+
+import json
+import subprocess
+
+import pytest
+
+from sturdis.address import Address
+from sturdis.bullmq.problems import Kind
+from sturdis.bullmq.queues import Queue
+from sturdis.local.clock import now_ms
+from sturdis.queues import restore
+from sturdis.queues.check import run as check
+from sturdis.queues.repair import plan as repair_plan
+from sturdis.queues.repair.plan import Choices
+from sturdis.queues.repair.run import repair
+from sturdis.queues.undo_file import Export
+from sturdis.redis import flows, schedulers
+from sturdis.redis.client import Link
+from tests import tiers
+from tests.queues.test_export import contents
+from tests.support import SUPPORT
+from tests.support.healthy import false_alarms
+from tests.support.running import error_code, sturdis
+from tests.support.servers import LOOPBACK, start_server
+
+pytestmark = pytest.mark.tier("embedded")
+
+QUICK = check.Budget(settle_seconds=0)
+"""Nothing moves in most of these tests."""
+
+EVERYTHING = Choices("requeue", "release", "restart", "move")
+
+
+@pytest.fixture(scope="module")
+def started(tmp_path_factory):
+    with start_server(tmp_path_factory.mktemp("server") / "data") as server:
+        yield server
+
+
+@pytest.fixture
+def link(started):
+    started.call("FLUSHALL")
+    with Link(Address(LOOPBACK, started.port)) as link:
+        yield link
+
+
+def node(link, package, task):
+    script = SUPPORT / "checking.mjs"
+    command = [tiers.program("node"), str(script), str(link.address.port), package, task]
+    return subprocess.run(command, capture_output=True, text=True, check=True, timeout=120).stdout
+
+
+def queues(link, *words):
+    return sturdis("queues", *map(str, words), "--target", f"{LOOPBACK}:{link.address.port}")
+
+
+def found(link, *names):
+    report = check.check(link, QUICK, names)
+    assert report.is_complete
+    return {(one.kind, one.queue.name): one.count for one in report.problems}
+
+
+def fix(link, path, choices=EVERYTHING, meanwhile=lambda: None, names=()):
+    """Repair, and return how many cases of each kind were fixed."""
+    with check.checking(link, QUICK, names) as checked, Export(path, db=0, reason="repair") as file:
+        meanwhile()
+        outcomes = repair(checked, repair_plan.plan(checked.report.problems, choices), file)
+    return {one.step.problem.kind: one.fixed for one in outcomes}
+
+
+def undo(link, path):
+    return restore.restore(link, path, restore.read(path), lambda _jobs: None)
+
+
+def add(link, job, state="wait", base="bull:q", **fields):
+    """Write a job as BullMQ 6 does; without a state, as it leaks one."""
+    link.call("HSET", f"{base}:meta", "version", "bullmq:6.3.0", "opts.maxLenEvents", 10_000)
+    link.call("SET", f"{base}:id", 100_000)
+    options = json.dumps({} if str(job).isdigit() else {"jobId": job})
+    values = {"name": "n", "data": "{}", "opts": options, "timestamp": now_ms(), **fields}
+    link.call("HSET", f"{base}:{job}", *(part for pair in values.items() for part in pair))
+    if state in ("wait", "paused", "active"):
+        link.call("LPUSH", f"{base}:{state}", job)
+    elif state:
+        link.call("ZADD", f"{base}:{state}", now_ms(), job)
+
+
+def damage(link):
+    """Break the queues that `checking.mjs fill` has made, as eviction, rollbacks and defects do."""
+    link.call("DEL", "bull:mails:gone", "bull:mails:logged", "bull:mails:deduplicated")
+    link.call("LREM", "bull:mails:wait", 0, "deduplicated")
+    link.call("ZREM", "bull:mails:completed", "done", "logged")
+    link.call("DEL", "bull:mails:dangling", "bull:mails:done:lock", "bull:mails:logged:lock")
+    link.call("DEL", "bull:mails:dangling:lock")
+    link.call("LREM", "bull:mails:wait", 0, "lost")
+    link.call("LPUSH", "bull:mails:wait", "twice")
+    link.call("HSET", "bull:mails:removed", "progress", 50)
+    link.call("RPUSH", "bull:mails:wait:added", "x")
+    link.call("HSET", "bull:mails:config", "color", "red")
+    for key in link.call("KEYS", "bull:mails:repeat:*:*"):  # it waits if it was due when added
+        job = key.removeprefix(b"bull:mails:")
+        link.call("ZREM", "bull:mails:delayed", job)
+        link.call("LREM", "bull:mails:wait", 0, job)
+        link.call("DEL", key)
+
+
+@pytest.mark.parametrize("package", ["bullmq", "bullmq-5", "bullmq-4", "bull"])
+def test_damage_is_found_fixed_and_undone_and_then_each_job_runs_once(link, package, tmp_path):
+    node(link, package, "fill")
+    assert found(link) == {}
+    damage(link)
+    is_new = package in ("bullmq", "bullmq-5")
+    kinds = [Kind.JOB_MISSING, Kind.JOB_LOST, Kind.JOB_TWICE, Kind.SCHEDULER_DEAD, Kind.DANGLING]
+    kinds += [Kind.FINISHED_ORPHAN]
+    kinds += [] if package == "bull" else [Kind.REMNANT, Kind.JOB_PARTS]
+    kinds += [Kind.DEDUPLICATION_STALE] if is_new else []
+    unknown = {(Kind.UNKNOWN_KEYS, "mails"): 2}
+    if package == "bull":  # it has no events, which would show that these were jobs
+        unknown[Kind.UNPROVEN, "mails"] = 2
+    assert found(link) == {(kind, "mails"): 1 for kind in kinds} | unknown
+    before = contents(link)
+
+    fixed = fix(link, tmp_path / "first")
+    assert fixed == dict.fromkeys(kinds, 1) | {Kind.SCHEDULER_DEAD: int(is_new)}
+    assert found(link) == unknown | ({} if is_new else {(Kind.SCHEDULER_DEAD, "mails"): 1})
+
+    undo(link, tmp_path / "first")
+    after = contents(link)
+    for keys in (before, after):
+        keys[b"bull:mails:wait"] = sorted(keys[b"bull:mails:wait"])
+    assert after == before
+    assert undo(link, tmp_path / "first").undone == 0
+
+    fix(link, tmp_path / "second")
+    ran = node(link, package, "work").split()
+    assert sorted(name for name in ran if name != "tick") == ["again", "lost", "twice"]
+    assert ran.count("tick") >= (2 if is_new else 0)
+
+
+@pytest.mark.parametrize("package", ["bullmq-5", "bullmq-4", "bull"])
+def test_a_repeatable_is_restarted_from_its_last_job(link, package, tmp_path):
+    node(link, package, "repeatable")
+    # It waits if it was due when it was added, as on a busy machine.
+    waiting = [one for one in link.call("LRANGE", "bull:mails:wait", 0, -1) if one[:2] != b"0:"]
+    (job,) = (*link.call("ZRANGE", "bull:mails:delayed", 0, -1), *waiting)
+    link.call("DEL", "bull:mails:delayed", "bull:mails:wait")
+    link.call("ZADD", "bull:mails:failed", now_ms(), job)
+    link.call("HSET", b"bull:mails:" + job, "finishedOn", now_ms(), "failedReason", "stalled")
+    assert fix(link, tmp_path / "file") == {Kind.SCHEDULER_DEAD: 1}
+    assert node(link, package, "ticks").split()[:3] == ["7"] * 3
+
+
+@pytest.mark.parametrize("package", ["bullmq", "bullmq-4"])
+def test_stuck_parents_are_released_or_failed(link, package, tmp_path):
+    node(link, package, "flows")
+    link.call("DEL", "other:parts:gone-child")
+    link.call("LREM", "other:parts:wait", 0, "gone-child")
+    link.call("HDEL", "bull:reports:completed-parent:processed", "other:parts:completed-child")
+    link.call("SADD", "bull:reports:completed-parent:dependencies", "other:parts:completed-child")
+    link.call("LREM", "bull:reports:wait", 0, "completed-parent")
+    link.call("ZADD", "bull:reports:waiting-children", 1, "completed-parent")
+    link.call("DEL", "bull:reports:empty-parent:dependencies")
+    kinds = (Kind.CHILD_FAILED, Kind.CHILD_GONE, Kind.CHILD_COMPLETED, Kind.NO_CHILDREN)
+    assert found(link) == {(kind, "reports"): 1 for kind in kinds}
+    retry = check.check(link, QUICK).problems[0].cure[0]
+    assert retry.words == ("queues", "retry", "other:parts", "failed-child")
+    assert flows.count_stuck_parents(link, Queue("bull", "reports")) == 4
+    before = contents(link)
+    for choice in ("fail", "release"):
+        assert fix(link, tmp_path / choice, Choices(stuck_parents=choice)) == dict.fromkeys(
+            kinds, 1
+        )
+        assert link.call("ZCARD", "bull:reports:failed") == (3 if choice == "fail" else 0)
+        assert link.call("ZRANGE", "bull:reports:waiting-children", 0, -1) == (b"sound-parent",)
+        undo(link, tmp_path / choice)
+        assert contents(link) == before
+    fix(link, tmp_path / "last")
+    ran = dict(line.split() for line in node(link, package, "parents").splitlines())
+    assert ran == {"failed": "0", "gone": "0", "completed": "1", "empty": "0"}
+
+
+def test_jobs_under_a_key_prefix_are_intact_and_only_moved_on_request(link, tmp_path):
+    node(link, "bullmq-5", "prefixed")
+    add(link, "own", base="bull:mails")  # a queue of the unprefixed name must not claim them
+    assert found(link) == {(Kind.JOB_DISPLACED, "mails"): 3}
+    before = contents(link)
+    assert fix(link, tmp_path / "none", Choices("drop")) == {}
+    assert contents(link) == before
+    assert fix(link, tmp_path / "moved") == {Kind.JOB_DISPLACED: 3}
+    assert (found(link), link.call("HGET", "shop:bull:mails:2", "data")) == ({}, b'{"n":1}')
+    undo(link, tmp_path / "moved")
+    assert contents(link) == before
+
+
+def test_the_jobs_of_a_queue_with_a_shorter_name_are_not_taken_for_displaced(link):
+    add(link, 1, base="shop:bull:q")
+    add(link, 1)
+    link.call("DEL", "shop:bull:q:1")
+    assert found(link) == {(Kind.JOB_CONFLICT, "q"): 1, (Kind.JOB_SHARED, "q"): 1}
+
+
+def test_what_may_belong_to_somebody_else_is_no_leak(link, tmp_path):
+    add(link, "b:7")
+    add(link, 1, base="bull:q:b")
+    add(link, "order:7:logs")
+    add(link, "locked", state="")
+    link.call("SET", "bull:q:locked:lock", "token", "PX", 600_000)
+    link.call("SET", "bull:q:de:hourly", "gone", "PX", 600_000)
+    add(link, 5, state="", base="bull:pro", gid="logs")
+    link.call("LPUSH", "bull:pro:groups:logs", 5)
+    link.call("HSET", "bull:cache:7", "timestamp", 1)
+    assert found(link) == {(Kind.JOB_GROUPED, "pro"): 1, (Kind.UNKNOWN_KEYS, "pro"): 1}
+    assert fix(link, tmp_path / "none", Choices("drop")) == {}
+
+
+def test_a_child_that_this_user_may_not_read_is_unknown(link):
+    add(link, "parent", "waiting-children")
+    link.call("SADD", "bull:q:parent:dependencies", "secret:parts:1")
+    assert found(link) == {(Kind.CHILD_GONE, "q"): 1}
+    link.call(
+        "ACL", "SETUSER", "reader", "on", ">word", "~bull:*", "+@read", "+@connection", "+info"
+    )
+    with Link(Address(LOOPBACK, link.address.port, username="reader", password="word")) as reader:
+        assert found(reader) == {}
+        add(link, 1, base="secret:parts")
+        report = check.check(reader, QUICK)
+        assert (report.problems, report.gaps) == ((), ("1 possible queue was not read",))
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        {"action": "explode"},
+        {"entries": [["meta", ""]]},
+        {"keys": [{"suffix": "wait", "type": "list", "values": ["x"]}]},
+        {"keys": [{"suffix": "7", "type": "hash", "values": ["odd"]}]},
+    ],
+)
+def test_a_damaged_fix_is_not_undone(link, tmp_path, damage):
+    add(link, 1)
+    link.call("RPUSH", "bull:q:7:logs", "line")
+    fix(link, path := tmp_path / "file")
+    line = path.read_text()
+    path.write_text(line + json.dumps(json.loads(line) | damage) + "\n")
+    assert (restore.read(path).damaged, restore.read(path).fixes) == ([2], 1)
+
+
+def test_a_job_that_moves_after_the_check_is_left_alone(link, tmp_path):
+    add(link, "retried", state="", finishedOn=5)
+    add(link, "found", state="")
+    link.call("LPUSH", "bull:q:wait", "added")
+    link.call("RPUSH", "bull:q:7:logs", "line")
+    link.call("SET", "bull:q:de:x", 7)
+    states = []
+
+    def move():
+        link.call("ZADD", "bull:q:completed", 5, "retried")
+        link.call("LPUSH", "bull:q:wait", "found")
+        add(link, "added", state="")
+        add(link, 7, deid="x")
+        states.append(contents(link))
+
+    assert set(fix(link, tmp_path / "file", meanwhile=move).values()) == {0}
+    assert [contents(link)] == states
+    link.call("FLUSHALL")
+    result = undo(link, tmp_path / "file")
+    assert (result.back, result.undone) == (0, 0)
+
+
+def test_long_lists_are_walked_and_repaired_on_a_full_server(link, tmp_path):
+    add(link, "first")
+    ids, at = range(1, 6_001), now_ms()
+    link.call_all([("HSET", f"bull:q:{n}", "timestamp", at, "opts", "{}") for n in ids if n % 100])
+    link.call("LPUSH", "bull:q:wait", *(n for n in ids if n != 3_333))
+    link.call("SET", "bull:q:id", 5_990)
+    expected = {Kind.JOB_MISSING: 60, Kind.JOB_LOST: 1, Kind.COUNTER_BEHIND: 9}
+    link.call("CONFIG", "SET", "maxmemory", 1)
+    try:
+        assert fix(link, tmp_path / "file") == expected
+    finally:
+        link.call("CONFIG", "SET", "maxmemory", 0)
+    order = [b"first", *(b"%d" % n for n in ids if n % 100 and n != 3_333), b"3333"]
+    assert [*reversed(link.call("LRANGE", "bull:q:wait", 0, -1))] == order
+    assert found(link) == {}
+    sample = check.check(link, check.Budget(seconds=0, settle_seconds=0))
+    assert (sample.problems, sample.is_complete, len(sample.gaps) >= 2) == ((), False, True)
+
+
+def test_schedulers_that_have_ended_are_not_dead_and_duplicates_are_named(link):
+    add(link, 1)
+    soon = now_ms() + 3_600_000
+    for name, due, fields in (
+        ("limited", 1_000, ("every", 1_000, "limit", 3, "ic", 3)),
+        ("ended", 1_000, ("every", 1_000, "endDate", 2_500, "ic", 1)),
+        ("dead", 1_000, ("every", 1_000, "limit", 3, "ic", 2)),
+        ("late", 1_000, ("every", 5_000, "ic", 1)),
+        ("deploy-1", soon, ("pattern", "0 3 * * *", "ic", 1)),
+        ("deploy-2", soon, ("pattern", "0 3 * * *", "ic", 1)),
+    ):
+        link.call("ZADD", "bull:q:repeat", due, name)
+        link.call("HSET", f"bull:q:repeat:{name}", "name", "sync", *fields)
+        if name == "late" or due == soon:
+            add(link, f"repeat:{name}:{due}", "delayed", rjk=name, timestamp=1)
+    add(link, f"repeat:removed:{soon}", "delayed", rjk="removed")
+    assert {one.kind: one.examples for one in check.check(link, QUICK).problems} == {
+        Kind.SCHEDULER_DEAD: ("dead: sync (every 1 s)",),
+        Kind.SCHEDULER_OVERDUE: ("late: sync (every 5 s)",),
+        Kind.SCHEDULER_DUPLICATE: ("deploy-1: sync (0 3 * * *)", "deploy-2: sync (0 3 * * *)"),
+        Kind.SCHEDULER_STRAY: (f"repeat:removed:{soon}",),
+    }
+    assert schedulers.count_dead(link, Queue("bull", "q"), soon) == 1
+    assert "has no next job" in queues(link, "show", "q").stdout
+
+
+def test_faults_of_a_whole_queue_are_found(link):
+    add(link, "stranded", "paused")
+    add(link, "child", parentKey="bull:q:gone")
+    link.call("SET", "bull:q:delayed", "a string")
+    kinds = (Kind.JOB_STRANDED, Kind.PARENT_GONE, Kind.KEY_TYPE)
+    assert found(link) == {(kind, "q"): 1 for kind in kinds}
+
+
+def test_abandoned_queues_and_remains_are_deleted_only_when_named(link, tmp_path):
+    add(link, 1, base="bull:old", timestamp=1)
+    link.call("RPUSH", "bull:old:of:another", "program")
+    link.call("HSET", "bull:removed:7", "timestamp", 1, "opts", "{}", "finishedOn", 2)
+    link.call("RPUSH", "bull:removed:7:logs", "line")
+    link.call("HSET", "bull:old:stats:failed", "2026-01-01", 3)
+    assert found(link).keys() >= {(Kind.QUEUE_ABANDONED, "old"), (Kind.QUEUE_REMAINS, "removed")}
+    before = contents(link)
+    assert error_code(queues(link, "repair", "--abandoned", "--yes")) == "usage"
+    assert fix(link, tmp_path / "none") == {}
+    names = [Queue("bull", "old"), Queue("bull", "removed")]
+    fix(link, tmp_path / "file", Choices(abandoned=True), names=names)
+    assert sorted(link.call("KEYS", "*")) == [b"bull:old:of:another", b"bull:old:stats:failed"]
+    for path in tmp_path.iterdir():
+        undo(link, path)
+    assert contents(link) == before | {b"bull:removed:id": b"7"}
+
+
+def test_the_commands_show_a_plan_attribute_leaks_and_print_a_working_undo(link, tmp_path):
+    add(link, "lost", state="")
+    link.call_all([("RPUSH", f"bull:q:{n}:logs", f"{n}{'x' * 20_000}") for n in range(1, 301)])
+    link.call_all([("RPUSH", "bull:q:wait:added", *range(10_000))] * 20)
+    memory = json.loads(queues(link, "memory", "--json").stdout)
+    assert [share["kind"] for share in memory["shares"][:2]] == ["leak.parts", "key.unknown"]
+    exact = sum(link.call("MEMORY", "USAGE", key, "SAMPLES", 0) for key in link.call("KEYS", "*"))
+    assert memory["attributed"] == pytest.approx(exact, rel=0.02)
+    checked = queues(link, "check")
+    assert (checked.returncode, "--lost-jobs requeue" in checked.stdout) == (1, True)
+    assert error_code(queues(link, "check", "qq")) == "usage"
+    assert "300 removed jobs" in queues(link, "repair", "--dry-run").stdout
+    assert "usage.not_agreed" in queues(link, "repair").stderr
+    assert link.call("DBSIZE") == 304
+    done = queues(link, "repair", "--yes", "--lost-jobs", "drop", "--export", tmp_path / "file")
+    assert (done.returncode, link.call("DBSIZE")) == (0, 3), done
+    assert queues(link, "restore", tmp_path / "file", "--yes").returncode == 0
+    assert link.call("DBSIZE") == 304
+
+
+def test_the_table_shows_how_long_the_oldest_active_job_has_run(link):
+    now = now_ms()
+    add(link, 1, "active", processedOn=now - 7_200_000)
+    add(link, 2, "active", processedOn=now)
+    (row,) = json.loads(queues(link, "--json").stdout)["queues"]
+    assert 7_200 <= row["oldest_active_seconds"] < 7_800
+
+
+def test_busy_healthy_queues_raise_no_alarm(link, tmp_path):
+    assert false_alarms(link, runs=4, folder=tmp_path) == []

@@ -1,0 +1,361 @@
+"""`queues export` saves whole queues while they are in use, and `queues restore` revives them."""
+
+import contextlib
+import json
+import subprocess
+from collections import Counter
+
+import pytest
+
+from sturdis.address import Address
+from sturdis.archive.store import open_store
+from sturdis.bullmq.queues import Queue
+from sturdis.errors import OutputError
+from sturdis.exports import taking
+from sturdis.jobs.lists import ListWalk
+from sturdis.queues import restore
+from sturdis.queues.export_run import export
+from sturdis.reach.server import at_address
+from sturdis.redis.client import Link, RefusedError
+from tests import tiers
+from tests.support import SUPPORT
+from tests.support.running import error_code, sturdis
+from tests.support.servers import LOOPBACK, start_server, wait_until
+
+pytestmark = pytest.mark.tier("embedded")
+
+PACKAGES = ["bullmq", "bullmq-5", "bullmq-4", "bull"]
+NOT_SAVED = (
+    b":events",
+    b":lock",
+    b":marker",
+    b":stalled-check",
+    b":stalled",
+    b":sturdis:removed",
+    b":pc",
+)
+READS = {
+    b"hash": ("HGETALL",),
+    b"list": ("LRANGE", 0, -1),
+    b"set": ("SMEMBERS",),
+    b"string": ("GET",),
+    b"zset": ("ZRANGE", 0, -1, "WITHSCORES"),
+}
+
+
+@pytest.fixture(scope="module")
+def started(tmp_path_factory):
+    with start_server(tmp_path_factory.mktemp("server") / "data") as server:
+        yield server
+
+
+@pytest.fixture
+def link(started):
+    started.call("FLUSHALL")
+    with Link(Address(LOOPBACK, started.port)) as link:
+        yield link
+
+
+def queues(link, *words, db=""):
+    return sturdis(
+        "queues", *map(str, words), "--target", f"redis://{LOOPBACK}:{link.address.port}{db}"
+    )
+
+
+@contextlib.contextmanager
+def node(link, package, task):
+    script = SUPPORT / "exporting.mjs"
+    command = [tiers.program("node"), str(script), str(link.address.port), package, task]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def contents(link):
+    """Return all keys that an export is meant to keep, without BullMQ 4's markers."""
+    found = {}
+    for key in link.call("KEYS", "*"):
+        if not key.endswith(NOT_SAVED):
+            verb, *rest = READS[kind := link.call("TYPE", key)]
+            value = link.call(verb, key, *rest)
+            if kind == b"hash":
+                value = dict(zip(value[::2], value[1::2], strict=True))
+            elif kind == b"list":
+                value = [entry for entry in value if not entry.startswith(b"0:")]
+            found[key] = set(value) if kind == b"set" else value
+    return {key: value for key, value in found.items() if value}
+
+
+def add(link, *ids, queue="mails", timestamp=1, listed=True, **fields):
+    """Add waiting jobs, as BullMQ 6 stores them."""
+    base = f"bull:{queue}:"
+    values = {"name": "x", "opts": "{}", "timestamp": timestamp} | fields
+    flat = [word for pair in values.items() for word in pair]
+    link.call("HSET", base + "meta", "version", "bullmq:6.3.0", "opts.maxLenEvents", 10000)
+    link.call_all([("HSET", f"{base}{job}", *flat) for job in ids])
+    if listed:
+        link.call("LPUSH", base + "wait", *ids)
+
+
+def put_back(link, file, **options):
+    return restore.restore(link, file, restore.read(file), lambda _back: None, **options)
+
+
+def lines_of(file, kind="job"):
+    lines = map(json.loads, file.read_text().splitlines())
+    return [line for line in lines if line.get("kind", "job") == kind]
+
+
+def work_until(link, package, wanted):
+    with node(link, package, "work") as workers:
+        seen = Counter()
+        while wanted - seen:
+            line = workers.stdout.readline()
+            assert line, seen
+            seen[line.strip()] += 1
+
+
+@pytest.mark.tier("node")
+@pytest.mark.tier("older-bullmq")
+@pytest.mark.parametrize("package", PACKAGES)
+def test_queues_come_back_key_for_key_and_work(link, package, tmp_path):
+    with node(link, package, "fill") as filling:
+        assert filling.wait() == 0
+    before = contents(link)
+    assert export(link, tmp_path / "all").tally.idle_schedulers == 0
+    link.call("FLUSHALL")
+    put_back(link, tmp_path / "all")
+    assert contents(link) == before
+    assert put_back(link, tmp_path / "all").back == 0
+    flows = {} if package == "bull" else {"leaf 0": 3, "middle 2": 1, "root 2": 1}
+    work_until(link, package, Counter({"plain 0": 3, "tick 0": 3, **flows}))
+
+
+@pytest.mark.tier("node")
+@pytest.mark.tier("older-bullmq")
+@pytest.mark.parametrize("package", PACKAGES)
+def test_every_job_is_exported_once_while_workers_move_it(link, package, tmp_path):
+    with node(link, package, "churn") as churning:
+        assert churning.stdout.readline() == "ready\n"
+        states = set()
+        if package != "bull":  # a queue that first appears during an export is not in it
+            wait_until(lambda: link.call("EXISTS", "other:parts:completed"), "a finished flow")
+
+        def let_jobs_move(_jobs):
+            last = link.call("INFO", "commandstats").partition(b"cmdstat_evalsha:")[2][:20]
+            wait_until(
+                lambda: last not in link.call("INFO", "commandstats"), "a script of a worker"
+            )
+
+        for attempt in range(50):
+            if attempt >= 5 and len(states) >= 3:  # which states an export meets is chance
+                break
+            file = tmp_path / str(attempt)
+            assert export(link, file, progress=let_jobs_move).tally.idle_schedulers == 0
+            jobs = {f"{job['prefix']}:{job['queue']}:{job['id']}": job for job in lines_of(file)}
+            assert len(jobs) == len(lines_of(file))
+            assert sum(job["id"].startswith("stays") for job in jobs.values()) == 600
+            for job in jobs.values():
+                states.add(job["state"])
+                is_finished = job["state"] in ("completed", "failed")
+                if package != "bull":  # whose retry of a completed job only deletes the field
+                    assert ("finishedOn" in job["fields"]) == is_finished
+                for child in job.get("dependencies", ()):
+                    assert jobs[child]["state"] != "completed"
+    assert "orphaned" not in states
+    assert len(states) >= 3
+    link.call("FLUSHALL")
+    assert put_back(link, file).back == len(jobs)
+    if link.call("HGET", "bull:mails:meta", "paused") or link.call("GET", "bull:mails:meta-paused"):
+        assert queues(link, "resume", "mails").returncode == 0
+    with node(link, package, "work") as workers:
+        ticks = 0
+        while ticks < 5 or link.call("EXISTS", "other:parts:waiting-children"):
+            line = workers.stdout.readline()
+            assert line
+            ticks += line.startswith("tick")
+
+
+def test_a_walk_skips_nothing_while_the_list_shifts(link):
+    link.call("RPUSH", "list", *range(1000))
+    walk, seen = ListWalk(link, "list", page=50), []
+    for step, page in enumerate(walk):
+        seen += map(int, page)
+        if step == 1:
+            link.call("LPUSH", "list", *range(2000, 2400))
+        if step == 8:
+            link.call("LTRIM", "list", 700, -1)
+    assert walk.is_complete
+    assert seen == [*range(1000)]
+
+
+def test_orphans_and_bytes_come_back_as_they_were(link, tmp_path):
+    add(link, 1, data=b"\xff\x00")
+    add(link, 2, listed=False)
+    link.call("RPUSH", "bull:mails:1:logs", *range(1200))
+    link.call("SET", "bull:mails:id", 9)
+    before = contents(link)
+    link.call("SET", "bull:mails:de:leak", "gone")
+    link.call("ZADD", "bull:mails:groups:a", 1, "b")
+    done = queues(link, "export", "--output", tmp_path / "all")
+    assert "1 orphaned" in done.stdout
+    assert "left out 1 keys" in done.stderr
+    link.call("FLUSHALL")
+    assert "will run again" in queues(link, "restore", tmp_path / "all", "--yes").stderr
+    assert contents(link) == before
+
+
+def add_to(link, base, *ids):
+    link.call("HSET", base + b":meta", "version", "bullmq:6.7.0", "opts.maxLenEvents", 100)
+    link.call("SET", base + b":id", 9)
+    for job in ids:
+        link.call("HSET", base + b":" + job, "name", "x", "opts", "{}", "timestamp", 1)
+        link.call("LPUSH", base + b":wait", job)
+
+
+def test_names_that_are_not_utf8_are_listed_exported_removed_and_restored(link, tmp_path):
+    link.call("FLUSHALL")
+    for base in (b"bull:caf\xe9", b"bull:caf\xe8", b"\xff:mails"):
+        add_to(link, base, b"1", b"\xfe")
+    before = contents(link)
+    listed = json.loads(queues(link, "list", "--json").stdout.encode())["queues"]
+    assert [row["queue"] for row in listed] == ["caf\udce8", "caf\udce9", "mails"]
+    assert "6 jobs of 3 queues" in queues(link, "export", "--output", tmp_path / "all").stdout
+    link.call("FLUSHALL")
+    queues(link, "restore", tmp_path / "all", "--yes")
+    assert contents(link) == before
+    queues(link, "remove", "caf\udce9", "\udcfe", "--export", tmp_path / "one", "--yes")
+    assert link.call("LRANGE", b"bull:caf\xe9:wait", 0, -1) == (b"1",)
+    queues(link, "restore", tmp_path / "one", "--yes")
+    assert contents(link) == before
+
+
+def test_a_periodic_export_has_a_queue_whose_name_is_not_utf8(link, tmp_path):
+    add_to(link, b"bull:caf\xe9", b"1", b"2")
+    url, store = f"redis://{LOOPBACK}:{link.address.port}", str(tmp_path / "store")
+    taking.take(at_address(url), open_store(store), 3_600_000)
+    link.call("FLUSHALL")
+    done = sturdis("restore", store, "--queue", "caf\udce9", "--into", url, "--yes")
+    assert done.returncode == 0, done.stderr
+    lists = (link.call("LRANGE", b"bull:caf\xe9:" + part, 0, -1) for part in (b"wait", b"paused"))
+    assert [job for some in lists for job in some] == [b"2", b"1"]
+
+
+def test_ids_that_are_words_of_the_library_are_jobs_and_make_no_queue(link, tmp_path):
+    link.call("FLUSHALL")
+    add_to(link, b"bull:mails", b"limiter", b"delay", b"priority", b"meta-paused")
+    for name in ("id", "stalled-check", "meta-paused"):
+        link.call("SET", f"bull:mails:de:{name}", 1, "EX", 3600)
+    before = contents(link)
+    assert "4 jobs of bull:mails" in queues(link, "export", "--output", tmp_path / "all").stdout
+    link.call("FLUSHALL")
+    queues(link, "restore", tmp_path / "all", "--yes")
+    assert contents(link) == before
+
+
+def test_keys_that_a_user_may_not_read_stop_an_export_only_if_they_name_a_queue(link, tmp_path):
+    add(link, 1)
+    link.call("SET", "cache:user:1", "x")
+    link.call("ACL", "SETUSER", "app", "on", ">x", "~bull:*", "+@read", "+info", "+ping")
+    with Link(Address(LOOPBACK, link.address.port, username="app", password="x")) as app:
+        assert export(app, tmp_path / "all").coverage.is_complete
+        add_to(link, b"other:mails", b"1")
+        with pytest.raises(RefusedError):
+            export(app, tmp_path / "part")
+
+
+def test_a_reader_exports_from_a_full_replica(link, tmp_path):
+    add(link, 1, 2)
+    link.call("ACL", "SETUSER", "reader", "on", ">x", "~*", "+@read", "+info", "+ping")
+    link.call("CONFIG", "SET", "maxmemory", 1)
+    link.call("REPLICAOF", LOOPBACK, 1)
+    try:
+        with Link(Address(LOOPBACK, link.address.port, username="reader", password="x")) as reader:
+            assert export(reader, tmp_path / "all").tally.jobs.total() == 2
+    finally:
+        link.call("REPLICAOF", "NO", "ONE")
+        link.call("CONFIG", "SET", "maxmemory", 0)
+
+
+def test_an_export_is_whole_or_absent_and_overwrites_nothing(link, tmp_path):
+    add(link, 1)
+    folder = tmp_path / "exports"
+    folder.mkdir()
+
+    def interrupt(_jobs):
+        raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        export(link, folder / "all", progress=interrupt)
+    assert not [*folder.iterdir()]
+    with pytest.raises(OutputError):
+        export(link, folder / "all", progress=lambda _jobs: (folder / "all").write_text("mine"))
+    assert [file.read_text() for file in folder.iterdir()] == ["mine"]
+
+
+@pytest.mark.parametrize("missing", [1, -1], ids=["a job", "the end"])
+def test_a_partial_export_is_restored_only_if_that_is_asked_for(link, tmp_path, missing):
+    add(link, 1, 2)
+    export(link, tmp_path / "all")
+    lines = (tmp_path / "all").read_bytes().splitlines()
+    del lines[missing]
+    (tmp_path / "all").write_bytes(b"\r\n\r\n".join(lines))
+    link.call("FLUSHALL")
+    assert "not a whole export" in queues(link, "restore", tmp_path / "all", "--yes").stderr
+    assert link.call("DBSIZE") == 0
+    assert queues(link, "restore", tmp_path / "all", "--yes", "--skip-damaged").returncode == 0
+    assert link.call("LINDEX", "bull:mails:wait", 0) == b"2"
+
+
+def test_queues_return_to_their_databases_or_go_to_the_named_one(link, tmp_path):
+    add(link, 1)
+    link.call("SELECT", 2)
+    add(link, 2)
+    link.call("SELECT", 0)
+    assert "2 databases" in queues(link, "export", "-o", tmp_path / "all").stdout
+    queues(link, "export", "-o", tmp_path / "two", db="/2")
+    assert [job["id"] for job in lines_of(tmp_path / "two")] == ["2"]
+    link.call("FLUSHALL")
+    assert error_code(queues(link, "restore", tmp_path / "all", "--yes", db="/3")) == "usage"
+    moved = queues(link, "restore", tmp_path / "all", "--yes", "--source-db", 2, db="/3")
+    assert "were in database 2, and go into database 3" in moved.stderr
+    put_back(link, tmp_path / "all")
+    for db, job in ((3, b"2"), (2, b"2"), (0, b"1")):
+        link.call("SELECT", db)
+        assert link.call("LRANGE", "bull:mails:wait", 0, -1) == (job,)
+
+
+def test_a_flow_whose_ids_are_in_use_is_reported_and_restored_under_new_ids(link, tmp_path):
+    parent = json.dumps({"id": "1", "queueKey": "bull:mails"})
+    add(link, 1, listed=False, opts='{"jobId":"1"}')
+    add(link, 2, 3, parentKey="bull:mails:1", parent=parent)
+    add(link, 4)
+    link.call("ZADD", "bull:mails:waiting-children", 5, 1)
+    link.call("SADD", "bull:mails:1:dependencies", "bull:mails:2", "bull:mails:3")
+    export(link, tmp_path / "all", [Queue("bull", "mails")])
+    link.call("FLUSHALL")
+    add(link, 1, 2, timestamp=99)
+    assert "mails 1" in queues(link, "restore", tmp_path / "all", "--dry-run").stdout
+    assert link.call("EXISTS", "bull:mails:4") == 0
+    done = queues(link, "restore", tmp_path / "all", "--yes")
+    assert "in use by other jobs\n         and 1 more of their flows" in done.stdout
+    assert "--new-ids" in done.stdout
+    assert [put_back(link, tmp_path / "all", new_ids=True).back for _ in range(2)] == [3, 0]
+    found = contents(link)
+    assert found[b"bull:mails:1-1:dependencies"] == {b"bull:mails:2-1", b"bull:mails:3"}
+    assert found[b"bull:mails:3"][b"parentKey"] == b"bull:mails:1-1"
+    assert json.loads(found[b"bull:mails:2-1"][b"parent"])["id"] == "1-1"
+    assert found[b"bull:mails:1"][b"timestamp"] == b"99"
+    assert found[b"bull:mails:id"] == b"4"
+
+
+def test_a_resumed_queue_is_not_paused_again(link, tmp_path):
+    add(link, 1)
+    link.call("SET", "bull:mails:id", 1)
+    link.call("HSET", "bull:mails:meta", "paused", 1)
+    export(link, tmp_path / "all")
+    link.call("HDEL", "bull:mails:meta", "paused")
+    assert put_back(link, tmp_path / "all").not_paused == [Queue("bull", "mails")]
+    assert link.call("HEXISTS", "bull:mails:meta", "paused") == 0

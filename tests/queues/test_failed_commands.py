@@ -1,0 +1,197 @@
+"""Whichever command of change.lua fails, each job is whole and in one state, or comes back."""
+
+from collections import Counter
+from itertools import count
+
+import pytest
+
+from sturdis.address import Address, parse
+from sturdis.bullmq.keys import is_marker
+from sturdis.errors import TargetError
+from sturdis.queues import changes
+from sturdis.queues.undo_file import Export
+from sturdis.redis.client import Link
+from sturdis.replies import ErrorReply, texts
+from tests.queues.test_changes import put_back
+from tests.queues.test_refusals import QUEUE, change
+from tests.support import dragonfly
+from tests.support.running import sturdis
+from tests.support.servers import LOOPBACK, start_server
+
+pytestmark = pytest.mark.tier("embedded")
+
+FAILING = """
+local server, sent = redis, 0
+local GROWS = " HSET LINSERT LPUSH LSET RPOPLPUSH RPUSH SADD SET XADD ZADD "
+local function pcall_(name, ...)
+  sent = sent + 1
+  if sent == AT then server.call("SET", "reached", 1) end
+  if FAULT == "refused" and sent == AT then return {err = "ERR refused"} end
+  if FAULT == "broken" and sent == AT then error("broken") end
+  if FAULT == "full" and sent >= AT and GROWS:find(" " .. name .. " ", 1, true) then
+    return {err = "ERR Out of memory"}
+  end
+  return server.pcall(name, ...)
+end
+local function call_(...)
+  local reply = pcall_(...)
+  if type(reply) == "table" and reply.err then error(reply) end
+  return reply
+end
+local redis = setmetatable({call = call_, pcall = pcall_}, {__index = server})
+"""
+
+
+class FailingLink(Link):
+    """A stand-in for a server that fails at one command of each script with jobs.
+
+    It is `refused`; or the script is `broken` off; or from there on the server is `full` as
+    Dragonfly 1.40 is, which judges each command by itself.
+    """
+
+    def __init__(self, port, fault, at):
+        self._prelude = f"local FAULT, AT = '{fault}', {at}{FAILING}".encode()
+        super().__init__(Address(LOOPBACK, port))
+
+    def call(self, *words):
+        if words[0] == "EVALSHA" and "begin" not in words:
+            return ErrorReply("NOSCRIPT")
+        if words[0] == "EVAL" and "begin" not in words:
+            return super().call("EVAL", self._prelude + words[1], *words[2:])
+        return super().call(*words)
+
+
+@pytest.fixture(scope="module")
+def link(tmp_path_factory):
+    with (
+        start_server(tmp_path_factory.mktemp("server") / "data") as server,
+        Link(Address(LOOPBACK, server.port)) as link,
+    ):
+        yield link
+
+
+def fill(link, part):
+    """Give a state three jobs: with a log and deduplication, with a priority, and a child."""
+    own = {"1": ("deid", "d"), "2": ("priority", 3), "3": ("parentKey", "bull:orders:1")}
+    ended = ("finishedOn", 5, "failedReason", "no route") if part == "failed" else ()
+    commands = [
+        ("FLUSHALL",),
+        ("HSET", QUEUE.key("meta"), "version", "bullmq:6.7.0", "opts.maxLenEvents", 100),
+        ("RPUSH", QUEUE.key("1:logs"), "began"),
+        ("SET", QUEUE.key("de:d"), 1),
+        ("HSET", "bull:orders:1", "timestamp", 1, "opts", "{}"),
+        ("HSET", "bull:orders:1:failed", QUEUE.key("3"), "no route"),
+    ]
+    for job, fields in own.items():
+        commands.append(("HSET", QUEUE.key(job), "timestamp", 1, "opts", "{}", *fields, *ended))
+        key = QUEUE.key(part)
+        commands.append(("LPUSH", key, job) if part == "wait" else ("ZADD", key, 5, job))
+    link.call_all(commands)
+
+
+def states(link):
+    found = {"wait": texts(link.call("LRANGE", QUEUE.key("wait"), 0, -1))}
+    for part in ("failed", "delayed", "prioritized"):
+        found[part] = texts(link.call("ZRANGE", QUEUE.key(part), 0, -1, "WITHSCORES"))
+    return found
+
+
+def whole_jobs(link):
+    """Give the jobs that exist, once it is seen that each is whole and in one state."""
+    found = states(link)
+    entries = Counter(job for job in found.pop("wait") if not is_marker(job))
+    entries.update(job for scored in found.values() for job in scored[::2])
+    assert entries == Counter(job for job in "123" if link.call("EXISTS", QUEUE.key(job)))
+    for job in entries:
+        has_ended = link.call("HEXISTS", QUEUE.key(job), "finishedOn")
+        assert has_ended == (job in found["failed"][::2])
+    if "1" in entries:
+        assert link.call("EXISTS", QUEUE.key("1:logs"), QUEUE.key("de:d")) == 2
+    return sorted(entries)
+
+
+def each_failure(link, fault, part):
+    """Fill the queue anew and give a failing link, for each command that a script runs."""
+    for at in count(1):
+        fill(link, part)
+        with FailingLink(link.address.port, fault, at) as failing:
+            yield failing
+        if not link.call("EXISTS", "reached"):
+            assert at > 10
+            return
+
+
+def error_of(link, action, state, release, export):
+    try:
+        change(link, action, state, release, export)
+    except TargetError as error:
+        return error
+    return None
+
+
+@pytest.mark.parametrize("fault", ["refused", "full"])
+@pytest.mark.parametrize("release", [3, 4, 6])
+@pytest.mark.parametrize(("action", "part"), [("retry", "failed"), ("promote", "delayed")])
+def test_a_job_moves_as_a_whole_or_not_at_all(link, action, part, release, fault):
+    for failing in each_failure(link, fault, part):
+        error = error_of(failing, action, part, release, Export(None))
+        assert whole_jobs(link) == ["1", "2", "3"]
+        assert error or not states(link)[part]
+        if "3" in states(link)[part]:
+            assert not link.call("EXISTS", "bull:orders:1:dependencies")
+        if error and fault == "full":
+            assert "queues clean" in error.do
+
+
+@pytest.mark.parametrize("fault", ["refused", "full", "broken"])
+@pytest.mark.parametrize("state", ["waiting", "delayed", "failed"])
+def test_the_undo_returns_whatever_a_failed_removal_has_deleted(link, state, fault, tmp_path):
+    part = state.removesuffix("ing")
+    for number, failing in enumerate(each_failure(link, fault, part)):
+        file, before = tmp_path / str(number), states(link)
+        with Export(file) as export:
+            error = error_of(failing, "remove", state, 6, export)
+        if fault == "full":
+            assert (error, whole_jobs(link)) == (None, [])
+        if fault == "refused":
+            assert whole_jobs(link) == [] or (error and states(link) == before)
+        if not link.call("EXISTS", QUEUE.key("1")):
+            assert put_back(link, file) == 3
+            assert (states(link), whole_jobs(link)) == (before, ["1", "2", "3"])
+
+
+@pytest.mark.parametrize("fault", ["refused", "full"])
+def test_cleaning_by_rank_says_what_it_has_deleted(link, fault):
+    for failing in each_failure(link, fault, "failed"):
+        before = states(link)
+        try:
+            deleted = changes.clean_oldest(failing, QUEUE, "failed", 9, 0).changed
+        except TargetError:
+            assert (fault, states(link)) == ("refused", before)
+            deleted = ()
+        assert len(whole_jobs(link)) == 3 - len(deleted)
+
+
+def test_the_full_stand_in_for_dragonfly_refuses_a_retry_but_can_be_emptied(tmp_path):
+    with (
+        dragonfly.with_backend(tmp_path / "data", dragonfly.UNDECLARED) as (url, backend),
+        Link(Address(LOOPBACK, backend.port)) as link,
+        Link(parse(url)) as front,
+    ):
+
+        def run(*words):
+            return sturdis("queues", *words, "--yes", "--target", url, cwd=tmp_path)
+
+        fill(link, "failed")
+        before = states(link)
+        front.call("CONFIG", "SET", "maxmemory", 1)
+        assert "queues clean" in run("retry", "mails").stderr
+        assert (states(link), whole_jobs(link)) == (before, ["1", "2", "3"])
+        assert run("clean", "mails", "--keep-failed", "0s").returncode == 0
+        assert whole_jobs(link) == []
+        fill(link, "wait")
+        assert run("remove", "mails", "--state", "waiting", "--export", "saved").returncode == 0
+        assert whole_jobs(link) == []
+        front.call("CONFIG", "SET", "maxmemory", "256mb")
+        assert run("restore", "saved").returncode == 0
+        assert (states(link)["wait"], whole_jobs(link)) == (("3", "2", "1"), ["1", "2", "3"])

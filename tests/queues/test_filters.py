@@ -1,0 +1,171 @@
+"""Filters see what JSON.stringify and Python's json wrote, or say that they cannot tell."""
+
+import json
+import random
+import subprocess
+
+import pytest
+
+from sturdis.bullmq import dialects
+from sturdis.bullmq.dialects import Traces
+from sturdis.errors import UsageError
+from sturdis.jobs.reader import Job
+from sturdis.queues import table, where
+from sturdis.queues.data_filter import UnevaluableError, data_filter
+from sturdis.queues.find import Search
+from tests import tiers
+
+pytestmark = pytest.mark.pure
+
+PIECES = ("4", "2", "\0", "\x01", "\ud83d", "\ude00", "😀", "é", '"', "\\", "\n", "u0000", "\u2028")
+NUMBERS = (0, 42, -1, 0.1, 1e20, 1e21, -1e19, 2**53, 5e-324, 1e308, float("nan"), float("inf"))
+
+
+def some_text(draw):
+    written = "".join(draw.choices(PIECES, k=draw.randrange(3)))
+    return json.loads(json.dumps(written))  # joins two halves that make a pair
+
+
+def some_value(draw, depth=2):
+    kind = draw.randrange(5 if depth else 3)
+    if kind == 3:
+        return [some_value(draw, depth - 1) for _ in range(3)]
+    if kind == 4:
+        return {some_text(draw): some_value(draw, depth - 1) for _ in range(3)}
+    return (some_text(draw), draw.choice(NUMBERS), draw.choice((None, True, 10**30)))[kind]
+
+
+def by_python(values):
+    return [json.dumps(value).encode() for value in values]
+
+
+def by_node(values):
+    script = "for (const one of eval(require('fs').readFileSync(0, 'utf8'))) console.log(JSON.stringify(one))"  # noqa: E501
+    written = json.dumps(values).encode()
+    done = subprocess.run(
+        [tiers.program("node"), "-e", script], input=written, capture_output=True, check=True
+    )
+    return done.stdout.splitlines()
+
+
+@pytest.fixture(
+    scope="module", params=[by_python, pytest.param(by_node, marks=pytest.mark.tier("node"))]
+)
+def samples(request):
+    """Give the data of jobs, each with the job that stores it."""
+    draw = random.Random(33)  # noqa: S311
+    values = [
+        {"c": some_text(draw), "n": draw.choice(NUMBERS[:-2]), "noise": some_value(draw)}
+        for _ in range(150)
+    ]
+    return [*zip(values, map(job_with, request.param(values)), strict=True)]
+
+
+def job_with(data):
+    return Job(b"1", {b"data": data, b"timestamp": b"1"})
+
+
+def passes(job, **filters):
+    return Search(["failed"], **filters).evaluate(job, "failed", 0)
+
+
+def texts_in(value):
+    if isinstance(value, dict):
+        return [*value, *texts_in([*value.values()])]
+    if isinstance(value, list):
+        return [text for one in value for text in texts_in(one)]
+    return [value] if isinstance(value, str) else []
+
+
+def test_data_selects_exactly_the_jobs_with_the_value(samples):
+    for wanted, _job in samples[:15]:
+        for key in "cn":
+            one = data_filter(f"{key}={json.dumps(wanted[key])}")
+            for value, job in samples:
+                assert passes(job, data=[one]) is (value[key] == wanted[key])
+
+
+@pytest.mark.parametrize("text", ["\0", "\ud83d", "😀", "é", "\\", "\n", "u0000"])
+def test_contains_sees_through_escapes(samples, text):
+    for value, job in samples:
+        assert passes(job, contains=[text]) is any(text in one for one in texts_in(value))
+
+
+@pytest.mark.tier("cel")
+def test_where_selects_exactly_the_jobs_with_the_value(samples):
+    for wanted, _job in samples[:12]:
+        literal = json.dumps(wanted["c"])
+        equal = where.condition(f"data.c == {literal} || data.n == {float(wanted['n'])!r}")
+        inside = where.condition(f"data.c.contains({literal}) && size(data.c) == 2")
+        for value, job in samples:
+            is_equal = value["c"] == wanted["c"] or value["n"] == wanted["n"]
+            assert passes(job, where=equal) is is_equal
+            assert passes(job, where=inside) is (wanted["c"] in value["c"] and len(value["c"]) == 2)
+
+
+@pytest.mark.tier("cel")
+@pytest.mark.parametrize(
+    ("expression", "data"),
+    [
+        ('data.c != "x"', b"{cut"),
+        ("data.c > 1", b'{"c": "2"}'),
+        ('data.c > "4a"', rb'{"c": "4\u0000"}'),
+        (r'!data.c.matches(r"\x00")', rb'{"c": "4\u0000"}'),
+        (r'data.c == "\u0000"', '{"c": "\U0010f7ff"}'.encode()),
+        ("data != null", b"[" * 100_000),
+    ],
+    ids=["no JSON", "type", "order", "pattern", "stand-in", "depth"],
+)
+def test_where_does_not_guess(expression, data):
+    condition = where.condition(expression)
+    with pytest.raises(UnevaluableError):
+        passes(job_with(data), where=condition)
+    assert not condition(job_with(data), "failed")
+
+
+@pytest.mark.parametrize(
+    ("typed", "data", "holds"),
+    [
+        ("a.id=42", '{"a": {"id": 42.0}}', True),
+        ("a.id=42", '{"a": {"id": "42"}}', True),
+        ('a="42"', '{"a": 42}', False),
+        ("a=1", '{"a": true}', False),
+        ("a=9007199254740993", '{"a": 9007199254740992}', False),
+        ("a=null", "{}", False),
+        ("a.1=x=y", '{"a": [0, "x=y"]}', True),
+        (r"a\.b=007", '{"a.b": "007"}', True),
+    ],
+)
+def test_a_value_is_a_number_or_the_same_text(typed, data, holds):
+    assert passes(job_with(data.encode()), data=[data_filter(typed)]) is holds
+
+
+@pytest.mark.parametrize("typed", ["a", "a=", "=1", "a..b=1", "a==1", "a!=1", "a>=1", "a = 1"])
+def test_what_is_not_path_and_value_is_refused(typed):
+    with pytest.raises(UsageError):
+        data_filter(typed)
+
+
+@pytest.mark.parametrize(
+    ("version", "traces", "for_jobs", "for_pausing"),
+    [
+        ("5.81.5", Traces(has_short_fields=True), 5, 5),
+        ("1.1.0", Traces(has_short_fields=True), 6, 0),
+        ("2.3.0", Traces(has_marker=True, has_paused_list=True), 5, 5),
+        ("3.4.4", Traces(waits_while_paused=True), 6, 6),
+        ("3.16.2", Traces(has_short_fields=True), 6, 0),
+        ("", Traces(has_long_fields=True), 0, 3),
+        ("", Traces(has_long_fields=True, has_marker=True), 0, 0),
+        ("1.1.0", Traces(), 0, 0),
+    ],
+)
+def test_the_release_follows_from_version_and_keys(version, traces, for_jobs, for_pausing):
+    possible = dialects.possible_releases(version, traces)
+    assert dialects.for_jobs(possible, is_paused=False) == for_jobs
+    assert dialects.for_pausing(possible) == for_pausing
+
+
+def test_names_are_only_cut_while_they_stay_apart():
+    assert table.abbreviated(["notify-email", "notify-sms"], 10) == ["noti…email", "notify-sms"]
+    alike = ["notify-eu-email", "notify-us-email"]
+    assert table.abbreviated(alike, 10) == alike

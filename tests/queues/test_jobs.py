@@ -1,0 +1,300 @@
+"""Single jobs, filters without CEL, pause notes, and removal from a list that others change."""
+
+import json
+import random
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from sturdis.address import Address
+from sturdis.bullmq.queues import Queue
+from sturdis.jobs import discovery, lists
+from sturdis.queues import change_rules, changes
+from sturdis.queues.find import Search
+from sturdis.queues.undo_file import Export
+from sturdis.redis import queues
+from sturdis.redis.client import Link
+from tests import tiers
+from tests.support.running import sturdis
+from tests.support.servers import LOOPBACK, start_server
+
+pytestmark = pytest.mark.tier("embedded")
+
+QUEUE = Queue("bull", "mails")
+FORGED = "deploy\nsturdis cli flushall"
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    with start_server(tmp_path_factory.mktemp("server") / "data") as server:
+        yield server
+
+
+@pytest.fixture
+def link(server):
+    with Link(Address(LOOPBACK, server.port)) as link:
+        link.call("FLUSHALL")
+        link.call("HSET", QUEUE.key("meta"), "version", "bullmq:6.7.0", "opts.maxLenEvents", 100)
+        yield link
+
+
+@pytest.fixture
+def run(server, tmp_path):
+    target = f"redis://{LOOPBACK}:{server.port}"
+    return lambda *words: sturdis("queues", *words, "--target", target, cwd=tmp_path)
+
+
+def add(link, job, state, data="{}", *fields):
+    link.call(
+        "HSET", QUEUE.key(job), "name", "x", "data", data, "opts", "{}", "timestamp", 1, *fields
+    )
+    key = QUEUE.key(state)
+    link.call(*(("LPUSH", key, job) if state == "wait" else ("ZADD", key, 2, job)))
+
+
+def test_a_job_is_shown_with_its_flow_and_starts_no_line(link, run):
+    failure = ("failedReason", FORGED, "stacktrace", json.dumps([FORGED]), "atm", 2)
+    add(link, "42", "failed", '{"to": "ann"}', "parentKey", "bull:orders:1", *failure)
+    link.call("RPUSH", QUEUE.key("42:logs"), "began", FORGED)
+    link.call("SADD", QUEUE.key("42:dependencies"), "bull:parts:7")
+    link.call("HSET", QUEUE.key("42:processed"), "bull:parts:8", "5")
+    found = json.loads(run("show", "mails", "42", "--json").stdout)
+    assert (found["state"], found["data"], found["attempts"]) == ("failed", {"to": "ann"}, 2)
+    assert (found["parent"], found["logs"]) == ("bull:orders:1", ["began", FORGED])
+    assert [one["status"] for one in found["children"]] == ["pending", "completed"]
+    shown = run("show", "mails", "42").stdout
+    assert all(part in shown for part in ("ann", "began", "bull:orders:1", "bull:parts:7"))
+    assert not any(line.strip().startswith("sturdis") for line in shown.splitlines())
+    assert "there is no job meta" in run("show", "mails", "meta").stderr
+
+
+def test_named_jobs_are_changed_and_the_others_are_explained(link, run):
+    for job, state in enumerate(("failed", "failed", "delayed", "delayed", "completed", "wait"), 1):
+        add(link, str(job), state)
+    retried = run("retry", "mails", "1", "5", "9", "--yes", "--json")
+    answer = json.loads(retried.stdout)
+    assert (retried.returncode, answer["jobs"]) == (1, 1)
+    assert [one["why"] for one in answer["skipped"]] == ["is completed", "does not exist"]
+    assert run("promote", "mails", "3", "--yes").returncode == 0
+    assert run("remove", "mails", "6", "5", "--yes").returncode == 0
+    assert run("remove", "mails", "", "--yes").returncode == 2
+    assert "job 9 does not exist" in run("remove", "mails", "9", "--yes").stderr
+    assert link.call("LRANGE", QUEUE.key("wait"), 0, -1) == (b"3", b"1")
+    assert link.call("EXISTS", *map(QUEUE.key, "2456")) == 2
+
+
+def test_a_job_that_cannot_be_evaluated_is_counted_and_stays(link, run):
+    for job, data in enumerate(('{"c": {"id": 42}}', '{"c": {"id": 421}}', '{"c": {"id": 42'), 1):
+        add(link, str(job), "failed", data)
+    removed = run("remove", "mails", "--data", "c.id=42", "--yes")
+    assert "job 3: data is not JSON" in removed.stderr
+    assert "removed 1 jobs of bull:mails; 1 could not be evaluated" in removed.stdout
+    found = json.loads(run("find", "mails", "--contains", "421", "--json").stdout)
+    assert ([job["id"] for job in found["jobs"]], found["unevaluated"]) == (["2"], 1)
+
+
+def test_the_plan_and_the_result_say_which_jobs_stay_and_why(link, run):
+    scheduled = "repeat:report:9"
+    add(link, "1", "delayed")
+    add(link, "2", "delayed", "{}", "parentKey", "bull:orders:1")
+    add(link, "3", "delayed", "{}", "parentKey", "bull:orders:gone")
+    add(link, scheduled, "delayed", "{}", "rjk", "report")
+    link.call("SADD", "bull:orders:1:dependencies", QUEUE.key("2"))
+    link.call("ZADD", QUEUE.key("repeat"), 9, "report")
+    planned = json.loads(run("promote", "mails", "--dry-run", "--json").stdout)
+    assert planned["jobs"] == {"delayed": 3}
+    assert planned["stayed"] == [{"id": scheduled, "why": "next job of a scheduler"}]
+    removed = run("remove", "mails", "--state", "delayed", "--yes")
+    assert "remove 2 delayed jobs" in removed.stderr
+    assert removed.stdout.splitlines()[:3] == [
+        "removed 2 jobs of bull:mails; 2 stayed:",
+        "        1  awaited by a parent: 2",
+        f"        1  next job of a scheduler: {scheduled}",
+    ]
+    named = run("remove", "mails", "2", "--yes")
+    assert (named.returncode, "awaited by a parent: 2" in named.stdout) == (1, True)
+
+
+def test_jobs_that_change_after_the_plan_are_named(link):
+    for job in "123":
+        add(link, job, "wait", "{}", "parentKey", "bull:orders:1")
+    plan, stayed = change_rules.plan(link, QUEUE, "remove", Search(["waiting"])), {}
+    link.call("RPOPLPUSH", QUEUE.key("wait"), QUEUE.key("active"))
+    link.call("SADD", "bull:orders:1:dependencies", QUEUE.key("2"))
+    assert [*change_rules.carry_out(link, plan, Export(None), stayed)][-1] == 1
+    assert stayed == {b"1": "no longer waiting", b"2": "awaited by a parent"}
+
+
+def test_the_undo_of_a_removal_restores_expiries(link, run):
+    for job in "12":
+        add(link, job, "failed")
+    link.call("RPUSH", QUEUE.key("1:logs"), "began")
+    link.call_all([("EXPIRE", QUEUE.key("1"), 9_000), ("EXPIRE", QUEUE.key("1:logs"), 5_000)])
+    assert run("remove", "mails", "1", "2", "--export", "saved", "--yes").returncode == 0
+    assert run("restore", "saved", "--yes").returncode == 0
+    job, logs, other = (link.call("TTL", QUEUE.key(key)) for key in ("1", "1:logs", "2"))
+    assert (round(job, -3), round(logs, -3), other) == (9_000, 5_000, -1)
+
+
+def test_attempts_are_reset_only_on_request(link, run):
+    counters = ("atm", "ats", "attemptsMade")
+    for job in "12":
+        add(link, job, "failed", "{}", "atm", 3, "ats", 4, "attemptsMade", 3)
+    assert run("retry", "mails", "1", "--yes").returncode == 0
+    assert run("retry", "mails", "2", "--reset-attempts", "--yes").returncode == 0
+    assert link.call("HMGET", QUEUE.key("1"), *counters) == (b"3", b"4", b"3")
+    assert link.call("HMGET", QUEUE.key("2"), *counters) == (None, None, None)
+
+
+def test_all_queues_of_all_databases_are_searched(link, run):
+    for db, names in ((3, ("app:orders",)), (0, ("bull:mails", "bull:sms"))):
+        link.call("SELECT", db)
+        for base in names:
+            link.call("HSET", f"{base}:meta", "version", "bullmq:6.7.0")
+            for job, data in enumerate(('{"c": 42}', '{"c": 7}', "{"), 1):
+                link.call("HSET", f"{base}:{job}", "data", data, "timestamp", 1)
+                link.call("LPUSH", f"{base}:wait", job)
+    found = json.loads(run("find", "--data", "c=42", "--json").stdout)
+    jobs = [(job["queue"], job.get("db"), job["id"]) for job in found["jobs"]]
+    assert jobs == [("mails", None, "1"), ("sms", None, "1"), ("orders", 3, "1")]
+    assert (found["searched"], found["unevaluated"]) == (9, 3)
+    *lines, last = run("find", "--limit", "4").stdout.splitlines()
+    assert [line.split()[0] for line in lines] == ["mails", "mails", "mails", "sms"]
+    assert last.endswith("in 3 queues, and there may be more: --limit")
+
+
+def test_the_table_has_a_column_for_parents_once_any_wait(link, run):
+    add(link, "1", "waiting-children")
+    head, row, sums = run("list").stdout.splitlines()
+    assert dict(zip(head.split(), row.split(), strict=True))["parents"] == "1"
+    assert sums.endswith("0 failed, 1 waiting for children")
+
+
+def test_a_note_is_one_line_and_ends_with_its_pause(link):
+    assert change_rules.pause(link, QUEUE, FORGED)
+    assert discovery.existing(link, QUEUE).paused_by.endswith(r"deploy\nsturdis cli flushall")
+    link.call("HDEL", QUEUE.key("meta"), "paused")  # as BullMQ resumes, and pauses again
+    assert not discovery.existing(link, QUEUE).paused_by
+    events = ["added"] * 600 + ["resumed", "paused"]
+    link.call_all([("XADD", QUEUE.key("events"), "*", "event", one) for one in events])
+    link.call("HSET", QUEUE.key("meta"), "paused", 1)
+    assert not discovery.existing(link, QUEUE).paused_by
+
+
+def test_idle_queues_of_bull_are_listed_with_whole_names(link, run):
+    long = "notifications-" * 5
+    for base in (f"bull:{long}a", f"bull:{long}b", "jobs:held", "jobs:watched", "cart:42"):
+        link.call("SET", f"{base}:id", 3)
+    link.call("SET", "jobs:held:meta-paused", 1)
+    link.call("SET", "jobs:watched:stalled-check", 1)
+    names = {line.split()[0] for line in run("list").stdout.splitlines()[1:-1]}
+    assert names == {"mails", f"{long}a", f"{long}b", "jobs:held", "jobs:watched"}
+    assert len(queues.look(link, [Queue("jobs", "watched"), Queue("cart", "42")])) == 1
+    assert change_rules.resume(link, Queue("jobs", "held"))
+
+
+FILL = """
+for job = 1, tonumber(ARGV[1]) do
+  redis.call("HSET", "bull:mails:" .. job, "name", "x", "data", "{}", "opts", "{}", "timestamp", 1)
+  redis.call("LPUSH", "bull:mails:wait", job)
+end
+"""
+
+
+def waiting(link):
+    return [*reversed(link.call("LRANGE", QUEUE.key("wait"), 0, -1))]
+
+
+@pytest.mark.parametrize("share", [0.02, 0.3, 1])
+def test_the_list_is_whole_and_in_order_after_every_step(link, share):
+    """Between steps, jobs leave at the tail and come at both ends."""
+    draw = random.Random(share)  # noqa: S311
+    link.call("EVAL", FILL, 0, 12_000 if share < 0.1 else 3_000)
+    model = waiting(link)
+    wanted = {job: b"" for job in model if draw.random() < share}
+    steps = changes.change(link, "remove", QUEUE, "waiting", wanted, export=Export(None), release=6)
+    for number, step in enumerate(steps):
+        gone = set(step.changed)
+        model = [job for job in model if job not in gone]
+        assert waiting(link) == model
+        taken, new = draw.choice((0, 5, 500)), [b"%d-%d" % (number, one) for one in range(100)]
+        link.call("LTRIM", QUEUE.key("wait"), 0, -taken - 1)
+        del model[:taken]
+        if draw.random() < 0.5:
+            link.call("LPUSH", QUEUE.key("wait"), *new)
+            model += new
+        else:
+            link.call("RPUSH", QUEUE.key("wait"), *new)
+            model[:0] = reversed(new)
+    assert waiting(link) == model
+    assert wanted.keys().isdisjoint(model)
+
+
+@pytest.mark.parametrize("leaving", [1, 150, 2_500, 5_000])
+def test_no_job_is_passed_over_while_others_enter_and_leave(link, leaving):
+    """Between pages, jobs come at the head, and so many leave around the last one that was read."""
+    draw = random.Random(leaving)  # noqa: S311
+    link.call("RPUSH", QUEUE.key("wait"), *range(1, 14_001))
+    seen, gone = {}, set()
+    for number, places in enumerate(lists.places(link, QUEUE, "waiting", 1_000)):
+        seen |= places
+        if number in {1, 3, 5}:
+            entries = [*link.call("LRANGE", QUEUE.key("wait"), 0, -1)]
+            end = entries.index([*places][-1]) + 101 if [*places][-1] in entries else 0
+            span = slice(max(0, end - leaving), end)
+            gone.update(entries[span])
+            del entries[span]
+            new = [b"%d-%d" % (number, one) for one in range(draw.choice((1, 3_000)))]
+            link.call_all(
+                [("DEL", QUEUE.key("wait")), ("RPUSH", QUEUE.key("wait"), *new, *entries)]
+            )
+    assert {b"%d" % job for job in range(1, 14_001)} - gone <= seen.keys()
+    assert (seen[b"13999"], seen[b"14000"]) == (b"14000", b"")
+
+
+WORKER = """
+const { Worker } = require('bullmq');
+const connection = { host: '127.0.0.1', port: Number(process.argv[1]) };
+new Worker('mails', async (job) => console.log(job.id), { connection });
+"""
+
+
+@pytest.mark.tier("older-bullmq")
+def test_beside_a_worker_each_job_is_removed_or_runs_once_and_in_order(server, link, tmp_path):
+    link.call("EVAL", FILL, 0, 1_501)
+    every = waiting(link)
+    wanted = dict.fromkeys(every[1::2], b"")
+    command, folder = (
+        [tiers.program("node"), "-e", WORKER, str(server.port)],
+        Path(__file__).parents[1] / "bullmq",
+    )
+    with subprocess.Popen(command, cwd=folder, stdout=subprocess.PIPE) as worker:
+        try:
+            done = [worker.stdout.readline().strip()]
+            with Export(tmp_path / "jobs") as export:
+                steps = changes.change(link, "remove", QUEUE, "waiting", wanted, export=export)
+                removed = {job for step in steps for job in step.changed}
+            while done[-1] not in {every[-1], b""}:
+                done.append(worker.stdout.readline().strip())
+        finally:
+            worker.kill()
+    assert done == [job for job in every if job not in removed]
+    assert removed <= wanted.keys()
+
+
+def test_clean_without_an_export_goes_past_jobs_that_must_stay(link, run):
+    link.call(
+        "EVAL",
+        FILL.replace('"LPUSH", "bull:mails:wait"', '"ZADD", "bull:mails:completed", job'),
+        0,
+        900,
+    )
+    for job in range(1, 301):
+        link.call("HSET", QUEUE.key(str(job)), "parentKey", "bull:orders:1")
+        link.call("SADD", "bull:orders:1:dependencies", QUEUE.key(str(job)))
+    link.call("RPUSH", QUEUE.key("700:logs"), "began")
+    link.call("ZADD", QUEUE.key("completed"), 400, "meta", 2**52, "900")
+    assert json.loads(run("clean", "--no-export", "--yes", "--json").stdout)["jobs"] == 599
+    assert link.call("ZCARD", QUEUE.key("completed")) == 302
+    assert link.call("EXISTS", QUEUE.key("700"), QUEUE.key("700:logs")) == 0

@@ -1,0 +1,126 @@
+"""Healthy queues of the real libraries, with names made of the libraries' own words.
+
+Whatever the names are, a check finds nothing, a repair changes nothing, and an export restores
+equal keys. Left out are only names with which the library itself would write one key twice.
+"""
+
+import json
+import random
+import subprocess
+
+import pytest
+
+from sturdis.bullmq.keys import PART_TYPES, QUEUE_PARTS, RESERVED
+from sturdis.queues.check import run as check
+from sturdis.queues.repair.plan import Choices
+from tests import tiers
+from tests.queues import test_check as test_queue_check
+from tests.queues.test_check import QUICK, fix, undo
+from tests.queues.test_export import READS, export
+from tests.support import SUPPORT
+
+pytestmark = [pytest.mark.tier("node"), pytest.mark.tier("older-bullmq")]
+
+started, link = test_queue_check.started, test_queue_check.link
+
+SEEDS = range(4)
+EVERY_FIX = Choices("drop", "fail", "remove", "move", failed_jobs="drop", unproven_keys="drop")
+
+ENDINGS = [*PART_TYPES, "lock", "id", "meta", "wait", "events", "1700000000000"]
+BEGINNINGS = ["repeat", "de", "dn", "groups", "limiter", "metrics", "sturdis", "0"]
+WORDS = [*QUEUE_PARTS, *ENDINGS, *BEGINNINGS, "7", "007", "bull", "--yes"]
+
+OF_JOBS = ["waiting", "delayed", "completed", "failed", "removed", "parent"]
+FAMILIES = {"scheduler": "repeat:", "deduplicated": "de:", "throttled": "de:"}
+
+REBUILT = ("events", "marker", "pc", "stalled", "stalled-check", "sturdis:removed")
+"""Keys of a queue that an export does not keep."""
+
+
+def draw_name(rng):
+    forms = ([WORDS], [WORDS, ENDINGS], [BEGINNINGS, WORDS], [BEGINNINGS + WORDS, WORDS, ENDINGS])
+    return ":".join(map(rng.choice, rng.choices(forms, weights=[3, 2, 1, 4])[0]))
+
+
+def draw_queue(rng, name):
+    """Return a queue with steps of which no two would use the same key."""
+    taken = {suffix.decode() for suffix in RESERVED}
+    steps = []
+    for _step in range(25):
+        action, drawn = rng.choice([*OF_JOBS, *FAMILIES]), draw_name(rng)
+        if action in FAMILIES:
+            keys = {FAMILIES[action] + drawn}
+        elif drawn.isdigit() or drawn == "0:0" or drawn.startswith("0:1700"):
+            continue  # the counter's, or exactly a marker
+        else:
+            keys = {drawn, *(f"{drawn}:{part}" for part in (*PART_TYPES, "lock"))}
+        if keys.isdisjoint(taken):
+            taken |= keys
+            steps.append((action, drawn))
+    return {"queue": name, "steps": steps}
+
+
+def draw(seed, package):
+    rng = random.Random(f"{package} {seed}")  # noqa: S311
+    names = rng.sample(sorted({word for word in WORDS if ":" not in word}), 3)
+    if package in ("bull", "bullmq-4"):
+        names[0] += ":" + rng.choice(WORDS)
+    queues = [draw_queue(rng, name) for name in names]
+    if package in ("bull", "bullmq-3"):  # these do use such keys
+        for queue in queues:
+            own = ("delay", "limiter", "meta-paused", "priority")
+            queue["steps"] = [step for step in queue["steps"] if step[1] not in own]
+    return queues
+
+
+def keys_of(link, without=()):
+    """Return each key with its content, and whether it expires."""
+    found = {}
+    for key in set(link.call("KEYS", "*")) - set(without):
+        kind = link.call("TYPE", key)
+        verb, *rest = READS.get(kind, ("XLEN",))
+        value = link.call(verb, key, *rest)
+        if kind == b"hash":
+            value = dict(zip(value[::2], value[1::2], strict=True))
+        elif kind == b"list":
+            value = [entry for entry in value if not is_wake_up(entry)]
+        if value:
+            found[key] = (set(value) if kind == b"set" else value), link.call("PTTL", key) > 0
+    return found
+
+
+def is_wake_up(entry):
+    return entry == b"0:0" or (entry[:2] == b"0:" and entry[2:].isdigit() and len(entry) == 15)
+
+
+@pytest.mark.parametrize("package", ["bullmq", "bullmq-5", "bullmq-4", "bullmq-3", "bull"])
+def test_no_name_makes_a_healthy_queue_look_broken_or_lose_a_key(link, package, tmp_path):
+    command = [
+        tiers.program("node"),
+        SUPPORT / "naming.mjs",
+        str(link.address.port),
+        package,
+    ]
+    pipe = subprocess.PIPE
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True) as library:
+        for seed in SEEDS:
+            link.call("FLUSHALL")
+            queues = draw(seed, package)
+            print(json.dumps(queues), file=library.stdin, flush=True)
+            assert int(library.stdout.readline()) > 20
+            bases = [f"bull:{queue['queue']}" for queue in queues]
+            rebuilt = [f"{base}:{suffix}".encode() for base in bases for suffix in REBUILT]
+            if package == "bull":  # it leaves the locks of jobs that were finished by hand
+                rebuilt += [key for key in link.call("KEYS", "*") if link.call("PTTL", key) > 0]
+            before = keys_of(link, rebuilt)
+
+            report = check.check(link, QUICK)
+            assert (report.problems, report.is_complete) == ((), True), seed
+            assert sorted(queue.base for queue in report.queues) == sorted(bases), seed
+            assert fix(link, tmp_path / f"repair-{seed}", EVERY_FIX) == {}, seed
+            assert keys_of(link, rebuilt) == before, seed
+
+            export(link, tmp_path / f"export-{seed}")
+            link.call("FLUSHALL")
+            undo(link, tmp_path / f"export-{seed}")
+            assert keys_of(link, rebuilt) == before, seed

@@ -1,0 +1,39 @@
+"""A restore pauses as `queues pause` does, and `queues resume --restored` ends only its pauses."""
+
+import json
+
+import pytest
+
+from sturdis.bullmq.queues import Queue
+from sturdis.queues import change_rules
+from sturdis.restore.jobs import readied
+from sturdis.restore.run import every_snapshot
+from tests.queues.test_export import add, link, queues, started
+
+__all__ = ["link", "started"]
+
+pytestmark = pytest.mark.tier("embedded")
+
+
+def test_the_queues_that_a_restore_paused_are_resumed_together(link):
+    for name in ("mails", "flows", "held"):
+        add(link, 2, queue=name)
+    link.call(
+        "HDEL", "bull:flows:meta", "version", "opts.maxLenEvents"
+    )  # as FlowProducer leaves it
+    link.call("XADD", "bull:flows:events", "*", "event", "added")
+    link.call("SET", "bull:flows:id", 2)
+    link.call("LPUSH", "bull:flows:paused", 1)
+    change_rules.pause(link, Queue("bull", "held"), "the printer is broken")
+    for snapshot, db in [*every_snapshot(link)]:
+        link.call_all([one.words for one in readied(snapshot, db, pause=True)])
+
+    assert link.call("HGET", "bull:flows:meta", "paused") == b"1"
+    assert link.call("KEYS", "*meta-paused") == ()
+    assert link.call("LRANGE", "bull:flows:paused", 0, -1) == (b"2", b"1")
+    assert link.call("LRANGE", "bull:mails:wait", 0, -1) == (b"2",)
+    done = json.loads(queues(link, "resume", "--restored", "--json").stdout)
+    assert sorted(one["name"] for one in done["queues"]) == ["flows", "mails"]
+    assert link.call("LRANGE", "bull:flows:wait", 0, -1) == (b"2", b"1")
+    assert link.call("HGET", "bull:held:meta", "paused") == b"1"
+    assert queues(link, "resume").returncode == 2

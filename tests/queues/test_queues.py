@@ -1,0 +1,122 @@
+"""BullMQ's queues are found among the keys of a server, and nothing else is taken for one."""
+
+import shlex
+
+import pytest
+
+from sturdis.address import Address
+from sturdis.facts import KeySample, Unseen
+from sturdis.redis import queues
+from sturdis.redis.client import Link
+from sturdis.redis.search import search_queues
+from sturdis.verify.redis_target import RedisTarget
+from tests.support import SUPPORT
+from tests.support.servers import LOOPBACK, Server, start_server
+
+pytestmark = pytest.mark.tier("embedded")
+
+RECORDED = (SUPPORT / "queues.txt").read_text().splitlines()[1:]
+
+COUNTS = {
+    "bull3-delayed": {"delayed": 1},
+    "bull3-done": {"completed": 1},
+    "bull3-failed": {"failed": 1},
+    "bull3-idle": {},
+    "bull3-paused": {"paused": 2},
+    "bull3-priority": {"waiting": 1},
+    "bull3-repeat": {"delayed": 1},
+    "bull3-waiting": {"waiting": 1},
+    "bullmq3-delayed": {"delayed": 1},
+    "bullmq3-flow": {"waiting": 1, "waiting-children": 1},
+    "bullmq3-idle": {},
+    "bullmq3-made": {},
+    "bullmq3-waiting": {"waiting": 1},
+    "bullmq4-paused": {"paused": 2},
+    "bullmq4-priority": {"prioritized": 1},
+    "bullmq5-delayed": {"delayed": 1},
+    "bullmq5-paused": {"paused": 2},
+    "bullmq5-repeat": {"delayed": 1},
+    "bullmq5-worker": {},
+    "bullmq6-flow": {"waiting": 1, "waiting-children": 1},
+    "bullmq6-paused": {"waiting": 2},
+    "bullmq6-priority": {"prioritized": 1},
+    "bullmq6-waiting": {"waiting": 1},
+}
+"""By the name of a queue its jobs, as the release that wrote it counts them."""
+
+
+@pytest.fixture
+def server(tmp_path):
+    with start_server(tmp_path / "data") as server:
+        yield server
+
+
+def link(server: Server) -> Link:
+    return Link(Address(LOOPBACK, server.port))
+
+
+def found(link: Link, *, sample: int = 500, seconds: float = 60) -> dict[str, dict[str, int]]:
+    """Find the queues, and give their jobs by state, without the states that have none."""
+    looked_at = search_queues(link, sample=sample, seconds=seconds)
+    return {
+        str(one.queue): {state: count for state, count in one.counts.items() if count}
+        for one in looked_at.queues
+    }
+
+
+def test_queues_of_every_release_are_found_and_counted_as_it_does(server):
+    for line in RECORDED:
+        server.call(*shlex.split(line))
+    with link(server) as connection:
+        assert found(connection) == {f"bull:{name}": jobs for name, jobs in COUNTS.items()}
+
+
+def test_what_others_call_alike_is_no_queue(server):
+    server.call("SET", "cart:42:id", "17")
+    server.call("HSET", "cart:42:7", "data", "{}", "amount", "3")
+    server.call("RPUSH", "cart:42:wait", "7", "8")
+    server.call("HSET", "article:7:meta", "version", "3", "paused", "no")
+    server.call("XADD", "article:7:events", "*", "event", "read")
+    for part in ("id", "wait", "meta"):
+        server.call("SET", b"\xff\xfe:\x80:" + part.encode(), "x")
+    server.call("ZADD", "session:1:completed", "1", "1")
+    with link(server) as connection:
+        assert found(connection) == {}
+
+
+def test_a_queue_with_many_jobs_is_found_without_a_search(server):
+    with link(server) as connection:
+        connection.call_all([("SET", f"key:{number}", "x") for number in range(20_000)])
+        for number in range(20_000):
+            connection.send(
+                ("HSET", f"bull:mails:{number}", "opts", "{}", "timestamp", "1"),
+                ("LPUSH", "bull:mails:wait", str(number)),
+            )
+        for _ in range(40_000):
+            connection.receive()
+        assert found(connection, seconds=0) == {"bull:mails": {"waiting": 20_000}}
+
+
+def test_queues_of_one_name_in_two_databases_are_two(server):
+    with link(server) as connection:
+        for db, jobs in ((0, "1"), (2, "1 2 3")):
+            with queues.selected(connection, db):
+                connection.call("HSET", "bull:mails:meta", "version", "bullmq:6.7.0")
+                connection.call("RPUSH", "bull:mails:wait", *jobs.split())
+        facts = RedisTarget(Address(LOOPBACK, server.port), metrics_url=None).observe()
+        assert connection.call("LLEN", "bull:mails:wait") == 1, "the connection is back"
+    assert not isinstance(facts.queues, Unseen)
+    assert {str(one.queue): one.counts["waiting"] for one in facts.queues} == {
+        "bull:mails": 1,
+        "bull:mails (database 2)": 3,
+    }
+
+
+def test_keys_of_no_queue_are_measured_whole_where_one_field_has_most_of_it(server):
+    for number in range(20):
+        fields = [word for field in range(40) for word in (f"field:{field}", "x")]
+        server.call("HSET", f"cache:{number}", *fields, "large", "x" * 100_000)
+    facts = RedisTarget(Address(LOOPBACK, server.port), metrics_url=None).observe()
+    assert isinstance(facts.sample, KeySample)
+    assert (facts.sample.stray, facts.queues) == (20, [])
+    assert 2_000_000 < facts.sample.stray_bytes < 2_600_000

@@ -1,0 +1,134 @@
+"""Where the keys allow two readings, `queues check` says so and `repair` destroys nothing."""
+
+import json
+
+import pytest
+
+from sturdis.bullmq.problems import Kind
+from sturdis.bullmq.queues import Queue
+from sturdis.local.clock import now_ms
+from sturdis.queues import detail
+from sturdis.queues.check import run as check
+from sturdis.queues.repair.plan import Choices
+from sturdis.redis import schedulers
+from tests.queues import test_check as test_queue_check
+from tests.queues.test_check import QUICK, add, fix, found, node, queues, undo
+from tests.queues.test_export import contents
+from tests.support.running import error_code
+
+pytestmark = pytest.mark.tier("embedded")
+
+started, link = test_queue_check.started, test_queue_check.link
+
+QUEUE = Queue("bull", "q")
+STAGING = Queue("staging:bull", "mails")
+
+
+@pytest.mark.parametrize(
+    ("task", "production", "kind"),
+    [
+        ("environments", Queue("prod:bull", "mails"), Kind.JOB_CONFLICT),
+        ("unprefixed", Queue("bull", "mails"), Kind.JOB_SHARED),
+    ],
+)
+def test_a_hash_that_two_queues_claim_is_never_moved(link, tmp_path, task, production, kind):
+    node(link, "bullmq-5", task)
+    assert found(link, STAGING) == {(Kind.JOB_CONFLICT, "mails"): 2}
+    assert found(link, production) == {(kind, "mails"): 2}
+    before = contents(link)
+    for number, names in enumerate([(), [STAGING], [production]]):
+        assert fix(link, tmp_path / str(number), names=names) == {}
+    assert error_code(queues(link, "repair", "--conflicts", "unlist", "--yes")) == "usage"
+    assert contents(link) == before
+
+    fixed = fix(link, tmp_path / "ids", Choices(conflicts="unlist"), names=[STAGING])
+    assert fixed == {Kind.JOB_CONFLICT: 2}
+    fix(link, tmp_path / "move")
+    assert found(link) == {}
+    assert link.call("HGET", production.key("2"), "data") == b'{"env":"prod"}'
+    assert link.call("LLEN", production.key("wait")) == 2
+
+
+def test_a_displaced_hash_that_is_overwritten_after_the_check_stays(link, tmp_path):
+    node(link, "bullmq-5", "prefixed")
+    fixed = fix(link, tmp_path / "file", meanwhile=lambda: add(link, 1, base="bull:mails"))
+    assert (fixed, link.call("EXISTS", "bull:mails:1")) == ({Kind.JOB_DISPLACED: 2}, 1)
+
+
+@pytest.mark.parametrize("package", ["bullmq-5", "bullmq-4", "bull"])
+def test_a_repeatable_that_reached_its_limit_is_not_dead(link, package, tmp_path):
+    node(link, package, "limited")
+    assert found(link) == {(Kind.SCHEDULER_STOPPED, "mails"): 1}
+    assert fix(link, tmp_path / "file") == {}
+    assert schedulers.count_dead(link, Queue("bull", "mails"), now_ms() + 60_000) == 0
+
+
+@pytest.mark.parametrize(
+    ("events", "kind", "said"),
+    [
+        ((), Kind.SCHEDULER_STOPPED, "would lose the limit"),
+        (("delayed", "active", "completed"), Kind.SCHEDULER_STOPPED, "would lose the limit"),
+        (("delayed",), Kind.SCHEDULER_DEAD, "`limit` is lost"),
+    ],
+)
+def test_events_tell_whether_a_scheduler_without_a_stored_limit_died(link, events, kind, said):
+    add(link, 1)
+    link.call("HSET", "bull:q:meta", "version", "bullmq:5.40.2")
+    link.call("ZADD", "bull:q:repeat", 1_000, "tick")
+    link.call("HSET", "bull:q:repeat:tick", "name", "tick", "every", 1_000, "ic", 1)
+    for event in events:
+        link.call("XADD", "bull:q:events", "*", "event", event, "jobId", "repeat:tick:1000")
+    link.call_all([("XADD", "bull:q:events", "*", "event", "drained")] * 600)
+    assert found(link) == {(kind, "q"): 1}
+    assert said in queues(link, "repair", "--dead-schedulers", "restart", "--dry-run").stdout
+
+
+def test_failed_jobs_in_no_state_are_the_users_choice(link, tmp_path):
+    add(link, "broken", state="", finishedOn=5, failedReason="down")
+    add(link, "recovered", state="", finishedOn=5, failedReason="down", returnvalue="null")
+    assert fix(link, tmp_path / "default") == {Kind.FINISHED_ORPHAN: 1}
+    before = contents(link)
+    for choice, score, exists in (("relist", b"5", 1), ("drop", None, 0)):
+        assert fix(link, tmp_path / choice, Choices(failed_jobs=choice)) == {Kind.FAILED_ORPHAN: 1}
+        assert link.call("ZSCORE", "bull:q:failed", "broken") == score
+        assert link.call("EXISTS", "bull:q:broken") == exists
+        undo(link, tmp_path / choice)
+        assert contents(link) == before
+
+
+def test_failing_a_parent_reports_the_grandparent_that_is_stuck_now(link, tmp_path):
+    add(link, "top", "waiting-children", base="bull:reports")
+    add(link, "mid", "waiting-children", parentKey="bull:reports:top")
+    link.call("SADD", "bull:reports:top:dependencies", "bull:q:mid")
+    link.call("SADD", "bull:q:mid:dependencies", "bull:q:gone")
+    words = ("--stuck-parents", "fail", "--yes", "--json", "--export")
+    done = queues(link, "repair", "q", *words, tmp_path / "first")
+    (stuck,) = json.loads(done.stdout)["stuck"]
+    assert (done.returncode, stuck["queue"], stuck["examples"]) == (1, "reports", ["top"])
+    assert queues(link, "repair", "reports", *words, tmp_path / "second").returncode == 0
+
+
+@pytest.mark.parametrize("choice", ["requeue", "drop"])
+@pytest.mark.parametrize("others", [600, 3_000])
+def test_a_lost_job_that_is_deep_in_a_list_by_now_is_left_alone(link, tmp_path, choice, others):
+    add(link, "lost", state="")
+
+    def bury():
+        link.call("LPUSH", "bull:q:wait", *range(others), "lost", *range(others, 2 * others))
+
+    assert fix(link, tmp_path / "file", Choices(choice), bury) == {Kind.JOB_LOST: 0}
+    assert link.call("LLEN", "bull:q:wait") == 2 * others + 1
+    assert link.call("EXISTS", "bull:q:lost") == 1
+
+
+def test_a_legacy_duplicate_is_named_by_its_key_and_a_lost_next_job_is_not_promised(link):
+    due, legacy = now_ms() + 3_600_000, "ab" * 16
+    for name in ("digest", legacy):
+        link.call("ZADD", "bull:q:repeat", due, name)
+        link.call("HSET", f"bull:q:repeat:{name}", "name", "digest", "pattern", "0 5 * * *")
+        add(link, f"repeat:{name}:{due}", "delayed")
+    problem = check.check(link, QUICK).problems[0]
+    assert f"digest (0 5 * * *) with legacy key {legacy}" in problem.examples
+    link.call("ZREM", "bull:q:delayed", f"repeat:{legacy}:{due}")
+    statuses = {one.id: one.status for one in detail.look(link, QUEUE).schedulers}
+    assert statuses == {"digest": "scheduled", legacy: "dead"}

@@ -1,0 +1,170 @@
+"""`queues repair` deletes only what the queue shows to be a leak, and its undo omits nothing."""
+
+import json
+import shlex
+
+import pytest
+
+from sturdis.bullmq.problems import Kind
+from sturdis.bullmq.queues import Queue
+from sturdis.jobs.export_format import FixLine, decode
+from sturdis.jobs.restore.destination import Destination
+from sturdis.local.clock import now_ms
+from sturdis.queues.repair import undo as repair_undo
+from sturdis.queues.repair.plan import Choices
+from sturdis.redis import schedulers
+from tests.queues import test_check as test_queue_check
+from tests.queues.test_check import add, fix, found, queues, undo
+from tests.queues.test_export import contents
+from tests.support.running import error_code, sturdis
+
+pytestmark = pytest.mark.tier("embedded")
+
+started, link = test_queue_check.started, test_queue_check.link
+
+QUEUE = Queue("bull", "q")
+HOUR_MS = 3_600_000
+
+
+def event(link, name, job):
+    link.call("XADD", "bull:q:events", "*", "event", name, "jobId", job)
+
+
+def not_undone(link, path):
+    """Undo the fixes in a file, and return the lines about those that could not be."""
+    lines = (decode(line, "file") for line in reversed(path.read_bytes().splitlines()))
+    failed = []
+    fixes = [line for line in lines if isinstance(line, FixLine)]
+    repair_undo.undo(fixes, {QUEUE: Destination(link, QUEUE, 6, again=False)}, failed)
+    return failed
+
+
+def test_keys_of_the_application_are_notes_and_stay(link, tmp_path):
+    add(link, 1)
+    finished = ("timestamp", 1, "finishedOn", 2, "opts")
+    link.call_all([
+        ("HSET", "bull:q:batch-7", "progress", 40),
+        ("RPUSH", "bull:q:audit:logs", "started"),
+        ("RPUSH", "bull:q:200000:logs", "above the counter"),
+        ("RPUSH", "bull:q:007:logs", "no counter writes that"),
+        ("HSET", "bull:q:archive:1", *finished, "{}"),
+        ("HSET", "bull:q:copy", *finished, '{"jobId":"original"}'),
+        ("RPUSH", "bull:orders:17:logs", "never a queue"),
+        ("SET", "bull:q:de:title", "Einfuhr"),
+        ("SET", "bull:q:de:count", 99),
+        ("HSET", "bull:q:99", *finished, "{}"), ("ZADD", "bull:q:completed", 2, 99),
+        ("HSET", "bull:q:2026:failed", "January", 3),
+        ("HSET", "bull:q:8", "data", "{}"), ("PEXPIRE", "bull:q:8", HOUR_MS),
+        ("RPUSH", "bull:q:9:logs", "line"), ("PEXPIRE", "bull:q:9:logs", HOUR_MS),
+        ("HSET", "bull:q:10", *finished, "{}"), ("PEXPIRE", "bull:q:10", HOUR_MS),
+    ])  # fmt: skip
+    before = contents(link)
+    assert found(link) == {
+        (Kind.UNPROVEN, "q"): 6,
+        (Kind.UNPROVEN, "orders"): 1,
+        (Kind.DEDUPLICATION_UNPROVEN, "q"): 2,
+        (Kind.UNKNOWN_KEYS, "q"): 4,
+    }
+    assert fix(link, tmp_path / "none") == {}
+    shares = json.loads(queues(link, "memory", "--json").stdout)["shares"]
+    assert not [share for share in shares if share["kind"].startswith("leak.")]
+    assert error_code(queues(link, "repair", "--unproven-keys", "drop", "--yes")) == "usage"
+    assert contents(link) == before
+
+    fixed = fix(link, tmp_path / "file", Choices(unproven_keys="drop"), names=[QUEUE])
+    assert fixed == {Kind.UNPROVEN: 6, Kind.DEDUPLICATION_UNPROVEN: 2}
+    assert link.call("EXISTS", "bull:q:2026:failed", "bull:q:8", "bull:q:9:logs", "bull:q:10") == 4
+    undo(link, tmp_path / "file")
+    assert contents(link) == before
+
+
+def test_events_the_counter_and_schedulers_prove_a_leak(link, tmp_path):
+    add(link, 1)
+    link.call("SET", "bull:q:id", 3)
+    event(link, "added", "order-1")  # it raised the counter to 3, which so was never an id
+    link.call("ZADD", "bull:q:repeat", due := now_ms() + HOUR_MS, "tick")
+    add(link, f"repeat:tick:{due}", "delayed")
+    link.call("SET", "bull:q:id", 3)
+    for job in ("2", "3", "order-1", "order-2", "repeat:tick:1700000000000"):
+        link.call("RPUSH", f"bull:q:{job}:logs", "line")
+    assert fix(link, tmp_path / "file") == {Kind.JOB_PARTS: 3}
+    assert sorted(link.call("KEYS", "*:logs")) == [b"bull:q:3:logs", b"bull:q:order-2:logs"]
+
+
+def test_an_id_without_data_takes_no_key_of_another_owner_along(link, tmp_path):
+    add(link, 1)
+    link.call("ZADD", "bull:q:completed", 5, "metrics", 5, "stats")
+    link.call("HSET", "bull:q:metrics:failed", "count", 3)
+    link.call("HSET", "bull:q:stats:failed", "January", 3)
+    assert fix(link, tmp_path / "file") == {Kind.DANGLING: 2}
+    assert link.call("EXISTS", "bull:q:metrics:failed", "bull:q:stats:failed") == 2
+
+
+@pytest.mark.parametrize("state", ["delayed", "wait"])
+def test_a_scheduler_whose_finished_job_was_added_again_is_alive(link, tmp_path, state):
+    add(link, 1)
+    link.call("ZADD", "bull:q:repeat", due := now_ms() - 20_000, "tick")
+    link.call("HSET", "bull:q:repeat:tick", "name", "tick", "pattern", "0 3 * * *", "ic", 2)
+    add(link, job := f"repeat:tick:{due}", "completed", finishedOn=5, processedOn=4)
+    assert found(link) == {(Kind.SCHEDULER_DEAD, "q"): 1}
+    assert fix(link, tmp_path / "late", meanwhile=lambda: add(link, job, state)) == {
+        Kind.SCHEDULER_DEAD: 0
+    }
+    assert fix(link, tmp_path / "file") == {Kind.JOB_TWICE: 1}
+    assert (found(link), schedulers.count_dead(link, QUEUE, now_ms())) == ({}, 0)
+
+
+def test_an_undo_restores_expiries(link, tmp_path):
+    add(link, "lost", state="")
+    link.call("ZADD", "bull:q:completed", 5, "gone")
+    link.call("RPUSH", "bull:q:gone:logs", "line")
+    link.call("ZADD", "bull:q:repeat", 1_000, "tick")
+    link.call("HSET", "bull:q:repeat:tick", "name", "tick", "every", 1_000, "ic", 2)
+    keys = ("bull:q:lost", "bull:q:gone:logs", "bull:q:repeat:tick")
+    link.call_all([("PEXPIRE", key, HOUR_MS) for key in keys])
+    before = contents(link)
+    fix(link, tmp_path / "file", Choices("drop", dead_schedulers="remove"))
+    assert link.call("EXISTS", *keys) == 0
+    undo(link, tmp_path / "file")
+    assert contents(link) == before
+    assert all(HOUR_MS / 2 < link.call("PTTL", key) < HOUR_MS * 1.1 for key in keys)
+
+
+def test_an_undo_puts_back_what_it_can_and_names_the_rest(link, tmp_path):
+    add(link, "lost", state="")
+    link.call_all([("RPUSH", f"bull:q:{job}:logs", "old", "older") for job in (7, 8)])
+    link.call("SET", "bull:q:de:user", 9)
+    fix(link, path := tmp_path / "file")
+    link.call("RPUSH", "bull:q:7:logs", "new")
+    add(link, 8)
+    link.call("SET", "bull:q:de:user", 8)
+    link.call("HSET", "bull:q:lost", "processedOn", now_ms())
+    for _again in range(2):
+        failed = [line.partition(" in ")[0] for line in not_undone(link, path)]
+        assert failed == ["drop of 8", "requeue of lost", "forget of user"]
+        assert link.call("LRANGE", "bull:q:7:logs", 0, -1) == (b"old", b"older", b"new")
+    assert queues(link, "restore", path, "--yes").returncode == 1
+
+
+def test_the_advised_repair_of_a_queue_called_yes_asks_and_covers_no_other(link):
+    for name in ("--yes", "other"):
+        add(link, 1, base=f"bull:{name}")
+        link.call("RPUSH", f"bull:{name}:7:logs", "line")
+    (problem,) = json.loads(queues(link, "check", "bull:--yes", "--json").stdout)["problems"]
+    _program, *words = shlex.split(problem["cures"][0]["command"])
+    assert "usage.not_agreed" in sturdis(*words).stderr
+    assert sturdis(*words, "--yes", "--no-export").returncode == 0
+    assert link.call("KEYS", "*:logs") == (b"bull:other:7:logs",)
+
+
+def test_advice_on_a_job_names_its_database(link):
+    job = f"repeat:removed:{now_ms() + HOUR_MS}"
+    add(link, job, "waiting-children")  # a namesake, which must stay
+    link.call("SELECT", 3)
+    add(link, job, "delayed", rjk="removed")
+    link.call("SELECT", 0)
+    problems = json.loads(queues(link, "check", "--json").stdout)["problems"]
+    (stray,) = (problem for problem in problems if problem["kind"] == "scheduler.stray_job")
+    _program, *words = shlex.split(stray["cures"][0]["command"])
+    assert sturdis(*words, "--yes", "--no-export").returncode == 0
+    assert link.call("EXISTS", f"bull:q:{job}") == 1

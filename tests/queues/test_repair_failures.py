@@ -1,0 +1,128 @@
+"""Whichever command of a repair or of its undo fails, no job is torn, and the undo still works."""
+
+import contextlib
+from collections import Counter
+from itertools import count
+
+import pytest
+from msgspec.structs import replace
+
+from sturdis.errors import TargetError
+from sturdis.queues.check import run as check
+from sturdis.queues.repair import plan as repair_plan
+from sturdis.queues.repair.plan import Choices
+from sturdis.queues.repair.run import repair
+from sturdis.queues.undo_file import Export
+from sturdis.redis.masters import Masters
+from tests.queues import test_check as test_queue_check
+from tests.queues.test_check import QUICK, add, undo
+from tests.queues.test_export import contents
+from tests.queues.test_failed_commands import FailingLink
+
+pytestmark = pytest.mark.tier("embedded")
+
+started, link = test_queue_check.started, test_queue_check.link
+
+DUE = 1_700_000_000_000
+
+
+def stuck_parent(link):
+    add(
+        link, "child", "failed", timestamp=1, finishedOn=2, failedReason="x", parentKey="bull:q:job"
+    )
+    add(link, "job", "waiting-children", timestamp=1, deid="user")
+    link.call("SADD", "bull:q:job:dependencies", "bull:q:child")
+    link.call("SET", "bull:q:de:user", "job")
+
+
+def lost_job(link):
+    add(link, "job", state="", timestamp=1, priority=3)
+    link.call("RPUSH", "bull:q:job:logs", "line")
+
+
+def dead_scheduler(link):
+    add(link, 1, timestamp=1)
+    link.call("ZADD", "bull:q:repeat", DUE, "tick")
+    link.call("HSET", "bull:q:repeat:tick", "name", "tick", "every", 1_000, "ic", 2)
+
+
+SCENES = {
+    "release": (stuck_parent, Choices(stuck_parents="release")),
+    "fail": (stuck_parent, Choices(stuck_parents="fail")),
+    "requeue": (lost_job, Choices("requeue")),
+    "drop": (lost_job, Choices("drop")),
+    "restart": (dead_scheduler, Choices(dead_schedulers="restart")),
+    "unschedule": (dead_scheduler, Choices(dead_schedulers="remove")),
+}
+
+
+def outline(link):
+    """Return which keys exist, the entries of each state, and which jobs have finished."""
+    keys = contents(link)
+    keys.pop(b"bull:q:de:user", None)  # it goes last; a check finds one that is left
+    entries = Counter()
+    for key, value in keys.items():
+        if isinstance(value, dict):
+            entries[key, b"finishedOn" in value] += 1
+        elif isinstance(value, tuple):  # members and scores
+            entries.update((key, member) for member in value[::2])
+        elif not isinstance(value, bytes):
+            entries.update((key, member) for member in value)
+    return entries
+
+
+def each_failure(link, fault):
+    """Yield a link that fails at the first command of a script, then at the second, and so on."""
+    for at in count(1):
+        link.call("DEL", "reached")
+        with FailingLink(link.address.port, fault, at) as failing:
+            yield failing
+        if not link.call("DEL", "reached"):
+            assert at > 5
+            return
+
+
+def snapshot(link):
+    """Return a function that resets the server to what it has now."""
+    dumps = [("RESTORE", key, 0, link.call("DUMP", key)) for key in link.call("KEYS", "*")]
+    return lambda: link.call_all([("FLUSHALL",), *dumps])
+
+
+@pytest.mark.parametrize("fault", ["refused", "full", "broken"])
+@pytest.mark.parametrize("scene", SCENES)
+def test_a_fix_and_its_undo_happen_as_a_whole_or_not_at_all(link, tmp_path, scene, fault):
+    fill, choices = SCENES[scene]
+    fill(link)
+    reset, before, outlines = snapshot(link), contents(link), [outline(link)]
+
+    def require_whole():
+        # A script that is broken off cannot take anything back; only the undo helps then.
+        assert fault == "broken" or outline(link) in outlines
+
+    def require_undone(file):
+        if file.exists():
+            undo(link, file)
+        assert {key: one for key, one in contents(link).items() if key != b"reached"} == before
+
+    with check.checking(link, QUICK) as checked:
+        plan = repair_plan.plan(checked.report.problems, choices)
+        with Export(whole := tmp_path / "whole", db=0, reason="repair") as export:
+            assert [one.fixed for one in repair(checked, plan, export)] == [1]
+        outlines.append(outline(link))
+        reset_repaired = snapshot(link)
+        for number, failing in enumerate(each_failure(link, fault)):
+            reset()
+            with (
+                Masters(failing) as masters,
+                Export(file := tmp_path / str(number), db=0, reason="repair") as export,
+                contextlib.suppress(TargetError),
+            ):
+                repair(replace(checked, masters=masters), plan, export)
+            require_whole()
+            require_undone(file)
+    for failing in each_failure(link, fault) if scene != "drop" else ():  # that is a restore
+        reset_repaired()
+        with contextlib.suppress(TargetError):
+            undo(failing, whole)
+        require_whole()
+        require_undone(whole)

@@ -1,0 +1,210 @@
+"""`queues restore` keeps a wait list whole and in order at every step, and refuses bad lines."""
+
+import json
+
+import pytest
+
+from sturdis.address import Address
+from sturdis.bullmq.queues import Queue
+from sturdis.jobs.reader import Job
+from sturdis.queues import restore
+from sturdis.queues.undo_file import Export
+from sturdis.redis.client import Link
+from tests.queues.test_export import add, put_back, queues
+from tests.support.servers import LOOPBACK, start_server
+
+pytestmark = pytest.mark.tier("embedded")
+
+QUEUE, WAIT, SIZE = Queue("bull", "mails"), "bull:mails:wait", 9_000
+FIELDS = {b"name": b"x", b"opts": b"{}", b"timestamp": b"1"}
+REMOVED = {
+    "every tenth": range(10, SIZE + 1, 10),
+    "a long run": range(4_000, 7_000),
+    "both ends": [*range(1, 300), *range(SIZE - 300, SIZE + 1)],
+    "one": [5_000],
+}
+
+
+@pytest.fixture(scope="module")
+def started(tmp_path_factory):
+    with start_server(tmp_path_factory.mktemp("server") / "data") as server:
+        yield server
+
+
+@pytest.fixture
+def link(started):
+    started.call("FLUSHALL")
+    with Link(Address(LOOPBACK, started.port)) as link:
+        yield link
+
+
+class Watched(Link):
+    """A connection that calls `after` once each script has run."""
+
+    def call_all(self, commands):
+        replies = super().call_all(commands)
+        if commands[0][0] in ("EVAL", "EVALSHA"):
+            self.after(commands[0])
+        return replies
+
+
+def save(file, ids, **origin):
+    jobs = [Job(b"%d" % job, FIELDS, place=b"%d" % (job - 1) if job > 1 else b"") for job in ids]
+    with Export(file, **origin) as export:
+        export.save(QUEUE, "waiting", jobs, 6)
+        export.sync()
+    return file
+
+
+def without(link, file, ids):
+    """Leave a wait list and a file as if these jobs had been removed."""
+    add(link, *sorted({*range(1, SIZE + 1)} - {*ids}))
+    return save(file, ids)
+
+
+def waiting(link):
+    return [*map(int, reversed(link.call("LRANGE", WAIT, 0, -1)))]
+
+
+def restore_watched(link, file, after):
+    with Watched(link.address) as watched:
+        watched.after = after
+        return put_back(watched, file)
+
+
+@pytest.mark.parametrize("removed", REMOVED)
+def test_the_list_is_whole_and_in_order_after_every_step(link, tmp_path, removed):
+    file = without(link, tmp_path / "jobs", REMOVED[removed])
+    lengths = [SIZE - len(REMOVED[removed])]
+
+    def check(_command):
+        now = waiting(link)
+        assert now == sorted({*now})
+        assert len(now) >= lengths[-1]
+        lengths.append(len(now))
+
+    assert restore_watched(link, file, check).back == len(REMOVED[removed])
+    assert waiting(link) == [*range(1, SIZE + 1)]
+    assert len(lengths) < 30 + len(REMOVED[removed]) / 20, "round trips"
+    assert link.call("TTL", WAIT) == -1
+    assert link.call("KEYS", "*:merge:*") == ()
+
+
+@pytest.mark.parametrize("removes", [False, True], ids=["at the ends", "in the middle too"])
+def test_no_job_is_lost_or_doubled_while_others_change_the_list(link, tmp_path, removes):
+    file = without(link, tmp_path / "jobs", range(50, SIZE + 1, 50))
+    taken, added = [], []
+
+    def change(command):
+        if "append" in command or ("replace" in command and len(added) < 12):
+            taken.extend(map(int, link.call("RPOP", WAIT, 40)))
+            if removes:
+                link.call("LREM", WAIT, 1, job := waiting(link)[-500])
+                taken.append(job)
+            added.append(SIZE + 1 + len(added))
+            link.call("LPUSH", WAIT, added[-1])
+
+    assert restore_watched(link, file, change).back == SIZE // 50
+    assert added
+    assert sorted(taken + waiting(link)) == [*range(1, SIZE + 1), *added]
+    assert removes or waiting(link) == sorted(waiting(link))
+
+
+@pytest.mark.parametrize("step", ["stage", "append"])
+def test_an_interrupted_merge_is_completed_by_the_next_restore(link, tmp_path, step):
+    file = without(link, tmp_path / "jobs", REMOVED["every tenth"])
+    steps = []
+
+    def interrupt(command):
+        steps.append(step in command)
+        if sum(steps) == 3:
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        restore_watched(link, file, interrupt)
+    assert put_back(link, file).back == SIZE // 10
+    assert waiting(link) == [*range(1, SIZE + 1)]
+    link.call("DEL", WAIT, *(f"bull:mails:{job}" for job in range(1, SIZE + 1)))
+    assert put_back(link, file).before == SIZE // 10, "they have run by now"
+
+
+@pytest.mark.parametrize("reason", ["promote", "retry"])
+def test_jobs_that_stayed_in_their_queue_do_not_run_twice(link, tmp_path, reason):
+    file = save(tmp_path / "jobs", [1], db=0, reason=reason)
+    assert "release" not in json.loads(file.read_text()), "so that 109b777 refuses the line"
+    assert (put_back(link, file).before, waiting(link)) == (1, [])
+    assert put_back(link, file, again=True).back == 1
+
+
+def test_removed_jobs_return_to_their_database(link, tmp_path):
+    put_back(link, save(tmp_path / "jobs", [1], db=2, reason="remove"))
+    assert link.call("DBSIZE") == 0
+    link.call("SELECT", 2)
+    assert waiting(link) == [1]
+
+
+def test_bad_lines_are_named_with_their_causes_before_anything_is_written(link, tmp_path):
+    good = json.loads(save(tmp_path / "good", [1]).read_text())
+    bad = {
+        "nested too deeply": '{"a":' + "[" * 200_000,
+        "not valid JSON": '{"prefix": "bull"',
+        "not a JSON object": "x" * 2_000_000,
+        "$.release": json.dumps(good).replace('"release": 6', '"release": 1e999'),
+        "`place` is not a number": json.dumps(good | {"state": "failed", "place": "5x"}),
+        "`id` cannot be": json.dumps(good | {"id": "wait"}),
+        "without a value": json.dumps(good | {"processed": ["child"]}),
+        "UTF-8": json.dumps(good | {"logs": ["\ud800"]}),
+        "lacks `major`": json.dumps(good | {"format": 2}),
+    }
+    (tmp_path / "jobs").write_text("\r\n".join([json.dumps(good), "", *bad.values(), ""]))
+    causes = restore.read(tmp_path / "jobs").causes
+    assert [*causes] == [*range(3, 3 + len(bad))]
+    for wanted, cause in zip(bad, causes.values(), strict=True):
+        assert wanted in cause
+    refused = queues(link, "restore", tmp_path / "jobs", "--yes")
+    assert (refused.returncode, link.call("DBSIZE")) == (2, 0)
+    assert "line 7: its `place` is not a number" in refused.stderr
+
+
+def test_a_line_of_many_megabytes_is_restored(link, tmp_path):
+    with Export(tmp_path / "jobs") as export:
+        export.save(QUEUE, "waiting", [Job(b"1", FIELDS | {b"data": b"\0" * 3_000_000})], 6)
+        export.sync()
+    assert put_back(link, tmp_path / "jobs").back == 1
+    assert link.call("HSTRLEN", "bull:mails:1", "data") == 3_000_000
+
+
+def schedule(link, due):
+    add(link, f"repeat:tick:{due}", listed=False, timestamp=due)
+    link.call("ZADD", "bull:mails:repeat", due, "tick")
+    link.call("ZADD", "bull:mails:delayed", due * 4096, f"repeat:tick:{due}")
+
+
+def test_a_scheduler_that_was_registered_again_keeps_one_next_job(link, tmp_path):
+    schedule(link, 1000)
+    assert queues(link, "export", "--output", tmp_path / "all").returncode == 0
+    link.call("FLUSHALL")
+    schedule(link, 2000)
+    assert put_back(link, tmp_path / "all").back == 0
+    assert link.call("ZRANGE", "bull:mails:delayed", 0, -1) == (b"repeat:tick:2000",)
+
+
+def test_a_second_restore_brings_no_parent_back_without_its_child(link, tmp_path):
+    add(link, "child", parentKey="bull:mails:parent")
+    add(link, "parent", listed=False)
+    link.call("SADD", "bull:mails:parent:dependencies", "bull:mails:child")
+    link.call("ZADD", "bull:mails:waiting-children", 1, "parent")
+    assert queues(link, "export", "--output", tmp_path / "all").returncode == 0
+    link.call("DEL", WAIT, "bull:mails:child")
+    assert put_back(link, tmp_path / "all").back == 1
+    flow = ("wait", "child", "parent", "parent:dependencies", "waiting-children")
+    link.call("DEL", *(f"bull:mails:{key}" for key in flow))
+    assert put_back(link, tmp_path / "all").back == 0
+
+
+@pytest.mark.parametrize("option", ["--where", "--name", "--reason"])
+def test_a_repeated_filter_is_refused_instead_of_widening_a_removal(link, option):
+    add(link, 1)
+    refused = queues(link, "remove", "mails", option, "true", option, "x", "--yes")
+    assert (refused.returncode, waiting(link)) == (2, [1])
+    assert "given 2 times" in refused.stderr

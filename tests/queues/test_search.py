@@ -1,0 +1,112 @@
+"""A search covers all databases and masters, or says what it left out."""
+
+from base64 import b64encode
+
+import pytest
+
+from sturdis.address import Address
+from sturdis.local import binaries
+from sturdis.redis.client import Link
+from sturdis.redis.search import search_queues
+from tests.support.clusters import clustered, owner
+from tests.support.servers import LOOPBACK, Server, start_server
+
+pytestmark = pytest.mark.tier("embedded")
+
+CACHE = 100_000
+
+
+@pytest.fixture
+def server(tmp_path):
+    with start_server(tmp_path / "data") as server:
+        yield server
+
+
+def add_queue(server: Server, name: str, db: int = 0) -> None:
+    server.call_all([
+        *([("SELECT", db)] if db else []),
+        ("HSET", f"bull:{name}:meta", "version", "bullmq:6.9.0"),
+        ("HSET", f"bull:{name}:1", "opts", "{}", "timestamp", 5),
+        ("LPUSH", f"bull:{name}:wait", 1),
+    ])  # fmt: skip
+
+
+def add_cache(server: Server, keys: int = CACHE) -> None:
+    server.call("EVAL", f"for i = 1, {keys} do redis.call('SET', 'cache:' .. i, 1) end", 0)
+
+
+def search(server: Server, user: str | None = None, **options):
+    with Link(Address(LOOPBACK, server.port, username=user)) as link:
+        found = search_queues(link, **options)
+    return sorted(str(one.queue) for one in found.queues), found.coverage
+
+
+def test_small_queues_beside_a_cache_are_found_in_every_database(server):
+    add_cache(server)
+    for db in (0, 3, 15):
+        add_queue(server, "mails", db)
+    told = []
+    names, coverage = search(server, progress=told.append)
+    assert names == ["bull:mails", "bull:mails (database 15)", "bull:mails (database 3)"]
+    assert coverage.is_complete
+    assert str(coverage) == "all 100,009 keys in 3 databases were searched"
+    assert not told[0].is_complete
+    assert [one.keys_searched for one in told] == sorted(one.keys_searched for one in told)
+
+
+@pytest.mark.parametrize("name", [f"bull:{b64encode(b'mails').decode()}:w:a", "bull:mails"])
+def test_a_search_without_time_says_so_and_finds_the_queues_of_workers(server, name):
+    add_cache(server)
+    add_queue(server, "mails")
+    with Link(Address(LOOPBACK, server.port)) as worker:
+        worker.call("CLIENT", "SETNAME", name)
+        names, coverage = search(server, seconds=0)
+    assert names == ["bull:mails"]
+    assert not coverage.is_complete
+    assert (coverage.keys, coverage.databases_searched) == (CACHE + 3, 0)
+    assert str(coverage).endswith(" of 100,003 keys were searched")
+
+
+def test_the_name_of_another_programs_connection_needs_no_rights(server):
+    add_cache(server, 30_000)
+    server.call("ACL", "SETUSER", "app", "on", "nopass", "+@all", "~bull:*")
+    with Link(Address(LOOPBACK, server.port)) as other:
+        other.call("CLIENT", "SETNAME", "shop:web")
+        names, coverage = search(server, "app", seconds=0)
+    assert (names, coverage.unread) == ([], 0)
+
+
+@pytest.mark.parametrize(
+    ("right", "gap"), [("-select", "database 2: SELECT is"), ("-info", "other databases are not")]
+)
+def test_a_database_that_the_user_cannot_see_is_a_gap(server, right, gap):
+    add_queue(server, "near")
+    add_queue(server, "far", 2)
+    server.call("ACL", "SETUSER", "app", "on", "nopass", "+@all", right, "~*")
+    names, coverage = search(server, "app")
+    assert names == ["bull:near"]
+    assert gap in str(coverage)
+    assert not coverage.values()["complete"]
+
+
+def test_names_that_there_was_no_time_to_read_are_a_gap(server):
+    add_queue(server, "mails")
+    names, coverage = search(server, look_seconds=0)
+    assert (names, coverage.gaps) == ([], ("1 possible queue was not read",))
+
+
+def test_any_node_of_a_cluster_gives_all_queues_and_a_dead_master_is_a_gap(tmp_path):
+    with clustered(tmp_path, binaries.find_embedded(), replicas=1) as servers:
+        for name in ("{a}", "{b}"):
+            add_queue(owner(servers, name), name)
+        for node in servers:
+            names, coverage = search(node)
+            assert names == ["bull:{a}", "bull:{b}"]
+            assert str(coverage) == "all 6 keys on 2 masters were searched"
+        assert owner(servers, "{a}") is servers[1]
+        servers[0].call("CONFIG", "SET", "cluster-require-full-coverage", "no")
+        servers[1].kill()
+        names, coverage = search(servers[0])
+        assert names == ["bull:{b}"]
+        assert (coverage.nodes, coverage.nodes_searched) == (2, 1)
+        assert f"master {LOOPBACK}:{servers[1].port} cannot be reached" in str(coverage)

@@ -1,0 +1,133 @@
+"""`sturdis queues` and `sturdis queues show`, on the keys of every release and beside others'."""
+
+import asyncio
+import json
+import shlex
+from typing import Any
+
+import pytest
+from bullmq import Queue, Worker
+
+from sturdis import address
+from sturdis.redis.client import Link
+from tests.queues.test_queues import COUNTS, RECORDED
+from tests.support.clusters import clustered
+from tests.support.running import SERVERS, error_code, sturdis
+from tests.support.servers import LOOPBACK, Server, start_server
+
+pytestmark = pytest.mark.tier("embedded")
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    with start_server(tmp_path_factory.mktemp("server") / "data") as server:
+        for line in RECORDED:
+            server.call(*shlex.split(line))
+        server.call("SET", b"\xff\xfe:\x80:id", "x")
+        server.call("SET", "cart:42:id", "17")
+        server.call("RPUSH", "cart:42:wait", "7")
+        yield server
+
+
+def url(server: Server, user: str = "", db: int = 0) -> str:
+    return f"redis://{user}{LOOPBACK}:{server.port}/{db}"
+
+
+def listed(*arguments: str) -> dict[str, dict[str, Any]]:
+    done = sturdis("queues", *arguments, "--json")
+    assert done.returncode == 0, done.stdout + done.stderr
+    return {one["queue"]: one for one in json.loads(done.stdout)["queues"]}
+
+
+def test_queues_of_every_release_are_in_the_table_and_nothing_else(server):
+    found = listed(url(server))
+    assert found.keys() == COUNTS.keys()
+    for name, counts in COUNTS.items():
+        waiting = sum(counts.get(state, 0) for state in ("waiting", "paused", "prioritized"))
+        due = found[name]["waiting"] - waiting
+        assert found[name]["delayed"] == counts.get("delayed", 0) - due, name
+        assert found[name]["failed"] == counts.get("failed", 0)
+        assert found[name]["paused"] == name.endswith("paused")
+
+
+def test_a_user_who_may_read_little_is_told_what_is_unknown(server):
+    readable = "~bull:bullmq6-waiting:*"
+    server.call("ACL", "SETUSER", "some", "on", ">x", readable, "+@read", "+@connection", "+eval")
+    server.call("ACL", "SETUSER", "plain", "on", ">x", readable, "+@read", "+ping", "+select")
+    for user in ("some", "plain"):
+        answer = sturdis("queues", url(server, f"{user}:x@"), "--json")
+        assert answer.returncode == 0, answer.stdout
+        found = json.loads(answer.stdout)
+        assert [one["queue"] for one in found["queues"]] == ["bullmq6-waiting"], user
+        assert found["queues"][0]["waiting"] == 1
+        assert found["unreadable"] >= len(COUNTS) - 1
+    assert found["queues"][0]["workers"] is None
+    server.call("ACL", "SETUSER", "blind", "on", ">x", "+ping")
+    assert error_code(sturdis("queues", url(server, "blind:x@"))) == "target.not_allowed"
+
+
+def test_a_long_name_is_whole_in_a_pipe_and_widens_no_other_row(server):
+    name = "a" * 300 + "\x1b[2J\n"
+    server.call("HSET", f"bull:{name}:meta", "version", "bullmq:6.7.0")
+    try:
+        lines = sturdis("queues", url(server)).stdout.splitlines()
+    finally:
+        server.call("DEL", f"bull:{name}:meta")
+    assert lines[0].split() == [
+        "queue", "waiting", "active", "delayed", "parents", "failed", "oldest", "running", "in/s",
+        "out/s", "workers",
+    ]  # fmt: skip
+    assert len(lines) == len(COUNTS) + 3
+    (long,) = (line for line in lines if len(line) > 120)
+    assert long.split()[0] == "a" * 300 + r"\x1b[2J\n"
+    assert all(line.isprintable() for line in lines)
+
+
+async def work(address: str, prefix: str) -> None:
+    """Let one job of three fail in each of two ways."""
+    queue = Queue("seen", {"connection": address, "prefix": prefix})
+    options = {"connection": address, "prefix": prefix, "autorun": False}
+    worker = Worker("seen", None, options)
+    await queue.addBulk([{"name": "mail", "data": {}} for _ in range(6)])
+    for number in range(6):
+        job = await worker.getNextJob("token")
+        if number % 3:
+            await job.moveToFailed(Exception(f"no route to 10.0.0.{number}"), "token")
+        else:
+            await job.moveToCompleted("done", "token")
+    await worker.close(force=True)
+    await queue.close()
+
+
+@pytest.mark.parametrize(("prefix", "name"), [("bull", "seen"), ("", ":seen")])
+def test_one_queue_is_shown_with_the_reasons_of_its_failures(server, prefix, name):
+    address = url(server, db=3)
+    asyncio.run(work(address, prefix))
+    queues = json.loads(sturdis("queues", address, "--json").stdout)["queues"]
+    assert ("seen", prefix) in {(one["queue"], one["prefix"]) for one in queues}
+    done = sturdis("queues", "show", name, "--target", address, "--json")
+    found = json.loads(done.stdout)
+    assert {state: jobs for state, jobs in found["jobs"].items() if jobs} == {
+        "completed": 2, "failed": 4,
+    }  # fmt: skip
+    assert [(group["jobs"], group["reason"]) for group in found["failures"]] == [
+        (4, "no route to 10.0.0.5")
+    ]
+    assert len(found["slowest"]) == 2
+    text = sturdis("queues", "show", name, "--target", address).stdout
+    assert "no route to 10.0.0.5" in text
+    assert "none connected" in text
+    missing = sturdis("queues", "show", "nowhere", "--target", address)
+    assert error_code(missing) == "usage"
+
+
+@pytest.mark.parametrize("program", SERVERS)
+def test_all_queues_of_a_cluster_node_are_in_the_table(program, tmp_path):
+    """A script may read keys of one slot alone there."""
+    with (
+        clustered(tmp_path, program, masters=1) as (server,),
+        Link(address.parse(url(server))) as link,
+    ):
+        for name in ("orders", "reports", "mails"):
+            link.call("HSET", f"{{{name}}}:{name}:meta", "opts.maxLenEvents", 10_000)
+        assert listed(url(server)).keys() == {"orders", "reports", "mails"}

@@ -1,0 +1,80 @@
+"""The table of queues: what it says of each, and which comes first."""
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from sturdis.bullmq.queues import Queue, QueueFigures
+from sturdis.queues import detail, table
+from sturdis.queues.table import Sight
+
+pytestmark = pytest.mark.pure
+
+MAILS = Queue("bull", "mails")
+
+
+def figures(queue: Queue = MAILS, **given) -> QueueFigures:
+    counts = {"waiting": given.pop("waiting", 0), "active": given.pop("active", 0)}
+    known = {
+        "is_paused": False, "events": 0, "due": 0, "added_ms": 0, "failed": 0, "completed": 0,
+        "counter": 0,
+    }  # fmt: skip
+    return QueueFigures(queue, **{**known, **given}, counts=counts)
+
+
+def sight(*found: QueueFigures, at: float = 0, workers=None) -> Sight:
+    return Sight(at, 1_000_000, {one.queue: one for one in found}, workers)
+
+
+def test_rates_are_those_between_two_looks():
+    before = sight(figures(counter=100, waiting=50))
+    after = sight(figures(counter=120, waiting=30), at=10)
+    (row,) = table.rows(after, before)
+    assert (row.added, row.finished) == (2.0, 4.0)
+    (first,) = table.rows(after)
+    assert (first.added, first.finished) == (None, None)
+
+
+@given(st.integers(0, 9), st.integers(0, 9), st.integers(0, 9), st.integers(0, 9))
+def test_no_rate_is_below_zero_whatever_was_removed_or_set_back(one, two, three, four):
+    before = sight(figures(counter=one, waiting=two))
+    (row,) = table.rows(sight(figures(counter=three, waiting=four), at=1), before)
+    assert row.added is not None
+    assert row.finished is not None
+    assert min(row.added, row.finished) >= 0
+
+
+def test_queues_that_need_a_look_come_first():
+    names = {
+        "idle": figures,
+        "late": lambda queue: figures(queue, waiting=1, added_ms=1, active=1),
+        "held": lambda queue: figures(queue, waiting=9, is_paused=True),
+        "ill": lambda queue: figures(queue, failed=3),
+        "alone": lambda queue: figures(queue, waiting=1),
+    }
+    found = [make(Queue("bull", name)) for name, make in names.items()]
+    rows = table.rows(sight(*found, workers={}))
+    assert [(row.queue.name, row.state) for row in rows] == [
+        ("alone", "no workers"), ("ill", "failing"), ("held", "paused"), ("late", "behind"),
+        ("idle", ""),
+    ]  # fmt: skip
+
+
+def test_workers_that_cannot_be_seen_are_not_missing():
+    waiting = figures(waiting=1)
+    for workers in (None, {("", 0): 1}):  # refused, or some have no name, as those of Bull 3
+        (row,) = table.rows(sight(waiting, workers=workers))
+        assert (row.workers, row.state) == (None, "")
+    (row,) = table.rows(sight(waiting, workers={("bull:bWFpbHM=", 0): 2, ("bull:mails", 1): 1}))
+    assert row.workers == 2, "that of another database does not count"
+
+
+def test_failures_that_differ_in_numbers_have_one_cause():
+    jobs = {
+        "9": (b"connect 10.0.0.7:80\nmore", b"900000"),
+        "8": (b"connect 10.0.0.12:80\nless", b"800000"),
+        "7": (None, None),
+    }
+    several, one = detail.failures(jobs, 1_000_000)
+    assert (several.jobs, several.newest, several.seconds) == (2, "9", 100.0)
+    assert one.jobs == 1

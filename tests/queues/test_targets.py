@@ -1,0 +1,228 @@
+"""`queues`, `probe` and `advise` cover the whole target, whatever kind it is."""
+
+import json
+import os
+import threading
+from collections.abc import Iterator
+
+import pytest
+
+from sturdis.address import Address
+from sturdis.bullmq.queues import Queue
+from sturdis.local import binaries
+from sturdis.queues import clean, run
+from sturdis.reach.server import at_address
+from sturdis.redis.client import Link
+from sturdis.replies import text
+from sturdis.slots import slot_of
+from tests.queues.test_search import add_cache, add_queue
+from tests.support.clusters import clustered, owner
+from tests.support.failovers import replicated, watched
+from tests.support.running import error_code, sturdis
+from tests.support.servers import LOOPBACK, Server, TcpProxy, start_server, wait_until
+
+pytestmark = pytest.mark.tier("embedded")
+
+NAMES = ("{a}", "{b}")
+"""Queues of the second and of the first of two masters."""
+
+
+def url(server: Server) -> str:
+    return f"redis://{LOOPBACK}:{server.port}"
+
+
+def told(*words: str, status: int = 0) -> dict:
+    answer = sturdis(*words, "--json")
+    assert answer.returncode == status, answer.stdout + answer.stderr
+    return json.loads(answer.stdout)
+
+
+def add_finished(server: Server, name: str, state: str, job: int) -> None:
+    fields = ("name", "n", "data", "{}", "opts", "{}", "timestamp", 5, "finishedOn", 9)
+    server.call_all(
+        [("HSET", f"bull:{name}:{job}", *fields), ("ZADD", f"bull:{name}:{state}", 9, job)]
+    )
+
+
+def fill(servers: list[Server]) -> None:
+    for master in servers[:2]:
+        master.call("FLUSHALL")
+        for number in range(20):  # other programs' keys, which look like those of queues
+            master.call("SET", f"cart:{number}:id", 1)
+    for name in NAMES:
+        master = owner(servers, name)
+        add_queue(master, name)
+        add_finished(master, name, "completed", 2)
+        add_finished(master, name, "failed", 3)
+
+
+@pytest.fixture(scope="module")
+def nodes(tmp_path_factory) -> Iterator[list[Server]]:
+    folder = tmp_path_factory.mktemp("cluster")
+    with clustered(folder, binaries.find_embedded(), replicas=1) as servers:
+        yield servers
+
+
+@pytest.fixture
+def cluster(nodes):
+    fill(nodes)
+    return nodes
+
+
+@pytest.mark.parametrize("node", [0, 2], ids=["master", "replica"])
+def test_reading_tasks_cover_all_masters(cluster, node):
+    at = url(cluster[node])
+    with Link(Address(LOOPBACK, cluster[1].port)) as worker:
+        worker.call("CLIENT", "SETNAME", "bull:{a}")
+        table = told("queues", at)
+        assert len(told("queues", "show", "{a}", at)["workers"]) == 1
+    rows = {row["queue"]: (row["waiting"], row["workers"]) for row in table["queues"]}
+    assert rows == {"{a}": (1, 1), "{b}": (1, 0)}
+    assert (table["coverage"]["complete"], table["coverage"]["nodes"]) == (True, 2)
+    memory = told("queues", "memory", at)
+    assert {share["queue"] for share in memory["shares"]} == {"bull:{a}", "bull:{b}", None}
+    assert memory["maxmemory"] == 2 * 64 << 20
+    assert len(told("queues", "find", "{a}", at)["jobs"]) == 3
+
+
+def test_changing_tasks_reach_the_master_of_each_queue(cluster, tmp_path):
+    at, other, saved = url(cluster[2]), cluster[1], str(tmp_path / "saved.jsonl")
+    assert told("queues", "clean", at, "--yes", "--export", saved)["jobs"] == 2
+    assert other.call("EXISTS", "bull:{a}:2") == 0
+    assert told("queues", "restore", saved, at, "--yes")["jobs"] == 2
+    assert other.call("ZSCORE", "bull:{a}:completed", 2) == b"9"
+    assert told("queues", "pause", "{a}", at)["changed"]
+    assert told("queues", "resume", "{a}", at)["changed"]
+    assert told("queues", "retry", "{a}", at, "--yes")["jobs"] == 1
+    removing = ("--state", "waiting", "--yes", "--export", str(tmp_path / "removed.jsonl"))
+    assert told("queues", "remove", "{a}", at, *removing)["jobs"] == 2
+    assert other.call("LLEN", "bull:{a}:wait") == 0
+
+
+def test_probe_and_advise_cover_all_masters(cluster):
+    at = url(cluster[0])
+    probed = told("probe", at, *NAMES, "a", "--seconds", "1s", status=1)["queues"]
+    assert [one["state"] for one in probed] == ["stuck", "stuck", "unknown"]
+    assert probed[2]["why"] == "there is no such queue; did you mean {a}?"
+    advice = told("advise", at, "--seconds", "1")
+    assert (advice["load"]["queues"], advice["load"]["waiting"]) == (2, 2)
+    assert (advice["complete"], advice["coverage"]["nodes_searched"]) == (True, 2)
+
+
+def test_a_user_who_may_not_list_the_nodes_is_told_that_others_are_missing(cluster):
+    for node in cluster:
+        node.call("ACL", "SETUSER", "app", "on", "nopass", "+@all", "-cluster", "~*")
+    table = told("queues", url(cluster[0]).replace("//", "//app@"), status=3)
+    assert ([row["queue"] for row in table["queues"]], table["unreadable"]) == (["{b}"], 0)
+    (gap,) = table["coverage"]["gaps"]
+    assert gap.startswith("the other masters: CLUSTER NODES is refused")
+
+
+def test_a_queue_whose_slot_migrates_is_read_but_not_changed(cluster):
+    target, source = cluster[:2]
+    slot, ids = slot_of("{a}"), [text(one.call("CLUSTER", "MYID")) for one in cluster[:2]]
+    target.call("CLUSTER", "SETSLOT", slot, "IMPORTING", ids[1])
+    source.call("CLUSTER", "SETSLOT", slot, "MIGRATING", ids[0])
+    try:
+        assert source.call("MIGRATE", LOOPBACK, target.port, "bull:{a}:wait", 0, 60_000) == b"OK"
+        table = told("queues", url(source))
+        assert {row["queue"]: row["waiting"] for row in table["queues"]} == {"{a}": 1, "{b}": 1}
+        refused = sturdis("queues", "retry", "{a}", url(source), "--yes")
+        assert "TRYAGAIN" in refused.stderr
+        assert source.call("ZCARD", "bull:{a}:failed") == 1
+    finally:
+        target.call("FLUSHALL")
+        for master in (source, target):
+            master.call("CLUSTER", "SETSLOT", slot, "STABLE")
+
+
+def test_a_dead_master_makes_every_result_partial(tmp_path):
+    with clustered(tmp_path, binaries.find_embedded()) as servers:
+        fill(servers)
+        at, dead = url(servers[0]), f"{LOOPBACK}:{servers[1].port}"
+        servers[0].call("CONFIG", "SET", "cluster-require-full-coverage", "no")
+        servers[0].call("CONFIG", "SET", "cluster-node-timeout", 600_000)  # or it stops serving
+        servers[1].kill()
+        for words in (
+            ("queues", "memory"),
+            ("queues", "list"),
+            ("advise", "--seconds", "1"),
+            ("queues", "clean", "--yes", "--no-export"),
+            ("probe", "{a}", "--strict"),
+        ):
+            answer = sturdis(*words, at)
+            assert (answer.returncode, dead in answer.stdout) == (3, True), answer
+        assert servers[0].call("ZCARD", "bull:{b}:completed") == 0
+        assert told("queues", "clean", "{b}", at, "--dry-run")["coverage"]["complete"]
+        assert error_code(sturdis("queues", "show", "{a}", at)) == "target.unreachable"
+        servers[0].call("FLUSHALL")
+        assert "no queues" not in sturdis("queues", at).stdout
+
+
+class FarProxy(TcpProxy):
+    """Delays each request by 30 ms, and counts them."""
+
+    requests = 0
+
+    def asks(self, _sent: bytes) -> None:
+        self.requests += 1
+        threading.Event().wait(0.03)
+
+
+def test_clean_finds_every_queue_beside_a_far_cache_in_few_round_trips(tmp_path):
+    with start_server(tmp_path / "data") as server, FarProxy(server.port) as proxy:
+        add_cache(server, 200_000)
+        for name in ("a", "b", "c"):
+            add_queue(server, name)
+            add_finished(server, name, "completed", 2)
+        with Link(Address(LOOPBACK, proxy.port)) as link:
+            plan = clean.plan(link, (), clean.Retention(0))
+    assert {part.queue.name for part in plan.parts} == {"a", "b", "c"}
+    assert plan.coverage.keys_searched == 200_015
+    assert proxy.requests < 70
+
+
+def test_a_replica_is_named_as_one_and_not_changed(tmp_path):
+    with replicated(tmp_path) as (master, replica):
+        add_queue(master, "mails")
+        wait_until(lambda: replica.call("LLEN", "bull:mails:wait") == 1, "the job")
+        answer = sturdis("queues", url(replica), "--json")
+        assert "is a replica" in answer.stderr
+        (row,) = json.loads(answer.stdout)["queues"]
+        assert (row["waiting"], row["workers"]) == (1, None)
+        assert error_code(sturdis("queues", "pause", "mails", url(replica))) == "target.replica"
+        master.kill()
+        (probed,) = told("probe", "mails", url(replica), "--seconds", "1")["queues"]
+        assert (probed["state"], "lost its master" in probed["why"]) == ("unknown", True)
+
+
+def test_the_table_follows_a_failover(tmp_path):
+    with watched(tmp_path) as group:
+        add_queue(group.master, "mails")
+        failures = []
+        tables = run.watch_server(at_address(group.url), every=0.1, interrupted=failures.append)
+        assert next(tables).server == url(group.master)
+        group.fail_over()
+        group.replica.call("LPUSH", "bull:mails:wait", 2)
+        after = next(tables)
+        tables.close()
+    assert (after.server, after.rows[0].queue) == (url(group.replica), Queue("bull", "mails"))
+    assert (after.rows[0].waiting, failures[0].code) == (2, "target.lost")
+
+
+def test_probe_takes_a_context_and_fails_if_there_is_none(tmp_path):
+    env = {**os.environ, "KUBECONFIG": str(tmp_path / "missing")}
+    assert error_code(sturdis("probe", "mails", "--context", "prod", env=env)) == "cluster.none"
+
+
+def test_probe_says_that_a_queue_does_not_exist_and_where_it_may_be(tmp_path):
+    with start_server(tmp_path / "data") as server:
+        add_queue(server, "mails", db=2)
+        server.call("SET", "bull:drained:id", 7)  # all that Bull 3 leaves
+        lenient = sturdis("probe", url(server), "mails")
+        assert lenient.returncode == 0
+        assert "no such queue; did you mean mails in database 2" in lenient.stdout
+        (probed,) = told("probe", url(server), "mails", "--strict", status=3)["queues"]
+        assert (probed["exists"], probed["nearest"]) == (False, {"queue": "bull:mails", "db": 2})
+        assert told("probe", url(server), "drained", "--strict")["queues"][0]["state"] == "ok"
+        assert "did you mean mails in" in sturdis("queues", "show", "mail", url(server)).stderr

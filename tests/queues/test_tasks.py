@@ -1,0 +1,293 @@
+"""`sturdis queues clean`, `find`, `retry`, `remove`, `pause` and `memory`, beside real workers."""
+
+import asyncio
+import json
+import signal
+from collections import Counter
+from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+from bullmq import Queue, Worker
+from redis.exceptions import OutOfMemoryError
+
+from sturdis.address import Address
+from sturdis.bullmq.queues import named
+from sturdis.jobs.reader import READ_BYTES, read_fields
+from sturdis.queues import restore
+from sturdis.redis.client import Link
+from tests.support import preloaded
+from tests.support.running import SERVERS, sturdis
+from tests.support.servers import LOOPBACK, Server, start_server, wait_until
+
+pytestmark = pytest.mark.tier("embedded")
+
+
+@pytest.fixture
+def server(tmp_path):
+    with start_server(tmp_path / "data") as server:
+        yield server
+
+
+def url(server: Server) -> str:
+    return f"redis://{LOOPBACK}:{server.port}"
+
+
+def run(folder: Path, *arguments: str) -> dict[str, Any]:
+    done = sturdis("queues", *arguments, "--json", cwd=folder)
+    assert done.returncode == 0, done.stdout + done.stderr
+    found: dict[str, Any] = json.loads(done.stdout)
+    return found
+
+
+def refusal(folder: Path, *arguments: str) -> str:
+    """Return the code of the error that a task ends with, behind its plan."""
+    answer = json.loads(sturdis("queues", *arguments, "--json", cwd=folder).stdout)
+    return str(answer["error"]["code"])
+
+
+def saved(file: str | Path, folder: Path) -> list[dict[str, Any]]:
+    """Give the jobs of a file that it would put back."""
+    lines = [json.loads(line) for line in (folder / file).read_text().splitlines()]
+    kept = {job for line in lines for job in line.get("kept", ())}
+    return [line for line in lines if "id" in line and line["id"] not in kept]
+
+
+def finish(server: Server, queue: str, jobs: int, size: int = 10, state: str = "completed") -> None:
+    """Write jobs as a worker leaves them."""
+    commands: list[tuple[str | int, ...]] = [
+        ("HSET", f"bull:{queue}:meta", "version", "bullmq:6.7.0", "opts.maxLenEvents", 100)
+    ]
+    for job in range(jobs):
+        fields = ("name", "mail", "data", json.dumps({"of": job % 10, "text": "x" * size}))
+        ends = ("opts", "{}", "timestamp", "1", "finishedOn", "2", "failedReason", f"no {job % 2}")
+        commands.append(("HSET", f"bull:{queue}:{job}", *fields, *ends))
+        commands.append(("ZADD", f"bull:{queue}:{state}", 2, job))
+    server.call_all(commands)
+
+
+def all_there(server: Server, jobs: Iterable[bytes]) -> bool:
+    return all(server.call_all(("EXISTS", b"bull:mails:" + job) for job in jobs))
+
+
+async def add(server: Server, queue: str, jobs: int = 1) -> None:
+    one = Queue(queue, {"connection": url(server)})
+    try:
+        await one.addBulk([{"name": "mail", "data": {}} for _ in range(jobs)])
+    finally:
+        await one.close()
+
+
+@pytest.mark.parametrize("program", SERVERS)
+def test_a_full_server_takes_jobs_again_once_it_is_cleaned(program, tmp_path):
+    with start_server(tmp_path / "data", server=program) as server:
+        clean_full(server, tmp_path)
+
+
+def clean_full(server: Server, tmp_path: Path) -> None:
+    finish(server, "mails", 300, size=20_000)
+    finish(server, "kept", 5, size=1000, state="failed")
+    asyncio.run(add(server, "mails", jobs=3))
+    server.call("CONFIG", "SET", "maxmemory", server.info("memory")["used_memory"])
+    with pytest.raises(OutOfMemoryError):
+        asyncio.run(add(server, "mails"))
+    plan = run(tmp_path, "clean", "--dry-run", "--target", url(server))
+    (part,) = plan["parts"]
+    assert (part["queue"], part["kind"], part["count"]) == ("bull:mails", "completed", 300)
+    assert 5_000_000 < part["bytes"] < 8_000_000
+    cleaned = run(tmp_path, "clean", "--yes", "--target", url(server))
+    assert cleaned["jobs"] == 300
+    jobs = saved(cleaned["export"], tmp_path)
+    assert {job["id"] for job in jobs} == {str(job) for job in range(300)}
+    assert json.loads(jobs[0]["fields"]["data"])["text"] == "x" * 20_000
+    asyncio.run(add(server, "mails"))
+    assert server.call("LLEN", "bull:mails:wait") == 4
+    assert server.call("ZCARD", "bull:kept:failed") == 5
+
+
+def test_a_clean_that_is_interrupted_has_saved_what_it_deleted(server, tmp_path):
+    finish(server, "mails", 3000, size=100)
+    export = tmp_path / "jobs.jsonl"
+    arguments = ("queues", "clean", "--yes", "--export", str(export), "--target", url(server))
+    with (tmp_path / "errors").open("w+b") as errors:
+        process = preloaded.Process(arguments, stdout=errors, stderr=errors, cwd=tmp_path)
+        wait_until(lambda: server.call("ZCARD", "bull:mails:completed") != 3000, "a step")
+        process.send_signal(signal.SIGINT)
+        process.wait()
+    left = server.call("ZRANGE", "bull:mails:completed", 0, -1)
+    assert isinstance(left, tuple)
+    jobs = {job["id"].encode() for job in saved(export, tmp_path)}
+    assert jobs | set(left) == {str(job).encode() for job in range(3000)}
+    assert all_there(server, left)
+
+
+def test_two_people_who_clean_at_once_leave_nothing_and_save_each_job_once(server, tmp_path):
+    finish(server, "mails", 3000)
+    commands = [
+        ("queues", "clean", "--yes", "--export", name, "--target", url(server)) for name in "ab"
+    ]
+    with ThreadPoolExecutor() as both:
+        ended = [*both.map(lambda command: sturdis(*command, cwd=tmp_path), commands)]
+    assert [one.returncode for one in ended] == [0, 0], ended
+    assert server.call("ZCARD", "bull:mails:completed") == 0
+    files = [tmp_path / name for name in "ab" if (tmp_path / name).exists()]
+    assert sum(restore.read(file).jobs.total() for file in files) == 3000
+
+
+def test_a_server_that_dies_in_the_middle_leaves_all_jobs_in_one_place(tmp_path):
+    settings = ("--appendonly", "yes", "--appendfsync", "always")
+    export = tmp_path / "jobs.jsonl"
+    arguments = ("clean", "--yes", "--export", str(export), "--json")
+    with start_server(tmp_path / "data", *settings) as server:
+        finish(server, "mails", 3000)
+        with (tmp_path / "output").open("w+b") as output:
+            command = ("queues", *arguments, "--target", url(server))
+            process = preloaded.Process(command, stdout=output, stderr=output, cwd=tmp_path)
+            wait_until(lambda: server.call("ZCARD", "bull:mails:completed") != 3000, "a step")
+            server.kill()
+            process.wait()
+            assert '"code": "target.' in preloaded.text_of(output)
+    with start_server(tmp_path / "data", *settings) as server:
+        left = server.call("ZRANGE", "bull:mails:completed", 0, -1)
+        assert isinstance(left, tuple)
+        assert all_there(server, left)
+        jobs = {job["id"].encode() for job in saved(export, tmp_path)}
+        assert jobs | set(left) == {str(job).encode() for job in range(3000)}
+
+
+def test_nothing_is_deleted_that_cannot_be_saved(server, tmp_path):
+    finish(server, "mails", 10)
+    (tmp_path / "there").touch()
+    for file in ("there", "missing/folder/jobs"):
+        command = ("clean", "--yes", "--export", file, "--target", url(server))
+        assert refusal(tmp_path, *command) == "output.file"
+    assert server.call("ZCARD", "bull:mails:completed") == 10
+
+
+@pytest.mark.tier("cel")
+def test_jobs_are_found_by_their_data_and_retried_or_removed(server, tmp_path):
+    finish(server, "mails", 100, state="failed")
+    where = ("--where", 'data.of == 4 && failedReason.contains("no 0")')
+    found = run(tmp_path, "find", "mails", *where, "--target", url(server))
+    ids = [str(job) for job in range(4, 100, 10)]
+    assert sorted(job["id"] for job in found["jobs"]) == sorted(ids)
+    assert found["searched"] == 100
+    asked = refusal(tmp_path, "retry", "mails", *where, "--target", url(server))
+    assert asked == "usage.not_agreed"
+    assert server.call("LLEN", "bull:mails:wait") == 0
+    retried = run(tmp_path, "retry", "mails", *where, "--yes", "--target", url(server))
+    assert retried["jobs"] == server.call("LLEN", "bull:mails:wait") == 10
+    assert refusal(tmp_path, "remove", "mails", "--yes", "--target", url(server)) == "usage"
+    reason = ("--reason", "NO 1")
+    removed = run(tmp_path, "remove", "mails", *reason, "--yes", "--target", url(server))
+    assert removed["jobs"] == 50
+    assert len(saved(removed["export"], tmp_path)) == 50
+    assert server.call("ZCARD", "bull:mails:failed") == 40
+    for back in (50, 0):
+        restored = run(tmp_path, "restore", removed["export"], "--yes", "--target", url(server))
+        assert (restored["jobs"], restored["left_out"]) == (back, 50 - back)
+    assert server.call("ZCARD", "bull:mails:failed") == 90
+    (tmp_path / "other").write_text('{"a": 1}\n')
+    assert refusal(tmp_path, "restore", "other", "--yes", "--target", url(server)) == "usage"
+
+
+def test_jobs_are_put_back_into_the_database_that_they_were_in(server, tmp_path):
+    finish(server, "mails", 12)
+    keys = server.call("KEYS", "*")
+    assert isinstance(keys, tuple)
+    assert all(server.call("MOVE", str(key, "ascii"), 2) for key in keys)
+    finish(server, "mails", 10)
+    cleaned = run(tmp_path, "clean", "--keep", "0s", "--yes", "--target", url(server))
+    assert cleaned["jobs"] == 22
+    run(tmp_path, "restore", cleaned["export"], "--yes", "--target", url(server))
+    for db, jobs in ((0, 10), (2, 12)):
+        with Link(Address(LOOPBACK, server.port, db=db)) as link:
+            assert link.call("ZCARD", "bull:mails:completed") == jobs
+
+
+def test_large_jobs_are_not_read_at_once_behind_small_ones(server):
+    """The server would hold up its other clients, and need memory that it may not have."""
+    finish(server, "mails", 20)
+    large = "x" * (READ_BYTES * 2 // 5)
+    for job in range(20, 30):
+        server.call("HSET", f"bull:mails:{job}", "timestamp", 1, "data", large, "progress", "7")
+    server.call("SET", "bull:mails:counter", "no job")
+    ids = [str(job).encode() for job in range(30)]
+    with Link(Address(LOOPBACK, server.port)) as link:
+        for names, at_once in (((), 2), ((b"data",), 2), ((b"progress", b"timestamp"), 30)):
+            read = [*read_fields(link, named("mails"), [b"counter", *ids], names)]
+            assert [job.id for some in read for job in some] == ids
+            assert len(read[-1]) == at_once, names
+
+
+def test_jobs_retried_beside_workers_and_another_retry_run_once_each(server, tmp_path):
+    done: Counter[str] = Counter()
+
+    async def work() -> None:
+        all_done = asyncio.Event()
+
+        async def process(job: Any, _token: str) -> None:
+            done[job.id] += 1
+            if len(done) == 2000:
+                all_done.set()
+
+        options = {"connection": url(server), "concurrency": 10}
+        worker = Worker("mails", process, options)
+        command = ("queues", "retry", "mails", "--yes", "--target", url(server))
+        retries = (asyncio.to_thread(sturdis, *command, cwd=tmp_path) for _ in range(2))
+        ended = await asyncio.gather(*retries)
+        assert [one.returncode for one in ended] == [0, 0], ended
+        await all_done.wait()
+        await worker.close()
+
+    finish(server, "mails", 2000, state="failed")
+    asyncio.run(work())
+    assert set(done.values()) == {1}
+    assert server.call("ZCARD", "bull:mails:completed") == 2000
+    assert server.call("ZCARD", "bull:mails:failed") == 0
+
+
+def test_a_paused_queue_says_who_paused_it_and_why(server, tmp_path):
+    finish(server, "mails", 1)
+    why = ("--why", "the printer is broken")
+    assert run(tmp_path, "pause", "mails", *why, "--target", url(server))["changed"]
+    assert not run(tmp_path, "pause", "mails", "--target", url(server))["changed"]
+    (row,) = run(tmp_path, url(server))["queues"]
+    assert row["state"] == "paused"
+    assert row["pause"].endswith(": the printer is broken")
+    assert "the printer is broken" in sturdis("queues", url(server)).stdout
+    assert run(tmp_path, "show", "mails", "--target", url(server))["pause"] == row["pause"]
+    assert run(tmp_path, "resume", "mails", "--target", url(server))["changed"]
+    (row,) = run(tmp_path, url(server))["queues"]
+    assert (row["paused"], row["pause"]) == (False, "")
+
+
+def test_a_queue_of_bull_3_is_paused_and_its_jobs_are_retried(server, tmp_path):
+    server.call("HSET", "bull:old:1", "opts", "{}", "timestamp", "1", "failedReason", "no")
+    server.call("ZADD", "bull:old:failed", 1, "1")
+    assert run(tmp_path, "pause", "old", "--target", url(server))["changed"]
+    assert run(tmp_path, "retry", "old", "--yes", "--target", url(server))["jobs"] == 1
+    assert server.call("LRANGE", "bull:old:paused", 0, -1) == (b"1",)
+    assert run(tmp_path, "resume", "old", "--target", url(server))["changed"]
+    assert server.call("LRANGE", "bull:old:wait", 0, -1) == (b"1",)
+    assert server.call("EXISTS", "bull:old:meta-paused", "bull:old:events", "bull:old:marker") == 0
+
+
+def test_memory_is_told_by_queue_and_state_and_by_prefix_for_the_rest(server, tmp_path):
+    finish(server, "mails", 300, size=5000)
+    for key in range(50):
+        server.call("SET", f"cache:{key}", "x" * 10_000)
+    found = run(tmp_path, "memory", "--target", url(server))["shares"]
+    sizes = {share["what"]: share["bytes"] for share in found}
+    assert list(sizes)[:2] == ["completed jobs of bull:mails", "other keys cache:*"]
+    assert 1_500_000 < sizes["completed jobs of bull:mails"] < 2_500_000
+    assert 500_000 < sizes["other keys cache:*"] < 700_000
+
+
+@pytest.mark.parametrize("option", ["--where", "--reason", "--name"])
+@pytest.mark.parametrize("verb", ["retry", "remove", "promote", "find"])
+def test_an_empty_condition_does_not_select_all_jobs(verb, option):
+    answer = sturdis("queues", verb, "mails", option, "", "--target", "redis://127.0.0.1:1")
+    assert (answer.returncode, f"{option}': it is empty" in answer.stderr) == (2, True)

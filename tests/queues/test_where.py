@@ -1,0 +1,129 @@
+"""Conditions on jobs: what they can name, and that none runs code, hangs or eats memory."""
+
+import resource
+import subprocess
+import sys
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from sturdis.errors import UsageError
+from sturdis.jobs.reader import Job
+from sturdis.queues import where
+
+pytestmark = [pytest.mark.pure, pytest.mark.tier("cel")]
+
+JOB = Job(
+    b"7",
+    {
+        b"name": b"mail",
+        b"data": b'{"customer": "42", "to": "a@example.org", "tags": ["new"], "n": 3}',
+        b"failedReason": b"connect timeout",
+        b"attemptsMade": b"4",
+        b"timestamp": b"1700000000000",
+        b"opts": b"{}",
+    },
+)
+
+
+@pytest.mark.parametrize(
+    ("expression", "holds"),
+    [
+        ('data.customer == "42" && failedReason.contains("timeout")', True),
+        ('data.to.endsWith("@example.org")', True),
+        ('failedReason.matches("^connect .*out$")', True),
+        ('"new" in data.tags && attempts > 3 && data.n == 3', True),
+        ("timestamp < 1600000000000", False),
+        ('data.missing == "x"', False),
+        ('has(data.missing) || state == "failed"', True),
+        ('data.customer.missing == "x"', False),
+        ('data.customer == "42" and failedReason ~ "timeout"', True),
+        ("data.to ~ '@example.com' or data.n ~ \"3\"", False),
+    ],
+)
+def test_a_condition_names_the_parts_of_a_job(expression, holds):
+    assert where.condition(expression)(JOB, "failed") is holds
+
+
+@pytest.mark.parametrize(
+    "expression",
+    [
+        'data.customer == "42" and',
+        "nothing == 1",
+        "data.customer",
+        "1 + 1",
+        'failedReason.matches("(")',
+        "true" + " || true" * 200,
+        '__import__("os")',
+    ],
+)
+def test_what_is_no_condition_is_refused_with_its_reason(expression):
+    with pytest.raises(UsageError) as refused:
+        where.condition(expression)(JOB, "failed")
+    assert refused.value.why
+
+
+JSON = st.recursive(
+    st.none() | st.booleans() | st.integers() | st.floats() | st.text(),
+    lambda inner: st.lists(inner) | st.dictionaries(st.text(), inner),
+    max_leaves=5,
+)
+
+
+@given(data=st.binary() | JSON.map(lambda value: repr(value).replace("'", '"').encode()))
+def test_whatever_a_job_holds_it_can_be_judged(data):
+    job = Job(b"\xff", {b"data": data, b"timestamp": data, b"failedReason": data})
+    assert where.condition('data.x == "y" || timestamp != timestamp')(job, "failed") is False
+
+
+HOSTILE = (
+    "[data].map(a, [a, a, a, a]).map(a, [a, a, a, a]) == []",
+    "data.tags.exists(a, [a + a].exists(b, b == a))",
+    f'failedReason.matches("{"(a|b|ab)*" * 80}c")',
+    f'failedReason.matches("{"a?" * 400}{"a" * 100}")',
+    "(" * 400 + "true" + ")" * 400,
+    "!" * 900 + "true",
+    " == ".join(["data"] * 150),
+)
+
+
+def test_what_stands_in_quotes_is_not_translated():
+    written = """data.title ~ "this ~ \\"or\\" that" or data.or ~ 'rock and roll'"""
+    contained = (
+        """data.title.contains("this ~ \\"or\\" that") || data.or.contains('rock and roll')"""
+    )
+    assert where.in_cel(written) == contained
+
+
+@given(st.text(st.sampled_from("aor nd~.\\'\"=&|"), max_size=40))
+def test_what_is_translated_is_in_cel_from_then_on(written):
+    assert where.in_cel(where.in_cel(written)) == where.in_cel(written)
+
+
+def test_no_condition_hangs_or_eats_memory():
+    """In a process of its own with few resources, on a job whose values are large."""
+    script = """
+import sys
+from sturdis.errors import UsageError
+from sturdis.queues import where
+from sturdis.jobs.reader import Job
+large = b'{"tags": [' + b'"a",' * 20_000 + b'"b"]}'
+job = Job(b"7", {b"data": large, b"failedReason": b"ab" * 20_000})
+for expression in sys.argv[1:]:
+    try:
+        where.condition(expression)(job, "failed")
+    except UsageError:
+        pass
+print("done")
+"""
+
+    def limit() -> None:
+        resource.setrlimit(resource.RLIMIT_CPU, (60, 60))
+        resource.setrlimit(resource.RLIMIT_AS, (1 << 30, 1 << 30))
+
+    done = subprocess.run(
+        [sys.executable, "-c", script, *HOSTILE],
+        capture_output=True, text=True, check=False, preexec_fn=limit,
+    )  # fmt: skip
+    assert done.stdout == "done\n", done.stderr

@@ -1,0 +1,169 @@
+import shlex
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from msgspec import structs
+
+from sturdis import address as addresses
+from sturdis import target
+from sturdis.address import Address, Sentinels, Tls
+from sturdis.commands import Commands
+from sturdis.errors import TargetError, UsageError
+from sturdis.spec import Spec
+from sturdis.target import RunningUp, TargetRequest, UpServer
+
+pytestmark = pytest.mark.pure
+
+
+def up(port: int, *, ephemeral: bool = False) -> RunningUp:
+    serving = UpServer(
+        "127.0.0.1", port, "http://m", "/d", ephemeral, "redis", "/r", "named", tested=True
+    )
+    return RunningUp(serving, Spec())
+
+
+def test_the_one_named_goes_before_the_variable_and_that_before_a_running_up():
+    environ = {"STURDIS_TARGET": "redis://b"}
+    assert target.choose(TargetRequest("redis://a"), environ, [up(1)]).address.host == "a"
+    assert target.choose(TargetRequest(), environ, [up(1)]).address.host == "b"
+    assert target.choose(TargetRequest(), {}, [up(1)]).address == Address("127.0.0.1", 1)
+
+
+def test_the_password_of_the_application_is_for_its_own_server():
+    environ = {"REDIS_URL": "redis://app", "REDIS_PASSWORD": "its"}
+    assert target.choose(TargetRequest(), environ, []).address.password == "its"
+    assert target.choose(TargetRequest("redis://a"), environ, []).address.password is None
+    environ["REDISCLI_AUTH"] = "mine"
+    assert target.choose(TargetRequest(), environ, []).address.password == "mine"
+
+
+@pytest.mark.parametrize(
+    ("request_", "environ"), [(TargetRequest(""), {}), (TargetRequest(), {"STURDIS_TARGET": ""})]
+)
+def test_an_empty_target_is_not_the_running_up(request_, environ):
+    with pytest.raises(UsageError) as refusal:
+        target.choose(request_, environ, [up(1)])
+    assert refusal.value.code == "usage.address"
+
+
+def test_what_changes_data_does_not_take_the_server_of_the_application():
+    environ = {"REDIS_URL": "redis://app"}
+    for verb in ("cli", "queues clean", "queues remove"):
+        with pytest.raises(TargetError) as refusal:
+            target.choose(TargetRequest(verb=(verb,)), environ, [])
+        assert refusal.value.code == "target.none"
+    assert target.choose(TargetRequest(verb=("queues find",)), environ, []).address.host == "app"
+
+
+def test_host_and_port_serve_verbs_that_only_read_and_get_the_password():
+    environ = {"REDIS_HOST": "app", "REDIS_PORT": "tcp://10.0.0.1:7000", "REDIS_PASSWORD": "its"}
+    reading = TargetRequest(fallbacks=target.APPLICATION_VARIABLES)
+    chosen = target.choose(reading, environ, [])
+    assert (chosen.address.host, chosen.address.port) == ("app", 7000)
+    assert (chosen.address.password, chosen.origin) == ("its", "REDIS_HOST")
+    assert target.choose(reading, environ | {"REDIS_URL": "url"}, []).address.host == "url"
+    assert target.choose(reading, environ, [up(1)]).address.password is None
+    with pytest.raises(TargetError):
+        target.choose(TargetRequest(fallbacks=("REDIS_URL",)), environ, [])
+
+
+@pytest.mark.parametrize("variable", ["STURDIS_TARGET", "REDIS_URL"])
+def test_an_invalid_address_names_its_variable(variable):
+    with pytest.raises(UsageError) as refusal:
+        target.choose(TargetRequest(), {variable: "http://h"}, [])
+    assert refusal.value.what == f"{variable} is not a valid address"
+
+
+def test_the_command_of_a_sentinel_up_follows_a_failover_unless_it_names_another_server():
+    sentinels = Sentinels("jobs", (Address("127.0.0.1", 9),))
+    at = structs.replace(up(2).at, sentinels=sentinels, first_url="redis://127.0.0.1:1")
+    found = [RunningUp(at, Spec()), up(3)]
+    environ = {"STURDIS_TARGET": at.first_url, "REDIS_SENTINELS": str(sentinels)}
+    assert target.choose(TargetRequest(), environ, found).address.port == 2
+    assert target.choose(TargetRequest(at.first_url), environ, found).address.port == 1
+    other = environ | {"STURDIS_TARGET": "redis://other"}
+    assert target.choose(TargetRequest(), other, found).address.host == "other"
+    assert target.choose(TargetRequest("redis://localhost:9"), {}, found).running == found[0]
+
+
+def test_the_up_that_serves_an_address_is_known():
+    assert target.choose(TargetRequest("redis://localhost:2"), {}, [up(1), up(2)]).running == up(2)
+    assert target.choose(TargetRequest("unix:///r.sock"), {}, [up(6379)]).running is None
+
+
+def test_among_several_the_verb_that_was_used_is_named():
+    several = [up(1, ephemeral=True), up(2, ephemeral=True)]
+    with pytest.raises(TargetError) as told:
+        target.choose(TargetRequest(verb=("copy", "my dir")), {}, several)
+    assert told.value.do == "choose one: sturdis copy --target redis://127.0.0.1:1 'my dir'"
+    assert target.choose(TargetRequest(), {}, [*several, up(3)]).address.port == 3
+    with pytest.raises(TargetError) as told:
+        target.choose(TargetRequest(verb=("queues clean", "mails")), {}, several)
+    assert told.value.do == "choose one: sturdis queues clean --target redis://127.0.0.1:1 mails"
+
+
+@pytest.mark.parametrize(
+    ("address", "file", "variable", "password", "offered"),
+    [
+        ("redis://:a@h", None, "v", "a", False),
+        ("redis://h", "f", "v", "f", False),
+        ("redis://h", None, "v", "v", True),
+        ("redis://h", None, "", None, False),
+    ],
+)
+def test_the_password_nearest_to_the_address_counts(address, file, variable, password, offered):
+    chosen = target.choose(TargetRequest(address, file), {"REDISCLI_AUTH": variable}, []).address
+    assert (chosen.password, chosen.password_offered) == (password, offered)
+
+
+@pytest.mark.parametrize(
+    "request_",
+    [
+        TargetRequest("redis://:a@h", "f"),
+        TargetRequest("redis://h", tls=Tls(ca="ca.pem")),
+        TargetRequest("unix:///r.sock", tls=Tls(ca="ca.pem")),
+        TargetRequest("rediss://h", tls=Tls(key="key.pem")),
+        TargetRequest(tls=Tls(ca="ca.pem")),
+    ],
+)
+def test_options_that_do_not_fit_the_address_are_refused(request_):
+    with pytest.raises(UsageError) as refusal:
+        target.choose(request_, {}, [up(1)])
+    assert refusal.value.code == "usage"
+
+
+FILE = st.none() | st.text(
+    st.characters(exclude_categories=("C", "Z"), include_characters=" "), min_size=1
+)
+
+
+@given(
+    st.sampled_from(["redis://u:s3cr3t@[::1]:1/2", "rediss://h", "unix://:s3cr3t@/a%20%27b?db=1"]),
+    st.builds(Tls, ca=FILE),
+)
+def test_the_words_that_reach_it_again_are_whole_and_hold_no_password(named, tls):
+    request = TargetRequest(named, tls=tls if named.startswith("rediss") else Tls())
+    chosen = target.choose(request, {}, [])
+    command = chosen.commands.redis()
+    assert "s3cr3t" not in command
+    verb, *words = shlex.split(command)[1:]
+    options = dict(zip(words[::2], words[1::2], strict=True))
+    assert verb == "cli"
+    told = addresses.parse(options["--target"])
+    assert str(told.with_lone_word_as_user()) == str(chosen.address)
+    assert options.get("--tls-ca") == request.tls.ca
+    assert options.get("--password-file") == (None if told.tls else "-")
+
+
+def test_what_the_environment_says_need_not_be_typed_again():
+    environ = {"STURDIS_TARGET": "rediss://:s3cr3t@h"}
+    tls = Tls("ca.pem", "cert.pem", "key.pem")
+    chosen = target.choose(TargetRequest(tls=tls), environ, [])
+    files = "--tls-ca ca.pem --tls-cert cert.pem --tls-key key.pem"
+    assert chosen.commands.redis("ping") == f"sturdis cli {files} ping"
+    typed = Commands(password_file="/run/my secret")
+    secret = TargetRequest(password="s3cr3t", commands=typed)
+    command = target.choose(secret, {}, [up(1)]).commands.redis("ping")
+    assert command == "sturdis cli --password-file '/run/my secret' ping"
+    assert "s3cr3t" not in repr(secret)

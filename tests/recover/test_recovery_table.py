@@ -1,0 +1,315 @@
+"""Every source of lost jobs gives the same queues as a twin server that never had the accident.
+
+The twin gets a copy of the data just before the accident, and the same new jobs after it.
+"""
+
+import json
+import subprocess
+import time
+from contextlib import ExitStack, contextmanager
+from itertools import count
+
+import pytest
+
+from sturdis.address import Address
+from sturdis.archive.notices import Followed
+from sturdis.archive.store import open_store
+from sturdis.exports import taking
+from sturdis.queues import export_run
+from sturdis.reach.server import at_address
+from sturdis.redis.client import Link
+from tests import tiers
+from tests.support import SUPPORT
+from tests.support.archives import SETTINGS, archiving, wait_until_stored
+from tests.support.running import sturdis
+from tests.support.servers import LOOPBACK, start_server, wait_until
+
+pytestmark = [pytest.mark.tier("embedded"), pytest.mark.tier("node")]
+
+PACKAGES = ("bull", "bullmq-4", "bullmq-5", "bullmq")
+
+# JavaScript for undo.mjs. `mails`, `reports` and `held` are the names of the queues.
+AGAIN = (
+    "await queue(mails).add('job', { number: 'again' }, { deduplication: { id: 'again' } });"
+    "await queue(mails).add('job', { number: 'again' }, { jobId: 'order-8' });"
+)
+BEFORE = (
+    f"await fill(mails); {AGAIN} await add(reports); if (flows) await addFlow(reports, mails);"
+    "await add(held); await add(held, { priority: 2 }); await queue(held).pause();"
+)
+AFTER = (
+    f"{AGAIN} for (const number of ['a', 'b', 'c']) await queue(mails).add('job', {{ number }});"
+)
+
+CALLS = {
+    "obliterate": "await queue(mails).obliterate({ count: 3 })",
+    "drain": "await (isBull ? queue(mails).empty() : queue(mails).drain(true))",
+    "clean": "for (const state of ['wait', 'failed'])"
+    " await queue(mails).clean(0, ...(isBull ? [state] : [0, state]))",
+}
+DISASTERS = ("flush", "empty restart")
+
+TABLE = [
+    *(
+        (one, source)
+        for one in (*CALLS, "deleted list", *DISASTERS)
+        for source in ("stream", "exports")
+    ),
+    ("empty restart", "missing"),
+]
+
+
+@contextmanager
+def application(server, package):
+    script = SUPPORT / "undo.mjs"
+    command = [tiers.program("node"), script, str(server.port), package]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    with subprocess.Popen(command, **pipes) as process:
+
+        def run(code):
+            print(code, file=process.stdin, flush=True)
+            return json.loads(process.stdout.readline())
+
+        yield run
+
+
+class Twins:
+    """Two servers, each with an application."""
+
+    def __init__(self, folder, package, stack):
+        self._folder, self._stack, self._numbers = folder, stack, count()
+        self.live = stack.enter_context(start_server(folder / "live", *SETTINGS))
+        self.twin = stack.enter_context(start_server(folder / "twin"))
+        self.url = f"redis://{LOOPBACK}:{self.live.port}"
+        self._apps = [stack.enter_context(application(one, package)) for one in self.servers]
+        self.number = 0
+
+    @property
+    def servers(self):
+        return self.live, self.twin
+
+    def begin(self):
+        """Empty both servers. The queues get new names, since a Queue sets itself up only once."""
+        self.number = next(self._numbers)
+        for server in self.servers:
+            server.call("FLUSHALL")
+
+    def run(self, code, *, on_twin=False):
+        names = ", ".join(f"{one} = '{one}{self.number}'" for one in ("mails", "reports", "held"))
+        return self._apps[on_twin](f"const {names}; {code}")
+
+    def copy_to_twin(self):
+        for key in self.live.call("KEYS", "*"):
+            self.twin.call("RESTORE", key, 0, self.live.call("DUMP", key))
+
+    def restart_empty(self):
+        self.live.kill()
+        folder = self._folder / f"live{self.number}"
+        self.live = self._stack.enter_context(start_server(folder, *SETTINGS, port=self.live.port))
+
+
+@pytest.fixture(scope="module", params=PACKAGES)
+def twins(request, tmp_path_factory):
+    with ExitStack() as stack:
+        yield Twins(tmp_path_factory.mktemp("twins"), request.param, stack)
+
+
+@pytest.fixture(scope="module")
+def newest(tmp_path_factory):
+    with ExitStack() as stack:
+        yield Twins(tmp_path_factory.mktemp("twins"), "bullmq", stack)
+
+
+def content(server, path):
+    """Return what an application can tell of each queue. Jobs are known by their data."""
+    with Link(Address(LOOPBACK, server.port)) as link:
+        export_run.export(link, path)
+    lines = [json.loads(line) for line in path.read_text().splitlines()[1:-1]]
+    jobs = {f"bull:{one['queue']}:{one['id']}": one for one in lines if "state" in one}
+
+    def name(key):
+        return jobs[key]["fields"]["data"] if key in jobs else f"no job {key}"
+
+    found = []
+    for key, job in jobs.items():
+        kept = {one: job["fields"].get(one) for one in ("name", "returnvalue", "failedReason")}
+        family = sorted(map(name, job.get("dependencies", ()))), job["fields"].get("parentKey")
+        due = job["place"] if job["state"] == "delayed" else None
+        found.append((job["queue"], name(key), job["state"], due, kept, job.get("logs"), family))
+    for line in lines:
+        base = f"bull:{line['queue']}"
+        if line.get("kind") == "queue":
+            listed = (server.call("LRANGE", f"{base}:{one}", 0, -1) for one in ("wait", "paused"))
+            ids = [job.decode() for some in listed for job in some if not job.startswith(b"0:")]
+            ids += map(bytes.decode, server.call("ZRANGE", f"{base}:prioritized", 0, -1))
+            # A job that was added again stands for the lost one, at the end of the line.
+            order = [one for job in ids if "again" not in (one := name(f"{base}:{job}"))]
+            found.append((base, line["settings"], line["is_paused"], len(ids), order))
+        elif line.get("kind") == "scheduler":
+            found.append((base, line["id"], line["next"], sorted(line["fields"].items())))
+        elif line.get("kind") == "key":
+            found.append((base, line["key"], name(f"{base}:{line['values'][0]}")))
+    return sorted(json.dumps(one, sort_keys=True) for one in found)
+
+
+class Backup:
+    """The store of the live server; without an archiver it has exports."""
+
+    def __init__(self, twins, store, archiver):
+        self._twins, self.store, self.archiver = twins, store, archiver
+
+    def catch_up(self):
+        """Store all that was written so far, and return a time between that and what follows."""
+        if self.archiver:
+            wait_until_stored(self._twins.live)
+        else:
+            taking.take(at_address(self._twins.url), self.store, 3_600_000)
+        now = time.time_ns() // 1_000_000 + 1
+        wait_until(lambda: time.time_ns() // 1_000_000 > now, "the clock has advanced")
+        return str(now)
+
+    def restore(self, *options, status=0):
+        words = ("restore", str(self.store), "--into", self._twins.url, "--yes", "--no-pause")
+        return succeed(*words, *options, status=status)
+
+
+@contextmanager
+def backed_up(twins, folder, source):
+    store = open_store(f"file://{folder}/store")
+    if source == "exports":
+        yield Backup(twins, store, None)
+        return
+    with archiving(twins.live, store) as archiver:
+        archiver.next(Followed)
+        yield Backup(twins, store, archiver)
+
+
+def succeed(*words, status=0):
+    answer = sturdis(*words)
+    assert answer.returncode == status, answer.stdout + answer.stderr
+    return answer
+
+
+@pytest.mark.parametrize(("accident", "source"), TABLE)
+def test_the_queues_return_as_on_a_twin_without_the_accident(twins, tmp_path, accident, source):
+    twins.begin()
+    twins.run(BEFORE)
+    twins.copy_to_twin()
+    with backed_up(twins, tmp_path, source) as backup:
+        store, before = backup.store, backup.catch_up()
+        if accident == "flush":
+            twins.live.call("FLUSHALL")
+        elif accident == "deleted list":
+            twins.live.call("DEL", f"bull:mails{twins.number}:wait")
+        elif accident == "empty restart":
+            twins.restart_empty()
+            if backup.archiver:
+                backup.archiver.next(Followed)
+        else:
+            twins.run(CALLS[accident])
+        twins.run(AFTER)
+        twins.run(AFTER, on_twin=True)
+        backup.catch_up()
+
+        if source == "missing":
+            file = str(tmp_path / "missing.jsonl")
+            succeed("archive", "missing", twins.url, str(store), "--export", file, status=1)
+            plan = succeed("queues", "restore", twins.url, file, "--yes").stderr
+        else:
+            one_queue = ("--queue", f"mails{twins.number}", "--to", before)
+            if source == "exports":  # the export after the accident must hide nothing
+                one_queue += ("--only",)
+            which = ("--all-queues",) if accident in DISASTERS else one_queue
+            plan = backup.restore(*which).stderr
+    assert content(twins.live, tmp_path / "live") == content(twins.twin, tmp_path / "twin"), plan
+    if source == "exports":
+        assert "added after it are not in it" in plan
+        assert accident not in ("obliterate", *DISASTERS) or "unknown  whether" in plan
+
+
+def adding(*numbers, queue="mails"):
+    return f"for (const number of {[*numbers]}) await queue({queue}).add('job', {{ number }});"
+
+
+def waiting(server, base):
+    """Return the numbers of the waiting jobs, the next one first."""
+    ids = reversed(server.call("LRANGE", f"{base}:wait", 0, -1))
+    return [
+        json.loads(server.call("HGET", f"{base}:{job.decode()}", "data"))["number"] for job in ids
+    ]
+
+
+each_store = pytest.mark.parametrize("source", ["stream", "exports"])
+
+
+@each_store
+def test_a_time_undoes_all_after_it_and_a_named_accident_only_itself(newest, tmp_path, source):
+    newest.begin()
+    mails = f"mails{newest.number}"
+    newest.run(adding(1))
+    with backed_up(newest, tmp_path, source) as backup:
+        since = backup.catch_up()
+        newest.run(adding(2))  # after the time, and before the accident
+        backup.catch_up()
+        newest.run("await queue(mails).obliterate();" + adding(3, 4, 5))
+        backup.catch_up()
+        newest.run("await queue(mails).drain();" + adding(6))
+        backup.catch_up()
+
+        planned = backup.restore("--queue", mails, "--to", since, "--only", "--dry-run", "--json")
+        assert json.loads(planned.stdout)["jobs"] == 2
+        assert len(json.loads(planned.stdout)["other_accidents"]) == 1
+        backup.restore("--queue", mails, "--to", "before:obliterate")
+        assert waiting(newest.live, f"bull:{mails}") == [1, 2, 6]
+        backup.restore("--queue", mails, "--to", since)
+        assert sorted(waiting(newest.live, f"bull:{mails}")) == [1, 2, 3, 4, 5, 6]
+
+
+@each_store
+def test_a_name_is_looked_up_in_the_store_whatever_its_prefix(newest, tmp_path, source):
+    newest.begin()
+    for prefix, name in (("{app}", "billing"), ("one", "twice"), ("other", "twice")):
+        opened = f"new library.Queue('{name}', {{ connection, prefix: '{prefix}' }})"
+        newest.run(
+            f"const one = {opened}; await one.add('job', {{ number: 1 }}); await one.close()"
+        )
+    with backed_up(newest, tmp_path, source) as backup:
+        since = backup.catch_up()
+        newest.live.call("FLUSHALL")
+        assert "did you mean {app}:billing" in backup.restore("--queue", "biling", status=19).stderr
+        assert "one:twice" in backup.restore("--queue", "twice", status=2).stderr
+        backup.restore("--queue", "billing", "--to", since)
+    assert waiting(newest.live, "{app}:billing") == [1]
+    assert not newest.live.call("EXISTS", "one:twice:wait")
+
+
+@each_store
+def test_all_queues_return_from_the_last_flush_once_and_others_are_left(newest, tmp_path, source):
+    newest.begin()
+    mails, reports = (f"bull:{one}{newest.number}" for one in ("mails", "reports"))
+    newest.run(adding(*range(20)))
+    with backed_up(newest, tmp_path, source) as backup:
+        backup.catch_up()
+        newest.live.call("FLUSHALL")
+        newest.run(adding(21) + adding(22, queue="reports"))
+        backup.catch_up()
+        newest.live.call("FLUSHALL")
+        newest.run(adding(23))
+        done = json.loads(backup.restore("--all-queues", "--json").stdout)
+        assert (waiting(newest.live, mails), waiting(newest.live, reports)) == ([21, 23], [22])
+        assert json.loads(backup.restore("--all-queues", "--json").stdout)["jobs"] == 0
+        (earlier,) = done["other_accidents"]
+        backup.restore("--all-queues", "--to", earlier["to"], "--only")
+    assert sorted(waiting(newest.live, mails)) == [*range(20), 21, 23]
+
+
+def test_all_queues_return_although_the_archiver_went_down_with_the_server(newest, tmp_path):
+    newest.begin()
+    newest.run(adding(1, 2) + adding(3, queue="reports"))
+    with backed_up(newest, tmp_path, "stream") as backup:
+        backup.catch_up()
+    newest.restart_empty()
+    newest.run(adding(4))
+    assert "a lost job that ran in one runs again" in backup.restore("--all-queues").stderr
+    assert waiting(newest.live, f"bull:mails{newest.number}") == [1, 2, 4]
+    assert waiting(newest.live, f"bull:reports{newest.number}") == [3]

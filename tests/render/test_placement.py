@@ -1,0 +1,122 @@
+"""What ordinary clusters ask of a deployment: where its pod runs, its volume, its labels."""
+
+from typing import Any
+
+import pytest
+import yaml
+
+from sturdis.gitops import tree
+from sturdis.manifests import Manifest
+from sturdis.render import objects
+from sturdis.render.objects import Source
+from sturdis.spec import file as specfile
+
+pytestmark = pytest.mark.pure
+
+
+def deployment(text: str) -> dict[str, Manifest]:
+    return objects.deployment(specfile.parse(text, source="sturdis.yaml"))
+
+
+def pod_of(text: str) -> Any:
+    return deployment(text)["statefulset.yaml"]["spec"]["template"]["spec"]
+
+
+def test_the_pod_runs_where_the_spec_says():
+    pod = pod_of("""\
+pod:
+  nodeSelector: {disk: ssd}
+  tolerations: [{key: dedicated, value: redis, effect: NoSchedule}, {operator: Exists}]
+  affinity: {nodeAffinity: {requiredDuringSchedulingIgnoredDuringExecution: {}}}
+  priorityClass: important
+  pullSecrets: [registry]
+""")
+    assert pod["nodeSelector"] == {"disk": "ssd"}
+    assert pod["tolerations"] == [
+        {"key": "dedicated", "value": "redis", "effect": "NoSchedule"}, {"operator": "Exists"},
+    ]  # fmt: skip
+    assert list(pod["affinity"]) == ["nodeAffinity"]
+    assert pod["priorityClassName"] == "important"
+    assert pod["imagePullSecrets"] == [{"name": "registry"}]
+
+
+@pytest.mark.parametrize(
+    ("written", "rendered"), [("0.5", "500m"), ("2", "2"), ("1500m", "1500m"), ("'2.0'", "2")]
+)
+def test_cores_are_written_as_the_api_server_returns_them(written, rendered):
+    server, _exporter = pod_of(f"pod: {{cpu: {written}}}")["containers"]
+    assert server["resources"]["requests"]["cpu"] == rendered
+    assert "cpu" not in server["resources"]["limits"]
+
+
+def test_where_the_server_has_a_cpu_limit_every_container_has_one():
+    for container in pod_of("pod: {cpuLimit: 2}")["containers"]:
+        assert container["resources"]["limits"]["cpu"]
+
+
+def test_every_object_and_the_pod_have_the_labels_and_annotations_of_the_spec():
+    found = deployment("labels: {release: monitoring}\nannotations: {example.com/team: jobs}")
+    pod = found["statefulset.yaml"]["spec"]["template"]
+    for manifest in (*found.values(), pod):
+        assert manifest["metadata"]["labels"]["release"] == "monitoring"
+        assert manifest["metadata"]["annotations"]["example.com/team"] == "jobs"
+
+
+def test_labels_leave_selectors_and_claim_templates_alone_which_cannot_change():
+    before, after = (deployment(text)["statefulset.yaml"] for text in ("", "labels: {a: b}"))
+    for fixed in ("selector", "volumeClaimTemplates"):
+        assert before["spec"][fixed] == after["spec"][fixed]
+
+
+def test_a_class_of_null_leaves_the_choice_to_the_cluster():
+    (template,) = deployment("storage: {class: null}")["statefulset.yaml"]["spec"][
+        "volumeClaimTemplates"
+    ]
+    assert "storageClassName" not in template["spec"]
+
+
+def test_an_existing_claim_is_mounted_and_no_other_is_made():
+    found = deployment("storage: {existingClaim: jobs}")
+    workload = found["statefulset.yaml"]["spec"]
+    assert "volumeClaimTemplates" not in workload
+    volume = {"name": "data", "persistentVolumeClaim": {"claimName": "jobs"}}
+    assert volume in workload["template"]["spec"]["volumes"]
+    assert 'persistentvolumeclaim="jobs"' in str(found["prometheusrule.yaml"])
+
+
+def test_alerts_link_to_their_runbooks_where_the_team_reads_them():
+    found = deployment("monitoring: {runbookURL: 'https://wiki.local/redis'}")
+    (group,) = found["prometheusrule.yaml"]["spec"]["groups"]
+    links = [rule["annotations"]["runbook_url"] for rule in group["rules"]]
+    assert links[0] == "https://wiki.local/redis#redisdown"
+
+
+def test_without_argo_cd_the_rest_of_the_tree_is_the_same():
+    file = specfile.read("", source="sturdis.yaml")
+    whole, rest = (tree.tree(file, source) for source in (Source("ssh://git.local/app.git"), None))
+    assert whole.keys() - rest.keys() == {"apps/infrastructure/redis.yaml"}
+    assert rest.items() <= whole.items()
+
+
+def test_an_environment_may_leave_the_class_to_the_cluster_and_drop_a_label():
+    file = specfile.read(
+        "labels: {a: b, c: d}\nenvironments: {prod: {storage: {class: null}, labels: {a: null}}}",
+        source="sturdis.yaml",
+    )
+    prod = file.deployment("prod").spec
+    assert (prod.storage.storage_class, prod.labels) == (None, {"c": "d"})
+    assert file.base.spec.storage.storage_class == "longhorn-replicated"
+    written = tree.tree(file, None)[
+        "apps/infrastructure/redis/overlays/prod/statefulset.patch.yaml"
+    ]
+    assert "storageClassName" in str(yaml.safe_load(written))
+
+
+def test_clients_may_use_tls_beside_the_port_of_the_probes():
+    found = deployment("access: {tlsSecret: redis-tls, networkPolicy: true}")
+    assert [port["port"] for port in found["service.yaml"]["spec"]["ports"]] == [6379, 6380]
+    clients, _metrics = found["networkpolicy.yaml"]["spec"]["ingress"]
+    assert [port["port"] for port in clients["ports"]] == ["redis", "redis-tls"]
+    volumes = found["statefulset.yaml"]["spec"]["template"]["spec"]["volumes"]
+    assert {"name": "tls", "secret": {"secretName": "redis-tls", "defaultMode": 0o440}} in volumes
+    assert "tls-port 6380" in found["configmap.yaml"]["data"]["redis.conf"].splitlines()

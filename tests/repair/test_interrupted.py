@@ -1,0 +1,69 @@
+"""A repair that is killed at any moment leaves the old set or the new one, and the next ends it."""
+
+import shutil
+import signal
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests import matrix
+from tests.support import damaged, preloaded, self_killing
+from tests.support.damaged import MANIFEST
+from tests.support.servers import PATIENCE
+
+pytestmark = pytest.mark.tier("embedded")
+EMBEDDED = matrix.ROWS[3].server
+
+
+def child(data: Path, kill_at: int, by: int = signal.SIGKILL) -> subprocess.CompletedProcess[str]:
+    """Repair in a process that kills itself before its change number `kill_at`; 0: never."""
+    words = (str(data), str(kill_at), str(int(by)))
+    program = f"{self_killing.__name__}:main"
+    return preloaded.run(words, seconds=PATIENCE, program=program)
+
+
+def copies(data: Path) -> list[Path]:
+    return list(data.parent.glob("data.before-repair-*"))
+
+
+def test_killed_at_any_change_it_leaves_the_old_or_the_new_and_the_next_ends_it(tmp_path):
+    hurt = tmp_path / "hurt/data"
+    hurt.parent.mkdir()
+    damaged.damaged(hurt, EMBEDDED)
+    old = damaged.contents(hurt)
+    whole = tmp_path / "whole/data"
+    shutil.copytree(hurt, whole)
+    count = int(child(whole, 0).stdout)
+    assert count > 15
+    seen = set()
+    for number in range(1, count + 1):
+        data = tmp_path / f"{number}/data"
+        shutil.copytree(hurt, data)
+        assert child(data, number).returncode == -9, number
+        require_one_of(data, hurt, whole)
+        ended = damaged.repair(data, EMBEDDED)
+        seen.add((ended.done, ended.finished))
+        assert damaged.contents(whole).keys() == damaged.contents(data).keys(), number
+        require_one_of(data, whole, whole)
+        assert old in [damaged.contents(one) for one in copies(data)], number
+        assert not [one for one in copies(data) if one.suffix == ".partial"], number
+        shutil.rmtree(data.parent)
+    assert seen == {(True, False), (False, True)}
+
+
+def require_one_of(data: Path, *sets: Path) -> None:
+    """Make sure that a folder is led by one of two manifests, and has the files that it names."""
+    manifest = (data / MANIFEST).read_bytes()
+    leading = next(one for one in sets if (one / MANIFEST).read_bytes() == manifest)
+    for line in manifest.splitlines():
+        name = f"appendonlydir/{line.split()[1].decode()}"
+        assert (data / name).read_bytes() == (leading / name).read_bytes(), name
+
+
+@pytest.mark.parametrize("number", [2, 15])
+def test_ctrl_c_leaves_the_old_or_the_new_as_well(number, tmp_path):
+    data = damaged.damaged(tmp_path / "data", EMBEDDED)
+    assert "KeyboardInterrupt" in child(data, number, signal.SIGINT).stderr
+    damaged.repair(data, EMBEDDED)
+    assert not damaged.repair(data, EMBEDDED).plan.is_needed

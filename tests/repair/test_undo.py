@@ -1,0 +1,87 @@
+"""`sturdis repair --undo`: the folder as it was, and nothing lost that was written since."""
+
+import shutil
+
+import pytest
+
+from tests import matrix
+from tests.support import damaged
+from tests.support.damaged import MANIFEST, PARTS
+from tests.support.running import error_code, sturdis
+from tests.support.servers import start_server
+
+pytestmark = pytest.mark.tier("embedded")
+EMBEDDED = matrix.ROWS[3].server
+
+
+def undo(path, *options):
+    return sturdis("repair", "--undo", "--yes", str(path), *options)
+
+
+def of_server(path):
+    """Return what servers and repairs look at in a folder."""
+    return {name: text for name, text in damaged.contents(path).items() if "lock" not in name}
+
+
+@pytest.mark.parametrize("has_manifest", [True, False])
+def test_it_puts_back_every_byte_and_does_nothing_the_second_time(has_manifest, tmp_path):
+    data = damaged.damaged(tmp_path / "data", EMBEDDED)
+    if not has_manifest:
+        (data / MANIFEST).unlink()
+    before = of_server(data)
+    assert damaged.repair(data, EMBEDDED).done
+    repaired = of_server(data)
+    answer = undo(data)
+    assert (answer.returncode, answer.stdout.split()[0]) == (0, "undone"), answer
+    assert of_server(data) == before
+    (kept,) = tmp_path.glob("data.before-undo-*")
+    assert of_server(kept) == repaired
+    again = undo(data)
+    assert (again.returncode, again.stdout.split(" in ")[0]) == (0, "nothing to undo")
+    assert of_server(data) == before
+    assert damaged.repair(data, EMBEDDED).done, "it can be repaired again"
+
+
+def test_what_a_server_wrote_since_is_kept_beside(tmp_path):
+    data = damaged.damaged(tmp_path / "data", EMBEDDED)
+    before = of_server(data)
+    damaged.repair(data, EMBEDDED)
+    with start_server(data, "--appendonly", "yes", server=EMBEDDED) as life:
+        life.call("SET", "since", "1")
+    (data / "server.log").unlink()
+    assert undo(data).returncode == 0
+    assert of_server(data) == before
+    (kept,) = tmp_path.glob("data.before-undo-*")
+    with start_server(kept, "--appendonly", "yes", server=EMBEDDED) as life:
+        assert life.call("GET", "since") == b"1"
+
+
+def test_a_repair_that_was_killed_behind_its_last_change_can_be_undone(tmp_path):
+    data = damaged.damaged(tmp_path / "data", EMBEDDED)
+    before = of_server(data)
+    damaged.repair(data, EMBEDDED)
+    (data / PARTS / "repaired.json").rename(data / "repair.json")
+    assert undo(data).returncode == 0
+    assert of_server(data) == before
+
+
+def test_files_on_another_disk_are_copied_and_not_linked(tmp_path):
+    data = damaged.damaged(tmp_path / "data", EMBEDDED)
+    (data / PARTS).rename(tmp_path / "disk")
+    (data / PARTS).symlink_to(tmp_path / "disk")
+    before = {path.name: path.read_bytes() for path in (tmp_path / "disk").iterdir()}
+    damaged.repair(data, EMBEDDED)
+    (copy,) = tmp_path.glob("data.before-repair-*")
+    assert {path.name: path.read_bytes() for path in (copy / PARTS).iterdir()} == before
+    assert undo(data).returncode == 0
+    assert {path.name: path.read_bytes() for path in (tmp_path / "disk").iterdir()} == before
+
+
+def test_without_its_copy_nothing_is_touched(tmp_path):
+    data = damaged.damaged(tmp_path / "data", EMBEDDED)
+    damaged.repair(data, EMBEDDED)
+    (copy,) = tmp_path.glob("data.before-repair-*")
+    shutil.move(copy, tmp_path / "elsewhere")
+    before = damaged.contents(data)
+    assert error_code(undo(data)) == "data.no_copy"
+    assert damaged.contents(data) == before

@@ -1,0 +1,139 @@
+"""An archiver beside a server, and what it tells."""
+
+import contextlib
+import queue
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from sturdis.address import Address
+from sturdis.archive import segments
+from sturdis.archive.archiver import Archiver
+from sturdis.archive.merging import Merging
+from sturdis.archive.notices import Notice, Stored
+from sturdis.archive.store import Store
+from sturdis.errors import SturdisError
+from sturdis.redis.client import Link
+from sturdis.restore import plan, run
+from sturdis.restore.run import Restored, RestoreRequest
+from tests.support.servers import LOOPBACK, Server, start_server, wait_until
+
+SETTINGS = ("--enable-debug-command", "yes", "--repl-diskless-sync-delay", "0")
+
+
+LOOK_SECONDS = 0.5
+
+
+class Archiving:
+    """An archiver that runs, its notices, and the error that it ended with."""
+
+    def __init__(self, port: int, store: Store, kept_seconds: float, **options: Any) -> None:
+        self.notices: queue.SimpleQueue[Notice] = queue.SimpleQueue()
+        self.stop = threading.Event()
+        self.error: SturdisError | None = None
+        self.stored = -1
+        merging = Merging(store, at_once=4, kept_seconds=kept_seconds)
+        address = Address(LOOPBACK, port)
+        self._archiver = Archiver(address, store, self._tell, merging=merging, **options)
+        self.thread = threading.Thread(target=self._run)
+
+    def _tell(self, notice: Notice) -> None:
+        if isinstance(notice, Stored):
+            self.stored = notice.position.offset
+        self.notices.put(notice)
+
+    def _run(self) -> None:
+        try:
+            self._archiver.run(self.stop)
+        except SturdisError as error:
+            self.error = error
+
+    @property
+    def is_healthy(self) -> bool:
+        """What its metric says."""
+        return self._archiver.is_healthy
+
+    def next(self, *kinds: type[Notice]) -> Any:
+        """Return the next notice of these kinds."""
+        while True:
+            try:
+                notice = self.notices.get(timeout=LOOK_SECONDS)
+            except queue.Empty:
+                assert self.thread.is_alive(), self.error
+                continue
+            if isinstance(notice, kinds):
+                return notice
+
+    def end(self) -> None:
+        self.stop.set()
+        self.thread.join()
+
+
+@contextlib.contextmanager
+def archiving(
+    server: Server | int,
+    store: Store,
+    *,
+    every: float = 0.05,
+    kept_seconds: float = 600,
+    known: bool = False,
+    claimed: bool = False,
+    **others: Any,
+) -> Iterator[Archiving]:
+    """Archive a server until the block ends; four segments become one.
+
+    What was archived before is known to be of this server, or claimed to be. `others` are
+    options of the archiver.
+    """
+    whole = [chain.name for chain in segments.begin_archive(store) if chain.snapshots]
+    last = whole[-1] if whole else ""
+    port = server if isinstance(server, int) else server.port
+    others.setdefault("watch", 600)  # tests remove objects, and look before it is repaired
+    names = {"known": last * known, "claimed": last * claimed}
+    archiver = Archiving(port, store, kept_seconds, every=every, **names, **others)
+    archiver.thread.start()
+    try:
+        yield archiver
+    finally:
+        archiver.end()
+
+
+def wait_until_stored(server: Server) -> int:
+    """Return when all is stored that the server wrote, with its offset."""
+    end = int(server.info("replication")["master_repl_offset"])
+
+    def is_acknowledged() -> bool:
+        followers = [
+            value for name, value in server.info("replication").items() if name.startswith("slave")
+        ]
+        return any(int(one.split("offset=")[1].split(",")[0]) >= end for one in followers)
+
+    wait_until(is_acknowledged, f"offset {end} is stored")
+    return end
+
+
+def digest(server: Server) -> object:
+    return server.call("DEBUG", "DIGEST")
+
+
+def restore(store: Store, to: str, folder: Path, **options: Any) -> Restored:
+    return run.restore(RestoreRequest(str(store), plan.parse_moment(to), **options), folder)
+
+
+@contextlib.contextmanager
+def restored(
+    store: Store, to: str, folder: Path, program: str | None = None, **options: Any
+) -> Iterator[Server]:
+    """Run a server on a moment that was restored."""
+    restore(store, to, folder, server=program, **options)
+    with start_server(folder, "--appendonly", "yes", *SETTINGS, server=program) as server:
+        yield server
+
+
+def counters_of(server: Server) -> dict[bytes, int]:
+    """Return the counters of job ids, which a restore raises, and put them to rest."""
+    with Link(Address(LOOPBACK, server.port)) as link:
+        keys = link.call("KEYS", "*:id")
+        assert isinstance(keys, tuple)
+        return {key: int(link.call("GET", key)) for key in keys}  # type: ignore[arg-type]

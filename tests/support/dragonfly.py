@@ -1,0 +1,352 @@
+"""A stand-in for Dragonfly: a real server behind a proxy that answers as Dragonfly does.
+
+It follows the replies in dragonfly_replies/ and the source of Dragonfly 1.40.1; no registry has its
+program. It is full when `CONFIG SET maxmemory` is below the memory in use. It then refuses each
+growing command, also in a script that has written already.
+
+It differs in these ways: scripts run in Lua 5.1, one thread runs all commands, a transaction is not
+aborted by a refusal, and a script without keys may use any key.
+"""
+
+import contextlib
+import fnmatch
+import hashlib
+import re
+import socket
+import socketserver
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from io import BufferedReader
+from pathlib import Path
+
+import hiredis
+
+from sturdis import replies
+from sturdis.redis.client import packed
+from tests.support.servers import LOOPBACK, Server, start_server
+
+PLAIN, EMULATED, UNDECLARED = "no flags", "--lock_on_hashtags", "allow-undeclared-keys"
+"""How it was started: which scripts may use keys that they do not declare. `EMULATED` includes
+--cluster_mode=emulated."""
+
+CRON = "* * * * *"
+"""Its snapshot_cron."""
+
+MAXMEMORY = 256 << 20
+
+LACKING = {b"BGREWRITEAOF", b"WAITAOF", b"PSYNC", b"SYNC", b"HPEXPIREAT", b"HPEXPIRE", b"FT._LIST"}
+
+GROWING = {
+    b"APPEND", b"GETEX", b"GETSET", b"HEXPIRE", b"HINCRBY", b"HINCRBYFLOAT", b"HMSET", b"HSET",
+    b"HSETNX", b"LINSERT", b"LPUSH", b"LPUSHX", b"LSET", b"MSET", b"PSETEX", b"RPUSH", b"RPUSHX",
+    b"SADD", b"SDIFFSTORE", b"SET", b"SETEX", b"SETNX", b"SETRANGE", b"SINTERSTORE", b"SUNIONSTORE",
+    b"XADD", b"XGROUP", b"ZADD", b"ZINTERSTORE", b"ZRANGESTORE", b"ZUNIONSTORE", b"RPOPLPUSH",
+    b"LMOVE",
+}  # fmt: skip
+"""Refused when it is full: those with DENYOOM in its source, RPOPLPUSH as recorded, and LMOVE."""
+
+ON_REQUEST = {"tiered", "persistence", "transaction", "commandstats", "errorstats", "acl"}
+"""Sections that a bare INFO leaves out."""
+
+LIVE = {
+    "process_id", "tcp_port", "uptime_in_seconds", "connected_clients", "blocked_clients",
+    "used_memory", "used_memory_rss", "total_commands_processed", "loading", "role",
+    "connected_slaves", "master_replid", "master_host", "master_port", "master_link_status",
+    "master_sync_in_progress", "slave_repl_offset",
+}  # fmt: skip
+"""Fields of INFO that are taken from the real server; the others are as recorded."""
+
+CLIENT_FIELDS = ("id", "addr", "laddr", "fd", "name", "age", "idle", "db", "lib-name", "lib-ver")
+
+JUDGED = """
+local redis = (function(real)
+    local mode, refused = '%s', {%s}
+    local function tag(key) return key:match('{(.-)}') or key end
+    local declared = {}
+    for _, key in ipairs(KEYS) do declared[mode == 'tags' and tag(key) or key] = true end
+    local function refusal(name, ...)
+        if refused[name:upper()] then return 'ERR Out of memory' end
+        if mode == 'any' or #KEYS == 0 then return end
+        for _, key in ipairs(real.pcall('COMMAND', 'GETKEYS', name, ...)) do
+            if not declared[mode == 'tags' and tag(key) or key] then
+                return 'ERR script tried accessing undeclared key, key: ' .. key
+            end
+        end
+    end
+    local judged = {}
+    for name, value in pairs(real) do judged[name] = value end
+    judged.acl_check_cmd = nil
+    function judged.pcall(...)
+        local why = refusal(...)
+        if why then return {err = why} end
+        return real.pcall(...)
+    end
+    function judged.call(...)
+        local why = refusal(...)
+        if why then error({err = 'ERR Error running script: @user_script:2: -' .. why}) end
+        return real.call(...)
+    end
+    return judged
+end)(redis);
+"""
+"""Put before each script: it judges every command that the script calls."""
+
+Words = Sequence[bytes]
+Answer = Callable[[bytes], bytes]
+"""Turns the real server's reply into Dragonfly's; both are in RESP."""
+
+
+def recorded(name: str) -> str:
+    """Give a file of recorded replies."""
+    return (Path(__file__).parent / "dragonfly_replies" / f"{name}.txt").read_text()
+
+
+def sections(text: str) -> dict[str, dict[str, str]]:
+    """Give the fields of INFO by the title of their section."""
+    parts = (part.partition("\n") for part in re.split(r"(?m)^# ", text)[1:])
+    return {title.strip(): replies.parse(fields) for title, _end, fields in parts}
+
+
+def _refusal(words: Words) -> str:
+    """Return Dragonfly's error for a command that Redis accepts; empty: there is none."""
+    match words:
+        case [name, *_] if name in LACKING:
+            return f"ERR unknown command `{name.decode()}`"
+        case [b"XSETID", _key, _id, _more, *_]:
+            return "ERR wrong number of arguments for 'xsetid' command"
+        case [b"FUNCTION", subcommand, *_] if subcommand != b"FLUSH":
+            return (
+                f"ERR Unknown subcommand or wrong number of arguments for '{subcommand.decode()}'."
+                " Try FUNCTION HELP."
+            )
+        case [b"REPLICAOF" | b"SLAVEOF", _host, b"0"]:
+            return "ERR port is out of range"
+        case [b"CLIENT", b"KILL", b"TYPE", *_]:
+            return "ERR syntax error"
+    return ""
+
+
+def _script_refusal(script: bytes) -> str:
+    if script.startswith(b"#!"):
+        return "ERR user_script:2: unexpected symbol near '#'"
+    return "ERR Invalid flag: allow-oom" if script.startswith(b"--!df flags=allow-oom") else ""
+
+
+def _bulk(text: str) -> bytes:
+    return b"$%d\r\n%s\r\n" % (len(text.encode()), text.encode())
+
+
+def _always(reply: bytes) -> tuple[Words, Answer]:
+    return [b"PING"], lambda _reply: reply
+
+
+def _error(text: str) -> tuple[Words, Answer]:
+    return _always(f"-{text}\r\n".encode())
+
+
+def _rewritten(rewrite: Callable[[str], str]) -> Answer:
+    """Give an answer that rewrites a text, and passes on errors and QUEUED."""
+
+    def answer(reply: bytes) -> bytes:
+        if not reply.startswith((b"$", b"=")):
+            return reply
+        return _bulk(rewrite(reply.partition(b"\r\n")[2][:-2].decode().removeprefix("txt:")))
+
+    return answer
+
+
+def _client_list(text: str) -> str:
+    form, lines = replies.parts(recorded("client-list").splitlines()[-1], between=" "), []
+    for line in text.splitlines():
+        real = replies.parts(line, between=" ")
+        fields = form | {name: real.get(name, "") for name in CLIENT_FIELDS}
+        fields["name"] = fields["name"] or fields["id"]
+        lines.append(" ".join(f"{name}={value}" for name, value in fields.items()) + "\n")
+    return "".join(lines)
+
+
+class _Dragonfly(socketserver.ThreadingTCPServer):
+    daemon_threads = True
+
+    def __init__(self, server: Server, folder: Path, mode: str) -> None:
+        super().__init__((LOOPBACK, 0), _Forwarder)
+        self.server, self.mode = server, mode
+        self.scripts: dict[bytes, bytes] = {}
+        self.settings = dict(
+            line.partition("\t")[::2] for line in recorded("config-get-all").splitlines()
+        )
+        self.settings |= {"maxmemory": str(MAXMEMORY), "dbfilename": "dump", "snapshot_cron": CRON}
+        self.settings["dir"] = str(folder)
+        self.changed = {"last_success_save": str(int(time.time()))}
+        """Fields of INFO that only Dragonfly has."""
+
+    def translate(self, words: Words) -> tuple[Words, Answer]:
+        """Return what is sent to the real server for a command, and what becomes of its reply."""
+        upper = [word.upper() for word in words[:5]]
+        if error := _refusal(upper):
+            return _error(error)
+        if upper[0] in GROWING and self._is_full():
+            self.changed["oom_rejections"] = str(replies.number(self.changed, "oom_rejections") + 1)
+            return _error("ERR Out of memory")
+        if upper[0].startswith(b"EVAL"):
+            return self._script(upper[0], *words[1:])
+        return self._about_server(upper, words) or (words, bytes)
+
+    def _about_server(self, upper: Words, words: Words) -> tuple[Words, Answer] | None:
+        found: tuple[Words, Answer] | None = None
+        match upper:
+            case [b"INFO", *_]:
+                wanted = {word.decode().lower() for word in words[1:]}
+                found = [b"INFO", b"all"], _rewritten(lambda text: self._info(text, wanted))
+            case [b"HELLO", *_]:  # it accepts a name with a blank
+                found = words[:2], bytes
+            case [b"CLIENT", b"LIST", *_]:
+                found = words, _rewritten(_client_list)
+            case [b"CONFIG", b"GET", *_]:
+                names = fnmatch.filter(self.settings, words[2].decode().replace("-", "_"))
+                found = _always(packed([w for name in names for w in (name, self.settings[name])]))
+            case [b"CONFIG", b"SET", *_]:
+                found = self._set(words)
+            case [b"SCRIPT", b"LOAD", _script]:
+                refused = _script_refusal(words[2])
+                found = _error(refused) if refused else _always(_bulk(self._load(words[2])))
+            case [b"SCRIPT", b"EXISTS", *_]:
+                known = (b":%d\r\n" % (digest in self.scripts) for digest in words[2:])
+                found = _always(b"*%d\r\n%s" % (len(words) - 2, b"".join(known)))
+            case [b"SAVE"]:
+                found = words, self._saved
+            case [b"CLUSTER", b"NODES"] if self.mode == EMULATED:
+                at = f"{LOOPBACK}:{self.server_address[1]}@{self.server_address[1]}"
+                found = _always(_bulk(f"{40 * 'a'} {at} myself,master - 0 0 0 connected 0-16383\n"))
+        return found
+
+    def _is_full(self) -> bool:
+        limit = int(self.settings["maxmemory"])
+        return limit < MAXMEMORY and int(self.server.info("memory")["used_memory"]) > limit
+
+    def _set(self, words: Words) -> tuple[Words, Answer]:
+        name, value = words[2].decode().replace("-", "_"), words[3].decode()
+        if name not in self.settings:
+            return _error(f"ERR Unknown option or number of arguments for CONFIG SET - '{name}'")
+        if name == "maxmemory" and value.endswith("mb"):
+            value = str(int(value.removesuffix("mb")) << 20)
+        self.settings[name] = value
+        return (words, bytes) if name.startswith("master") else _always(b"+OK\r\n")
+
+    def _load(self, script: bytes) -> str:
+        digest = hashlib.sha1(script, usedforsecurity=False).hexdigest()
+        self.scripts[digest.encode()] = script
+        return digest
+
+    def _script(self, name: bytes, script: bytes, *rest: bytes) -> tuple[Words, Answer]:
+        if name.startswith(b"EVALSHA"):
+            if script not in self.scripts:
+                return _error("NOSCRIPT No matching script. Please use EVAL.")
+            script = self.scripts[script]
+        if refused := _script_refusal(script):
+            return _error(refused)
+        self._load(script)
+        keys = {PLAIN: "declared", EMULATED: "tags", UNDECLARED: "any"}[self.mode]
+        growing = sorted(GROWING) if self._is_full() else ()
+        judged = JUDGED % (keys, ", ".join(f"{one.decode()} = true" for one in growing))
+        return [name.replace(b"SHA", b""), " ".join(judged.split()).encode() + script, *rest], bytes
+
+    def _saved(self, reply: bytes) -> bytes:
+        now = str(int(time.time()))
+        if reply.startswith(b"+"):
+            self.changed["last_success_save"] = now
+        else:  # which no later success clears
+            error = replies.parse(recorded("info-persistence-failed"))["last_error"]
+            self.changed |= {"last_failed_save": now, "last_error": error}
+        return reply
+
+    def _info(self, text: str, wanted: set[str]) -> str:
+        real = replies.parse(text)
+        form = sections(recorded("info-emulated" if self.mode == EMULATED else "info-render"))
+        if real["role"] != "master":
+            form |= sections(recorded("info-replica"))
+        keyspace = {name: value for name, value in real.items() if re.fullmatch(r"db\d+", name)}
+        form["Keyspace"] = {"db0": "keys=0,expires=0"} | {
+            name: ",".join(value.split(",")[:2]) for name, value in keyspace.items()
+        }
+        form["Commandstats"] = {
+            name: ",".join(value.split(",")[:3])
+            for name, value in real.items()
+            if name.startswith("cmdstat_")
+        }
+        for name in form["Cpu"].keys() & real.keys():  # microseconds lack their leading zeros
+            seconds, _point, microseconds = real[name].partition(".")
+            form["Cpu"][name] = f"{seconds}.{int(microseconds)}"
+        values = {name: real[name] for name in LIVE & real.keys()} | self.changed
+        values["maxmemory"] = self.settings["maxmemory"]
+        shown = []
+        for title, fields in form.items():
+            if {"all", title.lower()} & wanted or not (wanted or title.lower() in ON_REQUEST):
+                lines = (f"{name}:{values.get(name, value)}\r\n" for name, value in fields.items())
+                shown.append(f"# {title}\r\n{''.join(lines)}")
+        return "\r\n".join(shown)
+
+
+def _read_reply(stream: BufferedReader) -> bytes:
+    """Give one whole reply in RESP 2 or 3, unchanged; empty: the connection is closed."""
+    line = stream.readline()
+    kind = line[:1]
+    if kind in {b"$", b"=", b"!"} and (size := int(line[1:])) >= 0:
+        return line + stream.read(size + 2)
+    if kind in {b"*", b"~", b">", b"%"}:
+        count = int(line[1:]) * (2 if kind == b"%" else 1)
+        return line + b"".join(_read_reply(stream) for _ in range(count))
+    return line
+
+
+class _Forwarder(socketserver.BaseRequestHandler):
+    server: _Dragonfly
+
+    def handle(self) -> None:
+        reader, answers = hiredis.Reader(), deque[Answer]()
+        with (
+            contextlib.suppress(OSError),
+            socket.create_connection((LOOPBACK, self.server.server.port)) as backend,
+        ):
+            for end in (backend, self.request):
+                end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            back = threading.Thread(target=self._answer, args=(backend, answers), daemon=True)
+            back.start()
+            with contextlib.suppress(ConnectionResetError):
+                while data := self.request.recv(65536):
+                    reader.feed(data)
+                    while (words := reader.gets()) is not False:
+                        sent, answer = self.server.translate(words)
+                        answers.append(answer)
+                        backend.sendall(packed(sent))
+            backend.shutdown(socket.SHUT_WR)
+            back.join()
+
+    def _answer(self, backend: socket.socket, answers: deque[Answer]) -> None:
+        with contextlib.suppress(OSError), backend.makefile("rb") as stream:
+            while reply := _read_reply(stream):
+                self.request.sendall(answers.popleft()(reply) if answers else reply)
+        with contextlib.suppress(OSError):
+            self.request.shutdown(socket.SHUT_WR)
+
+
+@contextlib.contextmanager
+def standing_in(folder: Path, mode: str = EMULATED) -> Iterator[str]:
+    """Give the address of what answers as a Dragonfly that was started in this mode."""
+    with with_backend(folder, mode) as (address, _server):
+        yield address
+
+
+@contextlib.contextmanager
+def with_backend(folder: Path, mode: str = EMULATED) -> Iterator[tuple[str, Server]]:
+    """Give that address, and the real server behind it."""
+    with start_server(folder) as server, _Dragonfly(server, folder, mode) as proxy:
+        serving = threading.Thread(target=proxy.serve_forever, args=(0.01,))
+        serving.start()
+        try:
+            yield f"redis://{LOOPBACK}:{proxy.server_address[1]}", server
+        finally:
+            proxy.shutdown()
+            serving.join()

@@ -1,0 +1,74 @@
+"""What `doctor` finds wrong with a server, beside what this machine may have."""
+
+import asyncio
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+from bullmq import Queue
+
+from sturdis.doctor import run
+from sturdis.doctor.diagnosis import Diagnoses, Diagnosis
+from tests.support.faults import url_of
+from tests.support.servers import Server
+
+OF_THE_MACHINE = {
+    "persistence.fsync",
+    "disk.slow",
+    "persistence.disk",
+    "memory.overcommit",
+    "metrics",
+}
+"""What this machine may really have while other tests run on it."""
+
+SETTINGS = ("--maxmemory", "200mb", "--appendonly", "yes", "--timeout", "0")
+"""A server that lacks nothing."""
+
+
+def examined(target: Server | str) -> Diagnoses:
+    return run.doctor(target if isinstance(target, str) else url_of(target))
+
+
+def ids(found: Diagnoses) -> set[str]:
+    return {one.id for one in found.found} - OF_THE_MACHINE - {"configuration"}
+
+
+def told(found: Diagnoses, name: str) -> Diagnosis:
+    return next(one for one in found.found if one.id == name)
+
+
+def type_commands(advice: str, folder: Path) -> None:
+    """Run each command of some advice in a shell, and agree to what it asks."""
+    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    for command in re.findall(r"sturdis .*?(?= {4}|$)", advice, re.MULTILINE):
+        asks = re.match(r"sturdis queues (retry|remove|promote|repair) ", command)
+        typed = f"{command} --yes" if asks else command
+        done = subprocess.run(
+            ["sh", "-c", typed], cwd=folder, env=os.environ | {"PATH": path},
+            capture_output=True, text=True, check=False,
+        )  # fmt: skip
+        allowed = (0, 1) if " repair " in command else (0,)  # 1: other problems remain
+        assert done.returncode in allowed, f"{typed}\n{done.stdout}{done.stderr}"
+
+
+async def add(url: str, count: int, queue: str = "mails") -> None:
+    producer = Queue(queue, {"connection": url})
+    try:
+        await asyncio.gather(*(producer.add("job", {"n": n}) for n in range(count)))
+    finally:
+        await producer.close()
+
+
+COMPLETED = 200
+
+
+def fill_with_completed_jobs(server: Server, queue: str = "mails") -> None:
+    """Write completed jobs of 20 KB each, and set maxmemory just above what is then in use."""
+    base = f"bull:{queue}"
+    server.call("HSET", f"{base}:meta", "version", "bullmq:6.7.0")
+    fields = ("name", "job", "opts", "{}", "timestamp", 1, "data", "x" * 20_000)
+    server.call_all(("HSET", f"{base}:{job}", *fields) for job in range(COMPLETED))
+    server.call_all(("ZADD", f"{base}:completed", job + 1, job) for job in range(COMPLETED))
+    server.call("CONFIG", "SET", "maxmemory", int(server.info("memory")["used_memory"]) * 11 // 10)

@@ -1,0 +1,67 @@
+"""A master, its replica and one sentinel, which fails over within a second."""
+
+import contextlib
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from sturdis.local import binaries
+from sturdis.replies import texts
+from tests.support.running import program
+from tests.support.servers import LOOPBACK, Server, start_server, wait_until
+
+
+@dataclass(frozen=True)
+class Group:
+    master: Server
+    replica: Server
+    sentinel: Server
+
+    @property
+    def url(self) -> str:
+        return f"redis://{LOOPBACK}:{self.sentinel.port}"
+
+    def fail_over(self) -> None:
+        """Kill the master once the replica has its data, and return when that has taken over."""
+        written = int(self.master.info("replication")["master_repl_offset"])
+        wait_until(
+            lambda: int(self.replica.info("replication")["master_repl_offset"]) >= written,
+            "the replica has all",
+        )
+        self.master.kill()
+        self.sentinel.call("SENTINEL", "SET", "main", "down-after-milliseconds", 500)
+        asked = ("SENTINEL", "GET-MASTER-ADDR-BY-NAME", "main")
+        port = str(self.replica.port)
+        wait_until(lambda: port in texts(self.sentinel.call(*asked)), "the promotion")
+
+
+@contextlib.contextmanager
+def replicated(folder: Path) -> Iterator[tuple[Server, Server]]:
+    """Run a master and its replica."""
+    with (
+        start_server(folder / "master", "--repl-diskless-sync-delay", "0") as master,
+        start_server(folder / "replica", "--replicaof", LOOPBACK, str(master.port)) as replica,
+    ):
+        wait_until(lambda: replica.info("replication")["master_link_status"] == "up", "a replica")
+        yield master, replica
+
+
+@contextlib.contextmanager
+def watched(folder: Path) -> Iterator[Group]:
+    """Run the same with a sentinel."""
+    with replicated(folder) as (master, replica):
+        conf = folder / "sentinel.conf"
+        conf.write_text(
+            f"sentinel monitor main {LOOPBACK} {master.port} 1\n"
+            "sentinel failover-timeout main 3000\n"
+        )
+        line = f'exec {binaries.find_embedded()} {conf} --sentinel "$@"'
+        with start_server(folder / "sentinel", server=program(folder / "run", line)) as sentinel:
+            wait_until(
+                lambda: (
+                    "'master-link-status', b'ok'"
+                    in str(sentinel.call("SENTINEL", "REPLICAS", "main"))
+                ),
+                "the sentinel knows the replica",
+            )
+            yield Group(master, replica, sentinel)

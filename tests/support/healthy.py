@@ -1,0 +1,36 @@
+"""Checks and repairs of busy, healthy queues, which must find nothing and change nothing."""
+
+import contextlib
+import subprocess
+from pathlib import Path
+
+from sturdis.queues.check import run as check
+from sturdis.queues.repair import plan as repair_plan
+from sturdis.queues.repair.run import repair
+from sturdis.queues.undo_file import Export
+from tests import tiers
+
+PACKAGES = ("bull", "bullmq-4", "bullmq-5", "bullmq")
+EVERY_FIX = repair_plan.Choices("drop", "fail", "remove", "move", abandoned=True)
+QUEUES_OF_A_LOAD = 3
+
+
+def false_alarms(link, runs, folder, packages=PACKAGES):
+    """Return what `runs` checks and repairs have found beside the loads of healthy.mjs."""
+    script, alarms = Path(__file__).with_suffix(".mjs"), []
+    with contextlib.ExitStack() as stack:
+        loads = []
+        for package in packages:
+            command = [tiers.program("node"), script, str(link.address.port), package]
+            loads.append(stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE)))
+            stack.callback(loads[-1].kill)
+        assert [load.stdout.readline() for load in loads] == [b"busy\n"] * len(loads)
+        for run in range(runs):
+            with check.checking(link) as checked, Export(folder / f"repair-{run}") as export:
+                report = checked.report
+                repair(checked, repair_plan.plan(report.problems, EVERY_FIX), export)
+            assert len(report.queues) == QUEUES_OF_A_LOAD * len(loads), report.queues
+            alarms += report.problems
+        assert all(load.poll() is None for load in loads)
+    assert not [*folder.glob("repair-*")] or alarms
+    return alarms

@@ -1,0 +1,74 @@
+"""Load processes of both languages, and the ledger of what they did."""
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from sturdis.address import Address
+from sturdis.drill import ledger
+from sturdis.drill.events import Event, InDoubt, Rejected
+from sturdis.drill.ledger import Account
+from sturdis.drill.load import log, survey
+from sturdis.drill.load import process as load_process
+from sturdis.drill.load.plan import LoadPlan
+from sturdis.drill.load.process import LoadProcess
+from sturdis.redis.client import Link
+from tests.support.servers import LOOPBACK, Server, wait_until
+from tests.tiers import ROOT
+
+MODULES = ROOT / "examples/bullmq"
+QUEUES = ("one", "two")
+
+PYTHON = pytest.param("python", id="python")
+NODE = pytest.param("node", id="node", marks=pytest.mark.tier("node"))
+
+
+SHORT_LOCKS = {"lock_duration": 2000, "stalled_interval": 1000, "most_stalls": 100}
+"""A stalled job is taken up again within seconds, not after a minute."""
+
+
+def command_of(language: str) -> Sequence[str]:
+    return load_process.PYTHON if language == "python" else load_process.node(MODULES)
+
+
+def plan(server: Server | Address, folder: Path, language: str, **rest: Any) -> LoadPlan:
+    address = server if isinstance(server, Address) else Address(LOOPBACK, server.port)
+    writer = rest.pop("writer", language)
+    return LoadPlan(writer, str(folder), address, QUEUES, **rest)
+
+
+@contextlib.contextmanager
+def load(
+    server: Server | Address, folder: Path, language: str, **rest: Any
+) -> Iterator[LoadProcess]:
+    """Run a load with this plan until the block ends."""
+    with LoadProcess(command_of(language), plan(server, folder, language, **rest)) as process:
+        yield process
+
+
+def events_in(folder: Path, kind: type[Event]) -> int:
+    return log.LogFollower(folder).count(kind)
+
+
+def unpromised(folder: Path) -> list[Event]:
+    """Give the adds that were refused, or have no answer, with their reasons."""
+    return [event for event in log.read(folder) if isinstance(event, InDoubt | Rejected)]
+
+
+def wait_for_events(folder: Path, kind: type[Event], count: int) -> None:
+    follower = log.LogFollower(folder)
+    wait_until(lambda: follower.count(kind) >= count, f"{count} {kind.__name__}")
+
+
+def drain(address: Address) -> None:
+    """Return when no job of the load is still to be done."""
+    with Link(address) as link:
+        wait_until(lambda: survey.pending(link, "bull", QUEUES) == 0, "the queues are empty")
+
+
+def account(address: Address, folder: Path) -> Account:
+    """Account for all jobs, as they are now."""
+    return ledger.account(log.read(folder), survey.take(address, "bull", QUEUES))

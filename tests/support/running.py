@@ -1,0 +1,149 @@
+"""`sturdis` as its users run it: a process of its own, on servers of its own."""
+
+import contextlib
+import json
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import IO, Any
+
+import pytest
+
+from sturdis import address
+from sturdis.redis.client import Link
+from sturdis.replies import ErrorReply, bare
+from tests import matrix
+from tests.support import preloaded
+from tests.support.servers import PATIENCE
+
+STURDIS = (sys.executable, "-m", "sturdis")
+
+SERVERS = tuple(
+    pytest.param(row.server, id=str(row), marks=pytest.mark.tier(row.tier)) for row in matrix.ROWS
+)
+"""What `--server` is given in tests that run on every server of the matrix."""
+
+
+def sturdis(
+    *arguments: str,
+    env: Mapping[str, str] | None = None,
+    cwd: Path | None = None,
+    timeout: float = PATIENCE,
+) -> subprocess.CompletedProcess[str]:
+    """Run one command to its end, without input."""
+    return preloaded.run(arguments, env=env, cwd=cwd, seconds=timeout)
+
+
+def with_sturdis() -> dict[str, str]:
+    """Return an environment in which a shell finds `sturdis`."""
+    return {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+
+
+def type_line(line: str) -> str:
+    """Type a command as it was printed, without the explanation behind it; return its output."""
+    typed = ["sh", "-c", line.strip().partition("    ")[0]]
+    return subprocess.run(
+        typed, check=True, stdout=subprocess.PIPE, text=True, env=with_sturdis()
+    ).stdout
+
+
+def sturdis_of_an_ordinary_user(*arguments: str) -> subprocess.CompletedProcess[str]:
+    """Run one command without root's powers, whoever runs the tests."""
+    drop = ("setpriv", "--bounding-set=-all", "--inh-caps=-all") if os.geteuid() == 0 else ()
+    command = [*drop, *STURDIS, *arguments]
+    return subprocess.run(command, capture_output=True, text=True, check=False)
+
+
+@dataclass(frozen=True)
+class Up:
+    """A running `sturdis up`, and what it said when it was ready."""
+
+    process: preloaded.Process
+    output: IO[str]
+    errors: IO[bytes]
+    ready: dict[str, Any] = field(default_factory=dict)
+    before: list[dict[str, Any]] = field(default_factory=list)
+    """What it told before it was ready."""
+
+    @property
+    def url(self) -> str:
+        return str(self.ready["url"])
+
+    @property
+    def server_pid(self) -> int:
+        return int(self.info("server")["process_id"])
+
+    def info(self, section: str) -> dict[str, str]:
+        lines = (line.partition(":") for line in self.cli("info", section).splitlines())
+        return {name: value for name, colon, value in lines if colon}
+
+    def next_event(self, *kinds: str) -> dict[str, Any]:
+        """Wait for the next thing told, or for the next of these kinds."""
+        while line := self.output.readline():
+            event: dict[str, Any] = json.loads(line)
+            if not kinds or event["event"] in kinds:
+                return event
+        raise AssertionError(preloaded.text_of(self.errors))
+
+    def stop(self, number: signal.Signals = signal.SIGINT) -> int:
+        """Ask it to stop, as Ctrl-C does, and give its exit status."""
+        self.process.send_signal(number)
+        return self.process.wait()
+
+    def cli(self, *words: str) -> str:
+        """Send a command to it and give the reply as `sturdis cli` prints it into a pipe.
+
+        Asked from this process: a start of Python for each would cost more than the rest.
+        """
+        with Link(address.parse(self.url)) as link:
+            reply = link.call(*words)
+        assert not isinstance(reply, ErrorReply), reply
+        return bare(reply).decode(errors="surrogateescape").replace("\r\n", "\n")
+
+
+@contextlib.contextmanager
+def running(*arguments: str, **environ: str) -> Iterator[Up]:
+    """Run `sturdis up --json` on free ports until the block ends."""
+    command = ("up", "--json", "--port", "0", "--metrics-port", "0", *arguments)
+    reading, writing = os.pipe()
+    with os.fdopen(reading) as output, tempfile.TemporaryFile() as errors:
+        try:
+            process = preloaded.Process(
+                command, stdout=writing, stderr=errors, env={**os.environ, **environ}
+            )
+        finally:
+            os.close(writing)
+        up = Up(process, output, errors)
+        try:
+            while (event := up.next_event())["event"] != "ready":
+                up.before.append(event)
+            up.ready.update(event)
+            yield up
+        finally:
+            process.send_signal(signal.SIGINT)
+            process.wait()
+
+
+def program(path: Path, script: str) -> str:
+    path.write_text(f"#!/bin/sh\n{script}\n")
+    path.chmod(0o755)
+    return str(path)
+
+
+def error_code(answer: subprocess.CompletedProcess[str]) -> str:
+    """Give the code of the error that a command ended with; it has said why and what to do.
+
+    Warnings may stand before it, and on a slow machine what it waits for.
+    """
+    before = ("warning: ", "sturdis: loading", "server   ")
+    lines = answer.stderr.splitlines()
+    head, *rest = (line for line in lines if not line.startswith(before))
+    assert any(line.startswith("why: ") for line in rest), answer.stderr
+    assert any(line.startswith("do:  ") for line in rest), answer.stderr
+    assert "Traceback" not in answer.stderr
+    return head.removeprefix("error[").split("]")[0]

@@ -1,0 +1,92 @@
+"""`sturdis up` with several servers, and what its servers say."""
+
+import contextlib
+import os
+import signal
+import subprocess
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+from sturdis import replies
+from sturdis.address import Address, Sentinels, parse
+from sturdis.local import binaries, ports
+from sturdis.redis.client import Link
+from tests.support.running import Up, running
+from tests.support.servers import LOOPBACK, Server, answers, wait_until
+
+
+class Deployment:
+    """A running deployment; `master` is the address of its master as `up` said it last."""
+
+    def __init__(self, up: Up, data: Path) -> None:
+        self.up = up
+        self.data = data
+        self.environ = {**os.environ}
+        """What commands need to find it: a later test has another home."""
+        self.password = (data / "password").read_text().strip()
+        self.master = self.with_password(Address(LOOPBACK, up.ready["port"]))
+
+    def with_password(self, address: Address) -> Address:
+        return replace(address, password=self.password)
+
+    @property
+    def sentinels(self) -> Sentinels:
+        told = self.up.ready["sentinels"]
+        ports = (int(at.rpartition(":")[2]) for at in told["addresses"])
+        return Sentinels(told["master_name"], tuple(Address(LOOPBACK, port) for port in ports))
+
+    def call(self, *words: str | int, at: Address | None = None) -> str:
+        with Link(at or self.master) as link:
+            return replies.text(link.call(*words))
+
+    def info(self, section: str, at: Address | None = None) -> dict[str, str]:
+        return replies.parse(self.call("INFO", section, at=at))
+
+    def signal(self, number: signal.Signals) -> None:
+        """Send a signal to the master."""
+        os.kill(int(self.info("server")["process_id"]), number)
+
+    def wait_for_promotion(self) -> None:
+        url = self.up.next_event("promoted")["url"]
+        self.master = self.with_password(parse(url))
+
+
+@contextlib.contextmanager
+def deployment(data: Path, *arguments: str, more_spec: str = "") -> Iterator[Deployment]:
+    """Run a deployment on `data` until the block ends."""
+    spec = data.with_suffix(".yaml")
+    spec.write_text(f"topology: sentinel\n{more_spec}")
+    with running("--spec", str(spec), "--data", str(data), *arguments) as up:
+        yield Deployment(up, data)
+
+
+def shell(command: str) -> "subprocess.CompletedProcess[str]":
+    return subprocess.run(["sh", "-c", command], capture_output=True, text=True, check=False)
+
+
+@contextlib.contextmanager
+def sentinel(folder: Path, *lines: str, **masters: int) -> Iterator[Server]:
+    """Run one sentinel without Sturdis, for the masters at these ports; `lines` are its own."""
+    folder.mkdir()
+    port, conf = ports.free_port(), folder / "sentinel.conf"
+    watched = (f"sentinel monitor {name} {LOOPBACK} {at} 1" for name, at in masters.items())
+    conf.write_text("\n".join((f"port {port}", f"bind {LOOPBACK}", *watched, *lines, "")))
+    command = [binaries.find_embedded(), conf, "--sentinel"]
+    with subprocess.Popen(command, cwd=folder, stdout=subprocess.DEVNULL) as process:
+        try:
+            wait_until(lambda: answers(port, process, ""), "the sentinel answers")
+            yield Server(port, process)
+        finally:
+            process.kill()
+
+
+LONG_SCRIPT = """
+local function now()
+  return tonumber(redis.call('INFO', 'cpu'):match('used_cpu_user:([%d.]+)'))
+end
+local runs, stop = redis.call('INCR', KEYS[1]), now() + ARGV[1]
+while now() < stop do for _ = 1, 1e5 do end end
+return runs
+"""
+"""Counts its runs, and then uses so many seconds of processor time; TIME may stand still in it."""

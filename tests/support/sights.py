@@ -1,0 +1,99 @@
+"""What a doctor sees of a healthy deployment, and changes to it."""
+
+import copy
+from datetime import UTC, datetime
+from typing import Any
+
+from msgspec.structs import replace
+
+from sturdis.doctor import run
+from sturdis.doctor.diagnosis import Diagnosis
+from sturdis.doctor.facts import ContainerFacts, DeploymentFacts, Filesystem
+from sturdis.kubernetes.troubles import DeploymentState
+from sturdis.manifests import Manifest
+from sturdis.spec import Spec
+from tests.support.cluster_objects import COMMANDS, claim, pod
+from tests.support.in_cluster import IN_CLUSTER
+
+SPEC = Spec()
+GIB = 2**30
+NOW = datetime(2026, 11, 25, 12, 0, tzinfo=UTC)
+SINCE = "2026-11-25T11:53:00Z"
+VOLUME = "pvc-7"
+
+
+def node(name: str = "node1", ready: str = "True", *, taints: tuple[str, ...] = ()) -> Manifest:
+    """Give a node; `ready` is True, False or Unknown."""
+    reason = {"Unknown": "NodeStatusUnknown", "False": "KubeletNotReady"}.get(ready, "KubeletReady")
+    told = {
+        "type": "Ready",
+        "status": ready,
+        "reason": reason,
+        "message": f"{reason} message.",
+        "lastTransitionTime": SINCE,
+        "lastHeartbeatTime": "2026-11-25T11:52:20Z",
+    }
+    return {
+        "metadata": {"name": name},
+        "spec": {"taints": [{"key": key, "effect": "NoExecute"} for key in taints]},
+        "status": {"conditions": [told]},
+    }
+
+
+def container(name: str = "redis", **status: Any) -> Manifest:
+    state: Manifest = {"running": {"startedAt": "2026-11-25T10:00:00Z"}}
+    head = {"name": name, "image": "redis:8.2.10", "ready": True, "started": True}
+    return {**head, "restartCount": 0, "state": state, **status}
+
+
+def running(*containers: Manifest) -> Manifest:
+    found = pod(SPEC)
+    found["spec"]["containers"] = [
+        {"name": "redis", "resources": {"limits": {"memory": "1Gi"}}},
+        {"name": "redis-exporter"},
+    ]
+    found["status"]["containerStatuses"] = list(
+        containers or (container(), container("redis-exporter"))
+    )
+    return found
+
+
+def scene(**changes: Any) -> DeploymentState:
+    bound = copy.deepcopy(claim())
+    bound["spec"]["volumeName"] = VOLUME
+    stateful_set = {
+        "metadata": {"name": "redis", "uid": "uid-of-set", "generation": 2},
+        "spec": {"replicas": 1},
+        "status": {"observedGeneration": 2, "updateRevision": "redis-1"},
+    }
+    given: dict[str, Any] = {"stateful_set": stateful_set, "pod": running(), "claim": bound}
+    return DeploymentState(**given | changes)
+
+
+HEALTHY = DeploymentFacts(
+    target="pod/redis-0 in namespace redis of test",
+    commands=COMMANDS,
+    now=NOW,
+    state=scene(),
+    node=node(),
+    attached=[{"spec": {"nodeName": "node1", "source": {"persistentVolumeName": VOLUME}}}],
+    server=IN_CLUSTER,
+    inside=ContainerFacts(Filesystem(9 * GIB, 10 * GIB), frozenset()),
+)
+
+
+def seen(**changes: Any) -> DeploymentFacts:
+    return replace(HEALTHY, **changes)
+
+
+def with_scene(**changes: Any) -> DeploymentFacts:
+    return seen(state=scene(**changes))
+
+
+def ids(sight: DeploymentFacts) -> list[str]:
+    return [one.id for one in run.judge(SPEC, sight).found]
+
+
+def only(sight: DeploymentFacts) -> Diagnosis:
+    (found,) = run.judge(SPEC, sight).found
+    return found

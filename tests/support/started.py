@@ -1,0 +1,76 @@
+"""A server that the start script started, as in a pod: with the deployment's own redis.conf."""
+
+import contextlib
+import subprocess
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from sturdis.address import Address
+from sturdis.local import ports
+from sturdis.redis.client import Link
+from sturdis.render import pod_scripts, redis_conf
+from sturdis.render.pod_scripts import ScriptPaths
+from sturdis.render.redis_conf import ServerSetup
+from sturdis.spec import Access, Spec
+from tests.support.servers import LOOPBACK, answers, wait_until
+from tests.support.shells import Shell
+
+PASSWORDS = {
+    "REDISCLI_AUTH": 'application\'s $(id) `id` \\ "1" ü',
+    "EXPORTER_PASSWORD": "exporter's one",
+    "STURDIS_PASSWORD": "s",
+}
+"""What no shell may take for its own language; the variables are those of the container."""
+
+WITH_PASSWORDS = Spec(access=Access(password_secret="redis-auth"))
+
+
+@dataclass(frozen=True)
+class Started:
+    """A server, once it answers."""
+
+    process: subprocess.Popen[str]
+    port: int
+    folder: Path
+
+    def address(self, user: str | None = None, password: str = "") -> Address:
+        """Give where it answers, to a user."""
+        return Address(LOOPBACK, self.port, username=user, password=password or None)
+
+
+def write_script(folder: Path, spec: Spec, port: int) -> Path:
+    """Write what a pod's volumes hold into `folder`, and give the script's path."""
+    (folder / "data").mkdir(parents=True, exist_ok=True)
+    (folder / "run").mkdir(exist_ok=True)
+    conf, script = folder / "redis.conf", folder / "start.sh"
+    archived = spec.archive.store is not None
+    place = ServerSetup(folder=str(folder / "data"), bind=LOOPBACK, port=port, archived=archived)
+    # A server writes its title over its environment, which a test looks at.
+    conf.write_text(f"{redis_conf.redis_conf(spec, place)}set-proc-title no\n")
+    paths = ScriptPaths(str(folder / "data"), str(conf), str(folder / "run/users.acl"))
+    script.write_text(pod_scripts.start_script(spec, paths))
+    return script
+
+
+@contextlib.contextmanager
+def started(
+    shell: Shell,
+    folder: Path,
+    spec: Spec,
+    environ: Mapping[str, str] | None = None,
+    port: int = 0,
+) -> Iterator[Started]:
+    """Run the script until the block ends, then end the server as a kubelet does."""
+    port = port or ports.free_port()
+    script = write_script(folder, spec, port)
+    with shell.start(script, environ=environ) as process:
+        try:
+            one = Started(process, port, folder)
+            wait_until(lambda: answers(port, process, ""), "an answer")
+            with Link(one.address(password=(environ or {}).get("REDISCLI_AUTH", ""))) as link:
+                wait_until(lambda: link.call("PING") == b"PONG", "its data")
+            yield one
+        finally:
+            process.terminate()
+            process.communicate()

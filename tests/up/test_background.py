@@ -1,0 +1,42 @@
+"""`sturdis up -d`, `status` and `down`."""
+
+import json
+import os
+
+import pytest
+
+from tests.support.running import error_code, sturdis
+
+FREE = ("--port", "0", "--metrics-port", "0")
+
+pytestmark = pytest.mark.tier("embedded")
+
+
+def test_an_up_in_the_background_is_found_and_ended(tmp_path):
+    environ = {**os.environ, "HOME": str(tmp_path), "XDG_STATE_HOME": str(tmp_path / "state")}
+    none = sturdis("status", env=environ)
+    assert (none.returncode, none.stdout[:18]) == (1, "nothing is running")
+    folder = ("--data", str(tmp_path / "data"), "--server", "embedded")
+    started = sturdis("up", "-d", *FREE, *folder, env=environ)
+    assert started.returncode == 0, started
+    assert len(started.stdout.splitlines()) < 24
+    assert "sturdis down" in started.stdout
+    try:
+        (found,) = json.loads(sturdis("status", "--json", env=environ).stdout)
+        assert found["url"] in started.stdout
+        assert found["data"] == str(tmp_path / "data")
+        assert found["trouble"] is None
+        again = sturdis("up", "-d", *FREE, *folder, env=environ)
+        assert (again.returncode, error_code(again)) == (11, "data.locked")
+        elsewhere = sturdis("down", "redis://127.0.0.1:1", env=environ)
+        assert (elsewhere.returncode, error_code(elsewhere)) == (2, "usage")
+    finally:
+        ended = sturdis("down", env=environ)
+    assert ended.stdout.splitlines()[0].split() == ["ended", found["url"]]
+    assert sturdis("down", env=environ).stdout == "nothing is running\n"
+
+
+@pytest.mark.parametrize("words", [("--spec", "-"), ("--password-file", "-"), ("--", "true")])
+def test_what_needs_a_terminal_does_not_run_in_the_background(words):
+    refused = sturdis("up", "-d", *words)
+    assert (refused.returncode, error_code(refused)) == (2, "usage")

@@ -1,0 +1,69 @@
+"""What is concluded from the INFO that a real Dragonfly was recorded to send."""
+
+import pytest
+from msgspec.structs import replace
+
+from sturdis import replies
+from sturdis.advise import room, tuning
+from sturdis.advise.workload import Sample, between
+from sturdis.report import Verdict
+from sturdis.spec import Spec
+from sturdis.verify import checks
+from tests.support.dragonfly import recorded
+from tests.support.healthy_facts import HEALTHY
+
+pytestmark = pytest.mark.pure
+
+INFO = replies.parse(recorded("info-emulated"))
+FAILED = replies.parse(recorded("info-persistence-failed"))
+MAXMEMORY = int(INFO["maxmemory"])
+
+
+def facts(**fields):
+    info = INFO | {name: str(value) for name, value in fields.items()}
+    return replace(HEALTHY, info=info, config={"rss_oom_deny_ratio": "1.25"})
+
+
+@pytest.mark.parametrize(
+    ("fields", "check", "verdict"),
+    [
+        ({}, "memory.used", Verdict.PASS),
+        ({"used_memory": MAXMEMORY + 1}, "memory.used", Verdict.FAIL),
+        ({"used_memory_rss": MAXMEMORY * 9 // 10}, "memory.used", Verdict.PASS),
+        ({"used_memory_rss": MAXMEMORY * 13 // 10}, "memory.used", Verdict.FAIL),
+        ({}, "persistence.snapshots", Verdict.PASS),
+        (FAILED, "persistence.snapshots", Verdict.FAIL),
+        (FAILED | {"last_success_save": 1798302023}, "persistence.snapshots", Verdict.PASS),
+        ({}, "clients", Verdict.PASS),
+        ({"connected_clients": 63_999}, "clients", Verdict.FAIL),
+    ],
+)
+def test_verdicts(fields, check, verdict):
+    found = checks.check(Spec(), facts(**fields)).findings
+    assert [one.verdict for one in found if one.check == check] == [verdict]
+
+
+def load_of(seconds=1, **later):
+    first = facts(used_cpu_user="10.0", used_cpu_sys="0.0").info
+    return between(
+        Sample(0, first, {}), Sample(seconds, facts(used_cpu_sys="0.0", **later).info, {})
+    )
+
+
+def test_processor_time_is_that_of_the_process_with_unpadded_microseconds():
+    load = load_of(used_cpu_user="10.50310", used_cpu_user_main_thread="4.0")
+    assert load.processor == pytest.approx(0.05031)
+
+
+@pytest.mark.parametrize(("cores", "times"), [(0.1, 8), (0.4, None), (1.6, 1)])
+def test_headroom_of_two_threads_is_only_given_where_their_shares_do_not_matter(cores, times):
+    load = load_of(seconds=10, used_cpu_user=f"{10 + round(10 * cores)}.0")
+    (found,) = (one for one in room.rooms(facts(), load, 60) if one.name == "processor")
+    assert found.times == pytest.approx(times)
+
+
+def test_waiting_is_no_load():
+    waits = "calls=1000,usec=50000000"
+    load = load_of(used_cpu_user="10.0", cmdstat_bzpopmin=waits, cmdstat_evalsha=waits)
+    assert load.in_scripts == 0
+    assert tuning.tips(Spec(), facts(), load) == ()

@@ -1,0 +1,83 @@
+"""The release tables as `verify` applies them: no pass without knowledge, and advice that ends."""
+
+import re
+
+import pytest
+from msgspec.structs import replace
+
+from sturdis import servers
+from sturdis.report import Verdict
+from sturdis.servers import Release
+from sturdis.spec import IMAGES
+from tests import matrix
+from tests.support.healthy_facts import HEALTHY, INFO, finding
+
+pytestmark = pytest.mark.pure
+
+RELEASES = [
+    Release(product, (major, minor, patch))
+    for product, first in (("redis", 5), ("valkey", 7))
+    for major in range(first, 11)
+    for minor in range(13)
+    for patch in range(26)
+    if patch == 0 or Release(product, (major, minor, 0)).known
+]
+
+
+def judged(release):
+    """Return the findings on the release of a server that Sturdis starts."""
+    info = {name: value for name, value in INFO.items() if name != "valkey_version"}
+    info[f"{release.product}_version"] = servers.dotted(release.version)
+    facts = replace(HEALTHY, info=info)
+    return finding(facts, "server.version"), finding(facts, "server.defects")
+
+
+def advised(release):
+    """Return every release that the findings tell the user to run."""
+    advice = " ".join(found.do for found in judged(release) if found.verdict is not Verdict.PASS)
+    return {servers.release_of(*named) for named in re.findall(r"run (\w+) ([\d.]+)", advice)}
+
+
+def test_the_tested_releases_are_exactly_those_of_the_matrix():
+    tested = {(product, line) for product, lines in servers.TESTED.items() for line in lines}
+    assert tested == {(row.product, row.release) for row in matrix.ALL_ROWS}
+
+
+def test_the_tables_name_only_known_lines():
+    named = [(item.product, line) for item in servers.VULNERABILITIES for line in item.fixed]
+    named += [(product, one[:2]) for product, all_ in servers.RECOMMENDED.items() for one in all_]
+    named += [(product, line) for product, lines in servers.TESTED.items() for line in lines]
+    assert all(Release(product, (*line, 0)).known for product, line in named)
+
+
+@pytest.mark.parametrize(
+    "release", ["redis 5.0.14", "redis 6.0.20", "redis 7.1.0", "redis 8.12.0", "valkey 9.2.0"]
+)
+def test_a_line_outside_the_tables_is_unknown(release):
+    version, defects = judged(servers.release_of(*release.split()))
+    assert (version.verdict, defects.verdict) == (Verdict.WARN, Verdict.UNKNOWN)
+
+
+def test_advice_names_one_upgrade_that_reads_the_data_and_needs_no_further_one():
+    for release in RELEASES:
+        upgrades = advised(release)
+        assert len(upgrades) <= 1, release
+        assert upgrades or not servers.vulnerabilities(release), release
+        for upgrade in upgrades:
+            assert servers.can_read(upgrade, release), release
+            assert not advised(upgrade), release
+
+
+def test_every_recommended_release_that_sturdis_can_start_passes():
+    for product, versions in servers.RECOMMENDED.items():
+        for release in (Release(product, version) for version in versions):
+            verdicts = {found.verdict for found in judged(release)}
+            assert verdicts == {Verdict.PASS} or release.too_old, release
+
+
+@pytest.mark.parametrize("image", IMAGES.values())
+def test_a_default_image_passes_and_is_called_tested_only_if_its_line_is(image):
+    release = servers.server_of(image).release
+    version, defects = judged(release)
+    assert (version.verdict, defects.verdict) == (Verdict.PASS, Verdict.PASS)
+    assert ("not in the test matrix" in version.seen) == (not release.tested)
