@@ -13,7 +13,7 @@ from sturdis.address import Address
 from sturdis.archive.notices import Followed
 from sturdis.archive.store import open_store
 from sturdis.bullmq.queues import SPARE_IDS
-from sturdis.errors import ArchiveError
+from sturdis.errors import ArchiveError, TargetError
 from sturdis.local import binaries
 from sturdis.redis.client import Link
 from sturdis.render import pod_scripts
@@ -87,6 +87,17 @@ def test_a_full_server_is_emptied_first_and_its_queues_come_back_paused(store, t
         assert link.call("DBSIZE") == 2502
         assert link.call("GET", "bull:q:id") == b"%d" % (7 + SPARE_IDS)
         assert link.call("HGET", "bull:q:meta", "paused") == b"1"
+
+
+def test_a_user_who_may_not_swap_databases_is_refused_before_the_plan(store, tmp_path):
+    with serving(tmp_path / "live") as (server, link), followed(server, store):
+        link.call_all([("SET", "kept", 1), ("ACL", "SETUSER", "default", "-swapdb")])
+        wait_until_stored(server)
+        request, plans = RestoreRequest(str(store), plan.Latest()), []
+        with pytest.raises(TargetError) as refusal:
+            replace_data(request, TargetRequest(f"redis://{LOOPBACK}:{server.port}"), plans.append)
+        assert ("redis://USER@" in refusal.value.do, plans) == (True, [])
+        assert link.call("GET", "kept") == b"1"
 
 
 def test_an_interrupt_while_staging_changes_nothing(store, tmp_path):

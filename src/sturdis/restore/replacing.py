@@ -99,6 +99,7 @@ def replace_data(
         dialect = live.dialect_for(scratch.link, release, address)
         with _connected(address, store) as server:
             planned, keys = server.plan(_contents(scratch.link)), sum(server.keys().values())
+            server.require_allowed(swap.commands(planned, ()))  # before a full server is emptied
         replacement = Replacement(restored, keys, planned.empties_first)
         if not agree(replacement):
             return replacement
@@ -183,7 +184,6 @@ class _LiveServer:
         spares = planned.spares.values()
         if set(spares) & set(self.keys()):
             raise _spare_taken(self._address)
-        self._require_allowed(swap.commands(planned, ()))
         try:
             self._run(swap.flushes(live.staging_databases(self.link)))
             self._run(self._marks({spare: spare for spare in spares}))
@@ -212,7 +212,7 @@ class _LiveServer:
         is_archived = self.require_archived()
         libraries = _library_changes(_libraries(self.link), _libraries(source))
         rest = [*swap.cleanup(planned, self.keys()), *libraries]
-        self._require_allowed(rest)
+        self.require_allowed(rest)
         with signals.deferred():
             self._run(self._marks(planned.spares))  # which count once the old keys are the spare
             position = self._exchange(planned)
@@ -258,7 +258,7 @@ class _LiveServer:
     def _is_own(self, mark: Reply) -> bool:
         return isinstance(mark, bytes) and mark.endswith(self._token)
 
-    def _require_allowed(self, commands: list[Command]) -> None:
+    def require_allowed(self, commands: list[Command]) -> None:
         """Raise `target.refused` if the server would refuse a command; none is run.
 
         After a SELECT that it refuses, a FLUSHDB would hit another database.

@@ -168,11 +168,17 @@ class Transfer:
 def require(reply: Reply, what: str, address: Address) -> None:
     """Raise `target.refused` for an error reply to writing `what`."""
     if isinstance(reply, ErrorReply):
+        do = f"restore into a folder, and {PLAIN.sturdis('up', '--data', 'DIR')}"
+        if reply.text.startswith("NOPERM"):
+            do = (
+                "run it again as a user who may do that: --into redis://USER@HOST:PORT, with the "
+                "password in REDISCLI_AUTH"
+            )
         raise TargetError(
             "target.refused",
             f"{address} refuses {what}",
             why=reply.text,
-            do=f"restore into a folder, and {PLAIN.sturdis('up', '--data', 'DIR')}",
+            do=do,
         )
 
 
