@@ -214,6 +214,20 @@ def test_each_queue_and_each_loss_waits_for_its_own_decision(site):
     assert (site.losses(), site.prune()) == ([], 0)
 
 
+def test_the_advice_to_accept_one_loss_keeps_the_other(site):
+    for name, jobs in (("orders", 100), ("scratch", 5)):
+        with site.backed_up():
+            site.plant(name, jobs)
+        site.restart()
+    with site.backed_up():
+        site.plant("other", 1000)
+        _orders, scratch = site.status()["problems"]
+    assert error_code(sturdis("archive", "accept", site.address, "--to", "14:02")) == "usage"
+    type_line(re.search(r"sturdis archive accept [^;\n]*", scratch)[0])
+    assert site.prune()
+    assert site.losses() == [({"orders": 100}, False)]
+
+
 @pytest.mark.parametrize("package", ["bullmq", "bull"])
 def test_older_data_is_a_loss_and_the_same_data_is_none(site, package):
     delayed = f"{{ delay: {HOUR_MS} }}"

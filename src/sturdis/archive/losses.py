@@ -254,6 +254,21 @@ def chosen(lost: Iterable[Queue], names: Sequence[str]) -> set[Queue]:
     return found
 
 
+def require_point(point: str | None, points: Sequence[str]) -> None:
+    """Refuse a point that names none of the losses; None names all.
+
+    Raises:
+        UsageError: `usage`.
+    """
+    if point is not None and point not in points:
+        raise UsageError(
+            "usage",
+            f"no lost jobs are kept at {point}, so nothing was accepted",
+            why=f"those at {units.listed(points, 5)} are" if points else "no loss is known",
+            do="copy the --to that `sturdis archive status` shows with the loss",
+        )
+
+
 def digest(*words: object) -> str:
     """Return a short name that is safe in the name of any object."""
     return hashlib.sha256(repr(words).encode()).hexdigest()[:16]
@@ -264,4 +279,5 @@ def advice(store: str, point: str, target: str, only: Sequence[Queue] = ()) -> s
     bases = dict.fromkeys(one.base for one in only)
     which = [word for base in bases for word in ("--queue", base)] or ["--all-queues"]
     restore = PLAIN.sturdis("restore", store, *which, "--into", target, "--to", point, "--only")
-    return f"{restore}; if the loss is intended, {PLAIN.sturdis('archive', 'accept', store)}"
+    accept = PLAIN.sturdis("archive", "accept", store, "--to", point, *(which if only else ()))
+    return f"{restore}; if the loss is intended, {accept}"

@@ -83,7 +83,7 @@ class Shrinkage(Struct, frozen=True):
 
     def advice(self, store: str, target: str = "TARGET") -> str:
         """Return the commands that restore what is missing, or accept its loss."""
-        accept = PLAIN.sturdis("archive", "accept", store)
+        accept = PLAIN.sturdis("archive", "accept", store, "--to", self.position)
         if self.held_chain and not self.unknown:
             only = [one.name for one in self.queues] if self.is_partly_accepted else []
             return losses.advice(store, self.position, target, only)

@@ -105,11 +105,14 @@ def _status_text(found: "Status", store: str, *, has_server: bool) -> str:
 @click.option(
     "--queue", multiple=True, metavar="QUEUE", help="Only the lost jobs of this queue; repeatable."
 )
+@click.option(
+    "--to", "point", metavar="TIME", help="Only the loss that `status` shows with this --to."
+)
 @json_option
 @store_options
 @click.pass_obj
-def accept_command(output: Output, store: str, queue: tuple[str, ...]) -> None:
-    """Give up the lost jobs that `status` reports.
+def accept_command(output: Output, store: str, queue: tuple[str, ...], point: str | None) -> None:
+    """Give up the lost jobs that `status` reports; without an option, all of them.
 
     `status` and `prove` pass again. Nothing is removed now, but the restore points that have the
     jobs are pruned once they leave the retention.
@@ -119,9 +122,9 @@ def accept_command(output: Output, store: str, queue: tuple[str, ...]) -> None:
     if exports := store_of_exports(store):
         from sturdis.cli import archive_exports
 
-        archive_exports.accept(output, exports, queue)
+        archive_exports.accept(output, exports, queue, point)
         return
-    found = run.accept_losses(store, queue)
+    found = run.accept_losses(store, queue, point)
     if output.json:
         losses = [_fields(one) for one in found]
         output.value({"accepted": losses[-1] if losses else None, "losses": losses})

@@ -245,9 +245,11 @@ def prune(
     return found
 
 
-def accept(output: Output, store: Store, queues: Sequence[str] = ()) -> None:
+def accept(
+    output: Output, store: Store, queues: Sequence[str] = (), point: str | None = None
+) -> None:
     """Accept the loss of queues, so that their last exports are pruned like the others."""
-    found = inventory.accept(store, queues)
+    found = inventory.accept(store, queues, point)
     if output.json:
         output.value({"accepted": msgspec.to_builtins(found) or None})
         return

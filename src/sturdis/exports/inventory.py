@@ -126,8 +126,8 @@ def advice(loss: Loss, store: Store, target: str) -> str:
     return lost_jobs.advice(str(store), shown_time(loss.export_ms), target, only)
 
 
-def accept(store: Store, queues: Sequence[str] = ()) -> Sequence[Loss]:
-    """Give up the losses that the newest export knows of, or their part in some queues.
+def accept(store: Store, queues: Sequence[str] = (), point: str | None = None) -> Sequence[Loss]:
+    """Give up the losses that the newest export knows of; `queues` and `point` narrow that.
 
     Raises:
         UsageError: `usage`: a queue has lost no jobs.
@@ -135,6 +135,8 @@ def accept(store: Store, queues: Sequence[str] = ()) -> Sequence[Loss]:
     listing, accepted = storage.listing(store), []
     newest = next(storage.newest_first(store, listing.times), None)
     found = retention.losses(newest, newest.queues, listing) if newest else ()
+    lost_jobs.require_point(point, [shown_time(loss.export_ms) for loss in found])
+    found = [loss for loss in found if point in (None, shown_time(loss.export_ms))]
     missing = [(loss, retention.missing(loss, listing)) for loss in found]
     chosen = lost_jobs.chosen((queue for _loss, some in missing for queue in some), queues)
     for loss, left in missing:
