@@ -25,7 +25,7 @@ rules:
     verbs: [get, create, patch, delete]
   # The proxy, the archiver's pod and its proof, and the page of `monitoring.board`.
   - apiGroups: [apps]
-    resources: [deployments]
+    resources: [deployments, daemonsets]
     verbs: [get, create, patch, delete]
   - apiGroups: [batch]
     resources: [cronjobs]

@@ -13,7 +13,7 @@ rules:
     resources: [services]
     verbs: [get, list]
   - apiGroups: [apps]
-    resources: [statefulsets, deployments]
+    resources: [statefulsets, deployments, daemonsets]
     verbs: [get]
   - apiGroups: [policy]
     resources: [poddisruptionbudgets]

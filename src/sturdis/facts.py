@@ -324,3 +324,5 @@ class ClusterFacts(Struct, frozen=True):
     prometheuses: Sequence[Manifest] | Unseen = Unseen("Prometheus objects were not read")
     """The Prometheus and PrometheusAgent objects of all namespaces."""
     namespace_labels: Mapping[str, str] | Unseen = Unseen("the namespace was not read")
+    nodes: Mapping[str, str] | Unseen = Unseen("the pods were not read")
+    """With sentinels, the node of each server's pod that has one."""

@@ -46,6 +46,7 @@ CLAIM = Kind("", "v1", "PersistentVolumeClaim", "persistentvolumeclaims")
 VOLUME = Kind("", "v1", "PersistentVolume", "persistentvolumes", namespaced=False)
 STATEFUL_SET = Kind("apps", "v1", "StatefulSet", "statefulsets")
 DEPLOYMENT = Kind("apps", "v1", "Deployment", "deployments")
+DAEMON_SET = Kind("apps", "v1", "DaemonSet", "daemonsets")
 REVISION = Kind("apps", "v1", "ControllerRevision", "controllerrevisions")
 CRON_JOB = Kind("batch", "v1", "CronJob", "cronjobs")
 NETWORK_POLICY = Kind("networking.k8s.io", "v1", "NetworkPolicy", "networkpolicies")
@@ -57,7 +58,7 @@ PROMETHEUS_RULE = Kind("monitoring.coreos.com", "v1", "PrometheusRule", "prometh
 KINDS = (
     NAMESPACE, NODE, POD, SERVICE, SECRET, CONFIG_MAP, EVENT, CLAIM, VOLUME, STATEFUL_SET,
     DEPLOYMENT, REVISION, CRON_JOB, NETWORK_POLICY, DISRUPTION_BUDGET, STORAGE_CLASS,
-    SERVICE_MONITOR, PROMETHEUS_RULE,
+    SERVICE_MONITOR, PROMETHEUS_RULE, DAEMON_SET,
 )  # fmt: skip
 """Every kind that Sturdis reads or writes."""
 
@@ -95,6 +96,14 @@ def readiness(manifest: Manifest) -> Manifest:
 def is_ready(manifest: Manifest) -> bool:
     """Return whether a pod or node is Ready."""
     return bool(readiness(manifest).get("status") == "True")
+
+
+def ready_pods(workload: Manifest) -> tuple[int, int]:
+    """Return how many pods of a Deployment or DaemonSet are ready, and how many it should have."""
+    status = workload.get("status") or {}
+    if workload["kind"] == DAEMON_SET.kind:
+        return status.get("numberReady", 0), status.get("desiredNumberScheduled", 0)
+    return status.get("readyReplicas", 0), workload["spec"].get("replicas", 1)
 
 
 def kind_of(manifest: Manifest) -> Kind:

@@ -13,6 +13,7 @@ from sturdis.errors import SturdisError
 from sturdis.manifests import CLAIM, NAMESPACE, STATEFUL_SET, Ref, ref_of
 from sturdis.render import hand_over, pod_scripts
 from sturdis.spec import Access, Memory, Spec, Storage
+from sturdis.spec.proxy import Proxy
 from tests.apply.test_plan import planned
 from tests.support.cluster_objects import nothing, pod, rendered, running
 
@@ -81,6 +82,39 @@ def test_the_way_back_hands_over_first_and_removes_last_but_no_claim():
     assert [step.action for step in steps if step.ref.kind == CLAIM] == [Action.KEEP]
 
 
+@pytest.mark.parametrize(("old", "new"), [("deployment", "daemonset"), ("daemonset", "deployment")])
+def test_the_proxies_change_in_an_order_that_keeps_the_address(old, new):
+    has, wanted = (
+        Spec(access=ACCESS, topology="sentinel", proxy=Proxy(every_node=kind == "daemonset"))
+        for kind in (old, new)
+    )
+    facts = facts_of(has, wanted)
+    steps = steps_of(wanted, facts)
+    assert [line for line in changing(steps) if "poddisruptionbudget" not in line] == [
+        f"create {new}/redis-proxy", f"wait for {new}/redis-proxy",
+        "change service/redis", f"remove {old}/redis-proxy",
+    ]  # fmt: skip
+    assert "clients reconnect" in topology.downtime_notice(wanted, facts, steps)
+
+
+@pytest.mark.parametrize("master", [0, 1, 2])
+def test_a_rollout_replaces_the_successor_of_the_master_first(master):
+    wanted = Spec(access=ACCESS, memory=LARGER, topology="sentinel")
+    facts = facts_of(THREE, wanted, members=group(master))
+    steps = topology.spare_last_master(wanted, facts, steps_of(wanted, facts))
+    rollout = tuple(step for step in steps if step.ref.kind.kind in {"StatefulSet", "Pod"})
+    held = ["change statefulset/redis", "replace pod/redis-0", "wait for statefulset/redis"]
+    assert changing(rollout) == [*(held if master == 2 else ()), "change statefulset/redis"]
+    strategies = [one.manifest["spec"]["updateStrategy"]["type"] for one in rollout if one.manifest]
+    assert strategies == ["OnDelete"] * (master == 2) + ["RollingUpdate"]
+
+
+def test_the_plan_warns_of_a_quorum_on_one_node():
+    facts = facts_of(THREE, THREE, nodes={"redis-0": "a", "redis-1": "b", "redis-2": "b"})
+    (warning,) = topology.warnings(THREE, facts)
+    assert "redis-1 and redis-2 run on node b" in warning
+
+
 def test_objects_of_others_with_our_names_are_not_removed():
     theirs = facts_of(THREE, ONE, by="helm").leftovers
     facts = replace(facts_of(ONE, ONE), leftovers=theirs)
@@ -138,7 +172,7 @@ LARGER = Memory(limit="2Gi")
     ("has", "wanted", "other", "told"),
     [
         (ONE, Spec(access=ACCESS, memory=LARGER), {}, "while redis-0 restarts"),
-        (THREE, Spec(access=ACCESS, memory=LARGER, topology="sentinel"), {}, "up to 3 times"),
+        (THREE, Spec(access=ACCESS, memory=LARGER, topology="sentinel"), {}, "hands over"),
         (ONE, THREE, {}, "once"),
         (THREE, ONE, {"members": group(1)}, "becomes master; then writes wait"),
         (ONE, ONE, {"pod": pod(ONE, ready=False, revision="older")}, "restarts"),

@@ -68,6 +68,11 @@ class Deployed:
         where = ("--context", context or self.cluster.context, "--spec", str(spec or self.file))
         return sturdis(verb, *where, *words, timeout=300, **options)
 
+    def is_well(self) -> bool:
+        """Whether `verify` passes, but for a shared node: our pools have only two nodes each."""
+        nodes = {self.get("pod", f"redis-{number}")["spec"].get("nodeName") for number in range(3)}
+        return self.verify().not_passed == ({"cluster.placement": "warn"} if len(nodes) < 3 else {})
+
     def verify(self, *words: str, **how: Any) -> "Verified":
         """Look at it."""
         answer = self.sturdis("verify", "--json", *words, **how)

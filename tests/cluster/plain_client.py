@@ -72,10 +72,14 @@ class PlainClient:
                 f"jobs to be {kind}", seconds=120, every=1,
             )  # fmt: skip
 
-    def longest_pause(self, since: float) -> float:
+    def longest_pause(self, since: float, kind: str = "added") -> float:
         """Return the longest time without an acknowledged job, in seconds."""
-        times = [since, *(at for at in self.events("added").values() if at > since)]
+        times = [since, *(at for at in self.events(kind).values() if at > since)]
         return max(later - earlier for earlier, later in pairwise(times))
+
+    def longest_gap(self, since: float) -> float:
+        """Return the longest time without an acknowledged job or without a processed one."""
+        return max(self.longest_pause(since), self.longest_pause(since, "done"))
 
     def lost(self, pod: str) -> set[int]:
         """Return the acknowledged jobs that the server of `pod` does not have."""

@@ -11,12 +11,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster import deployments
+from sturdis.render.metadata import CONFIG_FOLDER
+from tests.cluster import deployments, gitops
 from tests.cluster.applying import Applying
+from tests.cluster.clusters import NODE_SELECTOR
 from tests.cluster.conftest import on_nodes_to_crash
 from tests.cluster.deployments import Deployed
 from tests.cluster.diagnosed import doctor, kubelet, redis
-from tests.cluster.machine import processes
+from tests.cluster.machine import argocd, places, processes
 from tests.cluster.plain_client import PlainClient
 from tests.cluster.test_node_failure import lost, stopped
 from tests.support.running import sturdis
@@ -28,7 +30,7 @@ SECRET = "redis-passwords"
 
 def deploy(cluster, namespace, folder, **keys):
     applying = Applying(cluster, namespace, folder)
-    file = applying.spec(topology="sentinel", **keys)
+    file = applying.spec(topology="sentinel", **({"access": {}} | keys))
     assert applying.apply()["serves"]
     return Deployed(cluster, namespace, file)
 
@@ -95,7 +97,7 @@ def test_all_volumes_grow_while_the_pods_keep_running(deployed):
 def test_the_address_follows_the_master_and_no_job_is_lost(deployed, tell):
     client = PlainClient(deployed.cluster, deployed.namespace)
     client.start(SECRET)
-    wait_until(lambda: deployed.verify().not_passed == {}, "all is well", seconds=60)
+    wait_until(deployed.is_well, "all is well", seconds=60)
 
     def delete(pod, _witness):
         deployed.kubectl("delete", "pod", pod)
@@ -117,6 +119,8 @@ def test_the_address_follows_the_master_and_no_job_is_lost(deployed, tell):
         tell(f"plain client, {fault.__name__} the master: {client.longest_pause(began):.1f} s")
         assert master(deployed, witness) != former
         assert not client.lost(master(deployed, witness))
+        if fault is delete:  # it has handed over
+            assert not [at for at in client.events("refused").values() if at > began]
         assert role_over_tls(deployed) == "master"
     assert "6380" in deployed.sturdis("connect").stdout
 
@@ -131,28 +135,116 @@ def typed(advice, option):
 
 @pytest.mark.xdist_group("crashes")
 @pytest.mark.sentinels
-def test_after_a_crash_the_address_follows_and_doctors_advice_brings_the_pod_back(
-    cluster, machine, tmp_path, tell
+def test_the_seeds_client_outlasts_a_lost_node_and_doctors_advice_brings_the_pod_back(
+    cluster, machine, namespace, tmp_path, tell
 ):
-    with on_nodes_to_crash(cluster).namespace(f"sturdis-{os.urandom(4).hex()}") as namespace:
-        keys = {"access": {"networkPolicy": True}, "proxy": {"sameNode": True}}
-        deployed = deploy(cluster, namespace, tmp_path, **keys)
-        nodes = {pod: deployed.get("pod", pod)["spec"]["nodeName"] for pod in PODS}
-        (lone,) = (pod for pod in PODS if list(nodes.values()).count(nodes[pod]) == 1)
-        witness = next(pod for pod in PODS if pod != lone)
-        make_master(deployed, lone)
-        client = PlainClient(cluster, namespace)
-        client.start(SECRET, nodeName=nodes[witness])
+    allow_all_nodes(cluster, namespace)
+    pod = {"nodeSelector": {places.POOL: places.CRASHED}}
+    keys = {"access": {"networkPolicy": True}, "proxy": {"everyNode": True}, "pod": pod}
+    deployed = deploy(cluster, namespace, tmp_path, **keys)
+    nodes = nodes_of(deployed)
+    (lone,) = (pod for pod in PODS if list(nodes.values()).count(nodes[pod]) == 1)
+    witness = next(pod for pod in PODS if pod != lone)
+    make_master(deployed, lone)
+    client = PlainClient(cluster, namespace)
+    client.start(SECRET, nodeSelector={places.POOL: places.STEADY})
 
-        began = time.time()
-        machine.crash(nodes[lone])
-        client.wait_flowing(time.time())
-        tell(f"plain client, the master's node crashes: {client.longest_pause(began):.1f} s")
-        assert not client.lost(master(deployed, witness))
+    gap = crash(machine, client, nodes[lone])
+    tell(f"the seed's client, the master's node crashes: longest gap {gap:.1f} s")
+    assert not client.lost(master(deployed, witness))
 
-        seen = follow_advice(deployed, machine, lone, nodes[lone])
-        assert "is unknown" not in seen, "a pod that the policy admits has asked"
-        assert not client.lost(master(deployed, witness))
+    seen = follow_advice(deployed, machine, lone, nodes[lone])
+    assert "is unknown" not in seen, "a pod that the policy admits has asked"
+    assert not client.lost(master(deployed, witness))
+
+
+def allow_all_nodes(cluster, namespace):
+    cluster.kubectl("annotate", "--overwrite", "namespace", namespace, f"{NODE_SELECTOR}=")
+
+
+def nodes_of(deployed):
+    return {pod: deployed.get("pod", pod)["spec"]["nodeName"] for pod in PODS}
+
+
+def crash(machine, client, node):
+    """Return the client's longest gap, once jobs flow again although the node stays off."""
+    began = time.time()
+    machine.crash(node)
+    client.wait_flowing(time.time())
+    return client.longest_gap(began)
+
+
+def crash_each_node(cluster, machine, namespace, tmp_path, tell):
+    allow_all_nodes(cluster, namespace)
+    deployed = deploy(cluster, namespace, tmp_path)
+    nodes = nodes_of(deployed)
+    (own,) = {node.name for node in places.NODES} - set(nodes.values())
+    client = PlainClient(cluster, namespace)
+    client.start(SECRET, nodeName=own)
+    change(deployed, client, tell, "to a proxy on every node", proxy={"everyNode": True})
+    for pod, node in nodes.items():
+        role = "master" if master(deployed) == pod else "replica"
+        gap = crash(machine, client, node)
+        missing = client.lost(master(deployed, next(one for one in PODS if one != pod)))
+        tell(f"the seed's client, {node} ({role}) crashes: {len(missing)} lost, gap {gap:.1f} s")
+        assert not missing
+        machine.bring_back(node)
+        cluster.wait_ready(namespace, pod)
+        wait_steady(deployed)
+    change(deployed, client, tell, "back to two proxies")
+
+
+def roll_out_from_each_master(cluster, namespace, tmp_path, tell):
+    deployed = deploy(cluster, namespace, tmp_path)
+    client = PlainClient(cluster, namespace)
+    client.start(SECRET)
+    for number, pod in enumerate(reversed(PODS)):
+        make_master(deployed, pod)
+        epoch = epoch_of(deployed)
+        change(deployed, client, tell, f"rollout from {pod}", pod={"cpu": f"{101 + number}m"})
+        after = epoch_of(deployed)
+        assert after == epoch + 1, "the master changed once"
+
+
+def change_proxies_by_git(cluster, tmp_path, tell):
+    lines = "topology: sentinel\nstorage: {size: 1Gi}\n"
+    with argocd.running(), gitops.kept(cluster, tmp_path, "base", "redis", lines) as kept:
+        kept.application.until(lambda status: gitops.state(status)[0] == "Synced")
+        allow_all_nodes(cluster, kept.namespace)
+        keys = ("password", "exporter-password", "sturdis-password")
+        values = (f"--from-literal={key}={os.urandom(12).hex()}" for key in keys)
+        kept.kubectl("create", "secret", "generic", SECRET, *values)
+        kept.application.settled(kept.repository.git("rev-parse", "HEAD"))
+        client = PlainClient(cluster, kept.namespace)
+        client.start(SECRET)
+        for key, kind in (("true", "daemonset"), ("false", "deployment")):
+            began = time.time()
+            kept.change(f"{lines}proxy: {{everyNode: {key}}}\n")
+            client.wait_flowing(time.time())
+            tell(f"Argo CD, to a {kind}: writes waited {client.longest_pause(began):.1f} s")
+            left = kept.kubectl("get", "daemonsets,deployments", "--output=name")
+            assert left.split() == [f"{kind}.apps/redis-proxy"]
+        assert not client.events("refused")
+        assert not client.lost(master(kept.deployed))
+
+
+def change(deployed, client, tell, what, **keys):
+    """Apply another spec under load; no job is refused or lost."""
+    applying = Applying(deployed.cluster, deployed.namespace, deployed.file.parent)
+    applying.spec(topology="sentinel", access={}, **keys)
+    began = time.time()
+    done = applying.run("--yes", wait="600")
+    assert done.returncode == 0, done.stdout + done.stderr
+    client.wait_flowing(time.time())
+    tell(f"the seed's client, {what}: writes waited {client.longest_pause(began):.1f} s")
+    assert not [at for at in client.events("refused").values() if at > began]
+    assert not client.lost(master(deployed))
+
+
+if os.environ.get("THOROUGH"):  # minutes each: docs/cluster-tier.md
+    test_each_node_crashes_in_turn = pytest.mark.alone(crash_each_node)
+    test_a_rollout_changes_the_master_once = pytest.mark.timeout(1200)(roll_out_from_each_master)
+    test_argo_cd_changes_the_proxies = pytest.mark.tier("gitops")(change_proxies_by_git)
 
 
 @pytest.mark.xdist_group("crashes")
@@ -191,18 +283,15 @@ def follow_advice(deployed, machine, pod, node):
     return found["seen"]
 
 
+def epoch_of(deployed):
+    """Return the sentinels' count of failovers."""
+    ask = "REDISCLI_AUTH=$STURDIS_PASSWORD redis-cli --user sturdis -p 26379 sentinel masters"
+    words = deployed.kubectl("exec", PODS[0], "-c", "redis", "--", "sh", "-c", ask).split()
+    return int(words[words.index("config-epoch") + 1])
+
+
 def make_master(deployed, pod):
-    """Have the sentinels promote that pod, which they prefer for its low priority."""
-    as_sturdis = 'REDISCLI_AUTH=$STURDIS_PASSWORD redis-cli --user sturdis "$@"'
-    run = ("exec", pod, "-c", "redis", "--", "sh", "-c", as_sturdis, "sh")
-    failover = ("-p", "26379", "sentinel", "failover", f"{deployed.namespace}.redis")
-
-    def is_master():
-        if master(deployed, pod) == pod:
-            return True
-        deployed.kubectl(*run, "config", "set", "replica-priority", "1")
-        deployed.kubectl(*run, *failover)
-        return False
-
-    wait_until(is_master, f"{pod} to be master", every=15)
-    wait_steady(deployed)
+    """Have each master hand over to the next pod, as before it stops, until that one is master."""
+    while (now := master(deployed)) != pod:
+        deployed.kubectl("exec", now, "-c", "redis", "--", "sh", f"{CONFIG_FOLDER}/stop.sh")
+        wait_until(lambda now=now: master(deployed) != now, f"{now} to hand over")

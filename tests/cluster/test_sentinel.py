@@ -135,7 +135,7 @@ def deployed(cluster, namespace, tmp_path):
 @pytest.mark.sentinels
 def test_no_job_is_lost_with_pods_or_with_a_volume(deployed, tmp_path, tell):
     # On a busy machine a sentinel is silent for a moment.
-    wait_until(lambda: deployed.verify().not_passed == {}, "all is well", seconds=60)
+    wait_until(deployed.is_well, "all is well", seconds=60)
 
     def lose_all_pods_and_the_masters_volume() -> None:
         redis.lose_volume(redis.master())
@@ -166,7 +166,7 @@ def test_all_learn_new_passwords_before_a_pod_is_restarted_with_them(deployed):
         deployed.cluster.wait_ready(deployed.namespace, *PODS, timeout="300s")
     where = ("statefulset/redis", "--for=jsonpath={.status.availableReplicas}=3")
     deployed.kubectl("wait", *where, "--timeout=300s")
-    wait_until(lambda: deployed.verify().not_passed == {}, "all is well", seconds=120)
+    wait_until(deployed.is_well, "all is well", seconds=120)
 
 
 CUT = """

@@ -53,7 +53,7 @@ def guarded(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Itera
 def test_a_healthy_deployment_passes_every_check(running):
     found = running.verify()
     assert (found.status, found.not_passed) == (0, OPEN), found.checks
-    others = {checks.ON_REQUEST, *checks.WITH_SLOTS, *checks.OF_SENTINELS}
+    others = {checks.ON_REQUEST, *checks.WITH_SLOTS, *checks.OF_SENTINELS, "cluster.placement"}
     assert set(found.checks) == {one.id for one in checks.CHECKS} - others
     assert "its cgroup" in found.seen("memory.room")
     assert "/proxy/metrics" in found.seen("metrics")

@@ -30,6 +30,7 @@ SPECS = {
         "archive": {"store": "s3://jobs/prod", "serviceAccount": "backup", "caSecret": "ca"},
         "tools": {"image": "sturdis:1"},
     },
+    "every-node": {"topology": "sentinel", "proxy": {"everyNode": True}},
     "no-proxy": {"topology": "sentinel", "proxy": {"image": None}, "engine": {"kind": "valkey"}},
     "everything": {
         "name": "jobs",

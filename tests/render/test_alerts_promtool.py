@@ -95,6 +95,17 @@ def test_several_servers_alert_when_none_is_master_and_when_one_is_missing(tmp_p
     promtool.assert_fires(groups_of(spec), trials, tmp_path)
 
 
+def test_a_quorum_on_one_node_is_told(tmp_path):
+    spec, alert = Spec(topology="sentinel"), "RedisQuorumOnOneNode"
+    (group,) = groups_of(spec)
+    rules = [rule for rule in group["rules"] if rule["alert"] == alert]
+    trials = []
+    for nodes, fired in (("abc", {}), ("aba", {alert: labels_of(alert, spec)})):
+        up = (f'redis_up{{instance="redis-{n}",node="{node}"}}' for n, node in enumerate(nodes))
+        trials.append(Trial(promtool.of_deployment(spec, dict.fromkeys(up, "1x200")), 32, fired))
+    promtool.assert_fires([group | {"rules": rules}], trials, tmp_path)
+
+
 ARCHIVED = Spec(archive=Archive(store="s3://jobs/redis"), tools=Tools(image="sturdis:1"))
 
 

@@ -162,6 +162,16 @@ def test_a_busy_master_keeps_its_clients_and_a_frozen_one_acknowledges_nothing_l
         assert client.call("SET", "job", "1") == "+OK\r\n"
 
 
+def test_a_master_that_both_others_follow_has_clients_before_the_sentinels_name_it(rig):
+    with rig.connect(HOSTS[1]) as before:
+        call(HOSTS[0], rig.port, "CONFIG", "SET", "repl-diskless-sync-delay", 0)
+        call(HOSTS[1], rig.port, "REPLICAOF", HOSTS[0], rig.port)
+        wait_until(lambda: not before.server(), "the former master's connection to end")
+    assert not call(PROXY, rig.port, "PING"), "the third server still says that it is master"
+    call(HOSTS[2], rig.port, "REPLICAOF", HOSTS[0], rig.port)
+    rig.connect(HOSTS[0]).socket.close()
+
+
 def test_a_single_server_needs_no_votes_until_sentinels_name_another(rig):
     for host in HOSTS:
         call(host, rig.sentinel_port, "SENTINEL", "REMOVE", NAME)

@@ -4,8 +4,8 @@ import copy
 
 import pytest
 
-from sturdis.manifests import DEPLOYMENT, SERVICE, Ref, ref_of, selects
-from sturdis.render import objects
+from sturdis.manifests import DAEMON_SET, DEPLOYMENT, SERVICE, Ref, ref_of, selects
+from sturdis.render import network, objects
 from sturdis.report import Verdict
 from sturdis.spec import Access, Spec
 from sturdis.spec.proxy import Proxy
@@ -15,6 +15,7 @@ from tests.support.in_cluster import seen
 pytestmark = pytest.mark.pure
 
 SENTINEL = Spec(topology="sentinel")
+EVERY_NODE = Spec(topology="sentinel", proxy=Proxy(every_node=True))
 WITHOUT = Spec(topology="sentinel", proxy=Proxy(image=None))
 
 
@@ -47,11 +48,11 @@ def test_without_a_proxy_the_service_leads_to_the_sentinels_even_if_no_pod_is_re
     assert found["service.yaml"]["spec"]["publishNotReadyAddresses"]
 
 
-def judged(live):
+def judged(live, check="cluster.service", spec=SENTINEL, **facts):
     pod = copy.deepcopy(objects.deployment(SENTINEL)["statefulset.yaml"]["spec"]["template"])
     pod["metadata"]["name"] = "redis-0"
-    findings = checks.check(SENTINEL, seen(live=live, pod=pod)).findings
-    return next(one for one in findings if one.check == "cluster.service")
+    findings = checks.check(spec, seen(live=live, pod=pod, **facts)).findings
+    return next(one for one in findings if one.check == check)
 
 
 @pytest.mark.parametrize(
@@ -67,3 +68,40 @@ def test_the_service_of_an_earlier_release_is_a_warning_and_is_asked_at_the_sent
     live = {ref_of(one): one for one in objects.deployment(WITHOUT).values()}
     assert judged(live).verdict is Verdict.WARN
     assert objects.served_port(SENTINEL, live[Ref(SERVICE, "redis", "redis")]) == 26379
+
+
+def test_with_a_proxy_on_every_node_clients_use_only_their_own():
+    found = objects.deployment(EVERY_NODE)
+    proxy = found["proxy-daemonset.yaml"]["spec"]["template"]
+    assert selects(found["service.yaml"], proxy)
+    assert found["service.yaml"]["spec"]["internalTrafficPolicy"] == "Local"
+    assert proxy["spec"]["tolerations"] == [{"operator": "Exists"}]
+    assert not {"proxy-deployment.yaml", "proxy-poddisruptionbudget.yaml"} & set(found)
+    assert not network.lost_node_notice(EVERY_NODE)
+    for other in (Spec(), SENTINEL, WITHOUT, Spec(proxy=EVERY_NODE.proxy)):
+        assert "socketTimeout" in network.lost_node_notice(other)
+
+
+@pytest.mark.parametrize(("ready", "verdict"), [(5, Verdict.PASS), (4, Verdict.WARN)])
+def test_verify_wants_a_proxy_on_each_node(ready, verdict):
+    live = {ref_of(one): one for one in objects.deployment(EVERY_NODE).values()}
+    status = {"numberReady": ready, "desiredNumberScheduled": 5}
+    live[Ref(DAEMON_SET, "redis-proxy", "redis")]["status"] = status
+    assert judged(live, spec=EVERY_NODE).verdict is verdict
+
+
+@pytest.mark.parametrize(
+    ("nodes", "verdict", "told"),
+    [
+        ("abc", Verdict.PASS, "redis-2 on c"),
+        ("aba", Verdict.WARN, "redis-0 and redis-2 run on node a"),
+        ("aaa", Verdict.WARN, "redis-0, redis-1 and redis-2 run on node a"),
+        ("ab", Verdict.UNKNOWN, "2 of 3"),
+    ],
+)
+def test_verify_says_where_the_pods_are(nodes, verdict, told):
+    live = {ref_of(one): one for one in objects.deployment(SENTINEL).values()}
+    placed = {f"redis-{number}": node for number, node in enumerate(nodes)}
+    found = judged(live, "cluster.placement", nodes=placed)
+    assert found.verdict is verdict
+    assert told in found.seen

@@ -14,7 +14,7 @@ from flit_core import buildapi
 
 from sturdis.errors import CODES, DataError, ServerError
 from sturdis.local import binaries
-from sturdis.render import objects, scripts
+from sturdis.render import hand_over, objects, scripts
 from sturdis.render.pod_scripts import (
     REFUSALS,
     ArchivePlace,
@@ -39,6 +39,7 @@ TEXTS = {
     "start-with-passwords": start_script(WITH_PASSWORDS),
     "start-of-several": start_script(SEVERAL),
     "sentinel": sentinel_script(SEVERAL),
+    "stop": hand_over.stop_script(SEVERAL),
     "probe-of-several": probe_script(master_name="a.b"),
     "restore": restore_script(Spec(), ArchivePlace("archive", 1, 2)),
     "restore-with-passwords": restore_script(WITH_PASSWORDS, ArchivePlace("archive", 1, 2)),

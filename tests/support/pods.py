@@ -83,6 +83,10 @@ class Pod:
                 self._shell.run(self.folder / "etc/probe.sh", "ready", environ=self._environ)
                 self._deleted.wait(2)
 
+    def run(self, script: str) -> subprocess.CompletedProcess[str]:
+        """Run a script of the ConfigMap, as a hook does."""
+        return self._shell.run(self.folder / "etc" / script, environ=self._environ)
+
     def call(self, *words: str | int, port: int = 0) -> replies.Reply:
         """Return the server's reply; None: there is none."""
         at = Address(self.host, port or self.port, username="sturdis", password=PASSWORD)

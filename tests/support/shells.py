@@ -19,7 +19,7 @@ TOOLS = (
 """All that the scripts may use beside the server's own programs;
 docs/decisions/persistence.md#start-script."""
 
-TOOLS_OF_SEVERAL = ("cat", "cp", "date", "ln", "sort")
+TOOLS_OF_SEVERAL = ("cat", "cp", "cut", "date", "ln", "sort")
 """Those that the scripts of one of several servers use too."""
 
 SHELLS = (

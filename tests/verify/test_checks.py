@@ -59,6 +59,7 @@ def test_ids_are_unique_and_every_finding_says_promise_evidence_and_why():
         not in {
             checks.ON_REQUEST,
             *checks.IN_CLUSTER,
+            "cluster.placement",
             *checks.OF_SENTINELS,
             *checks.WITH_SLOTS,
         }

@@ -5,7 +5,7 @@ import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
-from sturdis import servers
+from sturdis import liveness, servers
 from sturdis import spec as specs
 from sturdis.apply import facts, takeover, topology
 from sturdis.apply.facts import Facts, Persistence
@@ -17,12 +17,15 @@ from sturdis.errors import ClusterError
 from sturdis.facts import Login, Unseen
 from sturdis.kubernetes import errors, logins, owners, streams
 from sturdis.kubernetes.api import Cluster, is_gone
+from sturdis.kubernetes.pod import nodes_of_servers
 from sturdis.kubernetes.progress import REVISION as REVISION_LABEL
+from sturdis.kubernetes.progress import is_observed
 from sturdis.kubernetes.rights import Right
 from sturdis.kubernetes.troubles import DeploymentState
 from sturdis.kubernetes.watch import DeploymentWatch
 from sturdis.manifests import (
     CLAIM,
+    DAEMON_SET,
     DEPLOYMENT,
     NAMESPACE,
     POD,
@@ -35,6 +38,7 @@ from sturdis.manifests import (
     Ref,
     class_of,
     is_ready,
+    ready_pods,
     ref_of,
 )
 from sturdis.render import hand_over, metadata, objects, pod_scripts, workload
@@ -197,7 +201,8 @@ class Deployment:
         unwanted = (ref for ref in topology.group_refs(spec) if ref not in found.live)
         found = replace(found, leftovers=self._existing(unwanted))
         if hand_over.has_sentinels(live):
-            found = replace(found, members=self._group.look())
+            nodes = nodes_of_servers(self.cluster, spec)
+            found = replace(found, members=self._group.look(), nodes=nodes)
         if not topology.is_changed(spec, found):
             return found
         names = (metadata.claim_name(spec, number) for number in range(1, metadata.SERVERS))
@@ -329,19 +334,25 @@ class Deployment:
         """
         self._group.resume_failover()
 
-    def wait_available(self, ref: Ref) -> None:
-        """Wait until a Deployment has a pod that is ready.
+    def wait_available(self, ref: Ref, *, on_every_node: bool = True) -> None:
+        """Wait until a workload has the pods that the next step needs.
+
+        That is one ready pod of a Deployment, one `on_every_node` of a DaemonSet, and of a
+        StatefulSet all pods, with a new one among them.
 
         Raises:
-            ClusterError: `cluster.not_serving`: it has none in time.
+            ClusterError: `cluster.not_serving`: it does not have them in time.
         """
+        seconds = AVAILABLE_SECONDS
+        if ref.kind == STATEFUL_SET:
+            seconds += liveness.start_budget(specs.maxmemory(self.spec))
         # Polled, since roles written for earlier releases may not watch Deployments.
-        end, pause = time.monotonic() + AVAILABLE_SECONDS, threading.Event()
-        while not ((self.cluster.get(ref) or {}).get("status") or {}).get("availableReplicas"):
+        end, pause = time.monotonic() + seconds, threading.Event()
+        while lacking := _lacking(self.cluster.get(ref), on_every_node=on_every_node):
             if time.monotonic() > end:
                 raise ClusterError(
                     "cluster.not_serving",
-                    f"{ref} has no pod that is ready after {AVAILABLE_SECONDS:.0f} s",
+                    f"{ref} {lacking} after {seconds:.0f} s",
                     why="its pods are not scheduled, cannot pull their image, or do not start",
                     do=f"{self.cluster.commands.kubectl('get', 'pods,events')}    says which",
                 )
@@ -429,6 +440,20 @@ class Deployment:
                 raise
             return frozenset()
         return frozenset(item["metadata"]["name"] for item in found)
+
+
+def _lacking(workload: Manifest | None, *, on_every_node: bool) -> str:
+    """Return which pods a workload still lacks, to follow its name; empty: none."""
+    if workload is None or not is_observed(workload):
+        return "has no pod"
+    if workload["kind"] == STATEFUL_SET.kind:
+        status = workload["status"]
+        is_steady = status.get("availableReplicas") == workload["spec"]["replicas"]
+        return "" if is_steady and status.get("updatedReplicas") else "has no new pod that is ready"
+    ready, wanted = ready_pods(workload)
+    if workload["kind"] == DAEMON_SET.kind and on_every_node and ready < wanted:
+        return f"is ready on only {ready} of {wanted} nodes"
+    return "" if ready else "has no pod that is ready"
 
 
 def _wait_until_gone(cluster: Cluster, ref: Ref, uid: str) -> None:

@@ -58,6 +58,8 @@ class Facts:
     """The claims of other pods than the first, if the topology changes."""
     has_archiver: bool = False
     """Whether an archiver is deployed, if the topology changes."""
+    nodes: Mapping[str, str] = field(default_factory=dict)
+    """The node of each server's pod that has one, if the StatefulSet has sentinels."""
 
     @property
     def adopt_command(self) -> str:

@@ -8,14 +8,15 @@ import threading
 import time
 from dataclasses import replace
 
+from sturdis import former
 from sturdis.apply import members
-from sturdis.apply.members import PREFERRED, SECTION, Member, Verb
+from sturdis.apply.members import SECTION, Member, Verb
 from sturdis.errors import ClusterError
 from sturdis.kubernetes import streams
 from sturdis.kubernetes.api import Cluster
 from sturdis.manifests import POD, SERVICE, Ref
 from sturdis.render import metadata, objects
-from sturdis.render.hand_over import MARKER, SUSPENDED_DOWN_AFTER
+from sturdis.render.hand_over import MARKER, PREFERRED, SUSPENDED_DOWN_AFTER, step_down_script
 from sturdis.render.redis_conf import PROMOTABLE, STURDIS
 from sturdis.render.sentinel_conf import DOWN_AFTER
 from sturdis.servers import REDIS_PORT, SENTINEL_PORT
@@ -28,9 +29,6 @@ HAND_OVER_SECONDS = 120.0
 """Longest hand-over: it takes about 15 s, most of it until sentinels see a new priority."""
 
 POLL_SECONDS = 0.5
-
-CATCH_UP_MS = 5000
-"""Longest time for which the master holds writes back until the first pod has all of them."""
 
 PRELUDE = f"""\
 cli=$(command -v redis-cli || command -v valkey-cli)
@@ -50,30 +48,8 @@ echo '{SECTION}replicas'; sentinel replicas "$master_name"
 [ ! -e {MARKER} ] || echo '{SECTION}marked'
 """
 
-SWITCH = f"""\
-trap '' HUP INT PIPE
-trap 'server client unpause > /dev/null' EXIT
-port=$(server info replication | sed -n "s/^slave[0-9]*:ip=$first,port=\\([0-9]*\\),.*/\\1/p")
-must server client pause {2 * CATCH_UP_MS} write
-must server failover to "$first" "$port" timeout {CATCH_UP_MS}
-while server info replication | grep -qE '^master_failover_state:(waiting|failover)'; do
-  sleep 0.05
-done
-if ! server info replication | grep -q '^role:slave'; then
-  echo 'the first pod did not catch up with the master' >&2
-  exit 1
-fi
-server client kill type normal > /dev/null
-server client unpause > /dev/null
-server config rewrite > /dev/null
-must sentinel failover "$master_name"
-"""
-"""Runs in the master's pod, as one script, so that Ctrl-C cannot split it.
-
-SENTINEL FAILOVER alone would leave the old master acknowledging writes for seconds. FAILOVER swaps
-the roles without losing one, and the sentinels are told afterwards. The pause outlasts it, so that
-waiting clients are disconnected and send again, instead of getting READONLY.
-"""
+SWITCH = f"successors=$first\n{step_down_script()}"
+"""Runs in the master's pod, as one script, so that Ctrl-C cannot split it."""
 
 SCRIPTS = {
     Verb.PREFER: f"must server config set replica-priority {PREFERRED}",
@@ -82,11 +58,16 @@ SCRIPTS = {
     Verb.SUSPEND: (
         f'must sentinel set "$master_name" down-after-milliseconds {SUSPENDED_DOWN_AFTER}'
     ),
-    Verb.MARK: f"touch {MARKER} && sync {metadata.DATA_FOLDER}",
+    # Nobody can be promoted any more, and the replicas stop before the first pod does.
+    Verb.MARK: (
+        "server config set min-replicas-to-write 0 > /dev/null\n"
+        f"touch {MARKER} && sync {metadata.DATA_FOLDER}"
+    ),
 }
 
 RESUME = f"""\
 rm -f {MARKER} && sync {metadata.DATA_FOLDER} || exit
+server config set min-replicas-to-write 1 > /dev/null
 if [ "$(server config get replica-priority | tail -n 1)" = {PREFERRED} ]; then
   must server config set replica-priority {PROMOTABLE}
 fi
@@ -173,3 +154,6 @@ class Group:
             do=f"{commands.kubectl('get', 'pods')}    when all are ready, run this again; to keep "
             "three servers, run it with topology: sentinel, which resumes failover",
         )
+
+
+former.forward(__name__)

@@ -7,11 +7,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
 
-from sturdis.render.hand_over import SUSPENDED_DOWN_AFTER
+from sturdis.render.hand_over import PREFERRED, SUSPENDED_DOWN_AFTER
 from sturdis.render.sentinel_conf import QUORUM
-
-PREFERRED = 1
-"""replica-priority of the replica that sentinels promote before all others."""
 
 SECTION = "--- "
 """Begins the line that names a part of a pod's report."""

@@ -340,7 +340,7 @@ class Writer(Protocol):
         """Let the sentinels fail over again."""
 
     def wait_available(self, ref: Ref) -> None:
-        """Wait until a Deployment has a pod that is ready."""
+        """Wait until a workload has the pods that the next step needs."""
 
 
 def execute(plan: Plan, writer: Writer, done: Callable[[Step], None]) -> None:

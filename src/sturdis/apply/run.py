@@ -13,13 +13,14 @@ from sturdis.apply.facts import Facts
 from sturdis.apply.passwords import NewSecret
 from sturdis.apply.plan import Plan, Step
 from sturdis.errors import ClusterError
-from sturdis.kubernetes import progress, rights, watch
+from sturdis.kubernetes import placement, progress, rights, watch
 from sturdis.kubernetes.api import connect
+from sturdis.kubernetes.pod import nodes_of_servers
 from sturdis.kubernetes.progress import Progress
 from sturdis.kubernetes.troubles import DeploymentState, Trouble, troubles
-from sturdis.manifests import DEPLOYMENT, Ref
 from sturdis.render import metadata
 from sturdis.render.network import access_warnings
+from sturdis.render.proxy import workload_ref
 from sturdis.spec import Spec
 from sturdis.spec.load import load_spec
 from sturdis.target import ClusterRequest
@@ -40,6 +41,8 @@ class Applied:
     """The passwords that were made for it."""
     not_archived: Trouble | None = None
     """Why its archiver stores nothing; None: it does, or nobody waited."""
+    crowded: tuple[str, str] | None = None
+    """Which pods now share a node, and how to spread them; None: none do, or nobody waited."""
 
 
 def apply(
@@ -72,7 +75,7 @@ def apply(
     with connect(request, spec or load_spec(), helm_values=False) as (cluster, said):
         wanted, secret = passwords.close(cluster, said)
         live = Deployment(cluster, wanted, secret)
-        planned = _plan(live, adopt=adopt)
+        planned = _plan(live, adopt=adopt, waits=seconds != 0)
         if not agree(planned):
             return Applied(planned, done=False, serves=False, seconds=0.0)
         start = time.monotonic()
@@ -85,9 +88,10 @@ def apply(
             _wait_for_group(live)
         lasted = time.monotonic() - start
         trouble = archiver.wait(cluster, wanted) if seconds and wanted.archive.store else None
+        nodes = nodes_of_servers(cluster, wanted) if seconds else {}
         return Applied(
             planned, done=True, serves=seconds > 0, seconds=lasted, secret=secret,
-            not_archived=trouble,
+            not_archived=trouble, crowded=placement.quorum_on_one_node(nodes, cluster.commands),
         )  # fmt: skip
 
 
@@ -122,7 +126,7 @@ def prepare(
         return Applied(planned, done=True, serves=False, seconds=time.monotonic() - start)
 
 
-def _plan(live: Deployment, *, adopt: bool) -> Plan:
+def _plan(live: Deployment, *, adopt: bool, waits: bool) -> Plan:
     """Return the plan, or raise the reason not to apply it, before anything is changed."""
     spec, commands = live.spec, live.cluster.commands
     rights.refuse_old(live.version())
@@ -132,6 +136,8 @@ def _plan(live: Deployment, *, adopt: bool) -> Plan:
     intended = plan.intend(spec, live.objects, facts, adopt=adopt)
     steps = plan.complete(spec, facts, [_tried(step, facts, live) for step in intended])
     steps = topology.arrange(spec, facts, steps)
+    if waits:
+        steps = topology.spare_last_master(spec, facts, steps)
     rights.refuse_unallowed(live.missing(plan.rights(steps)), commands)
     missing = live.missing(apply_facts.optional_rights(spec))
     warnings = (
@@ -168,7 +174,7 @@ def _wait_for_group(live: Deployment) -> None:
     if metadata.is_replicated(spec):
         live.resume_failover()  # a pod that was down at the time of the plan may still need it
     if metadata.has_proxy(spec):
-        live.wait_available(Ref(DEPLOYMENT, metadata.proxy_name(spec), spec.namespace))
+        live.wait_available(workload_ref(spec), on_every_node=False)  # one may be down
 
 
 def _wait(live: Deployment, seconds: float, waiting: Callable[[Progress], None]) -> None:

@@ -1,6 +1,9 @@
 """A change of `topology`: what forbids it, and what it adds to a plan: docs/move-or-scale.md."""
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
+
+from msgspec import structs
 
 from sturdis import manifests
 from sturdis.apply import members
@@ -8,24 +11,23 @@ from sturdis.apply.facts import Facts
 from sturdis.apply.members import Verb
 from sturdis.apply.plan import Action, Step
 from sturdis.errors import ClusterError, SpecError, SturdisError
-from sturdis.kubernetes import owners
+from sturdis.kubernetes import owners, placement
 from sturdis.kubernetes.troubles import container_statuses
-from sturdis.manifests import CONFIG_MAP, DEPLOYMENT, POD, SERVICE, STATEFUL_SET, Manifest, Ref
+from sturdis.manifests import CONFIG_MAP, POD, SERVICE, STATEFUL_SET, Manifest, Ref
 from sturdis.render import downtime, hand_over, metadata, objects, pod_scripts, workload
+from sturdis.render.proxy import workload_ref
 from sturdis.spec import Access, Spec
+from sturdis.spec.proxy import Proxy
 
 
 def group_refs(spec: Spec) -> list[Ref]:
     """Return the objects that a deployment can have only with sentinels."""
-    access = Access(network_policy=True)
-    single, group = (
-        objects.deployment(
-            Spec(name=spec.name, namespace=spec.namespace, topology=topology, access=access)
-        ).values()
-        for topology in ("single", "sentinel")
-    )
-    shared = set(map(manifests.ref_of, single))
-    return [ref for ref in map(manifests.ref_of, group) if ref not in shared]
+    single = Spec(name=spec.name, namespace=spec.namespace, access=Access(network_policy=True))
+    group = structs.replace(single, topology="sentinel")
+    shared = set(map(manifests.ref_of, objects.deployment(single).values()))
+    refs = map(manifests.ref_of, objects.deployment(group).values())
+    daemon_set = workload_ref(structs.replace(group, proxy=Proxy(every_node=True)))
+    return [*(ref for ref in refs if ref not in shared), daemon_set]
 
 
 def _live_set(spec: Spec, facts: Facts) -> Manifest | None:
@@ -185,10 +187,41 @@ def arrange(spec: Spec, facts: Facts, steps: Sequence[Step]) -> tuple[Step, ...]
     if scales_in(spec, facts):
         _move(ordered, clients, stateful_set, after=True)
     for index, step in enumerate(tuple(ordered)):
-        if step.ref == clients and metadata.has_proxy(spec) and _changes(step, "spec.selector"):
-            proxy = Ref(DEPLOYMENT, metadata.proxy_name(spec), spec.namespace)
+        is_rerouted = _changes(step, "spec.selector", "spec.internalTrafficPolicy")
+        if step.ref == clients and metadata.has_proxy(spec) and is_rerouted:
+            proxy = workload_ref(spec)
             ordered.insert(index, Step(Action.AWAIT, proxy, note="before clients are sent to it"))
     return (*server_steps(spec, facts), *ordered, *_leftovers(facts), *_claims(spec, facts))
+
+
+def spare_last_master(spec: Spec, facts: Facts, steps: Sequence[Step]) -> tuple[Step, ...]:
+    """Return the steps so that a rollout changes the master only once, even if it is the last pod.
+
+    Kubernetes replaces the last pod first, whose successor would have to hand over again. So the
+    rollout is held back until that successor, the first pod, has been replaced.
+    """
+    pod, roles = facts.pod, [one.role for one in facts.members]
+    if pod is None or roles != ["slave", "slave", "master"]:
+        return tuple(steps)
+    if not (manifests.is_ready(pod) and hand_over.hands_over(pod)):
+        return tuple(steps)
+    ordered: list[Step] = []
+    for step in steps:
+        is_rolled = step.ref.kind == STATEFUL_SET and _changes(step, "spec.template")
+        if is_rolled and step.action is Action.CHANGE and not is_changed(spec, facts):
+            wanted = step.manifest or {}
+            held = wanted | {"spec": wanted["spec"] | {"updateStrategy": {"type": "OnDelete"}}}
+            first = Ref(POD, metadata.pod_name(spec), spec.namespace)
+            note = "first, so that the master hands over only once"
+            ordered += [
+                replace(step, manifest=held, note="its rollout is held back"),
+                Step(Action.REPLACE, first, uid=pod["metadata"]["uid"], note=note),
+                Step(Action.AWAIT, step.ref, note=f"until {first.name} is ready"),
+                replace(step, changes=(), note="its rollout continues"),
+            ]
+        else:
+            ordered.append(step)
+    return tuple(ordered)
 
 
 def _move(steps: list[Step], ref: Ref, beside: Ref, *, after: bool = False) -> None:
@@ -196,8 +229,8 @@ def _move(steps: list[Step], ref: Ref, beside: Ref, *, after: bool = False) -> N
     steps.insert([step.ref for step in steps].index(beside) + after, moved)
 
 
-def _changes(step: Step, path: str) -> bool:
-    return step.is_change and any(change.path.startswith(path) for change in step.changes)
+def _changes(step: Step, *paths: str) -> bool:
+    return step.is_change and any(change.path.startswith(paths) for change in step.changes)
 
 
 def _leftovers(facts: Facts) -> Iterator[Step]:
@@ -216,7 +249,9 @@ def _claims(spec: Spec, facts: Facts) -> Iterator[Step]:
 
 
 def warnings(spec: Spec, facts: Facts) -> Iterator[str]:
-    """Yield what clients must know of a change of topology."""
+    """Yield what clients must know of a change of topology, and that one node has a quorum."""
+    if crowded := placement.quorum_on_one_node(facts.nodes, facts.commands):
+        yield "; ".join(crowded)
     if scales_in(spec, facts):
         yield hand_over.sentinel_clients_warning(spec)
     elif scales_out(spec, facts) and not metadata.has_proxy(spec):
@@ -233,12 +268,20 @@ def downtime_notice(spec: Spec, facts: Facts, steps: Sequence[Step]) -> str:
         step.action is Action.REPLACE or (step.action is Action.CREATE and _adopts_pod(step, facts))
         for step in steps
     )
-    if is_replaced:
-        notice = downtime.scale_out_notice if scales_out(spec, facts) else downtime.restart_notice
-        notices.append(notice(spec))
-    elif Ref(DEPLOYMENT, metadata.proxy_name(spec), spec.namespace) in rolled:
+    if is_replaced and scales_out(spec, facts):
+        notices.append(downtime.scale_out_notice(spec))
+    elif is_replaced:
+        hands_over = facts.pod is not None and hand_over.hands_over(facts.pod)
+        notices.append(downtime.restart_notice(spec, hands_over=hands_over))
+    elif workload_ref(spec) in rolled or _replaces_proxy(spec, steps):
         notices.append(downtime.PROXY_NOTICE)
     return "; then ".join(notices)
+
+
+def _replaces_proxy(spec: Spec, steps: Sequence[Step]) -> bool:
+    """Return whether the proxy's Deployment makes way for its DaemonSet, or the reverse."""
+    removed = {step.ref.kind for step in steps if step.action is Action.REMOVE}
+    return metadata.has_proxy(spec) and bool(removed & {manifests.DEPLOYMENT, manifests.DAEMON_SET})
 
 
 def _adopts_pod(step: Step, facts: Facts) -> bool:

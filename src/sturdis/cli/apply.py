@@ -211,7 +211,7 @@ def _prepared_text(spec: "Spec") -> str:
 
 
 def _text(spec: "Spec", applied: "Applied") -> str:
-    from sturdis.render import objects
+    from sturdis.render import network, objects
 
     commands = applied.plan.commands
     login = _login(spec, applied)
@@ -220,10 +220,12 @@ def _text(spec: "Spec", applied: "Applied") -> str:
     if not applied.serves:
         return f"applied  {what}; did not wait\nnext     {commands.kubectl('get', 'pods')}{login}"
     where = f"{spec.name}.{spec.namespace}.svc:{objects.served_port(spec)}"
+    notes = (network.lost_node_notice(spec), "; ".join(applied.crowded or ()))
+    noted = "".join(f"\nnote     {note}" for note in notes if note)
     return (
         f"serves   {where}, after {applied.seconds:.1f} s; "
         f"{what}{login}\nworkers  {commands.sturdis('connect')}    prints their connection"
-        f"\nnext     {commands.sturdis('verify')}{_not_archived(applied)}"
+        f"{noted}\nnext     {commands.sturdis('verify')}{_not_archived(applied)}"
     )
 
 

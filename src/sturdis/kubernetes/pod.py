@@ -346,3 +346,18 @@ def log(
         if error.code != "cluster.forbidden":
             raise
         return ""
+
+
+def nodes_of_servers(cluster: Cluster, spec: Spec) -> dict[str, str]:
+    """Return the node of each server's pod that has one, by the pod's name.
+
+    Raises:
+        ClusterError: The user may not read the pods, or the cluster does not answer.
+    """
+    nodes = {}
+    for number in metadata.pod_numbers(spec):
+        name = metadata.pod_name(spec, number)
+        pod = cluster.get(Ref(POD, name, spec.namespace))
+        if pod is not None and pod["spec"].get("nodeName"):
+            nodes[name] = pod["spec"]["nodeName"]
+    return nodes

@@ -13,14 +13,21 @@ RESTART_SECONDS = 10
 FAILOVER_SECONDS = 10
 """From the end of the master until clients write to the next one."""
 
-SWITCH_SECONDS = 5
+SWITCH_SECONDS = 2
 """From a planned change of master until clients write to the next one."""
 
 PROXY_NOTICE = "writes wait about 1 s: clients reconnect as the proxy's pods are replaced"
 
 
-def restart_notice(spec: Spec) -> str:
-    """Return how long writes wait when each pod of a deployment is replaced."""
+def restart_notice(spec: Spec, *, hands_over: bool = False) -> str:
+    """Return how long writes wait when each pod of a deployment is replaced.
+
+    Args:
+        spec: The deployment.
+        hands_over: Whether the running pods are known to hand over before they stop.
+    """
+    if metadata.is_replicated(spec) and hands_over:
+        return f"writes wait about {SWITCH_SECONDS} s when the master hands over to another pod"
     if metadata.is_replicated(spec):
         return (
             f"writes wait about {FAILOVER_SECONDS} s each time that the master's pod is replaced, "

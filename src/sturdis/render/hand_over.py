@@ -1,8 +1,8 @@
-"""What `apply`, `render` and scripts/topology.sh share about a change of topology."""
+"""What `apply`, `render` and scripts/topology.sh share about a change of master or topology."""
 
 from sturdis.manifests import Manifest
-from sturdis.render import metadata
-from sturdis.render.redis_conf import STURDIS
+from sturdis.render import metadata, pod_scripts
+from sturdis.render.redis_conf import PROMOTABLE, STURDIS
 from sturdis.servers import REDIS_PORT, SENTINEL_PORT
 from sturdis.spec import Spec
 
@@ -16,6 +16,47 @@ MEMBER_VOLUME = "that of one of several servers"
 """Part of the error with which a single server refuses a volume that was not handed over."""
 
 
+PREFERRED = 1
+"""replica-priority of the replica that sentinels promote before all others."""
+
+CATCH_UP_MS = 5000
+"""Longest time for which a master holds writes back until its successor has all of them."""
+
+LINGER_SECONDS = 6
+"""How long a former master runs on, so that the proxies have counted the votes for its successor
+before they see that a replica is gone."""
+
+STOP = "stop.sh"
+"""Name of the script that the kubelet runs before it stops one of several servers."""
+
+
+def step_down_script() -> str:
+    """Return shell commands that make a master hand over. They need `master_name` and `successors`.
+
+    They run in the master's container, and exit with 1 if it stays master.
+    """
+    return (
+        f"server_port={REDIS_PORT} sentinel_port={SENTINEL_PORT}\n"
+        f"preferred={PREFERRED} promotable={PROMOTABLE} catch_up={CATCH_UP_MS}\n"
+        f"{pod_scripts.script_part('step_down.sh')}"
+    )
+
+
+def stop_script(spec: Spec) -> str:
+    """Return the text of `STOP`: a master hands over, if possible to the next pod.
+
+    A rollout begins with the last pod, so the next one has been replaced already.
+    """
+    return f"""\
+# Written by sturdis; edit the spec, not this file.
+# Before its pod stops, a master hands over: docs/decisions/sentinel.md#hand-over
+[ ! -e {MARKER} ] || exit 0 # it is about to become the only server
+master_name={metadata.master_name(spec)}
+successors=$(echo "$ADDRESSES $ADDRESSES" | cut -d ' ' -f "$((${{POD##*-}} + 2))-")
+{step_down_script()}sleep {LINGER_SECONDS}
+"""
+
+
 def _containers(stateful_set: Manifest) -> list[Manifest]:
     return list(stateful_set["spec"]["template"]["spec"]["containers"])
 
@@ -23,6 +64,11 @@ def _containers(stateful_set: Manifest) -> list[Manifest]:
 def has_sentinels(stateful_set: Manifest) -> bool:
     """Return whether the pods of a StatefulSet run sentinels."""
     return any(container["name"] == "sentinel" for container in _containers(stateful_set))
+
+
+def hands_over(pod: Manifest) -> bool:
+    """Return whether a pod runs `STOP` before it stops; those of earlier releases do not."""
+    return any("preStop" in one.get("lifecycle", ()) for one in pod["spec"]["containers"])
 
 
 def secret_of(stateful_set: Manifest) -> str | None:

@@ -19,8 +19,9 @@ REPLY_TIMEOUT = 1500
 """Milliseconds of silence after which a check fails."""
 
 HANDOVER = 2 * INTERVAL + 500
-"""Milliseconds for which a new master must have passed its check before it gets clients. Every
-other proxy has let go of the former one by then: an interval to see the votes, and one to act."""
+"""Milliseconds for which a new master must have passed its check before it gets clients, unless all
+other servers follow it. Every other proxy has let go of the former one by then: an interval to see
+the votes, and one to act."""
 
 BRIEF_CONNECT = 250
 """Milliseconds that the checks wait for a connection which go on while a pod is away."""
@@ -53,6 +54,7 @@ def haproxy_conf(spec: Spec) -> str:
         *_frontends(spec),
         _master(spec),
         *(_votes(spec, number) for number in metadata.pod_numbers(spec)),
+        *(_settled(spec, number) for number in metadata.pod_numbers(spec)),
         _sentinels(spec),
         _listening(spec),
         _refusing(spec),
@@ -136,9 +138,11 @@ frontend health
 
 _ADMISSION = f"""\
   # Without exactly one master a connection is held briefly, which slows the client's backoff.
-  {_WARMING_UP}
+  # Not `!warming_up`: HAProxy would wait out the delay to see whether that becomes true.
+  acl warm date,sub(proc.started) ge {WARM_UP}
+  acl warm date,sub(proc.started) lt 0
   tcp-request inspect-delay 2s
-  tcp-request content accept if !warming_up {{ nbsrv(master) eq 1 }}
+  tcp-request content accept if warm {{ nbsrv(master) eq 1 }}
   tcp-request content reject if WAIT_END"""
 
 
@@ -177,21 +181,51 @@ _LOGIN = f"""\
   tcp-check expect min-recv 1 string +OK"""
 
 
-def _master(spec: Spec) -> str:
-    options = f" rise 2 fastinter {HANDOVER} on-marked-down shutdown-sessions"
+def _is_master(spec: Spec) -> str:
+    return rf"""  timeout check {master_timeout(specs.longest_script(spec))}
+{_LOGIN}
+  tcp-check send ROLE\r\n
+  tcp-check expect min-recv 1 string $6\r\nmaster\r\n"""
+
+
+def _election(spec: Spec) -> tuple[str, str]:
+    """Return the counts that a server echoes, and their pattern if it is the sentinels' master."""
     first, *others = (metadata.pod_name(spec, number) for number in metadata.pod_numbers(spec))
     rivals = "".join(f",%[nbsrv({other})]" for other in others)
     no_rival = f",[0-{QUORUM - 1}]" * len(others)
-    return rf"""# Up: a server that says that it is master, and that most sentinels name; or a
-# single server that they have not replaced. A check can only judge a reply, so the server echoes
-# the counts; the backend with a server's name counts its votes.
+    return (
+        f"votes=%[srv_name,nbsrv];%[srv_name]=%[nbsrv(single)]{rivals}",
+        f"votes=[{QUORUM}-9]|;{first}=1{no_rival}",
+    )
+
+
+def _settled(spec: Spec, number: int) -> str:
+    pod, (counts, elected) = metadata.pod_name(spec, number), _election(spec)
+    return rf"""# Up: {pod} has been master for so long that other proxies have left the former one.
+backend {pod}-settled
+{_is_master(spec)}
+  tcp-check send-lf ECHO\ {counts}\r\n
+  tcp-check expect min-recv 1 rstring {elected}
+  server {pod} {_at(number, REDIS_PORT)} check rise 2 fastinter {HANDOVER}
+"""
+
+
+def _master(spec: Spec) -> str:
+    first, (counts, elected) = metadata.pod_name(spec), _election(spec)
+    numbers = metadata.pod_numbers(spec)
+    member = "|".join(f"${{{address_variable(number)}}}" for number in numbers)
+    follower = f"ip=({member}),port=[0-9]+,state=online,offset=[0-9]+,lag=[01][^0-9][^@]*"
+    followed = f"({follower}){{{len(numbers) - 1}}}"
+    settled = "settled=%[srv_name,concat(-settled),nbsrv]"
+    options = f" downinter {INTERVAL // 2} on-marked-down shutdown-sessions"
+    return rf"""# Up: a server that says that it is master, has settled, and that most sentinels
+# name; or a single server that they have not replaced; or a master that all other servers follow,
+# as after a hand-over. A check can only judge a reply, so the server echoes the counts; the backend
+# with a server's name counts its votes.
 backend master
-  timeout check {master_timeout(specs.longest_script(spec))}
-{_LOGIN}
-  tcp-check send ROLE\r\n
-  tcp-check expect min-recv 1 string $6\r\nmaster\r\n
-  tcp-check send-lf ECHO\ votes=%[srv_name,nbsrv];%[srv_name]=%[nbsrv(single)]{rivals}\r\n
-  tcp-check expect min-recv 1 rstring votes=[{QUORUM}-9]|;{first}=1{no_rival}
+{_is_master(spec)}
+  tcp-check send-lf ECHO\ {settled};{counts}\r\nINFO\ replication\r\n
+  tcp-check expect min-recv 1 rstring "settled=1[^@]*({elected})|{followed}"
 {_servers(spec, REDIS_PORT, options)}
 # Up: the first pod runs a single server, as it does while the topology is being changed.
 backend single

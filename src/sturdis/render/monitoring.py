@@ -9,6 +9,7 @@ from sturdis import manifests, units
 from sturdis import spec as specs
 from sturdis.manifests import Manifest
 from sturdis.render import metadata, pod_scripts
+from sturdis.render.sentinel_conf import QUORUM
 from sturdis.spec import Spec
 
 
@@ -161,7 +162,7 @@ def _serving(spec: Spec, where: str) -> Iterator[Alert]:
 
 
 def _serving_by_one(spec: Spec, where: str) -> Iterator[Alert]:
-    """Yield the alerts on a master that nobody replaces, and on too few replicas."""
+    """Yield the alerts on a master that nobody replaces, too few replicas, and a shared node."""
     master = metric(spec, "redis_instance_info", 'role="master"')
     yield Alert(
         "RedisDown",
@@ -181,6 +182,16 @@ def _serving_by_one(spec: Spec, where: str) -> Iterator[Alert]:
         f"{where} lacks a replica",
         f"Replicas: {{{{ $value }}}} of {others}. Without any, the master refuses new jobs, and "
         "nobody replaces it when it fails.",
+    )
+    placed = metric(spec, "redis_up", 'node!=""')
+    yield Alert(
+        "RedisQuorumOnOneNode",
+        f"count by (namespace, job, node) ({placed}) >= {QUORUM}",
+        30,
+        "warning",
+        f"most servers of {where} run on one node",
+        "Servers and sentinels on {{ $labels.node }}: {{ $value }} of "
+        f"{metadata.SERVERS}. If that node is lost, no server accepts writes.",
     )
 
 
@@ -489,8 +500,11 @@ def service_monitor(spec: Spec) -> Manifest:
     """Return the ServiceMonitor. It selects the headless Service, which includes unready pods.
 
     `job` is the deployment's name and `instance` the pod's, so that series continue when the pod is
-    replaced.
+    replaced. Several servers also have the label `node`.
     """
+    copied = {"instance": "__meta_kubernetes_pod_name"}
+    if metadata.is_replicated(spec):
+        copied["node"] = "__meta_kubernetes_pod_node_name"
     return {
         "apiVersion": manifests.SERVICE_MONITOR.api_version,
         "kind": manifests.SERVICE_MONITOR.kind,
@@ -504,11 +518,10 @@ def service_monitor(spec: Spec) -> Manifest:
                     "interval": INTERVAL,
                     "relabelings": [
                         {"action": "replace", "targetLabel": "job", "replacement": spec.name},
-                        {
-                            "action": "replace",
-                            "sourceLabels": ["__meta_kubernetes_pod_name"],
-                            "targetLabel": "instance",
-                        },
+                        *(
+                            {"action": "replace", "sourceLabels": [source], "targetLabel": label}
+                            for label, source in copied.items()
+                        ),
                     ],
                 }
             ],

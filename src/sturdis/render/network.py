@@ -36,7 +36,9 @@ def service(spec: Spec) -> Manifest:
     routing: Manifest = {"selector": metadata.selector(spec), "ports": client_ports(spec)}
     if metadata.has_proxy(spec):
         routing["selector"] = metadata.proxy_selector(spec)
-        if spec.proxy.same_node:
+        if spec.proxy.every_node:
+            routing["internalTrafficPolicy"] = "Local"
+        elif spec.proxy.same_node:
             routing["trafficDistribution"] = "PreferSameNode"
     elif metadata.is_replicated(spec):
         routing["ports"] = [port("sentinel", SENTINEL_PORT)]
@@ -155,6 +157,16 @@ def access_warnings(spec: Spec) -> Iterator[str]:
             f"{spec.name} has no password: {reached} may read and delete all jobs; "
             "passwordSecret: NAME below access in the spec closes it"
         )
+
+
+def lost_node_notice(spec: Spec) -> str:
+    """Return what clients need in order to notice a lost node; empty: nothing."""
+    if metadata.has_proxy(spec) and spec.proxy.every_node:
+        return ""
+    notice = "clients need socketTimeout, or they hang for up to 15 minutes when a node is lost"
+    if metadata.has_proxy(spec):
+        notice += f"; on port {REDIS_PORT}, proxy.everyNode: true in the spec also prevents that"
+    return notice
 
 
 def client_ports(spec: Spec) -> list[Manifest]:

@@ -67,14 +67,14 @@ def start_script(spec: Spec, paths: ScriptPaths = IN_A_POD) -> str:
         "set -eu\n\n"
     )
     values = _values(spec, paths)
-    users = f"{_script('access.sh')}{_write_acl()}" if spec.access.password_secret else ""
-    parts = [*map(_script, ("refuse.sh", "server.sh")), users]
-    parts += map(_script, ("folder.sh", "guard.sh", "topology.sh"))
+    users = f"{script_part('access.sh')}{_write_acl()}" if spec.access.password_secret else ""
+    parts = [*map(script_part, ("refuse.sh", "server.sh")), users]
+    parts += map(script_part, ("folder.sh", "guard.sh", "topology.sh"))
     if metadata.is_replicated(spec):
         values = chain(values, _values_of_several(spec, paths))
-        parts += map(_script, ("addresses.sh", "left_over.sh", *OF_MEMBERS, "master.sh"))
+        parts += map(script_part, ("addresses.sh", "left_over.sh", *OF_MEMBERS, "master.sh"))
     else:
-        parts += map(_script, ("alone.sh", "start.sh"))
+        parts += map(script_part, ("alone.sh", "start.sh"))
     return f"{head}{_assigned(values)}{''.join(parts)}"
 
 
@@ -93,9 +93,9 @@ def sentinel_script(spec: Spec, paths: ScriptPaths = IN_A_POD) -> str:
             ("secret", spec.access.password_secret or ""),
         ),
     )
-    users = f"{_script('access.sh')}{_write_acl(redis_conf.SENTINEL_USERS)}"
-    rest = map(_script, ("addresses.sh", "topology.sh", "left_over.sh", "sentinel.sh"))
-    parts = _script("refuse.sh"), users, *rest
+    users = f"{script_part('access.sh')}{_write_acl(redis_conf.SENTINEL_USERS)}"
+    rest = map(script_part, ("addresses.sh", "topology.sh", "left_over.sh", "sentinel.sh"))
+    parts = script_part("refuse.sh"), users, *rest
     head = "# Written by sturdis; edit the spec, not this file.\nset -eu\n\n"
     return f"{head}{_assigned(values)}{''.join(parts)}"
 
@@ -151,8 +151,8 @@ def restore_script(spec: Spec, archive: ArchivePlace, paths: ScriptPaths = IN_A_
         ("master_name", metadata.master_name(spec) if metadata.is_replicated(spec) else ""),
         ("archive_log", f"kubectl -n {spec.namespace} logs deployment/{archive_name(spec)}"),
     ]
-    users = f"{_script('access.sh')}{_write_acl()}" if with_users else ""
-    parts = (*map(_script, ("refuse.sh", "server.sh")), users, _script("restore.sh"))
+    users = f"{script_part('access.sh')}{_write_acl()}" if with_users else ""
+    parts = (*map(script_part, ("refuse.sh", "server.sh")), users, script_part("restore.sh"))
     return (
         "# Written by sturdis; edit the spec, not this file.\n"
         "# Runs before start.sh: an empty volume gets back what the archive has:\n"
@@ -164,7 +164,7 @@ def restore_script(spec: Spec, archive: ArchivePlace, paths: ScriptPaths = IN_A_
 def copy_server_script(folder: str) -> str:
     """Return the script that makes an image's server runnable in any image, as `folder`/server."""
     values = (("folder", folder), ("program", f"{folder}/server"))
-    return f"set -eu\n{_assigned(values)}{_script('copy-server.sh')}"
+    return f"set -eu\n{_assigned(values)}{script_part('copy-server.sh')}"
 
 
 _AWK = re.compile(r"'@(.+\.awk)@'")
@@ -172,14 +172,14 @@ _AWK = re.compile(r"'@(.+\.awk)@'")
 
 
 @functools.cache
-def _script(name: str) -> str:
+def script_part(name: str) -> str:
     """Return a file of `scripts/` without its first paragraph, which is for developers."""
     text = (pkgutil.get_data("sturdis.render.scripts", name) or b"").decode()
     return _AWK.sub(_quoted_awk, text[text.index("\n\n") + 1 :])
 
 
 def _quoted_awk(place: re.Match[str]) -> str:
-    return f"'{textwrap.indent(_script(place[1]), '    ').rstrip()}'"
+    return f"'{textwrap.indent(script_part(place[1]), '    ').rstrip()}'"
 
 
 def _values(spec: Spec, paths: ScriptPaths) -> Iterator[tuple[str, str]]:
@@ -274,7 +274,7 @@ def member_script(data: str = metadata.DATA_FOLDER, run_folder: str = metadata.R
 
     With the argument `promote`, it first makes the pod's server the user's choice for master.
     """
-    parts = map(_script, ("position.sh", "members.sh", "inspect.sh"))
+    parts = map(script_part, ("position.sh", "members.sh", "inspect.sh"))
     return f"{_assigned(_values_of_members(data, run_folder))}{''.join(parts)}"
 
 
@@ -355,15 +355,15 @@ def probe_script(
             The script then takes another port, that of a sentinel, after the word.
         longest_script: Seconds for which the sentinels let a master be busy.
     """
-    script = _script("probe.sh")
+    script = script_part("probe.sh")
     assigned = ""
     if certificate:
         before, ping, rest = script.partition(PING)
-        script = f"{before}{_script('certificate.sh')}{ping}{rest}"
+        script = f"{before}{script_part('certificate.sh')}{ping}{rest}"
         assigned = f"certificate={certificate}\nread_certificate={run_folder}/certificate\n"
     if master_name:
         before, loop, rest = script.partition(JUDGE)
-        parts = map(_script, (*OF_MEMBERS, "duties.sh", "replica.sh"))
+        parts = map(script_part, (*OF_MEMBERS, "duties.sh", "replica.sh"))
         script = f"{before}{''.join(parts)}{loop}{rest}"
         assigned += _assigned(_values_of_members(metadata.DATA_FOLDER, run_folder, port))
         assigned += _assigned(_values_of_duties(master_name, run_folder, longest_script))

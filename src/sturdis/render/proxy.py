@@ -1,11 +1,11 @@
-"""HAProxy as a Deployment in front of several servers: docs/decisions/proxy.md."""
+"""HAProxy as a Deployment or DaemonSet in front of several servers: docs/decisions/proxy.md."""
 
 from collections.abc import Iterator
 
 from msgspec.structs import replace
 
 from sturdis import manifests
-from sturdis.manifests import Manifest
+from sturdis.manifests import Manifest, Ref
 from sturdis.render import haproxy_conf, metadata, network, workload
 from sturdis.render.redis_conf import STURDIS
 from sturdis.spec import Spec
@@ -29,22 +29,32 @@ KUBE_SCORE = (
 )
 """Ignored rules of kube-score, for the same reasons as with the server."""
 
+PRUNED_LAST = {"argocd.argoproj.io/sync-options": "PruneLast=true"}
+"""When `proxy.everyNode` changes, Argo CD removes the old proxies once the new ones are ready."""
+
 name = metadata.proxy_name
 selector = metadata.proxy_selector
 is_wanted = metadata.has_proxy
 
 
+def workload_ref(spec: Spec) -> Ref:
+    """Return the object that runs the proxy's pods."""
+    kind = manifests.DAEMON_SET if spec.proxy.every_node else manifests.DEPLOYMENT
+    return Ref(kind, name(spec), spec.namespace)
+
+
 def objects(spec: Spec) -> dict[str, Manifest]:
     """Return the proxy's objects by file name, in the order in which they are applied."""
     config = _object(spec, manifests.CONFIG_MAP, data={CONF: haproxy_conf.haproxy_conf(spec)})
-    budget = {"maxUnavailable": 1, "selector": {"matchLabels": selector(spec)}}
-    found = {
-        "proxy-configmap.yaml": config,
-        "proxy-poddisruptionbudget.yaml": _object(spec, manifests.DISRUPTION_BUDGET, spec=budget),
-    }
+    found = {"proxy-configmap.yaml": config}
+    if not spec.proxy.every_node:  # a drain leaves the pods of a DaemonSet alone
+        budget = {"maxUnavailable": 1, "selector": {"matchLabels": selector(spec)}}
+        found["proxy-poddisruptionbudget.yaml"] = _object(
+            spec, manifests.DISRUPTION_BUDGET, spec=budget
+        )
     if spec.access.network_policy:
         found["proxy-networkpolicy.yaml"] = _network_policy(spec)
-    return found | {"proxy-deployment.yaml": _deployment(spec, config)}
+    return found | {f"proxy-{workload_ref(spec).kind.kind.lower()}.yaml": _workload(spec, config)}
 
 
 def _object(spec: Spec, kind: manifests.Kind, /, **fields: Manifest) -> Manifest:
@@ -64,14 +74,20 @@ def _network_policy(spec: Spec) -> Manifest:
     return _object(spec, manifests.NETWORK_POLICY, spec=policy)
 
 
-def _deployment(spec: Spec, config: Manifest) -> Manifest:
+def _workload(spec: Spec, config: Manifest) -> Manifest:
     digest = {workload.CONFIG_DIGEST: workload.config_digest(config)}
+    pods: Manifest = {"replicas": spec.proxy.replicas}
+    if spec.proxy.every_node:
+        # A node keeps its proxy until the next is ready, and a lost node holds up no other.
+        surge = {"maxSurge": "100%", "maxUnavailable": 0}
+        pods = {"updateStrategy": {"type": "RollingUpdate", "rollingUpdate": surge}}
+    annotations = PRUNED_LAST | _scanner_annotations(spec)
     return _object(
         spec,
-        manifests.DEPLOYMENT,
-        metadata=metadata.meta(spec, name(spec), annotations=_scanner_annotations(spec)),
+        workload_ref(spec).kind,
+        metadata=metadata.meta(spec, name(spec), annotations=annotations),
         spec={
-            "replicas": spec.proxy.replicas,
+            **pods,
             "selector": {"matchLabels": selector(spec)},
             "template": {
                 "metadata": {
@@ -85,18 +101,27 @@ def _deployment(spec: Spec, config: Manifest) -> Manifest:
 
 
 def _pod(spec: Spec) -> Manifest:
-    placement = workload.placement(replace(spec.pod, affinity={}))  # that is the servers'
-    lost_node = (
-        {"key": key, "operator": "Exists", "effect": "NoExecute"}
-        | {"tolerationSeconds": EVICTION_SECONDS}
-        for key in ("node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable")
-    )
     return {
         "automountServiceAccountToken": False,
         "enableServiceLinks": True,
         "securityContext": workload.run_as(USER),
         "containers": [_container(spec)],
         "volumes": [{"name": "config", "configMap": {"name": name(spec)}}],
+        **_placement(spec),
+    }
+
+
+def _placement(spec: Spec) -> Manifest:
+    placement = workload.placement(replace(spec.pod, affinity={}))  # that is the servers'
+    if spec.proxy.every_node:  # wherever a client may run
+        linux = {"kubernetes.io/os": "linux"}
+        return placement | {"nodeSelector": linux, "tolerations": [{"operator": "Exists"}]}
+    lost_node = (
+        {"key": key, "operator": "Exists", "effect": "NoExecute"}
+        | {"tolerationSeconds": EVICTION_SECONDS}
+        for key in ("node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable")
+    )
+    return {
         "affinity": _affinity(spec),
         **placement,
         "tolerations": [*placement.get("tolerations", ()), *lost_node],

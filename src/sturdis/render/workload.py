@@ -9,7 +9,7 @@ import msgspec
 from sturdis import liveness, manifests, units
 from sturdis import spec as specs
 from sturdis.manifests import Manifest
-from sturdis.render import metadata, pod_scripts, redis_conf, replication, sentinel_conf
+from sturdis.render import hand_over, metadata, pod_scripts, redis_conf, replication, sentinel_conf
 from sturdis.render.pod_scripts import ArchivePlace, probe_script, start_script
 from sturdis.render.redis_conf import Replication, ServerSetup
 from sturdis.servers import REDIS_PORT, SENTINEL_PORT, TLS_PORT
@@ -67,6 +67,7 @@ def config_map(spec: Spec) -> Manifest:
     }
     if metadata.is_replicated(spec):
         files[f"{SENTINEL}.sh"] = pod_scripts.sentinel_script(spec)
+        files[hand_over.STOP] = hand_over.stop_script(spec)
         files |= replication.sentinel_confs(spec)
     if spec.archive.store:
         host = f"{pod_scripts.archive_name(spec)}.{spec.namespace}.svc"
@@ -287,8 +288,11 @@ def _redis(spec: Spec) -> Manifest:
     if spec.access.password_secret or spec.access.tls_secret:
         mounts.append({"name": "run", "mountPath": metadata.RUN_FOLDER})
     variables = _passwords(spec)
+    hooks: Manifest = {}
     if metadata.is_replicated(spec):
         variables += replication.variables(spec)
+        stop = ["sh", f"{metadata.CONFIG_FOLDER}/{hand_over.STOP}"]
+        hooks = {"lifecycle": {"preStop": {"exec": {"command": stop}}}}
     return {
         "name": "redis",
         "image": specs.engine_image(spec),
@@ -301,6 +305,7 @@ def _redis(spec: Spec) -> Manifest:
         },
         "securityContext": confined(),
         **_probes(spec),
+        **hooks,
         "volumeMounts": mounts,
         # so that `kubectl describe` shows why a start was refused
         "terminationMessagePolicy": "FallbackToLogsOnError",

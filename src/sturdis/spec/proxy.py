@@ -34,3 +34,11 @@ class Proxy(Section, frozen=True):
             "Kubernetes 1.34 (docs/decisions/proxy.md)."
         ),
     ] = False
+    every_node: Annotated[
+        bool,
+        Meta(
+            description="Whether every node runs a proxy for its own clients, so that they need no "
+            "socketTimeout to survive the loss of another node. Default false. With true, "
+            "replicas and sameNode have no effect (docs/decisions/proxy.md)."
+        ),
+    ] = False

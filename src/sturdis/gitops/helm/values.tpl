@@ -107,7 +107,7 @@ Each of these templates takes one dictionary, and may add to it:
       {{- $_ := set $digests $object.metadata.name (sha256sum $config) -}}
     {{- else if eq $object.kind "CronJob" -}}
       {{- $_ := mergeOverwrite $object.spec.jobTemplate.spec.template.metadata.labels $labels -}}
-    {{- else if has $object.kind (list "StatefulSet" "Deployment") -}}
+    {{- else if has $object.kind (list "StatefulSet" "Deployment" "DaemonSet") -}}
       {{- $places = append $places $object.spec.template.metadata -}}
       {{- $own := $object.spec.template.metadata.annotations | default dict -}}
       {{- if eq (dig $.constants.configDigest "none" $own) "" -}}

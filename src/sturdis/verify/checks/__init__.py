@@ -32,6 +32,7 @@ CHECKS: Sequence[Check] = (
     *slots.SLOT_CHECKS,
     *sentinel.SENTINEL,
     *cluster.CLUSTER,
+    cluster.PLACEMENT,
 )
 """All checks, in the order they are shown."""
 
@@ -57,12 +58,12 @@ def settings_to_read(rows: Sequence[Check] = CHECKS) -> tuple[str, ...]:
 
 def check(spec: Spec, facts: ServerFacts) -> ServerReport:
     """Return the result of every check that applies to the server of `facts`."""
-    applicable = [row for row in CHECKS if _applies(row, facts)]
+    applicable = [row for row in CHECKS if _applies(row, spec, facts)]
     findings = link_to_causes([_finding(row, spec, facts) for row in applicable])
     return ServerReport(facts.address, findings, facts.coverage)
 
 
-def _applies(row: Check, facts: ServerFacts) -> bool:
+def _applies(row: Check, spec: Spec, facts: ServerFacts) -> bool:
     if row.id == ON_REQUEST:
         return facts.restarted is not None
     if row.id in WITH_SLOTS:
@@ -70,6 +71,8 @@ def _applies(row: Check, facts: ServerFacts) -> bool:
         return facts.slots is not None or facts.needs_tags or tried
     if row.id in OF_SENTINELS:
         return facts.sentinels is not None
+    if row is cluster.PLACEMENT:
+        return facts.cluster is not None and spec.topology == "sentinel"
     return row.id not in IN_CLUSTER or facts.cluster is not None
 
 

@@ -7,11 +7,10 @@ from typing import Any
 from sturdis import manifests, units
 from sturdis import spec as specs
 from sturdis.facts import NOT_TRIED, ClusterFacts, NotVisible, PingFromPod, ServerFacts, Unseen
-from sturdis.kubernetes import owners, troubles
+from sturdis.kubernetes import owners, placement, troubles
 from sturdis.kubernetes.troubles import DeploymentState
 from sturdis.manifests import (
     CLAIM,
-    DEPLOYMENT,
     NAMESPACE,
     SERVICE,
     SERVICE_MONITOR,
@@ -23,6 +22,7 @@ from sturdis.manifests import (
     selects,
 )
 from sturdis.render import metadata, objects
+from sturdis.render.proxy import workload_ref
 from sturdis.report import Severity, Verdict
 from sturdis.servers import REDIS_PORT
 from sturdis.spec import Spec
@@ -295,7 +295,7 @@ def _service(spec: Spec, facts: ServerFacts) -> Judgement:
     service = known_object(cluster.live.get(ref), ref, apply)
     wanted = objects.served_port(spec, service)
     is_proxied = metadata.has_proxy(spec) and wanted == REDIS_PORT
-    proxy = Ref(DEPLOYMENT, metadata.proxy_name(spec), spec.namespace)
+    proxy = workload_ref(spec)
     behind = known_object(cluster.live.get(proxy), proxy, apply) if is_proxied else cluster.pod
     if wrong := _misrouting(service, behind["spec"].get("template", behind), wanted):
         return failed(f"service {spec.name}{wrong}", apply)
@@ -326,12 +326,27 @@ def _misrouting(service: Manifest, pod: Manifest, wanted: int) -> str:
     return ""
 
 
-def _proxy(spec: Spec, deployment: Manifest, do: str) -> Judgement:
-    ready = (deployment.get("status") or {}).get("readyReplicas", 0)
-    seen = f"service {spec.name} leads to the proxy: {ready} of {spec.proxy.replicas} pods ready"
+def _proxy(spec: Spec, workload: Manifest, do: str) -> Judgement:
+    ready, wanted = manifests.ready_pods(workload)
+    wanted = wanted if spec.proxy.every_node else spec.proxy.replicas
+    seen = f"service {spec.name} leads to the proxy: {ready} of {wanted} pods ready"
     if ready == 0:
         return failed(seen, do)
-    return warned(seen, do) if ready < spec.proxy.replicas else passed(seen)
+    if ready < wanted and spec.proxy.every_node:
+        seen += "; clients on the other nodes cannot connect"
+    return warned(seen, do) if ready < wanted else passed(seen)
+
+
+def _placement(_spec: Spec, facts: ServerFacts) -> Judgement:
+    cluster = in_cluster(facts)
+    show = cluster.commands.kubectl("get", "pods", "-o", "wide")
+    nodes = known(cluster.nodes, show)
+    if crowded := placement.quorum_on_one_node(nodes, cluster.commands):
+        return warned(*crowded)
+    seen = ", ".join(f"{pod} on {node}" for pod, node in nodes.items())
+    if len(nodes) < metadata.SERVERS:
+        return unknown(f"only {len(nodes)} of {metadata.SERVERS} pods have a node", show)
+    return passed(seen)
 
 
 def _pod_port(pod: Manifest, port: int | str) -> int | None:
@@ -433,6 +448,17 @@ def _monitored_ports(
     seen = f"{ref} selects service {shown}, where no port {wanted} leads to the pod"
     return failed(seen, cluster.commands.sturdis("apply"))
 
+
+PLACEMENT = Check(
+    "cluster.placement",
+    "no node runs a quorum of the servers and sentinels",
+    "Kubernetes only prefers separate nodes, and never moves pods apart again.",
+    _placement,
+    problem="one node runs a quorum of the servers and sentinels",
+    fail=Severity.SERIOUS,
+    warn=Severity.SERIOUS,
+)
+"""The check that applies only in a cluster, with `topology: sentinel`."""
 
 CLUSTER = (
     *POD_CHECKS,

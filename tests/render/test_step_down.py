@@ -1,0 +1,39 @@
+"""The rendered stop.sh, with real servers and sentinels: a master hands over before it stops."""
+
+import threading
+
+import pytest
+
+from sturdis.render import hand_over
+from tests.render.test_sentinel_pods import SPEC, settled
+from tests.support.pods import running_pods
+from tests.support.servers import wait_until
+
+pytestmark = [pytest.mark.tier(name) for name in ("redis-server", "busybox", "dash")]
+
+
+def test_only_a_master_hands_over_to_the_next_pod_which_has_every_write(tmp_path):
+    with running_pods(SPEC, tmp_path) as pods:
+        master = settled(pods)
+        successor = pods[(pods.index(master) + 1) % len(pods)]
+        assert successor.run(hand_over.STOP).returncode == 0
+        assert settled(pods) is master
+
+        replies, stopped = [], threading.Event()
+
+        def write():
+            while not stopped.wait(0.01):
+                replies.append(master.call("INCR", "writes"))
+
+        writer = threading.Thread(target=write)
+        writer.start()
+        try:
+            wait_until(lambda: any(isinstance(reply, int) for reply in replies), "a write")
+            done = master.run(hand_over.STOP)
+        finally:
+            stopped.set()
+            writer.join()
+        assert done.returncode == 0, done.stderr
+        assert settled(pods) is successor
+        acknowledged = max(reply for reply in replies if isinstance(reply, int))
+        assert int(successor.call("GET", "writes")) >= acknowledged
