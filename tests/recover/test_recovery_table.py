@@ -4,6 +4,7 @@ The twin gets a copy of the data just before the accident, and the same new jobs
 """
 
 import json
+import shlex
 import subprocess
 import time
 from contextlib import ExitStack, contextmanager
@@ -313,3 +314,41 @@ def test_all_queues_return_although_the_archiver_went_down_with_the_server(newes
     assert "a lost job that ran in one runs again" in backup.restore("--all-queues").stderr
     assert waiting(newest.live, f"bull:mails{newest.number}") == [1, 2, 4]
     assert waiting(newest.live, f"bull:reports{newest.number}") == [3]
+
+
+@pytest.mark.parametrize(
+    ("source", "cure", "state"),
+    [
+        ("exports", "retry", "waiting-children"),
+        ("exports", "fail", "failed"),
+        ("stream", "release", "waiting"),
+    ],
+)
+def test_a_parent_whose_running_child_returns_as_failed_is_named(
+    newest, tmp_path, source, cure, state
+):
+    newest.begin()
+    mails, reports = (f"{one}{newest.number}" for one in ("mails", "reports"))
+    newest.run(
+        "await queue(mails).getJobCounts();"  # unlike a FlowProducer, a Queue records its release
+        "const children = [{ name: 'job', queueName: mails, opts: { jobId: 'kid' } }];"
+        "await flows.add({ name: 'job', queueName: reports, opts: { jobId: 'top' }, children });"
+        "const worker = new library.Worker(mails, null, { connection });"
+        "await worker.getNextJob('token'); await worker.close(true);"
+    )
+    with backed_up(newest, tmp_path, source) as backup:
+        backup.catch_up()
+        newest.live.call("FLUSHALL")
+        done = backup.restore("--all-queues")
+    retry = f"sturdis queues retry --target {newest.url} bull:{mails} kid"
+    for said in (done.stderr, done.stdout):
+        assert f"1 parent (bull:{reports}:top)" in said
+        assert retry in said
+    assert "flow.child_failed" in succeed("queues", "check", newest.url, "--json", status=1).stdout
+    if cure == "retry":
+        succeed(*shlex.split(retry)[1:], "--yes")
+    else:
+        undo = ("--export", str(tmp_path / "undo.jsonl"))
+        succeed("queues", "repair", newest.url, reports, "--stuck-parents", cure, "--yes", *undo)
+    assert newest.run("return queue(reports).getJobState('top')") == state
+    succeed("queues", "check", newest.url)

@@ -14,11 +14,13 @@ from sturdis.cli.output import Output
 from sturdis.cli.progress import shown_meanwhile
 from sturdis.cli.queue_changes import logged
 from sturdis.cli.queue_export import job_progress
+from sturdis.commands import PLAIN, Commands, literally
+from sturdis.doctor.advice import queue_task
 from sturdis.errors import CHECK_FAILED, OK
 from sturdis.jobs import scripts
 from sturdis.jobs.restore import plan as planning
 from sturdis.jobs.restore.conflicts import Conflict
-from sturdis.jobs.restore.plan import LOST, Plan
+from sturdis.jobs.restore.plan import LOST, FailedChild, Plan
 from sturdis.jobs.restore.run import Restored
 from sturdis.jobs.restore.targets import Options
 from sturdis.jobs.restore_file import Saved, read
@@ -30,6 +32,8 @@ SHOWN = 8
 """Ids or lines that are named; JSON has all."""
 
 SHOWN_QUEUES = 20
+
+SHOWN_CHILDREN = 20
 
 
 @dataclass(frozen=True)
@@ -81,7 +85,7 @@ def run(output: Output, server: Reached, path: Path, origin: Origin, choices: Ch
         shown_meanwhile("comparing the jobs with the server"),
     ):
         plan = planning.plan(link, path, saved, options)
-    lines = [*origin.heading, *plan_lines(plan, origin), *origin.notes]
+    lines = [*origin.heading, *plan_lines(plan, origin, server.commands), *origin.notes]
     lines.append(f"into     {server.described}")
     values = {"target": server.name, "dry_run": choices.dry_run, **origin.values}
     values |= plan_values(plan, origin)
@@ -103,7 +107,8 @@ def run(output: Output, server: Reached, path: Path, origin: Origin, choices: Ch
             )
         if since := set(result.renamed) - set(plan.renamed):  # ids that were taken meanwhile
             mapping = _write_mapping(output, server, [*since], mapping)
-        summary = [*_summary(result, origin, mapping), *(() if plan.is_empty else origin.closing)]
+        summary = [*_summary(result, origin, mapping, server.commands)]
+        summary += () if plan.is_empty else origin.closing
     for warning in _warnings(result):
         output.warning(warning)
     if output.json:
@@ -147,7 +152,9 @@ def _write_mapping(
         return None
 
 
-def plan_lines(plan: Plan, origin: Origin | None = None) -> Iterator[str]:
+def plan_lines(
+    plan: Plan, origin: Origin | None = None, commands: Commands = PLAIN
+) -> Iterator[str]:
     """Yield what a restore changes, and what it leaves out."""
     origin, by_queue = origin or Origin(), [*_by_queue(plan).items()]
     for queue, states in by_queue[:SHOWN_QUEUES]:
@@ -167,6 +174,24 @@ def plan_lines(plan: Plan, origin: Origin | None = None) -> Iterator[str]:
     if plan.saved.fixes:
         yield f"undoes   {plan.saved.fixes:,} fixes, unless they are undone or their jobs have run"
     yield from _exceptions(plan, origin)
+    yield from _waiting_parents(plan.failed_children, commands)
+
+
+def _waiting_parents(children: Sequence[FailedChild], commands: Commands) -> Iterator[str]:
+    """Yield the parents that failed children hold up, and the commands that end their wait."""
+    if not children:
+        return
+    parents = [*dict.fromkeys(units.printable(one.parent) for one in children)]
+    yield f"stuck    {_counted(len(parents), 'parent')} ({units.listed(parents, SHOWN)})"
+    yield "         in waiting-children, until you retry the children that return as failed:"
+    ids: dict[Queue, list[str]] = {}
+    for one in children[:SHOWN_CHILDREN]:
+        ids.setdefault(one.queue, []).append(one.id)
+    for queue, some in ids.items():
+        yield f"         {queue_task(commands, 'retry', queue, *literally(some))}"
+    others = "names the other children, and " if children[SHOWN_CHILDREN:] else ""
+    check = commands.sturdis("queues check")
+    yield f"         {check}    {others}shows how to release or fail the parents instead"
 
 
 def _exceptions(plan: Plan, origin: Origin) -> Iterator[str]:
@@ -211,7 +236,9 @@ def _left_out(result: Restored, origin: Origin, label: str) -> Iterator[str]:
         yield advice("--again", "restores them even if they have run")
 
 
-def _summary(result: Restored, origin: Origin, mapping: Path | None) -> Iterator[str]:
+def _summary(
+    result: Restored, origin: Origin, mapping: Path | None, commands: Commands
+) -> Iterator[str]:
     schedulers = f" and {_counted(result.schedulers, 'scheduler')}" if result.schedulers else ""
     yield f"restored {_counted(result.back, 'job')}{schedulers}"
     if result.undone:
@@ -220,6 +247,7 @@ def _summary(result: Restored, origin: Origin, mapping: Path | None) -> Iterator
         where = f"; the new ids are in {mapping}" if mapping else ""
         yield f"renamed  {_ids(result.renamed)} to ID-TIMESTAMP{where}"
     yield from _left_out(result, origin, "left out")
+    yield from _waiting_parents(result.failed_children, commands)
 
 
 def _warnings(result: Restored) -> Iterator[str]:
@@ -272,6 +300,10 @@ def _job_values(jobs: Sequence[Conflict], origin: Origin) -> list[dict[str, obje
     ]
 
 
+def _child_values(children: Sequence[FailedChild]) -> list[dict[str, object]]:
+    return [_queue_values(one.queue) | {"id": one.id, "parent": one.parent} for one in children]
+
+
 def plan_values(plan: Plan, origin: Origin | None = None) -> dict[str, object]:
     """Return a plan for JSON."""
     origin, by_queue, saved = origin or Origin(), _by_queue(plan), plan.saved
@@ -287,6 +319,7 @@ def plan_values(plan: Plan, origin: Origin | None = None) -> dict[str, object]:
         "duplicates": _job_values(plan.duplicates, origin),
         "uncertain": _job_values(plan.uncertain, origin),
         "parents_gone_on": len(plan.parents_gone_on),
+        "failed_children": _child_values(plan.failed_children),
         "damaged_lines": saved.damaged,
         "is_cut_off": saved.is_cut,
     }
@@ -304,6 +337,7 @@ def _result_values(result: Restored, origin: Origin, mapping: Path | None) -> di
         "duplicates": _job_values(result.duplicates, origin),
         "stuck_parents": result.stuck_parents,
         "parents_gone_on": len(result.parents_gone_on),
+        "failed_children": _child_values(result.failed_children),
         "undone": result.undone,
         "not_undone": result.not_undone,
     }

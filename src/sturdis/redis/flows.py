@@ -1,6 +1,7 @@
 """Finds the parents of flows that no child will release."""
 
 from collections.abc import Iterator, Sequence
+from itertools import chain, islice
 from typing import NamedTuple
 
 from sturdis.bullmq.invariants import ChildFacts, judge_child
@@ -62,13 +63,15 @@ def _judge(
         key, awaited = child or queue.key(job), _awaited(queue, job)
         asked += [
             ("HMGET", key, "timestamp", "finishedOn", "parentKey"),
+            ("HEXISTS", key, "failedReason"),
             ("HEXISTS", key, "returnvalue"),
             ("SISMEMBER", awaited, child) if child else ("SCARD", awaited),
             ("ZSCORE", queue.key("waiting-children"), job),
         ]
     replies = iter(link.call_all(asked))  # a child may be where this user may not read
-    for (job, child), fields, has_result, pending, score in zip(
-        pairs, replies, replies, replies, replies, strict=True
+    with_errors = []
+    for (job, child), fields, has_error, has_result, pending, score in zip(
+        pairs, replies, replies, replies, replies, replies, strict=True
     ):
         if not (isinstance(fields, tuple) and isinstance(score, bytes)):
             continue
@@ -77,6 +80,30 @@ def _judge(
                 yield DeadEnd(job, child, Kind.NO_CHILDREN)
         elif pending == 1 and (kind := judge_child(_facts(fields, has_result, queue.key(job)))):
             yield DeadEnd(job, child, kind)
+        elif pending == 1 and has_error == 1:
+            with_errors.append((job, child))
+    yield from _restored_as_failed(link, queue, with_errors)
+
+
+def _restored_as_failed(
+    link: Connection, queue: Queue, pairs: Sequence[tuple[bytes, bytes]]
+) -> Iterator[DeadEnd]:
+    """Yield the children that are in `failed` without a `finishedOn`, as a restore leaves them."""
+    asked = [
+        [*_failed_scores(child), ("SISMEMBER", _awaited(queue, job), child)] for job, child in pairs
+    ]
+    replies = iter(link.call_all([*chain.from_iterable(asked)]) if asked else ())
+    for (job, child), commands in zip(pairs, asked, strict=True):
+        *scores, pending = islice(replies, len(commands))
+        if pending == 1 and any(isinstance(score, bytes) for score in scores):
+            yield DeadEnd(job, child, Kind.CHILD_FAILED)
+
+
+def _failed_scores(job: bytes) -> Iterator[Command]:
+    """Yield a read for each queue that a job's key can belong to: prefixes and ids have colons."""
+    parts = job.split(b":")
+    for at in range(2, len(parts)):
+        yield "ZSCORE", b":".join((*parts[:at], b"failed")), b":".join(parts[at:])
 
 
 def _facts(fields: Sequence[Reply], has_result: Reply, parent: bytes) -> ChildFacts:

@@ -2,7 +2,7 @@
 
 import json
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import groupby, islice
 from pathlib import Path
 from typing import TypeVar
@@ -41,6 +41,16 @@ LOST = (WHOLE, "missing")
 a waiting parent."""
 
 
+class FailedChild(Struct, frozen=True):
+    """A job that returns as failed, and for which its parent goes on waiting."""
+
+    queue: Queue
+    """On the server."""
+    id: str
+    parent: str
+    """The parent's key."""
+
+
 class Plan(Struct):
     """What restoring a file would do to the server now."""
 
@@ -71,6 +81,7 @@ class Plan(Struct):
     """Queues that lack settings, counters, metrics or deduplication keys."""
     pauses: list[Queue] = field(default_factory=list)
     """Queues whose pause returns."""
+    failed_children: list[FailedChild] = field(default_factory=list)
 
     @property
     def is_empty(self) -> bool:
@@ -94,6 +105,7 @@ def plan(link: Link, path: Path, saved: Saved, options: Options) -> Plan:
         with surveyed(path, saved, looking) as survey:
             planned = decide(survey, options)
             planned.parents_gone_on = link_children(survey)
+            planned.failed_children = failed_children(survey, planned.parents_gone_on)
             for to, schedulers in lines_of(survey, SchedulerLine):
                 planned.schedulers += to.write_schedulers(schedulers)
             lacking = {to.queue for to, keys in free_keys(survey, planned) if to.write_keys(keys)}
@@ -170,6 +182,17 @@ def link_children(survey: Survey) -> list[str]:
                 if reply == "gone":
                     gone[one.line.fields["parentKey"]] = None
     return [*gone]
+
+
+def failed_children(survey: Survey, parents_gone_on: Iterable[str]) -> list[FailedChild]:
+    """Return the children that return as failed although their parents never saw them fail."""
+    found, gone = [], set(parents_gone_on)
+    for offset in survey.offsets(f"is_child AND state = 'failed' AND {RETURNING}"):
+        job = survey.entry(offset).line
+        parent = job.fields["parentKey"]
+        if job.state == "failed" and job.reason in LOST and parent not in gone:
+            found.append(FailedChild(survey.targets[queue_of(job)].queue, job.id, parent))
+    return found
 
 
 def _link_of(child: Entry) -> list[bytes]:

@@ -51,6 +51,7 @@ class Restored(Struct):
     """As in `Plan`."""
     not_undone: list[str] = field(default_factory=list)
     """For people, the fixes that could not be undone."""
+    failed_children: list[plan.FailedChild] = field(default_factory=list)
 
     @classmethod
     def of(cls, planned: plan.Plan) -> "Restored":
@@ -126,6 +127,7 @@ class _Run:
             result.schedulers += to.write_schedulers(schedulers)
         unfinished = f"{RETURNING} AND NOT {_FINISHED}"
         result.parents_gone_on = plan.link_children(survey)
+        result.failed_children = plan.failed_children(survey, result.parents_gone_on)
         self._write(f"{unfinished} AND is_parent ORDER BY offset DESC")  # children are saved first
         self._write_lists(f"{unfinished} AND NOT is_parent AND {_LISTED}")
         self._write(

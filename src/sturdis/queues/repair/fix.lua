@@ -197,12 +197,23 @@ function fixes.raise(id, _, details)
   return true
 end
 
+-- A restore gives a failed child no `finishedOn`. Any colon but the first may end its queue's name.
+local function is_in_failed(job)
+  for at in job:gmatch("():") do
+    local queue = job:sub(1, at)
+    if queue:find(":.*:") and type(redis.pcall("ZSCORE", queue .. "failed", job:sub(at + 1))) == "string" then
+      return true
+    end
+  end
+end
+
 -- Returns `completed`, `failed` or `gone` for a child that will never report, with its result or error.
 local function fate_of(child, parent)
   local fields = redis.pcall("HMGET", child, "timestamp", "parentKey", "finishedOn", "returnvalue", "failedReason")
   if fields.err or call("SISMEMBER", parent .. ":dependencies", child) == 0 then return end
   if not fields[1] or fields[2] ~= parent then return "gone" end
   if fields[3] then return fields[4] and "completed" or "failed", fields[4] or fields[5] or "" end
+  if fields[5] and is_in_failed(child) then return "failed", fields[5] end
 end
 
 local function is_waiting(id, stamp)
