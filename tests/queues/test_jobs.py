@@ -3,12 +3,14 @@
 import json
 import random
 import subprocess
+import time
 from pathlib import Path
 
 import pytest
 
 from sturdis.address import Address
 from sturdis.bullmq.queues import Queue
+from sturdis.doctor import observe_history
 from sturdis.jobs import discovery, lists
 from sturdis.queues import change_rules, changes
 from sturdis.queues.find import Search
@@ -298,3 +300,18 @@ def test_clean_without_an_export_goes_past_jobs_that_must_stay(link, run):
     assert json.loads(run("clean", "--no-export", "--yes", "--json").stdout)["jobs"] == 599
     assert link.call("ZCARD", QUEUE.key("completed")) == 302
     assert link.call("EXISTS", QUEUE.key("700"), QUEUE.key("700:logs")) == 0
+
+
+def test_a_failure_without_finished_on_is_as_old_as_its_score(link, run):
+    add(link, "7", "failed", "{}", "failedReason", "unknown outcome", "parentKey", "bull:a:1")
+    link.call("ZADD", QUEUE.key("failed"), int(1000 * (time.time() - 7200)), "7")
+    (failure,) = json.loads(run("show", "mails", "--json").stdout)["failures"]
+    assert 7100 < failure["seconds"] < 9000
+    history = observe_history.read(link, [discovery.existing(link, QUEUE)])[QUEUE]
+    assert 7100 < history.failed[0].finished < 9000
+    for since, jobs in (("3h", 1), ("1h", 0)):
+        found = json.loads(run("find", "mails", "--since", since, "--json").stdout)
+        assert len(found["jobs"]) == jobs
+    for age, stays in (("3h", 1), ("1h", 0)):
+        done = run("clean", "mails", "--keep-failed", age, "--no-export", "--yes")
+        assert link.call("EXISTS", QUEUE.key("7")) == stays, done.stderr

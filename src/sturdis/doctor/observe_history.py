@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from sturdis.bullmq.keys import is_marker
 from sturdis.bullmq.queues import DELAY_UNIT, Queue, QueueSnapshot
 from sturdis.doctor.history import Event, History, Job, Limits, is_scheduled
+from sturdis.jobs import lists
 from sturdis.local import clock
 from sturdis.redis.client import Link, ask_each
 from sturdis.replies import Command, Reply, count, strings, text, texts
@@ -120,6 +121,10 @@ def _read_some(
     for one, reply, history, states, jobs in zip(found, replies, bare, ids, distinct, strict=True):
         due = _due(reply, now_ms)
         records = {job: _job(job, next(remaining), now_ms, due.get(job)) for job in jobs}
+        for job, score in lists.scores(reply["failed"]).items():
+            if (failed := records.get(text(job))) and failed.finished is None:
+                age = _age(lists.finished_on(score), now_ms)
+                records[failed.id] = replace(failed, finished=age)
         kept = {
             state: tuple(record for job in members if (record := records[job]))
             for state, members in states.items()
@@ -143,7 +148,7 @@ def _commands(queue: Queue, events: int) -> dict[str, Command]:
         "earliest": ("ZRANGE", key("delayed"), 0, JOBS // 2 - 1, "WITHSCORES"),
         "latest": ("ZRANGE", key("delayed"), -JOBS // 2, -1, "WITHSCORES"),
         "completed": ("ZREVRANGE", key("completed"), 0, JOBS - 1),
-        "failed": ("ZREVRANGE", key("failed"), 0, JOBS - 1),
+        "failed": ("ZREVRANGE", key("failed"), 0, JOBS - 1, "WITHSCORES"),
         "meta": ("HMGET", key("meta"), "concurrency", "max", "duration"),
         "limiter": ("GET", key("limiter")),
         "deferred": ("SCARD", key("limiter:limited")),
@@ -195,7 +200,7 @@ def _job_ids(reply: Mapping[str, Reply], history: History) -> dict[str, Sequence
         "prioritized": (*texts(reply["highest"]), *texts(reply["lowest"])),
         "delayed": (*texts(reply["earliest"])[::2], *texts(reply["latest"])[::2]),
         "completed": texts(reply["completed"]),
-        "failed": texts(reply["failed"]),
+        "failed": texts(reply["failed"])[::2],
         "duplicated": tuple(duplicated)[:JOBS],
     }
     return {

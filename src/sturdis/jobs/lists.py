@@ -85,6 +85,11 @@ def scores(reply: Reply) -> dict[bytes, bytes]:
     return dict(zip(entries[::2], entries[1::2], strict=True))
 
 
+def finished_on(score: bytes) -> bytes:
+    """Return a score in `failed` as a `finishedOn`, which a child restored as failed lacks."""
+    return b"%.0f" % float(score)
+
+
 class _Page(NamedTuple):
     start: int
     entries: Sequence[bytes]

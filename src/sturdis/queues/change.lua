@@ -14,10 +14,11 @@ local is_list = part == "wait" or part == "paused"
 local is_removal = action == "clean" or action == "remove"
 local ids = {unpack(ARGV, FIRST_ID)}
 local is_range = false  -- whether the ids are those from the rank `first` on, which is cheaper to delete
+local latest_score  -- of such a range; it stands in for a missing `finishedOn`, and makes no job older
 
 if action == "clean" and #ids == 0 then
   ids = call("ZRANGEBYSCORE", state, "-inf", file, "LIMIT", first, last - first + 1)
-  is_range, file = true, ""
+  is_range, latest_score, file = true, file:sub(2), ""
 end
 
 -- Runs a command, and returns its error, if any.
@@ -194,7 +195,7 @@ local function leave_sorted_set(leaving, scores)
   end
   how({undo = function()
     for index, id in ipairs(leaving) do
-      local score = is_range and (call("HGET", base .. id, "finishedOn") or 0) or scores[index]
+      local score = is_range and (call("HGET", base .. id, "finishedOn") or latest_score) or scores[index]
       refusal("ZADD", state, score, id)
     end
   end})

@@ -9,7 +9,7 @@ from sturdis.bullmq.layout import SCHEDULED
 from sturdis.bullmq.problems import Kind
 from sturdis.bullmq.queues import Queue, QueueSnapshot
 from sturdis.bullmq.schedulers import judge
-from sturdis.jobs import discovery
+from sturdis.jobs import discovery, lists
 from sturdis.jobs.export_format import SCORED
 from sturdis.local import clock
 from sturdis.queues.export_jobs import LISTS
@@ -17,7 +17,7 @@ from sturdis.redis import schedulers, search
 from sturdis.redis.client import Link, ask
 from sturdis.redis.masters import Masters
 from sturdis.redis.queues import WorkerConnection
-from sturdis.replies import Reply, count, strings, text, texts
+from sturdis.replies import Reply, count, strings, text
 
 LATEST = 1_000
 """Finished jobs of each kind that are read, the newest."""
@@ -96,8 +96,8 @@ def look(link: Link, queue: Queue) -> Detail:
     )
     return Detail(
         snapshot,
-        failures(_finished(link, queue, "failed", "failedReason", "finishedOn"), now_ms),
-        slowest(_finished(link, queue, "completed", "name", "processedOn", "finishedOn")),
+        failures(_finished(link, queue, "failed", "failedReason"), now_ms),
+        slowest(_finished(link, queue, "completed", "name", "processedOn")),
         _workers(link, queue),
         tuple(_schedulers(link, queue, strings(next_runs), now_ms)),
         count(scheduled),
@@ -106,11 +106,15 @@ def look(link: Link, queue: Queue) -> Detail:
 
 
 def _finished(link: Link, queue: Queue, state: str, *fields: str) -> Mapping[str, Sequence[Reply]]:
-    """Return fields of the newest jobs in a state, by id."""
-    (reply,) = ask(link, [("ZREVRANGE", queue.key(state), 0, LATEST - 1)])
-    ids = texts(reply)
-    found = ask(link, (("HMGET", queue.key(job), *fields) for job in ids))
-    return {job: one for job, one in zip(ids, found, strict=True) if isinstance(one, tuple)}
+    """Return fields of the newest jobs in a state, by id, and last when each finished."""
+    (reply,) = ask(link, [("ZREVRANGE", queue.key(state), 0, LATEST - 1, "WITHSCORES")])
+    scores = lists.scores(reply)
+    found = ask(link, (("HMGET", queue.key(job), *fields, "finishedOn") for job in scores))
+    return {
+        text(job): (*one[:-1], one[-1] or lists.finished_on(score))
+        for (job, score), one in zip(scores.items(), found, strict=True)
+        if isinstance(one, tuple)
+    }
 
 
 def failures(jobs: Mapping[str, Sequence[Reply]], now_ms: int) -> tuple[Failure, ...]:

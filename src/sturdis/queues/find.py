@@ -184,12 +184,19 @@ def _matching(
                 if job.id in seen or not job.is_genuine:
                     continue
                 try:
-                    if search.evaluate(job, state, now_ms):
+                    if search.evaluate(_dated(job, state, places[job.id]), state, now_ms):
                         seen.add(job.id)
                         yield Found(state, replace(job, place=places[job.id]))
                 except UnevaluableError as error:
                     if unevaluated is not None:
                         unevaluated.reasons[job.id] = str(error)
+
+
+def _dated(job: Job, state: str, place: bytes) -> Job:
+    """Return a failed job with the time of its failure, even if only its score has that."""
+    if state != "failed" or job.fields.get(b"finishedOn"):
+        return job
+    return replace(job, fields={**job.fields, b"finishedOn": lists.finished_on(place)})
 
 
 def _candidates(
