@@ -352,3 +352,16 @@ def test_a_parent_whose_running_child_returns_as_failed_is_named(
         succeed("queues", "repair", newest.url, reports, "--stuck-parents", cure, "--yes", *undo)
     assert newest.run("return queue(reports).getJobState('top')") == state
     succeed("queues", "check", newest.url)
+
+
+def test_the_plan_says_when_the_exports_begin_if_the_time_is_earlier(newest, tmp_path):
+    newest.begin()
+    mails = ("--queue", f"mails{newest.number}", "--dry-run")
+    newest.run(adding(1))
+    with backed_up(newest, tmp_path, "exports") as backup:
+        since = backup.catch_up()
+        newest.run("await queue(mails).drain();")
+        early = backup.restore(*mails, "--to", "1h ago").stdout
+        assert "exports  begin at" in early
+        assert "deleted before the first is not in the store" in early
+        assert "begin at" not in backup.restore(*mails, "--to", since).stdout

@@ -190,6 +190,9 @@ def _export_heading(found: Found) -> Iterator[str]:
     if found.exports:
         yield "         jobs that were added after it are not in it, and do not return"
         yield "         it cannot tell apart the deletions before the next export"
+    if found.since_ms is not None and found.since_ms < found.start_ms:
+        yield f"exports  begin at {times.shown(found.start_ms)}, after the time that you named"
+        yield "         what was deleted before the first is not in the store, and does not return"
 
 
 def fate_lines(outcomes: Sequence[Outcome]) -> Iterator[str]:
@@ -284,6 +287,7 @@ def _values(found: Found) -> dict[str, object]:
     ]
     return values | {
         "export_ms": max(found.exports, default=found.end_ms),
+        "first_export_ms": found.start_ms,
         "exports_ms": found.exports,
         "since_export": since_export,
         "unseen": [*map(_named, found.unseen)],

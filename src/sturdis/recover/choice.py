@@ -69,6 +69,8 @@ class Choice(Struct, frozen=True):
     others: Sequence[OtherAccident] = ()
     unseen: Sequence[Queue] = ()
     """Queues that are left out, although a deletion might not show in them."""
+    since_ms: int | None = None
+    """The time that the user has named."""
 
 
 class Chooser:
@@ -93,7 +95,7 @@ class Chooser:
             why = "they are not taken by replication"
             raise _not_held(self._store, "exports have no positions", why)
         if isinstance(wanted, plan.AtTime):
-            return self._after(wanted.time_ms, only=only)
+            return replace(self._after(wanted.time_ms, only=only), since_ms=wanted.time_ms)
         is_any = isinstance(wanted, plan.Latest)
         if isinstance(wanted, plan.BeforeFlush) or (is_any and not self._names):
             deletions = self._deletions()

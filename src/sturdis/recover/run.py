@@ -73,6 +73,7 @@ def _from_exports(request: Request, store: Store, link: Link, path: Path) -> Fou
     return Found(
         outcomes=exports.find(store, chosen.parts, link, path, request.options),
         others=chosen.others,
+        since_ms=chosen.since_ms,
         start_ms=chooser.listing.times[0],
         end_ms=chooser.listing.times[-1],
         exports=[part.record.time_ms for part in chosen.parts],
