@@ -4,6 +4,7 @@ The twin gets a copy of the data just before the accident, and the same new jobs
 """
 
 import json
+import re
 import shlex
 import subprocess
 import time
@@ -365,3 +366,21 @@ def test_the_plan_says_when_the_exports_begin_if_the_time_is_earlier(newest, tmp
         assert "exports  begin at" in early
         assert "deleted before the first is not in the store" in early
         assert "begin at" not in backup.restore(*mails, "--to", since).stdout
+
+
+def test_each_choice_among_several_accidents_in_exports_runs_as_printed(newest, tmp_path):
+    newest.begin()
+    mails = ("--queue", f"mails{newest.number}")
+    newest.run(adding(1, 2))
+    with backed_up(newest, tmp_path, "exports") as backup:
+        backup.catch_up()
+        newest.run("await queue(mails).drain();" + adding(3))
+        backup.catch_up()
+        newest.run("await queue(mails).clean(0, 0, 'wait');")
+        backup.catch_up()
+        refused = backup.restore(*mails, "--to", "before:drain", "--only", status=19).stderr
+        clean, drain = map(str.split, re.findall(r"--to \S+ --only$", refused, re.MULTILINE))
+        backup.restore(*mails, *drain)
+        assert waiting(newest.live, f"bull:{mails[1]}") == [1, 2]
+        backup.restore(*mails, *clean)
+        assert sorted(waiting(newest.live, f"bull:{mails[1]}")) == [1, 2, 3]

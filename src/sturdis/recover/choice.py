@@ -35,6 +35,9 @@ DRAINING = ("drain", "clean")
 SEARCHED_EXPORTS, SEARCHED_BYTES = 120, 64 << 20
 """Limits of the search for a drain, which compares each export's jobs with the server."""
 
+SHOWN = 5
+"""Accidents that an error lists."""
+
 
 class Candidate(Struct, frozen=True):
     """The last export before an accident."""
@@ -150,9 +153,7 @@ class Chooser:
             what = "it is not known which export comes before the accident"
             raise _not_held(self._store, what, why)
         if len({one.time_ms for one in found}) > 1:
-            shown = [str(one) for one in sorted(found, key=lambda one: -one.time_ms)]
-            why = f"the exports: {units.listed(shown, 5)}; add --only to undo no later one"
-            raise _not_held(self._store, "several accidents fit", why)
+            raise _several_fit(found)
         return found
 
     def _choice(
@@ -288,6 +289,18 @@ def stored_queues(store: Store) -> Iterator[set[Queue]]:
     for record in storage.newest_first(store, listing.times):
         losses = (loss for loss in record.losses if listing.has(loss.export_ms, RECORD))
         yield {one.name for one in record.queues} | {one for loss in losses for one in loss.queues}
+
+
+def _several_fit(found: Sequence[Candidate]) -> ArchiveError:
+    newest_first = sorted(found, key=lambda one: -one.time_ms)
+    points = [*dict.fromkeys(shown_time(one.time_ms) for one in newest_first)]
+    options = "".join(f"\n--to {point} --only" for point in points[:SHOWN])
+    return ArchiveError(
+        "archive.moment",
+        "several accidents fit, so nothing was restored",
+        why=f"the exports before them: {units.listed([*map(str, newest_first)], SHOWN)}",
+        do=f"run the command again with one of these, in place of any other --to:{options}",
+    )
 
 
 def _not_held(store: Store, what: str, why: str) -> ArchiveError:
