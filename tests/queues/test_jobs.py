@@ -315,3 +315,13 @@ def test_a_failure_without_finished_on_is_as_old_as_its_score(link, run):
     for age, stays in (("3h", 1), ("1h", 0)):
         done = run("clean", "mails", "--keep-failed", age, "--no-export", "--yes")
         assert link.call("EXISTS", QUEUE.key("7")) == stays, done.stderr
+
+
+def test_a_task_that_finds_nothing_says_where_it_searched(link, run):
+    add(link, "1", "wait", '{"to": "ann"}')
+    ann = ("mails", "--data", "to=ann", "--yes")
+    assert "Only delayed jobs were searched; no others" in run("promote", *ann).stdout
+    assert "add --state completed" in run("retry", *ann).stdout
+    said = run("remove", *ann).stdout
+    assert "Only failed jobs were searched" in said
+    assert "removed 1 jobs" in run("remove", *ann, *said.rpartition(" add ")[2].split()).stdout

@@ -63,6 +63,8 @@ class Plan(Struct, frozen=True):
     """Jobs that pass the filters but must stay as they are, and why."""
     resets_attempts: bool = False
     """Whether retried jobs get all their attempts again."""
+    states: Sequence[str] = ()
+    """Those that were searched."""
 
 
 def plan(
@@ -102,7 +104,9 @@ def plan(
             why=described(skipped),
             do="`sturdis queues show QUEUE ID` shows a job; --state names other states",
         )
-    return Plan(action, queue, selected, known, unevaluated, skipped, stayed, resets_attempts)
+    return Plan(
+        action, queue, selected, known, unevaluated, skipped, stayed, resets_attempts, search.states
+    )
 
 
 def _skipped(
