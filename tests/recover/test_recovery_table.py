@@ -278,7 +278,9 @@ def test_a_name_is_looked_up_in_the_store_whatever_its_prefix(newest, tmp_path, 
     with backed_up(newest, tmp_path, source) as backup:
         since = backup.catch_up()
         newest.live.call("FLUSHALL")
-        assert "did you mean {app}:billing" in backup.restore("--queue", "biling", status=19).stderr
+        unknown = backup.restore("--queue", "biling", status=19).stderr
+        assert "did you mean {app}:billing" in unknown
+        assert re.search(r"no queue biling since its oldest point, \d{4}-\d\d-\d\d", unknown)
         assert "one:twice" in backup.restore("--queue", "twice", status=2).stderr
         backup.restore("--queue", "billing", "--to", since)
     assert waiting(newest.live, "{app}:billing") == [1]

@@ -17,7 +17,15 @@ from sturdis.redis.client import Link
 from sturdis.redis.masters import Masters
 from sturdis.restore import points
 from sturdis.restore.fetching import Tell
-from sturdis.restore.plan import AtOffset, AtTime, BeforeAccident, BeforeFlush, Latest, Wanted
+from sturdis.restore.plan import (
+    AtOffset,
+    AtTime,
+    BeforeAccident,
+    BeforeFlush,
+    Latest,
+    Wanted,
+    no_snapshot,
+)
 
 
 class Request(Struct, frozen=True):
@@ -43,8 +51,13 @@ def look_up(store: str, typed: Sequence[str], server: str | None, tell: Tell) ->
     if not expected:
         return []
     if of_exports := store_of_exports(store):
-        return names.look_up(typed, choice.stored_queues(of_exports))
-    return names.look_up(typed, stream.stored_queues(store, expected, server, tell))
+        start_ms = choice.require_listing(of_exports).times[0]
+        return names.look_up(typed, choice.stored_queues(of_exports), start_ms)
+    whole = [chain for chain in segments.chains(open_store(store)) if chain.snapshots]
+    if not whole:
+        raise no_snapshot()
+    start_ms = min(chain.snapshots[0].time_ms for chain in whole)
+    return names.look_up(typed, stream.stored_queues(store, expected, server, tell), start_ms)
 
 
 def find(request: Request, link: Link | None, path: Path, tell: Tell) -> Found:
