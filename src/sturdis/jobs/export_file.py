@@ -1,4 +1,4 @@
-"""Writes a whole export, which gets its name only once it has its last line."""
+"""Writes export files. A whole export gets its name only once it has its last line."""
 
 import errno
 import os
@@ -6,6 +6,7 @@ import secrets
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import UTC, datetime
+from io import FileIO
 from pathlib import Path
 
 from sturdis.errors import OutputError
@@ -13,6 +14,40 @@ from sturdis.jobs.export_format import End, Header, QueuePart, Source, encode
 
 OTHER_OUTPUT = "name another file with --output FILE"
 OTHER_TMPDIR = "set TMPDIR to a folder with free space, and run this again"
+
+_WRITTEN_AT_ONCE = 1 << 16
+
+
+class LineFile(FileIO):
+    """A new file, readable by its user alone. Nothing stays buffered between calls."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb")
+
+    def append(self, lines: Iterable[bytes]) -> int:
+        """Write encoded lines, and return their number."""
+        pending, number = bytearray(), 0
+        for line in lines:
+            pending += line
+            number += 1
+            if len(pending) >= _WRITTEN_AT_ONCE:
+                self._drain(pending)
+        self._drain(pending)
+        return number
+
+    def _drain(self, pending: bytearray) -> None:
+        while pending:
+            del pending[: self.write(pending)]
+
+
+@contextmanager
+def reported(path: Path, effect: str, advice: str) -> Iterator[None]:
+    """Raise the failure to write a file as `output.file`."""
+    try:
+        yield
+    except OSError as error:
+        what, why = f"{path} cannot be written, so {effect}", error.strerror or str(error)
+        raise OutputError("output.file", what, why=why, do=advice) from error
 
 
 class ExportFile(AbstractContextManager["ExportFile"]):
@@ -36,23 +71,23 @@ class ExportFile(AbstractContextManager["ExportFile"]):
         with self._reported():
             self._require_free()
             self._partial = path.with_name(f"{path.name[:48]}.{secrets.token_hex(6)}.partial")
-            descriptor = os.open(self._partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-            self._file = os.fdopen(descriptor, "wb")
+            self._file = LineFile(self._partial)
             started = datetime.now(UTC).isoformat(timespec="seconds")
-            self._file.write(encode(Header(file=self.name, source=source, started=started)))
+            try:
+                self._file.append([encode(Header(file=self.name, source=source, started=started))])
+            except BaseException:
+                self.__exit__()
+                raise
 
     def write(self, lines: Iterable[QueuePart]) -> None:
         """Append lines."""
         with self._reported():
-            for line in lines:
-                self._file.write(encode(line))
-                self._lines += 1
+            self._lines += self._file.append(map(encode, lines))
 
     def finish(self, gaps: Sequence[str] = ()) -> int:
         """Write the last line, give the file its name durably, and return its size."""
         with self._reported():
-            self._file.write(encode(End(file=self.name, lines=self._lines, gaps=gaps)))
-            self._file.flush()
+            self._file.append([encode(End(file=self.name, lines=self._lines, gaps=gaps))])
             os.fsync(self._file.fileno())
             try:
                 os.link(self._partial, self.path)  # unlike a rename, it never replaces a file
@@ -71,17 +106,8 @@ class ExportFile(AbstractContextManager["ExportFile"]):
         if os.path.lexists(self.path):
             raise FileExistsError(errno.EEXIST, "it exists, and an export never overwrites a file")
 
-    @contextmanager
-    def _reported(self) -> Iterator[None]:
-        try:
-            yield
-        except OSError as error:
-            raise OutputError(
-                "output.file",
-                f"{self.path} cannot be written, so nothing was exported",
-                why=error.strerror or str(error),
-                do=self._advice,
-            ) from error
+    def _reported(self) -> AbstractContextManager[None]:
+        return reported(self.path, "nothing was exported", self._advice)
 
 
 def sync_folder(folder: Path) -> None:

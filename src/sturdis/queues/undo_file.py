@@ -3,15 +3,13 @@
 import contextlib
 import os
 import secrets
-from collections.abc import Collection, Iterable, Iterator, Sequence
-from io import FileIO
+from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 from typing import Self
 
 from sturdis import formats
 from sturdis.bullmq.queues import Queue
-from sturdis.errors import OutputError
-from sturdis.jobs.export_file import sync_folder
+from sturdis.jobs.export_file import LineFile, reported, sync_folder
 from sturdis.jobs.export_format import FIX, STAYS_IN_QUEUE, WHOLE_FORMAT, encode, to_text
 from sturdis.jobs.reader import Job
 
@@ -44,15 +42,14 @@ class Export(contextlib.AbstractContextManager["Export"]):
         }
         self.name = secrets.token_hex(6)
         """By which a server knows the file, wherever it is moved."""
-        self._file: FileIO | None = None
+        self._file: LineFile | None = None
         self._valid = 0
         """Bytes of the file that remain: jobs behind them were saved, but nothing was changed."""
         self._is_named = False
         """Whether the folder is on the disk with the new file."""
         if path is not None:
             with _reported(path):
-                descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-                self._file = FileIO(descriptor, "wb")
+                self._file = LineFile(path)
 
     def save(self, queue: Queue, state: str, jobs: Sequence[Job], release: int) -> None:
         """Write the jobs; they are on the disk after `sync`.
@@ -94,9 +91,7 @@ class Export(contextlib.AbstractContextManager["Export"]):
         if self._file is None or self.path is None:
             return
         with _reported(self.path):
-            left = memoryview(b"".join(encode(self._origin | value) for value in values))
-            while left:
-                left = left[self._file.write(left) :]
+            self._file.append(encode(self._origin | value) for value in values)
 
     def sync(self) -> None:
         """Return when all jobs are on the disk, and the file's name too: they may be changed.
@@ -147,14 +142,5 @@ def values(queue: Queue, state: str, job: Job) -> dict[str, object]:
     return found
 
 
-@contextlib.contextmanager
-def _reported(path: Path) -> Iterator[None]:
-    try:
-        yield
-    except OSError as error:
-        raise OutputError(
-            "output.file",
-            f"{path} cannot be written, so no more jobs are changed",
-            why=error.strerror or str(error),
-            do="name another file with --export FILE",
-        ) from error
+def _reported(path: Path) -> contextlib.AbstractContextManager[None]:
+    return reported(path, "no more jobs are changed", "name another file with --export FILE")
