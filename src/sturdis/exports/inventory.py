@@ -134,7 +134,7 @@ def accept(store: Store, queues: Sequence[str] = (), point: str | None = None) -
     """
     listing, accepted = storage.listing(store), []
     newest = next(storage.newest_first(store, listing.times), None)
-    found = retention.losses(newest, newest.queues, listing) if newest else ()
+    found = [*retention.losses(newest, newest.queues, listing)] if newest else []
     lost_jobs.require_point(point, [shown_time(loss.export_ms) for loss in found])
     found = [loss for loss in found if point in (None, shown_time(loss.export_ms))]
     missing = [(loss, retention.missing(loss, listing)) for loss in found]
