@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.running import STURDIS, sturdis
 
-FOLDER = Path(__file__).parents[2] / "examples/bullmq"
+FOLDER = Path(__file__).parents[1] / "examples/bullmq"
 NODE = ("node", str(FOLDER / "roundtrip.mjs"))
 PYTHON = (sys.executable, str(FOLDER / "roundtrip.py"))
 LINE = r"10 jobs added, processed and completed on redis://127\.0\.0\.1:\d+\n"
