@@ -53,7 +53,8 @@ while here 'info replication' | grep -qE '^master_failover_state:(waiting|failov
 here role | grep -qx slave || fail "$next did not catch up with the master"
 here 'client kill type normal' 'config rewrite' > /dev/null
 reply=$(sentinel failover "$master_name")
-[ "$reply" = OK ] || fail "the sentinel of $next: $reply"
+# On a slow machine the sentinel may have begun by itself, and it prefers the same replica.
+case $reply in OK | INPROG*) ;; *) fail "the sentinel of $next: $reply" ;; esac
 # Proxies accept a master at once when all other servers follow it.
 for other in $replicas; do
   [ "$other" = "$next" ] || ask "$other" "$server_port" "replicaof $next $server_port" > /dev/null
