@@ -112,8 +112,9 @@ def _status_text(found: "Status", store: str, *, has_server: bool) -> str:
 @store_options
 @click.pass_obj
 def accept_command(output: Output, store: str, queue: tuple[str, ...], point: str | None) -> None:
-    """Give up the lost jobs that `status` reports; without an option, all of them.
+    """Give up the lost jobs that `status` reports.
 
+    Without an option it accepts every loss.
     `status` and `prove` pass again. Nothing is removed now, but the restore points that have the
     jobs are pruned once they leave the retention.
     """

@@ -4,7 +4,7 @@ import errno
 import os
 import secrets
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from datetime import UTC, datetime
 from io import FileIO
 from pathlib import Path
@@ -68,16 +68,14 @@ class ExportFile(AbstractContextManager["ExportFile"]):
     ) -> None:
         self.path, self.name, self._advice = path, name or secrets.token_hex(6), advice
         self._lines = 0
-        with self._reported():
+        with self._reported(), ExitStack() as on_failure:
             self._require_free()
             self._partial = path.with_name(f"{path.name[:48]}.{secrets.token_hex(6)}.partial")
             self._file = LineFile(self._partial)
+            on_failure.push(self)
             started = datetime.now(UTC).isoformat(timespec="seconds")
-            try:
-                self._file.append([encode(Header(file=self.name, source=source, started=started))])
-            except BaseException:
-                self.__exit__()
-                raise
+            self._file.append([encode(Header(file=self.name, source=source, started=started))])
+            on_failure.pop_all()
 
     def write(self, lines: Iterable[QueuePart]) -> None:
         """Append lines."""
