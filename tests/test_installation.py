@@ -7,35 +7,14 @@ import sys
 
 import pytest
 
-from sturdis import installation
-from sturdis.cli.main import VERBS
+from sturdis import invocation
 
 pytestmark = pytest.mark.pure
 
 
-@pytest.mark.parametrize(
-    "text",
-    [
-        *(f"do:  @ {verb} --help" for verb in VERBS),
-        "@ down    stops it; then @ up && @ verify",
-        "it doesn't run: `@ up` starts it, and the server's log says why",
-        "@ queues resume 'a sturdis doctor'",
-        'data {"text": "run \\" sturdis doctor"}, see @ queues',
-        "kubectl -n redis exec deploy/a -- sturdis archive status    or @ doctor",
-        "docker compose run --rm proof sturdis restore; @ verify",
-        "sturdis.yaml, the user sturdis does not exist, /bin/sturdis up, sturdis upstream",
-    ],
-)
-@pytest.mark.parametrize("program", ["npx sturdis", "uvx --from 'git+file:///a b' sturdis"])
-def test_only_our_own_commands_are_adapted_and_only_once(text, program):
-    adapted = installation.as_typed(text.replace("@", "sturdis"), program)
-    assert adapted == text.replace("@", program)
-    assert installation.as_typed(adapted, program) == adapted
-
-
 def test_an_error_is_adapted_in_text_and_json():
     def error(*words):
-        environ = os.environ | {installation.COMMAND: "npx sturdis"}
+        environ = os.environ | {invocation.COMMAND: "npx sturdis"}
         command = [sys.executable, "-m", "sturdis", "verify", "--nonsense", *words]
         return subprocess.run(command, env=environ, capture_output=True, text=True, check=False)
 

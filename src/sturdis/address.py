@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from urllib.parse import parse_qsl, quote, unquote, urlsplit
 
 from sturdis.errors import UsageError
+from sturdis.invocation import sturdis
 from sturdis.redaction import without_passwords as without_passwords  # noqa: PLC0414  public here
 
 DEFAULT_PORT = 6379
@@ -445,7 +446,7 @@ def parse_metrics_url(text: str) -> str:
         "usage.address",
         "the URL of the metrics is not valid",
         why="it must be http:// or https:// with a host, and without a user",
-        do="sturdis verify TARGET --metrics http://HOST:9121/metrics",
+        do=f"{sturdis()} verify TARGET --metrics http://HOST:9121/metrics",
     )
 
 

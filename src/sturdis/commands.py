@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from sturdis.address import NO_FILES, Tls, has_scheme, resembles_address
+from sturdis.invocation import sturdis
 
 typed_key_files: list[str] = []
 """The values of this process's `--key-file`, which each command for its archive needs too."""
@@ -215,7 +216,7 @@ class Commands:
             options.append("--tls-insecure")
         files = typed_key_files if name in _TAKE_KEYS and not self.context else []
         keys = [word for file in files for word in ("--key-file", file)]
-        return shell_command("sturdis", *verb.split(" "), *place, *options, *rest, *keys)
+        return f"{sturdis()} {shell_command(*verb.split(' '), *place, *options, *rest, *keys)}"
 
     def repeated(self, verb: str, *typed: str) -> str:
         """Return the command that the user has typed, given its verb and its arguments."""

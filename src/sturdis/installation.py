@@ -3,36 +3,13 @@
 import os
 import re
 import sys
-from functools import cache
 from pathlib import Path
 from typing import Any
 
 from sturdis.commands import shell_command
-
-COMMAND = "STURDIS_COMMAND"
-"""Variable with what starts Sturdis, as `npx sturdis`. The npm package's launcher sets it."""
-
-_VERBS = (
-    "--help|--version|advise|apply|archive|cli|connect|copy|doctor|down|drill|grow|help|migrate|"
-    "probe|queues|render|repair|restore|spec|status|up|verify|watch"
-)
-_PARTS = (
-    r"""(?<!\w)'[^'\n]*'|"(?:[^"\\\n]|\\.)*"|"""  # quoted: a name, or the data of a job
-    r"\b(?:kubectl|docker)\b[^\n]*? (?:exec|run) (?:(?!   |; )[^\n])*|"  # runs in a container
-    rf"(?<![^\s`(])(?P<program>sturdis)(?= (?:{_VERBS})(?![\w-]))"
-)
+from sturdis.invocation import COMMAND
 
 
-def as_typed(text: str, program: str | None = None) -> str:
-    """Return a text in which each command of Sturdis begins with `program`, by default ours."""
-    program = program or command()
-    if program == "sturdis" or "sturdis " not in text:
-        return text
-    parts = f"{re.escape(program)}|{_PARTS}"  # what is right already stays
-    return re.sub(parts, lambda part: program if part["program"] else part[0], text)
-
-
-@cache
 def command() -> str:
     """Return what the user types to start Sturdis."""
     if given := os.environ.get(COMMAND):

@@ -9,6 +9,7 @@ from msgspec import Struct
 
 from sturdis import formats
 from sturdis.errors import DataError, ServerError
+from sturdis.invocation import sturdis
 
 HEAD_BYTES = 4096
 """Bytes of an RDB that say whether it is empty, when it was created, and how many keys it has; its
@@ -309,7 +310,7 @@ def refuse_unreadable(server: Release, record: ServerRecord | None) -> None:
         "data.newer_server",
         f"{server} cannot read what {record.server} wrote in this folder",
         why="the base of the append-only file is in a format of the newer or other product",
-        do=f"sturdis up --server PATH, with {record.server} or a newer {record.server.product}",
+        do=f"{sturdis()} up --server PATH, with {record.server} or a newer {record.server.product}",
     )
 
 
@@ -371,7 +372,7 @@ def refuse_unreadable_base(server: Server, base: Format | None, folder: str) -> 
         "data.newer_server",
         f"{server} cannot read the append-only file in {folder}",
         why=f"its base was written by a newer server, or by another product: its format is {base}",
-        do=f"sturdis up --server PATH, with the {product} that wrote it or a newer one",
+        do=f"{sturdis()} up --server PATH, with the {product} that wrote it or a newer one",
     )
 
 

@@ -12,6 +12,7 @@ import sys
 from typing import TYPE_CHECKING
 
 from sturdis.errors import MachineError
+from sturdis.invocation import sturdis
 
 if TYPE_CHECKING:
     import socket
@@ -50,7 +51,7 @@ def require_posix(what: str) -> None:
             f"{what} needs Linux or macOS",
             why="it relies on the processes, signals and file locks of POSIX, which Windows lacks",
             do="install Sturdis in WSL (wsl --install), and run it there\n"
-            "sturdis render --as compose    prints a server for Docker Desktop",
+            f"{sturdis()} render --as compose    prints a server for Docker Desktop",
         )
 
 

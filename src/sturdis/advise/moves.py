@@ -8,6 +8,7 @@ from sturdis.advise import room
 from sturdis.advise.room import COMFORTABLE, Room
 from sturdis.advise.workload import Workload
 from sturdis.bullmq.coverage import WHOLE, Coverage
+from sturdis.invocation import sturdis
 
 
 class Move(Struct, frozen=True):
@@ -28,7 +29,7 @@ MOVES: Sequence[Move] = (
         "a larger server",
         frozenset({"memory", "disk", "connections"}),
         "more memory, disk or a faster core; more cores hardly help",
-        "none: they wait while it restarts, or while sturdis migrate moves them",
+        f"none: they wait while it restarts, or while {sturdis()} migrate moves them",
         "memory.limit and storage.size in the spec",
     ),
     Move(
@@ -43,8 +44,8 @@ MOVES: Sequence[Move] = (
         frozenset({"restart"}),
         "a replica takes over in seconds instead of loading; no more jobs a second",
         "those that no replica had: 11 of 1,567 after a link that froze for 0.5 s",
-        "topology: sentinel in the spec, and sturdis apply: three servers and three Sentinels; "
-        "clients keep their address",
+        f"topology: sentinel in the spec, and {sturdis()} apply: three servers and three "
+        "Sentinels; clients keep their address",
     ),
     Move(
         "Valkey or Redis Cluster",
@@ -60,8 +61,8 @@ MOVES: Sequence[Move] = (
         "no fork. Not 25 times faster: 0.6 to 1.4 times as many jobs as Redis 7 on 2 cores; what "
         "many cores bring was not measured",
         "a kill loses all that were added since the last snapshot, which is a minute at best",
-        "its operator: sturdis render --as dragonfly; one thread, or a hash tag in each queue's "
-        "name",
+        f"its operator: {sturdis()} render --as dragonfly; one thread, or a hash tag in each "
+        "queue's name",
     ),
 )
 """Measured: docs/move-or-scale.md#alternatives."""

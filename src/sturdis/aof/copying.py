@@ -4,6 +4,7 @@ from msgspec import Struct
 
 from sturdis.aof.manifest import Manifest
 from sturdis.errors import DataError, TargetError
+from sturdis.invocation import sturdis
 from sturdis.servers import Server
 
 
@@ -59,7 +60,7 @@ def files_elsewhere(origin: AofLocation, why: str) -> TargetError:
         "target.files_elsewhere",
         f"the files of {origin.address} are not accessible in {origin.folder}",
         why=why,
-        do="sturdis copy where that server runs, as a user who may read its files",
+        do=f"{sturdis()} copy where that server runs, as a user who may read its files",
     )
 
 
@@ -77,5 +78,5 @@ def require_kept(copied: Manifest, now: Manifest) -> None:
             "data.changed",
             "the append-only file was replaced while it was copied",
             why=f"the manifest no longer names {b', '.join(sorted(gone)).decode(errors='replace')}",
-            do="sturdis copy again, when nothing switches appendonly or aof-disable-auto-gc",
+            do=f"{sturdis()} copy again, when nothing switches appendonly or aof-disable-auto-gc",
         )

@@ -18,6 +18,7 @@ from sturdis.aof.manifest import Manifest, ManifestError
 from sturdis.aof.scan import Scan, Tail
 from sturdis.commands import PLAIN, shell_command
 from sturdis.errors import DataError
+from sturdis.invocation import sturdis
 
 MAX_CUT = 1 << 20
 """Most bytes of commands or zeros truncated without asking; BullMQ's longest MULTI had 247 KB."""
@@ -86,7 +87,7 @@ def read_manifest(path: str, text: bytes) -> Manifest:
             why=f"line {error.line}: {error.problem}",
             do="correct that line: `file NAME seq NUMBER type b` for the base, `type i` for each "
             f"increment, in the order of their numbers; or {_repair(path.rpartition('/')[0])}; "
-            "then sturdis up",
+            f"then {sturdis()} up",
         ) from error
 
 
@@ -107,7 +108,9 @@ def refuse_other_name(folder: str, names: Iterable[str], do: str) -> None:
                 "data.manifest",
                 f"the manifest in {folder} is called {name}",
                 why=f"the server that wrote it has another appendfilename than {SINGLE_FILE}",
-                do=do.format(shell_command("mv", f"{folder}/{name}", f"{folder}/{MANIFEST}")),
+                do=do.replace(
+                    "{}", shell_command("mv", f"{folder}/{name}", f"{folder}/{MANIFEST}"), 1
+                ),
             )
 
 
@@ -119,7 +122,7 @@ def missing_manifest(folder: str, names: Collection[str]) -> DataError:
         why=f"{MANIFEST} is missing beside {', '.join(sorted(names)[:3])}: a server would start "
         "empty and write into them",
         do=f"put {MANIFEST} back, or {_repair(folder)}; or move these files away to start empty; "
-        "then sturdis up",
+        f"then {sturdis()} up",
     )
 
 
@@ -136,7 +139,7 @@ def require_files(folder: str, manifest: Manifest, present: Collection[bytes]) -
             "data.missing_file",
             f"{folder} lacks what its manifest names",
             why=f"missing: {shown}; no server loads the rest without it",
-            do=f"put it back from a copy of the folder, or {_repair(folder)}; then sturdis up",
+            do=f"put it back from a copy of the folder, or {_repair(folder)}; then {sturdis()} up",
         )
 
 
@@ -152,7 +155,7 @@ def require_consistency(path: str, manifest: Manifest, files: Mapping[bytes, Fil
             f"the manifest {path} does not fit the files beside it",
             why=problem,
             do=f"{_repair(path.rpartition('/')[0])}, or put it back from a copy of the folder; "
-            "then sturdis up",
+            f"then {sturdis()} up",
         )
 
 
@@ -166,7 +169,7 @@ def lost_base(path: str, why: str = NO_RDB) -> DataError:
         f"the base {path} is damaged",
         why=why,
         do="put it back from a copy of the folder, or "
-        f"{_repair(path.rpartition('/')[0])}; then sturdis up",
+        f"{_repair(path.rpartition('/')[0])}; then {sturdis()} up",
     )
 
 
@@ -228,7 +231,7 @@ def _refuse_truncation(code: str, path: str, scan: Scan, why: str) -> DataError:
         f"{path} is whole up to byte {scan.safe_end}, and {units.human_bytes(scan.excess)} follow",
         why=f"{why}{odd}",
         do=f"{_repair(path.rpartition('/')[0])} shows what of it can be kept, and asks; or lose "
-        f"what follows with `{truncate}`, which keeps a copy; then sturdis up",
+        f"what follows with `{truncate}`, which keeps a copy; then {sturdis()} up",
     )
 
 

@@ -11,6 +11,7 @@ from sturdis.apply.facts import Facts
 from sturdis.apply.members import Verb
 from sturdis.apply.plan import Action, Step
 from sturdis.errors import ClusterError, SpecError, SturdisError
+from sturdis.invocation import sturdis
 from sturdis.kubernetes import owners, placement
 from sturdis.kubernetes.troubles import container_statuses
 from sturdis.manifests import CONFIG_MAP, DEPLOYMENT, POD, SERVICE, STATEFUL_SET, Manifest, Ref
@@ -113,7 +114,7 @@ def _scale_in_objections(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
             f"{metadata.pod_name(spec)} cannot be made the only server now",
             why=move.why,
             do=f"{facts.commands.kubectl('get', 'pods')}    when they are ready, run this again; "
-            "sturdis doctor with topology: sentinel in the spec says why one is not",
+            f"{sturdis()} doctor with topology: sentinel in the spec says why one is not",
         )
 
 

@@ -16,14 +16,17 @@ from sturdis.archive import store as stores
 from sturdis.archive.layout import Chain
 from sturdis.archive.store import Store
 from sturdis.errors import ArchiveError, SturdisError
+from sturdis.invocation import sturdis
 
 CODES = ("archive.damaged", "archive.moment")
 """Codes with which a restore fails at a damaged object."""
 
-RECORDED = "a running archiver now takes a new snapshot; if none runs, start `sturdis archive run`"
+RECORDED = (
+    f"a running archiver now takes a new snapshot; if none runs, start `{sturdis()} archive run`"
+)
 NOT_RECORDED = (
-    "the damage could not be recorded, so the archiver does not know: run `sturdis archive verify` "
-    "with the right to write to the store, and it takes a new snapshot"
+    f"the damage could not be recorded, so the archiver does not know: run `{sturdis()} archive "
+    "verify` with the right to write to the store, and it takes a new snapshot"
 )
 
 

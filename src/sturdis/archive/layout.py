@@ -11,6 +11,7 @@ import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
 from sturdis.errors import ArchiveError
+from sturdis.invocation import sturdis
 
 VERSION = 1
 MARKER = "sturdis-archive.json"
@@ -430,5 +431,5 @@ def damaged(name: str, why: str) -> ArchiveError:
         "archive.damaged",
         f"{name} is damaged",
         why=why,
-        do="sturdis archive verify STORE    shows what can still be restored",
+        do=f"{sturdis()} archive verify STORE    shows what can still be restored",
     )

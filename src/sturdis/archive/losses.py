@@ -15,6 +15,7 @@ from sturdis.bullmq.layout import SCHEDULED
 from sturdis.bullmq.queues import Queue, named
 from sturdis.commands import PLAIN
 from sturdis.errors import UsageError
+from sturdis.invocation import sturdis
 
 MARKS = b"sturdis:removed"
 """Suffix of the hash in which a restore marks each job that it has put back."""
@@ -252,7 +253,7 @@ def chosen(lost: Iterable[Queue], names: Sequence[str]) -> set[Queue]:
                 "usage",
                 f"no lost jobs of {name} are kept, so nothing was accepted",
                 why=f"those of {others} are" if queues else "no queue is known to have lost any",
-                do="name one of the queues that `sturdis archive status` shows",
+                do=f"name one of the queues that `{sturdis()} archive status` shows",
             )
         found.update(some)
     return found
@@ -269,7 +270,7 @@ def require_point(point: str | None, points: Sequence[str]) -> None:
             "usage",
             f"no lost jobs are kept at {point}, so nothing was accepted",
             why=f"those at {units.listed(points, 5)} are" if points else "no loss is known",
-            do="copy the --to that `sturdis archive status` shows with the loss",
+            do=f"copy the --to that `{sturdis()} archive status` shows with the loss",
         )
 
 

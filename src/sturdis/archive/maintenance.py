@@ -31,6 +31,7 @@ from sturdis.archive.notices import (
 )
 from sturdis.archive.store import Store
 from sturdis.errors import ArchiveError
+from sturdis.invocation import sturdis
 from sturdis.local import clock
 
 DAY_SECONDS = 86_400.0
@@ -242,7 +243,7 @@ class Maintenance:
             why = f"its process could not be started: {error.strerror}"
         except msgspec.DecodeError:
             why = f"its process ended with status {child.returncode}"
-        do = "sturdis archive prove TARGET STORE    shows more"
+        do = f"{sturdis()} archive prove TARGET STORE    shows more"
         failed = MaintenanceFailed("the archive was not maintained", why, do)
         return Outcome(failed=failed, obstacle=why)
 

@@ -11,6 +11,7 @@ from msgspec import Struct
 from sturdis import replies, servers
 from sturdis.address import Address
 from sturdis.errors import ArchiveError, SturdisError, TargetError
+from sturdis.invocation import sturdis
 from sturdis.redis import client
 from sturdis.redis.client import Link
 
@@ -36,7 +37,9 @@ QUIET_SECONDS = 15.0
 RDB_HEAD = 1024
 """Bytes at the start of a snapshot that hold its auxiliary fields."""
 
-USE_EXPORTS = "sturdis archive run --exports TARGET STORE    stores periodic exports of the queues"
+USE_EXPORTS = (
+    f"{sturdis()} archive run --exports TARGET STORE    stores periodic exports of the queues"
+)
 """Advice for a server that cannot be archived through replication."""
 
 _STREAM_DB = re.compile(rb"\xfa\x0erepl-stream-db(?:\xc0(.)|\xc1(..)|\xc2(....))", re.DOTALL)

@@ -14,6 +14,7 @@ from sturdis import replies
 from sturdis.address import Address
 from sturdis.errors import TargetError
 from sturdis.facts import Unseen
+from sturdis.invocation import sturdis
 from sturdis.redis import client, sentinels
 from sturdis.redis.client import Link
 
@@ -56,7 +57,7 @@ class ReplicaChoice:
             "target.unreachable",
             f"no replica of {master.without_login()} is in sync",
             why="the archiver follows a replica, so that the master never counts it as one",
-            do="sturdis doctor    shows the state of each server",
+            do=f"{sturdis()} doctor    shows the state of each server",
         )
 
 
@@ -121,7 +122,7 @@ def named_master(sentinel: Address) -> Address:
             "target.unreachable",
             f"no sentinel at {sentinel.without_login()} names a master",
             why=why,
-            do="sturdis doctor    shows the state of each sentinel",
+            do=f"{sturdis()} doctor    shows the state of each sentinel",
         )
     return replace(sentinel, host=named[0], port=named[1])
 

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 from sturdis import units
 from sturdis.archive.layout import Proof, shown_time
 from sturdis.errors import SturdisError
+from sturdis.invocation import sturdis
 
 GRACE_MS = 60_000
 
@@ -67,6 +68,7 @@ def failure_of(error: SturdisError) -> str:
     if error.code in TRANSIENT:
         return ""
     remedy = _REMEDIES.get(error.code, error.do)
-    if "sturdis " in remedy or "PATH" in remedy:  # `status` prints only commands that run as is
+    # This is stored, and `status` prints only commands that run as they are, wherever it runs.
+    if f"{sturdis()} " in remedy or "PATH" in remedy:
         remedy = _NO_SERVER if error.code.startswith("server.") else "read the archiver's messages"
     return " ".join(f"{error.what}: {error.why}; {remedy}".split())

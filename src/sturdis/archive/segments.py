@@ -28,6 +28,7 @@ from sturdis.archive.layout import (
 from sturdis.archive.store import ExistsError, Store
 from sturdis.commands import PLAIN
 from sturdis.errors import ArchiveError
+from sturdis.invocation import sturdis
 
 LEVEL = 3
 """The zstd level: at about 300 MB/s a core, BullMQ's stream becomes a tenth."""
@@ -394,7 +395,8 @@ def require_readable(store: Store, owner: str = "") -> None:
             "archive.not_ours",
             f"the archive at {store} is not known to be that of this server",
             why=f"{whose}, and this is {owner}: its jobs would run twice",
-            do="name an empty place; if the other is gone, `sturdis restore` brings its jobs over",
+            do=f"name an empty place; if the other is gone, `{sturdis()} restore` brings its jobs "
+            "over",
         )
 
 

@@ -30,6 +30,7 @@ from sturdis.archive.store import ExistsError, Store
 from sturdis.archive.stream import NOISE_BYTES, Pending, StreamError
 from sturdis.archive.succession import Successor
 from sturdis.errors import ArchiveError, TargetError
+from sturdis.invocation import sturdis
 from sturdis.redis import client
 
 if TYPE_CHECKING:
@@ -384,5 +385,5 @@ def _not_stored(store: Store, upload: _Upload, pending: Pending) -> ArchiveError
         "archive.store",
         f"the last {size} bytes are not in the archive",
         why=f"{store} did not take them within {LAST_ATTEMPT_SECONDS:.0f} s",
-        do="keep the server until `sturdis archive run` has caught up",
+        do=f"keep the server until `{sturdis()} archive run` has caught up",
     )

@@ -13,6 +13,7 @@ from urllib.parse import unquote, urlsplit
 
 from sturdis.archive import keys
 from sturdis.errors import ArchiveError, UsageError
+from sturdis.invocation import sturdis
 
 FORMS = "a folder (./PATH or file:///PATH), or BUCKET/PREFIX after s3://, az:// or gs://"
 """The forms of a store's address, for help."""
@@ -177,5 +178,5 @@ def lacking(address: str, name: str) -> ArchiveError:
         "archive.damaged",
         f"{name} is missing",
         why=f"{address} has no such object any more",
-        do="sturdis archive verify STORE    shows what can still be restored",
+        do=f"{sturdis()} archive verify STORE    shows what can still be restored",
     )

@@ -20,6 +20,7 @@ from sturdis.bullmq import dialects
 from sturdis.bullmq.keys import STATES, is_marker
 from sturdis.bullmq.text import escaped, to_bytes, to_text
 from sturdis.errors import UsageError
+from sturdis.invocation import sturdis
 from sturdis.replies import Command, Reply, count, text, texts
 
 PATTERN = "*:[im][de]*"
@@ -265,7 +266,7 @@ def named(name: str) -> Queue:
             "usage",
             "the name of a queue is empty",
             why="perhaps it came from a variable that is not set",
-            do="sturdis queues    lists the queues",
+            do=f"{sturdis()} queues    lists the queues",
         )
     return Queue(prefix if colon else "bull", rest)
 

@@ -1,4 +1,4 @@
-"""`sturdis archive`: continuous backup to a folder or an S3 bucket."""
+"""`sturdis archive`: continuous backup to a folder or a bucket."""
 
 import sys
 from typing import TYPE_CHECKING
@@ -35,7 +35,7 @@ def command() -> None:
     """Continuous backup to a folder or a bucket.
 
     STORE is a folder, s3://BUCKET/PREFIX, az://CONTAINER/PREFIX or gs://BUCKET/PREFIX (default:
-    the store of the running `sturdis up`). A bucket takes its provider's variables: AWS_…,
+    the store of the running `up`). A bucket takes its provider's variables: AWS_…,
     AZURE_STORAGE_… or GOOGLE_…. AWS_ENDPOINT_URL names another provider of S3.
     """
 

@@ -38,7 +38,7 @@ def log_command(
     """Show the archived commands and accidents.
 
     An obliterate, drain, clean, flush or deletion of a queue's keys takes one line. Each line
-    begins with the time and the position just before it, which `sturdis restore --to` takes.
+    begins with the time and the position just before it, which `restore --to` takes.
     """
     from sturdis.archive import log
     from sturdis.archive.deletions import Event

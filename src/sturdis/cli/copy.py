@@ -26,7 +26,7 @@ def command(output: Output, target: str | None, folder: Path, place: Place) -> N
 
     Rewrites the append-only file, which needs disk space for a second one, and copies it to DIR
     (empty or new) while the server keeps serving. The copy has every write acknowledged before it
-    began, and `sturdis up --data DIR` starts on it. Needs Redis 7 or newer, on this machine or in
+    began, and `up --data DIR` starts on it. Needs Redis 7 or newer, on this machine or in
     the pod of --context.
     """
     from sturdis.copy import run

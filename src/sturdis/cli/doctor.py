@@ -28,6 +28,7 @@ from sturdis.cli.output import Output
 from sturdis.cli.progress import WaitingLine, shown_meanwhile
 from sturdis.cli.targets import TargetCommand
 from sturdis.errors import OK, UsageError
+from sturdis.invocation import sturdis
 
 if TYPE_CHECKING:
     from sturdis.doctor.nodes import NodeOffPlan
@@ -242,7 +243,7 @@ class DoctorOptions:
                 "usage",
                 f"there is no folder {self.data}",
                 why="--data names a data folder, which holds appendonlydir/",
-                do="sturdis doctor --data DIR",
+                do=f"{sturdis()} doctor --data DIR",
             )
         return self.data
 

@@ -10,6 +10,7 @@ from sturdis.cli.ignore import warn_of_unused, with_spec
 from sturdis.cli.output import Output, is_terminal
 from sturdis.cli.progress import shown_meanwhile
 from sturdis.errors import UsageError
+from sturdis.invocation import sturdis
 from sturdis.units import printable
 
 if TYPE_CHECKING:
@@ -56,5 +57,6 @@ def _opened(path: str) -> BufferedReader:
             "usage",
             "the file after --logs cannot be read",
             why=error.strerror or "it cannot be opened",
-            do="name a file, or pipe the log in: docker compose logs | sturdis doctor --logs -",
+            do=f"name a file, or pipe the log in: docker compose logs | {sturdis()} doctor --logs "
+            "-",
         ) from error

@@ -17,6 +17,7 @@ from sturdis.cli.output import Output, columns, is_terminal, labelled, paint
 from sturdis.cli.progress import LiveLine
 from sturdis.cli.targets import OPTION, TargetCommand
 from sturdis.errors import SturdisError, UsageError
+from sturdis.invocation import sturdis
 from sturdis.report import Verdict, exit_status, tally
 
 if TYPE_CHECKING:
@@ -218,7 +219,7 @@ def run(
             "usage",
             "--all is given, and drills are named" if every else "no drill is named",
             why="name some drills, or run all",
-            do="sturdis drill run kill-9, or --all; sturdis drill list    names them",
+            do=f"{sturdis()} drill run kill-9, or --all; {sturdis()} drill list    names them",
         )
     choices = structs.replace(
         choices, guarded=not no_guard, configuration=configuration, modules=modules
@@ -258,7 +259,7 @@ def _progress(output: Output) -> "Callable[[Notice], None]":
                     line.end()
                 output.text(run_text(ended))
                 if ended.verdict is not Verdict.PASS:
-                    output.aside(f"sturdis: kept in {folder}; sturdis drill report shows it")
+                    output.aside(f"sturdis: kept in {folder}; {sturdis()} drill report shows it")
 
     return (lambda _notice: None) if output.json else show
 

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 import click
 
 from sturdis.errors import UsageError, closest
+from sturdis.invocation import sturdis
 
 TOPIC = "targets"
 """`sturdis help targets` describes the options that a command's own help only names."""
@@ -15,7 +16,7 @@ FEWEST_FOLDED = 5
 
 HINTS: Mapping[tuple[str, ...], str] = {
     ("backup", "dump", "save", "snapshot"): (
-        "sturdis archive run TARGET STORE    continuous backup to a folder or S3\n"
+        "sturdis archive run TARGET STORE    continuous backup to a folder or a bucket\n"
         "sturdis copy DIR                    one backup of the data files\n"
         "sturdis queues export -o FILE       one backup of the jobs, of any server"
     ),
@@ -77,7 +78,7 @@ class FoldingCommand(click.Command):
         with formatter.section("Options"):
             formatter.write_dl([row for row in rows if row])
         if shared:
-            with formatter.section(f"Target options (see `sturdis help {TOPIC}`)"):
+            with formatter.section(f"Target options (see `{sturdis()} help {TOPIC}`)"):
                 lines = [""]
                 for name in ("/".join(one.opts) for one in shared):
                     # click's own wrapping would break a name at its hyphens
@@ -97,13 +98,14 @@ def help_row(option: click.Parameter, ctx: click.Context) -> tuple[str, str] | N
 def unknown_command(word: str, known: list[str]) -> UsageError | None:
     """Return an error that names the command that `word` probably means; None without a guess."""
     hint = next((hint for words, hint in HINTS.items() if word in words), "")
+    hint = hint.replace("sturdis ", f"{sturdis()} ")
     if not hint and word in QUEUE_TASKS:
-        hint = f"sturdis queues {word} --help"
+        hint = f"{sturdis()} queues {word} --help"
     if not hint and (similar := closest(word, known)):
-        hint = f"sturdis {similar} --help"
+        hint = f"{sturdis()} {similar} --help"
     if not hint:
         return None
-    why = "`sturdis --help` lists the commands"
+    why = f"`{sturdis()} --help` lists the commands"
     return UsageError("usage", f"sturdis has no command {word!r}", why=why, do=hint)
 
 

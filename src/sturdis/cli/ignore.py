@@ -8,6 +8,7 @@ import click
 
 from sturdis.cli.output import Output
 from sturdis.errors import FormatError, SpecError, closest
+from sturdis.invocation import sturdis
 
 if TYPE_CHECKING:
     from sturdis.spec import Spec
@@ -48,7 +49,7 @@ def with_spec(output: Output, typed: Sequence[str], named: "Spec | None") -> tup
     try:
         return *typed, *(named or load_spec()).ignore
     except (SpecError, FormatError) as error:
-        output.warning(f"{error.what}, so it accepts no finding; sturdis spec show    says why")
+        output.warning(f"{error.what}, so it accepts no finding; {sturdis()} spec show    says why")
         return tuple(typed)
 
 

@@ -19,6 +19,7 @@ from sturdis.cli.options import ClusterOptions, Command
 from sturdis.cli.output import Output, columns, is_terminal
 from sturdis.commands import Commands
 from sturdis.errors import UsageError
+from sturdis.invocation import COMMAND, PLAIN_NAME, sturdis
 
 if TYPE_CHECKING:
     from sturdis.render.task_pod import Archived
@@ -84,6 +85,7 @@ def _run(
     request = ClusterRequest(where.context, where.namespace, None, named)
     zone = posix_zone(os.environ.get("TZ", "/etc/localtime"))
     environ = {"TZ": zone, "COLUMNS": str(columns(sys.stdout))}
+    environ |= {} if sturdis() == PLAIN_NAME else {COMMAND: sturdis()}
     environ |= {"NO_COLOR": "1"} if os.environ.get("NO_COLOR") else {}
     with contextlib.ExitStack() as stack:
         cluster, spec = stack.enter_context(connect(request, load_spec(spec_file, environment)))
@@ -174,7 +176,12 @@ def posix_zone(name: str) -> str:
     return f"<{now.tm_zone}>{'-' if now.tm_gmtoff > 0 else ''}{hours}:{minutes:02}"
 
 
-_ADVICE = re.compile(r"sturdis (restore|doctor|(?:archive|queues) (?!run)[a-z]+)\b([^\r\n`\";]*)")
+_PROGRAM = re.compile(f"(?:{re.escape(sturdis())}|sturdis) ")
+"""How advice from the pod begins: as we asked it to, or in an older image with the plain name."""
+
+_ADVICE = re.compile(
+    rf"{_PROGRAM.pattern}(restore|doctor|(?:archive|queues) (?!run)[a-z]+)\b([^\r\n`\";]*)"
+)
 
 
 def localized(text: str, commands: Commands, implied: Sequence[str]) -> str:
@@ -223,7 +230,7 @@ class _Relay:
     def _received(self, channel: int, data: bytes) -> None:
         data = self._held.pop(channel, b"") + data
         last_line = data.rpartition(b"\n")[2]
-        if self._rewrites and b"sturdis " in last_line:
+        if self._rewrites and _PROGRAM.search(last_line.decode(errors="replace")):
             data, self._held[channel] = data.removesuffix(last_line), last_line
         self._print(channel, data)
 

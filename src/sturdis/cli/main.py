@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NoReturn
 
 import click
 
-from sturdis import errors, system
+from sturdis import errors, installation, invocation, system
 from sturdis.cli.help import help_text, unknown_command
 from sturdis.cli.output import Output, lost
 from sturdis.errors import MachineError, OutputError, SturdisError, UsageError
@@ -42,7 +42,7 @@ GROUPS = {
         "apply": "Deploy to Kubernetes, and wait until ready.",
     },
     "Back up": {
-        "archive": "Continuous backup to a folder or S3.",
+        "archive": "Continuous backup to a folder or a bucket.",
         "restore": "Point-in-time restore.",
         "copy": "Back up a running server once, to a folder.",
         "repair": "Repair a damaged append-only file.",
@@ -94,6 +94,7 @@ class LazyGroup(click.Group):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Accept `help [COMMAND]` and `version`."""
+        ctx.info_name = invocation.sturdis()  # for usage lines; completion keeps `prog_name`
         if args[:1] == ["help"] and not ctx.resilient_parsing:
             click.echo(help_text(ctx, [word for word in args[1:] if not word.startswith("-")]))
             ctx.exit()
@@ -223,7 +224,7 @@ def _exhausted(why: str) -> MachineError:
 
 
 def _usage(error: click.UsageError, arguments: list[str]) -> UsageError:
-    path = error.ctx.command_path if error.ctx else "sturdis"
+    path = error.ctx.command_path if error.ctx else invocation.sturdis()
     lines = without_passwords(error.format_message(), typed=arguments).splitlines()
     why = "" if error.ctx is None else error.ctx.command.get_usage(error.ctx)
     return UsageError("usage", lines[0], why=why.removeprefix("Usage: "), do=f"{path} --help")
@@ -235,6 +236,7 @@ def main() -> NoReturn:
         if signal.getsignal(number) is signal.SIG_DFL:
             signal.signal(number, signal.default_int_handler)
     system.prepare_streams()
+    invocation.started_as(installation.command())
     status = run(sys.argv[1:])
     gc.freeze()  # or every object is searched for garbage before the end, for up to 100 ms
     sys.exit(status)

@@ -10,7 +10,7 @@ from typing import TextIO
 
 import click
 
-from sturdis import installation, system
+from sturdis import system
 from sturdis.address import without_passwords
 from sturdis.errors import OutputError, SturdisError, UsageError
 from sturdis.units import visible
@@ -21,8 +21,6 @@ class Output:
 
     def __init__(self) -> None:
         self.json = False
-        self.is_verbatim = False
-        """Whether standard output is a reply or a file, in which no command is adapted."""
 
     def error(self, error: SturdisError) -> None:
         """Print what happened, why, and what to type: to stderr, or as JSON to stdout.
@@ -53,8 +51,6 @@ class Output:
         """Print one value as one line of JSON."""
         import json
 
-        if installation.command() != "sturdis" and not self.is_verbatim:
-            value = _with_typed_advice(value)
         line = json.dumps(value, ensure_ascii=False)
         # JSON has escapes of its own, also for the lone surrogates of bytes that are not UTF-8.
         if visible(line) != line or re.search("[\ud800-\udfff]", line):
@@ -71,8 +67,6 @@ class Output:
         Raises:
             OutputError: `output.lost`.
         """
-        if isinstance(text, str) and (err or not self.is_verbatim):
-            text = installation.as_typed(text)
         try:
             # as bytes: a path that is not UTF-8 is shown as it is
             click.echo(_plain(text) if isinstance(text, str) else text, err=err)
@@ -80,20 +74,6 @@ class Output:
             if not system.is_closed_pipe(error):
                 raise lost(sys.stderr if err else sys.stdout, error) from error
             _print_no_more(sys.stderr if err else sys.stdout)
-
-
-def _with_typed_advice(value: object) -> object:
-    """Return JSON whose fields `do` and `undo` start Sturdis as the user does."""
-    if isinstance(value, list | tuple):
-        return [_with_typed_advice(one) for one in value]
-    if not isinstance(value, dict) or "data" in value:  # a job's own fields stay as they are
-        return value
-    return {
-        key: installation.as_typed(one)
-        if key in ("do", "undo") and isinstance(one, str)
-        else _with_typed_advice(one)
-        for key, one in value.items()
-    }
 
 
 _COLOUR = re.compile("(\x1b\\[(?:0|1|3[1236])m)")

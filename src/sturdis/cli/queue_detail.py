@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 from msgspec import to_builtins
 
+from sturdis.invocation import sturdis
 from sturdis.queues.detail import LATEST, SHOWN, Detail, Scheduler
 from sturdis.units import lasting, printable, shortened
 
@@ -21,7 +22,7 @@ def _lines(found: Detail) -> Iterator[str]:
     empty = "nothing outside groups" if found.has_groups else "no jobs"
     yield f"{one.queue}{release}: {states or empty}{paused}"
     if found.has_groups:
-        yield "it has groups of BullMQ Pro; `sturdis queues check` counts the jobs in them"
+        yield f"it has groups of BullMQ Pro; `{sturdis()} queues check` counts the jobs in them"
     if one.is_limited:
         yield "a rate limit holds it back"
     if found.failures:

@@ -12,6 +12,7 @@ from sturdis.cli.queue_changes import ChangeOptions, ask, change_options, logged
 from sturdis.cli.queue_check import queues_argument, step_progress
 from sturdis.cli.queue_options import Place, place_options, release_option
 from sturdis.cli.targets import TargetCommand
+from sturdis.invocation import sturdis
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -120,21 +121,22 @@ def _require_names(chosen: "Choices", queues: "Sequence[str]") -> None:
             "usage",
             "--abandoned names no queue",
             why="a queue is deleted only if it is named",
-            do="`sturdis queues check` lists those that look abandoned; add their names",
+            do=f"`{sturdis()} queues check` lists those that look abandoned; add their names",
         )
     if chosen.unproven_keys and not queues:
         raise errors.UsageError(
             "usage",
             "--unproven-keys names no queue",
             why="such keys may be those of another program",
-            do="`sturdis queues check` lists them; add the queues under which nothing else writes",
+            do=f"`{sturdis()} queues check` lists them; add the queues under which nothing else "
+            "writes",
         )
     if chosen.conflicts and not queues:
         raise errors.UsageError(
             "usage",
             "--conflicts names no queue",
             why="all queues in a conflict would lose their ids",
-            do="`sturdis queues check` lists them; add the one whose jobs were overwritten",
+            do=f"`{sturdis()} queues check` lists them; add the one whose jobs were overwritten",
         )
 
 

@@ -14,6 +14,7 @@ from sturdis.cli.output import Output
 from sturdis.cli.progress import show_copying
 from sturdis.commands import PLAIN
 from sturdis.errors import ArchiveError
+from sturdis.invocation import sturdis
 from sturdis.jobs import restore_file as export_reader
 from sturdis.jobs import scripts
 from sturdis.jobs.restore.plan import Plan
@@ -52,7 +53,7 @@ _FATES = {
     "interrupted": (
         "running",
         "that workers had, and may have finished",
-        "they return as failed, for `sturdis queues retry`; --rerun-active runs them again",
+        f"they return as failed, for `{sturdis()} queues retry`; --rerun-active runs them again",
     ),
 }
 """For each fate in the plan: its label, its description, and what the user can do."""

@@ -7,6 +7,7 @@ import click
 from sturdis import address as addresses
 from sturdis.cli.targets import OPTION, TargetCommand, is_option, refuse_addresses, several_targets
 from sturdis.errors import UsageError
+from sturdis.invocation import sturdis
 
 DELETING = {"del", "hdel", "srem", "unlink", "zrem"}
 """Commands that delete any number of things, so that one more argument is no error."""
@@ -46,7 +47,7 @@ def _refuse_late_target(words: Sequence[str]) -> None:
             "usage",
             "an address comes after the Redis command; nothing was sent",
             why="there it would be one more thing to delete, on the default server",
-            do="sturdis cli ADDRESS COMMAND, or if it is a key: sturdis cli -- COMMAND",
+            do=f"{sturdis()} cli ADDRESS COMMAND, or if it is a key: {sturdis()} cli -- COMMAND",
         )
 
 
@@ -64,7 +65,8 @@ def _literal(words: Sequence[str], options: set[str]) -> list[str]:
         "usage",
         f"{option} comes after the Redis command; nothing was sent",
         why="there it would be an argument of the command, not an option of sturdis cli",
-        do=f"sturdis cli {option} … COMMAND, or to send it as an argument: sturdis cli -- COMMAND",
+        do=f"{sturdis()} cli {option} … COMMAND, or to send it as an argument: {sturdis()} cli -- "
+        "COMMAND",
     )
 
 
@@ -83,7 +85,7 @@ def named_target(
                 "usage.address",
                 "-h has no host",
                 why="perhaps it came from a variable that is not set",
-                do=f"sturdis cli -h HOST …, or {OPTION} ADDRESS; sturdis cli --help",
+                do=f"{sturdis()} cli -h HOST …, or {OPTION} ADDRESS; {sturdis()} cli --help",
             )
         named.append(addresses.from_host_and_port(host or "127.0.0.1", str(port or "")))
     if len(named) > 1:

@@ -131,7 +131,6 @@ def _refuse_together(printing: str, given: "Mapping[str, bool]") -> None:
 
 
 def _print(output: Output, manifests: "Sequence[Manifest]") -> None:
-    output.is_verbatim = True
     if output.json:
         output.value(list(manifests))
         return
@@ -143,7 +142,6 @@ def _print(output: Output, manifests: "Sequence[Manifest]") -> None:
 def _print_compose(output: Output, spec: "Spec", environment: str | None) -> None:
     from sturdis.gitops import compose
 
-    output.is_verbatim = True
     if output.json:
         output.value(compose.model(spec))
     else:

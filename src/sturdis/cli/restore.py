@@ -24,6 +24,7 @@ from sturdis.cli.targets import TargetCommand, refuse_addresses, several_targets
 from sturdis.commands import PLAIN
 from sturdis.errors import TargetError, UsageError
 from sturdis.exports.detect import store_of_exports
+from sturdis.invocation import sturdis
 from sturdis.local import clock
 
 if TYPE_CHECKING:
@@ -251,7 +252,9 @@ def _name_other_flushes(output: Output, found: "Resolved") -> None:
         )
     if len(others) > SHOWN_FLUSHES:
         more = len(others) - SHOWN_FLUSHES
-        output.warning(f"{more:,} more were not chosen; `sturdis archive log --accidents` has all")
+        output.warning(
+            f"{more:,} more were not chosen; `{sturdis()} archive log --accidents` has all"
+        )
 
 
 def _live_server(output: Output, typed: _Typed, *, is_needed: bool) -> "Reached | None":
@@ -282,7 +285,7 @@ def _refuse_other_options(typed: _Typed, *, is_of_exports: bool) -> None:
             "usage",
             f"{option} cannot be combined with {other}",
             why="it adds what was lost to the running server, whose workers go on",
-            do=f"sturdis restore STORE {chosen} --into redis://HOST:PORT",
+            do=f"{sturdis()} restore STORE {chosen} --into redis://HOST:PORT",
         )
 
 
@@ -342,7 +345,7 @@ def _require_destination(typed: _Typed) -> None:
             "usage",
             "no destination given",
             why="a restore replaces nothing unless it is told to",
-            do="sturdis restore … --into DIR, or --dry-run to see what would be restored",
+            do=f"{sturdis()} restore … --into DIR, or --dry-run to see what would be restored",
         )
     if typed.place is not None and not typed.is_server:
         refuse_addresses([typed.place])

@@ -17,6 +17,7 @@ from sturdis.cli.queue_export import job_progress
 from sturdis.commands import PLAIN, Commands, literally
 from sturdis.doctor.advice import queue_task
 from sturdis.errors import CHECK_FAILED, OK
+from sturdis.invocation import sturdis
 from sturdis.jobs import scripts
 from sturdis.jobs.restore import plan as planning
 from sturdis.jobs.restore.conflicts import Conflict
@@ -170,7 +171,7 @@ def plan_lines(
     if plan.settings:
         yield f"         missing settings or counters of {_counted(len(plan.settings), 'queue')}"
     for queue in plan.pauses:
-        yield f"         the pause of {queue}; `sturdis queues resume` ends it"
+        yield f"         the pause of {queue}; `{sturdis()} queues resume` ends it"
     if plan.saved.fixes:
         yield f"undoes   {plan.saved.fixes:,} fixes, unless they are undone or their jobs have run"
     yield from _exceptions(plan, origin)

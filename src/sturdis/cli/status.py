@@ -7,6 +7,7 @@ import click
 from sturdis.cli.options import json_option
 from sturdis.cli.output import Output, paint
 from sturdis.errors import CHECK_FAILED, OK
+from sturdis.invocation import sturdis
 
 if TYPE_CHECKING:
     from sturdis.up.background import Status
@@ -16,7 +17,7 @@ if TYPE_CHECKING:
 @json_option
 @click.pass_obj
 def command(output: Output) -> int:
-    """Show the local servers that `sturdis up` runs.
+    """Show the local servers that `up` runs.
 
     Exit status: 1 if none is running, or one does not answer.
     """
@@ -28,7 +29,7 @@ def command(output: Output) -> int:
     elif found:
         output.text("\n\n".join(map(_text, found)))
     else:
-        output.text("nothing is running; sturdis up -d    starts it")
+        output.text(f"nothing is running; {sturdis()} up -d    starts it")
     is_well = not any(one.trouble or _members(one)["stopped"] for one in found)
     return OK if found and is_well else CHECK_FAILED
 

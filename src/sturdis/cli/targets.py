@@ -10,6 +10,7 @@ from sturdis import address as addresses
 from sturdis.cli.help import FoldingCommand, SharedOption
 from sturdis.cli.output import Output
 from sturdis.errors import UsageError
+from sturdis.invocation import sturdis
 
 if TYPE_CHECKING:
     from sturdis.reach.reached import Reached
@@ -18,10 +19,10 @@ OPTION = "--target"
 
 ABOUT_TARGETS = (
     f"TARGET is {addresses.FORMS}. Without one, commands use $STURDIS_TARGET, then the server of "
-    "`sturdis up`; read-only commands then try $REDIS_URL.\n\n"
+    f"`{sturdis()} up`; read-only commands then try $REDIS_URL.\n\n"
     "With --context, the target is the spec's deployment in that Kubernetes cluster. The spec is "
     "--spec, else $STURDIS_SPEC, else ./sturdis.yaml or .yml, else the defaults. The server of "
-    "`sturdis up` is compared with the spec that it was started with."
+    f"`{sturdis()} up` is compared with the spec that it was started with."
 )
 
 

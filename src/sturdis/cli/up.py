@@ -13,6 +13,7 @@ from sturdis.cli.options import AGE, json_option, key_option, recipient_option, 
 from sturdis.cli.output import Output
 from sturdis.cli.progress import show_copying, shown_meanwhile
 from sturdis.errors import OK, UsageError
+from sturdis.invocation import sturdis
 
 if TYPE_CHECKING:
     from sturdis.up.deployment import UpRequest
@@ -69,7 +70,9 @@ PORT = click.IntRange(0, 65535)
 )
 @key_option
 @recipient_option
-@click.option("-d", "--detach", is_flag=True, help="Run in the background, until `sturdis down`.")
+@click.option(
+    "-d", "--detach", is_flag=True, help=f"Run in the background, until `{sturdis()} down`."
+)
 @click.option("--adopt", is_flag=True, help="Take over the server that a killed `up` left running.")
 @click.option(
     "--promote",
@@ -206,7 +209,7 @@ def _detached(output: Output, page: int | None) -> int:
     if output.json:
         output.value(up_notices.ready_values(started))
     else:
-        output.text(up_notices.banner(started, "sturdis down       stops it"))
+        output.text(up_notices.banner(started, f"{sturdis()} down       stops it"))
         if page:
             output.text(f"watch    http://127.0.0.1:{page}")
     return OK
@@ -224,7 +227,7 @@ def _refuse_input(command_line: tuple[str, ...], *files: Path | None) -> None:
             f"-d and {'a command' if command_line else 'a file from standard input'} exclude each "
             "other",
             why="a background process has no terminal",
-            do="sturdis up -d, then run the command" if command_line else "name a file",
+            do=f"{sturdis()} up -d, then run the command" if command_line else "name a file",
         )
 
 
@@ -252,7 +255,7 @@ def _refuse_board(board: bool) -> None:
             "usage",
             "-d and --board exclude each other",
             why="the board's URL is shown only in the foreground",
-            do="sturdis up -d, then sturdis queues board",
+            do=f"{sturdis()} up -d, then {sturdis()} queues board",
         )
 
 
@@ -275,7 +278,7 @@ def _heal(output: Output, request: "UpRequest") -> None:
             output.aside(
                 "sturdis: its queues are paused: the archive lacks the last writes, so finished "
                 "jobs could run again. "
-                "`sturdis queues resume QUEUE` resumes one"
+                f"`{sturdis()} queues resume QUEUE` resumes one"
             )
 
 
@@ -293,7 +296,7 @@ def _refuse_contradictions(
             "usage",
             f"--ephemeral and {'--adopt' if adopt else lasting[0]} exclude each other",
             why="an ephemeral folder is new, and removed at the end",
-            do="sturdis up --data DIR, or sturdis up --ephemeral",
+            do=f"{sturdis()} up --data DIR, or {sturdis()} up --ephemeral",
         )
     for option, value in texts.items():
         if value == "":

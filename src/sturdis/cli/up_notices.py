@@ -10,6 +10,7 @@ from sturdis import units
 from sturdis.aof.guard import GuardResult
 from sturdis.archive.notices import Notice as ArchiveNotice
 from sturdis.cli.output import Output, is_terminal, paint
+from sturdis.invocation import sturdis
 from sturdis.target import UpServer
 from sturdis.up import supervisor
 from sturdis.up.supervisor import Notice
@@ -64,7 +65,7 @@ def text_notices(output: Output, *, beside_command: bool) -> Notify:
                 progress.show(loaded, total)
                 return
             case supervisor.Ready(serving=serving) if not beside_command:
-                ending = "sturdis verify     (in another terminal); Ctrl-C here stops it"
+                ending = f"{sturdis()} verify     (in another terminal); Ctrl-C here stops it"
                 text, to_stderr = banner(serving, ending), False
             case supervisor.Ready(serving=serving):
                 text, to_stderr = f"sturdis: {serving.url}  {serving.server}", True
@@ -231,11 +232,11 @@ def banner(serving: UpServer, following: str) -> str:
         name = serving.sentinels.master_name
         facts.append(("sentinel", f"{serving.sentinels}  master {name}"))
     if serving.drills:
-        facts.append(("drills", "allowed: sturdis drill run kill-9 --target up"))
+        facts.append(("drills", f"allowed: {sturdis()} drill run kill-9 --target up"))
     if serving.note:
         facts.append(("note", serving.note))
     facts += [
-        ("workers", "sturdis connect    prints their connection, for Node or Python"),
+        ("workers", f"{sturdis()} connect    prints their connection, for Node or Python"),
         ("next", following),
     ]
     return "\n".join(f"{label:<9}{text}" for label, text in facts)

@@ -26,6 +26,7 @@ from sturdis.cli.options import (
 from sturdis.cli.output import Output
 from sturdis.cli.targets import TargetCommand
 from sturdis.errors import CHECK_FAILED, OK, UsageError
+from sturdis.invocation import sturdis
 
 if TYPE_CHECKING:
     from sturdis.watch.run import Settings, View, Watcher
@@ -174,7 +175,7 @@ def _test(output: Output, settings: "Settings") -> int:
             "usage",
             "--test has nowhere to send its message",
             why=f"neither --notify nor {NOTIFY_VARIABLE} is set",
-            do="sturdis watch --test --notify URL",
+            do=f"{sturdis()} watch --test --notify URL",
         )
     failures = send_test(settings, "none, in a test")
     if output.json:

@@ -17,6 +17,7 @@ from sturdis.aof.copying import AofLocation, Copied, CopyProgress
 from sturdis.aof.manifest import FileKind, Manifest, ManifestEntry
 from sturdis.aof.scan import Tail
 from sturdis.errors import DataError, ServerError
+from sturdis.invocation import sturdis
 from sturdis.local import binaries, data_folder, programs, rights, signals
 from sturdis.local import files as local_files
 from sturdis.local.aof_guard import CHUNK, chunks, ends, verify_rdb
@@ -57,12 +58,10 @@ class CopyFolder:
     All is written inside it, as it may be the top of a volume: there is nothing beside that.
     """
 
-    def __init__(
-        self, path: Path, again: str = "sturdis copy DIR", source: Files | None = None
-    ) -> None:
+    def __init__(self, path: Path, again: str = "", source: Files | None = None) -> None:
         self._source = source or LocalFiles()
         self._path = path.absolute()
-        self._again = again
+        self._again = again or f"{sturdis()} copy DIR"
         """What to type, with another folder for DIR."""
         self.work = self._path / UNFINISHED
         self.parts = self.work / data_folder.AOF_FOLDER

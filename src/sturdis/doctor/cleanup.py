@@ -12,6 +12,7 @@ from sturdis.bullmq.coverage import Coverage
 from sturdis.bullmq.queues import MemoryShare
 from sturdis.commands import Commands
 from sturdis.doctor import memory
+from sturdis.invocation import sturdis
 from sturdis.jobs import scripts
 from sturdis.queues import clean, log
 from sturdis.queues.clean import Part, Retention
@@ -49,8 +50,8 @@ class CleanupPlan:
             f"maxmemory are in use (now {self.use}):\n{lines}\n"
             "Jobs that wait, run, are delayed or have failed are kept. The jobId of a deleted job "
             "can be added again.\n"
-            "This cannot be undone; `sturdis queues clean --keep 0s --until-free` exports the jobs "
-            "first."
+            f"This cannot be undone; `{sturdis()} queues clean --keep 0s --until-free` exports the "
+            "jobs first."
         )
 
 

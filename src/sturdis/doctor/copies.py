@@ -14,6 +14,7 @@ from sturdis.aof import guard, manifest, stamp
 from sturdis.bullmq.queues import Queue
 from sturdis.bullmq.text import to_bytes
 from sturdis.errors import SturdisError, UsageError
+from sturdis.invocation import sturdis
 from sturdis.jobs import restore_file
 from sturdis.jobs.restore import plan
 from sturdis.jobs.restore.conflicts import Conflict
@@ -79,7 +80,7 @@ def find(folder: Path) -> list[Path]:
             "usage",
             f"{folder} is neither a kept copy nor the data folder of a deployment with sentinels",
             why=f"a copy holds {guard.FOLDER}/, and no server runs on it",
-            do="sturdis doctor    lists the kept copies",
+            do=f"{sturdis()} doctor    lists the kept copies",
         )
     return [folder]
 

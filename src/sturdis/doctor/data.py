@@ -14,6 +14,7 @@ from sturdis.aof.scan import Scan, Tail
 from sturdis.commands import PLAIN, Commands, shell_command
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.facts import OldSnapshot
+from sturdis.invocation import sturdis
 from sturdis.report import Severity
 from sturdis.units import human_bytes
 
@@ -75,7 +76,7 @@ def other_form(name: str, steps: str) -> str:
     form = "an append-only file of Redis 6"
     if name.endswith(".rdb"):
         form = "a snapshot alone: a server started with appendonly yes would come up empty"
-    return f"{name} is {form}" + (f"; sturdis up does not take it;\n{steps}" if steps else "")
+    return f"{name} is {form}" + (f"; {sturdis()} up does not take it;\n{steps}" if steps else "")
 
 
 def no_data_folder(folder: str, names: Collection[str], manifests: Collection[str]) -> str:
@@ -97,7 +98,7 @@ def no_data_folder(folder: str, names: Collection[str], manifests: Collection[st
         )
     shown = ", ".join(sorted(names)[:3]) or "nothing"
     return (
-        f"{folder} holds no data of Redis or Valkey, found {shown}: sturdis doctor --data DIR, "
+        f"{folder} holds no data of Redis or Valkey, found {shown}: {sturdis()} doctor --data DIR, "
         "with the folder that the server's `dir` names"
     )
 

@@ -23,6 +23,7 @@ from sturdis.doctor.facts import (
     ServerActivity,
 )
 from sturdis.facts import NOT_TRIED, NotVisible, ServerFacts, Unseen, not_searched
+from sturdis.invocation import sturdis
 from sturdis.report import Finding, Severity, Verdict
 from sturdis.spec import Spec
 from sturdis.units import human_bytes
@@ -339,7 +340,7 @@ def file_notes(facts: ServerFacts, files: DataFiles | NotVisible | Unseen) -> tu
     keeps_file = not isinstance(facts.info, Unseen) and facts.info.get("aof_enabled") == "1"
     if facts.provider or not keeps_file or not isinstance(files, NotVisible):
         return ()
-    return ("the append-only file was not read; sturdis doctor --data DIR    reads it",)
+    return (f"the append-only file was not read; {sturdis()} doctor --data DIR    reads it",)
 
 
 def coverage_of(facts: ServerFacts | Unseen, activity: ServerActivity | Unseen) -> Coverage:
@@ -407,7 +408,7 @@ def unseen_files(files: DataFiles | NotVisible | Unseen) -> Iterator[Unseen]:
     elif isinstance(files, DataFiles) and files.unread:
         yield Unseen(
             f"there was no time to read {files.unread} bytes of {files.folder}: "
-            "sturdis repair DATA --dry-run on a copy reads everything",
+            f"{sturdis()} repair DATA --dry-run on a copy reads everything",
             ("files",),
         )
 

@@ -12,6 +12,7 @@ from sturdis.doctor.advice import in_database
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import QueueSamples, ServerActivity
 from sturdis.facts import Unseen
+from sturdis.invocation import sturdis
 from sturdis.report import Severity
 from sturdis.units import joined
 
@@ -186,8 +187,8 @@ def _will_be_skipped(activity: ServerActivity, commands: Commands) -> Diagnosis:
         Severity.CRITICAL,
         "do not restart: the server would skip writes of its append-only file",
         f"the user default may not run {joined(activity.denied_to_default, SHOWN)} on the queues",
-        f"{CAUSE} Nearly all writes of BullMQ and of `sturdis queues` are transactions there, so a "
-        "restart loses what they did since the last rewrite.",
+        f"{CAUSE} Nearly all writes of BullMQ and of `{sturdis()} queues` are transactions there, "
+        "so a restart loses what they did since the last rewrite.",
         f"{commands.redis('bgrewriteaof')}    saves what there is now\n{ALLOW}. Use ACL SETUSER to "
         "give the running server the same rules",
     )

@@ -23,6 +23,7 @@ from sturdis.address import PASSWORD_VARIABLE
 from sturdis.drill import undo as steps
 from sturdis.drill.undo import Step, StepNoted, StepUndone
 from sturdis.errors import DrillError, FormatError, SturdisError
+from sturdis.invocation import sturdis
 from sturdis.local import files, signals
 from sturdis.local.process import Adopted
 from sturdis.redis.client import Link
@@ -154,7 +155,7 @@ def not_undone(step: object, why: str) -> DrillError:
         "drill.not_undone",
         f"a drill could not undo a change: {step}",
         why=why,
-        do="remove the cause, then: sturdis drill undo",
+        do=f"remove the cause, then: {sturdis()} drill undo",
     )
 
 
@@ -320,7 +321,7 @@ def _require_known(path: Path, content: bytes) -> None:
     except FormatError as error:
         error.why += "; whether its drill left something behind is unknown"
         error.do = (
-            "upgrade Sturdis, then: sturdis drill undo\n"
+            f"upgrade Sturdis, then: {sturdis()} drill undo\n"
             f"to run drills with this release after that, move {path.parent} elsewhere"
         )
         raise
@@ -365,7 +366,7 @@ def _lost(path: Path, error: Exception) -> DrillError:
         "drill.log_lost",
         f"the undo journal {path} cannot be written or read",
         why=why,
-        do=advice(error, "and then: sturdis drill undo"),
+        do=advice(error, f"and then: {sturdis()} drill undo"),
     )
 
 

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 import msgspec
 
 from sturdis import address, formats
-from sturdis.commands import option_words, shell_command
+from sturdis.commands import PLAIN, option_words
 from sturdis.drill import ledger
 from sturdis.drill import verdict as verdicts
 from sturdis.drill.events import Acknowledged, Done, Event, InDoubt, Phase, Rejected, Survey
@@ -110,7 +110,7 @@ class StoredRun(msgspec.Struct, frozen=True):
         guard = () if chosen.guarded else ("--no-guard",)
         again = {"--seed": str(self.seed), "--rounds": str(self.rounds)}
         words = (*option_words(options), *guard, *option_words(again))
-        return shell_command("sturdis", "drill", "run", self.drill, *words)
+        return PLAIN.sturdis("drill run", self.drill, *words)
 
 
 BUCKET = 100

@@ -15,6 +15,7 @@ from sturdis.drill.report import LOCAL, UP, Choices, StoredReason, StoredRun
 from sturdis.drill.scenario import MOST_ROUNDS, NEVER, Scenario
 from sturdis.drill.verdict import Outcome
 from sturdis.errors import FormatError, SturdisError, UsageError
+from sturdis.invocation import sturdis
 from sturdis.report import Verdict
 
 if TYPE_CHECKING:
@@ -156,7 +157,7 @@ def check_options(choices: Choices, seed: int | None, rounds: int | None) -> Non
                 "usage",
                 f"{option} {value} is out of range",
                 why=f"it is a whole number from {least} to {most}",
-                do="sturdis drill run --help",
+                do=f"{sturdis()} drill run --help",
             )
     options = {
         "--server": choices.server is not None,

@@ -7,6 +7,7 @@ from sturdis import errors
 from sturdis.drill import scenario
 from sturdis.drill.scenario import Scenario
 from sturdis.errors import DrillError
+from sturdis.invocation import sturdis
 from sturdis.spec import document, yaml_lines
 
 FOLDER = Path(__file__).with_name("scenarios")
@@ -34,12 +35,12 @@ def find(named: str) -> Scenario:
         "drill.unknown",
         f"there is no drill {named!r}",
         why=errors.did_you_mean(named, paths),
-        do="sturdis drill list    names them; the path of a file of your own ends in .yaml",
+        do=f"{sturdis()} drill list    names them; the path of a file of your own ends in .yaml",
     )
 
 
 def _read(path: Path) -> Scenario:
-    text = read_yaml(path, "drill", do="name a drill of `sturdis drill list`, or a YAML file")
+    text = read_yaml(path, "drill", do=f"name a drill of `{sturdis()} drill list`, or a YAML file")
     return scenario.read(text, source=str(path))
 
 

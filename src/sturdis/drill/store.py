@@ -15,12 +15,13 @@ import msgspec
 import platformdirs
 
 from sturdis import formats
-from sturdis.commands import shell_command
+from sturdis.commands import PLAIN
 from sturdis.drill import journal
 from sturdis.drill.events import Survey
 from sturdis.drill.load import log
 from sturdis.drill.report import StoredRun
 from sturdis.errors import DrillError, FormatError
+from sturdis.invocation import sturdis
 from sturdis.local import files
 
 KEPT = 50
@@ -78,7 +79,7 @@ def refuse_left_behind() -> None:
             "drill.left_behind",
             f"{len(left)} earlier {'drill' if len(left) == 1 else 'drills'} left something behind",
             why=f"its process was killed: {left[0]}",
-            do="sturdis drill undo",
+            do=f"{sturdis()} drill undo",
         )
 
 
@@ -126,7 +127,7 @@ def readable_alternative() -> str:
     """Return advice that names the latest run that this release can report; empty: none."""
     for folder in reversed(_folders()):
         if (folder / RESULT).is_file() and _is_readable(folder):
-            command = shell_command("sturdis", "drill", "report", folder.name)
+            command = PLAIN.sturdis("drill report", folder.name)
             return f"{command}    shows the latest run that this release can read"
     return ""
 
@@ -185,7 +186,7 @@ def find(named: str | None) -> Path:
         "drill.no_run",
         f"there is no run {named!r}" if named else "no drill has been run yet",
         why=f"{home()} holds {len(runs)} runs; the last {KEPT} are kept",
-        do="sturdis drill run kill-9    runs one",
+        do=f"{sturdis()} drill run kill-9    runs one",
     )
 
 

@@ -10,6 +10,7 @@ from sturdis.bullmq.keys import STATES
 from sturdis.bullmq.queues import Queue, QueueSnapshot
 from sturdis.errors import TargetError
 from sturdis.exports.records import Progress, QueueState
+from sturdis.invocation import sturdis
 from sturdis.jobs import discovery
 from sturdis.jobs.reader import to_fields
 from sturdis.reach.reached import Reached
@@ -107,7 +108,7 @@ def require_complete(gaps: Sequence[str]) -> None:
             "target.unreachable",
             "only a part of the queues can be read, and a part is never taken for a backup",
             why="; ".join(gaps),
-            do="`sturdis queues TARGET` shows what can be read; for one database, end the "
+            do=f"`{sturdis()} queues TARGET` shows what can be read; for one database, end the "
             "address with its number",
         )
 

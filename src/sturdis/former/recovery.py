@@ -14,6 +14,7 @@ from sturdis.bullmq.queues import Queue
 from sturdis.errors import ArchiveError
 from sturdis.exports import storage
 from sturdis.exports.records import QueueState, Record
+from sturdis.invocation import sturdis
 from sturdis.jobs import restore_file, rules
 from sturdis.jobs.export_format import JobLine, to_bytes, to_text
 from sturdis.jobs.reader import DEDUPLICATION, MORE, Job
@@ -117,7 +118,7 @@ def require_queues(store: Store, record: Record, names: Sequence[Queue]) -> None
             "archive.moment",
             f"the export of {shown_time(record.time_ms)} has no queue {name}",
             why=f"it has {units.listed([one.name.short for one in record.queues], 8) or 'none'}",
-            do=f"name a time with --to; `sturdis archive list {store}` shows the exports",
+            do=f"name a time with --to; `{sturdis()} archive list {store}` shows the exports",
         )
 
 

@@ -11,7 +11,7 @@ from typing import Any
 import yaml
 from msgspec.structs import replace
 
-from sturdis import liveness, units
+from sturdis import invocation, liveness, units
 from sturdis import spec as specs
 from sturdis.errors import SpecError
 from sturdis.gitops import earlier, guards
@@ -373,11 +373,11 @@ def _watcher(spec: Spec) -> Service:
         "STURDIS_NOTIFY": _required("STURDIS_NOTIFY"),
         "STURDIS_HEARTBEAT": None,
         "STURDIS_WATCH_PASSWORD": _required("STURDIS_WATCH_PASSWORD"),
-        watch.COMMAND: f"docker compose exec {watch.name(spec)} sturdis",
+        invocation.COMMAND: f"docker compose exec {watch.name(spec)} sturdis",
     }
     if spec.archive.store:
         service = _with_archive(spec, service, spec.archive.store)
-        service["environment"][watch.COMMAND] = f"docker compose run --rm {spec.name}-tools"
+        service["environment"][invocation.COMMAND] = f"docker compose run --rm {spec.name}-tools"
     return service | {
         "command": [*map(_escaped, watch.arguments(spec, _address(spec), "0.0.0.0"))],  # noqa: S104
         "ports": [f"{LOOPBACK}:${{WATCH_PUBLISH_PORT:-{watch.PORT}}}:{watch.PORT}"],

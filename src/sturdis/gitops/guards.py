@@ -9,6 +9,7 @@ from sturdis import servers
 from sturdis import spec as specs
 from sturdis.gitops import chart, earlier, tree
 from sturdis.gitops.tree import RenderPlan
+from sturdis.invocation import sturdis
 from sturdis.manifests import Manifest
 from sturdis.render import metadata, objects
 from sturdis.render.narrowing import narrowing_warnings
@@ -16,7 +17,7 @@ from sturdis.servers import MoveVerdict
 from sturdis.spec import Spec
 from sturdis.spec.file import SpecFile
 
-MIGRATE = "sturdis migrate moves them (docs/migrate.md)"
+MIGRATE = f"{sturdis()} migrate moves them (docs/migrate.md)"
 
 ARCHIVER_REMOVED = "the archiver is removed, so the backups stop; archive.store keeps it"
 

@@ -13,6 +13,7 @@ from sturdis.commands import Commands, shell_command
 from sturdis.errors import OutputError, SpecError
 from sturdis.gitops import chart, compose, guards, topology, tree
 from sturdis.gitops.tree import FileChange, RenderPlan
+from sturdis.invocation import sturdis
 from sturdis.local import files
 from sturdis.manifests import Manifest
 from sturdis.render import objects, operators
@@ -216,8 +217,8 @@ def _refuse_links(root: Path, place: Path) -> None:
                 "output.file",
                 f"{str(part)!r} is a link",
                 why="files outside the tree would be shown or overwritten",
-                do=f"{shell_command('rm', str(part))}, then sturdis render; or name another folder "
-                "with -o DIR",
+                do=f"{shell_command('rm', str(part))}, then {sturdis()} render; or name another "
+                "folder with -o DIR",
             )
 
 

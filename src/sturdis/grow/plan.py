@@ -24,6 +24,7 @@ from sturdis.commands import Commands
 from sturdis.errors import ClusterError
 from sturdis.facts import Unseen
 from sturdis.gitops import tree
+from sturdis.invocation import sturdis
 from sturdis.kubernetes import owners as kubernetes_owners
 from sturdis.kubernetes.progress import is_observed
 from sturdis.kubernetes.rights import Right
@@ -346,14 +347,15 @@ def _warnings(
         )
     if step is None or step.manifest is None:
         if facts.pod is None and set_of(spec, facts) is None:
-            yield "there is no StatefulSet: run sturdis apply when the claim has grown"
+            yield f"there is no StatefulSet: run {sturdis()} apply when the claim has grown"
         return
     if step.action is Action.CREATE and not isinstance(former, dict):
         yield "the template of the running pod is unknown: it is replaced if the spec differs"
         return
     if others := other_changes(rendered, step.manifest):
         more = f" and {len(others) - 1} more" if len(others) > 1 else ""
-        yield f"the spec changes more than the size; sturdis apply does the rest: {others[0]}{more}"
+        rest = f"{others[0]}{more}"
+        yield f"the spec changes more than the size; {sturdis()} apply does the rest: {rest}"
 
 
 FAILED = ("ControllerResizeError", "NodeResizeError")

@@ -6,6 +6,7 @@ from sturdis.bullmq import suggest
 from sturdis.bullmq.coverage import WHOLE, Coverage
 from sturdis.bullmq.queues import Queue, QueueSnapshot
 from sturdis.errors import UsageError
+from sturdis.invocation import sturdis
 from sturdis.redis import queues, search
 from sturdis.redis.client import Link, RefusedError
 from sturdis.redis.masters import Masters
@@ -87,7 +88,7 @@ def existing(link: Link, queue: Queue) -> QueueSnapshot:
             "usage",
             f"there is no queue {queue}",
             why="none of its keys exists, or they are not those of a queue",
-            do=f"{_suggestion(link, queue)}`sturdis queues` with the same options lists all; "
+            do=f"{_suggestion(link, queue)}`{sturdis()} queues` with the same options lists all; "
             "name the prefix if it is not bull: PREFIX:QUEUE",
         )
     return found[0]

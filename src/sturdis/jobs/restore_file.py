@@ -11,6 +11,7 @@ from msgspec import Struct, field
 from sturdis.bullmq.keys import Numbers
 from sturdis.bullmq.queues import Queue
 from sturdis.errors import UsageError
+from sturdis.invocation import sturdis
 from sturdis.jobs import export_format
 from sturdis.jobs.export_format import (
     FIX,
@@ -288,5 +289,5 @@ def _raw_lines(file: BinaryIO) -> Iterator[tuple[int, bytes | BadLineError]]:
 
 
 def _unusable(what: str, why: str) -> UsageError:
-    do = "name a file that `sturdis queues export`, `clean`, `remove` or `repair` wrote"
+    do = f"name a file that `{sturdis()} queues export`, `clean`, `remove` or `repair` wrote"
     return UsageError("usage", what, why=why, do=do)

@@ -9,6 +9,7 @@ from typing import Literal
 
 from sturdis.bullmq.queues import Queue
 from sturdis.errors import TargetError
+from sturdis.invocation import sturdis
 from sturdis.redis.client import Link, RefusedError
 from sturdis.redis.cluster import ClusterLink
 from sturdis.replies import ErrorReply, Reply, text
@@ -43,14 +44,16 @@ SCRIPTS: Mapping[Name, bytes] = {
 }
 
 REMEDIES = {
-    "BOTH": "`sturdis queues resume` joins them; then pause the queue again",
+    "BOTH": f"`{sturdis()} queues resume` joins them; then pause the queue again",
     "BUSY": "wait until the script of another client has ended",
-    "CLUSTERDOWN": "`sturdis doctor` with the same target says which master is missing",
+    "CLUSTERDOWN": f"`{sturdis()} doctor` with the same target says which master is missing",
     "LOADING": "wait until the server has read its data",
     "MASTERDOWN": "name the master: this is a replica that has lost it",
-    "MISCONF": "`sturdis doctor` with the same target says why the server cannot write its files",
-    "NOREPLICAS": "`sturdis doctor` with the same target says why too few replicas are connected",
-    "OOM": "`sturdis queues clean` with the same target makes room; then run this again",
+    "MISCONF": f"`{sturdis()} doctor` with the same target says why the server cannot write its "
+    "files",
+    "NOREPLICAS": f"`{sturdis()} doctor` with the same target says why too few replicas are "
+    "connected",
+    "OOM": f"`{sturdis()} queues clean` with the same target makes room; then run this again",
     "PAUSED": "resume the queue first",
     "READONLY": "name the master: this is a replica, and INFO replication says of which",
     "TRYAGAIN": "run this again when the queue's slot has moved to its new master",
@@ -164,4 +167,6 @@ def remedy(error: str, user: str, keys: str = "") -> str:
         )
     words = {*re.findall(r"[A-Z]+", error.replace("Out of memory", "OOM"))}  # of Dragonfly
     found = (remedy for word, remedy in REMEDIES.items() if word in words)
-    return next(found, "`sturdis doctor` with the same target says whether the server is healthy")
+    return next(
+        found, f"`{sturdis()} doctor` with the same target says whether the server is healthy"
+    )

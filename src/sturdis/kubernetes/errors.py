@@ -10,6 +10,7 @@ import httpx2
 from sturdis.commands import Commands
 from sturdis.errors import ClusterError, SturdisError
 from sturdis.facts import Unseen
+from sturdis.invocation import sturdis
 from sturdis.manifests import Kind, Ref
 from sturdis.units import joined
 
@@ -143,7 +144,7 @@ def _conflict(answer: Mapping[str, Any], what: Ref | str, commands: Commands) ->
             "cluster.conflict",
             f"{what} was led to another server",
             why="sturdis migrate has moved its clients there, and the server here refuses writes",
-            do="leave it, or take the move back with sturdis migrate … --abort",
+            do=f"leave it, or take the move back with {sturdis()} migrate … --abort",
         )
     return ClusterError(
         "cluster.conflict",

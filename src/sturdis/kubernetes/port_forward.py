@@ -17,6 +17,7 @@ import httpcore2
 
 from sturdis import system
 from sturdis.errors import ClusterError, MachineError
+from sturdis.invocation import sturdis
 from sturdis.kubernetes import streams
 from sturdis.kubernetes.api import Cluster
 from sturdis.kubernetes.streams import HANDSHAKE_SECONDS, READ_BYTES, Stream
@@ -155,7 +156,7 @@ def _listening() -> tuple[socket.socket, str, str]:
         "machine.socket",
         "cannot create a socket for the pod's port",
         why="; ".join(reasons),
-        do="TMPDIR=DIR sturdis …    with a folder that you may write to, and a short path",
+        do=f"TMPDIR=DIR {sturdis()} …    with a folder that you may write to, and a short path",
     )
 
 

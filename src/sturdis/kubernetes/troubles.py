@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from sturdis import servers
 from sturdis.commands import Commands
+from sturdis.invocation import sturdis
 from sturdis.manifests import Manifest
 from sturdis.render import metadata
 
@@ -46,7 +47,7 @@ KNOWN_LINES: tuple[tuple[str, LogMeaning], ...] = (
         servers.LOADING_FAILED,
         LogMeaning(
             "the append-only file is damaged",
-            "sturdis repair keeps what can be kept (docs/repair.md, on Kubernetes); "
+            f"{sturdis()} repair keeps what can be kept (docs/repair.md, on Kubernetes); "
             "redis-check-aof --fix would delete everything after the damage",
         ),
     ),
@@ -107,7 +108,7 @@ def log_meaning(log: str) -> LogMeaning | None:
         what = ours[-1]["what"]
         return LogMeaning(
             f"{what}: {why['text']}" if why else what,
-            do["text"] if do else "sturdis verify    shows the details",
+            do["text"] if do else f"{sturdis()} verify    shows the details",
             is_complete=True,
         )
     return next((meaning for line, meaning in KNOWN_LINES if re.search(line, log)), None)

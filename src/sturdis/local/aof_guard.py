@@ -19,6 +19,7 @@ from sturdis.aof.guard import CutTail, GuardResult
 from sturdis.aof.manifest import Manifest
 from sturdis.aof.scan import Scan, Tail
 from sturdis.errors import DataError
+from sturdis.invocation import sturdis
 from sturdis.local import data_folder, programs
 from sturdis.local import files as local_files
 from sturdis.local.data_folder import AOF_FOLDER, CUT_FOLDER, DataFolder
@@ -71,7 +72,7 @@ def _refuse_links(folder: Path) -> None:
                 "data.foreign",
                 f"{path} is a link",
                 why="no server makes one, and jobs would be written where it leads",
-                do="remove it, or put what it leads to in its place; then sturdis up",
+                do=f"remove it, or put what it leads to in its place; then {sturdis()} up",
             )
 
 
@@ -93,7 +94,7 @@ def read_manifest(folder: Path, parts: Path) -> Manifest | None:
         return manifest
     names = {name for name in names_in(parts) if not name.startswith("temp-")}
     if not all(_of_an_unfinished_start(parts / name) for name in names):
-        do = "on a copy of the data, made while no server runs:\n{}    then sturdis up"
+        do = f"on a copy of the data, made while no server runs:\n{{}}    then {sturdis()} up"
         guard.refuse_other_name(str(parts), names, do)
         raise guard.missing_manifest(str(parts), names)
     if folder.is_dir():

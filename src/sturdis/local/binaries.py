@@ -11,6 +11,7 @@ from pathlib import Path
 
 from sturdis import servers
 from sturdis.errors import ServerError
+from sturdis.invocation import sturdis
 from sturdis.local import programs
 from sturdis.servers import Offer, OfferOrigin, Server, ServerRecord
 
@@ -155,5 +156,5 @@ def _recorded(record: ServerRecord, folder: Path | None, *, or_compatible: bool)
         "server.missing",
         f"{wrote}, last used with this data folder, is gone",
         why=f"there is no program at {program} any more" if program else f"no {wrote} is on PATH",
-        do="sturdis up --server PATH, with that release or a newer one of the same product",
+        do=f"{sturdis()} up --server PATH, with that release or a newer one of the same product",
     )

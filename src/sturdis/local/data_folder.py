@@ -23,6 +23,7 @@ from sturdis import formats, system
 from sturdis.aof import forms, guard
 from sturdis.commands import PLAIN, shell_command
 from sturdis.errors import DataError
+from sturdis.invocation import sturdis
 from sturdis.local import files, rights
 from sturdis.local.process import alive
 from sturdis.local.survey import survey
@@ -336,7 +337,7 @@ def refusing(
     path: Path,
     *,
     what: str = "the data folder {} cannot be used",
-    do: str = "make room or name another folder: sturdis up --data DIR",
+    do: str = "",
 ) -> Iterator[None]:
     """Raise our error if the folder `path` cannot be written in the block.
 
@@ -351,7 +352,7 @@ def refusing(
             "data.not_writable",
             what.format(path),
             why=f"{error.strerror}{where}",
-            do=do,
+            do=do or f"make room or name another folder: {sturdis()} up --data DIR",
         ) from error
 
 
@@ -401,7 +402,7 @@ def _no_name(path: Path) -> DataError:
         "data.not_writable",
         f"the data folder {str(path)!r} cannot be used",
         why="its name contains a line break, which servers do not support",
-        do="sturdis up --data DIR, with another name",
+        do=f"{sturdis()} up --data DIR, with another name",
     )
 
 
@@ -411,7 +412,7 @@ def _of_another(path: Path, owner: int) -> DataError:
         "data.not_writable",
         f"the data folder {path} belongs to another user",
         why=f"user {owner} could have the server write into files of yours, by links in the folder",
-        do=f"sturdis up as that user, or with another folder; or {take}",
+        do=f"{sturdis()} up as that user, or with another folder; or {take}",
     )
 
 
@@ -422,7 +423,7 @@ def _foreign(path: Path, strange: Sequence[str]) -> DataError:
         "data.foreign",
         f"{path} holds other files",
         why=f"found {shown}",
-        do="sturdis up --data DIR, with a new or empty folder",
+        do=f"{sturdis()} up --data DIR, with a new or empty folder",
     )
 
 
@@ -448,7 +449,8 @@ def _locked(path: Path, holder: Holder | None, *, up_is_gone: bool) -> DataError
         "data.locked",
         f"{path} is in use",
         why=f"{who} holds {path / LOCK}",
-        do="use that server, or run another: sturdis up --data DIR --port 6380 --metrics-port 9122",
+        do=f"use that server, or run another: {sturdis()} up --data DIR --port 6380 --metrics-port "
+        "9122",
     )
 
 

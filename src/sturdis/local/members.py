@@ -9,6 +9,7 @@ from sturdis.aof import election
 from sturdis.aof.election import Holding
 from sturdis.commands import PLAIN
 from sturdis.errors import DataError
+from sturdis.invocation import sturdis
 from sturdis.local import data_folder, kept
 
 COUNT = 3
@@ -57,5 +58,5 @@ def undecided(group: Path, holdings: Sequence[Holding]) -> DataError:
         "data.undecided",
         f"it is not known which server in {group} has the newest data; nothing was overwritten",
         why=describe(holdings),
-        do="\n".join(steps) or "make the folders readable, then sturdis up",
+        do="\n".join(steps) or f"make the folders readable, then {sturdis()} up",
     )

@@ -11,6 +11,7 @@ from typing import BinaryIO, Self
 
 from sturdis import replies
 from sturdis.errors import PortError
+from sturdis.invocation import sturdis
 from sturdis.local import files
 
 REPLY_SECONDS = 1.0
@@ -278,7 +279,7 @@ def refusal(port: int, error: OSError, *, option: str, address: str = LOOPBACK) 
             "port.refused",
             f"{address} cannot be listened on",
             why="this machine has no such address",
-            do="sturdis up --bind ADDRESS, with one that `ip address` or ifconfig shows",
+            do=f"{sturdis()} up --bind ADDRESS, with one that `ip address` or ifconfig shows",
         )
     return PortError(
         "port.refused",

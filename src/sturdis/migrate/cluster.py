@@ -12,6 +12,7 @@ from dataclasses import replace
 from sturdis.address import Address
 from sturdis.commands import PLAIN
 from sturdis.errors import AccessError, ClusterError, MigrateError, TargetError
+from sturdis.invocation import sturdis
 from sturdis.kubernetes import pod as kubernetes_pod
 from sturdis.kubernetes.api import Cluster, connect
 from sturdis.kubernetes.port_forward import PortForward
@@ -117,7 +118,7 @@ def _refuse_unfit(found: OldServer, spec: Spec, source: Address) -> None:
             f"{source} uses TLS, and {new} does not",
             why="the spec names no certificate",
             do="set access.tlsSecret in the spec to a Secret with tls.crt, tls.key and ca.crt, then"
-            " run sturdis apply",
+            f" run {sturdis()} apply",
         )
 
 

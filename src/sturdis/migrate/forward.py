@@ -13,6 +13,7 @@ import msgspec
 
 from sturdis.address import Address
 from sturdis.errors import MigrateError, SturdisError
+from sturdis.invocation import sturdis
 from sturdis.local import ports
 from sturdis.migrate import compatibility
 from sturdis.migrate.server import MovingServer
@@ -223,8 +224,8 @@ def _cannot_listen(address: Address, error: OSError) -> MigrateError:
         "migrate.clients",
         f"{address} cannot be listened on, so clients were not moved",
         why=error.strerror or str(error),
-        do="run sturdis migrate --forward on the old server's machine, with the right to listen"
-        " on its port",
+        do=f"run {sturdis()} migrate --forward on the old server's machine, with the right to "
+        "listen on its port",
     )
 
 

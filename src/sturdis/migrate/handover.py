@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from sturdis.commands import PLAIN
 from sturdis.errors import MigrateError, SturdisError
+from sturdis.invocation import sturdis
 from sturdis.migrate import comparison, contents, copying, functions, inventory, observed, way_back
 from sturdis.migrate.clients import WAIT_SECONDS, LeavingClients
 from sturdis.migrate.observed import Observed
@@ -455,7 +456,7 @@ def _different(old: MovingServer, new: MovingServer, why: str) -> MigrateError:
         "migrate.differs",
         f"{new} does not have the same jobs as {old}",
         why=why,
-        do="clients stay where they were; sturdis migrate --abort ends the move",
+        do=f"clients stay where they were; {sturdis()} migrate --abort ends the move",
     )
 
 
@@ -489,7 +490,7 @@ def _not_synced(follower: MovingServer, leader: MovingServer, why: str) -> Migra
         f"{follower} did not receive all data of {leader}",
         why=why,
         do=f"clients stay where they were; read the log of {follower}, then run the same command "
-        "again; sturdis migrate --abort ends the move",
+        f"again; {sturdis()} migrate --abort ends the move",
     )
 
 
@@ -499,7 +500,7 @@ def _too_much(follower: MovingServer, leader: MovingServer) -> MigrateError:
         f"{leader} has begun to send all data more than {ATTEMPTS} times, and never finished",
         why=f"more is written meanwhile than it keeps for {follower}, or the network fails",
         do="clients stay where they were; raise client-output-buffer-limit for replicas there, then"
-        " run the same command again; sturdis migrate --abort ends the move",
+        f" run the same command again; {sturdis()} migrate --abort ends the move",
     )
 
 

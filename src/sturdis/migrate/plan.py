@@ -26,6 +26,7 @@ from msgspec.structs import replace
 from sturdis import formats
 from sturdis.commands import PLAIN
 from sturdis.errors import MigrateError
+from sturdis.invocation import sturdis
 
 AT_OLD, AT_NEW = "typed at the old server itself", "typed at the new server itself"
 """Where commands of an error belong. In a cluster it names the pods: the address of the old server
@@ -315,7 +316,7 @@ def _confirm(seen: Pair) -> Step | None:
             "migrate.not_moved",
             "there is no finished move to confirm",
             why="clients were not sent to the target yet, or were sent back",
-            do="sturdis migrate --from ADDRESS --to ADDRESS    begins a move, or continues it",
+            do=f"{sturdis()} migrate --from ADDRESS --to ADDRESS    begins a move, or continues it",
         )
     if source.role is not Role.CLOSED:
         return Step(Act.CLOSE, Side.SOURCE)
@@ -328,7 +329,7 @@ def _confirmed(seen: Pair) -> MigrateError:
         "migrate.unclear",
         "the source refuses writes, and there is no move to continue",
         why=f"it was moved to {to}, and that was confirmed",
-        do="sturdis migrate --from NEW --to EMPTY    moves the jobs from where they are now",
+        do=f"{sturdis()} migrate --from NEW --to EMPTY    moves the jobs from where they are now",
     )
 
 
@@ -347,7 +348,7 @@ def _forgotten() -> MigrateError:
         "migrate.unclear",
         "both servers accept writes, and it is not clear which one has the newest jobs",
         why="the old server was emptied, or written to, since clients were sent to the new one",
-        do="sturdis queues ADDRESS    shows the jobs of each; empty neither before you know",
+        do=f"{sturdis()} queues ADDRESS    shows the jobs of each; empty neither before you know",
     )
 
 

@@ -11,6 +11,7 @@ from sturdis.bullmq.queues import QueueSnapshot
 from sturdis.commands import PLAIN
 from sturdis.errors import MigrateError
 from sturdis.facts import Unseen
+from sturdis.invocation import sturdis
 from sturdis.migrate import compatibility, observed
 from sturdis.migrate.compatibility import Inventory, Transfer
 from sturdis.migrate.observed import Observed
@@ -178,7 +179,7 @@ def _objections(survey: Survey) -> Iterator[tuple[str, str]]:
     if survey.replicas[1] and not survey.replicas[0]:
         yield (
             "all replicas of the target are down",
-            "start them; sturdis doctor shows what is wrong",
+            f"start them; {sturdis()} doctor shows what is wrong",
         )
     yield from _lesser_target(survey)
     yield from compatibility.objections(survey.transfer)
@@ -290,7 +291,7 @@ def connected(address: str, found: Sequence[Client]) -> MigrateError:
             f"{len(found)} clients still use {address}",
             why="INFO counts them, and the server refuses CLIENT LIST",
             do="stop them, and run the same command again. If only the provider's own are left, "
-            "move the jobs with `sturdis queues export` and `sturdis queues restore`",
+            f"move the jobs with `{sturdis()} queues export` and `{sturdis()} queues restore`",
         )
     shown = listed([client.address for client in found], 5)
     return MigrateError(

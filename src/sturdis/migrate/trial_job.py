@@ -9,6 +9,7 @@ from sturdis.bullmq import keys
 from sturdis.bullmq.queues import OURS
 from sturdis.errors import MigrateError, TargetError
 from sturdis.facts import JobRun, Refused, Unseen
+from sturdis.invocation import sturdis
 from sturdis.local import signals
 from sturdis.migrate.preflight import Survey
 from sturdis.redis.client import Link
@@ -73,7 +74,7 @@ def _remedy(seen: Refused | Unseen, survey: Survey, untagged: Sequence[str]) -> 
     if isinstance(seen, Unseen):
         return "allow that user BullMQ's commands and all keys, or name a target that has them"
     if not (servers.is_dragonfly(survey.target.info) and "undeclared key" in seen.reason):
-        return "sturdis verify --write, with the address of the target, shows what it lacks"
+        return f"{sturdis()} verify --write, with the address of the target, shows what it lacks"
     do = "start Dragonfly with --default_lua_flags=allow-undeclared-keys --proactor_threads=1"
     if untagged:
         return f"{do}; --lock_on_hashtags is not enough for {listed(untagged, 3)}: no hash tag"

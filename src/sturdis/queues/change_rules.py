@@ -7,6 +7,7 @@ from msgspec import Struct
 
 from sturdis.bullmq.queues import Pause, Queue
 from sturdis.errors import UsageError
+from sturdis.invocation import sturdis
 from sturdis.jobs import pausing, releases
 from sturdis.queues import find, log, lookup
 from sturdis.queues.changes import Action, Change
@@ -102,7 +103,7 @@ def plan(
             "usage",
             f"nothing to {action} in {queue}",
             why=described(skipped),
-            do="`sturdis queues show QUEUE ID` shows a job; --state names other states",
+            do=f"`{sturdis()} queues show QUEUE ID` shows a job; --state names other states",
         )
     return Plan(
         action, queue, selected, known, unevaluated, skipped, stayed, resets_attempts, search.states

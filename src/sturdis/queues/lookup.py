@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from sturdis.bullmq.keys import STATES
 from sturdis.bullmq.queues import Queue
 from sturdis.errors import UsageError
+from sturdis.invocation import sturdis
 from sturdis.jobs import discovery, lists, reader
 from sturdis.jobs.reader import Job
 from sturdis.redis.client import Link, ask
@@ -114,5 +115,5 @@ def look(link: Link, queue: Queue, job: bytes) -> JobDetail:
         "usage",
         f"there is no job {printable(text(job))} in {queue}",
         why="it was never added, or was removed, as removeOnComplete and removeOnFail do",
-        do="`sturdis queues find` with the same queue and target lists its jobs",
+        do=f"`{sturdis()} queues find` with the same queue and target lists its jobs",
     )

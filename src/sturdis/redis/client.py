@@ -20,6 +20,7 @@ from sturdis.bullmq.text import to_bytes
 from sturdis.commands import Commands
 from sturdis.errors import AccessError, SturdisError, TargetError
 from sturdis.facts import Unseen
+from sturdis.invocation import sturdis
 from sturdis.redis import tls
 from sturdis.redis.bounded import BoundedSocket, UnboundedReplyError
 from sturdis.replies import Command, ErrorReply, Reply, text
@@ -40,7 +41,7 @@ def unreachable(address: Address, error: OSError) -> TargetError:
         "target.unreachable",
         f"nothing accepts connections at {address}",
         why=reason,
-        do=f"check {place}; `sturdis up` starts a server on this machine",
+        do=f"check {place}; `{sturdis()} up` starts a server on this machine",
     )
 
 
@@ -71,8 +72,8 @@ def connection_refused(address: Address, reply: ErrorReply) -> TargetError:
         "target.refused",
         f"{address} refused to open the connection",
         why=reply.text,
-        do="a script blocks the server: `sturdis doctor` with the address without its database "
-        "says how to end it"
+        do=f"a script blocks the server: `{sturdis()} doctor` with the address without its "
+        "database says how to end it"
         if reply.text.startswith("BUSY")
         else "check the number of the database, and the user's ACL",
     )
@@ -127,8 +128,8 @@ def connection_lost(address: Address, why: str) -> TargetError:
             "target.lost",
             f"{address} accepts no more connections: maxclients is reached",
             why=why,
-            do="restart the application with the most connections, not the server; then `sturdis "
-            "doctor` shows who holds the rest",
+            do="restart the application with the most connections, not the server; then "
+            f"`{sturdis()} doctor` shows who holds the rest",
         )
     if why.startswith(PROTECTED):
         return TargetError(
@@ -142,7 +143,7 @@ def connection_lost(address: Address, why: str) -> TargetError:
         "target.lost",
         f"the connection to {address} broke",
         why=why,
-        do="try again; `sturdis verify` shows whether the server is healthy",
+        do=f"try again; `{sturdis()} verify` shows whether the server is healthy",
     )
 
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from sturdis.invocation import sturdis
 from sturdis.manifests import Manifest
 from sturdis.render import metadata, workload
 from sturdis.servers import REDIS_PORT, SENTINEL_PORT, TLS_PORT
@@ -149,7 +150,7 @@ def access_warnings(spec: Spec) -> Iterator[str]:
         keys = f"{metadata.PASSWORD_KEY}, {metadata.EXPORTER_KEY} and {metadata.STURDIS_KEY}"
         yield (
             f"{spec.name} needs the Secret {metadata.secret_name(spec)} with the keys {keys}; "
-            "sturdis apply makes it"
+            f"{sturdis()} apply makes it"
         )
     elif spec.access.password_secret is None:
         reached = "every pod with its client label" if spec.access.network_policy else "every pod"

@@ -10,6 +10,7 @@ from msgspec import Struct
 from sturdis import liveness, units
 from sturdis import spec as specs
 from sturdis.errors import UsageError
+from sturdis.invocation import sturdis
 from sturdis.manifests import Manifest
 from sturdis.render import metadata, workload
 from sturdis.servers import REDIS_PORT
@@ -44,7 +45,7 @@ def _refuse_unsupported(spec: Spec, form: str) -> None:
             "usage",
             f"this spec cannot be rendered with --as {form}",
             why="; ".join(found),
-            do="sturdis render --as FORM --spec FILE, with a spec without that",
+            do=f"{sturdis()} render --as FORM --spec FILE, with a spec without that",
         )
 
 

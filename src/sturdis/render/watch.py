@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 from sturdis import manifests, units
 from sturdis.commands import shell_command
+from sturdis.invocation import COMMAND
 from sturdis.manifests import Manifest
 from sturdis.render import archive, metadata, workload
 from sturdis.spec import Spec
@@ -18,9 +19,6 @@ STATE = "/var/lib/sturdis"
 
 CPU, MEMORY, LIMIT = "10m", "96Mi", "256Mi"
 """Requests and memory limit."""
-
-COMMAND = "STURDIS_COMMAND"
-"""Variable with which the commands in messages begin; they name addresses that only it reaches."""
 
 
 def name(spec: Spec) -> str:

@@ -15,6 +15,7 @@ from sturdis import units
 from sturdis.aof import guard
 from sturdis.aof.copying import CopyProgress
 from sturdis.errors import DataError
+from sturdis.invocation import sturdis
 from sturdis.local import data_folder, rights
 from sturdis.local import files as local_files
 from sturdis.local.aof_guard import CHUNK
@@ -37,7 +38,7 @@ def copy_place_taken(keep: Path) -> DataError:
         "data.not_empty",
         f"{keep} already exists",
         why="the backup needs a folder of its own",
-        do="sturdis repair DIR --keep BACKUP, with a path that does not exist",
+        do=f"{sturdis()} repair DIR --keep BACKUP, with a path that does not exist",
     )
 
 
@@ -53,7 +54,7 @@ def require_disk_room(place: Path, wanted: int) -> None:
             "data.no_room",
             f"{place} has too little space for the backup and the new files",
             why=f"{units.human_bytes(wanted)} are needed, {units.human_bytes(free)} are free",
-            do="make room, or sturdis repair DIR --keep BACKUP, on another disk",
+            do=f"make room, or {sturdis()} repair DIR --keep BACKUP, on another disk",
         )
 
 
@@ -63,7 +64,7 @@ def copy_differs(path: Path) -> DataError:
         "data.changed",
         f"{path} differs from its source",
         why="its checksum changed when read back: a failing disk, or a concurrent write",
-        do="sturdis repair DIR --keep BACKUP, on another disk",
+        do=f"{sturdis()} repair DIR --keep BACKUP, on another disk",
     )
 
 

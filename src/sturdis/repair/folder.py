@@ -22,6 +22,7 @@ from sturdis.aof.copying import CopyProgress
 from sturdis.aof.forms import FolderSurvey
 from sturdis.commands import PLAIN
 from sturdis.errors import DataError
+from sturdis.invocation import sturdis
 from sturdis.local import data_folder, rights
 from sturdis.local import files as local_files
 from sturdis.local.aof_guard import names_in
@@ -45,7 +46,7 @@ def require_folder(path: Path) -> FolderSurvey:
             "data.no_folder",
             f"{path} is {'a file' if path.exists() else 'missing'}",
             why="repair needs the data folder, which contains appendonlydir/",
-            do="sturdis repair DIR, with the folder that the server's `dir` names",
+            do=f"{sturdis()} repair DIR, with the folder that the server's `dir` names",
         )
     if data_folder.is_group(path):
         raise _sentinel_folder(path)
@@ -78,7 +79,7 @@ def no_append_only_file(path: Path) -> DataError:
         f"{path} holds no append-only file of Redis or Valkey",
         why=f"there is no {guard.FOLDER}/ with a base or an increment in it; found {shown}",
         do=PLAIN.sturdis("repair", str(path.parent)) if inside
-        else "sturdis repair DIR, with the folder that the server's `dir` names",
+        else f"{sturdis()} repair DIR, with the folder that the server's `dir` names",
     )  # fmt: skip
 
 
@@ -140,7 +141,7 @@ def unreadable(path: Path) -> Iterator[None]:
             "data.not_readable",
             f"the folder {path} cannot be read",
             why=f"{error.strerror}: {where}",
-            do="sturdis repair DIR, as a user who may read its files",
+            do=f"{sturdis()} repair DIR, as a user who may read its files",
         ) from error
 
 
@@ -157,7 +158,8 @@ def folder_read_only(path: Path) -> DataError:
         "data.not_writable",
         f"the folder {path} cannot be written",
         why="it is read-only, or belongs to another user",
-        do="sturdis repair DIR --dry-run shows the plan; check its permissions, or repair a copy",
+        do=f"{sturdis()} repair DIR --dry-run shows the plan; check its permissions, or repair a "
+        "copy",
     )
 
 
@@ -248,7 +250,7 @@ class RepairFolder:
         with unreadable(self.path), rights.of_owner(self.path):
             text = self.manifest()
             if text is None:
-                do = "on a copy: {}, sturdis repair, and give the manifest its name back"
+                do = f"on a copy: {{}}, {sturdis()} repair, and give the manifest its name back"
                 guard.refuse_other_name(str(self.parts), names_in(self.parts), do)
             marker = self.marker()
             half = _superseded(marker, text) if marker else set()

@@ -12,6 +12,7 @@ from sturdis.aof.copying import CopyProgress
 from sturdis.aof.manifest import Manifest
 from sturdis.bullmq.keys import Numbers
 from sturdis.errors import DataError
+from sturdis.invocation import sturdis
 from sturdis.rdb import checksum
 from sturdis.rdb.checksum import Checksum
 from sturdis.repair import filesets, frames, jobs, readable, regions, snapshots, units
@@ -433,7 +434,7 @@ class Planner:
             "data.not_proven",
             f"{self._scratch.server} does not load what would be kept of {self._folder.path}",
             why=why,
-            do="sturdis repair DIR --server PATH, with the release that wrote the folder, and "
+            do=f"{sturdis()} repair DIR --server PATH, with the release that wrote the folder, and "
             "with its modules; the folder is unchanged",
         )
 

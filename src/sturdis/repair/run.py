@@ -9,6 +9,7 @@ from sturdis import servers
 from sturdis.aof import guard
 from sturdis.aof.copying import CopyProgress
 from sturdis.errors import ServerError
+from sturdis.invocation import sturdis
 from sturdis.local import binaries, signals
 from sturdis.rdb import newer
 from sturdis.repair import original
@@ -117,7 +118,7 @@ def _choose_server(asked: str | None, found: FolderContents, data: Path) -> Serv
             error.code,
             error.what,
             why=error.why + (f"; the base is {found.format}" if found.format else ""),
-            do="sturdis repair DIR --server PATH, with the release that wrote it",
+            do=f"{sturdis()} repair DIR --server PATH, with the release that wrote it",
         ) from error
     servers.refuse_unreadable_base(server, found.format, "the folder")
     return server

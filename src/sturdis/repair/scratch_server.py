@@ -17,6 +17,7 @@ from sturdis.aof.scan import NAME_BYTES
 from sturdis.bullmq.queues import Queue, at_base
 from sturdis.errors import DataError
 from sturdis.facts import Unseen
+from sturdis.invocation import sturdis
 from sturdis.redis import client, queues, rewrite
 from sturdis.redis.client import Link, ask
 from sturdis.redis.queues import JobIds
@@ -303,7 +304,8 @@ class ScratchServer:
             ):
                 raise DataError(
                     "data.not_proven", "the server refuses a command of the repair",
-                    why=wrong.text, do="sturdis repair DIR --server PATH, with another release",
+                    why=wrong.text,
+                    do=f"{sturdis()} repair DIR --server PATH, with another release",
                 )  # fmt: skip
         return self._folder.last.stat().st_size
 
@@ -334,5 +336,5 @@ def _reporting_disk_errors(path: Path) -> Iterator[None]:
             "data.no_room",
             f"the result cannot be tested in {path}",
             why=error.strerror or str(error),
-            do="TMPDIR=OTHER sturdis repair DIR, with room for the append-only file twice",
+            do=f"TMPDIR=OTHER {sturdis()} repair DIR, with room for the append-only file twice",
         ) from error

@@ -14,6 +14,7 @@ from sturdis.archive.layout import Chain, SegmentHead, SnapshotRecord, shown_tim
 from sturdis.archive.stamps import TOLERANCE_MS, Stamp
 from sturdis.archive.store import Store
 from sturdis.errors import ArchiveError
+from sturdis.invocation import sturdis
 from sturdis.local import clock
 from sturdis.restore.plan import AtOffset, AtTime
 
@@ -55,7 +56,8 @@ def correct(store: Store, chains: Sequence[Chain], wanted: AtTime) -> tuple[AtTi
         return wanted, (
             f"the archiver's clock was ahead: the next writes have the time "
             f"{shown_time(after.stamp.time_ms)}, and may have been made before "
-            f"{shown_time(time_ms)}. They are left out; `sturdis archive log` shows their positions"
+            f"{shown_time(time_ms)}. They are left out; `{sturdis()} archive log` shows their "
+            "positions"
         )
     return wanted, ""
 

@@ -11,6 +11,7 @@ from sturdis.archive import layout
 from sturdis.archive.deletions import ACCIDENTS
 from sturdis.archive.layout import Chain, Place, SegmentObject, shown_time
 from sturdis.errors import ArchiveError, UsageError
+from sturdis.invocation import sturdis
 from sturdis.restore import times
 from sturdis.servers import Release, Server
 
@@ -104,7 +105,7 @@ def ambiguous_number(text: str) -> UsageError:
         f"{text} is ambiguous",
         why="it may be a time or a replication offset",
         do=f"--to {times.with_colons(text) or 'HH:MM'} for a time, or --to ID:{int(text)} for an "
-        "offset, with the replication ID that `sturdis archive log` shows",
+        f"offset, with the replication ID that `{sturdis()} archive log` shows",
     )
 
 
@@ -127,7 +128,7 @@ def number_as_point(number: int, *, is_held: bool, times_ms: range) -> AtOffset 
             "usage.moment",
             f"{number} is ambiguous",
             why="the archive has it both as a replication offset and as a Unix time",
-            do=f"--to {shown_time(time_ms)}, or the position as `sturdis archive log` shows it",
+            do=f"--to {shown_time(time_ms)}, or the position as `{sturdis()} archive log` shows it",
         )
     return AtOffset(number) if is_held else AtTime(time_ms)
 
@@ -303,7 +304,7 @@ def no_moment(why: str, do: str) -> ArchiveError:
         "archive.moment",
         "this point cannot be restored",
         why=why,
-        do=f"{do}; `sturdis archive list STORE` shows what can be restored",
+        do=f"{do}; `{sturdis()} archive list STORE` shows what can be restored",
     )
 
 
@@ -324,7 +325,7 @@ def no_accident(sought: str, gaps: Sequence[Gap]) -> ArchiveError:
     if gaps:
         since, until = shown_time(gaps[0].since_ms), shown_time(gaps[0].until_ms)
         why += f", and nothing between {since} and {until}"
-    return no_moment(why, "`sturdis archive log --accidents STORE` lists the accidents")
+    return no_moment(why, f"`{sturdis()} archive log --accidents STORE` lists the accidents")
 
 
 def no_snapshot() -> ArchiveError:

@@ -17,6 +17,7 @@ from sturdis.archive.store import Store
 from sturdis.archive.stream_commands import units
 from sturdis.bullmq.queues import Queue
 from sturdis.errors import ArchiveError, UsageError
+from sturdis.invocation import sturdis
 from sturdis.local import clock
 from sturdis.restore import clock_steps, flushes, plan, times
 from sturdis.restore.fetching import Tell
@@ -66,7 +67,7 @@ class AmbiguousError(UsageError):
             f"--to {one.position}{option}  {times.shown(one.time_ms)}  {one}"
             for one in found[-SHOWN:]
         ]
-        earlier = ["`sturdis archive log --accidents` lists all"] if len(found) > SHOWN else []
+        earlier = [f"`{sturdis()} archive log --accidents` lists all"] if len(found) > SHOWN else []
         super().__init__(
             "usage.moment",
             f"{len(found):,} accidents fit, so nothing was restored",

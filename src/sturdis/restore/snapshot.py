@@ -17,6 +17,7 @@ from sturdis.archive.segments import SnapshotUpload
 from sturdis.archive.store import Store, exists
 from sturdis.copy.folder import CopyFolder
 from sturdis.errors import DataError, ServerError
+from sturdis.invocation import sturdis
 from sturdis.local import signals
 from sturdis.local.aof_guard import chunks
 from sturdis.restore.fetching import Tell
@@ -141,7 +142,7 @@ def _snapshot_release(program: Server, wanted: str) -> str:
             "server.missing",
             f"no {wanted or 'server of the archived release'} is installed to write the snapshot",
             why=f"{release} may write one that it cannot read",
-            do="sturdis archive snapshot --server PATH STORE, with that release",
+            do=f"{sturdis()} archive snapshot --server PATH STORE, with that release",
         )
     return wanted
 
@@ -151,5 +152,5 @@ def _not_made(server: str) -> DataError:
         "data.not_proven",
         "no snapshot was made",
         why="the server did not rewrite its file",
-        do=f"sturdis archive snapshot --server PATH STORE, with {server}",
+        do=f"{sturdis()} archive snapshot --server PATH STORE, with {server}",
     )

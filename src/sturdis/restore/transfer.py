@@ -11,6 +11,7 @@ from sturdis import replies
 from sturdis.address import Address
 from sturdis.commands import PLAIN
 from sturdis.errors import TargetError
+from sturdis.invocation import sturdis
 from sturdis.migrate import copying
 from sturdis.migrate.copying import Dialect
 from sturdis.redis import client
@@ -188,6 +189,6 @@ def in_use(address: Address, why: str, wanted: str) -> TargetError:
         "target.in_use",
         f"{address} is in use",
         why=why,
-        do=f"sturdis restore again with {wanted}, or into a folder: --into DIR; --replace "
+        do=f"{sturdis()} restore again with {wanted}, or into a folder: --into DIR; --replace "
         "replaces all data of an archived server",
     )

@@ -10,6 +10,7 @@ from msgspec import Struct
 
 from sturdis import errors
 from sturdis.errors import SpecError, UsageError
+from sturdis.invocation import sturdis
 from sturdis.spec import Spec, document, rules, schema, yaml_lines
 from sturdis.spec import environments as spec_environments
 from sturdis.spec.environments import Deployment, Tree
@@ -87,7 +88,7 @@ def read(text: str, *, source: str) -> SpecFile:
         f"{count} in {source}",
         why="\n".join(map(str, sorted(problems)[: schema.MOST_PROBLEMS])),
         do=f"correct {source}; "
-        "`sturdis spec show --spec /dev/null` prints every key with its meaning",
+        f"`{sturdis()} spec show --spec /dev/null` prints every key with its meaning",
     )
 
 

@@ -12,6 +12,7 @@ from sturdis import address as addresses
 from sturdis import replies
 from sturdis import target as aims
 from sturdis.errors import OutputError, SturdisError, UsageError
+from sturdis.invocation import sturdis
 from sturdis.local import clock, running
 from sturdis.local.process import RUN_MODULE
 from sturdis.local.running import UpProcess
@@ -60,7 +61,7 @@ def start(words: Sequence[str]) -> UpServer | NotStarted:
             "output.file",
             "the messages of an up in the background cannot be kept",
             why=f"{error.filename}: {error.strerror}",
-            do="sturdis up    without -d",
+            do=f"{sturdis()} up    without -d",
         ) from error
     with log:
         before = log.tell()
@@ -123,8 +124,8 @@ def _process_at(address: str | None, found: Sequence[UpProcess]) -> UpProcess:
     raise UsageError(
         "usage",
         f"no `up` runs at {chosen.address}",
-        why="only a server that `sturdis up` runs on this machine can be stopped",
-        do="sturdis status    lists them",
+        why=f"only a server that `{sturdis()} up` runs on this machine can be stopped",
+        do=f"{sturdis()} status    lists them",
     )
 
 

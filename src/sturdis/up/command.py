@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 
 from sturdis.errors import CommandError
+from sturdis.invocation import sturdis
 from sturdis.local import process, signals
 
 
@@ -37,7 +38,7 @@ class CommandBeside:
                 "command.not_found",
                 f"the command {self.words[0]} cannot be started",
                 why=error.strerror or str(error),
-                do="sturdis up -- COMMAND, with a program on PATH or its path",
+                do=f"{sturdis()} up -- COMMAND, with a program on PATH or its path",
             ) from error
         threading.Thread(target=lambda: ended(command.wait()), daemon=True).start()
 

@@ -17,6 +17,7 @@ from sturdis.archive.keys import key_files
 from sturdis.archive.notices import Notice
 from sturdis.commands import PLAIN, shell_command
 from sturdis.errors import AccessError, CommandError, DataError, SpecError, UsageError
+from sturdis.invocation import sturdis
 from sturdis.local import archives, binaries, data_folder, ports, programs, running, signals
 from sturdis.local.data_folder import DataFolder
 from sturdis.metrics.endpoint import MetricsEndpoint
@@ -109,7 +110,7 @@ def refuse_for_several(request: UpRequest, *, board: bool = False) -> None:
         "--board": (board, "the page does not follow a failover"),
         "--drills": (
             request.drills,
-            "`sturdis drill run failover` starts servers and sentinels of its own",
+            f"`{sturdis()} drill run failover` starts servers and sentinels of its own",
         ),
     }
     for option, (is_given, why) in reasons.items():
@@ -165,7 +166,7 @@ def _not_ours(folder: DataFolder, why: str) -> DataError:
         "data.locked",
         f"the server on {folder.path} cannot be adopted",
         why=why,
-        do=f"kill {folder.left_behind}    (it saves its data and exits), then sturdis up",
+        do=f"kill {folder.left_behind}    (it saves its data and exits), then {sturdis()} up",
     )
 
 
@@ -174,7 +175,7 @@ def _denied(folder: DataFolder, reply: str) -> AccessError:
         "access.denied",
         f"the server on {folder.path} denies access",
         why=reply.removeprefix("-"),
-        do="sturdis up --adopt --password-file FILE, with the password it was started with",
+        do=f"{sturdis()} up --adopt --password-file FILE, with the password it was started with",
     )
 
 
@@ -237,7 +238,7 @@ class Deployment:
         setting = "limit" if self.request.spec.memory.maxmemory is None else "maxmemory"
         return (
             f"it refuses new jobs: {human_bytes(used)} are in use, and maxmemory is "
-            f"{human_bytes(limit)}. Raise memory.{setting} in the spec, then sturdis up"
+            f"{human_bytes(limit)}. Raise memory.{setting} in the spec, then {sturdis()} up"
         )
 
 
@@ -322,7 +323,7 @@ def require_command(request: UpRequest) -> None:
             "command.not_found",
             f"there is no command {request.command[0]}",
             why="it is neither on PATH nor the path of a program",
-            do="sturdis up -- COMMAND, with a program on PATH or its path",
+            do=f"{sturdis()} up -- COMMAND, with a program on PATH or its path",
         )
 
 
@@ -355,7 +356,7 @@ def folder_of(request: UpRequest) -> Path:
                 "spec.topology",
                 f"{path} is a part of the Sentinel deployment in {group}",
                 why="what a server writes there by itself would be replaced at the next start",
-                do=f"mkdir NEW && {copy} && sturdis up --data NEW"
+                do=f"mkdir NEW && {copy} && {sturdis()} up --data NEW"
                 f"    runs a copy of this server alone\n{data_folder.group_start(group)}",
             )
         return path
@@ -366,7 +367,7 @@ def folder_of(request: UpRequest) -> Path:
             "data.not_writable",
             "there is no folder for the data",
             why="HOME is not set, and this user has no home folder",
-            do="sturdis up --data DIR",
+            do=f"{sturdis()} up --data DIR",
         ) from error
 
 

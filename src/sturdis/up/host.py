@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from sturdis import liveness
 from sturdis.aof.guard import GuardResult
 from sturdis.errors import ServerError
+from sturdis.invocation import sturdis
 from sturdis.liveness import PROBE_SECONDS
 from sturdis.local import aof_guard, ports
 from sturdis.local import process as local_process
@@ -147,7 +148,7 @@ class LocalHost:
                 "server.missing",
                 f"{self._server.path} cannot be started",
                 why=error.strerror or str(error),
-                do="sturdis up --server PATH",
+                do=f"{sturdis()} up --server PATH",
             ) from error
 
     def act(self, action: Action) -> None:

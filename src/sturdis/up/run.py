@@ -8,6 +8,7 @@ from sturdis import liveness, servers, spec
 from sturdis.archive.notices import Notice as ArchiveNotice
 from sturdis.commands import PLAIN
 from sturdis.errors import DataError, PortError, ServerError, SturdisError
+from sturdis.invocation import sturdis
 from sturdis.liveness import Limits
 from sturdis.local import aof_guard
 from sturdis.up import deployment, supervisor
@@ -128,14 +129,15 @@ def _failure(state: RunState, limits: Limits, last_words: str, data: str) -> Stu
             "server.not_ready",
             f"the server did not answer PONG within {limits.start:.0f} s",
             why=last_words,
-            do="raise memory.limit in the spec, which also raises this time limit, then sturdis up",
+            do=f"raise memory.limit in the spec, which also raises this time limit, then "
+            f"{sturdis()} up",
         )
     if state.reason is EndReason.SERVER_EXITED and IN_USE in last_words:
         return PortError(
             "port.lost",
             "another program took the server's port",
             why=last_words,
-            do="sturdis up again, or choose another port with --port",
+            do=f"{sturdis()} up again, or choose another port with --port",
         )
     if state.reason is EndReason.SERVER_EXITED and re.search(servers.LOADING_FAILED, last_words):
         # The guard reads no base: the server verifies its checksum.
@@ -151,5 +153,5 @@ def _failure(state: RunState, limits: Limits, last_words: str, data: str) -> Stu
         "server.exited",
         f"the server ended {f'by signal {-code}' if code < 0 else f'with status {code}'}{asked}",
         why=last_words,
-        do="fix the problem that its last log lines name, then sturdis up",
+        do=f"fix the problem that its last log lines name, then {sturdis()} up",
     )

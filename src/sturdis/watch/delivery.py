@@ -10,13 +10,12 @@ from typing import TYPE_CHECKING
 from urllib.error import URLError
 from urllib.parse import unquote, urlsplit
 
-from msgspec.structs import replace
-
-from sturdis import certificates, installation
+from sturdis import certificates
 from sturdis.address import LOOPBACK
 from sturdis.errors import UsageError
+from sturdis.invocation import sturdis
 from sturdis.report import Severity
-from sturdis.watch.notices import Message, Notice, inert
+from sturdis.watch.notices import Message, inert
 
 if TYPE_CHECKING:
     from apprise import Apprise
@@ -60,19 +59,12 @@ class Destination:
 
     def send(self, message: Message) -> str:
         """Deliver a message; return why that failed, or nothing."""
-        message = replace(message, notices=[*map(_as_typed, message.notices)])
         if isinstance(self._service, Webhook):
             return self._service.call(json.dumps(message.values()).encode())
         is_sent = self._service.notify(
             inert(message.body), inert(message.title), _level(message), body_format="text"
         )
         return "" if is_sent else "the service could not be reached, or refused the message"
-
-
-def _as_typed(notice: Notice) -> Notice:
-    """Return a notice whose commands start Sturdis as the user does, such as with npx."""
-    found = notice.finding
-    return replace(notice, finding=replace(found, do=installation.as_typed(found.do)))
 
 
 def _level(message: Message) -> str:
@@ -129,5 +121,5 @@ def _invalid(name: str, why: str) -> UsageError:
         "usage",
         f"{name} is not valid",
         why=why,
-        do="see docs/watch.md for examples, and try it with sturdis watch --test",
+        do=f"see docs/watch.md for examples, and try it with {sturdis()} watch --test",
     )

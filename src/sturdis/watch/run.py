@@ -22,6 +22,7 @@ from sturdis.doctor.routine import Routine, with_placeholder
 from sturdis.doctor.run import doctor
 from sturdis.errors import FormatError, OutputError, SpecError, SturdisError, UsageError
 from sturdis.facts import Unseen
+from sturdis.invocation import sturdis
 from sturdis.reach.server import locate
 from sturdis.redaction import without_passwords
 from sturdis.redis.bounded import BoundedSocket
@@ -329,7 +330,7 @@ def _from_anywhere(store: str) -> str:
 
 def _unreachable(error: SturdisError, *, has_answered: bool) -> Diagnosis:
     do = error.do
-    if has_answered and "`sturdis up` starts" in do:  # a new, empty server would be no cure
+    if has_answered and f"`{sturdis()} up` starts" in do:  # a new, empty server would be no cure
         do = (
             "it has answered at this address before: see whether it runs and can be reached. If it "
             "has stopped, its log says why; start it again with the same data"

@@ -12,6 +12,7 @@ from sturdis.doctor.logs.confirm import COMPARISONS, Comparison, ServerNow
 from sturdis.doctor.logs.kinds import CONNECTION, Kind
 from sturdis.doctor.logs.scan import Scan, Tally
 from sturdis.facts import Unseen
+from sturdis.invocation import sturdis
 from sturdis.report import Severity
 from sturdis.verify.checks.server_errors import FAILED_SNAPSHOT, REFUSALS
 
@@ -128,6 +129,7 @@ def _filled(do: str, commands: Commands) -> str:
         "free_memory": commands.sturdis("doctor", "--free-memory"),
         "log_in": refusals.LOG_IN,
         "raise_quota": providers.RAISE_QUOTA,
+        "sturdis": sturdis(),
         "verify": commands.sturdis("verify"),
     }
     return re.sub(r"\{(\w+)\}", lambda name: advice.get(name[1], name[0]), do)

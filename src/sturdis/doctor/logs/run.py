@@ -17,6 +17,7 @@ from sturdis.doctor.logs.scan import scan
 from sturdis.doctor.logs.text import BLOCK
 from sturdis.errors import AccessError, ClusterError, SturdisError, TargetError, UsageError
 from sturdis.facts import Unseen
+from sturdis.invocation import sturdis
 from sturdis.reach.server import locate, reach
 from sturdis.redis.client import LINK_SECONDS, Link
 from sturdis.spec import Spec
@@ -62,7 +63,7 @@ def examine(
     found = scan(_chunks(log, name), place)
     if not has_target:
         alone = findings.judge(name, found)
-        again = "sturdis doctor ADDRESS --logs FILE    also examines the server and its queues"
+        again = f"{sturdis()} doctor ADDRESS --logs FILE    also examines the server and its queues"
         notes = (f"{alone.notes[0]}; no server was examined", *alone.notes[1:])
         return accept(replace(alone, notes=notes, next_steps=(again,)), rules)
     of_log = findings.judge(name, found, _look(target, spec))
@@ -79,7 +80,7 @@ def _chunks(log: BufferedReader, name: str) -> Iterator[bytes]:
             "usage",
             f"{name} cannot be read",
             why=str(error),
-            do="name a text file, or pipe the log into sturdis doctor --logs -",
+            do=f"name a text file, or pipe the log into {sturdis()} doctor --logs -",
         ) from error
 
 

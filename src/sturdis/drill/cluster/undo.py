@@ -11,6 +11,7 @@ from sturdis.address import Address
 from sturdis.doctor import observe_cluster
 from sturdis.drill import undo as steps
 from sturdis.errors import ClusterError, DrillError, SturdisError, TargetError
+from sturdis.invocation import sturdis
 from sturdis.kubernetes import pod
 from sturdis.kubernetes.api import Cluster
 from sturdis.kubernetes.port_forward import PortForward
@@ -64,7 +65,7 @@ def wait_until_back(cluster: Cluster, node: str, seconds: float) -> None:
         "cluster.node",
         f"node {node} is not back after {seconds:.0f} s",
         why="it does not report that it is Ready",
-        do="turn it on, then: sturdis drill undo",
+        do=f"turn it on, then: {sturdis()} drill undo",
     )
 
 
@@ -148,5 +149,5 @@ def _not_served(why: str) -> DrillError:
         "drill.not_served",
         "the server did not serve as the drill needs",
         why=why,
-        do="sturdis doctor    shows what is wrong with it",
+        do=f"{sturdis()} doctor    shows what is wrong with it",
     )

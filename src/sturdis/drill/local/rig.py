@@ -28,6 +28,7 @@ from sturdis.drill.local.server import CLOCK, LocalServer
 from sturdis.drill.local.shim import Shim
 from sturdis.drill.undo import EndProcess, RemoveCgroup, ResumeProcess, Unmount
 from sturdis.errors import DrillError, SturdisError
+from sturdis.invocation import sturdis
 from sturdis.local import aof_guard, binaries, data_folder, ports, process
 from sturdis.redis.client import Link
 from sturdis.render import redis_conf
@@ -405,7 +406,7 @@ def lacking(what: str, why: str) -> DrillError:
         "drill.lacking",
         f"this machine does not provide {what} for the drill",
         why=why,
-        do="sturdis drill list    shows what each drill needs, and what is missing here",
+        do=f"{sturdis()} drill list    shows what each drill needs, and what is missing here",
     )
 
 

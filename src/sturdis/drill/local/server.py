@@ -15,6 +15,7 @@ from sturdis.address import Address
 from sturdis.drill import journal
 from sturdis.drill.events import Killed, Served
 from sturdis.errors import DrillError, SturdisError
+from sturdis.invocation import sturdis
 from sturdis.local import clock, data_folder, running, survey
 from sturdis.local.data_folder import Holder
 from sturdis.redis.client import Link
@@ -226,7 +227,7 @@ def _not_served(when: str) -> DrillError:
         "drill.not_served",
         f"the server did not serve as the drill needs: {when}",
         why="another process must answer INFO after each kill, and none before it",
-        do="read the server's log; `sturdis up` keeps it in its data folder",
+        do=f"read the server's log; `{sturdis()} up` keeps it in its data folder",
     )
 
 
@@ -235,7 +236,7 @@ def _not_ours(address: Address, pid: int) -> DrillError:
         "drill.not_ours",
         f"the server at {address} may not be the one that drills are allowed to kill",
         why=f"it reports process {pid}, which is not the one that was started here",
-        do="check what answers there; sturdis up --drills    starts one that drills may kill",
+        do=f"check what answers there; {sturdis()} up --drills    starts one that drills may kill",
     )
 
 

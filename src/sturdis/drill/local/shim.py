@@ -20,6 +20,7 @@ from pathlib import Path
 import platformdirs
 
 from sturdis.errors import DrillError
+from sturdis.invocation import sturdis
 
 SOURCE = Path(__file__).with_name("shim.c")
 
@@ -270,5 +271,5 @@ def _lacking(why: str) -> DrillError:
         "drill.lacking",
         "the library between the server and the system cannot be compiled",
         why=why,
-        do="install a C compiler; sturdis drill list    shows which drills need it",
+        do=f"install a C compiler; {sturdis()} drill list    shows which drills need it",
     )

@@ -17,6 +17,7 @@ from sturdis import formats, servers
 from sturdis.aof import guard, manifest
 from sturdis.commands import PLAIN, shell_command
 from sturdis.errors import AccessError, DataError, SpecError
+from sturdis.invocation import sturdis
 from sturdis.local import data_folder, files, holdings, passwords, ports
 from sturdis.local.data_folder import AOF_FOLDER
 from sturdis.render.sentinel_conf import Peer
@@ -118,7 +119,7 @@ def _require_new(path: Path) -> None:
             "data.foreign",
             f"{path} holds other files",
             why=f"found {', '.join(strange[: data_folder.NAMES_SHOWN])}",
-            do="sturdis up --data DIR, with a new or empty folder",
+            do=f"{sturdis()} up --data DIR, with a new or empty folder",
         )
 
 
@@ -152,7 +153,7 @@ def open_password(path: Path, wanted: str | None) -> str:
             "access.denied",
             f"the deployment in {path} has another password",
             why=f"its sentinels remember the one in {file}",
-            do="sturdis up    without --password-file",
+            do=f"{sturdis()} up    without --password-file",
         )
     return password
 

@@ -14,6 +14,7 @@ from sturdis.facts import (
     ServerFacts,
     Unseen,
 )
+from sturdis.invocation import sturdis
 from sturdis.manifests import Manifest, Ref
 from sturdis.report import Severity, Verdict
 from sturdis.spec import Spec
@@ -115,7 +116,7 @@ def in_cluster(facts: ServerFacts) -> ClusterFacts:
         UndecidedError: The server was not reached through a cluster.
     """
     if facts.cluster is None:
-        do = "sturdis verify --context CONTEXT"
+        do = f"{sturdis()} verify --context CONTEXT"
         raise UndecidedError(not_applicable("not reached through a cluster", do))
     return facts.cluster
 

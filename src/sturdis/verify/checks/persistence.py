@@ -4,6 +4,7 @@ from collections.abc import Mapping
 
 from sturdis import units
 from sturdis.facts import Machine, NotVisible, Refused, ServerFacts, Unseen
+from sturdis.invocation import sturdis
 from sturdis.report import Severity, Verdict
 from sturdis.spec import Spec
 from sturdis.verify.checks.check import (
@@ -179,7 +180,9 @@ def _restart(_spec: Spec, facts: ServerFacts) -> Judgement:
     seen = facts.restarted
     if seen is None or isinstance(seen, NotVisible):
         reason = seen.reason if seen else "no restart was requested"
-        return not_applicable(reason, "sturdis verify --restart, while sturdis up is running")
+        return not_applicable(
+            reason, f"{sturdis()} verify --restart, while {sturdis()} up is running"
+        )
     if isinstance(seen, Unseen):
         again = facts.commands.sturdis("verify", "--restart")
         return unknown(seen.reason, f"fix that first, then {again}")

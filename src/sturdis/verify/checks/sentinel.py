@@ -3,6 +3,7 @@
 from dataclasses import replace
 
 from sturdis.facts import SentinelFacts, ServerFacts
+from sturdis.invocation import sturdis
 from sturdis.render.hand_over import SUSPENDED_DOWN_AFTER
 from sturdis.report import Severity
 from sturdis.servers import SENTINEL_PORT
@@ -25,7 +26,7 @@ LEAST_SENTINELS = 3
 
 def _known(facts: ServerFacts) -> SentinelFacts:
     if facts.sentinels is None:
-        do = "sturdis verify redis://SENTINEL:26379"
+        do = f"{sturdis()} verify redis://SENTINEL:26379"
         raise UndecidedError(not_applicable("no sentinel is known", do))
     return facts.sentinels
 

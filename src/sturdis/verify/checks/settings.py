@@ -7,6 +7,7 @@ from msgspec import Struct
 from sturdis import replies
 from sturdis.commands import shell_command
 from sturdis.facts import Machine, Neighbour, NotVisible, ServerFacts, Unseen
+from sturdis.invocation import sturdis
 from sturdis.providers import Provider
 from sturdis.units import human_bytes
 from sturdis.verify.checks.check import (
@@ -169,7 +170,9 @@ def _turn_on_by_hand(facts: ServerFacts, command: str) -> str:
     """Return the steps of `doctor --append-only`, for a server in a container or elsewhere."""
     config = facts.config if isinstance(facts.config, Mapping) else {}
     if config.get("dir") == "":
-        return "its folder was deleted: move the jobs to a new server, as `sturdis migrate` does"
+        return (
+            f"its folder was deleted: move the jobs to a new server, as `{sturdis()} migrate` does"
+        )
     file = config.get("appenddirname") or config.get("appendfilename", "appendonly.aof")
     names = shell_command(file, config.get("dbfilename", "dump.rdb"))
     keep = (

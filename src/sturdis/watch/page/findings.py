@@ -7,7 +7,7 @@ from itertools import pairwise
 from sturdis import pages
 from sturdis.commands import PLAIN
 from sturdis.doctor.diagnosis import Diagnosis
-from sturdis.installation import as_typed
+from sturdis.invocation import sturdis
 from sturdis.pages import text
 from sturdis.units import lasting, listed, shortened
 from sturdis.watch.backup import ArchiveView
@@ -18,7 +18,8 @@ MOST_LISTED = 10
 """Restorable ranges and accidents that are listed, the newest."""
 
 _QUOTED = r"""'[^'\n]*'|"(?:[^"\\\n]|\\.)*\""""
-_START = r"(?:[A-Z_]+=\S+ )*(?:sturdis|redis-cli|valkey-cli|kubectl|docker|sudo|sysctl|npm) "
+_PROGRAMS = f"{re.escape(sturdis())}|sturdis|redis-cli|valkey-cli|kubectl|docker|sudo|sysctl|npm"
+_START = rf"(?:[A-Z_]+=\S+ )*(?:{_PROGRAMS}) "
 _WORDS = rf"""(?:{_QUOTED}|\\.|(?!   |[;,.] | again\b)[^'"\\\n])+"""
 _COMMAND = re.compile(
     rf"(?<!\w)(?:{_QUOTED})|"  # a quoted name is no command, whatever it says
@@ -32,7 +33,7 @@ def advice(do: str) -> str:
     parts, done = [], 0
     for found in _COMMAND.finditer(do):
         if command := found["command"]:
-            parts += [_prose(do[done : found.start()]), f"<code>{text(as_typed(command))}</code>"]
+            parts += [_prose(do[done : found.start()]), f"<code>{text(command)}</code>"]
             done = found.end()
             if do.startswith("; ", done):  # an alternative gets a line of its own
                 parts.append("\n")
@@ -41,7 +42,7 @@ def advice(do: str) -> str:
 
 
 def _prose(words: str) -> str:
-    return text(re.sub(" {3,}", " ", as_typed(words)))
+    return text(re.sub(" {3,}", " ", words))
 
 
 def cards(
