@@ -191,7 +191,8 @@ def test_after_a_rotation_each_key_alone_restores_the_points_of_its_time(site):
     for words in (
         ("restore", "--into", "none", "--to", early, *new),
         ("restore", "--into", "none", *old),
-        ("archive", "verify", *new),
+        ("archive", "prune", "--keep", "1s", "--yes", *old),
+        ("restore", "--all-queues", "--dry-run", *old),
         ("archive", "run", site.url, *old),
     ):
         assert error_code(sturdis(*words, site.store)) == "archive.key", words
@@ -203,6 +204,49 @@ def test_after_a_rotation_each_key_alone_restores_the_points_of_its_time(site):
     assert (earlier["recipients"], earlier["is_given"]) == ([site.key.public], False)
     assert (status["problems"], status["losses"]) == ([], [])
     assert not [*site.folder.rglob(layout.DAMAGED)]
+
+
+def check_that_prune_keeps_the_first(site):
+    """Prune all that the new key allows, and then with both keys."""
+    first = min(re.findall(r"\d{8}T[\d.]+Z", " ".join(map(str, contents(site)))))
+    locked = {path: data for path, data in contents(site).items() if first in str(path)}
+    prune = ("archive", "prune", site.store, "--keep", "0.001s", "--yes", *site.new.option)
+    assert re.search(f"kept .* the key of {site.key.public} was not given", succeeds(*prune))
+    assert locked.items() <= contents(site).items()
+    (kept,) = json.loads(succeeds(*prune, "--json"))["kept"]
+    assert {site.folder / name for name in kept["objects"]} == locked.keys()
+    assert "kept" not in succeeds(*prune, *site.key.option)
+    assert not locked.keys() & contents(site).keys()
+
+
+def test_without_an_old_key_the_newer_chains_are_verified_and_restored_from(site):
+    archive_a_job(site, site.key)
+    new = site.new.option
+    site.server.call("SET", "between", 1)
+    undo = ("restore", site.store, "--all-queues", "--into", site.url, "--yes", *new)
+    unseen = f"was not seen: the key of {site.key.public} was not given"
+    with archiving(site.server, opened(site, site.key, site.new), known=True) as archiver:
+        archiver.next(notices.Followed)
+        add_job(site)
+        wait_until_stored(site.server)
+        for words in ((), ("--to", "1h ago")):
+            nothing = sturdis(*undo, *words)
+            assert (nothing.returncode, unseen in nothing.stderr) == (19, True), nothing.stderr
+        for words, status in (((), 0), (("--to", "1h ago"), 3)):
+            site.server.call("FLUSHALL")
+            wait_until_stored(site.server)
+            done = sturdis(*undo, *words)
+            assert (done.returncode, unseen in done.stdout + done.stderr) == (status, True), done
+            assert site.server.call("LLEN", f"bull:{QUEUE}:wait") == 2
+            wait_until_stored(site.server)
+    whole = sturdis("restore", site.store, "--to", "before:flushall", "--dry-run", *new)
+    assert (whole.returncode, unseen in whole.stderr) == (0, True), whole.stderr
+    logged = sturdis("archive", "log", site.store, "--accidents", *new)
+    assert (logged.stdout.count("FLUSHALL"), error_code(logged)) == (2, "archive.key")
+    verified = sturdis("archive", "verify", site.store, *new)
+    verdicts = [line.split()[0] for line in verified.stdout.splitlines()]
+    assert (verified.returncode, verdicts) == (3, ["unknown", "whole"])
+    check_that_prune_keeps_the_first(site)
 
 
 def test_nothing_is_encrypted_for_a_recipient_that_only_the_marker_names(site):
@@ -284,6 +328,21 @@ def test_exports_are_continued_with_a_key_rotated_and_restored(site):
     site.server.call("FLUSHALL")
     succeeds("restore", site.store, "--queue", QUEUE, "--into", site.url, "--yes", *new)
     assert site.server.call("LLEN", f"bull:{QUEUE}:wait") == 3
+
+
+def test_without_an_old_key_the_newer_exports_are_verified_and_restored_from(site):
+    export_a_job(site, site.key)
+    new = site.new.option
+    export_a_job(site, site.key, site.new)
+    verified = sturdis("archive", "verify", site.store, *new)
+    verdicts = [line.split()[0] for line in verified.stdout.splitlines()]
+    assert (verified.returncode, verdicts) == (3, ["unknown", "whole"])
+    site.server.call("FLUSHALL")
+    undo = ("restore", site.store, "--all-queues", "--into", site.url, "--yes", "--to", "1h ago")
+    done = sturdis(*undo, *new)
+    assert (done.returncode, "was not seen" in done.stdout + done.stderr) == (3, True), done
+    assert site.server.call("LLEN", f"bull:{QUEUE}:wait") == 2
+    check_that_prune_keeps_the_first(site)
 
 
 def test_a_loss_in_one_queue_is_accepted_without_a_hash_of_its_name_in_the_store(site):

@@ -54,7 +54,7 @@ class EncryptedStore:
             self._plain.create(name, key_periods.in_marker(content, periods))
             self._periods = periods
         elif not content and not _REVEALING.fullmatch(name):
-            self._require_current_key()
+            self.require_current_key()
             self._plain.create(name, content)
         elif name.startswith(stores.PROBE) or not (recipients := self._recipients()):
             self._plain.create(name, content)
@@ -230,13 +230,13 @@ class EncryptedStore:
         if not (periods := self.periods()):
             # What was read from encrypted objects is not written in the clear on a marker's word.
             return self._chosen(()) if self._periods is None or self._has_decrypted else ()
-        self._require_current_key()
+        self.require_current_key()
         if unknown := self.not_given() - self._dropped:
             raise key_periods.not_given(str(self), unknown, self._keys)
         own = self.public_keys.intersection(periods[-1].recipients)
         return tuple(sorted(own | self._keys.recipients))
 
-    def _require_current_key(self) -> None:
+    def require_current_key(self) -> None:
         """Refuse to write with only earlier keys."""
         if (periods := self.periods()) and not periods[-1].opens_with(self._keys.secrets):
             raise key_periods.wrong_key(f"the archive at {self}", periods[-1], self._keys.secrets)

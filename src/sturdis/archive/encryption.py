@@ -1,13 +1,15 @@
 """What archivers and readers ask about encryption, of any store. It is cheap to import."""
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from itertools import pairwise
 from typing import TYPE_CHECKING, cast
 
 from msgspec import Struct
 
 from sturdis.archive import key_periods, layout
+from sturdis.archive.key_periods import KeyPeriod
 from sturdis.archive.layout import Chain
 from sturdis.archive.notices import Encrypted
 from sturdis.archive.store import Store
@@ -44,6 +46,16 @@ def require_key_early(store: Store) -> None:
     except ArchiveError as error:
         if error.code == "archive.key":
             raise
+
+
+def require_current_key(store: Store) -> None:
+    """Refuse keys that open only earlier points.
+
+    Raises:
+        ArchiveError: `archive.key`; `archive.store`.
+    """
+    if (keyed := _with_keys(store)) is not None:
+        keyed.require_current_key()
 
 
 def refuse_encrypted(name: str, start: bytes) -> None:
@@ -88,16 +100,66 @@ def has_keys(store: Store) -> bool:
     return _with_keys(store) is not None
 
 
-def openable(store: Store, chains: Sequence[Chain]) -> list[Chain]:
-    """Return the chains that the given keys open.
+def locked(store: Store, name: str) -> KeyPeriod | None:
+    """Return the period of an object or a chain, if none of the given keys opens that.
 
     Raises:
         ArchiveError: `archive.key`; `archive.store`.
     """
     if (keyed := _with_keys(store)) is None:
-        return []
-    periods = ((one, key_periods.period_of(one.name, keyed.periods())) for one in chains)
-    return [one for one, period in periods if not period or period.opens_with(keyed.public_keys)]
+        return None
+    period = key_periods.period_of(name, keyed.periods())
+    return period if period and not period.opens_with(keyed.public_keys) else None
+
+
+def openable(store: Store, chains: Sequence[Chain]) -> list[Chain]:
+    """Return the chains that the given keys open; errors as for `locked`."""
+    return [one for one in chains if not locked(store, one.name)]
+
+
+class Unopened(Struct, frozen=True):
+    """The start of an archive, up to its last chain or export whose key was not given."""
+
+    until_ms: int
+    period: KeyPeriod
+
+    def __str__(self) -> str:
+        until = layout.shown_time(self.until_ms)
+        return f"what happened before {until} was not seen: {key_periods.lacking(self.period)}"
+
+    def error(self, what: str) -> ArchiveError:
+        """Return the error that the rest of the archive does not answer a question."""
+        return ArchiveError("archive.key", what, why=str(self), do=key_periods.ADD_KEY)
+
+
+def unopened(store: Store, times_ms: Sequence[int]) -> Unopened | None:
+    """Return what a search must leave out, of the chains or exports that began at these times.
+
+    Never the newest: without it, jobs that have run since would be taken for lost.
+    """
+    for time_ms, after in reversed([*pairwise(times_ms)]):
+        if period := locked(store, layout.compact(time_ms)):
+            return Unopened(after, period)
+    return None
+
+
+def searchable(store: Store, chains: Sequence[Chain]) -> tuple[list[Chain], Unopened | None]:
+    """Return the chains with a snapshot that can be followed to the end, and what is left out."""
+    whole = [one for one in chains if one.snapshots]
+    rest = unopened(store, [one.begun_ms for one in whole])
+    return [one for one in whole if not rest or one.begun_ms >= rest.until_ms], rest
+
+
+@contextmanager
+def searching(rest: Unopened | None) -> Iterator[None]:
+    """Keep an error from saying that the archive lacks what may be in the part that is left out."""
+    try:
+        yield
+    except ArchiveError as error:
+        if rest and error.code == "archive.moment":
+            error.why = f"in the part that was opened, {error.why}\n{rest}"
+            error.do = f"{error.do}\nor {key_periods.ADD_KEY}"
+        raise
 
 
 def announce(store: Store, tell: Callable[[Encrypted], None]) -> None:

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator
 
 from msgspec import Struct
 
-from sturdis.archive import damage, layout, segments
+from sturdis.archive import damage, encryption, key_periods, layout, segments
 from sturdis.archive.key_periods import UNREADABLE
 from sturdis.archive.layout import Chain, ChainEnd, Place, SegmentObject
 from sturdis.archive.store import Store, open_store
@@ -69,7 +69,8 @@ def describe(store: Store, chain: Chain) -> ArchivedChain:
         if error.code not in UNREADABLE:
             raise
         problems.append(f"{error.what}: {error.why}")
-    if (known := damage.recorded(store, chain)) and str(known) not in problems:
+    known = None if encryption.locked(store, chain.name) else damage.recorded(store, chain)
+    if known and str(known) not in problems:
         problems.append(str(known))
     return ArchivedChain(
         chain.name, first.time_ms, end_ms, (begin, layout.position(history, offset)), history,
@@ -88,6 +89,8 @@ class Verified(Struct, frozen=True):
     """Each damaged object, with the reason."""
     advice: str = ""
     """How to get a restorable latest point again; empty unless this chain's damage prevents it."""
+    unknown: str = ""
+    """Why it was not read; it is then neither whole nor damaged."""
 
 
 def verify(address: str, tell: Callable[[int, int], None]) -> Iterator[Verified]:
@@ -107,6 +110,9 @@ def verify(address: str, tell: Callable[[int, int], None]) -> Iterator[Verified]
     chains = segments.chains(store)
     newest = next((chain for chain in reversed(chains) if chain.snapshots), None)
     for chain in chains:
+        if period := encryption.locked(store, chain.name):
+            yield Verified(describe(store, chain), 0, (), unknown=key_periods.lacking(period))
+            continue
         verifier = _ChainVerifier(store, chain)
         for place in chain.snapshots:
             verifier.snapshot(place)

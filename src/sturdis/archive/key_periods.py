@@ -24,6 +24,11 @@ UNREADABLE = ("archive.damaged", "archive.key")
 """Codes with which a comparison with older objects is given up, and the work goes on without it:
 after a rotation, one key must be enough for the points of its own period."""
 
+ADD_KEY = (
+    "add that key with another --key-file, or to the key file; `age-keygen -y FILE` prints whose "
+    "key a file is"
+)
+
 _TIME = re.compile(r"\d{8}T\d{6}\.\d{3}Z")
 
 
@@ -113,9 +118,13 @@ def wrong_key(what: str, period: KeyPeriod | None, given: Collection[str]) -> Ar
         "archive.key",
         f"{what} is encrypted for another key",
         why=f"{needed}; given was the key of {units.listed(sorted(given), 3)}",
-        do="add that key with another --key-file, or to the key file; `age-keygen -y FILE` prints "
-        "whose key a file is",
+        do=ADD_KEY,
     )
+
+
+def lacking(period: KeyPeriod) -> str:
+    """Return why the objects of a period were not read."""
+    return f"the key of {_either(period)} was not given"
 
 
 def not_given(store: str, unknown: Collection[str], keys: Keys) -> ArchiveError:

@@ -1,16 +1,17 @@
 """`archive log`: the commands and the accidents that an archive holds."""
 
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
 from msgspec import Struct
 
 from sturdis import former
-from sturdis.archive import accident_index, deletions, layout, segments
+from sturdis.archive import accident_index, deletions, encryption, key_periods, layout, segments
 from sturdis.archive.accident_index import Index
 from sturdis.archive.deletions import ACCIDENTS, FLUSHES, Detector, Event
 from sturdis.archive.layout import Chain, Segment
-from sturdis.archive.store import open_store
+from sturdis.archive.store import Store, open_store
 from sturdis.archive.stream_commands import StreamCommand, commands, units
+from sturdis.errors import ArchiveError
 
 
 class Logged(Struct, frozen=True):
@@ -31,9 +32,18 @@ def log(address: str, wanted: Callable[[StreamCommand], bool]) -> Iterator[Logge
         ArchiveError: `archive.none`, `archive.damaged`; `archive.store`.
     """
     store = open_store(address)
-    for chain in segments.chains(store):
+    for chain in _openable(store, segments.chains(store)):
         for segment in segments.read_segments(store, chain, chain.segments):
             yield from (one for _offset, one in _logged(segment) if wanted(one.command))
+
+
+def _openable(store: Store, chains: Sequence[Chain]) -> Iterator[Chain]:
+    """Yield the chains that the given keys open, and then raise if there are others."""
+    yield from encryption.openable(store, chains)
+    for chain in chains:
+        if period := encryption.locked(store, chain.name):
+            why, do = key_periods.lacking(period), key_periods.ADD_KEY
+            raise ArchiveError("archive.key", f"the log lacks {chain.name}", why=why, do=do)
 
 
 def _logged(segment: Segment) -> Iterator[tuple[int, Logged]]:
@@ -65,7 +75,7 @@ def accidents(address: str) -> Iterator[Event]:
     """Yield the accidents of an archive, oldest first; errors as for `log`."""
     store = open_store(address)
     chains, index = segments.chains(store), Index(store)
-    for chain in chains:
+    for chain in _openable(store, chains):
         yield from _accidents_of(
             index, chain, lambda some: segments.read_segments(store, some, some.segments)
         )
@@ -78,7 +88,7 @@ def summarised(address: str, wanted: Callable[[StreamCommand], bool]) -> Iterato
     """
     store = open_store(address)
     chains, index = segments.chains(store), Index(store)
-    for chain in chains:
+    for chain in _openable(store, chains):
         ahead = _accidents_of(index, chain, lambda some: segments.read_intact(store, some))
         event, detector = next(ahead, None), Detector()
         for segment in segments.read_segments(store, chain, chain.segments):

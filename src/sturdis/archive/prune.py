@@ -1,10 +1,10 @@
 """`archive prune`: remove the objects that no restore point within the retention needs."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from msgspec import Struct
 
-from sturdis.archive import layout, retention, review, segments, shrinkage
+from sturdis.archive import encryption, key_periods, layout, retention, review, segments, shrinkage
 from sturdis.archive.key_periods import UNREADABLE
 from sturdis.archive.layout import Chain
 from sturdis.archive.shrinkage import Shrinkage
@@ -13,6 +13,13 @@ from sturdis.errors import ArchiveError
 from sturdis.local import clock
 
 DAY_MS = 86_400_000
+
+
+class Kept(Struct, frozen=True):
+    """Objects that stay although they are older than the retention."""
+
+    why: str
+    objects: tuple[str, ...]
 
 
 class Expired(Struct, frozen=True):
@@ -24,6 +31,8 @@ class Expired(Struct, frozen=True):
     size: int
     held_by: Shrinkage | None = None
     """The reason why more stays than was asked for; of several, the earliest."""
+    kept: tuple[Kept, ...] = ()
+    """What stays because it cannot be read, or is of another server."""
 
 
 def prune(
@@ -50,8 +59,8 @@ def remove_expired(
 ) -> Expired:
     """Remove what only restore points before `since`, in ms since 1970, need.
 
-    Chains of a server at another address stay, and so does the last point before each shrinkage.
-    Nothing is removed if the oldest snapshot that would remain is damaged.
+    Chains that cannot be read or are of a server at another address stay, and so does the last
+    point before each shrinkage. Nothing is removed if the oldest snapshot that remains is damaged.
 
     Raises:
         ArchiveError: `archive.none`, `archive.foreign`, `archive.damaged`; `archive.store`.
@@ -64,18 +73,24 @@ def remove_expired(
     held_by = next(iter(held), None)
     # Just before, since a snapshot with the time of a flush comes after it.
     since = min((since, *(one.time_ms - 1 for one in held if not one.unknown)))
+    encryption.require_current_key(store)
+    kept = unreadable(store, retention.expired(tuple(sizes), chains, since))
+    chains = tuple(encryption.openable(store, chains))  # the snapshot that remains must be checked
     oldest = retention.oldest_snapshot_to_keep(chains, since)
     if oldest is None:
-        return Expired(since, (), 0, held_by)
+        return Expired(since, (), 0, held_by, kept)
     chain, snapshot = oldest
     record = segments.read_record(store, chain, snapshot)
-    others = tuple(
-        f"{one.name}/" for one in chains if one.snapshots and _address(store, one) != record.address
-    )
-    others += tuple(f"{one.held_chain}/" for one in held if one.unknown)
     expired = retention.expired(tuple(sizes), chains, since)
-    names = tuple(name for name in expired if not name.startswith(others))
-    found = Expired(since, names, sum(map(sizes.__getitem__, names)), held_by)
+    for one in chains:
+        if one.snapshots and (address := _address(store, one)) != record.address:
+            why = f"is of another server, {address}" if address else "cannot be read"
+            if some := tuple(name for name in expired if name.startswith(f"{one.name}/")):
+                kept += (Kept(f"{one.name} {why}", some),)
+    staying = {name for one in kept for name in one.objects}
+    others = tuple(f"{one.held_chain}/" for one in held if one.unknown)
+    names = tuple(name for name in expired if not (name in staying or name.startswith(others)))
+    found = Expired(since, names, sum(map(sizes.__getitem__, names)), held_by, kept)
     if names and not dry_run:
         for _chunk in segments.read_snapshot(store, chain, snapshot, record):
             pass  # checks its hash
@@ -85,6 +100,15 @@ def remove_expired(
         for name in names:
             store.remove(name)
     return found
+
+
+def unreadable(store: Store, names: Iterable[str]) -> tuple[Kept, ...]:
+    """Return the objects whose key was not given, by that key."""
+    found: dict[str, list[str]] = {}
+    for name in names:
+        if period := encryption.locked(store, name):
+            found.setdefault(key_periods.lacking(period), []).append(name)
+    return tuple(Kept(f"they cannot be read, as {why}", (*some,)) for why, some in found.items())
 
 
 def _address(store: Store, chain: Chain) -> str | None:

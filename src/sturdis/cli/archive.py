@@ -16,7 +16,7 @@ from sturdis.cli.output import Output, is_terminal, paint
 from sturdis.cli.progress import Days, LiveLine, show_copying, shown_meanwhile
 from sturdis.cli.targets import TargetCommand
 from sturdis.commands import PLAIN
-from sturdis.errors import CHECK_FAILED, OK, UsageError
+from sturdis.errors import CHECK_FAILED, OK, UNDETERMINED, UsageError
 from sturdis.exports.detect import store_of_exports
 
 if TYPE_CHECKING:
@@ -190,7 +190,8 @@ def verify_command(output: Output, store: str) -> int:
     """Read every object, and fail on damage or gaps.
 
     Damage that affects the latest point is recorded in the store: `status` fails until the
-    archiver has taken a new snapshot, which it does by itself.
+    archiver has taken a new snapshot, which it does by itself. Exit status 3: no damage was found,
+    but some objects need a key that was not given.
     """
     from sturdis.archive import run
 
@@ -207,21 +208,28 @@ def verify_command(output: Output, store: str) -> int:
     for found in run.verify(store, tell):
         line.end()
         problems = (*found.chain.problems, *found.damage)
-        is_whole &= not problems
+        is_whole &= bool(found.unknown) or not problems
         results.append(_verified_values(found))
         if not output.json:
             output.text(_verified_text(found))
     if output.json:
         output.value(results)
-    return OK if is_whole else CHECK_FAILED
+    if not is_whole:
+        return CHECK_FAILED
+    return UNDETERMINED if any(one["unknown"] for one in results) else OK
 
 
 def _verified_values(found: "Verified") -> dict[str, object]:
     verified = {"read": found.size, "damage": list(found.damage), "advice": found.advice}
-    return _fields(found.chain) | verified
+    return _fields(found.chain) | verified | {"unknown": found.unknown or None}
 
 
 def _verified_text(found: "Verified") -> str:
+    from sturdis.archive.layout import shown_time
+
+    if found.unknown:
+        begin = shown_time(found.chain.begin_ms)
+        return f"unknown  the chain from {begin} was not read: {found.unknown}"
     verdict = paint("damaged", "red") if found.damage else paint("whole  ", "green")
     damage = (f"  {paint('damage', 'red')}  {one}" for one in found.damage)
     advice = [f"  next    {found.advice}"] if found.advice else []
@@ -334,8 +342,12 @@ def prune_command(
     found = _prune(output, store, days or (keep or 0) * 1000 / run.DAY_MS, agree, dry_run=dry_run)
     if output.json:
         removed = {"removed": len(found.objects), "bytes": found.size}
-        output.value(removed | {"since_ms": found.since_ms, "dry_run": dry_run})
-    elif dry_run:
+        kept = [*map(_fields, found.kept)]
+        output.value(removed | {"since_ms": found.since_ms, "dry_run": dry_run, "kept": kept})
+        return
+    for one in found.kept:
+        output.text(f"kept     {len(one.objects)} older objects: {one.why}; --json lists them")
+    if dry_run:
         output.text(f"{plan(found)}; nothing was removed")
     else:
         output.text(f"removed  {len(found.objects)} objects, {units.human_bytes(found.size)}")

@@ -44,7 +44,7 @@ def _coverage(store: Store) -> Coverage | None:
 
 
 def _earlier(one: EarlierKeys) -> str:
-    given = "" if one.is_given else "; it was not given, so they were not checked"
+    given = "" if one.is_given else "; it was not given, so they are neither checked nor pruned"
     keys = " or ".join(one.recipients)
     return f"keys     points before {shown_time(one.until_ms)} need the key of {keys}{given}"
 

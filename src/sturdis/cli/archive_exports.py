@@ -17,7 +17,7 @@ from sturdis.archive.store import Store, open_store
 from sturdis.cli import archive_encryption
 from sturdis.cli.archive_notices import printing
 from sturdis.cli.output import Output, paint
-from sturdis.errors import CHECK_FAILED, OK, SturdisError
+from sturdis.errors import CHECK_FAILED, OK, UNDETERMINED, SturdisError
 from sturdis.exports import cost, inventory, storage
 from sturdis.exports.inventory import Status, Stored
 from sturdis.exports.prove import prove as prove_export
@@ -218,21 +218,27 @@ def _age(time_ms: int) -> str:
 
 def list_exports(output: Output, store: Store, *, verify: bool = False) -> int:
     """Print the exports, each read in full with `verify`, and return the exit status."""
-    values, is_whole = [], True
+    values, is_whole, is_read = [], True, True
     last = 0 if output.json or verify else SHOWN
     if last and (earlier := len(storage.listing(store).times) - last) > 0:
         output.text(f"{earlier} earlier; --json shows all")
     for one in inventory.list_exports(store, last, verify=verify):
-        is_whole &= not one.problems
+        is_whole &= bool(one.unknown) or not one.problems
+        is_read &= not one.unknown
         if output.json:
             known = _record_values(one.record) if one.record else {"time_ms": one.time_ms}
-            values.append(known | {"size": one.size, "problems": one.problems})
+            verdicts = {"problems": one.problems, "unknown": one.unknown or None}
+            values.append(known | {"size": one.size} | verdicts)
+        elif one.unknown:
+            output.text(f"unknown  {shown_time(one.time_ms)}  export, not read: {one.unknown}")
         else:
             verdict = paint("damaged", "red") if one.problems else paint("whole  ", "green")
             output.text(f"{verdict}  {_stored_text(one)}" if verify else _stored_text(one))
     if output.json:
         output.value(values)
-    return CHECK_FAILED if verify and not is_whole else OK
+    if verify and not is_whole:
+        return CHECK_FAILED
+    return UNDETERMINED if verify and not is_read else OK
 
 
 def _stored_text(one: Stored) -> str:

@@ -13,7 +13,7 @@ from sturdis.cli import restore_jobs
 from sturdis.cli.output import Output
 from sturdis.cli.progress import show_copying
 from sturdis.commands import PLAIN
-from sturdis.errors import ArchiveError
+from sturdis.errors import OK, UNDETERMINED, ArchiveError
 from sturdis.invocation import sturdis
 from sturdis.jobs import restore_file as export_reader
 from sturdis.jobs import scripts
@@ -77,8 +77,8 @@ def recover_queues(
     *,
     dry_run: bool,
     yes: bool,
-) -> None:
-    """Have the store's source write what was lost, show the plan, and restore it.
+) -> int:
+    """Have the source write what was lost, show the plan, and restore it; return the status.
 
     Without a server it only shows what the archive has.
 
@@ -92,11 +92,15 @@ def recover_queues(
         path = folder / "lost.jsonl"
         found = _find(request, server, path)
         origin = origin_of(found, server)
+        # With a time, every accident after it was asked for.
+        status = UNDETERMINED if found.unopened and found.since_ms is not None else OK
         if found.outcomes and server:
             restore_jobs.run(output, server, path, origin, choices)
-            return
+            return status
         saved = export_reader.read(path) if found.outcomes else export_reader.Saved()
     names = ", ".join(queue.base for queue in request.queues) or "any queue"
+    if found.unopened and not found.outcomes:
+        raise found.unopened.error(f"whether anything was deleted from {names} is unknown")
     if not (found.outcomes or found.is_of_exports):
         _require_coverage(request, names, found, has_server=server is not None)
     plan = Plan(saved, saved.jobs, schedulers=saved.schedulers)
@@ -115,6 +119,7 @@ def recover_queues(
         )
         nothing = f"nothing  was deleted from {names} {extent}"
         output.text("\n".join((*origin.heading, nothing, *origin.notes)))
+    return status
 
 
 def _find(request: recover.Request, server: Reached | None, path: Path) -> Found:
@@ -212,6 +217,8 @@ def fate_lines(outcomes: Sequence[Outcome]) -> Iterator[str]:
 
 def _limits(found: Found) -> Iterator[str]:
     """Yield what the source cannot know or leaves as it is, and the pauses."""
+    if found.unopened:
+        yield f"unknown  {found.unopened}"
     doubtful = [one for one in found.outcomes if one.jobs["unknown"]]
     for one in doubtful[:SHOWN]:
         why = "were deleted with it" if one.was_deleted else "do not reach back to the export"
@@ -270,6 +277,7 @@ def _values(found: Found) -> dict[str, object]:
     values["removed_schedulers"] = [
         _named(one.queue) | {"id": name} for one in outcomes for name in one.removed_schedulers
     ]
+    values["unopened_until_ms"] = found.unopened and found.unopened.until_ms
     values["back_already"] = _back_already(found)
     values["other_accidents"] = [
         {"time_ms": one.time_ms, "description": one.what, "to": one.point} for one in found.others

@@ -22,7 +22,7 @@ from sturdis.cli.output import Output
 from sturdis.cli.progress import show_copying
 from sturdis.cli.targets import TargetCommand, refuse_addresses, several_targets
 from sturdis.commands import PLAIN
-from sturdis.errors import TargetError, UsageError
+from sturdis.errors import OK, TargetError, UsageError
 from sturdis.exports.detect import store_of_exports
 from sturdis.invocation import sturdis
 from sturdis.local import clock
@@ -144,7 +144,7 @@ class _Typed:
 @json_option
 @store_argument
 @click.pass_obj
-def command(output: Output, /, target: str | None, place: str | None, **options: Any) -> None:
+def command(output: Output, /, target: str | None, place: str | None, **options: Any) -> int:
     """Restore a server or a queue to a point in time.
 
     Without --queue, all data goes into a folder or an empty server. At an earlier point the queues
@@ -171,7 +171,7 @@ def command(output: Output, /, target: str | None, place: str | None, **options:
         try:
             reader = inventory if is_of_exports else fetching
             with reader.recording_damage(open_store(typed.store)):
-                _restore_queues(output, typed, wanted, is_of_exports=is_of_exports)
+                return _restore_queues(output, typed, wanted, is_of_exports=is_of_exports)
         except KeyboardInterrupt:
             if not typed.again:
                 output.aside("restore: it is safe to run this again; no job is restored twice")
@@ -186,6 +186,7 @@ def command(output: Output, /, target: str | None, place: str | None, **options:
         _require_destination(typed)
         with fetching.recording_damage(open_store(typed.store)):
             _restore_all(output, typed, wanted)
+        return OK
 
 
 def _resolve(output: Output, typed: _Typed, wanted: "Wanted") -> "Resolved":
@@ -289,9 +290,7 @@ def _refuse_other_options(typed: _Typed, *, is_of_exports: bool) -> None:
         )
 
 
-def _restore_queues(
-    output: Output, typed: _Typed, wanted: "Wanted", *, is_of_exports: bool
-) -> None:
+def _restore_queues(output: Output, typed: _Typed, wanted: "Wanted", *, is_of_exports: bool) -> int:
     from msgspec.structs import replace
 
     from sturdis.archive import segments
@@ -326,10 +325,10 @@ def _restore_queues(
     )
     flags = {"dry_run": typed.dry_run, "yes": typed.yes}
     try:
-        recover.recover_queues(output, request, server, **flags)
+        return recover.recover_queues(output, request, server, **flags)
     except points.AmbiguousError as error:
         request = replace(request, wanted=_ask_which(output, typed, error).point, only=True)
-        recover.recover_queues(output, request, server, **flags)
+        return recover.recover_queues(output, request, server, **flags)
 
 
 def _require_destination(typed: _Typed) -> None:

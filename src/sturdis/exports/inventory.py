@@ -7,11 +7,11 @@ from contextlib import contextmanager, suppress
 
 from msgspec import Struct
 
-from sturdis.archive import lease, segments
+from sturdis.archive import encryption, key_periods, lease, segments
 from sturdis.archive import losses as lost_jobs
 from sturdis.archive.advice import Advice
 from sturdis.archive.layout import Proof, shown_time
-from sturdis.archive.prune import Expired
+from sturdis.archive.prune import Expired, unreadable
 from sturdis.archive.store import ExistsError, Store
 from sturdis.errors import ArchiveError
 from sturdis.exports import live, losses, records, retention, storage
@@ -33,6 +33,8 @@ class Stored(Struct, frozen=True):
     """Compressed."""
     record: Record | None
     problems: tuple[str, ...]
+    unknown: str = ""
+    """Why it was not read; it is then neither whole nor damaged."""
 
 
 class Status(Struct, frozen=True):
@@ -50,12 +52,20 @@ def list_exports(store: Store, last: int = 0, *, verify: bool = False) -> Iterat
     """Yield the `last` exports, or all, the oldest first; with `verify`, each is read in full."""
     listing = storage.listing(store)
     times = listing.times[-last:]
+
+    def describe(time_ms: int) -> Stored:
+        name = records.object_name(time_ms, DATA)
+        if period := encryption.locked(store, name):
+            unknown = key_periods.lacking(period)
+            return Stored(time_ms, listing.sizes.get(name, 0), None, (unknown,), unknown)
+        return _describe(store, listing, time_ms, verify=verify)
+
     if verify:
-        yield from (_describe(store, listing, one, verify=True) for one in times)
+        yield from map(describe, times)
         return
     pool = ThreadPoolExecutor(segments.AT_ONCE)
     try:
-        yield from pool.map(lambda one: _describe(store, listing, one), times)
+        yield from pool.map(describe, times)
     finally:
         pool.shutdown(wait=False, cancel_futures=True)
 
@@ -188,19 +198,21 @@ def prune(
     """Remove the exports before the one that was the newest at `since_ms`.
 
     Return them, and the losses for which an earlier one stays. Nothing is removed unless the oldest
-    export that remains is intact.
+    export that remains is intact, and nothing whose key was not given.
 
     Raises:
         ArchiveError: `archive.damaged`; `archive.store`.
     """
     listing = storage.listing(store)
+    unread = unreadable(store, retention.expired(listing, since_ms, ()))
+    listing = storage.openable(store, listing)
     earlier = [one for one in listing.times if one <= since_ms]
     if not earlier:
-        return Expired(since_ms, (), 0), ()
+        return Expired(since_ms, (), 0, kept=unread), ()
     kept = retention.held(storage.read_record(store, listing.times[-1]), listing)
     held = tuple(one for one in kept if one.export_ms < earlier[-1])
     names = retention.expired(listing, since_ms, [one.export_ms for one in held])
-    found = Expired(since_ms, names, sum(listing.sizes[name] for name in names))
+    found = Expired(since_ms, names, sum(listing.sizes[name] for name in names), kept=unread)
     if names and not dry_run:
         deque(storage.read(store, storage.read_record(store, earlier[-1])), maxlen=0)
         agree(found)

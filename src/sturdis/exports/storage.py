@@ -67,6 +67,16 @@ def listing(store: Store) -> Listing:
     return _readable(store, Listing.of(store.objects()))
 
 
+def openable(store: Store, found: Listing) -> Listing:
+    """Return the objects that the given keys open.
+
+    Raises:
+        ArchiveError: `archive.key`: the current key is not among them.
+    """
+    encryption.require_current_key(store)
+    return Listing.of(one for one in found.sizes.items() if not encryption.locked(store, one[0]))
+
+
 def listing_for(store: Store, record: Record) -> Listing | None:
     """Return the objects that the export after `record` depends on; None: some are gone.
 

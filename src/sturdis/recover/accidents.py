@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 
-from sturdis.archive import segments, shrinkage
+from sturdis.archive import encryption, segments, shrinkage
 from sturdis.archive.deletions import BATCH_GAP_MS, Event
 from sturdis.archive.layout import Chain
 from sturdis.archive.store import Store, open_store
@@ -50,7 +50,7 @@ class Chooser:
 
     def __init__(self, address: str, scope: Scope, server: str | None, tell: Tell) -> None:
         self._store, self._scope, self._tell = open_store(address), scope, tell
-        self._whole = [chain for chain in segments.chains(self._store) if chain.snapshots]
+        self._whole, _rest = encryption.searchable(self._store, segments.chains(self._store))
         self._flush_check = run.flush_check(address, server, tell, scope.queues)
         self._damaged: list[Gap] = []
 

@@ -85,7 +85,7 @@ class Chooser:
     def __init__(self, store: Store, link: Link, names: Sequence[Queue], options: Options) -> None:
         self._store, self._link, self._names = store, link, names
         self._options = replace(options, pause=False)
-        self.listing = require_listing(store)
+        self.listing = storage.openable(store, require_listing(store))
         self._compared: list[Candidate] = []
         self._cleared: set[Queue] = set()
         """The queues whose events reach back to the last export that was compared."""
@@ -285,7 +285,7 @@ def require_listing(store: Store) -> Listing:
 
 def stored_queues(store: Store) -> Iterator[set[Queue]]:
     """Yield the queues of each export, the newest first; also those that it records as lost."""
-    listing = require_listing(store)
+    listing = storage.openable(store, require_listing(store))
     for record in storage.newest_first(store, listing.times):
         losses = (loss for loss in record.losses if listing.has(loss.export_ms, RECORD))
         yield {one.name for one in record.queues} | {one for loss in losses for one in loss.queues}

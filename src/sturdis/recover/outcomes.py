@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from msgspec import Struct, field
 
 from sturdis.archive.deletions import Event
+from sturdis.archive.encryption import Unopened
 from sturdis.bullmq.queues import Queue
 from sturdis.jobs.rules import Fate, Policy
 from sturdis.restore.plan import Gap
@@ -107,3 +108,5 @@ class Found(Struct, frozen=True, kw_only=True):
     """From exports: the times of those that the jobs are taken from, the newest first."""
     unseen: Sequence[Queue] = ()
     """From exports: queues that are left out, although a deletion might not show in them."""
+    unopened: Unopened | None = None
+    """The part of the store that was not searched, for want of its key."""

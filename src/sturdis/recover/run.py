@@ -6,10 +6,11 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
-from sturdis.archive import segments
+from sturdis.archive import encryption, segments
 from sturdis.archive.deletions import Event
 from sturdis.archive.store import Store, open_store
 from sturdis.bullmq.queues import Queue, named
+from sturdis.exports import storage
 from sturdis.exports.detect import store_of_exports
 from sturdis.recover import accidents, choice, exports, names, pauses, stream
 from sturdis.recover.outcomes import Found, Options, OtherAccident, Scope
@@ -51,13 +52,17 @@ def look_up(store: str, typed: Sequence[str], server: str | None, tell: Tell) ->
     if not expected:
         return []
     if of_exports := store_of_exports(store):
-        start_ms = choice.require_listing(of_exports).times[0]
-        return names.look_up(typed, choice.stored_queues(of_exports), start_ms)
-    whole = [chain for chain in segments.chains(open_store(store)) if chain.snapshots]
-    if not whole:
-        raise no_snapshot()
-    start_ms = min(chain.snapshots[0].time_ms for chain in whole)
-    return names.look_up(typed, stream.stored_queues(store, expected, server, tell), start_ms)
+        times, stored = choice.require_listing(of_exports).times, choice.stored_queues(of_exports)
+        rest, start_ms = encryption.unopened(of_exports, times), times[0]
+    else:
+        opened = open_store(store)
+        whole, rest = encryption.searchable(opened, segments.chains(opened))
+        if not whole:
+            raise no_snapshot()
+        start_ms = min(chain.snapshots[0].time_ms for chain in whole)
+        stored = stream.stored_queues(store, expected, server, tell)
+    with encryption.searching(rest):
+        return names.look_up(typed, stored, rest.until_ms if rest else start_ms)
 
 
 def find(request: Request, link: Link | None, path: Path, tell: Tell) -> Found:
@@ -82,7 +87,9 @@ def find(request: Request, link: Link | None, path: Path, tell: Tell) -> Found:
 
 def _from_exports(request: Request, store: Store, link: Link, path: Path) -> Found:
     chooser = choice.Chooser(store, link, request.queues, request.options)
-    chosen = chooser.choose(request.wanted, only=request.only)
+    rest = _left_out(encryption.unopened(store, storage.listing(store).times), request.wanted)
+    with encryption.searching(rest):
+        chosen = chooser.choose(request.wanted, only=request.only)
     return Found(
         outcomes=exports.find(store, chosen.parts, link, path, request.options),
         others=chosen.others,
@@ -92,14 +99,22 @@ def _from_exports(request: Request, store: Store, link: Link, path: Path) -> Fou
         exports=[part.record.time_ms for part in chosen.parts],
         unseen=chosen.unseen,
         is_of_exports=True,
+        unopened=rest,
     )
+
+
+def _left_out(rest: encryption.Unopened | None, wanted: Wanted) -> encryption.Unopened | None:
+    """Return the part of the store that cannot be opened, if it matters for a point."""
+    is_later = rest and isinstance(wanted, AtTime) and wanted.time_ms >= rest.until_ms
+    return None if is_later or isinstance(wanted, AtOffset) else rest
 
 
 def _from_stream(request: Request, link: Link | None, path: Path, tell: Tell) -> Found:
     db = link.db if link and link.is_of_db else None
     queues = [one if db is None else Queue(one.prefix, one.name, db) for one in request.queues]
     store, unseen = open_store(request.store), None if request.is_current else link
-    whole = [chain for chain in segments.chains(store) if chain.snapshots]
+    chains = segments.chains(store)
+    whole, rest = encryption.searchable(store, chains)
 
     def undo(since: AtTime | AtOffset, *, only: bool) -> Found:
         path.unlink(missing_ok=True)
@@ -109,9 +124,13 @@ def _from_stream(request: Request, link: Link | None, path: Path, tell: Tell) ->
 
     found, earlier, wanted = None, list[Event](), request.wanted
     if not isinstance(wanted, Latest | BeforeFlush | BeforeAccident):
-        since = points.resolve(store, whole, wanted).point
+        since = points.resolve(store, chains, wanted).point
         assert isinstance(since, AtTime | AtOffset)  # noqa: S101  nothing else can be typed
-        found = undo(since, only=request.only)
+        if rest and isinstance(since, AtTime):
+            opened = AtTime(max(since.time_ms, whole[0].snapshots[0].time_ms))
+            found = replace(undo(opened, only=request.only), since_ms=since.time_ms)
+        else:
+            found = undo(since, only=request.only)
     else:
         if unseen and whole and not isinstance(wanted, BeforeAccident):
             # The archiver may have gone down with the server, and missed the accident.
@@ -119,10 +138,12 @@ def _from_stream(request: Request, link: Link | None, path: Path, tell: Tell) ->
             found = undo(AtOffset(end.offset, end.history), only=True)
         if not (found and found.events):
             chooser = accidents.Chooser(request.store, Scope(queues, db), request.server, tell)
-            accident, earlier = chooser.choose(wanted)
+            with encryption.searching(rest):
+                accident, earlier = chooser.choose(wanted)
             found = undo(AtOffset(accident.offset, accident.history), only=True)
     if link and request.options.pause:
         with Masters(link) as masters:
             for outcome in found.outcomes:
                 pauses.plan(masters, outcome, request.options)
-    return replace(found, others=[*map(OtherAccident.of, earlier), *found.others])
+    others = [*map(OtherAccident.of, earlier), *found.others]
+    return replace(found, others=others, unopened=_left_out(rest, wanted))

@@ -13,7 +13,7 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
-from sturdis.archive import layout, segments
+from sturdis.archive import encryption, layout, segments
 from sturdis.archive.accident_index import Index, scan
 from sturdis.archive.deletions import Detector, Event, grouped
 from sturdis.archive.layout import Chain, Segment
@@ -204,7 +204,7 @@ def stored_queues(
     The stream comes first, since it needs no scratch server; it suffices if it has all `expected`.
     """
     store, scratch = open_store(address), local_scratch(address, server, tell)
-    whole = [chain for chain in segments.chains(store) if chain.snapshots]
+    whole, _rest = encryption.searchable(store, segments.chains(store))
     if not whole:
         raise plan.no_snapshot()
     bases: set[bytes] = set()

@@ -9,7 +9,7 @@ from itertools import takewhile
 from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
-from sturdis.archive import layout, segments, stamps
+from sturdis.archive import encryption, layout, segments, stamps
 from sturdis.archive.layout import Chain, SegmentHead, SnapshotRecord, shown_time
 from sturdis.archive.stamps import TOLERANCE_MS, Stamp
 from sturdis.archive.store import Store
@@ -37,7 +37,8 @@ def correct(store: Store, chains: Sequence[Chain], wanted: AtTime) -> tuple[AtTi
         ArchiveError: `archive.store`.
     """
     time_ms, now_ms = wanted.time_ms, clock.now_ms()
-    whole, steps = [chain for chain in chains if chain.snapshots], stamps.steps(store)
+    whole = encryption.openable(store, [chain for chain in chains if chain.snapshots])
+    steps = stamps.steps(store)
     before, after = _around(store, whole, time_ms)
     for step in reversed(steps):
         # The times catch up with the clock well within twice the step.

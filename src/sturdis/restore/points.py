@@ -55,7 +55,7 @@ class Resolved(Struct, frozen=True):
     other_flushes: tuple[flushes.Passed, ...] = ()
     """The flushes that `before:flushall` did not choose, oldest first."""
     doubt: str = ""
-    """Why a time may mean another point: the archiver's clock was wrong."""
+    """Why another point may be meant: the archiver's clock was wrong; or what was not searched."""
 
 
 class AmbiguousError(UsageError):
@@ -93,20 +93,22 @@ def resolve(
         UsageError: `usage.moment`: a number is both an offset and a time.
         ArchiveError: `archive.moment`: no accident fits; `archive.damaged`; `archive.store`.
     """
-    whole = [chain for chain in chains if chain.snapshots]
-    if isinstance(wanted, BeforeFlush):
-        found = _before(store, whole, wanted, queues, tell)
+    if isinstance(wanted, BeforeFlush | BeforeAccident):
+        whole, rest = encryption.searchable(store, chains)
+        with encryption.searching(rest):
+            found = _before(store, whole, wanted, queues, tell)
+        found = [replace(one, doubt=str(rest or "")) for one in found]
+        if isinstance(wanted, BeforeAccident):
+            if len(found) > 1:
+                raise AmbiguousError(found)
+            return found[0]
         index, others = flushes.choose(
             [one.accident for one in found if one.accident],
             deleted_jobs,
             lambda: empty_flushes(store, whole, tell),
         )
         return replace(found[index], other_flushes=tuple(others))
-    if isinstance(wanted, BeforeAccident):
-        found = _before(store, whole, wanted, queues, tell)
-        if len(found) > 1:
-            raise AmbiguousError(found)
-        return found[0]
+    whole = [chain for chain in chains if chain.snapshots]
     if isinstance(wanted, AtOffset) and not wanted.history and whole:
         is_held = any(
             chain.snapshots[0].offset <= wanted.offset
