@@ -1,8 +1,9 @@
-"""`python -m record.watch incidents|healthy [ROUNDS]`: what `watch` tells of real BullMQ workloads.
+"""`python -m record.watch incidents|healthy [NUMBER]`: what `watch` tells of real BullMQ workloads.
 
 `incidents` provokes those of doctor's tests, a queue each, and cures them by the advice in the
 messages; queues whose finding rests on past jobs then get new ones. `healthy` runs bursts of jobs
-while workers are replaced one after another.
+while workers are replaced one after another. NUMBER counts rounds of the first, minutes of the
+second, whose rounds follow each other without a pause.
 """
 
 # ruff: noqa: T201  it prints its findings
@@ -10,6 +11,7 @@ while workers are replaced one after another.
 import subprocess
 import sys
 import tempfile
+import time
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -64,7 +66,10 @@ def incidents(rounds: int = 12) -> bool:
         once += len(begun) == 1
         ended += len(own) - len(begun) == 1
     for queue, notices in sorted(told.items()):
-        print(f"{queue:<16}", *(f"{at}: {one.kind} {one.finding.id};" for at, one in notices))
+        print(
+            f"{queue:<16}",
+            *(f"{at}: {one.kind} {one.finding.id} {one.note};" for at, one in notices),
+        )
     print("doctor still finds:", *(f"{one.id} of {one.queue};" for one in lasting))
     print(f"of {len(INCIDENTS)}: {in_time} within three rounds, {once} once, {ended} resolved once")
     return in_time == once == ended == len(INCIDENTS)
@@ -86,16 +91,17 @@ def cure(app: subprocess.Popen[str], queue: str, notice: Notice | None, folder: 
         app.stdout.readline()
 
 
-def healthy(rounds: int = 60) -> bool:
+def healthy(minutes: int = 60) -> bool:
     """Print all that is told of a healthy load; return whether that is nothing."""
     with watching(Path(__file__).with_name("bursts.mjs")) as (watcher, _app):
-        views = [watcher.round() for _round in range(rounds)]
-    told = [one for view in views for one in view.told]
-    for one in told:
-        print(one.kind, one.finding.id, one.finding.seen)
-    jobs = sum(one.completed for view in views for one in view.queues.values())
-    seconds = views[-1].at - views[0].at
-    print(f"{len(told)} notices in {rounds} rounds, {seconds:.0f} s and about {jobs:,} jobs")
+        end, rounds, jobs, told = time.monotonic() + 60 * minutes, 0, 0, 0
+        while time.monotonic() < end:
+            view = watcher.round()
+            rounds, told = rounds + 1, told + len(view.told)
+            jobs += sum(one.completed for one in view.queues.values())
+            for one in view.told:
+                print(rounds, one.kind, one.finding.id, one.finding.seen, flush=True)
+    print(f"{told} notices in {rounds:,} rounds, {minutes} minutes and about {jobs:,} jobs")
     return not told
 
 

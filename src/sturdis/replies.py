@@ -189,6 +189,11 @@ def errors(fields: Mapping[str, str], word: str) -> int:
     return number(parts(fields.get(f"errorstat_{word}", "")), "count")
 
 
+def calls(fields: Mapping[str, str], *commands: str, counter: str = "calls") -> int:
+    """Return a counter of INFO commandstats, summed over some commands."""
+    return sum(number(parts(fields.get(f"cmdstat_{name}", "")), counter) for name in commands)
+
+
 def archivers(info: Mapping[str, str]) -> list[Mapping[str, str]]:
     """Return what INFO replication says of each archiver: a replica that serves at no port."""
     found = (parts(value) for name, value in info.items() if name.startswith("slave"))

@@ -1,14 +1,14 @@
-"""The end of findings that doctor keeps reporting from past jobs."""
-
-from types import SimpleNamespace
+"""The end of findings whose cure doctor's report does not show."""
 
 import pytest
 
+from sturdis.bullmq.coverage import Coverage
 from sturdis.bullmq.queues import Queue
 from sturdis.doctor.diagnosis import Diagnoses, Diagnosis
-from sturdis.doctor.facts import QueueSamples, ServerActivity
+from sturdis.doctor.facts import Client, QueueSample, QueueSamples, ServerActivity
 from sturdis.doctor.history import Event, History, Job
 from sturdis.report import Severity
+from sturdis.watch.notices import Message
 from sturdis.watch.recovery import recovery
 from sturdis.watch.rounds import Round
 from sturdis.watch.tracking import advance
@@ -18,6 +18,7 @@ pytestmark = pytest.mark.pure
 MAILS = Queue("bull", "mails")
 
 BAD = {
+    "jobs.aborted": lambda age: {"failed": [Job("bad", finished=age, error="Promise timed out")]},
     "jobs.failing": lambda age: {"failed": [Job("bad", finished=age)]},
     "jobs.stalling": lambda age: {"waiting": [Job("bad", started=age, stalls=1)]},
     "jobs.moved": lambda age: {"failed": [Job("bad", started=age, error="Missing lock for job 1")]},
@@ -64,7 +65,7 @@ def test_a_rare_problem_needs_a_longer_good_run():
 def told(pattern):
     """Return kinds by round, while doctor reports. s: a stall; c: completions; b: both; -: away."""
     finding = Diagnosis("jobs.stalling", Severity.SERIOUS, "stall", "", "", "").about(MAILS)
-    sample = SimpleNamespace(queue=MAILS, counts={}, is_paused=False)  # stands in for QueueSample
+    sample = QueueSample(MAILS)
     tracked, kinds, past = {}, {}, []
     for number, sign in enumerate(pattern, 1):
         now = 60.0 * number
@@ -93,3 +94,51 @@ def told(pattern):
 )
 def test_old_traces_neither_keep_a_finding_open_nor_open_it_again(pattern, kinds):
     assert told(pattern) == kinds
+
+
+def ends(name, rounds, *, events=1):
+    """Return the first words of the ends of a finding, after two rounds with it."""
+    finding = Diagnosis(name, Severity.CRITICAL, "stuck", "", "", "").about(MAILS)
+    worker = Client("127.0.0.1:1", MAILS.worker_names[0], 0, "bzpopmin", "b", "", 0)
+    tracked, found = {}, []
+    for number, words in enumerate(map(str.split, ("found", "found", *rounds)), 1):
+        counts = {"waiting": 5 * ("waiting" in words)}
+        sample = QueueSample(MAILS, counts=counts, is_paused="paused" in words, events=events)
+        history = History([Event(1, kind) for kind in ("active", "completed") if kind in words])
+        queue = QueueSamples(sample, sample, history=history)
+        master = ServerActivity(2.0, {}, {}, clients=[worker] * ("worker" in words), queues=[queue])
+        now = [finding] * ("found" in words)
+        result = Diagnoses("", now, [], coverage=Coverage())
+        tracked, notices = advance(
+            tracked, Round(60.0 * number, 60.0 * number, result, [master]), now, 1e9
+        )
+        found += [Message("", [one]).title for one in notices if one.kind == "resolved"]
+    return [title.partition(":")[0] for title in found]
+
+
+RESOLVED, DOUBTFUL = ["Resolved"], ["Ended, perhaps without a cure"]
+
+
+@pytest.mark.parametrize(
+    ("name", "rounds", "told"),
+    [
+        ("workers.none", ["", ""], DOUBTFUL),
+        ("workers.none", ["waiting"] * 5, []),
+        ("workers.none", ["worker", "worker"], RESOLVED),
+        ("workers.none", ["active waiting", "waiting"], RESOLVED),
+        ("workers.idle", ["worker waiting"] * 5, []),
+        ("workers.prefix", ["worker", "worker"], DOUBTFUL),
+        ("jobs.failing", ["worker", "worker"], DOUBTFUL),
+        ("jobs.failing", ["active waiting"] * 5, []),
+        ("jobs.failing", ["completed", ""], RESOLVED),
+        ("queue.paused", ["", ""], RESOLVED),
+        ("schedulers.dead", ["", ""], RESOLVED),
+    ],
+)
+def test_a_finding_is_resolved_only_if_the_queue_was_seen_to_work(name, rounds, told):
+    assert ends(name, rounds) == told
+
+
+def test_in_bull_an_idle_worker_of_an_empty_queue_shows_a_cure():
+    assert ends("workers.idle", ["worker", "worker"], events=0) == RESOLVED
+    assert ends("jobs.failing", ["worker", "worker"], events=0) == DOUBTFUL

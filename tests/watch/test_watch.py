@@ -114,9 +114,12 @@ def test_the_command_in_the_message_undoes_an_accident(server, tmp_path, acciden
         server.call_all([("LPUSH", "bull:mails:wait", 21), accident])
         archives.wait_until_stored(server)
         assert news(watching) == [event]
+        do = watching.view.told[0].finding.do
         assert watching.view.archive.chains
-        assert " /" in watching.view.told[0].finding.do.partition(" --")[0]
-        type_line(watching.view.told[0].finding.do.partition("    ")[0] + " --yes")
+        assert " /" in do.partition(" --")[0]
+        assert ("problem", "archive", "") not in news(watching, 2), "the loss is told once"
+        assert event[2] or "archive" in {one.id for one in watching.view.findings}
+        type_line(do.partition("    ")[0] + " --yes")
     assert server.call("LLEN", "bull:mails:wait") == 21
 
 
@@ -161,19 +164,58 @@ def test_the_errors_of_jobs_are_quoted_only_on_request(server, tmp_path, error_t
     assert ("ann@example.com" in kept) is error_texts
 
 
-def test_failing_ends_once_new_jobs_complete_and_says_what_is_left(server, tmp_path):
-    def ended(kind, jobs):
-        return [("XADD", "bull:mails:events", "*", "event", kind, "jobId", job) for job in jobs]
+def ended(kind, jobs):
+    return [("XADD", "bull:mails:events", "*", "event", kind, "jobId", job) for job in jobs]
 
+
+def fail_all(server):
     now, jobs = clock.now_ms(), range(1, 21)
     failed = [("ZADD", "bull:mails:failed", now, job) for job in jobs]
     server.call_all([*waiting("mails", 20), ("DEL", "bull:mails:wait"), *failed])
     server.call_all(ended("failed", jobs))
+
+
+def test_failing_ends_once_new_jobs_complete_and_says_what_is_left(server, tmp_path):
+    fail_all(server)
     with watcher(server, tmp_path) as watching:
         assert news(watching, 2) == [("problem", "jobs.failing", "mails")]
         server.call_all(ended("completed", range(21, 25)))
         assert news(watching, 2) == [("resolved", "jobs.failing", "mails")]
         assert "Failed jobs of the queue: 20." in Message("", watching.view.told).body
+
+
+def test_failures_that_good_jobs_have_followed_are_told_as_perhaps_over(server, tmp_path):
+    fail_all(server)
+    later = f"{clock.now_ms() + 1}-*"
+    server.call_all([(*add[:2], later, *add[3:]) for add in ended("completed", range(21, 25))])
+    with watcher(server, tmp_path) as watching:
+        assert news(watching, 2) == [("problem", "jobs.failing", "mails")]
+        assert "It may be over already. It last happened " in Message("", watching.view.told).body
+
+
+def test_a_retry_does_not_end_failing_before_a_job_completes(server, tmp_path):
+    fail_all(server)
+    with watcher(server, tmp_path, ["workers.none"]) as watching:
+        news(watching, 2)
+        jobs = range(1, 21)
+        retry = [("DEL", "bull:mails:failed"), ("LPUSH", "bull:mails:wait", *jobs)]
+        server.call_all([*retry, *ended("waiting", jobs)])
+        assert news(watching, 2) == []
+        server.call_all(ended("completed", [1]))
+        assert news(watching, 2) == [("resolved", "jobs.failing", "mails")]
+        assert Message("", watching.view.told).title.startswith("Resolved: ")
+
+
+def test_a_drain_is_noticed_among_more_events_than_are_read(server, tmp_path):
+    server.call_all(waiting("mails", 4000))
+    server.call_all(ended("completed", range(1000)))
+    with watcher(server, tmp_path, ["workers.none"]) as watching:
+        news(watching)
+        server.call_all([("LTRIM", "bull:mails:wait", 0, 2799), *ended("completed", range(1200))])
+        assert "jobs.lost" not in [name for _kind, name, _queue in news(watching)]
+        server.call_all([("LTRIM", "bull:mails:wait", 0, 99), *ended("completed", range(1200))])
+        assert ("event", "jobs.lost", "mails") in news(watching)
+        assert "at least 1,500 of the 2,800 jobs" in watching.view.told[0].finding.seen
 
 
 def test_deleting_the_stuck_jobs_is_not_called_resolved(server, tmp_path):

@@ -129,6 +129,8 @@ class History(Struct, frozen=True):
     """Whether the key exists that wakes workers of BullMQ 5 and later."""
     needs_scheduler: bool = False
     """Whether it has the `delay` stream of BullMQ 1, which only a QueueScheduler reads."""
+    events_added: int | None = None
+    """Entries that its stream has ever had; None: not read, or the server does not count them."""
 
     def of_kind(self, *kinds: str) -> list[Event]:
         """Return the events of some kinds, the oldest first."""

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from sturdis.bullmq.keys import is_marker
 from sturdis.bullmq.queues import DELAY_UNIT, Queue, QueueSnapshot
 from sturdis.doctor.history import Event, History, Job, Limits, is_scheduled
+from sturdis.doctor.routine import is_repeating
 from sturdis.jobs import lists
 from sturdis.local import clock
 from sturdis.redis.client import Link, ask_each
@@ -112,6 +113,8 @@ def _read_some(
     replies = [dict(zip(*pair, strict=True)) for pair in zip(asked, answers, strict=True)]
     now_ms = server_ms(link)
     bare = [_without_jobs(reply, now_ms) for reply in replies]
+    if is_repeating():
+        bare = _with_events_added(link, found, bare)
     ids = [_job_ids(reply, one) for reply, one in zip(replies, bare, strict=True)]
     distinct = [tuple(dict.fromkeys(chain(*states.values()))) for states in ids]
     hashes = ask_each(
@@ -135,6 +138,21 @@ def _read_some(
             for state, members in states.items()
         }
         yield one.queue, replace(history, **kept)
+
+
+def _with_events_added(
+    link: Link, found: Sequence[QueueSnapshot], histories: Sequence[History]
+) -> list[History]:
+    """Add the counters of streams that have waiting jobs, and more events than were read."""
+    result = list(histories)
+    long = [
+        at for at, one in enumerate(found) if one.waiting and one.events > len(result[at].events)
+    ]
+    infos = link.call_all([("XINFO", "STREAM", found[at].queue.key("events")) for at in long])
+    for at, info in zip(long, map(_items, infos), strict=True):
+        added = dict(zip(info[::2], info[1::2], strict=False)).get(b"entries-added")
+        result[at] = replace(result[at], events_added=None if added is None else count(added))
+    return result
 
 
 def _affordable(events: int, size: int) -> int:

@@ -148,8 +148,7 @@ def _flushes(info: Mapping[str, str]) -> dict[str, int]:
     was_replica = info.get("role") != "master" or {"cmdstat_replicaof", "cmdstat_slaveof"} & {*info}
     if was_replica and servers.is_dragonfly(info):  # it counts each full sync as a FLUSHALL
         names.remove("flushall")
-    stats = {name: infos.parts(info.get(f"cmdstat_{name}", "")) for name in names}
-    return {name: calls for name, one in stats.items() if (calls := infos.number(one, "calls"))}
+    return {name: calls for name in names if (calls := infos.calls(info, name))}
 
 
 def _counters(link: Link) -> Mapping[str, str] | Unseen:

@@ -134,10 +134,6 @@ def with_error_rates(
     return [*merged, *_missing_scripts(activity, commands)]
 
 
-def _calls(info: Mapping[str, str], command: str, counter: str = "calls") -> int:
-    return replies.number(replies.parts(info.get(f"cmdstat_{command}", "")), counter)
-
-
 def _missing_scripts(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
     """A client that gets NOSCRIPT and sends the script again is working as it should."""
     count = _new_errors(activity, "NOSCRIPT")
@@ -145,7 +141,7 @@ def _missing_scripts(activity: ServerActivity, commands: Commands) -> Iterator[D
         return
 
     def sent(*names: str) -> int:
-        return sum(_calls(activity.after, name) - _calls(activity.before, name) for name in names)
+        return replies.calls(activity.after, *names) - replies.calls(activity.before, *names)
 
     if flushes := sent("script|flush"):
         cause = f"SCRIPT FLUSH was called {flushes} times"
@@ -170,7 +166,9 @@ def _missing_scripts(activity: ServerActivity, commands: Commands) -> Iterator[D
 
 def _without_login(info: Mapping[str, str]) -> int:
     """Return the NOAUTH errors but those to PING, which health checks and Sturdis itself send."""
-    return max(0, replies.errors(info, "NOAUTH") - _calls(info, "ping", "rejected_calls"))
+    return max(
+        0, replies.errors(info, "NOAUTH") - replies.calls(info, "ping", counter="rejected_calls")
+    )
 
 
 def _has_bullmq_client(activity: ServerActivity) -> bool:

@@ -61,7 +61,10 @@ def is_repeating() -> bool:
 
 def with_placeholder(finding: Diagnosis) -> Diagnosis:
     """Return a finding whose command has a placeholder where an error text was withheld."""
-    return replace(finding, do=finding.do.replace(f"'{WITHHELD}'", "ERROR"))
+    do = finding.do.replace(f"'{WITHHELD}'", "ERROR")
+    if do == finding.do:
+        return finding
+    return replace(finding, do=f"{do}; write a part of their error in place of ERROR")
 
 
 def _without_errors(queue: QueueSamples) -> QueueSamples:

@@ -6,6 +6,7 @@ import http.client
 import json
 import re
 import urllib.request
+from collections.abc import Iterator
 from typing import TYPE_CHECKING
 from urllib.error import URLError
 from urllib.parse import unquote, urlsplit
@@ -15,13 +16,19 @@ from sturdis.address import LOOPBACK
 from sturdis.errors import UsageError
 from sturdis.invocation import sturdis
 from sturdis.report import Severity
-from sturdis.watch.notices import Message, inert
+from sturdis.watch.notices import DOUBTFUL_ENDS, Message, Notice, inert
 
 if TYPE_CHECKING:
     from apprise import Apprise
 
 SECONDS = 10.0
 """Longest wait for each part of an answer."""
+
+MOST_POSTS = 4
+"""Posts for one message, at a service that limits their length."""
+
+MARGIN = 30
+"""Characters of a post that are left for what Apprise and `inert` add."""
 
 OF_APPRISE = re.compile(
     r"(?:.+\.)?(?:hooks\.slack(?:-gov)?\.com|discord(?:app)?\.com|ntfy\.sh|chat\.googleapis\.com"
@@ -51,20 +58,59 @@ class Destination:
             self._service = Webhook(url, name)
             if not OF_APPRISE.fullmatch(self._service.host):
                 return
-        import apprise
-
-        self._service = apprise.Apprise(asset=apprise.AppriseAsset(app_id="Sturdis"))
-        if not self._service.add([url]):
-            raise _invalid(name, "it is neither a webhook nor a URL that Apprise understands")
+        self._service = _of_apprise(url, name)
+        self._pager = url if url.lower().startswith("pagerduty://") else ""
 
     def send(self, message: Message) -> str:
         """Deliver a message; return why that failed, or nothing."""
         if isinstance(self._service, Webhook):
             return self._service.call(json.dumps(message.values()).encode())
-        is_sent = self._service.notify(
-            inert(message.body), inert(message.title), _level(message), body_format="text"
-        )
+        if self._pager:
+            parts = incidents(self._pager, message)
+            is_sent = all(_notify(_of_apprise(url, self.name), part, 1) for url, part in parts)
+        else:
+            is_sent = _notify(self._service, message, MOST_POSTS)
         return "" if is_sent else "the service could not be reached, or refused the message"
+
+
+def _of_apprise(url: str, name: str) -> "Apprise":
+    import apprise
+
+    service = apprise.Apprise(asset=apprise.AppriseAsset(app_id="Sturdis"))
+    if not service.add([url]):
+        raise _invalid(name, "it is neither a webhook nor a URL that Apprise understands")
+    # By default a long text is sent as it is, and Discord would refuse it in every round.
+    service[0].overflow_mode = apprise.OverflowMode.SPLIT
+    return service
+
+
+def _notify(service: "Apprise", message: Message, posts: int) -> bool:
+    """Send a message in about so many posts at most."""
+    title = inert(message.title)
+    body = message.body_within(posts * (service[0].body_maxlen - len(title) - MARGIN))
+    return bool(service.notify(inert(body), title, _level(message), body_format="text"))
+
+
+def incidents(url: str, message: Message) -> Iterator[tuple[str, Message]]:
+    """Yield the calls to PagerDuty for a message, as URLs of Apprise with their parts of it.
+
+    The queues with one finding share an incident, which is resolved when the last of them is well.
+    Each incident has a key, so a call that is repeated after a failure opens no second one.
+    """
+    parts: dict[tuple[str, float], list[Notice]] = {}
+    for one in message.notices:
+        is_lasting = one.kind in ("problem", "reminder", "resolved")
+        subject = "risks" if one.kind == "risk" else one.finding.id
+        parts.setdefault((subject, 0 if is_lasting else one.at), []).append(one)
+    for (subject, at), notices in parts.items():
+        key = hashlib.sha256(
+            f"{message.target} {subject} {at}".encode(errors="replace")
+        ).hexdigest()
+        address = f"{url}{'&' if '?' in url else '?'}dedup={key[:32]}&action="
+        if news := [one for one in notices if one.kind != "resolved"]:
+            yield f"{address}trigger", Message(message.target, news)
+        if not at and subject not in message.open_ids:
+            yield f"{address}resolve", Message(message.target, notices)
 
 
 def _level(message: Message) -> str:
@@ -74,7 +120,8 @@ def _level(message: Message) -> str:
     if urgent:
         is_critical = any(one.finding.severity is Severity.CRITICAL for one in urgent)
         return "failure" if is_critical else "warning"
-    return "success" if kinds == {"resolved"} else "info"
+    is_doubtful = any(one.note in DOUBTFUL_ENDS for one in message.notices)
+    return "success" if kinds == {"resolved"} and not is_doubtful else "info"
 
 
 class Webhook:

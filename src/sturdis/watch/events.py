@@ -5,6 +5,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
+from sturdis import replies, servers
 from sturdis.bullmq.queues import Queue, unfinished
 from sturdis.commands import Commands
 from sturdis.doctor.diagnosis import Diagnosis
@@ -39,6 +40,8 @@ class NodeMark(Struct, frozen=True):
     port: str
     role: str
     flushes: int
+    syncs: int | None = 0
+    """Dragonfly counts a full sync as a FLUSHALL: its calls of REPLICAOF; None: it replicates."""
 
 
 class QueueMark(Struct, frozen=True, array_like=True):
@@ -52,6 +55,7 @@ class QueueMark(Struct, frozen=True, array_like=True):
     failed: int
     counter: int
     events: int
+    events_added: int | None = None
 
 
 class Baseline(Struct, frozen=True):
@@ -96,9 +100,9 @@ def emptied(before: Baseline, seen: Round) -> set[str]:
 def _mark(queue: QueueSamples, seen: Round) -> QueueMark:
     now = queue.after
     failed = now.counts.get("failed", 0)
-    return QueueMark(
-        queue.queue, seen.began, seen.at, unfinished(now.counts), failed, now.counter, now.events
-    )
+    added = queue.history.events_added if queue.history else None
+    jobs = unfinished(now.counts), failed, now.counter
+    return QueueMark(queue.queue, seen.began, seen.at, *jobs, now.events, added)
 
 
 def _compare_nodes(
@@ -120,12 +124,15 @@ def _compare_nodes(
 
 def _node_mark(master: ServerActivity, at: float) -> NodeMark:
     info, uptime = master.after, master.number("uptime_in_seconds")
-    flushes = sum(master.flushes.values())
-    return NodeMark(at, uptime, info.get("tcp_port", ""), info.get("role", ""), flushes)
+    role, flushes = info.get("role", ""), replies.calls(info, "flushall", "flushdb")
+    syncs: int | None = 0
+    if servers.is_dragonfly(info):
+        syncs = replies.calls(info, "replicaof", "slaveof") if role == "master" else None
+    return NodeMark(at, uptime, info.get("tcp_port", ""), role, flushes, syncs)
 
 
 def _of_same_run(run: str, old: NodeMark, new: NodeMark, commands: Commands) -> Iterator[Diagnosis]:
-    if new.flushes > old.flushes:
+    if new.flushes > old.flushes and new.syncs is not None and new.syncs == old.syncs:
         yield Diagnosis(
             FLUSHED,
             Severity.SERIOUS,
@@ -184,7 +191,11 @@ def _lost(mark: QueueMark, seen: Round) -> int:
     is_whole_stream = 0 < mark.events <= now.events <= len(events) and now.events < now.events_limit
     if now.counter < mark.counter or is_whole_stream or (events and events[0].age > window):
         return max(0, fewer - ended)
-    return 0  # the events that were read do not reach back to the last round
+    # The events that were read do not reach back to the last round, but each end has written one.
+    added = queue.history.events_added if queue.history else None
+    if added is None or mark.events_added is None or added < mark.events_added:
+        return 0
+    return max(0, fewer - (added - mark.events_added))
 
 
 def _with_losses(cause: Diagnosis, losses: Mapping[str, int], commands: Commands) -> Diagnosis:
@@ -202,13 +213,16 @@ def _with_losses(cause: Diagnosis, losses: Mapping[str, int], commands: Commands
 def _loss(mark: QueueMark, jobs: int, seen: Round, commands: Commands) -> Diagnosis:
     name = str(mark.queue)
     how = "no event says that they ended" if name in seen.queues else "so is the queue"
+    counts_calls = any(field.startswith("cmdstat_") for one in seen.masters for field in one.after)
+    flush = "" if counts_calls else "FLUSHALL, "
     return Diagnosis(
         LOST,
         Severity.CRITICAL,
         "jobs are gone",
-        f"{name}: {jobs:,} of the {mark.unfinished:,} jobs that were unfinished in the last round "
-        f"are gone, and {how}",
-        "obliterate(), drain(), clean(), a DEL by hand and eviction all remove jobs in this way.",
+        f"{name}: {'' if jobs == mark.unfinished else 'at least '}{jobs:,} of the "
+        f"{mark.unfinished:,} jobs that were unfinished in the last round are gone, and {how}",
+        f"Jobs vanish in this way by obliterate(), drain(), clean(), {flush}a DEL by hand, or "
+        "eviction.",
         _without_archive(commands),
         since=mark.at,
     ).about(mark.queue)
@@ -218,6 +232,18 @@ def _without_archive(commands: Commands) -> str:
     return (
         "restore them from a backup, or have their producers add them again; "
         f"{commands.sturdis('queues')}    shows what is left"
+    )
+
+
+def is_known(notice: Notice, told: Sequence[Notice], seconds: float) -> bool:
+    """Return whether a notice is doctor's view of a loss that was just `told` as an event."""
+    found = notice.finding
+    if notice.kind != "problem" or found.id != "archive" or not found.now:
+        return False
+    return any(
+        one.finding.severity is Severity.CRITICAL and one.finding.place in found.seen
+        for one in told
+        if notice.at - one.at <= seconds
     )
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import NamedTuple, TypeVar
 
 from sturdis import formats
-from sturdis.bullmq.queues import unfinished
+from sturdis.bullmq.queues import SPARE_IDS, unfinished
 from sturdis.doctor.facts import QueueSamples
 from sturdis.errors import OutputError
 from sturdis.facts import Unseen
@@ -113,8 +113,10 @@ def _finished(queue: QueueSamples, mark: QueueMark | None, now: float) -> tuple[
     if not queue.after.events:  # as in Bull: what was added and is no longer there has ended
         failed = max(0, queue.after.counts.get("failed", 0) - mark.failed)
         fewer = mark.unfinished - unfinished(queue.after.counts)
-        ended = queue.after.counter - mark.counter + fewer
-        return max(0, ended - failed), failed, round(now - mark.ended, 1)
+        added = queue.after.counter - mark.counter
+        if not 0 <= added < SPARE_IDS:  # it was reset, or raised by a restore or a move
+            return 0, 0, 0.0
+        return max(0, added + fewer - failed), failed, round(now - mark.ended, 1)
     if queue.history is None or not (events := queue.history.events):
         return 0, 0, 0.0
     if len(events) < queue.after.events:  # the newest events stand for the rest
@@ -128,7 +130,7 @@ def _workers(queue: QueueSamples, seen: Round) -> int | None:
         isinstance(one.clients, Unseen) or one.after.get("role") == "slave" for one in seen.masters
     ):
         return None
-    named = max(len(one.workers_of(queue.queue)) for one in seen.masters)
+    named = len(seen.workers_of(queue))
     return None if not named and any(one.nameless_workers for one in seen.masters) else named
 
 

@@ -1,7 +1,7 @@
 """What `watch` has to tell, and the one message that it makes of it."""
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from datetime import UTC, datetime
 from typing import Literal
 
@@ -19,8 +19,18 @@ KINDS: Sequence[Kind] = ("event", "problem", "reminder", "resolved", "risk", "te
 NAMES_SHOWN = 10
 """Queues that a message names of those with the same finding."""
 
+SHORTENED = "This was shortened for the service. The output of watch has all of it."
+
 DELETED = "It ended when jobs of the queue were deleted or lost, so it may not be cured."
-"""The note on an end that is no good news."""
+NOT_FETCHED = "No job is waiting any more, but no worker was seen to fetch one."
+NOT_COMPLETED = "Doctor no longer finds it, but no job was seen to complete since."
+STILL_PAUSED = "No job is waiting any more, but the queue is still paused."
+
+DOUBTFUL_ENDS = {
+    DELETED: "Ended by a loss of jobs",
+    **dict.fromkeys((NOT_FETCHED, NOT_COMPLETED, STILL_PAUSED), "Ended, perhaps without a cure"),
+}
+"""The headlines of the ends that are no good news, by their notes."""
 
 
 class Notice(Struct, frozen=True):
@@ -59,6 +69,8 @@ class Message(Struct, frozen=True):
 
     target: str
     notices: Sequence[Notice]
+    open_ids: frozenset[str] = frozenset()
+    """The ids of the findings that were told and are not over."""
 
     @property
     def groups(self) -> list[list[Notice]]:
@@ -78,28 +90,57 @@ class Message(Struct, frozen=True):
 
     @property
     def title(self) -> str:
-        """One line, about the most urgent news that later news has not outdated."""
+        """One line, about the most urgent news."""
+        groups = self.groups
+        first = groups[min(range(len(groups)), key=self._urgency(groups))]
+        more = f" (and {len(groups) - 1} more)" if groups[1:] else ""
+        headline = shortened(visible(_headline(first)).replace("\n", " "), 150)
+        return f"{headline}{more}"
+
+    @staticmethod
+    def _urgency(groups: Sequence[Sequence[Notice]]) -> Callable[[int], tuple[int, ...]]:
+        """Return a sort key for the numbers of groups; what later news has outdated is last."""
 
         def subject(one: Notice) -> tuple[str, str, str]:
             return one.finding.id, one.finding.place, one.finding.node
 
-        def urgency(group: Sequence[Notice]) -> tuple[bool, int, int, int]:
+        def urgency(at: int) -> tuple[int, ...]:
+            group = groups[at]
             kind = KINDS.index(group[0].kind)
             is_outdated = all(one.at < latest[subject(one)] for one in group)
             rank = RANKS.index(group[0].finding.severity)
-            return is_outdated, max(kind, KINDS.index("reminder")), rank, kind
+            return is_outdated, max(kind, KINDS.index("reminder")), rank, kind, at
 
-        groups = self.groups
         latest = {subject(one): one.at for group in groups for one in group}
-        first = min(groups, key=urgency)
-        more = f" (and {len(groups) - 1} more)" if groups[1:] else ""
-        headline = shortened(visible(_headline(first)).replace("\n", " "), 150)
-        return f"{headline}{more}"
+        return urgency
 
     @property
     def body(self) -> str:
         """Plain text."""
         return visible("\n\n".join((*map(_paragraph, self.groups), f"Server: {self.target}")))
+
+    def body_within(self, length: int) -> str:
+        """Return the body, with less on the least urgent news if it is longer than `length`."""
+        groups = self.groups
+        paragraphs = {at: visible(_paragraph(group)) for at, group in enumerate(groups)}
+        excess = len(self.body) - length
+        if excess <= 0:
+            return self.body
+        excess += len(SHORTENED) + 2
+        order = sorted(paragraphs, key=self._urgency(groups), reverse=True)
+        for at in order[:-1]:
+            if excess > 0:
+                headline = paragraphs[at].partition("\n")[0]
+                excess -= len(paragraphs[at]) - len(headline)
+                paragraphs[at] = headline
+        for at in order[:-1]:
+            if excess > 0:
+                excess -= len(paragraphs.pop(at)) + 2
+        # Whole lines only: a part of a command may do something else.
+        lines = "\n\n".join(paragraphs.values()).split("\n")
+        while excess > 0 and lines[1:]:
+            excess -= len(lines.pop()) + 1
+        return "\n\n".join(("\n".join(lines), SHORTENED, visible(f"Server: {self.target}")))
 
     def values(self) -> dict[str, object]:
         """Return the JSON body of a webhook."""
@@ -115,7 +156,7 @@ class Message(Struct, frozen=True):
 def _headline(group: Sequence[Notice]) -> str:
     kind, found = group[0].kind, group[0].finding
     label = {
-        "resolved": "Ended by a loss of jobs" if group[0].note == DELETED else "Resolved",
+        "resolved": DOUBTFUL_ENDS.get(group[0].note, "Resolved"),
         "reminder": f"Still {found.severity.value}",
         "risk": "Standing risk",
         "test": "Test",

@@ -1,15 +1,35 @@
-"""Decides whether newer jobs have outdated a finding that rests on past ones.
+"""Decides whether a finding is cured, where doctor's report does not show that.
 
-Doctor reports such a finding while its traces are among the sampled jobs and events, which in a
-quiet queue is for hours or days. As in `History`, times are ages in seconds.
+Doctor reports a finding that rests on past jobs while their traces are sampled, which in a quiet
+queue is for hours or days. And it drops a finding whose jobs were only removed or retried. As in
+`History`, times are ages in seconds.
 """
 
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
+from sturdis.doctor.facts import Client, QueueSamples
 from sturdis.doctor.history import History, Job
-from sturdis.doctor.outcomes import FEW, STALLED
+from sturdis.doctor.outcomes import FEW, KNOWN_ERRORS, STALLED
 from sturdis.doctor.workers import CLOCK_SECONDS
+from sturdis.watch.notices import NOT_COMPLETED, NOT_FETCHED, STILL_PAUSED
+
+_CURED_BY_A_FETCH = (
+    "queue.concurrency", "queue.limited", "workers.busy", "workers.clock", "workers.idle",
+    "workers.none", "workers.prefix", "workers.refused", "workers.release", "workers.replica",
+    "workers.scheduler",
+)  # fmt: skip
+
+_CURED_BY_A_COMPLETION = (
+    "jobs.aborted", "jobs.failing", "jobs.looping", "jobs.moved", "jobs.retrying", "jobs.stalling",
+)  # fmt: skip
+
+DOUBTS = {
+    **dict.fromkeys(_CURED_BY_A_FETCH, NOT_FETCHED),
+    **dict.fromkeys(_CURED_BY_A_COMPLETION, NOT_COMPLETED),
+    "queue.paused": STILL_PAUSED,
+}
+"""The findings whose cause can outlast their jobs, and what to say if no cure was seen."""
 
 Evidence = tuple[Sequence[float], Sequence[float]]
 """When jobs had the problem, and when jobs completed without it."""
@@ -20,6 +40,28 @@ class Recovery(NamedTuple):
 
     jobs: int
     seconds: float
+
+
+def shows_cure(
+    finding: str, queue: QueueSamples, workers: Sequence[Client], seconds: float
+) -> bool:
+    """Return whether, within the last seconds, a queue did what a finding of `DOUBTS` prevents."""
+    if finding == "queue.paused":
+        return not queue.after.is_paused
+    history = queue.history or History()
+    completed = _ends(history, "completed", history.completed)
+    # Bull records no events, so with removeOnComplete a job that went well leaves no trace.
+    is_traceless = not (queue.after.events or completed)
+    if finding in _CURED_BY_A_COMPLETION:
+        ages = [age for _job, age in completed]
+        if is_traceless:
+            ages = [job.started for job in history.active if job.started is not None]
+        return any(age < seconds for age in ages)
+    if history.last_work is not None and history.last_work < seconds:
+        return True
+    if finding == "workers.none":
+        return bool(workers)
+    return is_traceless and any(worker.blocks for worker in workers)
 
 
 def recovery(finding: str, history: History) -> Recovery | None:
@@ -44,6 +86,14 @@ def _failing(history: History) -> Evidence:
     failed = _ends(history, "failed", history.failed)
     completed = _ends(history, "completed", history.completed)
     return [age for _job, age in failed], [age for _job, age in completed]
+
+
+def _aborted(history: History) -> Evidence:
+    signs = tuple(known.sign for known in KNOWN_ERRORS)
+    bad = [one.age for one in history.of_kind("failed") if one.detail.startswith(signs)]
+    kept = (job.finished for job in history.failed if job.error.startswith(signs))
+    completed = _ends(history, "completed", history.completed)
+    return bad or [age for age in kept if age is not None], [age for _job, age in completed]
 
 
 def _stalling(history: History) -> Evidence:
@@ -83,6 +133,7 @@ def _clock(history: History) -> Evidence:
 
 
 _EVIDENCE: Mapping[str, Callable[[History], Evidence]] = {
+    "jobs.aborted": _aborted,
     "jobs.failing": _failing,
     "jobs.stalling": _stalling,
     "jobs.moved": _moved,

@@ -7,7 +7,7 @@ from functools import cached_property
 from msgspec import Struct
 
 from sturdis.doctor.diagnosis import Diagnoses, Diagnosis
-from sturdis.doctor.facts import KeyCheck, QueueSamples, ServerActivity
+from sturdis.doctor.facts import Client, KeyCheck, QueueSamples, ServerActivity
 from sturdis.doctor.refusals import STOPS_WRITES
 from sturdis.facts import Unseen
 
@@ -37,6 +37,10 @@ class Round(Struct, frozen=True, dict=True):
         """The queues that were read, by the name that findings have for them."""
         read = (one.queues for one in self.masters if not isinstance(one.queues, Unseen))
         return {queue.name: queue for queues in read for queue in queues}
+
+    def workers_of(self, queue: QueueSamples) -> Sequence[Client]:
+        """Return the connections of a queue's workers, on the master that has the most."""
+        return max((one.workers_of(queue.queue) for one in self.masters), key=len, default=())
 
     @cached_property
     def has_all_queues(self) -> bool:

@@ -45,6 +45,9 @@ MOST_UNDELIVERED = 5_000
 
 EVENTS_KEPT = 100
 
+SAME_LOSS_ROUNDS = 10
+"""Rounds after an event within which the archiver's report of a loss counts as the same news."""
+
 ARCHIVE_SECONDS = 600
 """Age up to which the view of the archive is kept, unless there is news."""
 
@@ -248,6 +251,8 @@ class Watcher(AbstractContextManager["Watcher"]):
             self._settings.repeat,
             emptied,
         )
+        lately = SAME_LOSS_ROUNDS * max(self._every, seen.at - seen.began)
+        news = [one for one in news if not events.is_known(one, state.events, lately)]
         return happened, notices + news
 
     def _is_accepted(self, finding: Diagnosis) -> bool:
@@ -274,7 +279,9 @@ class Watcher(AbstractContextManager["Watcher"]):
 
     def _deliver_to(self, destination: Destination) -> bool:
         state = self._state
-        failure = destination.send(Message(state.target, state.outbox[destination.key]))
+        told = (one for one in state.findings.values() if one.told and not one.is_told_risk)
+        open_ids = frozenset(one.finding.id for one in told)
+        failure = destination.send(Message(state.target, state.outbox[destination.key], open_ids))
         with self._saving:
             if failure:
                 self._warn(f"{destination.name} failed, and is tried again next round: {failure}")

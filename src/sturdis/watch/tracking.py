@@ -7,8 +7,9 @@ from msgspec.structs import replace
 
 from sturdis.doctor.diagnosis import RANKS, Diagnosis
 from sturdis.report import Severity
+from sturdis.units import lasting
 from sturdis.watch.notices import DELETED, Kind, Notice
-from sturdis.watch.recovery import Recovery, recovery
+from sturdis.watch.recovery import DOUBTS, Recovery, recovery, shows_cure
 from sturdis.watch.rounds import UNREACHABLE, Round
 
 HOLD = 2
@@ -25,7 +26,9 @@ RISK_REMEMBERED = 1_440
 
 FLAPS = "It comes and goes, so its end is told only after it has stayed away for {} rounds."
 
-RECOVERED = "Since it last happened, {} jobs or more have completed without it."
+RECOVERED = "It last happened {} ago, and {} jobs or more have completed since then."
+
+MAY_BE_OVER = "It may be over already. "
 
 STILL_FAILED = " Failed jobs of the queue: {:,}. They run again only if you retry them."
 
@@ -50,6 +53,8 @@ class Tracked(Struct, frozen=True):
     """The end of the round that last saw it."""
     is_deleted: bool = False
     """Whether jobs of its queue were lost since, which ends a finding without curing it."""
+    is_cured: bool = False
+    """Whether a round since has seen the queue work as it should."""
 
     @property
     def is_told_risk(self) -> bool:
@@ -108,8 +113,7 @@ def advance(
         if key in current and not recovered:
             one = _seen_again(tracked.get(key), current[key], seen)
             if kind := _due(one, seen.at, repeat_seconds):
-                note = FLAPS.format(one.hold) if one.ends and not one.told else ""
-                notices.append(Notice(kind, seen.at, one.finding, note))
+                notices.append(Notice(kind, seen.at, one.finding, _remark(one, seen)))
                 one = replace(one, told=urgency(one.finding), told_at=seen.at)
         else:
             one = _missed(tracked[key], seen, is_reported=key in current)
@@ -125,12 +129,22 @@ def advance(
 
 def _recovered(one: Tracked, seen: Round) -> Recovery | None:
     """Return what shows that a finding is over, although doctor still reports its traces."""
-    queue = seen.queues.get(one.finding.place)
     # What is not told yet gets told: in a busy queue, good jobs follow every bad one at once.
-    if queue is None or queue.history is None or (one.held and not one.told):
-        return None
-    found = recovery(one.finding.id, queue.history)
+    found = None if one.held and not one.told else _recovery(one.finding, seen)
     return found if found and seen.at - found.seconds <= one.seen_at else None
+
+
+def _recovery(finding: Diagnosis, seen: Round) -> Recovery | None:
+    queue = seen.queues.get(finding.place)
+    return recovery(finding.id, queue.history) if queue and queue.history else None
+
+
+def _remark(one: Tracked, seen: Round) -> str:
+    """Return the note on a finding that is told."""
+    if one.ends and not one.told:
+        return FLAPS.format(one.hold)
+    found = _recovery(one.finding, seen)
+    return MAY_BE_OVER + RECOVERED.format(lasting(found.seconds), found.jobs) if found else ""
 
 
 def _how(one: Tracked, seen: Round, recovered: Recovery | None) -> str:
@@ -138,9 +152,10 @@ def _how(one: Tracked, seen: Round, recovered: Recovery | None) -> str:
     if one.is_deleted:
         return DELETED
     if not recovered:
-        return ""
+        return "" if one.is_cured else DOUBTS.get(one.finding.id, "")
     failed = seen.queues[one.finding.place].after.counts.get("failed", 0)
-    return RECOVERED.format(recovered.jobs) + (STILL_FAILED.format(failed) if failed else "")
+    note = RECOVERED.format(lasting(recovered.seconds), recovered.jobs)
+    return note + (STILL_FAILED.format(failed) if failed else "")
 
 
 def _seen_again(before: Tracked | None, finding: Diagnosis, seen: Round) -> Tracked:
@@ -155,6 +170,7 @@ def _seen_again(before: Tracked | None, finding: Diagnosis, seen: Round) -> Trac
         absent=0,
         seen_at=seen.at,
         is_deleted=False,
+        is_cured=False,
     )
 
 
@@ -180,4 +196,12 @@ def _missed(one: Tracked, seen: Round, *, is_reported: bool) -> Tracked | None:
     if one.is_told_risk and one.absent >= RISK_REMEMBERED:
         return None
     is_ruled_out = is_reported or seen.rules_out(one.finding, one.blind_spots)
+    queue = seen.queues.get(one.finding.place)
+    if queue and one.finding.id in DOUBTS and not one.is_cured:
+        seconds = seen.at - one.seen_at + 1  # rounds differ in how long they go on after a sample
+        is_cured = shows_cure(one.finding.id, queue, seen.workers_of(queue), seconds)
+        one = replace(one, is_cured=is_reported or is_cured)
+        # While there are jobs to run, what becomes of them will tell.
+        has_work = queue.after.waiting or queue.after.held or queue.after.counts.get("active")
+        is_ruled_out = is_ruled_out and (one.is_cured or not has_work)
     return replace(one, held=0, absent=one.absent + is_ruled_out)
