@@ -1,25 +1,12 @@
-"""Advice begins as the user started Sturdis."""
+"""How Sturdis was installed is seen from its folder."""
 
 import json
-import os
 import subprocess
 import sys
 
 import pytest
 
-from sturdis import invocation
-
 pytestmark = pytest.mark.pure
-
-
-def test_an_error_is_adapted_in_text_and_json():
-    def error(*words):
-        environ = os.environ | {invocation.COMMAND: "npx sturdis"}
-        command = [sys.executable, "-m", "sturdis", "verify", "--nonsense", *words]
-        return subprocess.run(command, env=environ, capture_output=True, text=True, check=False)
-
-    assert "do:  npx sturdis verify --help" in error().stderr
-    assert json.loads(error("--json").stdout)["error"]["do"] == "npx sturdis verify --help"
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from contextlib import contextmanager, suppress
 from threading import Event, Thread
 
 import msgspec
-from msgspec import Struct
+from msgspec import Struct, field
 
 from sturdis.address import Address
 from sturdis.archive import segments
@@ -77,6 +77,8 @@ class Round(Struct, frozen=True):
     server: Address
     policy: Policy
     is_proof_only: bool = False
+    command: str = field(default_factory=sturdis)
+    """What starts Sturdis in the advice that the parent prints."""
 
 
 class Outcome(Struct):

@@ -69,6 +69,6 @@ def failure_of(error: SturdisError) -> str:
         return ""
     remedy = _REMEDIES.get(error.code, error.do)
     # This is stored, and `status` prints only commands that run as they are, wherever it runs.
-    if f"{sturdis()} " in remedy or "PATH" in remedy:
+    if any(words in remedy for words in (f"{sturdis()} ", "sturdis ", "PATH")):
         remedy = _NO_SERVER if error.code.startswith("server.") else "read the archiver's messages"
     return " ".join(f"{error.what}: {error.why}; {remedy}".split())

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from sturdis.cli.output import columns, paint
+from sturdis.invocation import sturdis
 
 COLOURS = {
     "pass": "green", "warn": "yellow", "unknown": "yellow", "fail": "red",
@@ -81,7 +82,7 @@ def _below(label: str, text: str, width: int) -> Sequence[str]:
 
 
 _WORD = r"""(?:\$?'[^']*'|"[^"]*"|[^\s'"`])+"""
-_PROGRAM = "kubectl|sturdis|cp|ln|mkdir|mv|nsenter|rm|test -e"
+_PROGRAM = f"{re.escape(sturdis())}|kubectl|sturdis|cp|ln|mkdir|mv|nsenter|rm|test -e"
 _END = r"[,;:.]?(?: {2,}|`|$)|[,;:.] "
 _UNBROKEN = re.compile(
     rf"(?P<gap> *)(?P<word>`[^`]+`\S*|[`(]?(?:{_PROGRAM})(?: {_WORD})+?(?={_END})\S*|\S+)"

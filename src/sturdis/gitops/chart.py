@@ -16,7 +16,6 @@ from sturdis import formats, liveness
 from sturdis import spec as specs
 from sturdis.gitops.helm import skeleton, values
 from sturdis.gitops.tree import CHARTS, NOTE, SUMS, Tree
-from sturdis.invocation import sturdis
 from sturdis.kubernetes.helm import RECORD
 from sturdis.manifests import NAMESPACE, Manifest
 from sturdis.render import (
@@ -200,7 +199,7 @@ def _unused(spec: Spec) -> Iterator[tuple[str, str]]:
         yield "monitoring.thresholds.waitingJobs", "the spec has no monitoring.queues"
     if claim := spec.storage.existing_claim:
         for key in ("storage.class", "storage.size"):
-            yield key, f"the spec uses the existing claim {claim}; {sturdis()} grow enlarges it"
+            yield key, f"the spec uses the existing claim {claim}; sturdis grow enlarges it"
 
 
 def _values(chosen: str, deployments: Mapping[str, Spec]) -> str:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import msgspec
 
-from sturdis import replies, units
+from sturdis import invocation, replies, units
 from sturdis.archive import damage, merging, schedule, segments
 from sturdis.archive.maintenance import Outcome, Round
 from sturdis.archive.notices import MaintenanceFailed, Proven, Removed, Renewed
@@ -115,6 +115,7 @@ def _available_memory() -> int | None:
 def main() -> None:
     """Read a `Round` from standard input, and print its `Outcome`."""
     request = pickle.load(sys.stdin.buffer)  # noqa: S301  from the parent process
+    invocation.started_as(request.command)
     os.nice(10)
     with suppress(OSError):  # if memory runs out, the kernel kills this and not the live server
         Path("/proc/self/oom_score_adj").write_text("1000")
