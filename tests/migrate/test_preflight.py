@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from sturdis import providers
 from sturdis.errors import MigrateError
 from sturdis.migrate import preflight
 from sturdis.migrate.compatibility import Inventory, OtherKeys
@@ -57,6 +58,21 @@ def test_who_watches_is_no_client():
     )
     found = preflight.clients("\n".join(lines), "sturdis-migrate")
     assert [client.address for client in found] == ["10.0.0.4:1", "10.0.0.5:1", "10.0.0.6:1"]
+
+
+def test_a_provider_without_an_append_only_file_is_warned_of_and_not_refused():
+    def moving_to(key):
+        source = observed(aof_enabled="1")
+        return Survey(source, observed(), asked_to_copy=True, provider=providers.BY_KEY[key])
+
+    for key, provider in providers.BY_KEY.items():
+        if provider.persistence == "file":
+            with pytest.raises(MigrateError) as refused:
+                preflight.refuse_unsuited(moving_to(key))
+            assert provider.durability in refused.value.do
+        else:
+            preflight.refuse_unsuited(moving_to(key))
+    assert "only a replica keeps jobs" in " ".join(preflight.warnings(moving_to("elasticache")))
 
 
 def keeping(file: str, save: str, fsync: str) -> tuple[Observed, dict[str, str]]:

@@ -15,6 +15,7 @@ from sturdis.invocation import sturdis
 from sturdis.migrate import compatibility, observed
 from sturdis.migrate.compatibility import Inventory, Transfer
 from sturdis.migrate.observed import Observed
+from sturdis.providers import Provider
 from sturdis.servers import DATABASES
 from sturdis.units import human_bytes, listed
 
@@ -74,6 +75,8 @@ class Survey(Struct, frozen=True):
     """Of the source; only taken before a move begins."""
     replicas: tuple[int, int] = (0, 0)
     """How many replicas of the target are up, and how many its sentinels know."""
+    provider: Provider | None = None
+    """That of the target."""
 
     @property
     def transfer(self) -> Transfer:
@@ -187,18 +190,21 @@ def _objections(survey: Survey) -> Iterator[tuple[str, str]]:
 
 def _lesser_target(survey: Survey) -> Iterator[tuple[str, str]]:
     """Yield in what the target would be worse than the source, or too small."""
-    source, target = survey.source.info, survey.target.info
+    source, target, provider = survey.source.info, survey.target.info, survey.provider
     policy, limit = target.get("maxmemory_policy", ""), replies.number(target, "maxmemory")
     if policy not in {"noeviction", ""}:
         yield (
             f"the target would delete jobs when its memory is full: maxmemory-policy is {policy}",
-            "set maxmemory-policy noeviction in the target's configuration",
+            provider.no_eviction
+            if provider
+            else "set maxmemory-policy noeviction in the target's configuration",
         )
     loses_aof = source.get("aof_enabled") == "1" and target.get("aof_enabled") != "1"
-    if loses_aof and not servers.is_dragonfly(target):  # which can have none: a warning
+    can_have_aof = provider.persistence == "file" if provider else not servers.is_dragonfly(target)
+    if loses_aof and can_have_aof:  # otherwise it is a warning
         yield (
             "the target has no append-only file: a crash would lose jobs that the source keeps",
-            "set appendonly yes in the target's configuration",
+            provider.durability if provider else "set appendonly yes in the target's configuration",
         )
     yield from _saves_less(survey)
     room = limit or replies.number(target, "total_system_memory")
@@ -271,6 +277,12 @@ def _target_warnings(survey: Survey) -> Iterator[str]:
         yield "Dragonfly has no append-only file: a crash loses all jobs since its last snapshot"
         if not survey.copies:
             yield "if an operator runs it, add --copy: the operator would end the replication"
+    provider, has_aof = survey.provider, source.info.get("aof_enabled") == "1"
+    if has_aof and provider and provider.persistence == "replicas":
+        yield (
+            f"{provider.name} has no append-only file, so only a replica keeps jobs when a node "
+            f"fails; if there is none, {provider.durability}"
+        )
     up, known = survey.replicas
     if up < known:
         yield f"{known - up} of the target's {known} replicas are down, and are not waited for"
