@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from sturdis.bullmq.coverage import Coverage
 from sturdis.bullmq.queues import Queue
 from sturdis.doctor.diagnosis import Diagnoses, Diagnosis
-from sturdis.doctor.facts import ServerActivity
+from sturdis.doctor.facts import KeyCheck, ServerActivity
 from sturdis.facts import Unseen
 from sturdis.report import Severity
 from sturdis.watch import events
@@ -25,13 +25,18 @@ MASTER = ServerActivity(2.0, {}, {})
 
 
 def told(pattern, finding=STUCK, repeat=1e9):
-    """Return kinds by round. x: found; X: as critical; .: well; ?: unseen; -: unreachable."""
+    """Return kinds by round. x: found; X: as critical; .: well; ?: unseen; -: unreachable.
+
+    s and , are x and . in a sample of the keys.
+    """
     tracked, kinds = {}, {}
     for number, sign in enumerate(pattern, 1):
-        found = {"x": [finding], "X": [replace(finding, severity=Severity.CRITICAL)]}.get(sign, [])
+        critical = replace(finding, severity=Severity.CRITICAL)
+        found = {"x": [finding], "s": [finding], "X": [critical]}.get(sign, [])
+        master = replace(MASTER, check=KeyCheck(gaps=["a sample"] * (sign in "s,")))
         unseen = [Unseen("CLIENT LIST is refused")] if sign == "?" else []
         result = Diagnoses("server", found, unseen, coverage=Coverage())
-        seen = Round(60.0 * number, 60.0 * number, result, [] if sign == "-" else [MASTER])
+        seen = Round(60.0 * number, 60.0 * number, result, [] if sign == "-" else [master])
         tracked, notices = advance(tracked, seen, found, repeat)
         kinds.update((number, one.kind) for one in notices)
     return kinds
@@ -50,6 +55,18 @@ def told(pattern, finding=STUCK, repeat=1e9):
 )
 def test_a_finding_is_told_once_and_ends_only_in_plain_sight(pattern, kinds):
     assert told(pattern) == kinds
+
+
+@pytest.mark.parametrize(
+    ("name", "pattern", "end"),
+    [
+        ("deduplication.stale", "ss,,,,.,", 8),
+        ("schedulers.dead", "ss,,", 4),
+        ("schedulers.dead", "xx,,,,.,", 8),
+    ],
+)
+def test_a_sample_of_keys_rules_out_only_what_it_cannot_miss(name, pattern, end):
+    assert told(pattern, replace(STUCK, id=name, kind="kind")) == {2: "problem", end: "resolved"}
 
 
 def test_only_what_is_critical_now_is_repeated():

@@ -6,6 +6,7 @@ import os
 import pytest
 
 from sturdis.archive.store import open_store
+from sturdis.doctor.observe_queues import SMALL_SERVER
 from sturdis.local import clock
 from sturdis.redis import known_queues
 from sturdis.target import TargetRequest
@@ -225,6 +226,16 @@ def test_deleting_the_stuck_jobs_is_not_called_resolved(server, tmp_path):
         server.call("DEL", *server.call("KEYS", "bull:mails:*"))
         assert news(watching, 2) == [("resolved", "workers.none", "mails")]
         assert Message("", watching.view.told).title.startswith("Ended by a loss of jobs: ")
+
+
+def test_what_a_sample_of_keys_may_miss_ends_only_after_a_check_of_all(server, tmp_path):
+    server.call_all([*waiting("mails", 3), ("RPOP", "bull:mails:wait")])
+    with watcher(server, tmp_path, ["workers.none"]) as watching:
+        assert news(watching, 2) == [("problem", "jobs.orphaned", "mails")]
+        server.call("DEBUG", "POPULATE", 2 * SMALL_SERVER)
+        server.call("RPUSH", "bull:mails:wait", 1)
+        assert news(watching, 2) == []
+        assert news(watching) == [("resolved", "jobs.orphaned", "mails")]
 
 
 def test_a_round_scans_a_slice_and_still_finds_a_new_queue(server, tmp_path):

@@ -24,7 +24,7 @@ from sturdis.doctor.facts import (
 )
 from sturdis.doctor.observe_history import NO_KEY as NO_KEY  # noqa: PLC0414  released here
 from sturdis.doctor.observe_history import seconds_left
-from sturdis.doctor.routine import is_repeating
+from sturdis.doctor.routine import checks_all_keys, is_repeating
 from sturdis.errors import OutputError
 from sturdis.facts import Unseen
 from sturdis.queues.check.run import Budget, can_measure, check
@@ -83,6 +83,8 @@ CHECKED_AGAIN = Budget(seconds=3, keys=500, first_pages=True)
 SMALL_SERVER = 5_000
 """Keys up to which each round of a routine checks them all."""
 
+CHECKED_FULLY = Budget(seconds=15)
+
 CHECKED_IF_BILLED = Budget(seconds=3, keys=200, first_pages=True)
 
 LATE_MS = OVERDUE_SECONDS * 1000
@@ -123,6 +125,8 @@ def check_sample(
     if is_repeating():
         is_small = found.coverage.keys <= SMALL_SERVER
         budget = replace(CHECKED_AGAIN, keys=CHECKED.keys) if is_small else CHECKED_AGAIN
+    if checks_all_keys():
+        budget = CHECKED_FULLY
     if providers.bills_commands(link.address):
         budget = CHECKED_IF_BILLED
     try:

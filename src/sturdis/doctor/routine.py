@@ -26,6 +26,8 @@ class Routine:
 
     def __init__(self, *, error_texts: bool = False, repeats: bool = True) -> None:
         self.repeats = repeats
+        self.checks_all_keys = False
+        """Whether the next round checks as many keys as there is time for, not a sample."""
         self._error_texts = error_texts
         self._known = KnownQueues()
         self._samples: list[ServerActivity] = []
@@ -57,6 +59,12 @@ def is_repeating() -> bool:
     """Return whether this examination is one of many, so that its cost must be fixed."""
     routine = ROUTINE.get()
     return routine is not None and routine.repeats
+
+
+def checks_all_keys() -> bool:
+    """Return whether this examination has been asked to check every key."""
+    routine = ROUTINE.get()
+    return routine is not None and routine.checks_all_keys
 
 
 def with_placeholder(finding: Diagnosis) -> Diagnosis:

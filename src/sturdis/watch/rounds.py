@@ -21,6 +21,11 @@ NEED_ALL_KEYS = frozenset({"deduplication.stale", "jobs.orphaned", "keys.leaked"
 
 LONG_LIST = 1_000
 
+SOME_KEYS, SOME_JOBS = "not all keys were checked", "its lists were not read"
+
+SAMPLED = frozenset({SOME_KEYS, SOME_JOBS})
+"""The blind spots that a round without samples lacks."""
+
 
 class Round(Struct, frozen=True, dict=True):
     """One examination."""
@@ -62,7 +67,8 @@ class Round(Struct, frozen=True, dict=True):
         return any(one.id in STOPS_WRITES for one in self.diagnoses.found)
 
     @cached_property
-    def _has_all_keys(self) -> bool:
+    def has_all_keys(self) -> bool:
+        """Whether the consistency of every key was checked."""
         return all(isinstance(one.check, KeyCheck) and not one.check.gaps for one in self.masters)
 
     def blind_spots(self, finding: Diagnosis) -> frozenset[str]:
@@ -74,27 +80,32 @@ class Round(Struct, frozen=True, dict=True):
             spots.add("no server was sampled")
         return frozenset(spots | self._spots_of_queue(finding) if finding.queue else spots)
 
+    def harmless_spots(self, finding: Diagnosis) -> frozenset[str]:
+        """Return the blind spots that evidently do not hide a finding which this round has."""
+        # The next sample has other keys, whereas the first jobs of a state stay the same.
+        return self.blind_spots(finding) - ({SOME_KEYS} if finding.id in NEED_ALL_KEYS else set())
+
     def _spots_of_queue(self, finding: Diagnosis) -> set[str]:
         spots = set()
         # Doctor reports such a cause in place of its symptoms.
         if self._is_stopped:
             spots.add("writes are refused")
-        if finding.id in NEED_ALL_KEYS and not self._has_all_keys:
-            spots.add("not all keys were checked")
+        if (finding.kind or finding.id in NEED_ALL_KEYS) and not self.has_all_keys:
+            spots.add(SOME_KEYS)
         if queue := self.queues.get(finding.place):
             if queue.after.is_paused:
                 spots.add("the queue is paused")
             if queue.history is None and any(queue.after.counts.values()):
                 spots.add("its jobs were not read")
             if finding.id in NEED_WHOLE_LISTS and self._has_unread_lists(queue):
-                spots.add("its lists were not read")
+                spots.add(SOME_JOBS)
         elif not self.has_all_queues:
             spots.add("the queue was not read")
         return spots
 
     def _has_unread_lists(self, queue: QueueSamples) -> bool:
         longest = max(queue.after.counts.get(state, 0) for state in ("waiting", "paused", "active"))
-        return longest >= LONG_LIST and not self._has_all_keys
+        return longest >= LONG_LIST and not self.has_all_keys
 
     def rules_out(self, finding: Diagnosis, known_spots: frozenset[str]) -> bool:
         """Return whether a finding that this round lacks is over, rather than out of sight.

@@ -48,6 +48,9 @@ EVENTS_KEPT = 100
 SAME_LOSS_ROUNDS = 10
 """Rounds after an event within which the archiver's report of a loss counts as the same news."""
 
+FULL_CHECK_PAUSE, FUTILE_CHECK_PAUSE = 30, 360
+"""Fewest rounds after a check of all keys until the next, and the same if it ran out of time."""
+
 ARCHIVE_SECONDS = 600
 """Age up to which the view of the archive is kept, unless there is news."""
 
@@ -142,6 +145,7 @@ class Watcher(AbstractContextManager["Watcher"]):
         self._every = settings.every or (EVERY_IF_BILLED if self._target.is_billed else EVERY)
         self._rules = ignore.parse((*settings.ignore, *self._target.ignore))
         self._routine = Routine(error_texts=settings.error_texts)
+        self._full_check_in = 0
         self._saving = threading.Lock()
         name = settings.name or self._target.name
         with ExitStack() as stack:
@@ -174,6 +178,7 @@ class Watcher(AbstractContextManager["Watcher"]):
         seen = self._examine()
         figures, memory = figures_of(seen, state.baseline), memory_of(seen)
         happened, notices = self._judge(seen)
+        self._plan_full_check(seen)
         keys = (one.key for one in self._destinations)
         state.outbox = {
             key: [*state.outbox.get(key, ()), *notices][-MOST_UNDELIVERED:] for key in keys
@@ -254,6 +259,15 @@ class Watcher(AbstractContextManager["Watcher"]):
         lately = SAME_LOSS_ROUNDS * max(self._every, seen.at - seen.began)
         news = [one for one in news if not events.is_known(one, state.events, lately)]
         return happened, notices + news
+
+    def _plan_full_check(self, seen: Round) -> None:
+        """Have the next round check all keys if a finding cannot end otherwise."""
+        self._full_check_in -= 1
+        if self._routine.checks_all_keys:
+            self._full_check_in = FULL_CHECK_PAUSE if seen.has_all_keys else FUTILE_CHECK_PAUSE
+        findings = self._state.findings.values()
+        is_awaited = any(tracking.awaits_full_check(one, seen) for one in findings)
+        self._routine.checks_all_keys = is_awaited and self._full_check_in <= 0
 
     def _is_accepted(self, finding: Diagnosis) -> bool:
         return self._rules.accept(finding.ids, finding.queue, finding.prefix)

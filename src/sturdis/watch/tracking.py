@@ -10,7 +10,7 @@ from sturdis.report import Severity
 from sturdis.units import lasting
 from sturdis.watch.notices import DELETED, Kind, Notice
 from sturdis.watch.recovery import DOUBTS, Recovery, recovery, shows_cure
-from sturdis.watch.rounds import UNREACHABLE, Round
+from sturdis.watch.rounds import SAMPLED, UNREACHABLE, Round
 
 HOLD = 2
 """Rounds in a row with a finding before it is told, and without it before it is over."""
@@ -39,7 +39,7 @@ class Tracked(Struct, frozen=True):
     finding: Diagnosis
     """As it was last seen, with `since` set."""
     blind_spots: frozenset[str] = frozenset()
-    """Those of the round that last saw it."""
+    """Those that do not keep it open, as a rule since the round that last saw it had them too."""
     held: int = 0
     """Rounds in a row that saw it equally urgent; 0: the last one did not see it."""
     absent: int = 0
@@ -127,6 +127,12 @@ def advance(
     return after, notices
 
 
+def awaits_full_check(one: Tracked, seen: Round) -> bool:
+    """Return whether a finding stays open only because rounds check a sample of the keys."""
+    spots = seen.blind_spots(one.finding) - one.blind_spots
+    return bool(one.told and not one.held and spots and spots <= SAMPLED)
+
+
 def _recovered(one: Tracked, seen: Round) -> Recovery | None:
     """Return what shows that a finding is over, although doctor still reports its traces."""
     # What is not told yet gets told: in a busy queue, good jobs follow every bad one at once.
@@ -165,7 +171,7 @@ def _seen_again(before: Tracked | None, finding: Diagnosis, seen: Round) -> Trac
     return replace(
         before,
         finding=replace(finding, since=since or seen.at),
-        blind_spots=seen.blind_spots(finding),
+        blind_spots=seen.harmless_spots(finding),
         held=before.held + 1 if is_same else 1,
         absent=0,
         seen_at=seen.at,
@@ -196,6 +202,8 @@ def _missed(one: Tracked, seen: Round, *, is_reported: bool) -> Tracked | None:
     if one.is_told_risk and one.absent >= RISK_REMEMBERED:
         return None
     is_ruled_out = is_reported or seen.rules_out(one.finding, one.blind_spots)
+    if is_ruled_out and seen.has_all_keys:  # from now on samples are enough
+        one = replace(one, blind_spots=one.blind_spots | SAMPLED)
     queue = seen.queues.get(one.finding.place)
     if queue and one.finding.id in DOUBTS and not one.is_cured:
         seconds = seen.at - one.seen_at + 1  # rounds differ in how long they go on after a sample
