@@ -104,6 +104,12 @@ def test_the_title_is_the_worst_news_that_still_holds():
     assert title(Notice("event", 3, RISK), Notice("problem", 3, other)).startswith("Critical")
 
 
+def test_the_note_on_one_queue_is_not_told_of_another():
+    other = Notice("problem", 9, STUCK.about(Queue("bull", "other")))
+    message = Message("server", [Notice("problem", 9, STUCK, "It may be over already."), other])
+    assert len(message.groups) == 2
+
+
 def test_a_thousand_queues_make_one_short_message():
     notices = [Notice("problem", 9, STUCK.about(Queue("bull", f"q{n}"))) for n in range(1000)]
     message = Message("server", [Notice("risk", 9, RISK), *notices])

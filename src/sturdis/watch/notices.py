@@ -77,8 +77,9 @@ class Message(Struct, frozen=True):
         """The notices that differ only in their queue; the most urgent group first."""
         groups: dict[tuple[object, ...], list[Notice]] = {}
         for one in self.notices:
-            end = one.note if one.kind == "resolved" else ""
-            key = one.at, one.kind, one.finding.id, one.finding.what, end
+            # Only the first one's note is shown, so it must hold for all.
+            note = one.note if one.kind == "resolved" else one.note.partition(".")[0]
+            key = one.at, one.kind, one.finding.id, one.finding.what, note
             groups.setdefault(key, []).append(one)
 
         def urgency(group: Sequence[Notice]) -> tuple[float, int, int]:
