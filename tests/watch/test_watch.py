@@ -2,9 +2,11 @@
 
 import json
 import os
+import subprocess
 
 import pytest
 
+from sturdis.archive.keys import using_keys
 from sturdis.archive.store import open_store
 from sturdis.doctor.observe_queues import SMALL_SERVER
 from sturdis.local import clock
@@ -16,7 +18,8 @@ from sturdis.watch.run import Settings, Watcher
 from tests.support import archives
 from tests.support.examining import OF_THE_MACHINE, SETTINGS
 from tests.support.faults import url_of
-from tests.support.running import type_line
+from tests.support.keys import Key
+from tests.support.running import STURDIS, type_line
 from tests.support.sentinels import sentinel
 from tests.support.servers import start_server, wait_until
 from tests.support.watching import hook, waiting
@@ -122,6 +125,28 @@ def test_the_command_in_the_message_undoes_an_accident(server, tmp_path, acciden
         assert event[2] or "archive" in {one.id for one in watching.view.findings}
         type_line(do.partition("    ")[0] + " --yes")
     assert server.call("LLEN", "bull:mails:wait") == 21
+
+
+def test_the_command_in_the_message_has_the_key_of_an_encrypted_archive(server, tmp_path):
+    server.call_all(waiting("mails", 20))
+    key, store = Key(tmp_path / "key"), str(tmp_path / "store")
+    with using_keys(key):
+        encrypted = open_store(store)
+    with hook() as team, archives.archiving(server, encrypted):
+        archives.wait_until_stored(server)
+        words = ("watch", url_of(server), "--archive", store, *key.option, "--every", "1s")
+        urls = ("--notify", team.url, "--heartbeat", team.url, "--state", str(tmp_path / "state"))
+        with subprocess.Popen([*STURDIS, *words, *urls], stdout=subprocess.DEVNULL) as process:
+            try:
+                wait_until(lambda: team.beats, "the first round")
+                server.call("FLUSHALL")
+                wait_until(lambda: "server.flushed" in "".join(team.bodies), "the message")
+            finally:
+                process.terminate()
+        (event,) = (one for one in team.notices if one["id"] == "server.flushed")
+        type_line(event["do"].partition("    ")[0] + " --yes")
+    assert server.call("LLEN", "bull:mails:wait") == 20
+    assert key.secret not in "".join(team.bodies)
 
 
 def test_the_command_in_the_message_undoes_an_empty_restart(server, tmp_path):
