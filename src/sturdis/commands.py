@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from sturdis.address import NO_FILES, Tls, has_scheme, resembles_address
 from sturdis.invocation import sturdis
 
-typed_key_files: list[str] = []
-"""The values of this process's `--key-file`, which each command for its archive needs too."""
+key_options: list[tuple[str, str]] = []
+"""This process's `--key-file` and `--recipient`, which each command for its archive needs too."""
 
 WITH_TARGET = ("advise", "cli", "copy", "doctor", "probe", "queues", "verify", "watch")
 """Verbs that take a target and the options to reach it."""
@@ -214,8 +214,8 @@ class Commands:
         options, rest = option_words(self._options(name)), _protected(verb, words)
         if self.tls.insecure and name in WITH_TARGET:
             options.append("--tls-insecure")
-        files = typed_key_files if name in _TAKE_KEYS and not self.context else []
-        keys = [word for file in files for word in ("--key-file", file)]
+        pairs = key_options if name in _TAKE_KEYS and not self.context else []
+        keys = [word for pair in pairs for word in pair]
         return f"{sturdis()} {shell_command(*verb.split(' '), *place, *options, *rest, *keys)}"
 
     def repeated(self, verb: str, *typed: str) -> str:

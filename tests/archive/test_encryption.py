@@ -1,6 +1,7 @@
 """Encrypted archives and exports of real servers, through the commands."""
 
 import json
+import os
 import re
 import threading
 from pathlib import Path
@@ -273,7 +274,7 @@ def test_nothing_is_encrypted_for_a_recipient_that_only_the_marker_names(site):
 
 def test_a_key_in_a_safe_is_dropped_only_by_a_rotation_and_keeps_its_points(site):
     _anew, point = archive_a_job(site, site.key, recipients=[site.safe.public])
-    before, setting = contents(site), f"STURDIS_RECIPIENTS={site.safe.public}"
+    before, setting = contents(site), f"add --recipient {site.safe.public} "
     for words in (("run", site.url), ("snapshot",)):
         refused = sturdis("archive", *words, site.store, *site.key.option)
         assert (error_code(refused), setting in refused.stderr) == ("archive.key", True)
@@ -285,6 +286,22 @@ def test_a_key_in_a_safe_is_dropped_only_by_a_rotation_and_keeps_its_points(site
     assert archive_a_job(site, site.key, site.new)[0]
     assert restored_jobs(site, "first", "--to", point, *site.safe.option) == 1
     assert restored_jobs(site, "last", "--to", later, *site.safe.option) == 2
+
+
+def test_advice_names_the_recipients_and_what_it_writes_opens_with_the_key_in_the_safe(site):
+    key, safe = site.key.option, site.safe.public
+    with archiving(site.server, opened(site, site.key, recipients=[safe])) as archiver:
+        archiver.next(notices.Followed)
+        add_job(site)
+        wait_until_stored(site.server)
+        status = ("archive", "status", site.url, site.store, *key)
+        added = re.search(r"if it is yours, add (.*) to this", succeeds(*status))[1].split()
+        advice = re.search(r"`(sturdis archive prove [^`]*)`", succeeds(*status, *added))[1]
+        assert advice in sturdis(*status, env={**os.environ, "STURDIS_RECIPIENTS": safe}).stdout
+        type_line(advice)
+    store = opened(site, site.safe)
+    assert segments.last_proof(store).jobs == 1
+    assert all(b"".join(store.read(name)) for name, size in store.objects() if size)
 
 
 def test_the_archiver_of_another_server_does_not_change_the_keys(site, tmp_path):
@@ -362,8 +379,10 @@ def test_a_loss_in_one_queue_is_accepted_without_a_hash_of_its_name_in_the_store
 def test_up_lends_its_key_to_commands_beside_it_and_restores_a_lost_folder(tmp_path):
     key, data, store = Key(tmp_path / "key"), tmp_path / "data", str(tmp_path / "store")
     options = ("--data", str(data), "--archive", store)
-    with running(*options, *key.option):
+    safe = Key(tmp_path / "safe").public
+    with running(*options, *key.option, "--recipient", safe):
         wait_until(lambda: sturdis("archive", "status").returncode == 0, "it is archived")
+        succeeds("archive", "snapshot")
         for command in (
             "hset bull:q:1 name pay data {} opts {} timestamp 1",
             "lpush bull:q:wait 1",
@@ -373,11 +392,11 @@ def test_up_lends_its_key_to_commands_beside_it_and_restores_a_lost_folder(tmp_p
         ):
             succeeds("cli", *command.split())
         succeeds("cli", "set", "greeting", "hello")
-        advice = re.compile(rf"sturdis restore [^;]* --key-file {key.path}")
+        advice = re.compile(rf"sturdis restore [^;]* --key-file {key.path} --recipient {safe}")
         wait_until(lambda: advice.search(sturdis("doctor", "--json").stdout), "doctor has advice")
         assert error_code(sturdis("archive", "list", store)) == "archive.key"
     data.rename(tmp_path / "lost")
-    with running(*options, STURDIS_KEY=key.secret):
+    with running(*options, STURDIS_KEY=key.secret, STURDIS_RECIPIENTS=safe):
         assert succeeds("cli", "get", "greeting") == "hello\n"
     with running(*options) as up:  # a server that has its data does not depend on the archive
         events = iter(lambda: up.before.pop(0) if up.before else up.next_event(), None)

@@ -122,6 +122,7 @@ def in_the_pod(line):
     [
         ("archive list --json", f"archive list --json -- {STORE}"),
         ("archive prove", f"archive prove {OWN} -- {STORE}"),
+        ("restore --all-queues", f"restore --all-queues {OWN} -- {STORE}"),
         (
             "archive missing --since 1h",
             f"archive missing --since=3600.000000s {OWN} -- {STORE}",

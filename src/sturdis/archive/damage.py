@@ -26,7 +26,8 @@ RECORDED = (
 )
 NOT_RECORDED = (
     f"the damage could not be recorded, so the archiver does not know: run `{sturdis()} archive "
-    "verify` with the right to write to the store, and it takes a new snapshot"
+    "verify` with the right to write to the store and with any --recipient that the archiver has, "
+    "and it takes a new snapshot"
 )
 
 

@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from sturdis import units
 from sturdis.archive import layout
-from sturdis.archive.keys import KEY_FILE_VARIABLE, KEY_VARIABLE, RECIPIENTS_VARIABLE, Keys
+from sturdis.archive.keys import KEY_FILE_VARIABLE, KEY_VARIABLE, Keys
 from sturdis.errors import ArchiveError
 
 ENCRYPTED = 2
@@ -129,16 +129,20 @@ def lacking(period: KeyPeriod) -> str:
 
 def not_given(store: str, unknown: Collection[str], keys: Keys) -> ArchiveError:
     """Return the error that a marker names recipients for which this process will not encrypt."""
-    every = ",".join(sorted({*unknown, *keys.recipients}))
     return ArchiveError(
         "archive.key",
         f"the archive at {store} names a recipient that was not given",
         why=f"it names {', '.join(sorted(unknown))}. Whoever can write to the store can add one, "
         "and leaving out a key in a safe would make that key useless",
-        do=f"only if you know that key as yours, set {RECIPIENTS_VARIABLE}={every} (in a spec: "
-        "archive.recipients). To go on without it, add a new key (age-keygen >> KEY_FILE) and "
-        "restart the archiver",
+        do=f"only if you know that key as yours, add {options({*unknown, *keys.recipients})} (in a "
+        "spec: archive.recipients). If it is to open nothing that is stored from now on, add a new "
+        "key (age-keygen >> KEY_FILE) and restart the archiver",
     )
+
+
+def options(recipients: Collection[str]) -> str:
+    """Return the options that name these recipients; they replace the variable."""
+    return " ".join(f"--recipient {one}" for one in sorted(recipients))
 
 
 def _either(period: KeyPeriod) -> str:

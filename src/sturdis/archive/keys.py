@@ -58,7 +58,7 @@ def using_keys(*files: str | os.PathLike[str], recipients: Sequence[str] = ()) -
         load({**os.environ, **values})  # so that a mistake is found before anything has started
     os.environ.update(values)
     try:
-        with in_advice(paths):
+        with in_advice(paths, recipients):
             yield
     finally:
         for name, value in before.items():
@@ -69,14 +69,17 @@ def using_keys(*files: str | os.PathLike[str], recipients: Sequence[str] = ()) -
 
 
 @contextlib.contextmanager
-def in_advice(paths: Sequence[str]) -> Iterator[None]:
-    """Add key files to the commands that are suggested during the block."""
-    before = [*commands.typed_key_files]
-    commands.typed_key_files[:] = dict.fromkeys((*before, *paths))
+def in_advice(paths: Sequence[str], public_keys: Sequence[str] = ()) -> Iterator[None]:
+    """Add key files and recipients to the commands that are suggested during the block."""
+    before = [*commands.key_options]
+    files = (("--key-file", path) for path in paths)
+    # The variable may have been set for this command alone.
+    others = (("--recipient", one) for one in (*public_keys, *(recipients() if paths else ())))
+    commands.key_options[:] = dict.fromkeys((*before, *files, *others))
     try:
         yield
     finally:
-        commands.typed_key_files[:] = before
+        commands.key_options[:] = before
 
 
 def _absolute(file: str | os.PathLike[str]) -> str:
@@ -95,6 +98,11 @@ def key_files(environ: Mapping[str, str] = os.environ) -> tuple[str, ...]:
     return tuple(_absolute(path) for path in paths if path)
 
 
+def recipients(environ: Mapping[str, str] = os.environ) -> tuple[str, ...]:
+    """Return the public keys that an environment names."""
+    return tuple(environ.get(RECIPIENTS_VARIABLE, "").replace(",", " ").split())
+
+
 def load(environ: Mapping[str, str]) -> Keys | None:
     """Return the keys that an environment names; None: it names none.
 
@@ -105,8 +113,8 @@ def load(environ: Mapping[str, str]) -> Keys | None:
     texts = {f"the key file {path}": _read(path) for path in key_files(environ)}
     if environ.get(KEY_VARIABLE):
         texts[KEY_VARIABLE] = environ[KEY_VARIABLE]
-    recipients = environ.get(RECIPIENTS_VARIABLE, "").replace(",", " ").split()
-    if (texts or recipients) and importlib.util.find_spec("pyrage") is None:
+    others = recipients(environ)
+    if (texts or others) and importlib.util.find_spec("pyrage") is None:
         raise MachineError(
             "machine.unsupported",
             "encrypted archives need the package pyrage",
@@ -118,11 +126,11 @@ def load(environ: Mapping[str, str]) -> Keys | None:
         secrets: dict[str, str] = {}
         for source, text in texts.items():
             secrets |= _secrets(source, text)
-        return Keys(secrets, frozenset(map(_recipient, recipients)))
+        return Keys(secrets, frozenset(map(_recipient, others)))
     for name in (KEY_FILE_VARIABLE, KEY_VARIABLE):
         if name in environ:  # a secret that did not arrive must not mean a backup in the clear
             raise _empty(name)
-    if recipients:
+    if others:
         why = "the archiver reads its own archive, to resume and to prove it"
         raise UsageError("usage.key", "a recipient needs a key too", why=why, do="add --key-file")
     return None

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import msgspec
 from msgspec.structs import replace
 
-from sturdis.archive import encryption, lease
+from sturdis.archive import encryption, key_periods, keys, lease
 from sturdis.archive.encryption import Coverage, EarlierKeys
 from sturdis.archive.layout import shown_time
 from sturdis.archive.store import Store
@@ -23,10 +23,12 @@ def lines(store: Store) -> Iterator[str]:
     if (found := _coverage(store)) is not None:
         yield f"keys     encrypted for {', '.join(found.recipients)}"
         if found.not_given:
+            options = key_periods.options({*found.not_given, *keys.recipients()})
             yield (
                 f"keys     the store names {', '.join(found.not_given)}, which was not given; "
                 "if that is not your key, somebody else has written to the store"
             )
+            yield f"         if it is yours, add {options} to this command and to those below"
         yield from map(_earlier, found.earlier)
         if found.plain_objects:
             yield _plain(found, str(store))

@@ -8,7 +8,7 @@ import click
 from click.core import ParameterSource
 
 from sturdis.cli.archive_options import Source, source_options
-from sturdis.cli.options import AGE, json_option, listen_address, recipient_option
+from sturdis.cli.options import AGE, json_option, listen_address
 from sturdis.cli.output import Output
 from sturdis.cli.progress import Seconds
 from sturdis.cli.targets import TargetCommand
@@ -89,7 +89,6 @@ LONGEST_WAIT_SECONDS = 60.0
     metavar="ADDRESS",
     help="With --serve: follow a replica of the master that these sentinels name.",
 )
-@recipient_option
 @source_options(needs_store=True, in_cluster=False)
 @json_option
 @click.pass_obj

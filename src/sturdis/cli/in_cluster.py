@@ -159,7 +159,8 @@ def implied_words(ctx: click.Context, archived: "Archived") -> Iterator[str]:
         yield f"--server={task_pod.SERVER}"
     if "target" in ctx.params:
         yield f"--target={archived.target}"
-    if ctx.params.get("replace") is False and not ctx.params.get("queue"):
+    is_of_queues = ctx.params.get("queue") or ctx.params.get("all_queues")
+    if ctx.params.get("replace") is False and not is_of_queues:
         yield "--replace"
     is_typed = ctx.get_parameter_source("store") is ParameterSource.COMMANDLINE
     yield from ("--", ctx.params["store"] if is_typed else archived.store)

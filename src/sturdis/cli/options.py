@@ -74,11 +74,11 @@ store_argument = click.argument("store", metavar="[STORE]", default=_store_of_up
 
 
 def key_option(command: Command) -> Command:
-    """Add `--key-file` to a command: each store that it opens gets the keys."""
+    """Add `--key-file` and `--recipient` to a command: each store that it opens gets the keys."""
 
     @functools.wraps(command)
     def with_keys(
-        *arguments: Any, key_files: tuple[str, ...], recipients: tuple[str, ...] = (), **others: Any
+        *arguments: Any, key_files: tuple[str, ...], recipients: tuple[str, ...], **others: Any
     ) -> Any:
         from sturdis.archive import keys
 
@@ -87,10 +87,18 @@ def key_option(command: Command) -> Command:
         if is_of_up and not (key_files or keys.load(os.environ)):
             from sturdis.local import archives
 
-            key_files = archives.key_files_of_running_up()
+            key_files, of_up = archives.keys_of_running_up()
+            recipients = (*of_up, *(recipients or keys.recipients()))
         with keys.using_keys(*key_files, recipients=recipients):
             return command(*arguments, **others)
 
+    with_recipients = click.option(
+        "--recipient",
+        "recipients",
+        multiple=True,
+        metavar="PUBLIC_KEY",
+        help="With --key-file: also encrypt for this key, such as one in a safe; repeatable.",
+    )(with_keys)
     return click.option(
         "--key-file",
         "key_files",
@@ -98,17 +106,7 @@ def key_option(command: Command) -> Command:
         multiple=True,
         metavar="FILE",
         help="Key of an encrypted archive, from age-keygen; repeatable (or: STURDIS_KEY_FILE).",
-    )(with_keys)
-
-
-recipient_option = click.option(
-    "--recipient",
-    "recipients",
-    multiple=True,
-    metavar="PUBLIC_KEY",
-    help="With --key-file: also encrypt for this key, such as one in a safe; repeatable.",
-)
-"""For a command that starts an archiver; `key_option` takes its value."""
+    )(with_recipients)
 
 
 verbose_option = click.option(

@@ -9,7 +9,7 @@ import click
 from click.core import ParameterSource
 
 from sturdis.cli.help import FoldingCommand
-from sturdis.cli.options import AGE, json_option, key_option, recipient_option, spec_option
+from sturdis.cli.options import AGE, json_option, key_option, spec_option
 from sturdis.cli.output import Output
 from sturdis.cli.progress import show_copying, shown_meanwhile
 from sturdis.errors import OK, UsageError
@@ -69,7 +69,6 @@ PORT = click.IntRange(0, 65535)
     help="Retention of the archive (default: archive.keep if the spec sets it, else everything).",
 )
 @key_option
-@recipient_option
 @click.option(
     "-d", "--detach", is_flag=True, help=f"Run in the background, until `{sturdis()} down`."
 )

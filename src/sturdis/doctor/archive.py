@@ -31,7 +31,8 @@ class _Checked(Struct, frozen=True):
 
 def with_archive(found: Diagnoses, server: Reached, store: str | None = None) -> Diagnoses:
     """Add what `archive status` finds in `store`, or in that of `up`, or else what INFO shows."""
-    with keys.in_advice(server.running.key_files if server.running and not store else ()):
+    up = None if store else server.running
+    with keys.in_advice(up.key_files, up.recipients) if up else keys.in_advice(()):
         return _with_archive(found, server, store)
 
 

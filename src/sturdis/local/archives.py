@@ -77,14 +77,14 @@ def of_running_up() -> str:
     )
 
 
-def key_files_of_running_up() -> tuple[str, ...]:
-    """Return the key files that the running `up` was given.
+def keys_of_running_up() -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Return the key files and the recipients that the running `up` was given.
 
     Raises:
         TargetError: `target.none` or `target.ambiguous`.
     """
     found = running.resolve().running
-    return found.key_files if found else ()
+    return (found.key_files, found.recipients) if found else ((), ())
 
 
 def _path(folder: Path) -> Path:

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from sturdis import address, replies, servers
 from sturdis.address import LOOPBACK, PASSWORD_VARIABLE, TARGET_VARIABLE, Address
-from sturdis.archive.keys import key_files
+from sturdis.archive.keys import key_files, recipients
 from sturdis.archive.notices import Notice
 from sturdis.commands import PLAIN, shell_command
 from sturdis.errors import AccessError, CommandError, DataError, SpecError, UsageError
@@ -201,7 +201,13 @@ class Deployment:
         """
         remember(self.folder, self.offer)
         archive = "" if self.archived is None else self._start_archiver(*self.archived, notify)
-        entry = RunningUp(self.planned, self.request.spec, archive=archive, key_files=key_files())
+        entry = RunningUp(
+            self.planned,
+            self.request.spec,
+            archive=archive,
+            key_files=key_files(),
+            recipients=recipients(),
+        )
         notes = [note for note in (self._full(), self.host.note) if note]
         if self.folder.is_open:
             close = shell_command("chmod", "700", str(self.folder.path))

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import structs
 
-from sturdis.archive.keys import key_files
+from sturdis.archive.keys import key_files, recipients
 from sturdis.local import members, running
 from sturdis.local.ports import LOOPBACK
 from sturdis.target import RunningUp, UpServer
@@ -50,7 +50,9 @@ class Publication:
         if self._last is not None and self._last.port == at.port:
             self._entry.close()
         store = "" if self.archive is None else str(self.archive.store)
-        entry = RunningUp(at, self._request.spec, archive=store, key_files=key_files())
+        entry = RunningUp(
+            at, self._request.spec, archive=store, key_files=key_files(), recipients=recipients()
+        )
         with self._entry.pop_all(), suppress(OSError):  # other commands then need the address
             self._entry.enter_context(running.announced(entry))
         self._last = at
