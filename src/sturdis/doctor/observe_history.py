@@ -2,10 +2,11 @@
 
 import math
 import re
-import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from functools import lru_cache
 from itertools import chain, islice
+from typing import TypeVar
 
 from msgspec import DecodeError, Struct, json
 from msgspec.structs import replace
@@ -57,6 +58,9 @@ ERROR_RESULT = re.compile(
 
 NO_KEY = -2
 """The reply of PTTL for a key that does not exist."""
+
+
+_Value = TypeVar("_Value", str, frozenset[str])
 
 
 class _Options(Struct, rename="camel"):
@@ -210,7 +214,7 @@ def _event(entry: Reply, now_ms: int) -> Event | None:
             result = fields.get(b"returnvalue")
             is_error = isinstance(result, bytes) and ERROR_RESULT.match(result) is not None
             detail = shortened(text(next(filter(None, details), b"")))
-            return Event(age, sys.intern(kind), job, detail, returns_error=is_error)
+            return Event(age, _shared(kind), job, _shared(detail), returns_error=is_error)
     return None
 
 
@@ -258,7 +262,7 @@ def _job(job: str, replies: Sequence[Reply], now_ms: int, due: float | None) -> 
     options, left = _options(fields["opts"]), seconds_left(expiry)
     return Job(
         job,
-        text(fields["name"]),
+        _shared(text(fields["name"])),
         added=_age(fields["timestamp"], now_ms),
         started=_age(fields["processedOn"], now_ms),
         finished=_age(fields["finishedOn"], now_ms),
@@ -266,15 +270,21 @@ def _job(job: str, replies: Sequence[Reply], now_ms: int, due: float | None) -> 
         delay=(options.delay or 0) / 1000,
         attempts=count(fields["atm"]) or count(fields["attemptsMade"]),
         stalls=count(fields["stc"]) or count(fields["stalledCounter"]),
-        error=shortened(text(fields["failedReason"])),
+        error=_shared(shortened(text(fields["failedReason"]))),
         lock=seconds_left(lock),
         expiry=None if left == math.inf else left,
         has_custom_id=options.job_id is not None and not is_scheduled(job),
         is_kept=options.remove_on_complete is not True,
         may_retry=options.attempts not in (None, 0, 1),
-        options=_option_names(fields["opts"]),
+        options=_shared(_option_names(fields["opts"])),
         worker=shortened(text(fields["pb"])),
     )
+
+
+@lru_cache(maxsize=256)
+def _shared(value: _Value) -> _Value:
+    """Return an equal value that was seen lately: thousands of jobs have the same few."""
+    return value
 
 
 def _options(field: Reply) -> _Options:

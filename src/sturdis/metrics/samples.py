@@ -2,7 +2,6 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
 from typing import Literal
 
 from sturdis.bullmq.queues import QueueFigures, QueueSnapshot, unfinished
@@ -41,14 +40,17 @@ LARGEST_WHOLE = 2.0**53
 
 def exposition(samples: Iterable[Sample]) -> bytes:
     """Write samples, those of one metric together; whole numbers as redis_exporter does: 1."""
-    families: dict[Metric, list[str]] = {}
+    families: dict[Metric, bytearray] = {}
     for sample in samples:
-        families.setdefault(sample.metric, []).append(_line(sample))
-    lines = []
-    for metric, of_metric in families.items():
-        lines += [f"# HELP {metric.name} {_escaped(metric.help)}"]
-        lines += [f"# TYPE {metric.name} {metric.kind}", *of_metric]
-    return "".join(f"{line}\n" for line in lines).encode(errors="replace")
+        metric = sample.metric
+        if metric not in families:
+            families[metric] = bytearray(_head(metric).encode())
+        families[metric] += f"{_line(sample)}\n".encode(errors="replace")
+    return b"".join(families.values())
+
+
+def _head(metric: Metric) -> str:
+    return f"# HELP {metric.name} {_escaped(metric.help)}\n# TYPE {metric.name} {metric.kind}\n"
 
 
 def _line(sample: Sample) -> str:
@@ -56,13 +58,9 @@ def _line(sample: Sample) -> str:
 
 
 def _labels(sample: Sample) -> str:
-    return _braced(sample.metric.labels, sample.labels) if sample.labels else ""
-
-
-@lru_cache(maxsize=2**15)
-def _braced(names: tuple[str, ...], values: tuple[str, ...]) -> str:
-    """Return labels as they are written. They are the same at each scrape."""
-    pairs = zip(names, values, strict=True)
+    if not sample.labels:
+        return ""
+    pairs = zip(sample.metric.labels, sample.labels, strict=True)
     labels = ",".join(f'{name}="{_quoted(value)}"' for name, value in pairs)
     return f"{{{labels}}}"
 

@@ -219,9 +219,10 @@ class Link(AbstractContextManager["Link"]):
         self._unread = 0
         """Replies that are still to come: after Ctrl-C there may be some that nobody waits for."""
         self.sent = 0  # commands, which some providers bill
-        self._end = threading.Timer(life_seconds or 0, self._cut)
-        self._end.daemon = True
+        self._end: threading.Timer | None = None
         if life_seconds is not None:
+            self._end = threading.Timer(life_seconds, self._cut)
+            self._end.daemon = True
             self._end.start()
         try:
             opened = self._socket = BoundedSocket(_connected(address))
@@ -357,7 +358,7 @@ class Link(AbstractContextManager["Link"]):
 
         The link is still to be closed, and otherwise of no more use.
         """
-        self._end.cancel()
+        self._cancel_end()
         return self._opened.inner
 
     def _next_reply(self) -> Reply:
@@ -423,10 +424,15 @@ class Link(AbstractContextManager["Link"]):
 
     def close(self) -> None:
         """Close the connection."""
-        self._end.cancel()
+        self._cancel_end()
         if self._socket is not None:
             self._socket.close()
             self._socket = None
+
+    def _cancel_end(self) -> None:
+        if self._end is not None:
+            self._end.cancel()
+            self._end = None  # a cycle with this link would keep its buffer after the close
 
     def __exit__(self, *_error: object) -> None:
         self.close()

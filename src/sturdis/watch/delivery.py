@@ -17,6 +17,7 @@ from sturdis.errors import UsageError
 from sturdis.invocation import sturdis
 from sturdis.report import Severity
 from sturdis.watch.notices import DOUBTFUL_ENDS, Message, Notice, inert
+from sturdis.watch.services import common_service
 
 if TYPE_CHECKING:
     from apprise import Apprise
@@ -77,7 +78,7 @@ def _of_apprise(url: str, name: str) -> "Apprise":
     import apprise
 
     service = apprise.Apprise(asset=apprise.AppriseAsset(app_id="Sturdis"))
-    if not service.add([url]):
+    if not service.add([common_service(url, service.asset) or url]):
         raise _invalid(name, "it is neither a webhook nor a URL that Apprise understands")
     # By default a long text is sent as it is, and Discord would refuse it in every round.
     service[0].overflow_mode = apprise.OverflowMode.SPLIT

@@ -1,0 +1,39 @@
+"""Apprise's services of the manual, without its others: docs/decisions/monitoring.md#memory."""
+
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from apprise import AppriseAsset, NotifyBase
+
+PLUGINS = {
+    "slack": "NotifySlack",
+    "discord": "NotifyDiscord",
+    "workflows": "NotifyWorkflows",
+    "google_chat": "NotifyGoogleChat",
+    "ntfy": "NotifyNtfy",
+    "pagerduty": "NotifyPagerDuty",
+    "custom_json": "NotifyJSON",
+    "email": "NotifyEmail",
+}
+"""Modules of `apprise.plugins`, and their classes."""
+
+
+def common_service(url: str, asset: "AppriseAsset") -> "NotifyBase | None":
+    """Return what Apprise makes of a URL of `PLUGINS`; None: it is another, or is invalid."""
+    from apprise.exception import AppriseException
+
+    if url.count("://") > 1:  # Apprise may take it for several URLs
+        return None
+    scheme = url.partition("://")[0].lower()
+    url = url.replace("/#", "/%23")  # as Apprise does, for the name of a channel
+    try:
+        for module, name in PLUGINS.items():
+            plugin = getattr(import_module(f"apprise.plugins.{module}"), name)
+            is_own = scheme in plugin.schemas(plugin)
+            if fields := plugin.parse_url(url) if is_own else plugin.parse_native_url(url):
+                service: NotifyBase = plugin(**fields | {"asset": asset, "tag": set()})
+                return service if service.enabled else None
+    except (AppriseException, AttributeError, ImportError, LookupError, TypeError, ValueError):
+        pass  # also after a release has moved a plugin: Apprise itself then decides
+    return None
