@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 from sturdis.local import clock
+from sturdis.redis.client import Link
 from sturdis.replies import Command
 from tests.support.servers import LOOPBACK
 
@@ -74,3 +75,21 @@ def waiting(queue: str, jobs: int, age: int = 3600) -> list[Command]:
         *(("LPUSH", f"{key}wait", job) for job in ids),
         *(("XADD", f"{key}events", "*", "event", "waiting", "jobId", job) for job in ids[-100:]),
     ]
+
+
+FILL = """
+local key, jobs = KEYS[1], tonumber(ARGV[1])
+redis.call('SET', key .. 'id', jobs)
+for job = 2, jobs do
+  redis.call('HSET', key .. job, 'name', 'mail', 'data', '{}', 'opts', '{}', 'timestamp', ARGV[2])
+  redis.call('XADD', key .. 'events', 'MAXLEN', '~', 10000, '*', 'event', 'waiting', 'jobId', job)
+  if job % 2 == 0 then redis.call('LPUSH', key .. 'wait', job)
+  else redis.call('ZADD', key .. 'completed', ARGV[2], job) end
+end
+"""
+
+
+def fill(link: Link, queue: str, jobs: int) -> None:
+    """Make a queue without workers, in which half of the jobs wait and half have completed."""
+    link.call_all(waiting(queue, 1))
+    link.call("EVAL", FILL, 1, f"bull:{queue}:", jobs, clock.now_ms() - 3_600_000)

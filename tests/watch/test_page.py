@@ -2,10 +2,12 @@
 
 import http.client
 import os
+import threading
 import time
 import xml.etree.ElementTree as ET
 from base64 import b64encode
-from contextlib import closing
+from contextlib import ExitStack, closing
+from queue import SimpleQueue
 from urllib.parse import urlencode, urlsplit
 
 import pytest
@@ -16,16 +18,22 @@ from sturdis.archive.layout import Proof
 from sturdis.archive.store import open_store
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.errors import SturdisError, UsageError
+from sturdis.exports.run import Exported, Exporter, Lost
 from sturdis.local import clock
+from sturdis.metrics import server as of_server
+from sturdis.metrics.samples import QUEUE_METRICS
+from sturdis.reach.server import at_address
 from sturdis.report import Severity
 from sturdis.target import TargetRequest
 from sturdis.watch.backup import ArchiveView
 from sturdis.watch.history import DAY, HOUR, Figures, History, Memory
 from sturdis.watch.notices import Notice
 from sturdis.watch.page import content, findings
+from sturdis.watch.page.charts import when
 from sturdis.watch.page.content import CHARTED, Choice
 from sturdis.watch.page.server import Page
 from sturdis.watch.run import Settings, View, Watcher
+from sturdis.watch.state import default_folder
 from tests.support import archives, browser
 from tests.support.examining import OF_THE_MACHINE, SETTINGS
 from tests.support.faults import url_of
@@ -38,6 +46,15 @@ HOSTILE = "<img src=x onerror=\"alert('&')\">\u202e\x07"
 PRIVATE = "jane@example.com"
 NOW = 1_800_000_000.0
 IDLE = Figures(0, 0, 0, 0, 60, 1)
+
+STUCK_AND_DEAD = [
+    ("DEL", "bull:reports:wait"),
+    ("ZADD", "bull:reports:waiting-children", 1, 1, 2, 2),
+    ("SADD", "bull:reports:1:dependencies", "bull:mails:404"),
+    ("ZADD", "bull:reports:repeat", 1_700_000_000_000, "nightly"),
+    ("HSET", "bull:reports:repeat:nightly", "name", "report", "pattern", "0 0 * * *", "ic", 5),
+]
+"""A parent whose child is gone, one without children, and a scheduler without its next job."""
 
 
 def parsed(page: str) -> ET.Element:
@@ -55,8 +72,18 @@ def get(page: Page, path: str = "/", **headers: str) -> tuple[int, str, http.cli
         return reply.status, reply.read().decode(), reply.headers
 
 
-def watching(server, folder) -> Watcher:
-    settings = Settings(state=folder / "state", ignore=OF_THE_MACHINE)
+def metrics_of(watcher: Watcher) -> dict[tuple[str, ...], float]:
+    """Return the values of /metrics, by the name and the sorted labels; each must come once."""
+    with Page(watcher, LOOPBACK, 0) as page:
+        families = text_string_to_metric_families(get(page, "/metrics")[1])
+    samples = [one for family in families for one in family.samples]
+    values = {(one.name, *sorted(filter(None, one.labels.values()))): one.value for one in samples}
+    assert len(values) == len(samples)
+    return values
+
+
+def watching(server, folder, *ignore: str, **options) -> Watcher:
+    settings = Settings(state=folder / "state", ignore=(*OF_THE_MACHINE, *ignore), **options)
     return Watcher(TargetRequest(url_of(server)), None, settings)
 
 
@@ -100,11 +127,11 @@ def test_names_stay_text_and_jobs_stay_private(watcher):
 
 @pytest.mark.tier("embedded")
 def test_metrics_have_each_queue_and_finding_once(watcher):
-    with Page(watcher, LOOPBACK, 0) as page:
-        families = text_string_to_metric_families(get(page, "/metrics")[1])
-    samples = [one for family in families for one in family.samples]
-    values = {(one.name, *sorted(filter(None, one.labels.values()))): one.value for one in samples}
-    assert len(values) == len(samples)
+    values = metrics_of(watcher)
+    names = {name for name, *_labels in values}
+    assert names >= {one.name for one in QUEUE_METRICS}
+    assert not [name for name in names if name.startswith("sturdis_archive")]
+    assert (values["redis_up",], values["redis_aof_enabled",]) == (1, 1)
     assert values["bullmq_job_count", "bull", "mails", "waiting"] == 3
     assert values["bullmq_job_count", HOSTILE, "bull", "waiting"] == 2
     assert values["bullmq_oldest_waiting_job_age_seconds", "bull", "mails"] >= HOUR
@@ -112,6 +139,41 @@ def test_metrics_have_each_queue_and_finding_once(watcher):
     assert values["bullmq_queues_searched",] == 1
     assert values["bullmq_workers", "bull", "mails"] == 0
     assert values["sturdis_finding", "bull", "critical", "mails", "workers.none"] == 1
+
+
+@pytest.mark.tier("embedded")
+def test_metrics_count_stuck_parents_and_dead_schedulers_only_where_they_were_seen(tmp_path):
+    def gauges(watcher):
+        watcher.round()
+        wanted = ("bullmq_stuck_parents", "bullmq_dead_schedulers", "redis_up")
+        found = metrics_of(watcher).items()
+        return {(key[0], key[-1]): value for key, value in found if key[0] in wanted}
+
+    with ExitStack() as stack:
+        with start_server(tmp_path / "data", *SETTINGS) as server:
+            server.call_all([*waiting("mails", 1), *waiting("reports", 2), *STUCK_AND_DEAD])
+            watcher = stack.enter_context(watching(server, tmp_path, "flows.stuck"))
+            assert gauges(watcher) == {
+                ("redis_up", "redis_up"): 1,
+                ("bullmq_stuck_parents", "mails"): 0,
+                ("bullmq_stuck_parents", "reports"): 2,
+                ("bullmq_dead_schedulers", "mails"): 0,
+                ("bullmq_dead_schedulers", "reports"): 1,
+            }
+            server.call("ACL", "SETUSER", "default", "-zscan")
+            assert gauges(watcher) == {
+                ("redis_up", "redis_up"): 1,
+                ("bullmq_stuck_parents", "mails"): 0,  # it has no parents
+            }
+        assert gauges(watcher) == {("redis_up", "redis_up"): 0}
+
+
+@pytest.mark.pure
+def test_a_counter_that_a_server_does_not_report_is_absent():
+    info = {"cmdstat_get": "calls=3,usec=6,usec_per_call=2.00", "db0": "keys=1,expires=0"}
+    found = {one.metric.name: one.value for one in of_server.samples(info, databases=1)}
+    assert found["redis_commands_total"] == 3
+    assert not found.keys() & {"redis_commands_failed_calls_total", "redis_memory_used_bytes"}
 
 
 @pytest.mark.tier("embedded")
@@ -153,6 +215,29 @@ def test_doctor_writes_the_page_as_one_file(server, tmp_path):
 
 
 @pytest.mark.tier("embedded")
+def test_the_file_has_the_charts_of_a_watcher_that_is_running(server, tmp_path):
+    file = tmp_path / "ticket.html"
+    with Watcher(TargetRequest(url_of(server)), None, Settings()) as running:
+        assert running.folder.path == default_folder(url_of(server))
+        now = time.time()
+        for ago in range(6 * HOUR, 0, -300):
+            figures = IDLE._replace(waiting=77 if ago > 3 * HOUR else 3)
+            running.history.record(now - ago, {"bull:mails": figures}, Memory(5, 10))
+        sturdis("doctor", url_of(server), "--html", str(file))
+    root = parsed(file.read_text())
+    chart = root.find(".//svg[@aria-label='bull:mails: waiting']")
+    (line,) = chart.iter("polyline")
+    assert len({point.split(",")[1] for point in line.get("points").split()}) == 2
+    assert "3 waiting\nmax 77" in texts(root, ".//figcaption")
+    assert "the last day" in texts(root, ".//small")
+    assert (
+        root.find(".//svg[@aria-label='Memory and its limit']//polyline[@class='limit']")
+        is not None
+    )
+    assert not [one for one in root.iter() if one.get("href") or one.get("src")]
+
+
+@pytest.mark.tier("embedded")
 @pytest.mark.tier("browser")
 def test_a_browser_draws_the_picture_within_the_policy(tmp_path):
     """`make picture` keeps what it draws."""
@@ -188,6 +273,7 @@ def test_a_gap_breaks_the_line_and_marks_share_its_axis(tmp_path):
     assert lines == ["250,33 375,33", "750,33 875,33"]
     bands = [(one.get("class"), one.get("x"), one.get("width")) for one in chart.iter("rect")]
     assert bands == [
+        ("gap", "0", "250"),
         ("gap", "375", "375"),
         ("gap", "875", "125"),
         ("critical", "958", "42"),
@@ -221,6 +307,14 @@ def test_of_many_queues_those_in_trouble_come_first_and_each_can_be_found():
         (View("t", 60, NOW, unseen=["x"]), "No problem now, but not everything was visible"),
         (View("t", 60, NOW - HOUR), "No round has ended for 60 min"),
         (View("t", 60, NOW, findings=[problem("a"), problem("b")]), "2 problems now"),
+        (
+            View("t", 60, NOW, [problem("a"), problem()], frozenset([problem("a")])),
+            "1 problem now, and 1 not confirmed by the last round",
+        ),
+        (
+            View("t", 60, NOW, [problem()], frozenset([problem()])),
+            "1 problem, not confirmed by the last round",
+        ),
     ],
 )
 def test_the_headline_says_no_more_than_was_seen(view, headline):
@@ -268,6 +362,46 @@ def test_the_command_on_the_page_undoes_an_accident_that_no_round_saw(tmp_path):
         assert len(section.findall("article")) == 1
         type_line(texts(section, "article//code")[0] + " --yes")
         assert server.call("LLEN", "bull:mails:wait") == 20
+
+
+def export_until(server, store: str, kind: type) -> None:
+    """Run an exporter until it gives a notice of a kind."""
+    told, stop = SimpleQueue(), threading.Event()
+    exporter = Exporter(at_address(url_of(server)), open_store(store), told.put, every=0.05)
+    thread = threading.Thread(target=exporter.run, args=(stop,))
+    thread.start()
+    try:
+        while not isinstance(told.get(timeout=120), kind):
+            pass
+    finally:
+        stop.set()
+        thread.join()
+
+
+@pytest.mark.tier("embedded")
+def test_the_page_shows_exports_and_the_command_that_undoes_their_loss(tmp_path):
+    store = str(tmp_path / "store")
+    with start_server(tmp_path / "data", *SETTINGS) as server:
+        server.call_all(waiting("mails", 20))
+        export_until(server, store, Exported)
+        server.call("FLUSHALL")
+        export_until(server, store, Lost)
+        with watching(server, tmp_path, archive=store) as watcher:
+            view, values = watcher.round(), metrics_of(watcher)
+        section = parsed(content.page(view, None, view.at, Choice())).findall(".//section")[-1]
+        rows = dict(zip(texts(section, ".//th"), texts(section, ".//td"), strict=True))
+        first, *_, last = (when(one / 1000) for one in view.archive.exports)
+        assert rows["Exports"].endswith(f"from {first} to {last}")
+        assert "Longest gap" in rows
+        assert "Restorable" not in rows
+        (accident,) = section.findall("article")
+        assert accident.get("class") == "critical"
+        type_line(texts(accident, ".//code")[0] + " --yes")
+        assert server.call("LLEN", "bull:mails:wait") == 20
+    assert values["sturdis_archive_healthy",] == 0
+    assert (
+        values["sturdis_archive_last_stored_timestamp_seconds",] == view.archive.exports[-1] / 1000
+    )
 
 
 @pytest.mark.pure

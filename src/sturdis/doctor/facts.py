@@ -230,6 +230,8 @@ class KeyCheck(Struct, frozen=True):
     problems: Sequence[Problem] = ()
     gaps: Sequence[str] = ()
     """What the sample left out."""
+    examined: Sequence[Queue] = ()
+    """The queues whose parents and schedulers were examined, or a sample of them."""
 
 
 class Latency(Struct, frozen=True):

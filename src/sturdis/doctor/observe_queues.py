@@ -136,7 +136,7 @@ def check_sample(
         return unseen, unseen
     gaps = [gap for gap in report.gaps if gap not in found.coverage.gaps]
     shares = report.shares if is_measured else Unseen("MEMORY USAGE is refused")
-    return KeyCheck(report.problems, gaps), shares
+    return KeyCheck(report.problems, gaps, report.examined), shares
 
 
 def left_out(
@@ -224,7 +224,9 @@ def _sample_again(
         histories = observe_history.read(link, used)
     except RefusedError:  # `left_out` says so; the samples are still worth judging
         histories = {}
-    after |= _sample_jobs(link, after, {queue: jobs[queue] for queue in jobs if queue in after})
+    sampled = iter([(queue, ids) for queue, ids in jobs.items() if queue in after])
+    while some := dict(islice(sampled, QUEUES)):  # the ids of all queues would not fit in memory
+        after |= _sample_jobs(link, after, some)
     samples = [
         QueueSamples(before[queue], sample, history=histories.get(queue))
         for queue, sample in after.items()

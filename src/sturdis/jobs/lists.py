@@ -119,9 +119,9 @@ class ListWalk:
             if not found:
                 return
             start, entries, known = found
+            self.is_complete = len(entries) < size
             yield entries[known:]
-            if len(entries) < size:
-                self.is_complete = True
+            if self.is_complete:
                 return
             if known < len(entries):  # else the end of the previous page is still to come
                 previous = set(entries)

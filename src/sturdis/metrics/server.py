@@ -202,9 +202,8 @@ def samples(info: Mapping[str, str], databases: int = servers.DATABASES) -> Iter
     """
     yield UP(1)
     for field in FIELDS:
-        if (value := _value(info.get(field.field, ""))) is not None:
-            yield field.metric(value / field.per)
-    if "server_time_usec" in info and "uptime_in_seconds" in info:
+        yield from _present(field.metric, info.get(field.field), per=field.per)
+    if all(info.get(name, "").isdecimal() for name in ("server_time_usec", "uptime_in_seconds")):
         now = int(info["server_time_usec"]) // MICROSECONDS
         yield START_TIME(now - int(info["uptime_in_seconds"]))
     yield from _of_databases(info, databases)
@@ -227,8 +226,7 @@ def _of_databases(info: Mapping[str, str], databases: int) -> Iterator[Sample]:
         parts = seen.get(name, {})
         yield DB_KEYS(int(parts.get("keys", 0)), name)
         yield DB_KEYS_EXPIRING(int(parts.get("expires", 0)), name)
-        if "avg_ttl" in parts:
-            yield DB_TTL(int(parts["avg_ttl"]) / MILLISECONDS, name)
+        yield from _present(DB_TTL, parts.get("avg_ttl"), name, per=MILLISECONDS)
 
 
 def _of_commands(info: Mapping[str, str]) -> Iterator[Sample]:
@@ -236,9 +234,15 @@ def _of_commands(info: Mapping[str, str]) -> Iterator[Sample]:
         kind, _, name = field.partition("_")
         parts = replies.parts(text)
         if kind == "cmdstat":
-            yield COMMANDS(int(parts["calls"]), name)
-            yield DURATION(int(parts["usec"]) / MICROSECONDS, name)
-            yield REJECTED(int(parts["rejected_calls"]), name)
-            yield FAILED(int(parts["failed_calls"]), name)
+            yield from _present(COMMANDS, parts.get("calls"), name)
+            yield from _present(DURATION, parts.get("usec"), name, per=MICROSECONDS)
+            yield from _present(REJECTED, parts.get("rejected_calls"), name)
+            yield from _present(FAILED, parts.get("failed_calls"), name)
         elif kind == "errorstat":
-            yield ERRORS(int(parts["count"]), name)
+            yield from _present(ERRORS, parts.get("count"), name)
+
+
+def _present(metric: Metric, text: str | None, *labels: str, per: int = 1) -> Iterator[Sample]:
+    """Yield the sample, if there is a number: providers and older releases omit some."""
+    if (value := _value(text or "")) is not None:
+        yield metric(value / per, *labels)

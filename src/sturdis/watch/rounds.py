@@ -13,13 +13,16 @@ from sturdis.facts import Unseen
 
 UNREACHABLE = "server.unreachable"
 
-NEED_WHOLE_LISTS = frozenset({"jobs.orphaned", "jobs.failed_unlisted", "jobs.twice"})
+NEED_WHOLE_LISTS = frozenset(
+    {"jobs.orphaned", "jobs.failed_unlisted", "jobs.missing", "jobs.twice"}
+)
 """Findings that can only be ruled out while the lists of a queue fit into the sample."""
 
 NEED_ALL_KEYS = frozenset({"deduplication.stale", "jobs.orphaned", "keys.leaked"})
 """Findings that come from the keys that were checked, which on a large server are a sample."""
 
-LONG_LIST = 1_000
+LONG_LIST = 2_000
+"""Entries from which a round only samples a list: a page of `jobs.lists`."""
 
 SOME_KEYS, SOME_JOBS = "not all keys were checked", "its lists were not read"
 

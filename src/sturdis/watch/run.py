@@ -32,6 +32,7 @@ from sturdis.target import FROM_UP, ClusterRequest, TargetRequest
 from sturdis.watch import backup, events, tracking
 from sturdis.watch.backup import ArchiveView
 from sturdis.watch.delivery import Destination, Webhook
+from sturdis.watch.gauges import Gauges, gauges_of
 from sturdis.watch.history import Figures, History, Memory, figures_of, memory_of
 from sturdis.watch.notices import Message, Notice
 from sturdis.watch.rounds import UNREACHABLE, Round
@@ -110,6 +111,7 @@ class View(Struct, frozen=True):
     is_delivered: bool = True
     coverage: Coverage | None = None
     """How much the search for queues has seen; None: there was none."""
+    gauges: Gauges = Gauges()
 
 
 class Watcher(AbstractContextManager["Watcher"]):
@@ -207,6 +209,7 @@ class Watcher(AbstractContextManager["Watcher"]):
             told=notices,
             is_delivered=is_delivered,
             coverage=seen.diagnoses.coverage,
+            gauges=gauges_of(seen),
         )
         if is_delivered and self._heartbeat and (failure := self._heartbeat.call()):
             self._warn(f"the heartbeat failed: {failure}")

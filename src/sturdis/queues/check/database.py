@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from itertools import chain
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from sturdis.bullmq import invariants, layout
 from sturdis.bullmq.queues import Queue, QueueSnapshot, holding, unfinished
@@ -45,9 +46,7 @@ class Budget(Struct, frozen=True):
 
     def share(self, parts: int) -> "Budget":
         """Return the budget of one of several databases."""
-        return Budget(
-            self.seconds / parts, self.keys / parts, self.settle_seconds, self.first_pages
-        )
+        return replace(self, seconds=self.seconds / parts, keys=self.keys / parts)
 
 
 class DatabaseCheck:
@@ -134,8 +133,11 @@ class DatabaseCheck:
         pairs = zip(self.chosen.items(), exists, strict=True)
         for number, ((queue, checked), has_schedulers) in enumerate(pairs):
             if number >= ALWAYS_READ and time.monotonic() > deadline:
-                checked.is_covered = not (has_schedulers or any(checked.snapshot.counts.values()))
+                checked.is_skipped = bool(has_schedulers) or any(checked.snapshot.counts.values())
+                checked.is_covered = not checked.is_skipped
                 continue
+            # The next job of a scheduler may lie deep in a list, and must not seem to be missing.
+            checked.samples_long_lists = not (pages_until or has_schedulers)
             checked.walk(pages_until, step)
             if has_schedulers == 1 or next(self.index.scheduled(queue, 0), None):
                 self.index.suspect(queue, Topic.SCHEDULERS, [(b"", 0)])
@@ -178,7 +180,7 @@ class DatabaseCheck:
         for number, (queue, checked) in enumerate(self.chosen.items()):
             for topic in self.index.topics(queue, found_in):
                 if not round_ and number >= ALWAYS_READ and time.monotonic() > end:
-                    checked.is_covered = False
+                    checked.is_covered, checked.is_skipped = False, True
                     break
                 if topic is Topic.JOB:
                     hosts = (host for host, _prefix in checked.hosts)
@@ -186,6 +188,7 @@ class DatabaseCheck:
                     for one in {one.queue: one for one in near}.values():
                         one.refresh(deadline)
                 elif checked.is_displaced:
+                    checked.is_skipped = True
                     break  # half of its keys are elsewhere, so no reference can be followed
                 for names in self.index.suspects(queue, topic, found_in):
                     findings = self._findings(checked, topic, names, is_sample=is_sample)

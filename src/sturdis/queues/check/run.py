@@ -53,6 +53,8 @@ class Report(Struct, frozen=True):
     """The problems that the user has accepted; they are not in `problems`."""
     accepts_gaps: bool = False
     """Whether the user has accepted that not every key could be accounted for."""
+    examined: tuple[Queue, ...] = ()
+    """Queues of which at least the first page of each state and of the schedulers was judged."""
 
     @property
     def gaps(self) -> tuple[str, ...]:
@@ -269,4 +271,5 @@ def _report(
         keys_checked=sum(one.scanned for one in checks),
         coverage=coverage,
         partial=tuple(checked.queue for checked in chosen if not checked.is_covered),
+        examined=tuple(checked.queue for checked in chosen if not checked.is_skipped),
     )

@@ -8,9 +8,9 @@ from dataclasses import dataclass, field
 from sturdis.bullmq import layout, schedulers
 from sturdis.bullmq.keys import is_marker
 from sturdis.bullmq.queues import FINISHED, Queue, QueueSnapshot
+from sturdis.jobs import reader
 from sturdis.jobs.export_format import SCORED
-from sturdis.jobs.lists import ListWalk
-from sturdis.jobs.reader import scan_members
+from sturdis.jobs.lists import PAGE, ListWalk
 from sturdis.queues.check.index import Index, Topic
 from sturdis.queues.export_jobs import LISTS
 from sturdis.redis import flows
@@ -19,6 +19,9 @@ from sturdis.replies import Command, Reply, strings
 
 SHORT = 1_000
 """Entries of a list that one command reads beside a suspect; longer lists are walked."""
+
+SAMPLED = 100
+"""Entries of a list that will not be read to its end, of which a larger part proves no more."""
 
 
 @dataclass
@@ -43,6 +46,10 @@ class CheckedQueue:
     """Whether its keys may be the hashes that another queue lacks."""
     counter_before_events: int | None = None
     """The id counter at the oldest event that was read; None: the events are not read yet."""
+    samples_long_lists: bool = False
+    """Whether a list that does not fit into one page is read in pages of `SAMPLED`."""
+    is_skipped: bool = False
+    """Whether it has jobs or schedulers that were not read, or suspects that were not judged."""
 
     @property
     def queue(self) -> Queue:
@@ -66,7 +73,8 @@ class CheckedQueue:
                 step(len(ids))
         self.is_covered = self.is_walked
         for state in sorted(filter(counts.get, SCORED), key=lambda state: state in FINISHED):
-            for page, ids in enumerate(scan_members(self.link, self.queue.key(state.encode()))):
+            pages = reader.scan_members(self.link, self.queue.key(state.encode()))
+            for page, ids in enumerate(pages):
                 if page and time.monotonic() > deadline:
                     self.is_covered = False
                     break
@@ -77,6 +85,11 @@ class CheckedQueue:
                     stuck = flows.dead_ends(self.link, self.queue, ids, first_page_only=is_sample)
                     parents = {one.parent: 0 for one in stuck}
                     self.index.suspect(self.queue, Topic.PARENT, parents.items())
+                # Where the count shows a next page, it is not fetched just to be dropped.
+                has_more = not page and reader.PAGE <= len(ids) < counts[state]
+                if has_more and time.monotonic() > deadline:
+                    self.is_covered = False
+                    break
 
     def refresh(self, deadline: float) -> None:
         """Index the lists again, if one is too long to be read beside a suspect."""
@@ -91,12 +104,13 @@ class CheckedQueue:
         paused = [("EXISTS", self.queue.key("paused"))]  # pausing renames `wait`, until BullMQ 6
         before, is_complete = ask(self.link, paused), True
         for state, part in LISTS.items():
-            walk = ListWalk(self.link, self.queue.key(part))
-            for page, entries in enumerate(walk):
-                if page and time.monotonic() > deadline:
-                    break
+            is_sampled = self.samples_long_lists and self.snapshot.counts.get(state, 0) >= PAGE
+            walk = ListWalk(self.link, self.queue.key(part), SAMPLED if is_sampled else PAGE)
+            for entries in walk:
                 self.index.add_listed(self.queue, state, entries)  # Bull allows the id `0:0`
                 yield state, [job for job in entries if not is_marker(job)]
+                if time.monotonic() > deadline:
+                    break
             is_complete &= walk.is_complete
         self.is_walked = is_complete and before == ask(self.link, paused)
 

@@ -69,9 +69,8 @@ def chart(
     top = max((value or 0 for _at, value in (*points, *limit)), default=0) or 1
 
     def y(value: float) -> float:
-        return (
-            height - 1 - round(2 * (height - 4) * value / top) / 2
-        )  # half pixels keep the page small
+        # Half pixels keep the page small.
+        return height - 1 - round(2 * (height - 4) * value / top) / 2
 
     steps = _steps(axis, points, y)
     gaps = (
@@ -95,6 +94,8 @@ def _steps(axis: Axis, points: Points, y: Callable[[float], float]) -> list[page
     last_end = points[-1][0] + STEPS[axis.span]
     if axis.now - last_end > 1.5 * axis.every:  # rounds are missing at the end
         points = [*points, (last_end, None)]
+    if points[0][0] - (axis.now - axis.span) > STEPS[axis.span] + 1.5 * axis.every:
+        points = [(axis.now - axis.span, None), *points]  # a blank would be read as zero
     steps: list[pages.Step] = []
     edges = [*(min(axis.x(at), WIDTH - 2) for at, _value in points), WIDTH]  # the newest is visible
     for (_at, value), (left, right) in zip(points, pairwise(edges), strict=True):

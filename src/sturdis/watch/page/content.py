@@ -26,6 +26,8 @@ MOST_LANES = 8
 LATE_SECONDS = 120
 """How much longer than two intervals a round may take before its view is called old."""
 
+UNCONFIRMED = "not confirmed by the last round"
+
 
 def _number(value: float) -> str:
     return f"{value:.2g}" if 0 < value < 10 else f"{value:,.0f}"  # noqa: PLR2004  two digits
@@ -96,7 +98,9 @@ class _Page:
                 marks.append(_mark(notice.finding, notice.at, is_event=notice.kind == "event"))
         self._marks = [one for one in marks if one]
         self._troubles: dict[str, list[Diagnosis]] = {}
-        for one in view.findings:
+        # What the last round saw comes before what is merely not known to be over.
+        self._found = sorted(view.findings, key=lambda one: one in view.unconfirmed)
+        for one in self._found:
             self._troubles.setdefault(one.place, []).append(one)
 
     def _shows(self, finding: Diagnosis) -> bool:
@@ -123,8 +127,8 @@ class _Page:
         if view.archive:
             body += _section("Archive", findings.archive(view.archive, now))
         body.append(
-            "<footer><small>Times are in UTC. In charts, grey is a gap, a tint is a finding, "
-            "and a line is an event. One click selects a command.</small></footer>"
+            "<footer><small>Times are in UTC. In charts, grey is a time without data, a tint is a "
+            "finding, and a line is an event. One click selects a command.</small></footer>"
         )
         head = f'<meta http-equiv="Content-Security-Policy" content="{POLICY}"/>'
         if self._choice:
@@ -132,7 +136,7 @@ class _Page:
         return pages.document(f"{headline} · Sturdis", STYLE, body, head)
 
     def _findings(self) -> Iterator[str]:
-        shown = [one for one in self._view.findings if self._shows(one)]
+        shown = [one for one in self._found if self._shows(one)]
         yield from findings.cards((one for one in shown if one.is_wrong_now), self._age, self._most)
         if risks := [one for one in shown if not one.is_wrong_now]:
             names = listed(list(dict.fromkeys(one.what for one in risks)), 2)
@@ -145,12 +149,13 @@ class _Page:
 
     def _age(self, finding: Diagnosis) -> str:
         if finding in self._view.unconfirmed:
-            return "not seen in the last round"
+            return UNCONFIRMED
         return f"for {lasting(self._axis.now - finding.since)}" if finding.since else ""
 
     def _spans(self) -> str:
         if not (choice := self._choice):
-            return ""
+            (name,) = (name for name, span in SPANS.items() if span == self._axis.span)
+            return f"<small>the last {name}</small>" if self._history else ""
         links = [choice._replace(queue="").link("All queues")] if self._queue else []
         for name, span in SPANS.items():
             is_current = span == self._axis.span
@@ -224,7 +229,9 @@ class _Page:
             title = Choice(choice.span, name).link(shortened(name)) if choice else text(name)
             yield f'<div class="queue"><div><h3>{title}</h3>'
             for one in self._troubles.get(name, ())[:2]:
-                yield f'<span class="tag {one.severity.value}">{text(one.what)}</span>'
+                what = f"{one.what} ({UNCONFIRMED})" if one in view.unconfirmed else one.what
+                rank = "minor" if one in view.unconfirmed else one.severity.value
+                yield f'<span class="tag {rank}">{text(what)}</span>'
             yield "</div>"
             yield from self._figures(name, 34 if number < CHARTED else 0)
             yield "</div>"
@@ -273,7 +280,12 @@ def _verdict(view: View, now: float) -> tuple[str, str]:
     if now - view.at > 2 * view.every + LATE_SECONDS:
         return "serious", f"No round has ended for {lasting(now - view.at)}"
     if wrong := [one for one in view.findings if one.is_wrong_now]:
-        return max(wrong, key=urgency).severity.value, _counted(len(wrong), "problem") + " now"
+        rank = max(wrong, key=urgency).severity.value
+        earlier = sum(one in view.unconfirmed for one in wrong)
+        if earlier == len(wrong):
+            return rank, f"{_counted(earlier, 'problem')}, {UNCONFIRMED}"
+        more = f", and {earlier:,} {UNCONFIRMED}" if earlier else ""
+        return rank, f"{_counted(len(wrong) - earlier, 'problem')} now{more}"
     if view.unseen:
         return "minor", "No problem now, but not everything was visible"
     return "well", "No problem now"

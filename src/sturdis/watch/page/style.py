@@ -35,14 +35,15 @@ code { background: var(--tint); border: 1px solid var(--line); border-radius: 4p
 .queue { display: grid; grid-template-columns: 1.2fr repeat(5, 1fr); gap: .4rem 1.1rem;
   border-top: 1px solid var(--line); padding: .55rem 0; }
 .queue > * { min-width: 0; } .queue .tag { display: block; font-weight: normal; }
-figure { margin: 0; } section > figure { margin-top: .7rem; } svg { display: block; }
+figure { margin: 0; display: flex; flex-direction: column; justify-content: space-between; }
+section > figure { margin-top: .7rem; } svg { display: block; }
 figcaption { font-variant-numeric: tabular-nums; display: flex; flex-wrap: wrap; gap: 0 .4rem;
-  justify-content: space-between; align-items: baseline; height: 21px; overflow: hidden; }
+  justify-content: space-between; align-items: baseline; }
 polyline, line, rect { vector-effect: non-scaling-stroke; }
 polyline.value { fill: none; stroke: var(--one); stroke-width: 1.3; stroke-linejoin: round; }
 polygon.value { fill: var(--one); opacity: .12; } .grid { stroke: var(--line); opacity: .5; }
 polyline.limit { fill: none; stroke: var(--dim); stroke-dasharray: 4 4; }
-rect { fill: var(--mark); opacity: .1; } rect.gap { opacity: .16; }
+rect { fill: var(--mark); opacity: .1; } rect.gap { opacity: .12; }
 rect.track { fill: var(--dim); }
 rect.lane { opacity: .75; stroke: var(--mark); stroke-width: 2; }
 rect.event { opacity: .8; stroke: var(--mark); stroke-width: .6; }

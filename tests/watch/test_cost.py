@@ -1,0 +1,64 @@
+"""What a round costs, in counts that do not depend on the machine. bench/watch.py has the times."""
+
+import gc
+import weakref
+
+import pytest
+
+from sturdis.address import Address
+from sturdis.jobs import lists
+from sturdis.queues.check.run import Budget, check
+from sturdis.redis.client import Link
+from sturdis.watch.rounds import LONG_LIST
+from tests.support.examining import SETTINGS
+from tests.support.servers import LOOPBACK, start_server, wait_until
+from tests.support.watching import fill
+
+pytestmark = pytest.mark.tier("embedded")
+
+OF_A_ROUND = Budget(keys=500, settle_seconds=0, first_pages=True)
+
+
+@pytest.fixture
+def link(tmp_path):
+    with (
+        start_server(tmp_path, *SETTINGS) as server,
+        Link(Address(LOOPBACK, server.port)) as opened,
+    ):
+        yield opened
+
+
+def keys_read(link: Link) -> int:
+    link.call("CONFIG", "RESETSTAT")
+    check(link, OF_A_ROUND)
+    return int(link.call("INFO", "stats").partition(b"keyspace_hits:")[2].split()[0])
+
+
+def test_a_list_is_read_whole_while_it_fits_a_page_and_else_costs_less(link):
+    fill(link, "mails", 2 * (LONG_LIST - 2))
+    link.call("DEL", "bull:mails:completed", "bull:mails:2")  # the job at the far end
+    whole = keys_read(link)
+    report = check(link, OF_A_ROUND)
+    assert LONG_LIST == lists.PAGE
+    assert not report.partial
+    assert [one.examples for one in report.problems if "job.missing" in one.ids] == [("2",)]
+
+    link.call("FLUSHALL")
+    fill(link, "mails", 20 * LONG_LIST)
+    assert keys_read(link) < whole
+    assert [str(queue) for queue in check(link, OF_A_ROUND).partial] == ["bull:mails"]
+    stats = link.call("INFO", "commandstats")
+    assert b"cmdstat_zscan:calls=2," in stats  # one page for each of the two checks
+
+
+@pytest.mark.parametrize("life_seconds", [None, 600])
+def test_a_closed_link_is_freed_without_the_collector(link, life_seconds):
+    """The command seldom collects, and a round opens eight links with a buffer each."""
+    gc.disable()
+    try:
+        with Link(link.address, life_seconds=life_seconds) as other:
+            left = weakref.ref(other)
+        del other
+        wait_until(lambda: left() is None, "the link was freed")  # when its timer has ended
+    finally:
+        gc.enable()
