@@ -1,45 +1,57 @@
-"""`python -m bench.watch [cost|memory|history]`: what `watch` costs the server, and itself.
+"""`python -m bench.watch [cost|memory|rounds [N]]`: what `watch` costs the server, and itself.
 
-The server's cost is its processor time from INFO cpu during a round.
+The server's cost is its processor time from INFO cpu during a round. Memory is the peak resident
+size of the real command.
 """
 
+import itertools
 import statistics
 import subprocess
 import sys
 import tempfile
+import time
+import urllib.request
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.support.watching import waiting
+from tests.support.servers import wait_until
+from tests.support.watching import fill, hook, waiting
 
 from bench import bare, scrape
-from bench.figures import at_most, times_baseline
-from sturdis.local import binaries, clock
+from bench.figures import at_most
+from sturdis.local import binaries, ports
 from sturdis.redis.client import Link
 from sturdis.target import TargetRequest
-from sturdis.watch.history import Figures, History, Memory
+from sturdis.watch.history import DAY, HOUR, STEPS, WEEK, Figures, History, Memory
 from sturdis.watch.run import EVERY, Settings, Watcher
 
 JOBS, QUEUES = 200_000, 10
-ROUNDS = 5
+PAIRS = 10
 PERCENT = 0.5
-COMMANDS_RATIO, TIME_RATIO = 1.05, 2
-"""The most for ten times the jobs. The same commands take longer in a larger hash table."""
+NOISE_PERCENT = 10
+"""Ten times the jobs are to cost no more. Equal rounds differ by about this much."""
 
 MANY_QUEUES, MANY_ROUNDS, MEGABYTES = 1_000, 10_000, 100
 HISTORY_MEGABYTES = 40
 
-FILL = """
-local key, jobs = KEYS[1], tonumber(ARGV[1])
-redis.call('SET', key .. 'id', jobs)
-for job = 2, jobs do
-  redis.call('HSET', key .. job, 'name', 'mail', 'data', '{}', 'opts', '{}', 'timestamp', ARGV[2])
-  redis.call('XADD', key .. 'events', 'MAXLEN', '~', 10000, '*', 'event', 'waiting', 'jobId', job)
-  if job % 2 == 0 then redis.call('LPUSH', key .. 'wait', job)
-  else redis.call('ZADD', key .. 'completed', ARGV[2], job) end
-end
+ROUNDS_OF_MANY_QUEUES = 8
+"""With a reminder in each, the undelivered notices reach their limit in the sixth."""
+
+SOME_ROUNDS = 200
+"""Rounds on a small server by default; 10,000 take half an hour."""
+
+HURRIED = """
+from functools import partial
+from sturdis.__main__ import FEW_COLLECTIONS, gc, main
+gc.set_threshold(FEW_COLLECTIONS)
+from sturdis.cli import watch
+from sturdis.doctor import observe_server
+watch.SHORTEST_SECONDS = 0
+observe_server.watch_server = partial(observe_server.watch_server, seconds=0)
+main()
 """
+"""The command without the 2 s between the samples of a round, and with any `--every`."""
 
 
 @contextmanager
@@ -53,8 +65,7 @@ def watched(path: str, jobs: int) -> Iterator[Callable[[], tuple[float, int]]]:
     ):
         link.call("CONFIG", "SET", "appendonly", "no")
         for number in range(QUEUES):
-            link.call_all(waiting(f"q{number}", 1))
-            link.call("EVAL", FILL, 1, f"bull:q{number}:", jobs // QUEUES, clock.now_ms())
+            fill(link, f"q{number}", jobs // QUEUES)
 
         def one_round() -> tuple[float, int]:
             before, view = scrape.spent(link), watcher.round()
@@ -68,62 +79,116 @@ def watched(path: str, jobs: int) -> Iterator[Callable[[], tuple[float, int]]]:
 def cost(path: str) -> bool:
     """Measure rounds at 20,000 and at 200,000 jobs in turn."""
     with watched(path, JOBS // 10) as small, watched(path, JOBS) as large:
-        pairs = [(small(), large()) for _round in range(2 * ROUNDS)]
+        pairs = [(small(), large()) for _round in range(PAIRS)]
     few, many = ([ms for ms, _commands in column] for column in zip(*pairs, strict=True))
     (_, fewer), (_, more) = pairs[-1]
     print(f"watch: {fewer:,} commands a round at {JOBS // 10:,} jobs, {more:,} at {JOBS:,}")
     share = statistics.median(many) / (1000 * EVERY)
     kept = at_most("the server's time at the default interval", 1000 * share, 10 * PERCENT, "‰")
-    kept &= at_most("commands for ten times the jobs", more / fewer, COMMANDS_RATIO, "x")
-    costs = list(zip(few, many, strict=True))
-    return kept & times_baseline("the server's time for ten times the jobs", costs, TIME_RATIO)
+    kept &= at_most("more commands for ten times the jobs", 100 * (more / fewer - 1), 1, "%")
+    growth = [100 * (large / small - 1) for small, large in zip(few, many, strict=True)]
+    low, middle, high = statistics.quantiles(growth)
+    times = f"{statistics.median(few):.0f} ms to {statistics.median(many):.0f} ms"
+    name = f"more time for ten times the jobs ({times}; quartiles {low:.0f} and {high:.0f} %)"
+    return kept & at_most(name, middle, NOISE_PERCENT, "%")
+
+
+@contextmanager
+def command(server: bare.Bare, *options: str) -> Iterator[tuple[subprocess.Popen[str], str]]:
+    """Run `watch` with rounds that follow each other at once; yield it and the URL of its page."""
+    port = ports.claim(0, option="")
+    words = ["watch", str(server.address), "--every", "1ms", "--listen", str(port), *options]
+    program = [sys.executable, "-c", HURRIED, *words, "--state", server.folder / "state"]
+    with subprocess.Popen(program, stdout=subprocess.DEVNULL, stderr=-1, text=True) as watch:
+        try:
+            yield watch, f"http://{ports.LOOPBACK}:{port}/"
+        finally:
+            watch.kill()
+
+
+def visit(page: str) -> None:
+    """Request the largest pages, and the metrics."""
+    for path in ("?span=day", "?span=week", "metrics"):
+        with urllib.request.urlopen(page + path) as answer:  # noqa: S310  our own
+            answer.read()
+
+
+def megabytes(pid: int, field: str = "VmHWM") -> float:
+    """Return the most resident memory that a process has had, or another field of its status."""
+    status = Path(f"/proc/{pid}/status").read_text()
+    return int(status.partition(f"{field}:")[2].split()[0]) * 1024 / 1e6
 
 
 def memory(path: str) -> bool:
-    """Measure the peak memory of the command with 1,000 queues in trouble, and Apprise loaded."""
-    with bare.serving(path) as server, Link(server.address) as link:
+    """Measure the worst case: 1,000 stuck queues, a full history, and a destination that fails."""
+    with bare.serving(path) as server, Link(server.address) as link, hook() as receiver:
+        link.call("CONFIG", "SET", "appendonly", "no")
+        (server.folder / "state").mkdir()
+        kept = history(server.folder / "state" / "history.db")
         for number in range(MANY_QUEUES):
-            link.call_all(waiting(f"queue-{number}", 25))
-        words = ["watch", str(server.address), "--every", "1s", "--state", server.folder / "state"]
-        nowhere = ["--notify", f"json://{server.address.host}:1"]  # so that notices pile up
-        command = [sys.executable, "-m", "sturdis", *words, *nowhere]
-        with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=-1, text=True) as watch:
+            fill(link, f"queue-{number:04}", JOBS // MANY_QUEUES)
+        receiver.status, peaks = 500, []
+        options = ("--notify", f"json://{receiver.place}", "--repeat", "1ms")
+        with command(server, *options) as (watch, page):
             failures = (line for line in watch.stderr if "is tried again" in line)
-            peaks = [peak_megabytes(watch.pid) for _ in zip(range(ROUNDS), failures, strict=False)]
-            watch.kill()
-    print(f"watch: MB after each round with {MANY_QUEUES:,} queues: {[*map(round, peaks)]}")
-    return at_most("peak memory", peaks[-1], MEGABYTES, "MB")
+            for _failure in itertools.islice(failures, ROUNDS_OF_MANY_QUEUES):
+                visit(page)
+                peaks.append(megabytes(watch.pid))
+    assert len(peaks) == ROUNDS_OF_MANY_QUEUES
+    print(f"watch: peak MB after each round with {MANY_QUEUES:,} queues: {[*map(round, peaks)]}")
+    return kept & at_most(f"memory with {MANY_QUEUES:,} queues", peaks[-1], MEGABYTES, "MB")
 
 
-def peak_megabytes(pid: int) -> float:
-    """Return the most resident memory that a process has had."""
-    status = Path(f"/proc/{pid}/status").read_text()
-    return int(status.partition("VmHWM:")[2].split()[0]) * 1024 / 1e6
+def history(file: Path) -> bool:
+    """Record made-up figures of 1,000 queues for the last two weeks, and measure the file.
 
-
-def history(_path: str) -> bool:
-    """Record made-up rounds of 1,000 queues, two minutes apart, so that they cover two weeks."""
+    Its size depends on the points that it has, and not on the rounds in each. So one round is
+    recorded for each point that exists at the end of a week.
+    """
     names = [f"bull:queue-{number:04}" for number in range(MANY_QUEUES)]
     queues = dict.fromkeys(names, Figures(12_345, 678, 900, 12, 60.1, 3))
-    with tempfile.TemporaryDirectory() as folder:
-        file, sizes = Path(folder) / "history.db", []
-        kept = History(file, 2 * EVERY)
-        for number in range(MANY_ROUNDS):
-            kept.record(1.8e9 + 2 * EVERY * number, queues, Memory(1 << 30, 1 << 31))
-            sizes.append(file.stat().st_size / 1e6)
-    print(f"watch: the history has {sizes[len(sizes) * 3 // 5]:.1f} MB after 8 days")
-    return at_most(f"history after {MANY_ROUNDS:,} rounds", sizes[-1], HISTORY_MEGABYTES, "MB")
+    ages = {age for span in (WEEK, DAY, HOUR) for age in range(0, span, STEPS[span])}
+    kept, now, sizes = History(file, EVERY), time.time(), []
+    for end in (now - WEEK, now):
+        for age in sorted(ages, reverse=True):
+            kept.record(end - age, queues, Memory(1 << 30, 1 << 31))
+        sizes.append(file.stat().st_size / 1e6)
+    first, second = sizes
+    is_kept = at_most(f"history of {MANY_QUEUES:,} queues", second, HISTORY_MEGABYTES, "MB")
+    return is_kept & at_most("its growth in the second week", 100 * (second / first - 1), 1, "%")
 
 
-PARTS = {"cost": cost, "memory": memory, "history": history}
+def rounds(path: str, wanted: int = SOME_ROUNDS) -> bool:
+    """Measure many real rounds on a small server, where a stuck queue is replaced in every 20th."""
+    with bare.serving(path) as server, Link(server.address) as link, hook() as receiver:
+        link.call_all(waiting("mails", 3))
+        options = ("--notify", f"json://{receiver.place}", "--heartbeat", receiver.url)
+        sizes = []
+        with command(server, *options) as (watch, page):
+            for done in range(20, wanted + 1, 20):
+                link.call_all(waiting(f"tenant-{done}", 3))
+                wait_until(lambda n=done: receiver.beats >= n, "20 rounds", seconds=600, every=0.1)
+                link.call("DEL", *link.call("KEYS", "bull:tenant-*"))
+                visit(page)
+                files = sum(one.stat().st_size for one in (server.folder / "state").iterdir())
+                sizes.append((done, megabytes(watch.pid, "VmRSS"), files / 1e6))
+            peak = megabytes(watch.pid)
+    for done, resident, on_disk in sizes[:: -max(1, len(sizes) // 10)][::-1]:
+        print(f"watch: after {done:,} rounds {resident:.1f} MB of memory, {on_disk:.2f} MB on disk")
+    print(f"watch: {len(receiver.bodies):,} messages were delivered")
+    return at_most(f"memory over {wanted:,} rounds", peak, MEGABYTES, "MB")
 
 
-def run(*parts: str) -> bool:
-    """Measure and print; tell whether all limits are kept."""
+PARTS = {"cost": cost, "memory": memory, "rounds": rounds}
+
+
+def run(part: str = "", *numbers: str) -> bool:
+    """Measure one part or all, and print; tell whether all limits are kept."""
     if not (path := binaries.find_embedded()):
         print("watch: no embedded server on this machine")
         return True
-    return all([PARTS[name](path) for name in parts or PARTS])  # noqa: C419  run them all
+    parts = [PARTS[part]] if part else PARTS.values()
+    return all([measure(path, *map(int, numbers)) for measure in parts])  # noqa: C419  run them all
 
 
 if __name__ == "__main__":
