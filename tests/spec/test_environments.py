@@ -73,6 +73,12 @@ environments:
     assert base.monitoring.thresholds.connections == 100
 
 
+def test_null_for_keep_removes_nothing_in_an_environment_too():
+    file = read("archive: {keep: 7d}\nenvironments: {prod: {archive: {keep: null}}, stage: {}}")
+    assert file.deployment("prod").spec.archive.keep is None
+    assert file.deployment("stage").spec.archive.keep == "7d"
+
+
 def test_null_takes_back_what_the_base_says():
     file = read("""
 persistence: {fsync: always}

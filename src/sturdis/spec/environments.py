@@ -38,7 +38,7 @@ SAME_EVERYWHERE: Mapping[Path, str] = {
 }
 """What an environment cannot change, and why."""
 
-NULL_IS_A_VALUE: frozenset[Path] = frozenset({("storage", "class")})
+NULL_IS_A_VALUE: frozenset[Path] = frozenset({("storage", "class"), ("archive", "keep")})
 """Keys whose null has a meaning of its own, in an environment too."""
 
 DESCRIPTION = (
