@@ -43,7 +43,7 @@ MOVES: Sequence[Move] = (
         "Sentinel, with two replicas",
         frozenset({"restart"}),
         "a replica takes over in seconds instead of loading; no more jobs a second",
-        "those that no replica had: 11 of 1,567 after a link that froze for 0.5 s",
+        "those that no replica had yet, as when the link to them froze before the failure",
         f"topology: sentinel in the spec, and {sturdis()} apply: three servers and three "
         "Sentinels; clients keep their address",
     ),
