@@ -169,6 +169,8 @@ class Machine(Struct, frozen=True):
     neighbours: Sequence[Neighbour] | NotVisible = ()
     saved: Mapping[str, str] | NotVisible = NotVisible("it has no configuration file")
     """The settings in its configuration file, which options of its start command override."""
+    listening: Sequence[str] = ()
+    """The addresses on which a Dragonfly listens, since it does not say; empty: not known."""
 
 
 class KeySample(Struct, frozen=True):

@@ -10,13 +10,12 @@ from sturdis.reach.server import at_address
 from sturdis.redis.client import Link
 from sturdis.redis.masters import Masters
 from tests.support import dragonfly
-from tests.support.running import sturdis
+from tests.support.running import sturdis, type_line
 from tests.support.verdicts import not_passed
 
 pytestmark = pytest.mark.tier("embedded")
 
 BY_NATURE = {
-    "access": "warn",
     "configuration": "n/a",
     "memory.overcommit": "n/a",
     "memory.room": "n/a",
@@ -33,7 +32,7 @@ BY_NATURE = {
     "server.version": "warn",
     "settings.lasting": "n/a",
 }
-"""What is not passed on any Dragonfly without a password."""
+"""What is not passed on any Dragonfly that only this machine reaches."""
 
 
 @pytest.mark.parametrize(
@@ -70,6 +69,16 @@ def test_the_missing_append_only_file_is_the_worst_that_doctor_finds(tmp_path):
     advice = " ".join(one["do"] for one in found["findings"])
     assert "config set" not in advice
     assert "bgrewriteaof" not in advice
+
+
+def test_a_schedule_of_snapshots_is_advised_where_there_is_none(tmp_path):
+    with dragonfly.standing_in(tmp_path) as url, Link(address.parse(url)) as link:
+        link.call("CONFIG", "SET", "snapshot_cron", "")
+        link.call("CONFIG", "SET", "dbfilename", "dump-{timestamp}")
+        (only,) = json.loads(sturdis("doctor", "--json", url).stdout)["findings"]
+        assert "or the disk fills" in only["do"]
+        type_line(only["do"].partition("    ")[0])
+        assert link.call("CONFIG", "GET", "snapshot_cron")[1] == b"* * * * *"
 
 
 def test_advice_can_be_had_of_it(tmp_path):

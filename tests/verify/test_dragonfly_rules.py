@@ -43,6 +43,21 @@ def test_verdicts(fields, check, verdict):
     assert [one.verdict for one in found if one.check == check] == [verdict]
 
 
+@pytest.mark.parametrize(
+    ("listening", "verdict", "advises_bind"),
+    [
+        (("127.0.0.1", "::1"), Verdict.PASS, False),
+        (("0.0.0.0",), Verdict.WARN, True),
+        ((), Verdict.WARN, False),
+    ],
+)
+def test_bind_is_only_advised_where_it_is_seen_to_be_missing(listening, verdict, advises_bind):
+    machine = replace(HEALTHY.machine, listening=listening)
+    found = checks.check(Spec(), replace(facts(), machine=machine, password_required=False))
+    (access,) = (one for one in found.findings if one.check == "access")
+    assert (access.verdict, "--bind" in access.do) == (verdict, advises_bind)
+
+
 def load_of(seconds=1, **later):
     first = facts(used_cpu_user="10.0", used_cpu_sys="0.0").info
     return between(

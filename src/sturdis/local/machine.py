@@ -1,15 +1,17 @@
 """The machine of a server as Linux describes it, if it is this one."""
 
 import contextlib
+import ipaddress
 import os
-from collections.abc import Mapping
+import sys
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from sturdis import system
+from sturdis import replies, servers, system
 from sturdis.aof.guard import FOLDER, SNAPSHOT
 from sturdis.facts import Machine, NotVisible, OldSnapshot, Unseen
 from sturdis.local import server_conf
-from sturdis.local.survey import old_snapshot
+from sturdis.local.survey import LISTENS, old_snapshot
 
 SAME_AGE_SECONDS = 10.0
 """How far a server's uptime may differ from that of its process: it counts from when its settings
@@ -59,7 +61,21 @@ def of_server(
         old_snapshot=unseen or _old_snapshot(config),
         unloaded_file="" if unseen else _unloaded_file(info, config),
         saved=_saved(root / "proc" / pid / "root", info.get("config_file", "")),
+        listening=(*_listening(root / "proc" / pid / "net", info),),
     )
+
+
+def _listening(tables: Path, info: Mapping[str, str]) -> Iterator[str]:
+    """Yield the addresses at which the port of a Dragonfly accepts connections: proc_net(5)."""
+    port = f":{replies.number(info, 'tcp_port'):04X}"
+    for name in ("tcp", "tcp6") if servers.is_dragonfly(info) else ():
+        table = _read(tables / name)
+        for line in [] if isinstance(table, Unseen) else table.splitlines():
+            _slot, local, _remote, state, *_rest = line.split()
+            if local.endswith(port) and state.encode() == LISTENS:
+                words = (int(local[at : at + 8], 16) for at in range(0, local.index(":"), 8))
+                packed = b"".join(word.to_bytes(4, sys.byteorder) for word in words)
+                yield str(ipaddress.ip_address(packed))
 
 
 def _hides_folder(used: Path, named: str | None) -> NotVisible | None:

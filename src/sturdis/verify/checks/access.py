@@ -8,6 +8,7 @@ from sturdis.address import LOOPBACK, Address
 from sturdis.commands import shell_command
 from sturdis.facts import (
     ClusterFacts,
+    Machine,
     NoScrape,
     NotVisible,
     Refused,
@@ -133,11 +134,7 @@ def _access(_spec: Spec, facts: ServerFacts) -> Judgement:
     if known(facts.password_required, facts.commands.redis("ping")):
         return passed("a password is required")
     if is_dragonfly(facts):
-        return warned(
-            "no password is required, and Dragonfly listens on every address by default",
-            "start it with --requirepass=PASSWORD, or with --bind=127.0.0.1. "
-            + SAVE_FIRST.format(save=facts.commands.redis("save")),
-        )
+        return _access_to_dragonfly(facts)
     bind = setting(facts, "bind")
     listening = [address.removeprefix("-") for address in bind.split()]
     if listening and all(address in LOOPBACK for address in listening):
@@ -151,6 +148,21 @@ def _access(_spec: Spec, facts: ServerFacts) -> Judgement:
         f"no password is required, and the server listens on {shown}",
         "set requirepass, or bind 127.0.0.1, in the server's redis.conf; then "
         + safe_restart(facts),
+    )
+
+
+def _access_to_dragonfly(facts: ServerFacts) -> Judgement:
+    """Judge a Dragonfly without a password. Only its machine shows where it listens."""
+    listening = facts.machine.listening if isinstance(facts.machine, Machine) else ()
+    shown = ", ".join(listening)
+    if listening and all(address in LOOPBACK for address in listening):
+        return _local_only(facts, f"only this machine can connect: it listens on {shown}")
+    seen = f"listens on {shown}" if listening else "does not show where it listens"
+    bind = ", or with --bind=127.0.0.1" if listening else ""
+    return warned(
+        f"no password is required, and Dragonfly {seen}",
+        f"start it with --requirepass=PASSWORD{bind}. "
+        + SAVE_FIRST.format(save=facts.commands.redis("save")),
     )
 
 

@@ -37,6 +37,9 @@ FSYNC_STRENGTH = ("no", "everysec", "always")
 REWRITES_OF_SPACE = 2
 """Rewrites that should fit on the disk: one, and as much again for what is written meanwhile."""
 
+EVERY_MINUTE = "* * * * *"
+"""The most frequent schedule that Dragonfly takes."""
+
 
 def _appendonly(_spec: Spec, facts: ServerFacts) -> Judgement:
     require_queues(facts)
@@ -62,15 +65,23 @@ def _appendonly(_spec: Spec, facts: ServerFacts) -> Judgement:
 def _only_snapshots(facts: ServerFacts) -> Judgement:
     """Judge a Dragonfly: what it costs when it is killed."""
     config = facts.config if isinstance(facts.config, Mapping) else {}
-    schedule = config.get("snapshot_cron", "")
-    seen = f"snapshot_cron {schedule}" if schedule else "no snapshot_cron"
+    schedule, steps = config.get("snapshot_cron"), []
+    seen = f"snapshot_cron {schedule or 'is not visible'}"
+    if schedule == "":
+        seen = "no snapshot_cron"
+        now = facts.commands.redis("config", "set", "snapshot_cron", EVERY_MINUTE)
+        steps.append(f"{now}    takes a snapshot every minute")
+        steps.append(f"add --snapshot_cron='{EVERY_MINUTE}' to its start command too")
+        # Another --dbfilename would end that, but the next start would not load today's snapshots.
+        if "{timestamp}" in config.get("dbfilename", ""):
+            steps.append("each snapshot gets new files: delete the older ones, or the disk fills")
+    steps.append("keep jobs that must not be lost on a Redis or Valkey with an append-only file")
     changed = "rdb_changes_since_last_success_save"
     if not isinstance(facts.info, Unseen) and changed in facts.info:
         seen += f"; {facts.info[changed]} changes since the last snapshot"
     return failed(
         f"Dragonfly has none, and loses what it got since its last snapshot; {seen}",
-        "keep jobs that must not be lost on a Redis or Valkey with an append-only file. "
-        + SAVE_FIRST.format(save=facts.commands.redis("save")),
+        "\n".join(steps) + ". " + SAVE_FIRST.format(save=facts.commands.redis("save")),
     )
 
 
@@ -202,7 +213,7 @@ PERSISTENCE = (
         _appendonly,
         problem="the append-only file is off",
         fail=Severity.SERIOUS,
-        settings=("snapshot_cron",),
+        settings=("dbfilename", "snapshot_cron"),
     ),
     Check(
         "persistence.appendfsync",
