@@ -1,11 +1,16 @@
 """`doctor --copies` removes a kept copy only if the master has all of it."""
 
 import json
+import shlex
 import shutil
 
 import pytest
 
+from sturdis.aof.election import Holding
+from sturdis.commands import Commands
 from sturdis.doctor import copies
+from sturdis.doctor.diagnosis import Diagnoses
+from sturdis.doctor.pod_members import PodMember, with_members
 from sturdis.local import binaries
 from sturdis.scratch import serving
 from tests.support.running import sturdis
@@ -86,6 +91,19 @@ def test_a_copy_that_is_not_read_whole_is_not_redundant(name, why, tmp_path):
     assert not found.is_redundant
 
 
+def test_the_copy_of_a_pod_is_fetched_and_compared_as_advised():
+    pod = PodMember(Holding("unseen"), "master", ["/data/kept/7"], "redis")
+    commands = Commands(context="prod", namespace="jobs", spec_namespace="jobs")
+    assert (
+        with_members(Diagnoses("", (), ()), {"redis-1": pod}, commands)
+        .notes[1]
+        .startswith(
+            "kubectl --context prod -n jobs cp -c redis redis-1:/data/kept/7 redis-1-copy-7 && "
+            "sturdis doctor --context prod --copies redis-1-copy-7 "
+        )
+    )
+
+
 def test_only_redundant_copies_of_the_running_deployment_are_removed(tmp_path):
     data = tmp_path / "data"
     fetched = write_copy(tmp_path / "fetched")
@@ -99,7 +117,10 @@ def test_only_redundant_copies_of_the_running_deployment_are_removed(tmp_path):
             deployed.call(*command)
         same = shutil.copytree(fetched, data / "server-2/kept/1")
         more = write_copy(data / "server-3/kept/1", job(2))
-        status, printed = doctor(data, "--dry-run", "--yes")
+        notes = json.loads(sturdis("doctor", "--json").stdout)["notes"]
+        (advice,) = (shlex.split(one.partition("    ")[0]) for one in notes if "--copies" in one)
+        done = sturdis(*advice[1:], "--dry-run", "--yes")
+        status, printed = done.returncode, done.stdout
         assert (status, same.exists()) == (1, True)
         assert "jobs that only it has: bull:mails 2 (waiting)" in printed
         assert (doctor(fetched, "--yes")[0], fetched.exists()) == (0, True)

@@ -7,7 +7,7 @@ from msgspec import structs
 
 from sturdis.aof import election
 from sturdis.aof.election import Holding
-from sturdis.commands import PLAIN
+from sturdis.commands import PLAIN, Commands
 from sturdis.doctor.diagnosis import Diagnoses, Diagnosis, ranked
 from sturdis.facts import Unseen
 from sturdis.local import data_folder, holdings, members
@@ -25,10 +25,12 @@ def examine(group: Path) -> Diagnoses:
     if _runs(group):  # files that are being replaced may look damaged, and no election is due
         return with_running(found, group)
     problems = ranked(tuple(_of_stopped(group, held)))
-    return structs.replace(found, found=problems, notes=(*notes, *_copies(group)))
+    return structs.replace(
+        found, found=problems, notes=(*notes, *_copies(group, PLAIN, "once `up` runs, "))
+    )
 
 
-def with_running(found: Diagnoses, group: Path) -> Diagnoses:
+def with_running(found: Diagnoses, group: Path, commands: Commands = PLAIN) -> Diagnoses:
     """Add the members of a running deployment that have no process, and the kept copies."""
     stopped = [
         Diagnosis(
@@ -42,7 +44,7 @@ def with_running(found: Diagnoses, group: Path) -> Diagnoses:
         for name in members.stopped(group)
     ]
     problems = ranked((*found.found, *stopped, *_without_files(group)))
-    return structs.replace(found, found=problems, notes=(*found.notes, *_copies(group)))
+    return structs.replace(found, found=problems, notes=(*found.notes, *_copies(group, commands)))
 
 
 def _without_files(group: Path) -> Iterator[Diagnosis]:
@@ -115,8 +117,12 @@ def _lacking(group: Path, held: Sequence[Holding], seen: str) -> Iterator[Diagno
         )
 
 
-def _copies(group: Path) -> Iterator[str]:
-    return map(describe_copy, members.copies(group))
+def _copies(group: Path, commands: Commands, when: str = "") -> Iterator[str]:
+    copies = members.copies(group)
+    yield from map(describe_copy, copies)
+    if copies:
+        compare = commands.sturdis("doctor", "--copies", str(group))
+        yield f"{when}{compare}    names those jobs, and offers to remove the copies that have none"
 
 
 def describe_copy(path: str) -> str:

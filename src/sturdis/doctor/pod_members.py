@@ -29,6 +29,7 @@ class PodMember:
     role: str = "none"
     """`master`, `slave`, `waiting` in its start script, or `none`."""
     copies: Sequence[str] = ()
+    container: str = ""
 
 
 def observe(cluster: Cluster, spec: Spec) -> dict[str, PodMember]:
@@ -49,13 +50,19 @@ def _ask(cluster: Cluster, spec: Spec, number: int, *words: str) -> PodMember:
     ran = streams.run_program(cluster, place.pod, place.container, command, seconds=SECONDS)
     match ran.out.decode(errors="replace").splitlines():
         case [role, holding, *copies]:
-            return PodMember(election.parse_holding(holding), role, copies)
+            return PodMember(election.parse_holding(holding), role, copies, place.container)
     return PodMember(Holding("unseen", problem=ran.err.decode(errors="replace").strip()))
 
 
 def with_members(found: Diagnoses, pods: Mapping[str, PodMember], commands: Commands) -> Diagnoses:
     """Add the kept copies, and what each pod holds if none of them is master."""
-    copies = (describe_copy(f"{name}:{path}") for name, pod in pods.items() for path in pod.copies)
+    copies = []
+    for name, pod in pods.items():
+        for path in pod.copies:
+            folder = f"{name}-copy-{path.rpartition('/')[2]}"
+            fetch = commands.kubectl("cp", "-c", pod.container, f"{name}:{path}", folder)
+            compare = commands.sturdis("doctor", "--copies", folder)
+            copies += [describe_copy(f"{name}:{path}"), f"{fetch} && {compare}    names those jobs"]
     problems = [*found.found]
     if not any(pod.role == "master" for pod in pods.values()) and (chosen := _loadable(pods)):
         best = max(chosen, key=lambda name: pods[name].holding.position)
