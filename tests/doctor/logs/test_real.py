@@ -9,7 +9,7 @@ import traceback
 import pytest
 import redis
 
-from sturdis.doctor.logs import findings, run
+from sturdis.doctor.logs import findings, kinds, run
 from sturdis.doctor.logs.scan import scan
 from sturdis.local import binaries, ports
 from tests import tiers
@@ -141,11 +141,39 @@ def test_the_server_confirms_or_rules_out_a_cause(tmp_path):
             [("REPLICAOF", LOOPBACK, ports.free_port()), ("CONFIG", "SET", "maxmemory", 1)]
         )
         _, found = compared(server.port)
-        assert "the target is a replica" in found["logs.readonly"].seen
-        assert found["logs.oom"].is_wrong_now
+        assert not [name for name in found if name.startswith("logs.")]
+        assert "reconnectOnError" in found["role"].do
+        assert 'in the log: "OOM command not allowed": once' in found["memory.used"].seen
+        assert found["memory.used"].is_wrong_now
     result, found = compared(server.port)
     assert set(found) == {"logs.readonly", "logs.oom"}
     assert "the server was not examined" in result.unseen[0].reason
+
+
+def test_a_refusal_that_the_log_and_the_server_show_is_one_finding(tmp_path):
+    with start_server(tmp_path, "--save", "1000 1") as server:
+
+        def refusals(*ignore: str) -> list[tuple[str, bool]]:
+            with pytest.raises(redis.ResponseError) as refused:
+                redis.Redis(LOOPBACK, server.port).set("a", 1)
+            log = io.BufferedReader(io.BytesIO(f"ReplyError: {refused.value}".encode()))
+            found = run.examine(log, "log", f"redis://{LOOPBACK}:{server.port}", ignore=ignore)
+            return [(one.id, "in the log" in one.seen) for one in found.found if one.is_wrong_now]
+
+        server.call("CONFIG", "SET", "min-replicas-to-write", 1)
+        assert refusals() == [("replicas", True)]
+        assert refusals("replicas") == [("logs.noreplicas", False)]
+        (tmp_path / "dump.rdb").mkdir()
+        server.call_all([("CONFIG", "SET", "min-replicas-to-write", 0), ("BGSAVE",)])
+        wait_until(lambda: server.info("persistence")["rdb_last_bgsave_status"] == "err", "failure")
+        assert refusals() == [("ping", True)]
+
+
+def test_each_finding_that_is_merged_exists():
+    documented = (SUPPORT.parents[1] / "docs/findings.md").read_text()
+    assert findings.ON_SERVER.keys() <= kinds.load().keys()
+    names = {name.split()[0] for some in findings.ON_SERVER.values() for name in some}
+    assert [name for name in names if f"`{name}`" not in documented] == []
 
 
 def test_the_command_reads_a_pipe_or_a_file_without_a_server(tmp_path):

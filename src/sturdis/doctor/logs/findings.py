@@ -3,10 +3,12 @@
 import re
 from collections.abc import Iterator, Mapping, Sequence
 
+from msgspec.structs import replace
+
 from sturdis import providers
 from sturdis.commands import PLAIN, Commands
 from sturdis.doctor import refusals
-from sturdis.doctor.diagnosis import Diagnoses, Diagnosis, ranked
+from sturdis.doctor.diagnosis import RANKS, Diagnoses, Diagnosis, ranked
 from sturdis.doctor.logs import kinds
 from sturdis.doctor.logs.confirm import COMPARISONS, Comparison, ServerNow
 from sturdis.doctor.logs.kinds import CONNECTION, Kind
@@ -19,9 +21,34 @@ from sturdis.verify.checks.server_errors import FAILED_SNAPSHOT, REFUSALS
 EXCERPT_LINES = 100
 """A log with an error in each so many lines is about that error, as a pasted excerpt is."""
 
+EARLIER = "earlier, "
+"""Begins the title of a problem whose cause is gone."""
+
 _CLIENT_TROUBLE = frozenset({*CONNECTION, "gave_up", "offline", "closed", "command_timeout"})
 
 _REFUSALS = {**REFUSALS, "MISCONF RDB": FAILED_SNAPSHOT}
+
+ON_SERVER: Mapping[str, tuple[str, ...]] = {
+    "aof_failed": ("persistence.write",),
+    "busy": ("ping BUSY",),
+    "clusterdown": ("slots.served",),
+    "eviction": ("memory.policy",),
+    "loading": ("ping LOADING",),
+    "masterdown": ("role",),
+    "max_clients": ("clients",),
+    "noreplicas": ("replicas",),
+    "oom": ("memory.used",),
+    "overcommit": ("memory.overcommit",),
+    "quota": ("quota",),
+    "readonly": ("role",),
+    "save_failed": ("persistence.snapshots", "ping MISCONF:"),
+    "slow_disk": ("persistence.fsync", "disk.slow"),
+    "snapshot_failed": ("persistence.snapshots",),
+}
+"""By kind, the findings of the server that are the same problem: an id, or `ping` and the first
+word of its evidence. So is any finding that has the same title."""
+
+_CURED_IN_CLIENTS_TOO = ("max_clients", "readonly")
 
 
 def judge(name: str, found: Scan, server: ServerNow | None = None) -> Diagnoses:
@@ -52,6 +79,37 @@ def judge(name: str, found: Scan, server: ServerNow | None = None) -> Diagnoses:
         if id_ not in assumed:
             notes.append(f"not counted, as the log names no service: {_evidence(tally)}")
     return Diagnoses(name, ranked(diagnoses), tuple(_unseen(found)), tuple(notes))
+
+
+def merged(of_log: Sequence[Diagnosis], of_server: Sequence[Diagnosis]) -> tuple[Diagnosis, ...]:
+    """Return both, each problem once: as the server shows it, with the evidence of the log."""
+    found, rest, renamed = [*of_server], [], {}
+    for one in of_log:
+        kind = one.id.removeprefix("logs.")
+        at = next((at for at, other in enumerate(found) if _is_same(kind, one, other)), None)
+        if at is None:
+            rest.append(one)
+            continue
+        same = found[at]
+        renamed[f"{one.id};"] = f"{same.id};"
+        found[at] = replace(
+            same,
+            severity=min(same.severity, one.severity, key=RANKS.index),
+            seen=f"{same.seen}\nin the log: {one.seen.splitlines()[0]}",
+            do=f"{same.do}\n{one.do}" if kind in _CURED_IN_CLIENTS_TOO else same.do,
+            since=same.since or one.since,
+        )
+    for old, new in renamed.items():  # "It may follow from …;"
+        rest = [replace(one, why=one.why.replace(old, new)) for one in rest]
+    return ranked((*rest, *found))
+
+
+def _is_same(kind: str, of_log: Diagnosis, of_server: Diagnosis) -> bool:
+    names = {of_server.id, f"{of_server.id} {of_server.seen.partition(' ')[0]}"}
+    is_current = not of_log.what.startswith(EARLIER)
+    return of_log.what == of_server.what or (
+        is_current and bool(names & {*ON_SERVER.get(kind, ())})
+    )
 
 
 def _is_likely_ours(tally: Tally, found: Scan) -> bool:
@@ -109,7 +167,7 @@ def _diagnosis(
     return Diagnosis(
         f"logs.{kind.id}",
         severity,
-        f"earlier, {what}" if comparison.is_over else what,
+        EARLIER + what if comparison.is_over else what,
         "\n".join(filter(None, (_evidence(tally), comparison.seen))),
         why,
         comparison.do or do,

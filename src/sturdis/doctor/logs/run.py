@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from sturdis import ignore as ignoring
 from sturdis import providers, replies
-from sturdis.doctor.diagnosis import Diagnoses, accept, ranked
+from sturdis.doctor.diagnosis import Diagnoses, accept
 from sturdis.doctor.logs import findings
 from sturdis.doctor.logs.confirm import ServerNow
 from sturdis.doctor.logs.scan import scan
@@ -67,7 +67,7 @@ def examine(
         notes = (f"{alone.notes[0]}; no server was examined", *alone.notes[1:])
         return accept(replace(alone, notes=notes, next_steps=(again,)), rules)
     of_log = findings.judge(name, found, _look(target, spec))
-    return accept(_with_server(of_log, target, spec, store), rules)
+    return _with_server(accept(of_log, rules), target, spec, store, rules)
 
 
 def _chunks(log: BufferedReader, name: str) -> Iterator[bytes]:
@@ -114,17 +114,21 @@ def _with_server(
     target: TargetRequest | ClusterRequest | str | None,
     spec: Spec | None,
     store: str | None,
+    rules: ignoring.Rules,
 ) -> Diagnoses:
+    """Add the server's problems; one that is accepted does not take that of the log along."""
     from sturdis.doctor.run import doctor
 
     try:
-        of_server = doctor(target, spec, store=store)
+        of_server = accept(doctor(target, spec, store=store), rules)
     except (TargetError, AccessError, ClusterError) as error:
-        return replace(of_log, unseen=(*of_log.unseen, _not_examined(error)))
+        return accept(replace(of_log, unseen=(*of_log.unseen, _not_examined(error))), rules)
     return replace(
         of_server,
         target=f"{of_server.target}, and {of_log.target}",
-        found=ranked((*of_log.found, *of_server.found)),
+        found=findings.merged(of_log.found, of_server.found),
+        accepted=(*of_log.accepted, *of_server.accepted),
+        accepted_unseen=(*of_log.accepted_unseen, *of_server.accepted_unseen),
         unseen=(*of_log.unseen, *of_server.unseen),
         notes=(*of_log.notes, *of_server.notes),
         next_steps=[step for step in of_server.next_steps if "--logs" not in step],
