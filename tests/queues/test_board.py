@@ -71,7 +71,7 @@ def test_at_a_sentinel_it_follows_a_failover(tmp_path):
         group.master.call("HSET", "bull:mails:meta", "version", "bullmq:6.7.0")
         with page_of(group.url) as url:
             wait_until(lambda: "mails" in asked(f"{url}api/queues")[1], "the queue")
-            group.fail_over()
+            group.fail_over(slow_ms=4000)  # the page hears of it while it waits for an answer
             group.replica.call("LPUSH", "bull:mails:wait", *range(1, 8))
             wait_until(lambda: '"waiting":7' in asked(f"{url}api/queues")[1], "the new master")
 

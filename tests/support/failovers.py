@@ -21,8 +21,11 @@ class Group:
     def url(self) -> str:
         return f"redis://{LOOPBACK}:{self.sentinel.port}"
 
-    def fail_over(self) -> None:
-        """Kill the master once the replica has its data, and return when that has taken over."""
+    def fail_over(self, *, slow_ms: int = 0) -> None:
+        """Kill the master once the replica has its data, and return when that has taken over.
+
+        For `slow_ms`, the sentinel works and publishes, but answers no question.
+        """
         written = int(self.master.info("replication")["master_repl_offset"])
         wait_until(
             lambda: int(self.replica.info("replication")["master_repl_offset"]) >= written,
@@ -30,6 +33,8 @@ class Group:
         )
         self.master.kill()
         self.sentinel.call("SENTINEL", "SET", "main", "down-after-milliseconds", 500)
+        if slow_ms:
+            self.sentinel.call("CLIENT", "PAUSE", slow_ms)
         asked = ("SENTINEL", "GET-MASTER-ADDR-BY-NAME", "main")
         port = str(self.replica.port)
         wait_until(lambda: port in texts(self.sentinel.call(*asked)), "the promotion")

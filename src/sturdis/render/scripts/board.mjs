@@ -80,6 +80,8 @@ connection.on('error', ({ message }) => {
   console.error(message); // not the whole error, which has the password
   process.exit(1); // the next start reads the new one
 });
+// ioredis gives up for good if it hears of a failover while it is asking a sentinel for the master.
+if (redis.sentinels) connection.on('end', () => setTimeout(() => connection.connect().catch(() => {}), 100));
 connection.setMaxListeners(0);
 const adapters = new Map();
 
