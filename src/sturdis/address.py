@@ -294,6 +294,8 @@ def _parse_socket(rest: str) -> Address:
     if not rest.startswith("/") and "@/" in rest:
         end = rest.rindex("@/") + 1
         login, rest = rest[:end], rest[end:]
+    if re.search(r"[?&]password=", login):  # the path would be the rest of that password
+        raise _InvalidError("its options stand before the path; write an @ in a password as %40")
     if login and "@" in rest and "sock" not in rest:  # the rest of a password, and then a host
         raise _InvalidError("a socket has no host; write an @ in its path as %40")
     path, _, query = rest.partition("?")

@@ -77,7 +77,8 @@ def _url_end(text: str, start: re.Match[str]) -> int:
     boundary = _NEXT_URL.search(text, start.end())
     line = text[start.end() : boundary.start() if boundary else len(text)]
     word = re.split(r"\s", line, maxsplit=1)[0]
-    closing = _CLOSING.get(text[start.start() - 1 : start.start()])
+    before = re.sub(r"[\w-]+=$", "", text[: start.start()][-100:])  # as in 'REDIS_URL=redis://…'
+    closing = _CLOSING.get(before[-1:])
     bare = word.rstrip(_PUNCTUATION)
     is_open = closing is not None and closing in line.rpartition("@")[2]
     has_port = re.search(r"[^:@]:(?:[0-9]{1,5}|PORT)(?:/\w*)?$", bare) is not None

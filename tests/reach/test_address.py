@@ -206,6 +206,10 @@ def test_a_password_needs_no_escapes(password):
     st.sampled_from(["Got unexpected extra argument ({})", "No such command {!r}."]),
 )  # fmt: skip
 @example("unix://", "app:{}@h:6379", "@/ZqXj", "{}")
+@example("unix://", "h:6379?password={}", "Zq@/Xj", "{}")
+@example("URL=redis://", "app:{}@h:6379", " ZqXj:", "Got unexpected extra argument ({})")
+@example("", ":{}@h", "//Zq1 Xj", "Got unexpected extra argument ({})")
+@example("redis:", ":{}@h", "/Zq:Xj", "No such command {!r}.")
 def test_no_message_shows_the_password_of_a_mistyped_address(scheme, form, password, message):
     typed = scheme + form.format(password)
     try:
@@ -213,7 +217,9 @@ def test_no_message_shows_the_password_of_a_mistyped_address(scheme, form, passw
         shown = f"{address} {address!r}"
     except UsageError as error:
         shown = error.what + error.why + error.do
-    shown += addresses.without_passwords(message.format(typed))
+    shown += addresses.without_passwords(message.format(typed), typed=[typed])  # as cli/main.py
+    if "/" in scheme:  # otherwise a slash in the password can pass for the end of a scheme
+        shown += addresses.without_passwords(message.format(typed))
     assert "zq" not in shown.lower()
     assert "xj" not in shown.lower()
 
