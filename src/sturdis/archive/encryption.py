@@ -10,7 +10,7 @@ from msgspec import Struct
 
 from sturdis.archive import key_periods, layout
 from sturdis.archive.key_periods import KeyPeriod
-from sturdis.archive.layout import Chain
+from sturdis.archive.layout import Chain, Unopened
 from sturdis.archive.notices import Encrypted
 from sturdis.archive.store import Store
 from sturdis.errors import ArchiveError
@@ -117,21 +117,6 @@ def openable(store: Store, chains: Sequence[Chain]) -> list[Chain]:
     return [one for one in chains if not locked(store, one.name)]
 
 
-class Unopened(Struct, frozen=True):
-    """The start of an archive, up to its last chain or export whose key was not given."""
-
-    until_ms: int
-    period: KeyPeriod
-
-    def __str__(self) -> str:
-        until = layout.shown_time(self.until_ms)
-        return f"what happened before {until} was not seen: {key_periods.lacking(self.period)}"
-
-    def error(self, what: str) -> ArchiveError:
-        """Return the error that the rest of the archive does not answer a question."""
-        return ArchiveError("archive.key", what, why=str(self), do=key_periods.ADD_KEY)
-
-
 def unopened(store: Store, times_ms: Sequence[int]) -> Unopened | None:
     """Return what a search must leave out, of the chains or exports that began at these times.
 
@@ -139,7 +124,7 @@ def unopened(store: Store, times_ms: Sequence[int]) -> Unopened | None:
     """
     for time_ms, after in reversed([*pairwise(times_ms)]):
         if period := locked(store, layout.compact(time_ms)):
-            return Unopened(after, period)
+            return Unopened(after, key_periods.lacking(period))
     return None
 
 

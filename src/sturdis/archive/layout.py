@@ -414,6 +414,16 @@ def require_successor(name: str, head: SegmentHead, number: int, before: "ChainE
         raise damaged(name, wrong[0])
 
 
+class Unopened(Struct, frozen=True):
+    """The start of an archive, up to its last chain or export whose key was not given."""
+
+    until_ms: int
+    why: str
+
+    def __str__(self) -> str:
+        return f"what happened before {shown_time(self.until_ms)} was not seen: {self.why}"
+
+
 class ChainEnd(Struct, frozen=True):
     """The end of a segment or snapshot, to which the next is chained."""
 

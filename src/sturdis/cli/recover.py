@@ -5,6 +5,7 @@ from functools import partial
 from pathlib import Path
 
 from sturdis import units
+from sturdis.archive.key_periods import ADD_KEY
 from sturdis.archive.layout import shown_time
 from sturdis.archive.status import status_of
 from sturdis.archive.store import open_store
@@ -99,9 +100,7 @@ def recover_queues(
             return status
         saved = export_reader.read(path) if found.outcomes else export_reader.Saved()
     names = ", ".join(queue.base for queue in request.queues) or "any queue"
-    if found.unopened and not found.outcomes:
-        raise found.unopened.error(f"whether anything was deleted from {names} is unknown")
-    if not (found.outcomes or found.is_of_exports):
+    if not found.outcomes:
         _require_coverage(request, names, found, has_server=server is not None)
     plan = Plan(saved, saved.jobs, schedulers=saved.schedulers)
     if output.json:
@@ -151,6 +150,11 @@ def _require_coverage(
     request: recover.Request, names: str, found: Found, *, has_server: bool
 ) -> None:
     """Refuse to report that nothing was deleted if writes after the point were not archived."""
+    what = f"whether anything was deleted from {names} is unknown, so nothing was restored"
+    if found.unopened:
+        raise ArchiveError("archive.key", what, why=str(found.unopened), do=ADD_KEY)
+    if found.is_of_exports:
+        return
     is_after_end = found.since_ms is not None and found.since_ms > found.end_ms
     if not request.is_current or (is_after_end and not has_server):
         last_ms = found.end_ms
@@ -164,7 +168,7 @@ def _require_coverage(
     do = f"{last}    gives the jobs as they were before that; some may have run since"
     raise ArchiveError(
         "archive.behind",
-        f"whether anything was deleted from {names} is unknown, so nothing was restored",
+        what,
         why=why,
         do=do if has_server or found.gaps else "add --into redis://HOST:PORT, to compare with it",
     )

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from msgspec import Struct, field
 
 from sturdis.archive.deletions import Event
-from sturdis.archive.encryption import Unopened
+from sturdis.archive.layout import Unopened
 from sturdis.bullmq.queues import Queue
 from sturdis.jobs.rules import Fate, Policy
 from sturdis.restore.plan import Gap

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from sturdis.archive import encryption, segments
 from sturdis.archive.deletions import Event
+from sturdis.archive.layout import Unopened
 from sturdis.archive.store import Store, open_store
 from sturdis.bullmq.queues import Queue, named
 from sturdis.exports import storage
@@ -103,7 +104,7 @@ def _from_exports(request: Request, store: Store, link: Link, path: Path) -> Fou
     )
 
 
-def _left_out(rest: encryption.Unopened | None, wanted: Wanted) -> encryption.Unopened | None:
+def _left_out(rest: Unopened | None, wanted: Wanted) -> Unopened | None:
     """Return the part of the store that cannot be opened, if it matters for a point."""
     is_later = rest and isinstance(wanted, AtTime) and wanted.time_ms >= rest.until_ms
     return None if is_later or isinstance(wanted, AtOffset) else rest
