@@ -28,6 +28,15 @@ def test_a_signal_that_comes_twice_at_once_is_one_request():
     assert heard == [terminate, terminate, interrupt]
 
 
+def test_the_second_hangup_of_a_closed_terminal_does_not_kill_the_server():
+    heard: list[StopRequested] = []
+    moments = iter([10.0, 11.0])
+    with host.emitted(heard.append, lambda: next(moments)):
+        signal.raise_signal(signal.SIGHUP)
+        signal.raise_signal(signal.SIGHUP)
+    assert heard == [StopRequested(signal.SIGHUP)]
+
+
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems limit no address space")
 def test_a_machine_without_room_for_a_thread_is_no_bug_of_ours_and_nothing_is_left(tmp_path):
     answer = subprocess.run(

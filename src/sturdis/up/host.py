@@ -280,6 +280,9 @@ def _probe_start(place: ProbeAddress, life: int, emit: EmitProbe) -> bool:
 ONE_REQUEST_SECONDS = 0.1
 """Longest time between signals that count as one request: nobody types Ctrl-C again so soon."""
 
+ONE_HANGUP_SECONDS = 5.0
+"""The same for SIGHUP, which a closed terminal sends twice: through its shell, and as that ends."""
+
 
 @contextlib.contextmanager
 def emitted(
@@ -300,7 +303,8 @@ def emitted(
 
     def request_stop(number: int, _frame: FrameType | None) -> None:
         moment = now()
-        is_new = moment - last.get(number, -math.inf) > ONE_REQUEST_SECONDS
+        apart = ONE_HANGUP_SECONDS if number == signal.SIGHUP else ONE_REQUEST_SECONDS
+        is_new = moment - last.get(number, -math.inf) > apart
         last[number] = moment
         if is_new:
             emit(StopRequested(number))
