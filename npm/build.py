@@ -1,16 +1,20 @@
 """Build the npm packages into dist/npm: the launcher, and one for each platform that is named.
 
+Those are installed from files. dist/npm/registry gets the same packages as they are published.
 Nothing is compiled, so one Linux machine builds all. It needs micromamba and npm.
 Why the packages are as they are: docs/decisions/program.md#the-npm-package.
 """
 
 import argparse
+import gzip
+import io
 import json
 import os
 import re
 import shutil
 import subprocess
 import sys
+import tarfile
 import tempfile
 from collections.abc import Iterator
 from fnmatch import fnmatch
@@ -183,14 +187,36 @@ def add_wheels(site: Path, platform: str, tools: Path, wheel: Path) -> None:
             unused.unlink()
 
 
-def pack(package: Path, output: Path, **fields: object) -> None:
-    """Write a package's description, and its archive."""
+def pack(package: Path, output: Path, selection: dict[str, object], **fields: object) -> None:
+    """Write a package's two archives: one to install from the file, and one to publish.
+
+    Only the second has the fields of `selection`, by which npm picks the platform. In a file they
+    would make npm look up names in its registry, and refuse the files of colleagues' platforms.
+    """
     common = {"name": package.name, "version": __version__, "license": "Apache-2.0"}
     if repository := os.environ.get("REPOSITORY"):  # npm checks it against the provenance
         common["repository"] = {"type": "git", "url": f"git+{repository}.git"}
-    (package / "package.json").write_text(json.dumps(common | fields, indent=2) + "\n")
     shutil.copy(ROOT / "LICENSE", package)
-    run("npm", "pack", "--loglevel=error", "--pack-destination", output, package)
+    (package / "package.json").write_text(json.dumps(common | fields | selection, indent=2) + "\n")
+    run("npm", "pack", "--loglevel=error", "--pack-destination", output / "registry", package)
+    name = f"{package.name}-{__version__}.tgz"
+    copy_archive(output / "registry" / name, output / name, common | fields | {"private": True})
+
+
+def copy_archive(source: Path, target: Path, manifest: dict[str, object]) -> None:
+    """Copy a package with another package.json, which is much faster than to pack it again."""
+    text = f"{json.dumps(manifest, indent=2)}\n".encode()
+    with (
+        tarfile.open(source) as old,
+        gzip.GzipFile(target, "wb", compresslevel=6, mtime=0) as compressed,
+        tarfile.open(fileobj=compressed, mode="w") as new,
+    ):
+        for member in old:
+            if member.name == "package/package.json":
+                member.size = len(text)
+                new.addfile(member, io.BytesIO(text))
+            else:
+                new.addfile(member, old.extractfile(member))
 
 
 def build_platform(package: Path, platform: str, wheel: Path, output: Path) -> None:
@@ -206,23 +232,25 @@ def build_platform(package: Path, platform: str, wheel: Path, output: Path) -> N
     unchecked = ("--invalidation-mode", "unchecked-hash")
     run(tools / "bin/python", "-m", "compileall", "-q", "-j0", *unchecked, "-s", package, stdlib)
     system, processor = platform.split("-")
+    libc = {"libc": ["glibc"]} if system == "linux" else {}
     pack(
-        package, output, description=f"Python and Sturdis for {system} {processor}; see sturdis",
-        license="SEE LICENSE IN licenses", os=[system], cpu=[processor], preferUnplugged=True,
-        **({"libc": ["glibc"]} if system == "linux" else {}),
+        package, output, {"os": [system], "cpu": [processor], **libc},
+        description=f"Python and Sturdis for {system} {processor}; see sturdis",
+        license="SEE LICENSE IN licenses", preferUnplugged=True,
     )  # fmt: skip
 
 
 def build_launcher(package: Path, output: Path) -> None:
     """Build the package that users install."""
     package.mkdir()
-    for name in ("README.md", "start.py", "sturdis.js"):
+    for name in ("README.md", "lifetime.js", "start.py", "sturdis.js"):
         shutil.copy(HERE / name, package)
+    platforms = {f"sturdis-{platform}": __version__ for platform in PLATFORMS}
     pack(
-        package, output, description="Check, diagnose, watch and back up the Redis under BullMQ",
+        package, output, {"optionalDependencies": platforms},
+        description="Check, diagnose, watch and back up the Redis under BullMQ",
         keywords=["bullmq", "redis", "valkey"], bin={"sturdis": "sturdis.js"},
         engines={"node": ">=18"}, preferUnplugged=True,
-        optionalDependencies={f"sturdis-{platform}": __version__ for platform in PLATFORMS},
     )  # fmt: skip
 
 
@@ -237,7 +265,7 @@ def main() -> None:
         sys.exit(f"error: {' and '.join(missing)} must be on PATH to build the npm packages")
     output = ROOT / "dist/npm"
     shutil.rmtree(output, ignore_errors=True)
-    output.mkdir(parents=True)
+    (output / "registry").mkdir(parents=True)
     os.chdir(ROOT)
     with tempfile.TemporaryDirectory() as work:
         wheel = Path(work, buildapi.build_wheel(work))

@@ -17,6 +17,9 @@ def stop_with_launcher() -> None:
     os.kill(os.getpid(), signal.SIGTERM)
 
 
+if os.environ.pop("STURDIS_NOHUP", ""):
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # as nohup did, before Node undid it
+
 if sys.platform != "win32":
     os.set_inheritable(LAUNCHER, False)  # noqa: FBT003
     # The thread starts with all signals blocked, so that they go to the main thread.

@@ -7,35 +7,55 @@ const fs = require("node:fs");
 const os = require("node:os");
 const path = require("node:path");
 const tty = require("node:tty");
+const { isUnderNohup, watchRunners } = require("./lifetime.js");
 const { optionalDependencies, version } = require("./package.json");
 
 const NOT_INSTALLED = 2;
+const PLATFORMS = ["linux-x64", "linux-arm64", "darwin-x64", "darwin-arm64", "win32-x64"];
 const isWindows = process.platform === "win32";
-const platformPackage = `sturdis-${process.platform}-${process.arch}`;
+const platform = `${process.platform}-${process.arch}`;
+const platformPackage = `sturdis-${platform}`;
 
 function fail(what, why, next) {
   console.error(`error[install]: ${what}\nwhy: ${why}\ndo:  ${next}`);
   process.exit(NOT_INSTALLED);
 }
 
-function findPackage() {
-  try {
-    return path.dirname(require.resolve(`${platformPackage}/package.json`));
-  } catch {
-    const isMusl = process.platform === "linux" && !process.report.getReport().header.glibcVersionRuntime;
-    if (isMusl || !(platformPackage in optionalDependencies)) {
-      fail(
-        `the npm package has no build for ${process.platform} ${process.arch}${isMusl ? " with musl, as on Alpine" : ""}`,
-        "it has builds for Linux with glibc and macOS, each on x64 and arm64, and for Windows on x64",
-        "install Sturdis with Python 3.11 or newer, as its README says, or use a Debian image such as node:22-slim",
-      );
-    }
-    return fail(
-      `the package ${platformPackage} is missing`,
-      "it is an optional dependency, so --omit=optional or a node_modules from another system leaves it out",
-      `npm install --include=optional    or install the file ${platformPackage}-${version}.tgz too`,
+// Asked only after something went wrong, because Node's report is slow.
+function requireSupportedPlatform() {
+  const isMusl = process.platform === "linux" && !process.report.getReport().header.glibcVersionRuntime;
+  if (isMusl || !PLATFORMS.includes(platform)) {
+    fail(
+      `the npm package has no build for ${process.platform} ${process.arch}${isMusl ? " with musl, as on Alpine" : ""}`,
+      "it has builds for Linux with glibc and macOS, each on x64 and arm64, and for Windows on x64",
+      "use a Debian image such as node:22-slim, or install Sturdis from Git with Python 3.11 or newer (docs/install.md)",
     );
   }
+}
+
+function findPackage() {
+  // Only the launcher that is published names the platforms' packages.
+  const install = optionalDependencies
+    ? "npm install --include=optional"
+    : `npm install --save-dev ./vendor/${platformPackage}-${version}.tgz    after you copied that file from dist/npm`;
+  let manifest;
+  try {
+    manifest = require.resolve(`${platformPackage}/package.json`);
+  } catch {
+    requireSupportedPlatform();
+    fail(
+      `the package ${platformPackage} is missing`,
+      optionalDependencies
+        ? "it is an optional dependency, so --omit=optional or a node_modules from another system leaves it out"
+        : "Sturdis was installed from files, and the one for this platform was not among them",
+      install,
+    );
+  }
+  const found = require(manifest).version;
+  if (found !== version) {
+    fail(`${platformPackage} has version ${found}, but sturdis has ${version}`, "only one of them was upgraded", install);
+  }
+  return path.dirname(manifest);
 }
 
 function realPath(file) {
@@ -53,6 +73,7 @@ function commandToType() {
   const global = isWindows ? "node_modules/sturdis/sturdis.js" : "sturdis";
   if (folders.some((folder) => realPath(path.join(folder, global)) === __filename)) return "sturdis";
 
+  if (process.versions.pnp) return "yarn sturdis"; // Yarn's Plug'n'Play has no node_modules
   const manager = process.env.npm_config_user_agent?.split("/")[0];
   const runner = { pnpm: "pnpm exec", yarn: "yarn", bun: "bunx" }[manager] ?? "npx";
   for (let folder = realPath("."), last; folder && folder !== last; last = folder, folder = path.dirname(folder)) {
@@ -69,16 +90,20 @@ const python = path.join(findPackage(), isWindows ? "python/python.exe" : "pytho
 const sharesTerminal = isWindows || [0, 1, 2].some((descriptor) => tty.isatty(descriptor));
 const child = spawn(python, [path.join(__dirname, "start.py"), ...process.argv.slice(2)], {
   detached: !sharesTerminal,
-  env: { ...process.env, STURDIS_COMMAND: commandToType() },
+  env: { ...process.env, STURDIS_COMMAND: commandToType(), STURDIS_NOHUP: !isWindows && isUnderNohup() ? "1" : "" },
   // The pipe closes when this process is killed. On Windows, Node ends its children by itself.
   stdio: ["inherit", "inherit", "inherit", ...(isWindows ? [] : ["pipe"])],
 });
+const endWatch = isWindows ? () => {} : watchRunners(() => child.kill("SIGTERM"));
 for (const signal of ["SIGINT", "SIGTERM", "SIGHUP"]) {
   process.on(signal, () => {
+    // npm may end of the same signal, which is no second request to stop.
+    endWatch();
     if (signal !== "SIGINT" || !sharesTerminal) child.kill(signal);
   });
 }
 child.on("error", (error) => {
+  requireSupportedPlatform();
   fail(`${python} does not start`, `${error.code}; on Linux it needs glibc 2.28 or newer`, "npm ci    installs it again");
 });
 child.on("exit", (status, signal) => process.exit(signal ? 128 + os.constants.signals[signal] : status));

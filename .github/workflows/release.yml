@@ -36,7 +36,7 @@ jobs:
     runs-on: ubuntu-24.04
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@add3a49764cedee8ee24e82dfde87f5bc2914462 # v2.0.7
       - run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends python3-venv
       - run: REPOSITORY="$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" make npm
       - name: The packages install, and answer
@@ -58,7 +58,7 @@ jobs:
       - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
         with: { name: npm, path: npm }
       - run: |
-          for package in ./npm/sturdis-[a-z]*.tgz "./npm/sturdis-${GITHUB_REF_NAME#v}.tgz"; do
+          for package in ./npm/registry/sturdis-[a-z]*.tgz "./npm/registry/sturdis-${GITHUB_REF_NAME#v}.tgz"; do
             npx --yes npm@11 publish --provenance --access public "$package"
           done
 
@@ -119,4 +119,5 @@ jobs:
         run: |
           awk -v wanted="${GITHUB_REF_NAME#v}" '/^## / { on = $2 == wanted; next } on' CHANGELOG.md > notes.md
           test -s notes.md
+          rm -r dist/registry
           gh release create "$GITHUB_REF_NAME" dist/* --notes-file notes.md

@@ -14,6 +14,7 @@ import shutil
 import subprocess
 import tarfile
 import threading
+from contextlib import contextmanager
 from dataclasses import dataclass
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -23,7 +24,10 @@ import pytest
 from sturdis import __version__
 from tests.documents import ROOT
 
-BUILT = ROOT / "dist/npm"
+FILES = ROOT / "dist/npm"
+PUBLISHED = FILES / "registry"
+STURDIS = "node_modules/.bin/sturdis"
+NONE_LEFT = "while ps | grep -q '[v]alkey-server\\|[s]tart.py'; do sleep 0.1; done; echo none left"
 USER = "1000"
 TOOLS = ("cat", "env", "grep", "head", "kill", "ls", "mkdir", "ps", "rm", "sed", "sh", "sleep")
 """What busybox is in the root."""
@@ -31,7 +35,7 @@ TOOLS = ("cat", "env", "grep", "head", "kill", "ls", "mkdir", "ps", "rm", "sed",
 
 def description(name, url):
     """Return what a registry says of a package. One that was not built has no archive."""
-    archive = BUILT / f"{name}-{__version__}.tgz"
+    archive = PUBLISHED / f"{name}-{__version__}.tgz"
     dist = {"tarball": f"{url}/archives/{archive.name}"}
     if archive.exists():
         with tarfile.open(archive) as files:
@@ -51,9 +55,9 @@ class StandInRegistry(BaseHTTPRequestHandler):
 
     def do_GET(self):
         folder, _slash, name = self.path.rpartition("/")
+        self.server.asked.append(self.path)
         if folder:
-            self.server.downloaded.append(name)
-            body = (BUILT / name).read_bytes()
+            body = (PUBLISHED / name).read_bytes()
         else:
             body = json.dumps(description(name, self.server.url)).encode()
         self.send_response(200)
@@ -67,7 +71,8 @@ class Project:
     """A Node project with Sturdis installed."""
 
     folder: Path
-    downloaded: list[str]
+    asked: list[str]
+    """What npm asked the registry for."""
 
     def command(self, script, *more):
         """Return the command that runs bash as an ordinary user, beside Node and busybox."""
@@ -101,18 +106,27 @@ class Project:
         )  # fmt: skip
 
 
+@contextmanager
+def registry(cache):
+    """Yield an environment in which npm has only the stand-in, and the paths that it asks for."""
+    with ThreadingHTTPServer(("127.0.0.1", 0), StandInRegistry) as server:
+        server.url, server.asked = f"http://127.0.0.1:{server.server_port}", []
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        settings = {
+            "registry": server.url, "cache": str(cache), "noproxy": "127.0.0.1", "audit": "false",
+            "fund": "false", "update_notifier": "false", "ignore_scripts": "true",
+        }  # fmt: skip
+        environ = {name: to for name, to in os.environ.items() if "npm_config" not in name.lower()}
+        try:
+            yield environ | {f"npm_config_{key}": to for key, to in settings.items()}, server.asked
+        finally:
+            server.shutdown()
+
+
 @pytest.fixture(scope="session")
 def project(tmp_path_factory):
-    folder, cache = tmp_path_factory.mktemp("project"), tmp_path_factory.mktemp("npm")
+    folder = tmp_path_factory.mktemp("project")
     (folder / "package.json").write_text('{"private": true}')
-    with ThreadingHTTPServer(("127.0.0.1", 0), StandInRegistry) as registry:
-        registry.url, registry.downloaded = f"http://127.0.0.1:{registry.server_port}", []
-        threading.Thread(target=registry.serve_forever, daemon=True).start()
-        options = ("--registry", registry.url, "--cache", cache, "--noproxy", "127.0.0.1")
-        quiet = ("--no-audit", "--no-fund", "--no-update-notifier", "--ignore-scripts")
-        try:
-            install = ["npm", "install", "--save-dev", *options, *quiet, "sturdis"]
-            subprocess.run(install, cwd=folder, check=True, env=os.environ)
-        finally:
-            registry.shutdown()
-    return Project(folder, registry.downloaded)
+    with registry(tmp_path_factory.mktemp("npm")) as (environ, asked):
+        subprocess.run(["npm", "install", "-D", "sturdis"], cwd=folder, check=True, env=environ)
+    return Project(folder, asked)

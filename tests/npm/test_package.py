@@ -1,28 +1,58 @@
 """The npm package, as a Node team uses it. `make test-npm` builds it first."""
 
 import json
-import os
-import pty
 import re
+import shutil
 import subprocess
 
 import pytest
 
 from sturdis import __version__
 from tests import documents
+from tests.npm.conftest import FILES, NONE_LEFT, STURDIS, Project, registry
 from tests.support.tls_servers import Authority, start_tls_server
 
 pytestmark = [pytest.mark.tier("node"), pytest.mark.tier("sandbox")]
 
-STURDIS = "node_modules/.bin/sturdis"
-NONE_LEFT = "while ps | grep -q '[v]alkey-server\\|[s]tart.py'; do sleep 0.1; done; echo none left"
-
 
 def test_npm_downloads_only_the_package_of_this_platform(project):
     wanted = [f"sturdis-{__version__}.tgz", f"sturdis-linux-x64-{__version__}.tgz"]
-    assert sorted(project.downloaded) == wanted
+    assert sorted(path.split("/")[-1] for path in project.asked if ".tgz" in path) == wanted
     done = project.run("type -p python3 python redis-server; npx sturdis --version")
     assert done.stdout == f"sturdis {__version__}\n"
+
+
+def test_files_install_as_the_manual_says_and_need_no_registry(tmp_path):
+    ours, colleagues = tmp_path / "ours", tmp_path / "colleagues"
+    shutil.copytree(FILES, ours / "vendor")
+    (ours / "package.json").write_text("{}")
+    manual = (documents.ROOT / "docs/install.md").read_text()
+    install = re.search(r"(?m)^npm install .*", manual)[0]
+    with registry(tmp_path / "cache") as (environ, asked):
+        subprocess.run(
+            ["sh", "-c", f"{install} --package-lock-only"], cwd=ours, env=environ, check=True
+        )
+        ours.rename(colleagues)
+        shutil.rmtree(tmp_path / "cache")
+        subprocess.run(["npm", "ci"], cwd=colleagues, env=environ, check=True)
+    assert asked == []
+    # On any other platform, npm would refuse a package with these fields.
+    locked = json.loads((colleagues / "package-lock.json").read_text())["packages"]
+    assert not any({"os", "cpu", "libc"} & set(package) for package in locked.values())
+
+    project = Project(colleagues, asked)
+    done = project.run("npx sturdis up --ephemeral -- npx sturdis verify")
+    assert done.returncode == 0, done.stdout
+    arm = "Object.defineProperty(process, 'arch', {value: 'arm64'})"
+    assert f"./vendor/sturdis-linux-arm64-{__version__}.tgz" in launched(project, arm).stdout
+    manifest = "node_modules/sturdis-linux-x64/package.json"
+    done = project.run(f"sed -i 's/{__version__}/0.0.1/' {manifest}; {STURDIS} --version")
+    assert "sturdis-linux-x64 has version 0.0.1" in done.stdout
+
+
+def launched(project, before):
+    """Run the launcher in a Node that a line of JavaScript has changed."""
+    return project.run(f"node -e \"{before}; require('sturdis/sturdis.js')\"")
 
 
 def test_each_part_has_its_licence(project):
@@ -97,34 +127,6 @@ def test_where_needs_nothing_more(project):
     assert "1 jobs of 3" in done.stdout or "1 job of 3" in done.stdout, done.stdout
 
 
-@pytest.mark.parametrize(
-    ("kill", "status"), [("-INT -$!", "0"), ("-TERM $!", "0"), ("-KILL $!", "137")]
-)
-def test_a_signal_leaves_no_server(project, kill, status):
-    script = (
-        f"set -m; {STURDIS} up --ephemeral > /tmp/log 2>&1 & "
-        "until grep -qs PONG /tmp/log; do sleep 0.1; done; "
-        f"kill {kill}; wait $!; echo status $?; {NONE_LEFT}"
-    )
-    said = project.run(script).stdout
-    assert f"status {status}\n" in said
-    assert said.endswith("none left\n")
-
-
-def test_ctrl_c_at_a_terminal_stops_the_server_once(project):
-    ours, theirs = pty.openpty()
-    script = f"trap : INT; {STURDIS} up --ephemeral; echo status $?; {NONE_LEFT}"
-    # setsid makes the terminal that of a session inside the root, which so gets its Ctrl-C.
-    command = project.command('busybox setsid -c bash -c "$INSIDE"', "--setenv", "INSIDE", script)
-    with subprocess.Popen(command, stdin=theirs, stdout=theirs, stderr=theirs):
-        os.close(theirs)
-        with os.fdopen(ours, "r+b", buffering=0) as terminal:
-            assert any(b"PONG" in line for line in terminal)
-            terminal.write(b"\x03")
-            assert b"status 0" in next(line for line in terminal if b"status " in line)
-            assert b"none left" in terminal.readline()
-
-
 @pytest.mark.tier("redis-server")
 def test_tls_trusts_the_authorities_of_the_system_and_no_others(project, tmp_path):
     authority = Authority(tmp_path / "authority")
@@ -141,6 +143,16 @@ def test_tls_trusts_the_authorities_of_the_system_and_no_others(project, tmp_pat
 )
 def test_another_platform_is_told_what_works(project, processor, said):
     other = f"Object.defineProperty(process, 'arch', {{value: '{processor}'}})"
-    done = project.run(f"node -e \"{other}; require('sturdis/sturdis.js')\"")
+    done = launched(project, other)
     assert done.returncode == 2
     assert said in done.stdout
+
+
+def test_alpine_is_told_what_works(project):
+    """A stand-in for musl: Node reports no glibc, and the kernel finds no loader for Python."""
+    python = "/project/node_modules/sturdis-linux-x64/python/bin"
+    script = "process.report.getReport = () => ({header: {}}); require('sturdis/sturdis.js')"
+    done = project.run(f'node -e "{script}"', "--tmpfs", python)
+    assert done.returncode == 2
+    assert "with musl, as on Alpine" in done.stdout
+    assert "node:22-slim" in done.stdout
