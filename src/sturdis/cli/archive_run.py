@@ -101,7 +101,7 @@ def run_command(output: Output, /, source: Source, *, exports: bool, **options: 
     and adds a snapshot. If another archiver runs for STORE, this one ends.
 
     With --exports it only reads, and covers the queues alone, on all masters. Jobs that were added
-    since the last export can be lost, and only `restore --queue` restores from exports.
+    since the last export can be lost, and only queues can be restored from exports.
     """
     from sturdis.archive.maintenance import Policy
 

@@ -177,8 +177,9 @@ class Tools(Section, frozen=True):
     image: Annotated[
         Image | None,
         Meta(
-            description="Container image of Sturdis, for what needs it in the cluster: the archive "
-            "and the load of drills; with a fixed tag or a digest (docs/image.md). Default none."
+            description="Container image of Sturdis, for what needs it in the cluster: the "
+            "archiver, `watch` and the load of drills; with a fixed tag or a digest "
+            "(docs/image.md). Default none."
         ),
     ] = None
 

@@ -54,9 +54,9 @@ class Archive(Section, frozen=True):
         Annotated[str, Meta(pattern=DURATION)] | None,
         Meta(
             description="How far the archive may be behind, 5s or more, before the server refuses "
-            "writes; also for `up --archive`. It refuses them, too, while no archiver runs, and "
-            "until that has a snapshot. Not with sentinels. Default none "
-            "(docs/decisions/archive.md)."
+            "writes; also for `up --archive`. It also refuses them while no archiver runs, and "
+            "until the archiver has stored a snapshot. It does not work with Sentinel. "
+            "Default none (docs/decisions/archive.md)."
         ),
     ] = None
     service_account: Annotated[
