@@ -144,10 +144,15 @@ def test_every_value_is_the_exporters(server_path, tmp_path):
         busy(address.parse(up.url), link, server_path, tmp_path / "replica"),
     ):
         scrape(up.ready["metrics"])  # so that both have sent each of their commands once
-        before = scrape(url)
-        wait_until(lambda: b"redis_exporter" not in client_list(link), "the exporter to hang up")
-        ours = scrape(up.ready["metrics"])
-        after = scrape(url)
+        # A gauge such as aof_pending_bio_fsync can rise and fall between the exporter's scrapes.
+        # A value that we get wrong differs each time.
+        for _attempt in range(5):
+            before = scrape(url)
+            wait_until(lambda: b"redis_exporter" not in client_list(link), "the exporter to leave")
+            ours = scrape(up.ready["metrics"])
+            after = scrape(url)
+            if not differences(before, ours, after):
+                break
     assert differences(before, ours, after) == []
     single = {one.metric.name for one in metrics_server.FIELDS}
     still = {name for name in single if ours.value(name) <= 0}
