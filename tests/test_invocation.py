@@ -18,7 +18,7 @@ from sturdis.invocation import COMMAND
 from tests import tiers
 from tests.support import SUPPORT
 from tests.support.running import STURDIS
-from tests.support.servers import LOOPBACK, start_server, wait_until
+from tests.support.servers import LOOPBACK, start_server
 from tests.support.watching import hook
 
 NPX = "npx sturdis"
@@ -73,28 +73,15 @@ class TestJobsThatSaySturdisDoctor:
         assert_only_advice_is_typed(printed)
         assert f"{NPX} verify ADDRESS" in printed
 
-    def test_watch_its_page_and_what_it_stores(self, url, form, tmp_path):
+    def test_watch_and_its_page(self, url, form, tmp_path):
         words = ("watch", url, "--every", "1s", "--error-texts", "--state", str(tmp_path), *form)
-        with hook() as first:
-            first.status = 500  # so the message stays in the state, for the next watcher
-            printed, page = watched([*words, "--notify", first.url], NPX)
-            for text in (printed, page):
-                assert_only_advice_is_typed(text)
-            assert f"{NPX} queues" in printed
-            assert f"<code>{NPX} queues" in page
-            for name in ("state.json", "history.db"):
-                assert TEXT.encode() in (tmp_path / name).read_bytes()
-                assert b"npx" not in (tmp_path / name).read_bytes()
-            first.status = 200
-            environ = os.environ | {COMMAND: OTHER}
-            command = [*STURDIS, *words, "--notify", first.url]
-            with subprocess.Popen(command, env=environ, stdout=subprocess.DEVNULL) as watcher:
-                try:
-                    wait_until(lambda: first.bodies, "the message that was kept")
-                finally:
-                    watcher.terminate()
-            assert_only_advice_is_typed(first.bodies[0], OTHER)
-            assert f"{OTHER} queues" in first.bodies[0]
+        with hook() as team:
+            printed, page = watched([*words, "--notify", team.url], NPX)
+        for text in (printed, page, *team.bodies):
+            assert_only_advice_is_typed(text)
+        assert f"{NPX} queues" in printed
+        assert f"{NPX} queues" in "".join(team.bodies)
+        assert f"<code>{NPX} queues" in page
 
 
 def watched(words: list[str], typed: str) -> tuple[str, str]:

@@ -14,7 +14,6 @@ from sturdis.facts import Unseen
 from sturdis.watch.events import Baseline, QueueMark
 from sturdis.watch.notices import Notice
 from sturdis.watch.rounds import Round
-from sturdis.watch.stored_advice import loaded, stored
 
 HOUR, DAY, WEEK = 3600, 86_400, 7 * 86_400
 
@@ -200,7 +199,7 @@ class History:
                     database.execute(ADD_MEMORY, (span, start, *memory))
                 database.execute("DELETE FROM queues WHERE span = ? AND at < ?", (span, at - span))
                 database.execute("DELETE FROM memory WHERE span = ? AND at < ?", (span, at - span))
-            rows = ((one.at, formats.encode(stored(one))) for one in notices)
+            rows = ((one.at, formats.encode(one)) for one in notices)
             database.executemany("INSERT INTO notices VALUES (?, ?)", rows)
             database.execute(
                 "DELETE FROM notices WHERE at < ? OR rowid <= (SELECT max(rowid) FROM notices) - ?",
@@ -252,8 +251,7 @@ class History:
         """Yield the same without holding all in memory. The writer waits until the last."""
         query = "SELECT notice FROM notices WHERE at > ? ORDER BY rowid"
         with self._opened() as database:
-            for (content,) in database.execute(query, (since,)):
-                yield loaded(formats.decode(content, Notice))
+            yield from (formats.decode(row[0], Notice) for row in database.execute(query, (since,)))
 
     def _with_gaps(
         self, points: Sequence[tuple[int, _Point]], step: int

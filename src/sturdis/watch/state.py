@@ -3,19 +3,15 @@
 import hashlib
 import os
 import sqlite3
-from collections.abc import Callable
 from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import Any
 
 from msgspec import Struct
-from msgspec.structs import replace
 
 from sturdis import formats
 from sturdis.errors import DataError, OutputError
 from sturdis.watch.events import Baseline
 from sturdis.watch.notices import Notice
-from sturdis.watch.stored_advice import loaded, stored
 from sturdis.watch.tracking import Tracked
 
 FORMAT = formats.FIRST
@@ -106,7 +102,7 @@ class StateFolder(AbstractContextManager["StateFolder"]):
                 why=f"it was written for {state.target}, not for {target}",
                 do="name another folder with --state DIR",
             )
-        return _converted(state, loaded)
+        return state
 
     def save(self, state: State) -> None:
         """Replace the stored state at once.
@@ -117,7 +113,7 @@ class StateFolder(AbstractContextManager["StateFolder"]):
         beside = self._file.with_suffix(".new")
         try:
             with beside.open("wb") as file:  # `files.write_durably` needs flags that Windows lacks
-                file.write(formats.encode(_converted(state, stored)))
+                file.write(formats.encode(state))
                 file.flush()
                 os.fsync(file.fileno())
             beside.replace(self._file)
@@ -128,16 +124,6 @@ class StateFolder(AbstractContextManager["StateFolder"]):
                 why=error.strerror or str(error),
                 do="make room on its disk, or name another folder with --state DIR",
             ) from error
-
-
-def _converted(state: State, convert: Callable[[Any], Any]) -> State:
-    """Return the state with `convert` applied to all that holds a finding."""
-    return replace(
-        state,
-        findings={key: convert(one) for key, one in state.findings.items()},
-        events=[*map(convert, state.events)],
-        outbox={key: [*map(convert, held)] for key, held in state.outbox.items()},
-    )
 
 
 def _unusable(name: str, error: OSError | sqlite3.Error) -> DataError:
