@@ -32,14 +32,14 @@ PERCENT = 0.5
 NOISE_PERCENT = 10
 """Ten times the jobs are to cost no more. Equal rounds differ by about this much."""
 
-MANY_QUEUES, MANY_ROUNDS, MEGABYTES = 1_000, 10_000, 100
+MANY_QUEUES, MEGABYTES = 1_000, 100
 HISTORY_MEGABYTES = 40
 
 ROUNDS_OF_MANY_QUEUES = 8
 """With a reminder in each, the undelivered notices reach their limit in the sixth."""
 
 SOME_ROUNDS = 200
-"""Rounds on a small server by default; 10,000 take half an hour."""
+"""Rounds on a small server by default; 10,000 take a quarter of an hour."""
 
 HURRIED = """
 from functools import partial
@@ -163,18 +163,19 @@ def rounds(path: str, wanted: int = SOME_ROUNDS) -> bool:
     with bare.serving(path) as server, Link(server.address) as link, hook() as receiver:
         link.call_all(waiting("mails", 3))
         options = ("--notify", f"json://{receiver.place}", "--heartbeat", receiver.url)
-        sizes = []
+        files = [server.folder / "state" / name for name in ("state.json", "history.db")]
         with command(server, *options) as (watch, page):
             for done in range(20, wanted + 1, 20):
                 link.call_all(waiting(f"tenant-{done}", 3))
                 wait_until(lambda n=done: receiver.beats >= n, "20 rounds", seconds=600, every=0.1)
                 link.call("DEL", *link.call("KEYS", "bull:tenant-*"))
                 visit(page)
-                files = sum(one.stat().st_size for one in (server.folder / "state").iterdir())
-                sizes.append((done, megabytes(watch.pid, "VmRSS"), files / 1e6))
+                if done % max(20, wanted // 200 * 20) == 0:
+                    resident = megabytes(watch.pid, "VmRSS")
+                    stored = sum(one.stat().st_size for one in files) / 1e6
+                    sizes = f"{resident:.1f} MB of memory, {stored:.2f} MB on disk"
+                    print(f"watch: after {done:,} rounds {sizes}", flush=True)
             peak = megabytes(watch.pid)
-    for done, resident, on_disk in sizes[:: -max(1, len(sizes) // 10)][::-1]:
-        print(f"watch: after {done:,} rounds {resident:.1f} MB of memory, {on_disk:.2f} MB on disk")
     print(f"watch: {len(receiver.bodies):,} messages were delivered")
     return at_most(f"memory over {wanted:,} rounds", peak, MEGABYTES, "MB")
 
