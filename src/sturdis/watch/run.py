@@ -1,5 +1,6 @@
 """`sturdis watch`: examine a target in rounds, and tell what has changed."""
 
+import gc
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -168,6 +169,8 @@ class Watcher(AbstractContextManager["Watcher"]):
         while not stop.is_set():
             end = time.monotonic() + self._every
             done(self.round())
+            # A call of a URL leaves its TLS context in a cycle; the command seldom collects.
+            gc.collect(1)
             system.wait(stop, max(0.0, end - time.monotonic()))
 
     def round(self) -> View:
