@@ -1,7 +1,9 @@
 """What a round costs, in counts that do not depend on the machine. bench/watch.py has the times."""
 
 import gc
+import threading
 import weakref
+from urllib.request import OpenerDirector
 
 import pytest
 
@@ -9,10 +11,12 @@ from sturdis.address import Address
 from sturdis.jobs import lists
 from sturdis.queues.check.run import Budget, check
 from sturdis.redis.client import Link
+from sturdis.target import TargetRequest
 from sturdis.watch.rounds import LONG_LIST
+from sturdis.watch.run import Settings, Watcher
 from tests.support.examining import SETTINGS
 from tests.support.servers import LOOPBACK, start_server, wait_until
-from tests.support.watching import fill
+from tests.support.watching import fill, hook
 
 pytestmark = pytest.mark.tier("embedded")
 
@@ -60,5 +64,25 @@ def test_a_closed_link_is_freed_without_the_collector(link, life_seconds):
             left = weakref.ref(other)
         del other
         wait_until(lambda: left() is None, "the link was freed")  # when its timer has ended
+    finally:
+        gc.enable()
+
+
+def test_a_round_leaves_no_opener_behind(link, tmp_path):
+    """With HTTPS each holds 0.8 MB of certificates, in a cycle with its handlers."""
+
+    def openers() -> int:
+        return sum(type(one) is OpenerDirector for one in gc.get_objects())
+
+    stop = threading.Event()
+    gc.collect()
+    gc.disable()
+    try:
+        before = openers()
+        with hook() as receiver:
+            settings = Settings(heartbeat=receiver.url, state=tmp_path / "state")
+            with Watcher(TargetRequest(str(link.address)), None, settings) as watcher:
+                watcher.run(stop, lambda _view: stop.set())
+        assert (receiver.beats, openers()) == (1, before)
     finally:
         gc.enable()
