@@ -1,6 +1,6 @@
 """Build the npm packages into dist/npm: the launcher, and one for each platform that is named.
 
-Those are installed from files. dist/npm/registry gets the same packages as they are published.
+Those are published. dist/npm/vendor gets the same packages as they are installed from files.
 Nothing is compiled, so one Linux machine builds all. It needs micromamba and npm.
 Why the packages are as they are: docs/decisions/program.md#the-npm-package.
 """
@@ -188,9 +188,9 @@ def add_wheels(site: Path, platform: str, tools: Path, wheel: Path) -> None:
 
 
 def pack(package: Path, output: Path, selection: dict[str, object], **fields: object) -> None:
-    """Write a package's two archives: one to install from the file, and one to publish.
+    """Write a package's two archives: one to publish, and one to install from the file.
 
-    Only the second has the fields of `selection`, by which npm picks the platform. In a file they
+    Only the first has the fields of `selection`, by which npm picks the platform. In a file they
     would make npm look up names in its registry, and refuse the files of colleagues' platforms.
     """
     common = {"name": package.name, "version": __version__, "license": "Apache-2.0"}
@@ -198,9 +198,9 @@ def pack(package: Path, output: Path, selection: dict[str, object], **fields: ob
         common["repository"] = {"type": "git", "url": f"git+{repository}.git"}
     shutil.copy(ROOT / "LICENSE", package)
     (package / "package.json").write_text(json.dumps(common | fields | selection, indent=2) + "\n")
-    run("npm", "pack", "--loglevel=error", "--pack-destination", output / "registry", package)
+    run("npm", "pack", "--loglevel=error", "--pack-destination", output, package)
     name = f"{package.name}-{__version__}.tgz"
-    copy_archive(output / "registry" / name, output / name, common | fields | {"private": True})
+    copy_archive(output / name, output / "vendor" / name, common | fields | {"private": True})
 
 
 def copy_archive(source: Path, target: Path, manifest: dict[str, object]) -> None:
@@ -265,7 +265,7 @@ def main() -> None:
         sys.exit(f"error: {' and '.join(missing)} must be on PATH to build the npm packages")
     output = ROOT / "dist/npm"
     shutil.rmtree(output, ignore_errors=True)
-    (output / "registry").mkdir(parents=True)
+    (output / "vendor").mkdir(parents=True)
     os.chdir(ROOT)
     with tempfile.TemporaryDirectory() as work:
         wheel = Path(work, buildapi.build_wheel(work))

@@ -37,7 +37,7 @@ function findPackage() {
   // Only the launcher that is published names the platforms' packages.
   const install = optionalDependencies
     ? "npm install --include=optional"
-    : `npm install --save-dev ./vendor/${platformPackage}-${version}.tgz    after you copied that file from dist/npm`;
+    : `npm install --save-dev ./vendor/${platformPackage}-${version}.tgz    after you copied that file from dist/npm/vendor`;
   let manifest;
   try {
     manifest = require.resolve(`${platformPackage}/package.json`);

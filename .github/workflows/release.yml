@@ -43,7 +43,7 @@ jobs:
         run: |
           version=${GITHUB_REF_NAME#v}
           mkdir /tmp/installed && cd /tmp/installed
-          npm install --offline "$GITHUB_WORKSPACE"/dist/npm/sturdis{,-linux-x64}-"$version".tgz
+          npm install --offline "$GITHUB_WORKSPACE"/dist/npm/vendor/sturdis{,-linux-x64}-"$version".tgz
           npx --offline sturdis up --ephemeral -- npx --offline sturdis verify
       - uses: actions/upload-artifact@bbbca2ddaa5d8feaa63e36b76fdaad77386f024f # v7.0.0
         with: { name: npm, path: dist/npm, if-no-files-found: error }
@@ -58,7 +58,7 @@ jobs:
       - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
         with: { name: npm, path: npm }
       - run: |
-          for package in ./npm/registry/sturdis-[a-z]*.tgz "./npm/registry/sturdis-${GITHUB_REF_NAME#v}.tgz"; do
+          for package in ./npm/sturdis-[a-z]*.tgz "./npm/sturdis-${GITHUB_REF_NAME#v}.tgz"; do
             npx --yes npm@11 publish --provenance --access public "$package"
           done
 
@@ -113,11 +113,10 @@ jobs:
       - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
         with: { name: dist, path: dist }
       - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
-        with: { name: npm, path: dist }
+        with: { name: npm, path: npm }
       - name: The release's section of the changelog becomes its notes
         env: { GH_TOKEN: "${{ github.token }}" }
         run: |
           awk -v wanted="${GITHUB_REF_NAME#v}" '/^## / { on = $2 == wanted; next } on' CHANGELOG.md > notes.md
           test -s notes.md
-          rm -r dist/registry
-          gh release create "$GITHUB_REF_NAME" dist/* --notes-file notes.md
+          gh release create "$GITHUB_REF_NAME" dist/* npm/vendor/* --notes-file notes.md

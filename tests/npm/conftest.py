@@ -24,8 +24,8 @@ import pytest
 from sturdis import __version__
 from tests.documents import ROOT
 
-FILES = ROOT / "dist/npm"
-PUBLISHED = FILES / "registry"
+PUBLISHED = ROOT / "dist/npm"
+FILES = PUBLISHED / "vendor"
 STURDIS = "node_modules/.bin/sturdis"
 NONE_LEFT = "while ps | grep -q '[v]alkey-server\\|[s]tart.py'; do sleep 0.1; done; echo none left"
 USER = "1000"
