@@ -56,6 +56,7 @@ LIBRARY_FILES = (
     "errors.py",
     "formats.py",
     "former/__init__.py",
+    "invocation.py",
     "local/__init__.py",
     "local/files.py",
     "redaction.py",
