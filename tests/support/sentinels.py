@@ -43,6 +43,13 @@ class Deployment:
     def info(self, section: str, at: Address | None = None) -> dict[str, str]:
         return replies.parse(self.call("INFO", section, at=at))
 
+    def wait_for_replicas(self, count: int) -> None:
+        """Return when that many replicas have all that the master has."""
+        with Link(self.master, reply_seconds=None) as link:
+            # WAIT covers the stream up to the last write of its own connection.
+            link.call("PUBLISH", "replicated", "")
+            assert link.call("WAIT", count, 0) >= count
+
     def signal(self, number: signal.Signals) -> None:
         """Send a signal to the master."""
         os.kill(int(self.info("server")["process_id"]), number)

@@ -211,7 +211,7 @@ def test_a_stale_replica_that_kept_running_does_not_win_over_restarted_servers(t
         wait_until(
             lambda: deployed.info("commandstats")["cmdstat_function|load"] != stamps, "a stamp"
         )
-        deployed.call("WAIT", 1, 0)
+        deployed.wait_for_replicas(1)
         for pid in pids[1::-1]:
             os.kill(pid, signal.SIGKILL)
         deployed.wait_for_promotion()

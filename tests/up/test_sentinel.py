@@ -69,7 +69,7 @@ def test_it_goes_on_with_the_master_that_was_promoted(tmp_path):
     data = tmp_path / "data"
     with deployment(data, "--server", "embedded") as deployed:
         deployed.call("SET", "k", "old")
-        deployed.call("WAIT", 2, 0)
+        deployed.wait_for_replicas(2)
         deployed.signal(signal.SIGKILL)
         deployed.wait_for_promotion()
         wait_until(lambda: deployed.call("SET", "k", "new") == "OK", "a replica follows")
@@ -91,7 +91,7 @@ def test_a_master_keeps_its_last_writes_if_up_ends_before_it_is_a_replica(tmp_pa
         deployed.up.process.send_signal(signal.SIGSTOP)
         try:
             deployed.call("SET", "k", "last")
-            deployed.call("WAIT", 2, 0)
+            deployed.wait_for_replicas(2)
             deployed.signal(signal.SIGKILL)
             sentinel = deployed.with_password(deployed.sentinels.addresses[0])
             former = f"address={LOOPBACK}:{deployed.master.port},"
@@ -113,7 +113,7 @@ def test_a_master_that_lost_its_data_gets_it_back_from_a_replica(tmp_path):
     data = tmp_path / "data"
     with deployment(data, "--server", "embedded") as deployed:
         deployed.call("SET", "k", "v")
-        deployed.call("WAIT", 2, 0)
+        deployed.wait_for_replicas(2)
     shutil.rmtree(data / "server-1")
     with deployment(data) as again:
         assert again.call("GET", "k") == "v"
@@ -124,7 +124,7 @@ def test_a_master_that_lost_its_data_gets_it_back_from_a_replica(tmp_path):
 def test_a_master_that_loses_its_data_and_its_life_does_not_empty_the_others(tmp_path):
     with deployment(tmp_path / "data", "--server", "embedded") as deployed:
         deployed.call("SET", "k", "v")
-        deployed.call("WAIT", 2, 0)
+        deployed.wait_for_replicas(2)
         shutil.rmtree(tmp_path / "data/server-1/appendonlydir")
         deployed.signal(signal.SIGKILL)
         deployed.wait_for_promotion()

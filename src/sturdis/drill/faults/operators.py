@@ -18,6 +18,7 @@ from sturdis.drill.local.bare import BareServer, Workshop
 from sturdis.errors import SturdisError
 from sturdis.local import ports
 from sturdis.local.clock import wait_for
+from sturdis.redis.client import Link
 from sturdis.slots import slot_of
 from sturdis.up.sentinel import layout
 
@@ -50,6 +51,13 @@ def _follows(replica: BareServer) -> bool:
     return replica.info("replication").get("master_link_status") == "up"
 
 
+def _fill(master: Address, replicas: int) -> None:
+    """Write the keys, and return when that many replicas have them."""
+    with Link(master) as link:  # WAIT covers only the writes of its own connection
+        link.call("EVAL", WRITE, 0, KEYS)
+        require(lambda: link.call("WAIT", replicas, 100) == replicas, WITHIN, "replicated keys")
+
+
 def no_master(workshop: Workshop) -> int:
     """Replay OT-CONTAINER-KIT #1403: the master is the one that has replicas, and none has.
 
@@ -58,7 +66,7 @@ def no_master(workshop: Workshop) -> int:
     """
     master = _server(workshop, "a")
     replica, orphan = (_replica(workshop, name, master) for name in "bc")
-    master.call("EVAL", WRITE, 0, KEYS)
+    _fill(master.address, replicas=2)
     for server in (master, replica):
         server.kill()
     servers = [_server(workshop, "a"), _server(workshop, "b"), orphan]
@@ -76,7 +84,7 @@ def forgetful_sentinels(workshop: Workshop) -> int:
     master = _server(workshop, "a")
     for name in "bc":
         _replica(workshop, name, master)
-    master.call("EVAL", WRITE, 0, KEYS)
+    _fill(master.address, replicas=2)
     first = [_sentinel(workshop, f"s{number}", master.port) for number in range(3)]
     require(lambda: _sees(first[0], replicas=2, others=2), WITHIN, "sentinels that know all")
     master.kill()
@@ -281,9 +289,7 @@ class OperatorBugFault(RigFault):
             left = theirs(Workshop(program, folder / "operator", self.rig.journal, stack))
         with ExitStack() as stack:
             deployed = Deployed(Workshop(program, folder / "sturdis", self.rig.journal, stack))
-            first = deployed.servers[0]
-            deployed.call(first, "EVAL", WRITE, 0, KEYS)
-            require(lambda: deployed.call(first, "WAIT", 2, 100) == "2", WITHIN, "two replicas")
+            _fill(deployed.servers[0], replicas=2)
             ours(deployed)
             kept = _keys(deployed)
         self.counts["keys"] += KEYS
