@@ -15,7 +15,8 @@ from tests.support.servers import LOOPBACK, start_server
 
 pytestmark = pytest.mark.tier("embedded")
 
-ON_DISK = (*SETTINGS, "--appendonly", "yes")
+# With everysec, a slow disk delays writes, and a copy of the folder lacks acknowledged jobs.
+ON_DISK = (*SETTINGS, "--appendonly", "yes", "--appendfsync", "always")
 
 
 def url(server):
