@@ -196,6 +196,12 @@ def test_the_limit_of_a_server_of_others_is_at_most_doubled():
     assert raise_limit(Spec(), facts).startswith("sturdis cli config set maxmemory 2gb")
 
 
+def test_the_advice_for_a_full_machine_can_be_the_only_step():
+    full = {"maxmemory": str(GIB), "used_memory": str(GIB)}
+    facts = replace(on_machine(memory_limit=GIB), info=INFO | full, has_spec=False)
+    assert raise_limit(Spec(), facts) == "give the server more memory, and raise maxmemory"
+
+
 def test_a_spec_that_asks_for_always_is_not_met_by_everysec():
     spec = Spec(persistence=Persistence(fsync="always"))
     assert not_passed(HEALTHY, spec) == {"persistence.appendfsync": Verdict.FAIL}

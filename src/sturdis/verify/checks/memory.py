@@ -186,7 +186,7 @@ def raise_limit(spec: Spec, facts: ServerFacts) -> str:
     higher = _highest_limit(spec, facts)
     if higher <= number(facts, "maxmemory") or percent(bytes_in_use(facts), higher) > USED_FAIL:
         what = "memory.limit in the spec" if facts.has_spec else "maxmemory"
-        return "or " + more_room(facts, f"give the server more memory, and raise {what}")
+        return more_room(facts, f"give the server more memory, and raise {what}")
     return change(facts, {"maxmemory": str(higher)})
 
 
