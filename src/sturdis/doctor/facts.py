@@ -423,8 +423,7 @@ class ServerActivity(Struct, frozen=True, dict=True):
 
 
 def _script_errors(info: Mapping[str, str]) -> int:
-    calls = (replies.parts(info.get(f"cmdstat_{name}", "")) for name in ("eval", "evalsha"))
-    failed = sum(replies.number(one, "failed_calls") for one in calls)
+    failed = replies.calls(info, "eval", "evalsha", counter="failed_calls")
     by_state = ("NOSCRIPT", "OOM", "READONLY", "MISCONF", "NOREPLICAS", "NOPERM")
     unexplained = failed - sum(replies.errors(info, word) for word in by_state)
     return max(0, min(unexplained, replies.errors(info, "WRONGTYPE") + replies.errors(info, "ERR")))
