@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from tests.cluster import pods
 from tests.cluster.clusters import Cluster
 from tests.cluster.deployments import IMAGE, Deployed
 from tests.cluster.machine import argocd
@@ -215,8 +216,7 @@ class Kept:
 
     def write(self, key: str) -> None:
         """Have a key on the disk."""
-        self.redis("set", key, "value")
-        self.redis("waitaof", "1", "0", "0")
+        self.kubectl("exec", self.pod, "-c", "redis", "--", *pods.durable_set(key, "value"))
 
 
 @contextlib.contextmanager

@@ -104,3 +104,8 @@ def stateful_redis(name: str, image: str, size: str) -> dict[str, Any]:
             "volumeClaimTemplates": [{"metadata": wanted["metadata"], "spec": wanted["spec"]}],
         },
     }
+
+
+def durable_set(key: str, value: str) -> list[str]:
+    """Return a command that sets a key and waits for its fsync, which needs one connection."""
+    return ["sh", "-c", f"(echo set {key} {value}; echo waitaof 1 0 0) | redis-cli"]

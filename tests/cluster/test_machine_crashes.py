@@ -54,8 +54,7 @@ def redis_with_a_key(cluster: Cluster, namespace: str) -> str:
         pods.stateful_redis("redis", REDIS, "1Gi"), pods.service("redis", 6379), namespace=namespace
     )
     cluster.wait_ready(namespace, "redis-0")
-    redis_cli(cluster, namespace, "set", "key", "value")
-    redis_cli(cluster, namespace, "waitaof", "1", "0", "0")
+    cluster.kubectl("exec", "-n", namespace, "redis-0", "--", *pods.durable_set("key", "value"))
     return node_of(cluster, namespace)
 
 

@@ -167,9 +167,9 @@ def on_node(pid: int, *words: str) -> str:
 def written(prefix: str, run: Callable[..., str], where: object) -> set[str]:
     """Give the keys that were written one by one, each acknowledged, all on the disk."""
     names = [f"{prefix}:{number}" for number in range(WRITES)]
-    lines = f"for i in $(seq 0 {WRITES - 1}); do echo set {prefix}:$i x; done | redis-cli"
-    assert run(where, "sh", "-c", lines).split() == ["OK"] * WRITES
-    assert run(where, "redis-cli", "waitaof", "1", "0", "10000").startswith("1")
+    sets = f"for i in $(seq 0 {WRITES - 1}); do echo set {prefix}:$i x; done"
+    lines = f"({sets}; echo waitaof 1 0 10000) | redis-cli"  # it covers its own connection only
+    assert run(where, "sh", "-c", lines).split()[:-1] == ["OK"] * WRITES + ["1"]
     return set(names)
 
 
