@@ -79,8 +79,11 @@ def test_a_server_whose_claim_is_deleted_comes_back_with_its_jobs(archived: Depl
     wait_until(lambda: is_stored(b"hello"), "the archive has it")
     claim = metadata.claim_name(archived.spec)
     uid = archived.get("pvc", claim)["metadata"]["uid"]
-    archived.kubectl("delete", "pvc", claim, "--wait=false")
-    archived.kubectl("delete", "pod", POD)
+    if archived.spec.archive.key_secret:
+        _replace_damaged_claim(archived, claim)
+    else:
+        archived.kubectl("delete", "pvc", claim, "--wait=false")
+        archived.kubectl("delete", "pod", POD)
     archived.cluster.wait_ready(archived.namespace, POD)
     assert archived.get("pvc", claim)["metadata"]["uid"] != uid
     assert archived.kubectl(*REDIS_CLI, "get", "greeting") == "hello\n"
@@ -90,8 +93,22 @@ def test_a_server_whose_claim_is_deleted_comes_back_with_its_jobs(archived: Depl
     wait_until(lambda: is_stored(b"again"), "the archive has that, too")
     _prove(archived, store)
     if archived.spec.archive.key_secret:
-        place = ("--context", archived.cluster.context, "--spec", str(archived.file))
-        assert "encrypted for age1" in sturdis("archive", "status", *place, timeout=300).stdout
+        assert "encrypted for age1" in _archive(archived, "status").stdout
+
+
+def _archive(archived: Deployed, task: str):
+    place = ("--context", archived.cluster.context, "--spec", str(archived.file))
+    return sturdis("archive", task, *place, timeout=300)
+
+
+def _replace_damaged_claim(archived: Deployed, claim: str) -> None:
+    """Take the steps of docs/failures.md, which check the backup while the server is stopped."""
+    archived.kubectl("scale", "statefulset", "redis", "--replicas", "0")
+    archived.kubectl("wait", "--for=delete", f"pod/{POD}", "--timeout", "120s")
+    verified = _archive(archived, "verify")
+    assert verified.returncode == 0, verified.stdout + verified.stderr
+    archived.kubectl("delete", "pvc", claim)
+    archived.kubectl("scale", "statefulset", "redis", "--replicas", "1")
 
 
 def prove_now(archived: Deployed) -> None:
