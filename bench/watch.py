@@ -39,7 +39,7 @@ ROUNDS_OF_MANY_QUEUES = 8
 """With a reminder in each, the undelivered notices reach their limit in the sixth."""
 
 SOME_ROUNDS = 200
-"""Rounds on a small server by default; 10,000 take a quarter of an hour."""
+"""Rounds on a small server by default; 10,000 take several minutes."""
 
 HURRIED = """
 from functools import partial
