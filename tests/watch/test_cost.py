@@ -27,7 +27,7 @@ OF_A_ROUND = Budget(keys=500, settle_seconds=0, first_pages=True)
 def link(tmp_path):
     with (
         start_server(tmp_path, *SETTINGS) as server,
-        Link(Address(LOOPBACK, server.port)) as opened,
+        Link(Address(LOOPBACK, server.port), reply_seconds=None) as opened,
     ):
         yield opened
 

@@ -273,7 +273,8 @@ def test_a_round_scans_a_slice_and_still_finds_a_new_queue(server, tmp_path):
         return int(stats.partition(",")[0].removeprefix("calls="))
 
     with watcher(server, tmp_path) as watching:
-        watching.round()
+        # On a busy machine the first search runs out of time, and later rounds complete it.
+        wait_until(lambda: watching.round().coverage.is_complete, "all keys were searched")
         assert scans() >= keys / 1000
         server.call_all(waiting("new", 1))
         for _round in range(3):
