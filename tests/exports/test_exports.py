@@ -264,6 +264,48 @@ def test_drains_are_found_by_their_jobs_although_producers_refill_the_queue(site
 
 
 @node
+@pytest.mark.parametrize("which", [("--queue", "mails"), ("--all-queues", "--only")], ids=" ".join)
+@pytest.mark.parametrize("package", ["bull", "bullmq"])
+def test_a_drain_that_a_flush_has_hidden_is_listed_and_can_be_undone(site, package, which):
+    with application(site, package) as app:
+        app(add(4))
+        before = site.export()
+        app(f"await queue('mails').{'empty' if package == 'bull' else 'drain'}();" + add(1))
+        last = site.export()
+    site.server.call("FLUSHALL")
+    site.export()
+
+    def restore(*options):
+        answer = site.try_restore(*which, "--to", shown_time(before.time_ms), *options)
+        assert answer.returncode == 0, answer.stderr
+        return answer.stdout
+
+    assert "--include-removed restores them" in restore("--dry-run")
+    assert json.loads(restore("--dry-run", "--json", "--include-removed"))["jobs"] == 5
+    done = json.loads(restore("--json"))
+    assert sorted(job["id"] for job in done["vanished"]) == ["1", "2", "3", "4"]
+    assert (done["exports_ms"], waiting(site.server)) == ([last.time_ms], ["5"])
+    for _again in range(2):
+        restore("--include-removed")
+        assert sorted(waiting(site.server)) == ["1", "2", "3", "4", "5"]
+    assert is_paused(site.server) or site.server.call("EXISTS", "bull:mails:meta-paused")
+
+
+def test_an_export_that_is_only_compared_restores_no_setting_and_may_be_damaged(site):
+    plant(site.server, "mails", 2)
+    site.server.call("HSET", "bull:mails:meta", "concurrency", 1)
+    before = site.export()
+    site.server.call("HSET", "bull:mails:meta", "concurrency", 9)
+    site.export()
+    for is_damaged in (False, True):
+        if is_damaged:
+            site.store.upload(records.object_name(before.time_ms, records.DATA), [b"damaged"])
+        site.server.call("FLUSHALL")
+        assert site.restore("--to", shown_time(before.time_ms))["jobs"] == 2
+        assert site.server.call("HGET", "bull:mails:meta", "concurrency") == b"9"
+
+
+@node
 def test_restored_jobs_that_are_lost_again_return_again(site):
     with application(site) as app:
         app(add(5))

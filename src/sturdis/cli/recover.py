@@ -43,7 +43,7 @@ _FATES = {
     "removed": ("skips", "that the application removed", "--include-removed restores them too"),
     "vanished": (
         "unknown",
-        "that went in a gap of the archive, and may have run in it",
+        "that left in a gap of the backup, and may have run or been deleted",
         "they are left out; --include-removed restores them too",
     ),
     "reused": (
@@ -194,12 +194,12 @@ def _stream_heading(found: Found) -> Iterator[str]:
 def _export_heading(found: Found) -> Iterator[str]:
     for time_ms in found.exports[:SHOWN]:
         age = units.lasting((clock.now_ms() - time_ms) / 1000)
-        yield f"export   {times.shown(time_ms)}, {age} ago; --to TIME chooses another"
+        yield f"export   {times.shown(time_ms)}, {age} ago"
     if len(found.exports) > SHOWN:
         yield f"export   {len(found.exports) - SHOWN:,} more; --json lists all"
     if found.exports:
         yield "         jobs that were added after it are not in it, and do not return"
-        yield "         it cannot tell apart the deletions before the next export"
+        yield "         all deletions between it and the next export are undone"
     if found.since_ms is not None and found.since_ms < found.start_ms:
         yield f"exports  begin at {times.shown(found.start_ms)}, after the time that you named"
         yield "         what was deleted before the first is not in the store, and does not return"

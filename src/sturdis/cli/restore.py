@@ -101,7 +101,9 @@ class _Typed:
 )
 @click.option("--only", is_flag=True, help="With --queue: undo only the first accident after TIME.")
 @click.option(
-    "--include-removed", is_flag=True, help="With --queue: also jobs that were removed one by one."
+    "--include-removed",
+    is_flag=True,
+    help="With --queue: also jobs that were removed one by one, or left in a gap of the backup.",
 )
 @click.option(
     "--new-ids",

@@ -22,7 +22,7 @@ Fate = Literal[
     "expired",  # had finished, and was dropped by the queue's own retention
     "restored_before",  # and may have run since
     "removed",  # by the application
-    "vanished",  # in a gap of the archive, in which it may have run
+    "vanished",  # in a gap of the archive or between two exports, where it may have run
     "later",  # was deleted by another accident than the one that is undone
     "reused",  # the application has added the same work again
 ]

@@ -171,7 +171,8 @@ class Chooser:
             hit.setdefault(one.time_ms, set()).update(one.queues)
         base = self._matching(storage.read_record(self._store, base_ms))
         rest = [one.name for one in base if not any(one.name in some for some in hit.values())]
-        hit[base_ms].update(rest if self._names else ())
+        superseded = frozenset(one.name for one in base).difference(rest, hit[base_ms])
+        hit[base_ms].update(superseded, rest if self._names else ())
         parts = []
         for time_ms in sorted((time_ms for time_ms in hit if hit[time_ms]), reverse=True):
             record = storage.read_record(self._store, time_ms)
@@ -179,7 +180,8 @@ class Chooser:
             later = [one for one in self.listing.times if one > time_ms][:1]
             is_bounded = only and any(one.queues and one.time_ms == time_ms for one in found)
             following = next(storage.newest_first(self._store, later), None) if is_bounded else None
-            parts.append(Part(record, chosen, following, is_drain=kind == "drain"))
+            part = Part(record, chosen, following, is_drain=kind == "drain")
+            parts.append(replace(part, superseded=superseded) if time_ms == base_ms else part)
         return Choice(
             parts,
             [OtherAccident(one.time_ms, one.what, shown_time(one.time_ms)) for one in others],

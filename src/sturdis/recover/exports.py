@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from sturdis.archive.store import Store
 from sturdis.bullmq import layout
 from sturdis.bullmq.queues import FINISHED, Queue
+from sturdis.errors import ArchiveError
 from sturdis.exports import storage
 from sturdis.exports.records import QueueState, Record
 from sturdis.jobs import restore_file, rules
@@ -55,6 +56,14 @@ class Part(Struct, frozen=True):
     """The export after the accident, if later deletions are not undone: its jobs stay out."""
     is_drain: bool = False
     """Whether only a drain is undone, which takes no finished jobs."""
+    superseded: frozenset[Queue] = frozenset()
+    """Queues whose accident follows a later export. A job that left them before that export may
+    have run, or may have been drained: the accident has taken the events that would tell."""
+
+    def restores(self, policy: rules.Policy) -> set[Queue]:
+        """Return the queues that get something back from it; of the others, jobs are counted."""
+        names = {one.name for one in self.queues}
+        return names if policy.removed else names - self.superseded
 
 
 class SeenJobs:
@@ -101,14 +110,22 @@ def find(
     """
     outcomes: dict[Queue, Outcome] = {}
     with temporary_folder("undo") as folder, Masters(link) as masters, spill(SeenJobs.SCHEMA) as db:
-        newer, written = SeenJobs(db), [folder / f"{at}.jsonl" for at in range(len(parts))]
-        for part, output in zip(parts, written, strict=True):
+        newer, written = SeenJobs(db), list[Path]()
+        for at, part in enumerate(parts):
+            output, is_needed = folder / f"{at}.jsonl", bool(part.restores(options.policy))
             if part.following:
                 _remember(newer, _fetch(store, part.following, folder))
-            source = _fetch(store, part.record, folder)
+            try:
+                source = _fetch(store, part.record, folder)
+            except ArchiveError as error:
+                if is_needed or error.code != "archive.damaged":
+                    raise
+                continue  # `verify` reports it, and the jobs of the other exports must return
             with spill(SCHEMA + events.SCHEMA) as database:
                 one = _Comparison(masters, database, part, options, newer=newer, outcomes=outcomes)
                 one.write(source, output)
+            if is_needed:
+                written.append(output)
             if part is not parts[-1]:
                 _remember(newer, source, {one.name for one in part.queues})
         # Each export keeps its name, by which a server knows its jobs. Older jobs run first.
@@ -153,6 +170,7 @@ class _Comparison:
         self._masters, self._database, self._part = masters, database, part
         self._options, self._newer, self._outcomes = options, newer, outcomes
         self._chosen = {one.name: one for one in part.queues}
+        self._restored = part.restores(options.policy)
         for name in self._chosen:
             outcomes.setdefault(name, Outcome(destination(masters.entry, name)))
         self._events: dict[Queue, Events] = {}
@@ -198,8 +216,9 @@ class _Comparison:
             with queues.selected(link := self._masters.link_of(outcome.queue), outcome.queue.db):
                 found = Events(link, outcome.queue, exported, self._database, number)
             self._events[name] = found
-            outcome.was_deleted = found.was_deleted
-            outcome.has_all_events = found.evidence.is_complete
+            if name in self._restored:
+                outcome.was_deleted = found.was_deleted
+                outcome.has_all_events = found.evidence.is_complete
 
     def _compare_schedulers(self) -> None:
         """Keep the schedulers that an accident took, and the next jobs that they need."""
@@ -209,7 +228,7 @@ class _Comparison:
                 (score,) = ask(link, [("ZSCORE", outcome.queue.key("repeat"), member)])
             if isinstance(score, bytes):
                 is_needed = float(score) == due
-            elif self._newer.has(line):
+            elif self._newer.has(line) or name not in self._restored:
                 is_needed = False
             else:
                 is_needed = self._options.policy.removed or not outcome.has_all_events
@@ -223,6 +242,8 @@ class _Comparison:
         name = queue_of(line)
         if isinstance(line, JobLine):
             return self._job(name, offset, line)
+        if name not in self._restored:
+            return None
         if isinstance(line, SchedulerLine):
             return self._schedulers.get((name, line.id))
         if isinstance(line, QueueLine):  # it follows the queue's jobs
@@ -239,6 +260,10 @@ class _Comparison:
         if is_in_newer and not self._part.following:
             return None
         known, job = self._knowledge(name, job, verdict)
+        if name in self._part.superseded:
+            if known.explained not in (None, "removed") or job.state == ORPHANED:
+                return None
+            known = replace(known, explained=known.explained or "vanished", drives_scheduler=False)
         is_later = is_in_newer or (self._part.is_drain and job.state in FINISHED)
         if is_later and not known.explained:
             known = rules.Knowledge("later")

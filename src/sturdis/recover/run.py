@@ -91,13 +91,14 @@ def _from_exports(request: Request, store: Store, link: Link, path: Path) -> Fou
     rest = _left_out(encryption.unopened(store, storage.listing(store).times), request.wanted)
     with encryption.searching(rest):
         chosen = chooser.choose(request.wanted, only=request.only)
+    policy = request.options.policy
     return Found(
         outcomes=exports.find(store, chosen.parts, link, path, request.options),
         others=chosen.others,
         since_ms=chosen.since_ms,
         start_ms=chooser.listing.times[0],
         end_ms=chooser.listing.times[-1],
-        exports=[part.record.time_ms for part in chosen.parts],
+        exports=[one.record.time_ms for one in chosen.parts if one.restores(policy)],
         unseen=chosen.unseen,
         is_of_exports=True,
         unopened=rest,
