@@ -184,12 +184,25 @@ def test_the_words_that_reach_it_again_are_whole_and_hold_no_password(named, tls
     assert options.get("--password-file") == (None if told.tls else "-")
 
 
-def test_what_the_environment_says_need_not_be_typed_again():
+@pytest.mark.parametrize(
+    ("named", "ports", "is_repeated"),
+    [("7", [], True), ("7", [1], True), ("7", [1, 7], True), ("7/2", [7], True), ("7", [7], False)],
+)
+def test_advice_reaches_the_same_server_without_the_variable(named, ports, is_repeated):
+    url, found = f"redis://127.0.0.1:{named}", [*map(up, ports)]
+    chosen = target.choose(TargetRequest(), {"STURDIS_TARGET": url}, found)
+    assert chosen.commands.address == (url if is_repeated else None)
+    again = target.choose(TargetRequest(chosen.commands.address), {}, found)
+    assert again.address == chosen.address
+
+
+def test_advice_has_the_options_of_a_target_but_never_its_password():
     environ = {"STURDIS_TARGET": "rediss://:s3cr3t@h"}
     tls = Tls("ca.pem", "cert.pem", "key.pem")
     chosen = target.choose(TargetRequest(tls=tls), environ, [])
     files = "--tls-ca ca.pem --tls-cert cert.pem --tls-key key.pem"
-    assert chosen.commands.redis("ping") == f"sturdis cli {files} ping"
+    place = "--target rediss://h:6379 --password-file -"
+    assert chosen.commands.redis("ping") == f"sturdis cli {place} {files} ping"
     typed = Commands(password_file="/run/my secret")
     secret = TargetRequest(password="s3cr3t", commands=typed)
     command = target.choose(secret, {}, [up(1)]).commands.redis("ping")
