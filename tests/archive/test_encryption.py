@@ -120,7 +120,7 @@ def test_every_command_works_with_the_key_and_no_object_shows_a_queue(site, tmp_
         assert CARD in succeeds("archive", "log", site.store, "--job", "2", *key)
         status = sturdis("archive", "status", site.url, site.store, *key).stdout
         assert f"encrypted for {site.key.public}" in status
-        type_line(re.search(r"sturdis restore [^;]*", status)[0] + " --yes")
+        type_line(re.search(r"sturdis restore .*", status)[0] + " --yes")
         assert site.server.call("LLEN", f"bull:{QUEUE}:wait") == 6
         wait_until_stored(site.server)
     for words in (("list",), ("verify",), ("accept",), ("prune", "--keep", "1d")):
@@ -392,7 +392,7 @@ def test_up_lends_its_key_to_commands_beside_it_and_restores_a_lost_folder(tmp_p
         ):
             succeeds("cli", *command.split())
         succeeds("cli", "set", "greeting", "hello")
-        advice = re.compile(rf"sturdis restore [^;]* --key-file {key.path} --recipient {safe}")
+        advice = re.compile(rf"sturdis restore [^\\]* --key-file {key.path} --recipient {safe}")
         wait_until(lambda: advice.search(sturdis("doctor", "--json").stdout), "doctor has advice")
         assert error_code(sturdis("archive", "list", store)) == "archive.key"
     data.rename(tmp_path / "lost")

@@ -83,7 +83,7 @@ class Site:
         return found
 
     def follow_advice(self, text):
-        type_line(re.search(r"sturdis restore [^;\n]*", text)[0] + " --yes")
+        type_line(re.search(r"sturdis restore .*", text)[0] + " --yes")
 
     def accept(self, *options):
         answer = sturdis("archive", "accept", self.address, *options)
@@ -223,7 +223,7 @@ def test_the_advice_to_accept_one_loss_keeps_the_other(site):
         site.plant("other", 1000)
         _orders, scratch = site.status()["problems"]
     assert error_code(sturdis("archive", "accept", site.address, "--to", "14:02")) == "usage"
-    type_line(re.search(r"sturdis archive accept [^;\n]*", scratch)[0])
+    type_line(re.search(r"sturdis archive accept .*", scratch)[0])
     assert site.prune()
     assert site.losses() == [({"orders": 100}, False)]
 

@@ -113,7 +113,7 @@ class Site:
         return run.status(str(self.store), self.target).problems
 
     def follow_advice(self):
-        (command,) = re.findall(r"sturdis restore [^;\n]*", "\n".join(self.problems()))
+        (command,) = re.findall(r"sturdis restore .*", "\n".join(self.problems()))
         type_line(f"{command} --yes")
 
     # Healthy events

@@ -291,4 +291,9 @@ def advice(
     into = ("--into", target, *options)
     restore = PLAIN.sturdis("restore", store, *which, *into, "--to", point, "--only")
     accept = PLAIN.sturdis("archive", "accept", store, "--to", point, *(which if only else ()))
-    return f"{restore}; if the loss is intended, {accept}"
+    return alternatives(restore, accept)
+
+
+def alternatives(restore: str, accept: str) -> str:
+    """Return two commands on a line each, so that pasting both runs only the first."""
+    return f"{restore}\nor, if the loss is intended: {accept}"

@@ -91,7 +91,7 @@ class Shrinkage(Struct, frozen=True):
         if self.held_chain:
             return f"that point is kept, for --to {self.position}, until you run {accept}"
         restore = PLAIN.sturdis("restore", store, "--to", self.position, "--dry-run")
-        return f"{restore}; if the loss is intended, {accept}"
+        return losses.alternatives(restore, accept)
 
     def notice(self, store: str, target: str) -> Shrunk:
         """Return it as an archiver reports it."""

@@ -12,7 +12,7 @@ from sturdis.cli.archive_log import log_command
 from sturdis.cli.archive_options import Source, source_options, store_options
 from sturdis.cli.archive_run import run_command
 from sturdis.cli.options import AGE, dry_run_option, json_option, yes_option
-from sturdis.cli.output import Output, is_terminal, paint
+from sturdis.cli.output import Output, hanging, is_terminal, paint
 from sturdis.cli.progress import Days, LiveLine, show_copying, shown_meanwhile
 from sturdis.cli.targets import TargetCommand
 from sturdis.commands import PLAIN
@@ -107,7 +107,7 @@ def _status_text(found: "Status", store: str, *, has_server: bool) -> str:
     lines += [f"unknown  {one}; {one.advice(advice.store)}" for one in found.losses if one.unknown]
     lines += [f"note     {note}" for note in found.notes]
     lines += [f"{paint('problem', 'red')}  {problem}" for problem in found.problems]
-    return "\n".join(lines)
+    return hanging(lines)
 
 
 @command.command("accept")

@@ -16,7 +16,7 @@ from sturdis.archive.prune import Expired
 from sturdis.archive.store import Store, open_store
 from sturdis.cli import archive_encryption
 from sturdis.cli.archive_notices import printing
-from sturdis.cli.output import Output, paint
+from sturdis.cli.output import Output, hanging, paint
 from sturdis.errors import CHECK_FAILED, OK, UNDETERMINED, SturdisError
 from sturdis.exports import cost, inventory, storage
 from sturdis.exports.inventory import Status, Stored
@@ -188,7 +188,7 @@ def status(output: Output, store: Store, target: TargetRequest | None) -> int:
             | archive_encryption.values(store)
         )
     else:
-        output.text("\n".join(_status_lines(found, store, has_server=target is not None)))
+        output.text(hanging(_status_lines(found, store, has_server=target is not None)))
     return CHECK_FAILED if found.problems else OK
 
 

@@ -5,7 +5,7 @@ import os
 import re
 import shutil
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import TextIO
 
 import click
@@ -110,6 +110,11 @@ def labelled(label: str, text: str, indent: str = "") -> str:
     """Put `label` before `text`, with later lines of the text below its first."""
     head = f"{indent}{label:<5}"
     return head + text.replace("\n", "\n" + " " * len(head))
+
+
+def hanging(entries: Iterable[str]) -> str:
+    """Join entries that begin with a label in nine columns, and indent their later lines."""
+    return "\n".join(one.replace("\n", "\n" + " " * 9) for one in entries)
 
 
 def is_terminal(stream: object) -> bool:

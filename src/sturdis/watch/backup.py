@@ -117,7 +117,7 @@ def _deleted(event: deletions.Event, advice: Advice) -> Accident:
 
 def _undo(advice: Advice, point: str, only: Sequence[Queue]) -> str:
     both = losses.advice(advice.store, point, advice.target, only, advice.options)
-    return both.rpartition("; if the loss is intended")[0]
+    return both.partition("\n")[0]
 
 
 def with_undo(found: Sequence[Event], advice: Advice, key_files: Sequence[str]) -> list[Diagnosis]:
