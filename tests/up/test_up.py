@@ -214,3 +214,11 @@ def test_what_was_printed_to_nobody_does_not_end_the_server():
         check=False,
     )
     assert answer.returncode == 15, "the command's own failure to print is passed on"
+
+
+@pytest.mark.tier("embedded")
+def test_a_command_that_inherits_another_server_is_warned_of():
+    words = ("up", "--ephemeral", "--server", "embedded", "--", "printenv", "REDIS_PORT")
+    answer = sturdis(*words, env=os.environ | {"REDIS_HOST": "127.0.0.1", "REDIS_PORT": "1"})
+    assert answer.stdout == "1\n"
+    assert "warning: the command inherits REDIS_HOST and REDIS_PORT" in answer.stderr

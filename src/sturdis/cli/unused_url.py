@@ -19,6 +19,16 @@ def announce(output: Output, request: TargetRequest | ClusterRequest) -> None:
         output.aside(f"note: {text}") if is_typed else output.warning(text)
 
 
+def warn_of_inherited(output: Output) -> None:
+    """Warn if the command of `up` inherits variables that may lead it to another server."""
+    variables = (targets.HOST_VARIABLE, targets.PORT_VARIABLE)
+    if names := [name for name in variables if os.environ.get(name)]:
+        output.warning(
+            f"the command inherits {' and '.join(names)}, which may name another server; "
+            f"have it connect to ${URL_VARIABLE}"
+        )
+
+
 def explain(
     request: TargetRequest | ClusterRequest, environ: Mapping[str, str], found: Sequence[RunningUp]
 ) -> str:

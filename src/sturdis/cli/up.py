@@ -120,6 +120,7 @@ def command(
     a COMMAND, the server runs as long as that does: REDIS_URL and STURDIS_TARGET are set, and `up`
     returns its exit status.
     """
+    from sturdis.cli import unused_url
     from sturdis.spec import load
     from sturdis.up.deployment import UpRequest
 
@@ -131,6 +132,8 @@ def command(
         _refuse_input(command_line, password_file, spec_file)
         _refuse_board(board)
         return _detached(output, page)
+    if command_line:
+        unused_url.warn_of_inherited(output)
     spec, retention = load.load_with_retention(spec_file, environment)
     request = UpRequest(
         spec=spec, data=data, ephemeral=ephemeral, server=server, port=port, bind=bind, adopt=adopt,
