@@ -223,7 +223,8 @@ def _flushed(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis
         "a client has emptied a database",
         f"calls since the server's statistics began: {calls}",
         "That deletes all jobs and schedulers without a trace; the server does not record when, "
-        "nor in which database. The reset() or clear() of a cache library often does it.",
+        "nor in which database. The reset() or clear() of a cache library often does it. "
+        "So does a restore with --replace, and then nothing is wrong.",
         "give caches another server, or deny flushall and flushdb to their user\n"
         "restart the application that calls upsertJobScheduler() or adds repeatable jobs: until it "
         "does so again, no scheduled job runs. Set a global concurrency or rate limit again, too\n"

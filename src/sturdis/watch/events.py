@@ -138,7 +138,8 @@ def _of_same_run(run: str, old: NodeMark, new: NodeMark, commands: Commands) -> 
             Severity.SERIOUS,
             "a client emptied a database",
             f"calls of FLUSHALL and FLUSHDB rose from {old.flushes} to {new.flushes}",
-            "That deletes its jobs and schedulers. The clear() of a cache library often does it.",
+            "That deletes its jobs and schedulers. The clear() of a cache library often does it. "
+            "So does a restore with --replace.",
             "give caches another server, or deny flushall and flushdb to their user",
             since=old.at,
         )
