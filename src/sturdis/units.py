@@ -89,6 +89,11 @@ def joined(texts: Iterable[str], most: int) -> str:
     return "; ".join((*found[:most], *((f"and {more} more",) if more > 0 else ())))
 
 
+def counted(number: int, noun: str) -> str:
+    """Return a number with its noun: `1 job`, `2,000 jobs`."""
+    return f"{number:,} {noun}{'s' * (number != 1)}"
+
+
 def listed(names: Sequence[str], most: int) -> str:
     """Return the first `most` names between commas, and the number of the others."""
     more = f" and {len(names) - most} more" if len(names) > most else ""

@@ -210,11 +210,11 @@ def fate_lines(outcomes: Sequence[Outcome]) -> Iterator[str]:
     for fate, (label, description, advice) in _FATES.items():
         if number := sum(one.jobs[fate] for one in outcomes):
             ids = _ids(outcomes, [one.examples.get(fate, ()) for one in outcomes])
-            yield f"{label:8} {_counted(number, 'job')}{ids} {description}"
+            yield f"{label:8} {units.counted(number, 'job')}{ids} {description}"
             yield from [f"         {advice}"] if advice else []
     names = [one.removed_schedulers for one in outcomes]
     if number := sum(map(len, names)):
-        schedulers = f"{_counted(number, 'scheduler')}{_ids(outcomes, names)}"
+        schedulers = f"{units.counted(number, 'scheduler')}{_ids(outcomes, names)}"
         yield f"skips    {schedulers} that the application removed"
         yield "         --include-removed restores them too"
 
@@ -226,14 +226,14 @@ def _limits(found: Found) -> Iterator[str]:
     doubtful = [one for one in found.outcomes if one.jobs["unknown"]]
     for one in doubtful[:SHOWN]:
         why = "were deleted with it" if one.was_deleted else "do not reach back to the export"
-        jobs = _counted(one.jobs["unknown"], "job")
+        jobs = units.counted(one.jobs["unknown"], "job")
         yield f"unknown  whether {jobs} of {one.queue.short} ran since: its events {why}"
     if len(doubtful) > SHOWN:
         yield f"unknown  the same for {len(doubtful) - SHOWN:,} more queues; --json lists all"
     if doubtful:
         yield "         those that did will run again"
     if number := sum(one.deduplicated for one in found.outcomes):
-        jobs = _counted(number, "deduplicated job")
+        jobs = units.counted(number, "deduplicated job")
         yield f"unknown  whether the application has added {jobs} again, and that has run"
     if paused := [str(one.queue) for one in found.outcomes if one.pause_as]:
         yield f"pauses   {units.listed(paused, SHOWN)}, until you resume; --no-pause does not"
@@ -249,10 +249,6 @@ def _limits(found: Found) -> Iterator[str]:
 
 def _back_already(found: Found) -> int:
     return sum(one.jobs["back"] + one.jobs["present"] for one in found.outcomes)
-
-
-def _counted(number: int, noun: str) -> str:
-    return f"{number:,} {noun}{'s' * (number != 1)}"
 
 
 def _ids(outcomes: Sequence[Outcome], by_queue: Sequence[Sequence[str]]) -> str:

@@ -28,6 +28,7 @@ from sturdis.jobs.restore_file import Saved, read
 from sturdis.queues import restore
 from sturdis.reach.reached import Reached
 from sturdis.redis.client import Link
+from sturdis.units import counted
 
 SHOWN = 8
 """Ids or lines that are named; JSON has all."""
@@ -159,17 +160,17 @@ def plan_lines(
     """Yield what a restore changes, and what it leaves out."""
     origin, by_queue = origin or Origin(), [*_by_queue(plan).items()]
     for queue, states in by_queue[:SHOWN_QUEUES]:
-        counted = ", ".join(f"{number:,} {state}" for state, number in states.items())
-        yield f"restores {queue}: {counted}"
+        by_state = ", ".join(f"{number:,} {state}" for state, number in states.items())
+        yield f"restores {queue}: {by_state}"
     if more := by_queue[SHOWN_QUEUES:]:
         jobs = sum(sum(states.values()) for _queue, states in more)
-        yield f"restores {_counted(jobs, 'job')} of {len(more):,} more queues; --json lists all"
+        yield f"restores {counted(jobs, 'job')} of {len(more):,} more queues; --json lists all"
     if not plan.jobs:
         yield "restores no jobs"
     if plan.schedulers:
-        yield f"         {_counted(plan.schedulers, 'scheduler')}"
+        yield f"         {counted(plan.schedulers, 'scheduler')}"
     if plan.settings:
-        yield f"         missing settings or counters of {_counted(len(plan.settings), 'queue')}"
+        yield f"         missing settings or counters of {counted(len(plan.settings), 'queue')}"
     for queue in plan.pauses:
         yield f"         the pause of {queue}; `{sturdis()} queues resume` ends it"
     if plan.saved.fixes:
@@ -183,7 +184,7 @@ def _waiting_parents(children: Sequence[FailedChild], commands: Commands) -> Ite
     if not children:
         return
     parents = [*dict.fromkeys(units.printable(one.parent) for one in children)]
-    yield f"stuck    {_counted(len(parents), 'parent')} ({units.listed(parents, SHOWN)})"
+    yield f"stuck    {counted(len(parents), 'parent')} ({units.listed(parents, SHOWN)})"
     yield "         in waiting-children, until you retry the children that return as failed:"
     ids: dict[Queue, list[str]] = {}
     for one in children[:SHOWN_CHILDREN]:
@@ -203,11 +204,11 @@ def _exceptions(plan: Plan, origin: Origin) -> Iterator[str]:
         cause = units.printable(plan.saved.causes[damaged[0]])
         yield f"skips    {numbered_lines(damaged)}, which cannot be read: {cause}"
     if there := plan.present + origin.skipped:
-        yield f"skips    {_counted(there, 'job')} that the server has, or that ran since"
+        yield f"skips    {counted(there, 'job')} that the server has, or that ran since"
     yield from _left_out(Restored.of(plan), origin, "skips   ")
     if parents := plan.parents_gone_on:
         named = units.listed([*map(units.printable, parents)], SHOWN)
-        yield f"warning  {_counted(len(parents), 'parent')} ({named}) already ran or vanished"
+        yield f"warning  {counted(len(parents), 'parent')} ({named}) already ran or vanished"
         yield "         their children return, but no parent waits for their results"
 
 
@@ -228,7 +229,7 @@ def _left_out(result: Restored, origin: Origin, label: str) -> Iterator[str]:
     if result.conflicts or result.duplicates:
         yield advice("--new-ids", "restores them too")
     if result.before:
-        jobs = _counted(result.before, "job")
+        jobs = counted(result.before, "job")
         yield f"{label} {jobs} that may have run: restored before, or never removed"
     if result.uncertain:
         yield f"{label} {_ids(result.uncertain)} that the file calls unchanged, but are gone"
@@ -240,8 +241,8 @@ def _left_out(result: Restored, origin: Origin, label: str) -> Iterator[str]:
 def _summary(
     result: Restored, origin: Origin, mapping: Path | None, commands: Commands
 ) -> Iterator[str]:
-    schedulers = f" and {_counted(result.schedulers, 'scheduler')}" if result.schedulers else ""
-    yield f"restored {_counted(result.back, 'job')}{schedulers}"
+    schedulers = f" and {counted(result.schedulers, 'scheduler')}" if result.schedulers else ""
+    yield f"restored {counted(result.back, 'job')}{schedulers}"
     if result.undone:
         yield f"undid    {result.undone:,} fixes"
     if result.renamed:
@@ -256,7 +257,7 @@ def _warnings(result: Restored) -> Iterator[str]:
         yield f"{queue} was paused before; it is in use again, and has not been paused"
     if result.stuck_parents:
         yield (
-            f"children of {_counted(result.stuck_parents, 'parent')} are not on the server: restore"
+            f"children of {counted(result.stuck_parents, 'parent')} are not on the server: restore"
             " their queues too, or if they were left out as restored before, add --again"
         )
     if went_on := len(result.parents_gone_on):
@@ -278,13 +279,9 @@ def _by_queue(plan: Plan) -> dict[Queue, dict[str, int]]:
     return found
 
 
-def _counted(number: int, noun: str) -> str:
-    return f"{number:,} {noun}{'s' * (number != 1)}"
-
-
 def _ids(jobs: Sequence[Conflict]) -> str:
     ids = [f"{one.queue.short} {units.printable(one.id)}" for one in jobs]
-    return f"{_counted(len(ids), 'job')} ({units.listed(ids, SHOWN)})"
+    return f"{counted(len(ids), 'job')} ({units.listed(ids, SHOWN)})"
 
 
 def _queue_values(queue: Queue) -> dict[str, object]:

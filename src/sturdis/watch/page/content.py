@@ -8,7 +8,7 @@ from sturdis import pages
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.errors import OutputError
 from sturdis.pages import text
-from sturdis.units import human_bytes, lasting, listed, shortened
+from sturdis.units import counted, human_bytes, lasting, listed, shortened
 from sturdis.watch.history import DAY, HOUR, WEEK, Figures, History
 from sturdis.watch.page import charts, findings
 from sturdis.watch.page.charts import Axis, Mark, when
@@ -141,7 +141,7 @@ class _Page:
         if risks := [one for one in shown if not one.is_wrong_now]:
             names = listed(list(dict.fromkeys(one.what for one in risks)), 2)
             yield "<details>" if self._choice and not self._queue else '<details open="">'
-            yield f"<summary>{_counted(len(risks), 'standing risk')}: {text(names)}</summary>"
+            yield f"<summary>{counted(len(risks), 'standing risk')}: {text(names)}</summary>"
             yield from findings.cards(risks, self._age, self._most)
             yield "</details>"
         for reason in self._view.unseen:
@@ -283,16 +283,12 @@ def _verdict(view: View, now: float) -> tuple[str, str]:
         rank = max(wrong, key=urgency).severity.value
         earlier = sum(one in view.unconfirmed for one in wrong)
         if earlier == len(wrong):
-            return rank, f"{_counted(earlier, 'problem')}, {UNCONFIRMED}"
+            return rank, f"{counted(earlier, 'problem')}, {UNCONFIRMED}"
         more = f", and {earlier:,} {UNCONFIRMED}" if earlier else ""
-        return rank, f"{_counted(len(wrong) - earlier, 'problem')} now{more}"
+        return rank, f"{counted(len(wrong) - earlier, 'problem')} now{more}"
     if view.unseen:
         return "minor", "No problem now, but not everything was visible"
     return "well", "No problem now"
-
-
-def _counted(count: int, noun: str) -> str:
-    return f"{count:,} {noun}{'s' * (count != 1)}"
 
 
 def _mark(found: Diagnosis, end: float, *, is_event: bool = False) -> Mark | None:
