@@ -325,3 +325,10 @@ def test_a_task_that_finds_nothing_says_where_it_searched(link, run):
     said = run("remove", *ann).stdout
     assert "Only failed jobs were searched" in said
     assert "removed 1 jobs" in run("remove", *ann, *said.rpartition(" add ")[2].split()).stdout
+
+
+def test_removing_waiting_jobs_says_that_prioritized_ones_stay(link, run):
+    add(link, "1", "wait", '{"to": "ann"}')
+    words = ("remove", "mails", "--data", "to=ann", "--dry-run", "--state", "waiting")
+    assert "add --state prioritized" in run(*words).stdout
+    assert "not searched" not in run(*words, "--state", "prioritized").stdout
