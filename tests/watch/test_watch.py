@@ -15,6 +15,7 @@ from sturdis.target import TargetRequest
 from sturdis.watch.history import HOUR
 from sturdis.watch.notices import Message
 from sturdis.watch.run import Settings, Watcher
+from tests.exports.test_exports import Site, add, application, finish
 from tests.support import archives
 from tests.support.examining import OF_THE_MACHINE, SETTINGS
 from tests.support.faults import url_of
@@ -213,7 +214,7 @@ def test_failing_ends_once_new_jobs_complete_and_says_what_is_left(server, tmp_p
 def test_failures_that_good_jobs_have_followed_are_told_as_perhaps_over(server, tmp_path):
     fail_all(server)
     later = f"{clock.now_ms() + 1}-*"
-    server.call_all([(*add[:2], later, *add[3:]) for add in ended("completed", range(21, 25))])
+    server.call_all([(*one[:2], later, *one[3:]) for one in ended("completed", range(21, 25))])
     with watcher(server, tmp_path) as watching:
         assert news(watching, 2) == [("problem", "jobs.failing", "mails")]
         assert "It may be over already. It last happened " in Message("", watching.view.told).body
@@ -242,6 +243,27 @@ def test_a_drain_is_noticed_among_more_events_than_are_read(server, tmp_path):
         server.call_all([("LTRIM", "bull:mails:wait", 0, 99), *ended("completed", range(1200))])
         assert ("event", "jobs.lost", "mails") in news(watching)
         assert "at least 1,500 of the 2,800 jobs" in watching.view.told[0].finding.seen
+
+
+DELAYED = "{ delay: 3600000 }"
+
+
+@pytest.mark.tier("node")
+@pytest.mark.parametrize("package", ["bullmq-4", "bullmq"])
+def test_jobs_that_came_and_went_hide_no_drain_and_are_counted_once(server, tmp_path, package):
+    with (
+        application(Site(server, tmp_path / "store"), package) as app,
+        watcher(server, tmp_path, ["workers.*"]) as watching,
+    ):
+        app(add(50, DELAYED) + add(30))
+        news(watching)
+        app(add(60) + finish(90))
+        assert "jobs.lost" not in [name for _kind, name, _queue in news(watching)]
+        app(add(60) + finish(60) + "await queue('mails').drain(true);")
+        assert ("event", "jobs.lost", "mails") in news(watching)
+        assert " of the 50 jobs" in watching.view.told[0].finding.seen
+        news(watching)
+        assert watching.history.finished(0) == {"bull:mails": (150, 0)}
 
 
 def test_deleting_the_stuck_jobs_is_not_called_resolved(server, tmp_path):

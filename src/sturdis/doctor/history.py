@@ -131,6 +131,12 @@ class History(Struct, frozen=True):
     """Whether it has the `delay` stream of BullMQ 1, which only a QueueScheduler reads."""
     events_added: int | None = None
     """Entries that its stream has ever had; None: not read, or the server does not count them."""
+    read_ms: int = 0
+    """The server's Unix time from which ages count."""
+
+    def time_ms(self, event: Event) -> int:
+        """Return the time in the id of an event, which is the same in every reading."""
+        return self.read_ms - round(1000 * event.age)
 
     def of_kind(self, *kinds: str) -> list[Event]:
         """Return the events of some kinds, the oldest first."""

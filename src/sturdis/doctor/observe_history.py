@@ -201,6 +201,7 @@ def _without_jobs(reply: Mapping[str, Reply], now_ms: int) -> History:
         checked=_age(reply["checked"], now_ms),
         has_marker=reply["marker"] == 1,
         needs_scheduler=count(reply["delay"]) > 0,
+        read_ms=now_ms,
     )
 
 

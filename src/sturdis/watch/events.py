@@ -10,6 +10,7 @@ from sturdis.bullmq.queues import Queue, unfinished
 from sturdis.commands import Commands
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import QueueSamples, ServerActivity
+from sturdis.doctor.history import History
 from sturdis.report import Severity
 from sturdis.units import lasting, listed
 from sturdis.watch.notices import Notice
@@ -56,6 +57,8 @@ class QueueMark(Struct, frozen=True, array_like=True):
     counter: int
     events: int
     events_added: int | None = None
+    last_event_ms: int | None = None
+    """The time of the newest event, which was read after the jobs were counted; None: not read."""
 
 
 class Baseline(Struct, frozen=True):
@@ -100,9 +103,11 @@ def emptied(before: Baseline, seen: Round) -> set[str]:
 def _mark(queue: QueueSamples, seen: Round) -> QueueMark:
     now = queue.after
     failed = now.counts.get("failed", 0)
-    added = queue.history.events_added if queue.history else None
+    history = queue.history or History()
+    last_ms = history.time_ms(history.events[-1]) if history.events else None
     jobs = unfinished(now.counts), failed, now.counter
-    return QueueMark(queue.queue, seen.began, seen.at, *jobs, now.events, added)
+    events = now.events, history.events_added, last_ms
+    return QueueMark(queue.queue, seen.began, seen.at, *jobs, *events)
 
 
 def _compare_nodes(
@@ -187,16 +192,28 @@ def _lost(mark: QueueMark, seen: Round) -> int:
     if fewer <= 0:
         return 0
     window = seen.at - mark.at
-    events = queue.history.events if queue.history else ()
-    ended = sum(one.age <= window and one.kind in ENDS for one in events)
+    history = queue.history or History()
+    events = history.events
     is_whole_stream = 0 < mark.events <= now.events <= len(events) and now.events < now.events_limit
     if now.counter < mark.counter or is_whole_stream or (events and events[0].age > window):
-        return max(0, fewer - ended)
+        return max(0, fewer - _ended(mark, history, window))
     # The events that were read do not reach back to the last round, but each end has written one.
-    added = queue.history.events_added if queue.history else None
+    added = history.events_added
     if added is None or mark.events_added is None or added < mark.events_added:
         return 0
     return max(0, fewer - (added - mark.events_added))
+
+
+def _ended(mark: QueueMark, history: History, seconds: float) -> int:
+    """Return how many of the jobs that a mark counts may have ended within the last seconds."""
+    ended, newer = 0, set[str]()
+    for event in history.events:
+        if event.kind == "added":
+            if mark.last_event_ms and history.time_ms(event) > mark.last_event_ms:
+                newer.add(event.job)
+        elif event.kind in ENDS and event.age <= seconds and event.job not in newer:
+            ended += 1
+    return ended
 
 
 def _with_losses(cause: Diagnosis, losses: Mapping[str, int], commands: Commands) -> Diagnosis:

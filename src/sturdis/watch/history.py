@@ -121,7 +121,11 @@ def _finished(queue: QueueSamples, mark: QueueMark | None, now: float) -> tuple[
         return 0, 0, 0.0
     if len(events) < queue.after.events:  # the newest events stand for the rest
         seconds = min(seconds, max(events[0].age, 0.1))
-    kinds = [one.kind for one in events if one.age <= seconds]
+    # Rounds read the events at varying moments, so ages alone would count some twice.
+    since_ms = queue.history.read_ms - 1000 * seconds
+    if mark.last_event_ms and now - mark.ended < HOUR:
+        since_ms = mark.last_event_ms
+    kinds = [one.kind for one in events if queue.history.time_ms(one) > since_ms]
     return kinds.count("completed"), kinds.count("failed"), round(seconds, 1)
 
 
