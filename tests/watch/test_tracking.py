@@ -110,6 +110,14 @@ def test_the_note_on_one_queue_is_not_told_of_another():
     assert len(message.groups) == 2
 
 
+@pytest.mark.parametrize(("kind", "shown"), [("event", "first 10"), ("problem", "first")])
+def test_a_message_says_when_it_lacks_the_commands_of_some_queues(kind, shown):
+    found = (replace(STUCK, do=f"cure q{n}").about(Queue("bull", f"q{n}")) for n in range(11))
+    body = Message("server", [Notice(kind, 9, one) for one in found]).body
+    assert f"Do, for the {shown}: cure q0" in body
+    assert ("cure q9" in body) is (kind == "event")
+
+
 def test_a_thousand_queues_make_one_short_message():
     notices = [Notice("problem", 9, STUCK.about(Queue("bull", f"q{n}"))) for n in range(1000)]
     message = Message("server", [Notice("risk", 9, RISK), *notices])

@@ -2,7 +2,9 @@
 
 import json
 import os
+import re
 import subprocess
+from contextlib import nullcontext
 
 import pytest
 
@@ -264,6 +266,32 @@ def test_jobs_that_came_and_went_hide_no_drain_and_are_counted_once(server, tmp_
         assert " of the 50 jobs" in watching.view.told[0].finding.seen
         news(watching)
         assert watching.history.finished(0) == {"bull:mails": (150, 0)}
+
+
+@pytest.mark.tier("node")
+@pytest.mark.parametrize("by_exports", [False, True], ids=["stream", "exports"])
+def test_the_commands_in_the_text_undo_every_deletion_of_a_round(server, tmp_path, by_exports):
+    site = Site(server, tmp_path / "store")
+    store = site.export if by_exports else lambda: archives.wait_until_stored(server)
+    with (
+        nullcontext() if by_exports else archives.archiving(server, site.store),
+        application(site) as app,
+        watcher(server, tmp_path, ["workers.*"], archive=site.address) as watching,
+    ):
+        app(add(5, "{}") + finish(5) + add(75, DELAYED) + add(20).replace("mails", "other"))
+        store()
+        news(watching)
+        for call in ("clean(0, 0, 'completed')", "clean(0, 30, 'delayed')", "drain(true)"):
+            app(f"await queue('mails').{call};")
+            store()
+        app("await queue('other').drain();")
+        store()
+        news(watching)
+        body = Message("", watching.view.told).body
+        for command in re.findall(r"(sturdis restore .*?)    ", body):
+            type_line(f"{command} --yes")
+    assert server.call("ZCARD", "bull:mails:delayed") == 75, body
+    assert server.call("LLEN", "bull:other:wait") == 20, body
 
 
 def test_deleting_the_stuck_jobs_is_not_called_resolved(server, tmp_path):

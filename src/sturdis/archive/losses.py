@@ -11,9 +11,9 @@ from typing import Literal
 from msgspec import Struct, field
 
 from sturdis import units
+from sturdis.archive.advice import Advice
 from sturdis.bullmq.layout import SCHEDULED
 from sturdis.bullmq.queues import Queue, named
-from sturdis.commands import PLAIN
 from sturdis.errors import UsageError
 from sturdis.invocation import sturdis
 
@@ -286,12 +286,8 @@ def advice(
 
     `options` are those with which `target` is reached.
     """
-    bases = dict.fromkeys(one.base for one in only)
-    which = [word for base in bases for word in ("--queue", base)] or ["--all-queues"]
-    into = ("--into", target, *options)
-    restore = PLAIN.sturdis("restore", store, *which, *into, "--to", point, "--only")
-    accept = PLAIN.sturdis("archive", "accept", store, "--to", point, *(which if only else ()))
-    return alternatives(restore, accept)
+    commands = Advice(store, target, tuple(options))
+    return alternatives(commands.restore(point, only), commands.accept(point, only))
 
 
 def alternatives(restore: str, accept: str) -> str:

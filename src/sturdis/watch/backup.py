@@ -7,22 +7,27 @@ from itertools import takewhile
 from msgspec import Struct
 from msgspec.structs import replace
 
-from sturdis.archive import deletions, layout, log, losses, segments, status
+from sturdis.archive import deletions, layout, log, segments, status
 from sturdis.archive.accident_index import Index
 from sturdis.archive.advice import Advice
 from sturdis.archive.inventory import ArchivedChain, describe
 from sturdis.archive.shrinkage import Shrinkage
 from sturdis.archive.store import Store, open_store
-from sturdis.bullmq.queues import Queue, at_base
+from sturdis.bullmq.queues import at_base
+from sturdis.commands import PLAIN
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.errors import SturdisError
 from sturdis.exports.detect import store_of_exports
+from sturdis.recover.outcomes import Scope
+from sturdis.units import counted
 from sturdis.watch import events
 from sturdis.watch.events import Event
 
 SEARCH_SECONDS = 10.0
 """Longest search for the command that deleted jobs."""
 
+MOST_UNDOS = 3
+"""Deletions of one event whose commands a message has."""
 
 ACCIDENTS_SECONDS = 7 * 86_400
 """How far back the view lists the accidents in the stream."""
@@ -110,14 +115,13 @@ def _lost(loss: Shrinkage, advice: Advice) -> Accident:
 
 
 def _deleted(event: deletions.Event, advice: Advice) -> Accident:
-    queue = at_base(event.base, any_bytes=True)
-    undo = _undo(advice, event.position, [queue] if queue else [])
-    return Accident(event.time_ms / 1000, str(event), f"{undo}    undoes it, if that is not done")
+    do = f"{_undo(event, advice)}    undoes it, if that is not done"
+    return Accident(event.time_ms / 1000, str(event), do)
 
 
-def _undo(advice: Advice, point: str, only: Sequence[Queue]) -> str:
-    both = losses.advice(advice.store, point, advice.target, only, advice.options)
-    return both.partition("\n")[0]
+def _undo(accident: deletions.Event, advice: Advice) -> str:
+    queue = at_base(accident.base, any_bytes=True)
+    return advice.restore(accident.position, [queue] if queue else [])
 
 
 def with_undo(found: Sequence[Event], advice: Advice, key_files: Sequence[str]) -> list[Diagnosis]:
@@ -137,10 +141,9 @@ def with_undo(found: Sequence[Event], advice: Advice, key_files: Sequence[str]) 
         finding = event.finding
         if event.lost:
             last_round = layout.shown_time(int(1000 * (finding.since or since)))
-            point = _point(event, accidents, chain_end) or last_round
-            undo = _undo(advice, point, event.lost if finding.queue else ())
+            undo = _undo_lines(event, accidents, advice, chain_end, last_round)
             rest = finding.do.split("\n")[1:]  # the first line is for a server without an archive
-            finding = replace(finding, do="\n".join((f"{undo}    restores them", *rest)))
+            finding = replace(finding, do="\n".join((*undo, *rest)))
         result.append(finding)
     return result
 
@@ -160,11 +163,25 @@ def _since(store: Store, since_ms: int) -> tuple[list[deletions.Event], str]:
     return [one for one in found if one.time_ms >= since_ms], chain_end
 
 
-def _point(event: Event, accidents: Sequence[deletions.Event], chain_end: str) -> str:
-    """Return the position just before a loss; empty: the archive does not show it."""
+def _undo_lines(
+    event: Event,
+    accidents: Sequence[deletions.Event],
+    advice: Advice,
+    chain_end: str,
+    last_round: str,
+) -> Iterator[str]:
+    """Yield a command for each deletion that may have taken the lost jobs, the likeliest first."""
+    fitting = [one for one in accidents if Scope(event.lost).covers(one.db, one.base)]
     if event.finding.id == events.RESTARTED:
-        return chain_end
-    bases = {queue.base_bytes for queue in event.lost}
-    is_flush = event.finding.id == events.FLUSHED
-    fitting = (one for one in accidents if (not one.base if is_flush else one.base in bases))
-    return next((one.position for one in fitting), "")
+        yield f"{advice.restore(chain_end or last_round)}    restores them"
+    elif not fitting:
+        # The first deletion in a queue after that time may be a routine clean.
+        queues = event.lost if event.finding.queue else ()
+        yield f"{advice.restore(last_round, queues, only=not queues)}    restores them"
+    # Most cleans take finished jobs, and a FLUSHDB may be that of a cache.
+    fitting.sort(key=lambda one: (one.kind == "clean", one.kind == "flushdb", -one.jobs))
+    for one in fitting[:MOST_UNDOS]:
+        yield f"{_undo(one, advice)}    undoes the {one}"
+    if more := len(fitting[MOST_UNDOS:]):
+        listing = PLAIN.sturdis("archive", "log", advice.store, "--accidents")
+        yield f"{listing}    lists {counted(more, 'more deletion')}"

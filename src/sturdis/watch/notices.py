@@ -21,6 +21,8 @@ NAMES_SHOWN = 10
 
 SHORTENED = "This was shortened for the service. The output of watch has all of it."
 
+OTHER_UNDOS = "The page of watch, and its JSON, have the commands for the other queues."
+
 DELETED = "It ended when jobs of the queue were deleted or lost, so it may not be cured."
 NOT_FETCHED = "No job is waiting any more, but no worker was seen to fetch one."
 NOT_COMPLETED = "Doctor no longer finds it, but no job was seen to complete since."
@@ -176,16 +178,26 @@ def _lines(group: Sequence[Notice]) -> Iterator[str]:
     since = found.since or first.at
     yield f"{_headline(group)} [{found.id}]"
     if first.kind == "resolved":
-        yield f"It lasted about {lasting(first.at - since)}, until {shown_time(first.at)}."
+        longest = lasting(max(one.at - (one.finding.since or one.at) for one in group))
+        about = "up to" if group[1:] else "about"
+        yield f"It lasted {about} {longest}, until {shown_time(first.at)}."
         yield first.note
         return
     if first.kind == "event":
         yield f"When: between {shown_time(since)} and {shown_time(first.at)}"
     elif first.kind in ("problem", "reminder"):
         yield f"Since: {shown_time(since)}"
-    yield f"Seen{', for the first' if group[1:] else ''}: {found.seen}"
+    # Each queue has its own undo, whereas the cure of a problem differs only in the name.
+    shown = [one.finding for one in group[: NAMES_SHOWN if first.kind == "event" else 1]]
+    others = [one.finding for one in group[len(shown) :]]
+    some = ", for the first" + (f" {len(shown)}" if shown[1:] else "")
+    cures = dict.fromkeys(one.do for one in shown)
+    yield f"Seen{some if others else ''}: " + "\n".join(one.seen for one in shown)
     yield f"Why: {found.why}"
-    yield f"Do: {found.do}"
+    is_partial = any(one.do not in cures for one in others)
+    yield f"Do{some if is_partial else ''}: " + "\n".join(cures)
+    if is_partial:
+        yield OTHER_UNDOS if first.kind == "event" else "Do the like for the others."
     yield first.note
 
 
