@@ -93,6 +93,13 @@ def test_a_crash_loop_is_told_three_times_an_hour():
     assert [one.at / 60 for one in sent] == [0, 1, 2, 60, 61, 62]
 
 
+def test_a_far_larger_loss_is_told_beyond_that_limit():
+    loss, sent = replace(STUCK, id=events.LOST), []
+    for minute, jobs in enumerate((40, 30, 45, 90, 330, 400)):
+        sent += filter(None, [events.worth_telling(loss, 60.0 * minute, sent, jobs)])
+    assert [one.lost_jobs for one in sent] == [40, 30, 45, 330]
+
+
 def test_the_title_is_the_worst_news_that_still_holds():
     def title(*notices):
         return Message("server", notices).title

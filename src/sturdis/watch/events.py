@@ -30,7 +30,7 @@ HOUR = 3600
 TOLD_AN_HOUR = 3
 """Events of one kind that are told within an hour, as of a server that crashes in a loop."""
 
-REPEATS = "This keeps happening; at most three such events are told within an hour."
+REPEATS = "This keeps happening; only three such events are told an hour, or a far larger loss."
 
 
 class NodeMark(Struct, frozen=True):
@@ -74,6 +74,7 @@ class Event(Struct, frozen=True):
     finding: Diagnosis
     lost: Sequence[Queue] = ()
     """The queues that lack jobs since."""
+    jobs: int = 0
 
 
 def compare(before: Baseline, seen: Round, commands: Commands) -> tuple[Baseline, list[Event]]:
@@ -84,13 +85,13 @@ def compare(before: Baseline, seen: Round, commands: Commands) -> tuple[Baseline
     losses = {name: jobs for name, mark in before.queues.items() if (jobs := _lost(mark, seen))}
     events = [Event(cause) for cause in causes]
     if causes and losses:
-        marks = [before.queues[name] for name in losses]
-        events[0] = Event(_with_losses(causes[0], losses, commands), [one.queue for one in marks])
+        hit = [before.queues[name].queue for name in losses]
+        events[0] = Event(_with_losses(causes[0], losses, commands), hit, sum(losses.values()))
     else:
         for name, jobs in losses.items():
             mark = before.queues[name]
             if jobs >= FEWEST_LOST and 100 * jobs >= LOST_PERCENT * mark.unfinished:
-                events.append(Event(_loss(mark, jobs, seen, commands), [mark.queue]))
+                events.append(Event(_loss(mark, jobs, seen, commands), [mark.queue], jobs))
     return Baseline(nodes, queues), events
 
 
@@ -265,12 +266,15 @@ def is_known(notice: Notice, told: Sequence[Notice], seconds: float) -> bool:
     )
 
 
-def worth_telling(event: Diagnosis, at: float, told: Sequence[Notice]) -> Notice | None:
+def worth_telling(
+    event: Diagnosis, at: float, told: Sequence[Notice], lost_jobs: int = 0
+) -> Notice | None:
     """Return the notice of an event; None: too many like it are among those that were `told`."""
-    same = sum(
-        at - one.at < HOUR and (one.finding.what, one.finding.place) == (event.what, event.place)
+    same = [
+        one.lost_jobs
         for one in told
-    )
-    if same >= TOLD_AN_HOUR:
+        if at - one.at < HOUR and (one.finding.what, one.finding.place) == (event.what, event.place)
+    ]
+    if len(same) >= TOLD_AN_HOUR and lost_jobs <= 2 * max(same):
         return None
-    return Notice("event", at, event, REPEATS if same == TOLD_AN_HOUR - 1 else "")
+    return Notice("event", at, event, REPEATS if len(same) == TOLD_AN_HOUR - 1 else "", lost_jobs)

@@ -44,6 +44,8 @@ class Notice(Struct, frozen=True):
     finding: Diagnosis
     """With `since` set. An event has the same fields, and happened between `since` and `at`."""
     note: str = ""
+    lost_jobs: int = 0
+    """How many an event has taken."""
 
     def values(self) -> dict[str, object]:
         """Return it for JSON."""

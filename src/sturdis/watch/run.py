@@ -244,8 +244,8 @@ class Watcher(AbstractContextManager["Watcher"]):
             with in_advice(self._target.key_files):
                 found = backup.with_undo(compared, self._archive, self._target.key_files)
         happened, notices = [], []
-        for event in found:
-            notice = events.worth_telling(event, seen.at, state.events)
+        for event, one in zip(found, compared, strict=True):
+            notice = events.worth_telling(event, seen.at, state.events, one.jobs)
             happened.append(notice or Notice("event", seen.at, event))
             notices += [notice] if notice else []
         state.events = [*state.events, *notices][-EVENTS_KEPT:]
