@@ -100,6 +100,15 @@ def test_a_far_larger_loss_is_told_beyond_that_limit():
     assert [one.lost_jobs for one in sent] == [40, 30, 45, 330]
 
 
+@pytest.mark.parametrize(("now", "label"), [(True, "Restored or given up"), (False, "Resolved")])
+def test_a_loss_that_may_have_been_accepted_is_not_called_resolved(now, label):
+    tracked, found = {}, replace(RISK, id="archive", severity=Severity.CRITICAL, now=now or None)
+    for at, current in enumerate(([found], [found], [], [])):
+        seen = Round(at, at, Diagnoses("server", current, [], coverage=Coverage()), [MASTER])
+        tracked, notices = advance(tracked, seen, current, 1e9)
+    assert Message("server", notices).title.startswith(f"{label}: ")
+
+
 def test_the_title_is_the_worst_news_that_still_holds():
     def title(*notices):
         return Message("server", notices).title

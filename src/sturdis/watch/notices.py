@@ -27,8 +27,10 @@ DELETED = "It ended when jobs of the queue were deleted or lost, so it may not b
 NOT_FETCHED = "No job is waiting any more, but no worker was seen to fetch one."
 NOT_COMPLETED = "Doctor no longer finds it, but no job was seen to complete since."
 STILL_PAUSED = "No job is waiting any more, but the queue is still paused."
+SETTLED = "The jobs are back, or somebody has accepted their loss."
 
 DOUBTFUL_ENDS = {
+    SETTLED: "Restored or given up",
     DELETED: "Ended by a loss of jobs",
     **dict.fromkeys((NOT_FETCHED, NOT_COMPLETED, STILL_PAUSED), "Ended, perhaps without a cure"),
 }

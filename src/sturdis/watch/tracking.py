@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from sturdis.doctor.diagnosis import RANKS, Diagnosis
 from sturdis.report import Severity
 from sturdis.units import lasting
-from sturdis.watch.notices import DELETED, Kind, Notice
+from sturdis.watch.notices import DELETED, SETTLED, Kind, Notice
 from sturdis.watch.recovery import DOUBTS, Recovery, recovery, shows_cure
 from sturdis.watch.rounds import SAMPLED, UNREACHABLE, Round
 
@@ -157,6 +157,8 @@ def _how(one: Tracked, seen: Round, recovered: Recovery | None) -> str:
     """Return the note on the end of a finding."""
     if one.is_deleted:
         return DELETED
+    if one.finding.id == "archive" and one.finding.now:
+        return SETTLED
     if not recovered:
         return "" if one.is_cured else DOUBTS.get(one.finding.id, "")
     failed = seen.queues[one.finding.place].after.counts.get("failed", 0)
