@@ -103,3 +103,9 @@ def test_pagerduty_gets_one_incident_for_a_finding_and_its_end():
     first, second = calls(Notice("event", 6, mails), Notice("event", 7, mails))
     assert first[0] == second[0] == "trigger"
     assert len({key, first[1], second[1]}) == 3
+
+
+def test_a_misspelled_option_is_named_and_its_value_is_not():
+    answer = sturdis("watch", "redis://127.0.0.1:1", "--notfy", "http://127.0.0.1:1/s3cret")
+    assert "--notify" in answer.stderr.splitlines()[0]
+    assert "s3cret" not in answer.stderr

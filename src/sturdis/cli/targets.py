@@ -74,6 +74,8 @@ class TargetCommand(FoldingCommand):
             targets = every[:1]
         named = len(targets) + sum(args[at].partition("=")[0] == OPTION for at in options)
         if named > 1 and not ctx.resilient_parsing:
+            # This refuses a misspelled option, whose value has passed for a target.
+            self.make_parser(ctx).parse_args([*args])
             raise several_targets(ctx)
         if not named and not ctx.resilient_parsing:
             refuse_addresses(args[at] for at in arguments)
