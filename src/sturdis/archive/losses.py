@@ -11,9 +11,9 @@ from typing import Literal
 from msgspec import Struct, field
 
 from sturdis import units
-from sturdis.archive.advice import Advice
 from sturdis.bullmq.layout import SCHEDULED
 from sturdis.bullmq.queues import Queue, named
+from sturdis.commands import PLAIN
 from sturdis.errors import UsageError
 from sturdis.invocation import sturdis
 
@@ -286,8 +286,22 @@ def advice(
 
     `options` are those with which `target` is reached.
     """
-    commands = Advice(store, target, tuple(options))
-    return alternatives(commands.restore(point, only), commands.accept(point, only))
+    restore = restore_command(store, only, (target, *options), (point, "--only"))
+    accept = PLAIN.sturdis("archive", "accept", store, "--to", point, *_queue_options(only))
+    return alternatives(restore, accept)
+
+
+def restore_command(
+    store: str, queues: Sequence[Queue], into: Sequence[str], to: Sequence[str]
+) -> str:
+    """Return the restore of some queues or all, given the words after `--into` and `--to`."""
+    which = _queue_options(queues) or ["--all-queues"]
+    return PLAIN.sturdis("restore", store, *which, "--into", *into, "--to", *to)
+
+
+def _queue_options(queues: Sequence[Queue]) -> list[str]:
+    bases = dict.fromkeys(one.base for one in queues)
+    return [word for base in bases for word in ("--queue", base)]
 
 
 def alternatives(restore: str, accept: str) -> str:

@@ -7,13 +7,13 @@ from itertools import takewhile
 from msgspec import Struct
 from msgspec.structs import replace
 
-from sturdis.archive import deletions, layout, log, segments, status
+from sturdis.archive import deletions, layout, log, losses, segments, status
 from sturdis.archive.accident_index import Index
 from sturdis.archive.advice import Advice
 from sturdis.archive.inventory import ArchivedChain, describe
 from sturdis.archive.shrinkage import Shrinkage
 from sturdis.archive.store import Store, open_store
-from sturdis.bullmq.queues import at_base
+from sturdis.bullmq.queues import Queue, at_base
 from sturdis.commands import PLAIN
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.errors import SturdisError
@@ -121,7 +121,11 @@ def _deleted(event: deletions.Event, advice: Advice) -> Accident:
 
 def _undo(accident: deletions.Event, advice: Advice) -> str:
     queue = at_base(accident.base, any_bytes=True)
-    return advice.restore(accident.position, [queue] if queue else [])
+    return _restore(advice, [queue] if queue else [], accident.position, "--only")
+
+
+def _restore(advice: Advice, queues: Sequence[Queue], *to: str) -> str:
+    return losses.restore_command(advice.store, queues, (advice.target, *advice.options), to)
 
 
 def with_undo(found: Sequence[Event], advice: Advice, key_files: Sequence[str]) -> list[Diagnosis]:
@@ -173,15 +177,18 @@ def _undo_lines(
     """Yield a command for each deletion that may have taken the lost jobs, the likeliest first."""
     fitting = [one for one in accidents if Scope(event.lost).covers(one.db, one.base)]
     if event.finding.id == events.RESTARTED:
-        yield f"{advice.restore(chain_end or last_round)}    restores them"
+        yield f"{_restore(advice, (), chain_end or last_round, '--only')}    restores them"
+    elif not fitting and event.finding.queue:
+        # Not --only: the first deletion after that time may be a routine clean.
+        yield f"{_restore(advice, event.lost, last_round)}    restores them"
     elif not fitting:
-        # The first deletion in a queue after that time may be a routine clean.
-        queues = event.lost if event.finding.queue else ()
-        yield f"{advice.restore(last_round, queues, only=not queues)}    restores them"
+        yield f"{_restore(advice, (), last_round, '--only')}    restores them"
     # Most cleans take finished jobs, and a FLUSHDB may be that of a cache.
     fitting.sort(key=lambda one: (one.kind == "clean", one.kind == "flushdb", -one.jobs))
     for one in fitting[:MOST_UNDOS]:
-        yield f"{_undo(one, advice)}    undoes the {one}"
+        # No unquoted name on the line of a command, since it may be pasted whole.
+        jobs = f" of {counted(one.jobs, 'job')}" if one.jobs and one.is_counted else ""
+        yield f"{_undo(one, advice)}    undoes the {one.kind}{jobs}"
     if more := len(fitting[MOST_UNDOS:]):
         listing = PLAIN.sturdis("archive", "log", advice.store, "--accidents")
         yield f"{listing}    lists {counted(more, 'more deletion')}"
