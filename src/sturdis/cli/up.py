@@ -120,7 +120,6 @@ def command(
     a COMMAND, the server runs as long as that does: REDIS_URL and STURDIS_TARGET are set, and `up`
     returns its exit status.
     """
-    from sturdis.cli import unused_url
     from sturdis.spec import load
     from sturdis.up.deployment import UpRequest
 
@@ -132,8 +131,6 @@ def command(
         _refuse_input(command_line, password_file, spec_file)
         _refuse_board(board)
         return _detached(output, page)
-    if command_line:
-        unused_url.warn_of_inherited(output)
     spec, retention = load.load_with_retention(spec_file, environment)
     request = UpRequest(
         spec=spec, data=data, ephemeral=ephemeral, server=server, port=port, bind=bind, adopt=adopt,
@@ -161,10 +158,12 @@ def _password(file: Path | None) -> str | None:
 
 def _run(output: Output, request: "UpRequest", *, board: bool, page: int | None) -> int:
     """Run the server, and bull-board and `watch` if requested."""
-    from sturdis.cli import up_notices
+    from sturdis.cli import unused_url, up_notices
     from sturdis.up import deployment, run
 
     deployment.refuse_for_several(request, board=board)
+    if request.command:
+        unused_url.warn_of_inherited(output)
     if request.keep is not None:
         from sturdis.up.archiving import refuse_idle_keep
 
