@@ -18,7 +18,6 @@ from sturdis.commands import PLAIN
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.errors import SturdisError
 from sturdis.exports.detect import store_of_exports
-from sturdis.recover.outcomes import Scope
 from sturdis.units import counted
 from sturdis.watch import events
 from sturdis.watch.events import Event
@@ -175,7 +174,7 @@ def _undo_lines(
     last_round: str,
 ) -> Iterator[str]:
     """Yield a command for each deletion that may have taken the lost jobs, the likeliest first."""
-    fitting = [one for one in accidents if Scope(event.lost).covers(one.db, one.base)]
+    fitting = [one for one in accidents if any(_may_hit(one, queue) for queue in event.lost)]
     if event.finding.id == events.RESTARTED:
         yield f"{_restore(advice, (), chain_end or last_round, '--only')}    restores them"
     elif not fitting and event.finding.queue:
@@ -192,3 +191,8 @@ def _undo_lines(
     if more := len(fitting[MOST_UNDOS:]):
         listing = PLAIN.sturdis("archive", "log", advice.store, "--accidents")
         yield f"{listing}    lists {counted(more, 'more deletion')}"
+
+
+def _may_hit(accident: deletions.Event, queue: Queue) -> bool:
+    is_same_db = None in (accident.db, queue.db) or accident.db == queue.db
+    return is_same_db and accident.base in (b"", queue.base_bytes)
