@@ -121,6 +121,7 @@ def test_both_read_the_position_from_an_increment_and_from_a_base(sh, tmp_path):
             yield one.state, *one.position, one.is_exact
 
     with running("--data", str(data), "--server", "embedded") as up:
+        up.cli("config", "set", "appendfsync", "always")  # or a slow disk postpones the writes
         assert set(position()) == {("empty", 0, 0, 0, True)}
         up.cli("set", "k", "a\0b")
         assert set(position()) == {("whole", 0, 0, write, True)}
