@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from sturdis import precautions, providers
 from sturdis.cli.options import typed_spec
 from sturdis.commands import Commands
-from sturdis.doctor import server as doctor_server
+from sturdis.doctor.judge import server as doctor_server
 from sturdis.doctor.logs import findings, kinds
 from sturdis.doctor.logs.scan import scan
 from sturdis.facts import NotVisible, Unseen

@@ -17,7 +17,7 @@ from sturdis.bullmq.queues import Queue, named
 from sturdis.cli.main import VERBS
 from sturdis.cli.output import Output
 from sturdis.commands import PLAIN, Commands, shell_command
-from sturdis.doctor.advice import queue_task
+from sturdis.doctor.judge.advice import queue_task
 
 pytestmark = pytest.mark.pure
 

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from sturdis.commands import Commands
-from sturdis.doctor.append_only import (
+from sturdis.doctor.mend.append_only import (
     OldFile,
     SwitchOnFacts,
     switch_on_plan,

@@ -6,10 +6,11 @@ from msgspec.structs import replace
 from sturdis.bullmq import releases
 from sturdis.bullmq.problems import Kind, Problem
 from sturdis.bullmq.queues import MemoryShare, Queue
-from sturdis.doctor import connections, memory, run
+from sturdis.doctor import run
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import KeyCheck, Load, SlowCommand, Standstill
 from sturdis.doctor.history import Event, History, Job
+from sturdis.doctor.judge import connections, memory
 from sturdis.report import Severity
 from sturdis.spec import Spec
 from tests.doctor.test_live import (

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from sturdis.doctor import run
 from sturdis.doctor.facts import NOT_SAMPLED
-from sturdis.doctor.server import RunningServer
+from sturdis.doctor.judge.server import RunningServer
 from sturdis.facts import NOT_TRIED, KeySample, NotVisible, ServerFacts
 from sturdis.report import Severity
 from sturdis.spec import Spec

@@ -15,8 +15,9 @@ import pytest
 
 from sturdis.address import Address
 from sturdis.aof.forms import FolderServer
-from sturdis.doctor import observe_files, run
-from sturdis.doctor.data import DataFiles
+from sturdis.doctor import run
+from sturdis.doctor.judge.data import DataFiles
+from sturdis.doctor.observe import files as observe_files
 from sturdis.drill.events import Done
 from sturdis.drill.load.plan import JobKind
 from sturdis.drill.local.shim import Shim

@@ -7,9 +7,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from sturdis.doctor import integrity, run
+from sturdis.doctor import run
 from sturdis.doctor.diagnosis import RANKS, Diagnoses, Diagnosis, ranked
 from sturdis.doctor.facts import ContainerFacts, Filesystem
+from sturdis.doctor.judge import integrity
 from sturdis.facts import Pinged, Unseen
 from sturdis.report import Severity
 from sturdis.verify import checks
@@ -71,7 +72,9 @@ def test_the_status_says_wrong_before_unknown(found, unseen, status, verdict):
 
 
 def test_every_diagnosis_is_documented_and_no_other():
-    files = (ROOT / "src/sturdis/doctor").glob("*.py")
+    files = (
+        file for file in (ROOT / "src/sturdis/doctor").rglob("*.py") if file.parent.name != "logs"
+    )
     source = "".join(path.read_text() for path in files if path.name != "diagnosis.py")
     told = set(re.findall(r'(?:Diagnosis\(\s*|": \()"([a-z_]+(?:\.[a-z_]+)?)",', source))
     told |= {check.id for check in checks.CHECKS if check.fail is not None}

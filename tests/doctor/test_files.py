@@ -7,12 +7,14 @@ from msgspec.structs import replace
 
 from sturdis.aof.scan import Scan, Tail
 from sturdis.commands import PLAIN
-from sturdis.doctor import data, heal, run, server
-from sturdis.doctor.data import DataFiles, LoadRefusal
+from sturdis.doctor import run
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import NOT_SAMPLED
-from sturdis.doctor.heal import RefusedWrites, WriteState
-from sturdis.doctor.server import LoggedWriteFailures, RunningServer
+from sturdis.doctor.judge import data, server
+from sturdis.doctor.judge.data import DataFiles, LoadRefusal
+from sturdis.doctor.judge.server import LoggedWriteFailures, RunningServer
+from sturdis.doctor.mend import heal
+from sturdis.doctor.mend.heal import RefusedWrites, WriteState
 from sturdis.errors import TargetError
 from sturdis.facts import NOT_TRIED, NotVisible
 from sturdis.report import Severity

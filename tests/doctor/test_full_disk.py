@@ -6,8 +6,8 @@ import os
 import pytest
 
 from sturdis.doctor import run
-from sturdis.doctor import server as doctor_server
-from sturdis.doctor.server import LoggedWriteFailures
+from sturdis.doctor.judge import server as doctor_server
+from sturdis.doctor.judge.server import LoggedWriteFailures
 from sturdis.drill import fault_options
 from sturdis.errors import TargetError
 from sturdis.local import data_folder

@@ -11,8 +11,9 @@ import pytest
 
 from sturdis.address import Address
 from sturdis.commands import PLAIN
-from sturdis.doctor import heal, run
-from sturdis.doctor.heal import HealPlan, HealTarget
+from sturdis.doctor import run
+from sturdis.doctor.mend import heal
+from sturdis.doctor.mend.heal import HealPlan, HealTarget
 from sturdis.drill.local import shim
 from sturdis.drill.local.shim import Shim
 from sturdis.errors import TargetError

@@ -8,8 +8,8 @@ import pytest
 
 from sturdis.aof.election import Holding
 from sturdis.commands import Commands
-from sturdis.doctor import copies
 from sturdis.doctor.diagnosis import Diagnoses
+from sturdis.doctor.mend import copies
 from sturdis.doctor.pod_members import PodMember, with_members
 from sturdis.local import binaries
 from sturdis.scratch import serving

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from sturdis.bullmq.queues import MemoryShare, Queue
 from sturdis.cli import diagnoses
-from sturdis.doctor import memory, run
+from sturdis.doctor import run
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import (
     Client,
@@ -22,7 +22,8 @@ from sturdis.doctor.facts import (
     Standstill,
 )
 from sturdis.doctor.history import Event, History
-from sturdis.doctor.server import RunningServer
+from sturdis.doctor.judge import memory
+from sturdis.doctor.judge.server import RunningServer
 from sturdis.facts import NOT_TRIED, NotVisible, Unseen
 from sturdis.report import Severity
 from sturdis.spec import Spec

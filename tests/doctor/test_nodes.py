@@ -2,8 +2,9 @@
 
 import pytest
 
-from sturdis.doctor import nodes, reachability
-from sturdis.doctor.nodes import NamedNode
+from sturdis.doctor.judge import nodes
+from sturdis.doctor.judge.nodes import NamedNode
+from sturdis.doctor.observe import reachability
 from sturdis.errors import ClusterError
 from sturdis.facts import PingFromPod, Unseen
 from sturdis.report import Severity

@@ -6,9 +6,9 @@ from msgspec.structs import replace
 from sturdis.bullmq.problems import Kind, Problem
 from sturdis.bullmq.queues import MemoryShare, Queue
 from sturdis.commands import Commands
-from sturdis.doctor import advice, integrity
 from sturdis.doctor.facts import Failures, KeyCheck, Standstill
 from sturdis.doctor.history import Event, History, Job, Limits
+from sturdis.doctor.judge import advice, integrity
 from sturdis.units import lasting
 from tests.doctor.test_live import (
     CALM,

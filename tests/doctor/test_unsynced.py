@@ -5,8 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from sturdis.commands import PLAIN
-from sturdis.doctor import server
 from sturdis.doctor.facts import DiskSample, ServerActivity
+from sturdis.doctor.judge import server
 from tests.support import healthy_facts as healthy
 
 pytestmark = pytest.mark.pure

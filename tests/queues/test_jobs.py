@@ -10,7 +10,7 @@ import pytest
 
 from sturdis.address import Address
 from sturdis.bullmq.queues import Queue
-from sturdis.doctor import observe_history
+from sturdis.doctor.observe import history as observe_history
 from sturdis.jobs import discovery, lists
 from sturdis.queues import change_rules, changes
 from sturdis.queues.find import Search

@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from sturdis.doctor import observe_files
+from sturdis.doctor.observe import files as observe_files
 from sturdis.errors import DataError, FormatError
 from sturdis.local import aof_guard
 from sturdis.repair import undo

@@ -15,7 +15,8 @@ from sturdis.archive import status
 from sturdis.archive.notices import Followed, ServerRestored
 from sturdis.bullmq.queues import SPARE_IDS
 from sturdis.commands import PLAIN
-from sturdis.doctor import observe_server, transactions
+from sturdis.doctor.judge import transactions
+from sturdis.doctor.observe import server as observe_server
 from sturdis.doctor.run import doctor
 from sturdis.redis.client import Link, ask, packed
 from sturdis.replies import parse, text

@@ -9,7 +9,7 @@ import hiredis
 import pytest
 
 from sturdis.address import Address
-from sturdis.doctor import observe_queues
+from sturdis.doctor.observe import queues as observe_queues
 from sturdis.redis.client import Link, packed
 from sturdis.report import Verdict
 from sturdis.spec import Spec

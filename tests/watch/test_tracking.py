@@ -11,7 +11,7 @@ from sturdis.bullmq.queues import Queue
 from sturdis.commands import PLAIN
 from sturdis.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.doctor.facts import KeyCheck, QueueSample, QueueSamples, ServerActivity
-from sturdis.doctor.integrity import with_causes
+from sturdis.doctor.judge.integrity import with_causes
 from sturdis.facts import Unseen
 from sturdis.report import Severity
 from sturdis.watch import events

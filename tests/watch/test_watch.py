@@ -12,7 +12,7 @@ from sturdis.address import parse
 from sturdis.archive.keys import using_keys
 from sturdis.archive.status import count_archivers
 from sturdis.archive.stores.opening import open_store
-from sturdis.doctor.observe_queues import SMALL_SERVER
+from sturdis.doctor.observe.queues import SMALL_SERVER
 from sturdis.local import clock
 from sturdis.recover.from_stream import wait_for_archiver
 from sturdis.redis import known_queues

@@ -9,7 +9,7 @@ from sturdis.cli.findings import Entry
 from sturdis.cli.ignore import Subject
 from sturdis.cli.output import Output
 from sturdis.doctor.diagnosis import Diagnoses, Diagnosis, ids_of
-from sturdis.doctor.expected import split_hint
+from sturdis.doctor.judge.expected import split_hint
 from sturdis.facts import Unseen
 from sturdis.ignore import UNSEEN, unseen_ids
 from sturdis.units import listed

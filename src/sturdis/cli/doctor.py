@@ -32,7 +32,7 @@ from sturdis.errors import OK, UsageError
 from sturdis.invocation import sturdis
 
 if TYPE_CHECKING:
-    from sturdis.doctor.nodes import NodeOffPlan
+    from sturdis.doctor.judge.nodes import NodeOffPlan
     from sturdis.doctor.run import MovedPod
     from sturdis.spec import Spec
     from sturdis.target import ClusterRequest, TargetRequest

@@ -13,7 +13,7 @@ from sturdis.errors import CHECK_FAILED, OK
 from sturdis.units import printable
 
 if TYPE_CHECKING:
-    from sturdis.doctor.copies import Compared
+    from sturdis.doctor.mend.copies import Compared
     from sturdis.spec import Spec
     from sturdis.target import ClusterRequest, TargetRequest
 
@@ -32,8 +32,8 @@ def compare(
 ) -> int:
     """Run `--copies`, and return the exit status."""
     system.require_posix("comparing copies")
-    from sturdis.doctor import copies
     from sturdis.doctor.members import PUT_BACK
+    from sturdis.doctor.mend import copies
     from sturdis.reach.server import reach
     from sturdis.restore.run import temporary_folder
 

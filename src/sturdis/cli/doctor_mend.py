@@ -13,9 +13,9 @@ from sturdis.errors import CHECK_FAILED, OK
 
 if TYPE_CHECKING:
     from sturdis.bullmq.coverage import Coverage
-    from sturdis.doctor.append_only import SwitchOnPlan
-    from sturdis.doctor.cleanup import CleanupPlan, Freed
-    from sturdis.doctor.heal import HealPlan
+    from sturdis.doctor.mend.append_only import SwitchOnPlan
+    from sturdis.doctor.mend.cleanup import CleanupPlan, Freed
+    from sturdis.doctor.mend.heal import HealPlan
     from sturdis.reach.reached import Reached
     from sturdis.spec import Spec
     from sturdis.target import ClusterRequest, TargetRequest

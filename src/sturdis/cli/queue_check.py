@@ -142,7 +142,7 @@ def cure_line(cure: "Cure", commands: "Commands", db: int | None = None) -> str:
 
 
 def _command(cure: "Cure", commands: "Commands", db: int | None) -> str:
-    from sturdis.doctor.advice import in_database
+    from sturdis.doctor.judge.advice import in_database
 
     # These two search all databases. Another task would act on a namesake in the target's.
     place = None if cure.words[1] in ("check", "repair") else db

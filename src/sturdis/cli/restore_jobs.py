@@ -15,7 +15,7 @@ from sturdis.cli.progress import shown_meanwhile
 from sturdis.cli.queue_changes import logged
 from sturdis.cli.queue_export import job_progress
 from sturdis.commands import PLAIN, Commands, literally
-from sturdis.doctor.advice import queue_task
+from sturdis.doctor.judge.advice import queue_task
 from sturdis.errors import CHECK_FAILED, OK
 from sturdis.invocation import sturdis
 from sturdis.jobs import scripts

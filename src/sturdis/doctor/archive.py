@@ -14,7 +14,7 @@ from sturdis.backup.advice import list_losses
 from sturdis.backup.interface import Loss, Status
 from sturdis.backup.kinds import open_backup
 from sturdis.doctor.diagnosis import Diagnoses, Diagnosis, ranked
-from sturdis.doctor.routine import is_repeating
+from sturdis.doctor.observe.routine import is_repeating
 from sturdis.errors import ArchiveError, SturdisError
 from sturdis.facts import Unseen
 from sturdis.manifests import Manifest

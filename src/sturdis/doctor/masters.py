@@ -9,10 +9,10 @@ from msgspec import structs
 
 from sturdis.address import Address
 from sturdis.bullmq.coverage import Coverage
-from sturdis.doctor import observe_server
 from sturdis.doctor.diagnosis import Diagnoses, ranked
 from sturdis.doctor.facts import ServerActivity
-from sturdis.doctor.server import RunningServer
+from sturdis.doctor.judge.server import RunningServer
+from sturdis.doctor.observe import server as observe_server
 from sturdis.errors import AccessError, DataError, TargetError
 from sturdis.facts import Unseen
 from sturdis.reach.reached import Reached

@@ -9,9 +9,9 @@ from msgspec.structs import replace
 
 from sturdis.bullmq.queues import Queue
 from sturdis.commands import Commands
-from sturdis.doctor.advice import jobs_are, queue_task
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import BACKLOG_JOBS
+from sturdis.doctor.judge.advice import jobs_are, queue_task
 from sturdis.units import counted
 from sturdis.watch.activity import QueueActivity
 from sturdis.watch.rounds import Round

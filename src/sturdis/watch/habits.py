@@ -9,7 +9,7 @@ from statistics import median
 
 from msgspec import Struct
 
-from sturdis.doctor.outcomes import DAY, FEW, HOUR
+from sturdis.doctor.judge.outcomes import DAY, FEW, HOUR
 from sturdis.watch.activity import JobFigures
 
 FALSE_ALARM_SECONDS = 90 * DAY

@@ -16,8 +16,8 @@ from sturdis.bullmq.queues import Queue, QueueSnapshot
 from sturdis.commands import Commands
 from sturdis.doctor.diagnosis import Diagnosis, ranked
 from sturdis.doctor.facts import QueueSamples, ServerActivity
-from sturdis.doctor.refusals import STOPS_WRITES
-from sturdis.doctor.routine import Focus, Glance
+from sturdis.doctor.judge.refusals import STOPS_WRITES
+from sturdis.doctor.observe.routine import Focus, Glance
 from sturdis.facts import Unseen
 from sturdis.redis.client import Link, RefusedError
 from sturdis.verify.checks import CHECKS

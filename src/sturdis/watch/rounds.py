@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from sturdis.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.doctor.facts import Client, KeyCheck, QueueSamples, ServerActivity
-from sturdis.doctor.refusals import STOPS_WRITES
+from sturdis.doctor.judge.refusals import STOPS_WRITES
 from sturdis.facts import Unseen
 from sturdis.watch.activity import QueueActivity
 

@@ -10,11 +10,11 @@ from msgspec.structs import replace
 
 from sturdis.bullmq.expectations import ANY_NAME
 from sturdis.commands import Commands
-from sturdis.doctor import expected
-from sturdis.doctor.advice import jobs_are, possible, queue_task
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import BACKLOG_JOBS, QueueSamples
-from sturdis.doctor.outcomes import DAY, FEW, HOUR, retry_advice
+from sturdis.doctor.judge import expected
+from sturdis.doctor.judge.advice import jobs_are, possible, queue_task
+from sturdis.doctor.judge.outcomes import DAY, FEW, HOUR, retry_advice
 from sturdis.report import Severity
 from sturdis.units import counted, lasting, listed, printable
 from sturdis.watch.activity import UNNAMED, QueueActivity

@@ -20,7 +20,7 @@ from sturdis.bullmq.coverage import Coverage
 from sturdis.bullmq.queues import QueueSnapshot
 from sturdis.commands import Commands
 from sturdis.doctor.diagnosis import Diagnoses, Diagnosis, accept
-from sturdis.doctor.routine import Routine, with_placeholder
+from sturdis.doctor.observe.routine import Routine, with_placeholder
 from sturdis.doctor.run import doctor
 from sturdis.errors import FormatError, OutputError, SpecError, SturdisError, UsageError
 from sturdis.facts import Unseen

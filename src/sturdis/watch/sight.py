@@ -7,7 +7,7 @@ from msgspec import Struct
 from sturdis import replies
 from sturdis.commands import Commands
 from sturdis.doctor.diagnosis import Diagnosis, ids_of
-from sturdis.doctor.refusals import STOPS_WRITES
+from sturdis.doctor.judge.refusals import STOPS_WRITES
 from sturdis.ignore import UNSEEN
 from sturdis.report import Severity
 from sturdis.units import counted

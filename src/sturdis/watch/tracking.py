@@ -6,8 +6,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.commands import PLAIN, Commands
-from sturdis.doctor.advice import jobs_are
 from sturdis.doctor.diagnosis import Diagnosis
+from sturdis.doctor.judge.advice import jobs_are
 from sturdis.report import Severity
 from sturdis.units import lasting, listed
 from sturdis.watch import aftermath

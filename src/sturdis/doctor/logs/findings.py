@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from sturdis import precautions, providers
 from sturdis.commands import PLAIN, Commands
-from sturdis.doctor import refusals
 from sturdis.doctor.diagnosis import RANKS, Diagnoses, Diagnosis, ranked
+from sturdis.doctor.judge import refusals
 from sturdis.doctor.logs import kinds
 from sturdis.doctor.logs.confirm import COMPARISONS, Comparison, ServerNow
 from sturdis.doctor.logs.kinds import CONNECTION, Kind

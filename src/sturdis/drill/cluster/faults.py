@@ -5,7 +5,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, ClassVar
 
-from sturdis.doctor import nodes
+from sturdis.doctor.judge import nodes
 from sturdis.drill import fault_options
 from sturdis.drill.cluster.deployment import BrokenDeployment
 from sturdis.drill.cluster.undo import LastInfo, wait_until_back

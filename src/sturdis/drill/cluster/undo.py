@@ -8,7 +8,7 @@ from typing import Self
 
 from sturdis import replies
 from sturdis.address import Address
-from sturdis.doctor import observe_cluster
+from sturdis.doctor.observe import cluster as observe_cluster
 from sturdis.drill import undo as steps
 from sturdis.errors import ClusterError, DrillError, SturdisError, TargetError
 from sturdis.invocation import sturdis

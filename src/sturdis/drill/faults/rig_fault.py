@@ -16,7 +16,7 @@ from sturdis.aof import guard
 from sturdis.aof.resp import EXEC
 from sturdis.aof.scan import scan
 from sturdis.commands import PLAIN
-from sturdis.doctor.heal import WriteState
+from sturdis.doctor.mend.heal import WriteState
 from sturdis.drill.events import Destroyed, Event, Intent, Killed
 from sturdis.drill.load import log
 from sturdis.drill.local.rig import Rig, RigPlan, not_served

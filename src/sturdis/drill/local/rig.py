@@ -20,7 +20,7 @@ from sturdis import servers
 from sturdis.address import Address
 from sturdis.aof import guard, manifest
 from sturdis.aof.scan import scan
-from sturdis.doctor.heal import HealTarget
+from sturdis.doctor.mend.heal import HealTarget
 from sturdis.drill import journal as journals
 from sturdis.drill.events import Killed, Served
 from sturdis.drill.journal import Journal

@@ -7,7 +7,7 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from sturdis.doctor.diagnosis import Diagnoses
-from sturdis.doctor.routine import Routine, with_placeholder
+from sturdis.doctor.observe.routine import Routine, with_placeholder
 from sturdis.errors import SturdisError
 from sturdis.spec import Spec
 from sturdis.target import ClusterRequest, TargetRequest

@@ -9,7 +9,9 @@ from sturdis import replies
 from sturdis.bullmq.problems import Kind, Problem
 from sturdis.bullmq.queues import SPARE_IDS, Queue
 from sturdis.commands import Commands
-from sturdis.doctor import (
+from sturdis.doctor.diagnosis import Diagnosis
+from sturdis.doctor.facts import Client, KeyCheck, QueueSamples, ServerActivity
+from sturdis.doctor.judge import (
     connections,
     defects,
     expected,
@@ -22,10 +24,8 @@ from sturdis.doctor import (
     waiting,
     workers,
 )
-from sturdis.doctor.advice import SHOWN, on_key, possible, queue_task, some
-from sturdis.doctor.diagnosis import Diagnosis
-from sturdis.doctor.facts import Client, KeyCheck, QueueSamples, ServerActivity
-from sturdis.doctor.outcomes import FAILED_SECONDS, FAILING_PERCENT
+from sturdis.doctor.judge.advice import SHOWN, on_key, possible, queue_task, some
+from sturdis.doctor.judge.outcomes import FAILED_SECONDS, FAILING_PERCENT
 from sturdis.facts import Unseen
 from sturdis.report import Severity
 from sturdis.units import human_bytes, printable

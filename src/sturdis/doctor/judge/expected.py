@@ -7,11 +7,11 @@ from msgspec.structs import replace
 from sturdis.bullmq.expectations import ANY_NAME, Expectations
 from sturdis.bullmq.queues import Queue
 from sturdis.commands import Commands, shell_command
-from sturdis.doctor.advice import jobs_are, possible, queue_task, since
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import QueueSamples, ServerActivity
 from sturdis.doctor.history import History
-from sturdis.doctor.outcomes import HOUR, recent_failures, retry_advice
+from sturdis.doctor.judge.advice import jobs_are, possible, queue_task, since
+from sturdis.doctor.judge.outcomes import HOUR, recent_failures, retry_advice
 from sturdis.errors import closest
 from sturdis.facts import Unseen
 from sturdis.report import Severity

@@ -6,10 +6,10 @@ from msgspec.structs import replace
 
 from sturdis.bullmq.problems import FINDING_IDS, Kind, Problem
 from sturdis.commands import Commands
-from sturdis.doctor.advice import SHOWN, in_database, possible, queue_task, since, some
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import KeyCheck, QueueSamples, ServerActivity
 from sturdis.doctor.history import is_scheduled
+from sturdis.doctor.judge.advice import SHOWN, in_database, possible, queue_task, since, some
 from sturdis.report import Severity
 from sturdis.units import human_bytes, listed
 

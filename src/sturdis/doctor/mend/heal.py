@@ -10,7 +10,7 @@ from enum import Enum
 from sturdis import replies, servers, slots
 from sturdis.address import Address
 from sturdis.commands import Commands
-from sturdis.doctor import server as doctor_server
+from sturdis.doctor.judge import server as doctor_server
 from sturdis.errors import TargetError
 from sturdis.redis import client
 from sturdis.redis import rewrite as redis_rewrite

@@ -7,12 +7,12 @@ from msgspec.structs import replace
 
 from sturdis.bullmq import releases, suggest
 from sturdis.commands import Commands
-from sturdis.doctor import connections, memory
-from sturdis.doctor.advice import SHOWN, jobs_are, possible, queue_task, since, some
-from sturdis.doctor.connections import POLL_SECONDS, SOCKET_TIMEOUT
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import Client, QueueSamples, ServerActivity
 from sturdis.doctor.history import History
+from sturdis.doctor.judge import connections, memory
+from sturdis.doctor.judge.advice import SHOWN, jobs_are, possible, queue_task, since, some
+from sturdis.doctor.judge.connections import POLL_SECONDS, SOCKET_TIMEOUT
 from sturdis.facts import Unseen
 from sturdis.report import Severity
 from sturdis.units import lasting

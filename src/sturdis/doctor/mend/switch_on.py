@@ -12,7 +12,7 @@ from pathlib import Path
 from sturdis import replies, servers
 from sturdis.address import Address
 from sturdis.commands import Commands
-from sturdis.doctor.append_only import (
+from sturdis.doctor.mend.append_only import (
     OldFile,
     SwitchOnFacts,
     SwitchOnPlan,

@@ -11,8 +11,6 @@ from sturdis import replies as infos
 from sturdis.address import Address
 from sturdis.aof import guard
 from sturdis.bullmq.queues import MemoryShare
-from sturdis.doctor import observe_activity, observe_files, observe_queues, transactions
-from sturdis.doctor.data import DataFiles
 from sturdis.doctor.facts import (
     NOT_SAMPLED,
     Client,
@@ -24,8 +22,13 @@ from sturdis.doctor.facts import (
     QueueSamples,
     ServerActivity,
 )
-from sturdis.doctor.routine import ROUTINE, Glance, is_repeating
-from sturdis.doctor.server import RunningServer
+from sturdis.doctor.judge import transactions
+from sturdis.doctor.judge.data import DataFiles
+from sturdis.doctor.judge.server import RunningServer
+from sturdis.doctor.observe import activity as observe_activity
+from sturdis.doctor.observe import files as observe_files
+from sturdis.doctor.observe import queues as observe_queues
+from sturdis.doctor.observe.routine import ROUTINE, Glance, is_repeating
 from sturdis.errors import TargetError
 from sturdis.facts import Machine, NotVisible, ServerFacts, Unseen, not_searched
 from sturdis.local import clock, data_folder, process

@@ -7,10 +7,10 @@ from msgspec.structs import replace
 from sturdis.bullmq import releases
 from sturdis.bullmq.problems import Kind
 from sturdis.bullmq.releases import Symptom
-from sturdis.doctor import connections
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import QueueSamples, ServerActivity
 from sturdis.doctor.history import Job
+from sturdis.doctor.judge import connections
 
 BY_KIND = {
     Kind.SCHEDULER_STRAY.value: Symptom.EXTRA_RUN,

@@ -15,7 +15,7 @@ from sturdis.bullmq import events as bullmq_events
 from sturdis.bullmq.keys import is_marker
 from sturdis.bullmq.queues import DELAY_UNIT, Queue, QueueSnapshot
 from sturdis.doctor.history import Event, History, Job, Limits, is_scheduled
-from sturdis.doctor.routine import is_repeating
+from sturdis.doctor.observe.routine import is_repeating
 from sturdis.jobs import lists
 from sturdis.local import clock
 from sturdis.redis.client import Link, ask_each

@@ -14,7 +14,6 @@ from sturdis.bullmq.coverage import Coverage
 from sturdis.bullmq.events import parse
 from sturdis.bullmq.keys import STATES, Numbers, is_marker
 from sturdis.bullmq.queues import FINISHED, MemoryShare, Queue, QueueSnapshot, unfinished
-from sturdis.doctor import observe_history
 from sturdis.doctor.facts import (
     OVERDUE_SECONDS,
     Failures,
@@ -23,9 +22,10 @@ from sturdis.doctor.facts import (
     QueueSamples,
     Standstill,
 )
-from sturdis.doctor.observe_history import NO_KEY as NO_KEY  # noqa: PLC0414  released here
-from sturdis.doctor.observe_history import seconds_left
-from sturdis.doctor.routine import checks_all_keys, is_repeating
+from sturdis.doctor.observe import history as observe_history
+from sturdis.doctor.observe.history import NO_KEY as NO_KEY  # noqa: PLC0414  released here
+from sturdis.doctor.observe.history import seconds_left
+from sturdis.doctor.observe.routine import checks_all_keys, is_repeating
 from sturdis.errors import OutputError
 from sturdis.facts import Unseen
 from sturdis.queues.check.run import Budget, can_measure, check

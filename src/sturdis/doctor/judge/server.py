@@ -11,8 +11,6 @@ from msgspec.structs import replace
 from sturdis import replies
 from sturdis.bullmq.coverage import Coverage
 from sturdis.commands import Commands
-from sturdis.doctor import data, jobs, memory, refusals, transactions
-from sturdis.doctor.data import DataFiles
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import (
     NO_POD,
@@ -22,6 +20,8 @@ from sturdis.doctor.facts import (
     Filesystem,
     ServerActivity,
 )
+from sturdis.doctor.judge import data, jobs, memory, refusals, transactions
+from sturdis.doctor.judge.data import DataFiles
 from sturdis.facts import NOT_TRIED, NotVisible, ServerFacts, Unseen, not_searched
 from sturdis.invocation import sturdis
 from sturdis.precautions import RESTORE_FIRST, restoring_first, saving_first

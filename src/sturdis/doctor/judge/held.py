@@ -4,12 +4,12 @@ import math
 from collections.abc import Iterator, Sequence
 
 from sturdis.commands import Commands
-from sturdis.doctor import memory
-from sturdis.doctor.advice import jobs_are, on_key, possible, queue_task, since, some
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import Client, QueueSamples, ServerActivity
 from sturdis.doctor.history import History, Job
-from sturdis.doctor.workers import CHECK_SECONDS, CLOCK_SECONDS, NOT_NOW, RECONNECT_SECONDS
+from sturdis.doctor.judge import memory
+from sturdis.doctor.judge.advice import jobs_are, on_key, possible, queue_task, since, some
+from sturdis.doctor.judge.workers import CHECK_SECONDS, CLOCK_SECONDS, NOT_NOW, RECONNECT_SECONDS
 from sturdis.facts import Unseen
 from sturdis.report import Severity
 from sturdis.units import lasting, printable

@@ -8,9 +8,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from sturdis import address, replies, servers
 from sturdis.bullmq.queues import SPARE_IDS
 from sturdis.commands import Commands
-from sturdis.doctor.advice import in_database
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import QueueSamples, ServerActivity
+from sturdis.doctor.judge.advice import in_database
 from sturdis.facts import Unseen
 from sturdis.invocation import sturdis
 from sturdis.report import Severity

@@ -12,9 +12,9 @@ from msgspec.structs import replace
 from sturdis import replies
 from sturdis.bullmq.queues import WORKERS_WAIT_IN, Queue, holding
 from sturdis.commands import Commands
-from sturdis.doctor.advice import possible, queue_task, since, some
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import Load, QueueSamples, ServerActivity, SlowCommand
+from sturdis.doctor.judge.advice import possible, queue_task, since, some
 from sturdis.facts import Unseen
 from sturdis.report import Severity
 from sturdis.units import lasting, printable

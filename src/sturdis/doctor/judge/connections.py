@@ -9,10 +9,10 @@ from collections.abc import Iterator, Sequence
 from statistics import median
 
 from sturdis.bullmq.queues import FINISHED, WORKERS_WAIT_IN, Queue, unfinished
-from sturdis.doctor.advice import some
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import SETTLE_SECONDS, Client, QueueSamples, ServerActivity
 from sturdis.doctor.history import History, Job
+from sturdis.doctor.judge.advice import some
 from sturdis.facts import Unseen
 from sturdis.report import Severity
 from sturdis.units import lasting, printable

@@ -5,12 +5,12 @@ from statistics import median
 from typing import NamedTuple
 
 from sturdis.commands import Commands
-from sturdis.doctor.advice import jobs_are, possible, queue_task, since, some
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import BACKLOG_JOBS, QueueSamples, ServerActivity
 from sturdis.doctor.history import Event, History
-from sturdis.doctor.waiting import RESTART
-from sturdis.doctor.workers import CLOCK_SECONDS
+from sturdis.doctor.judge.advice import jobs_are, possible, queue_task, since, some
+from sturdis.doctor.judge.waiting import RESTART
+from sturdis.doctor.judge.workers import CLOCK_SECONDS
 from sturdis.replies import counted_memory
 from sturdis.report import Severity
 from sturdis.units import lasting, printable

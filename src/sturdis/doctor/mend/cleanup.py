@@ -11,7 +11,7 @@ from sturdis.bullmq import queues
 from sturdis.bullmq.coverage import Coverage
 from sturdis.bullmq.queues import MemoryShare
 from sturdis.commands import Commands
-from sturdis.doctor import memory
+from sturdis.doctor.judge import memory
 from sturdis.invocation import sturdis
 from sturdis.jobs import scripts
 from sturdis.queues import clean, log

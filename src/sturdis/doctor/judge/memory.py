@@ -7,9 +7,9 @@ from msgspec.structs import replace
 from sturdis.bullmq.problems import Kind
 from sturdis.bullmq.queues import MemoryShare, Queue
 from sturdis.commands import Commands
-from sturdis.doctor.advice import queue_task
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import ServerActivity
+from sturdis.doctor.judge.advice import queue_task
 from sturdis.replies import counted_memory
 from sturdis.report import Severity
 from sturdis.units import human_bytes

@@ -9,10 +9,10 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.bullmq.queues import Queue, QueueSnapshot
-from sturdis.doctor import outcomes
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import OVERDUE_SECONDS, Client, QueueSamples, ServerActivity
 from sturdis.doctor.history import LOCK_ERRORS, History, Job
+from sturdis.doctor.judge import outcomes
 from sturdis.facts import Unseen
 from sturdis.redis.client import Link
 from sturdis.redis.known_queues import KNOWN, KnownQueues

@@ -5,7 +5,6 @@ from datetime import UTC, datetime
 
 from msgspec.structs import replace
 
-from sturdis.doctor import nodes, observe_server, reachability
 from sturdis.doctor.facts import (
     NO_POD,
     NOT_SAMPLED,
@@ -15,7 +14,10 @@ from sturdis.doctor.facts import (
     Filesystem,
     ServerActivity,
 )
-from sturdis.doctor.nodes import TAINT, NamedNode
+from sturdis.doctor.judge import nodes
+from sturdis.doctor.judge.nodes import TAINT, NamedNode
+from sturdis.doctor.observe import reachability
+from sturdis.doctor.observe import server as observe_server
 from sturdis.errors import AccessError, ClusterError, TargetError
 from sturdis.facts import ServerFacts, Unseen
 from sturdis.kubernetes import errors, logins, streams

@@ -7,12 +7,12 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from sturdis.commands import Commands
-from sturdis.doctor.advice import possible, queue_task, since, some
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import Failures, QueueSamples, ServerActivity
-from sturdis.doctor.held import SAME_TIME_SECONDS
 from sturdis.doctor.history import History, is_scheduled
-from sturdis.doctor.misuse import MOVES_ITSELF
+from sturdis.doctor.judge.advice import possible, queue_task, since, some
+from sturdis.doctor.judge.held import SAME_TIME_SECONDS
+from sturdis.doctor.judge.misuse import MOVES_ITSELF
 from sturdis.report import Severity
 from sturdis.units import lasting, printable
 

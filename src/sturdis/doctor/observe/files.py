@@ -20,8 +20,8 @@ from sturdis.aof import scan as scans
 from sturdis.aof.forms import FolderSurvey, StoredData
 from sturdis.aof.manifest import Manifest
 from sturdis.aof.scan import Scan, Tail
-from sturdis.doctor import data
-from sturdis.doctor.data import DataFiles, LoadRefusal, is_damage
+from sturdis.doctor.judge import data
+from sturdis.doctor.judge.data import DataFiles, LoadRefusal, is_damage
 from sturdis.errors import DataError
 from sturdis.facts import NotVisible, Unseen
 from sturdis.local import aof_guard, data_folder, files

@@ -3,12 +3,12 @@
 import math
 
 from sturdis.commands import Commands
-from sturdis.doctor import memory, workers
-from sturdis.doctor.advice import jobs_are, on_key, queue_task, since
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import QueueSamples, ServerActivity
 from sturdis.doctor.history import Limits
-from sturdis.doctor.workers import CHECK_SECONDS, NOT_NOW, RECONNECT_SECONDS, WORKERS_SHOWN
+from sturdis.doctor.judge import memory, workers
+from sturdis.doctor.judge.advice import jobs_are, on_key, queue_task, since
+from sturdis.doctor.judge.workers import CHECK_SECONDS, NOT_NOW, RECONNECT_SECONDS, WORKERS_SHOWN
 from sturdis.report import Severity
 from sturdis.units import lasting
 

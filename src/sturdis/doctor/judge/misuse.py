@@ -4,10 +4,10 @@ from collections.abc import Iterator
 from difflib import get_close_matches
 from itertools import islice
 
-from sturdis.doctor.advice import SHOWN, possible, since, some
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import QueueSamples, ServerActivity
 from sturdis.doctor.history import History, Job
+from sturdis.doctor.judge.advice import SHOWN, possible, since, some
 from sturdis.report import Severity
 from sturdis.units import printable
 

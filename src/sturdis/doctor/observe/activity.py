@@ -3,8 +3,8 @@
 import time
 from collections.abc import Callable, Mapping, Sequence
 
-from sturdis.doctor.connections import POLL_SECONDS, is_in_first_read, reopened_readers
 from sturdis.doctor.facts import Client, Reconnect, SlowCommand
+from sturdis.doctor.judge.connections import POLL_SECONDS, is_in_first_read, reopened_readers
 from sturdis.facts import Unseen
 from sturdis.local import clock
 from sturdis.redis.client import Link

@@ -1,0 +1,1 @@
+"""Turns facts into diagnoses, without I/O."""

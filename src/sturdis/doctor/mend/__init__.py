@@ -1,0 +1,1 @@
+"""The options of `doctor` that change a server or its files."""

@@ -1,0 +1,1 @@
+"""Collects the facts that `doctor` judges, from servers, files and clusters."""
