@@ -14,9 +14,10 @@ import click
 import msgspec
 
 from sturdis import errors
-from sturdis.cli import main, targets
-from sturdis.cli.help import SharedOption, help_row
-from sturdis.cli.options import dry_run_option, json_option, yes_option
+from sturdis.cli import main
+from sturdis.cli.shared import targets
+from sturdis.cli.shared.help import SharedOption, help_row
+from sturdis.cli.shared.options import dry_run_option, json_option, yes_option
 from sturdis.metrics import archive, samples, server
 from sturdis.spec import Spec
 

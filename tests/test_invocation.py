@@ -127,7 +127,7 @@ def test_completion_is_for_the_plain_name():
 def test_a_command_is_not_wrapped_after_its_first_word():
     script = (
         f"from sturdis import invocation; invocation.started_as({OTHER!r});"
-        "from sturdis.cli.findings import wrapped;"
+        "from sturdis.cli.shared.findings import wrapped;"
         "print(wrapped(f'first do that, then {invocation.sturdis()} up -d', 26)[1])"
     )
     assert subprocess.check_output([sys.executable, "-c", script], text=True) == f"{OTHER} up -d\n"

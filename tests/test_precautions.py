@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from sturdis import precautions, providers
-from sturdis.cli.options import typed_spec
+from sturdis.cli.shared.options import typed_spec
 from sturdis.commands import Commands
 from sturdis.doctor.judge import server as doctor_server
 from sturdis.doctor.logs import findings, kinds

@@ -5,8 +5,8 @@ import pytest
 from sturdis.apply.archiver import judge
 from sturdis.archive.notices import Interrupted, Recovered, SnapshotBegun
 from sturdis.archive.stores.store import unavailable
-from sturdis.cli.archive_notices import printing
-from sturdis.cli.output import Output
+from sturdis.cli.archive.notices import printing
+from sturdis.cli.shared.output import Output
 from sturdis.spec import Archive, Spec, Tools
 from tests.support.cluster_objects import COMMANDS, pod
 

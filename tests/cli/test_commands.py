@@ -15,7 +15,7 @@ from sturdis.address import Tls, has_scheme
 from sturdis.bullmq.problems import Kind, Problem
 from sturdis.bullmq.queues import Queue, named
 from sturdis.cli.main import VERBS
-from sturdis.cli.output import Output
+from sturdis.cli.shared.output import Output
 from sturdis.commands import PLAIN, Commands, shell_command
 from sturdis.doctor.judge.advice import queue_task
 

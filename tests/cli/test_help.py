@@ -7,8 +7,8 @@ import shlex
 import click
 import pytest
 
-from sturdis.cli import help as hints
 from sturdis.cli import main
+from sturdis.cli.shared import help as hints
 from tests.documents import ROOT
 
 pytestmark = pytest.mark.pure

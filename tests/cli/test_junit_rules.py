@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sturdis.cli import junit
+from sturdis.cli.shared import junit
 from sturdis.errors import TargetError
 from sturdis.report import Finding, Report, Verdict
 

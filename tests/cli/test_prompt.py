@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from sturdis.cli import prompt
+from sturdis.cli.redis_cli import prompt
 from tests.support.running import STURDIS, error_code, sturdis
 from tests.support.servers import start_server
 

@@ -6,8 +6,8 @@ import click
 import pytest
 
 from sturdis.cli.main import group
-from sturdis.cli.output import Output
-from sturdis.cli.targets import TargetCommand
+from sturdis.cli.shared.output import Output
+from sturdis.cli.shared.targets import TargetCommand
 from sturdis.errors import UsageError
 
 pytestmark = pytest.mark.pure

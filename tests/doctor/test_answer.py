@@ -10,7 +10,8 @@ from msgspec.structs import replace
 
 from sturdis import ignore
 from sturdis.bullmq.queues import Queue, QueueSnapshot
-from sturdis.cli import diagnoses, junit
+from sturdis.cli.doctor import diagnoses
+from sturdis.cli.shared import junit
 from sturdis.doctor import run
 from sturdis.doctor.diagnosis import Diagnoses, Diagnosis, accept, ranked
 from sturdis.doctor.facts import QueueSamples, Standstill

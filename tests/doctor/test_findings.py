@@ -4,8 +4,8 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from sturdis.cli import findings
-from sturdis.cli.findings import Entry, wrapped
+from sturdis.cli.shared import findings
+from sturdis.cli.shared.findings import Entry, wrapped
 from sturdis.commands import Commands
 from sturdis.facts import OldSnapshot
 

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from sturdis.bullmq.queues import MemoryShare, Queue
-from sturdis.cli import diagnoses
+from sturdis.cli.doctor import diagnoses
 from sturdis.doctor import run
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import (

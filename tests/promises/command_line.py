@@ -3,7 +3,7 @@
 import click
 
 from sturdis.cli.main import group
-from sturdis.cli.output import Output
+from sturdis.cli.shared.output import Output
 
 VALUES = dict.fromkeys(("TARGET", "ADDRESS"), "redis://127.0.0.1:1")
 """Placeholders that parse only as real values."""

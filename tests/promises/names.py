@@ -77,7 +77,8 @@ def _documented(docs):
 
 def _from_source():
     for file in PACKAGE.rglob("*.py"):
-        verb = file.stem.partition("_")[0] if file.parent.name == "cli" else None
+        top, *below = file.relative_to(PACKAGE).with_suffix("").parts
+        verb = below[0].partition("_")[0] if top == "cli" else None
         if verb == "diagnoses":  # prints for `doctor`
             verb = "doctor"
         for node in ast.walk(ast.parse(file.read_text())):

@@ -8,7 +8,7 @@ from msgspec import structs
 from sturdis import address as addresses
 from sturdis import target
 from sturdis.address import Address, Sentinels, Tls
-from sturdis.cli import unused_url
+from sturdis.cli.shared import unused_url
 from sturdis.commands import Commands
 from sturdis.errors import TargetError, UsageError
 from sturdis.spec import Spec

@@ -7,7 +7,7 @@ import pytest
 
 from sturdis.address import Address
 from sturdis.aof.stamp import HISTORY_DIGITS, LIBRARY, READ, Stamp
-from sturdis.cli.targets import TargetCommand
+from sturdis.cli.shared.targets import TargetCommand
 from sturdis.local import binaries
 from tests import targets
 from tests.cli.test_target_arguments import COMMANDS

@@ -11,7 +11,7 @@ from contextlib import ExitStack, suppress
 import click
 import pytest
 
-from sturdis.cli.restore_losses import parse_choice
+from sturdis.cli.restore.losses import parse_choice
 from sturdis.errors import ArchiveError, TargetError
 from tests.support.backup_sites import Exports, Stream
 from tests.support.running import STURDIS, error_code, sturdis, type_line

@@ -4,7 +4,7 @@ import click
 import pytest
 
 from sturdis.cli import main
-from sturdis.cli.in_cluster import implied_words, localized, posix_zone, typed_words
+from sturdis.cli.shared.in_cluster import implied_words, localized, posix_zone, typed_words
 from sturdis.commands import Commands
 from sturdis.errors import SpecError, UsageError
 from sturdis.render import objects, task_pod

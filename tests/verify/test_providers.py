@@ -11,7 +11,7 @@ import pytest
 
 from sturdis import providers
 from sturdis.address import Address, Tls
-from sturdis.cli import cost
+from sturdis.cli.shared import cost
 from sturdis.doctor.run import doctor
 from sturdis.errors import TargetError
 from sturdis.redis import fallbacks

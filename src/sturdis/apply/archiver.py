@@ -26,7 +26,7 @@ BEHIND = re.compile(
     r"falls behind, and tries again: (?P<what>the archive at .*)\n +why: +(?P<why>.*)"
 )
 UP_TO_DATE = "up to date again"
-"""What an archiver prints; cli/archive_notices.py has the sentences."""
+"""What an archiver prints; cli/archive/notices.py has the sentences."""
 
 
 class Archiving(Struct, frozen=True):

@@ -1,1 +1,1 @@
-"""The command line: one thin file per verb, one error boundary."""
+"""The command line: a file or a folder for each verb, and one error boundary."""

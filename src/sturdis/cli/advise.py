@@ -6,8 +6,9 @@ from typing import TYPE_CHECKING
 
 import click
 
-from sturdis.cli.findings import Entry, report, wrapped
-from sturdis.cli.options import (
+from sturdis.cli.queues.coverage import reading_status
+from sturdis.cli.shared.findings import Entry, report, wrapped
+from sturdis.cli.shared.options import (
     ClusterOptions,
     ReachOptions,
     cluster_options,
@@ -17,10 +18,9 @@ from sturdis.cli.options import (
     spec_option,
     typed_spec,
 )
-from sturdis.cli.output import Output, columns
-from sturdis.cli.progress import Seconds, shown_meanwhile
-from sturdis.cli.queue_coverage import reading_status
-from sturdis.cli.targets import TargetCommand
+from sturdis.cli.shared.output import Output, columns
+from sturdis.cli.shared.progress import Seconds, shown_meanwhile
+from sturdis.cli.shared.targets import TargetCommand
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

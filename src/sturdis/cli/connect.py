@@ -4,7 +4,7 @@ from pathlib import Path
 
 import click
 
-from sturdis.cli.options import (
+from sturdis.cli.shared.options import (
     ClusterOptions,
     ReachOptions,
     cluster_options,
@@ -14,8 +14,8 @@ from sturdis.cli.options import (
     spec_option,
     typed_spec,
 )
-from sturdis.cli.output import Output
-from sturdis.cli.targets import TargetCommand
+from sturdis.cli.shared.output import Output
+from sturdis.cli.shared.targets import TargetCommand
 
 
 @click.command(cls=TargetCommand)

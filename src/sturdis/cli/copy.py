@@ -5,11 +5,11 @@ from typing import TYPE_CHECKING
 
 import click
 
-from sturdis.cli.options import json_option
-from sturdis.cli.output import Output
-from sturdis.cli.progress import show_copying
-from sturdis.cli.queue_options import Place, place_options
-from sturdis.cli.targets import TargetCommand
+from sturdis.cli.queues.options import Place, place_options
+from sturdis.cli.shared.options import json_option
+from sturdis.cli.shared.output import Output
+from sturdis.cli.shared.progress import show_copying
+from sturdis.cli.shared.targets import TargetCommand
 from sturdis.commands import PLAIN
 
 if TYPE_CHECKING:

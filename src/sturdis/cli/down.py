@@ -2,9 +2,9 @@
 
 import click
 
-from sturdis.cli.options import json_option
-from sturdis.cli.output import Output
-from sturdis.cli.targets import TargetCommand
+from sturdis.cli.shared.options import json_option
+from sturdis.cli.shared.output import Output
+from sturdis.cli.shared.targets import TargetCommand
 
 
 @click.command(cls=TargetCommand)

@@ -11,11 +11,17 @@ import click
 from click.core import ParameterSource
 from msgspec import structs
 
-from sturdis.cli import completion
-from sturdis.cli.options import ClusterOptions, Command, cluster_options, json_option, spec_option
-from sturdis.cli.output import Output, columns, is_terminal, labelled, paint
-from sturdis.cli.progress import LiveLine
-from sturdis.cli.targets import OPTION, TargetCommand
+from sturdis.cli.shared import completion
+from sturdis.cli.shared.options import (
+    ClusterOptions,
+    Command,
+    cluster_options,
+    json_option,
+    spec_option,
+)
+from sturdis.cli.shared.output import Output, columns, is_terminal, labelled, paint
+from sturdis.cli.shared.progress import LiveLine
+from sturdis.cli.shared.targets import OPTION, TargetCommand
 from sturdis.errors import SturdisError, UsageError
 from sturdis.invocation import sturdis
 from sturdis.report import Verdict, exit_status, tally

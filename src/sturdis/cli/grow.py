@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 
 import click
 
-from sturdis.cli import output as cli_output
-from sturdis.cli.help import FoldingCommand
-from sturdis.cli.options import (
+from sturdis.cli.shared import output as cli_output
+from sturdis.cli.shared.help import FoldingCommand
+from sturdis.cli.shared.options import (
     current_context_option,
     dry_run_option,
     json_option,
@@ -19,8 +19,8 @@ from sturdis.cli.options import (
     typed_spec,
     yes_option,
 )
-from sturdis.cli.output import Output, paint
-from sturdis.cli.progress import Seconds, WaitingLine
+from sturdis.cli.shared.output import Output, paint
+from sturdis.cli.shared.progress import Seconds, WaitingLine
 
 if TYPE_CHECKING:
     from sturdis.apply.plan import Step

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, NoReturn
 import click
 
 from sturdis import errors, installation, invocation, system
-from sturdis.cli.help import help_text, unknown_command
-from sturdis.cli.output import Output, lost
+from sturdis.cli.shared.help import help_text, unknown_command
+from sturdis.cli.shared.output import Output, lost
 from sturdis.errors import MachineError, OutputError, SturdisError, UsageError
 from sturdis.redaction import without_passwords
 
@@ -56,8 +56,18 @@ GROUPS = {
 }
 """The verbs by task, each with its line in `sturdis --help`."""
 
+_MODULES = {
+    "archive": "archive.main",
+    "cli": "redis_cli.main",
+    "doctor": "doctor.main",
+    "queues": "queues.main",
+    "restore": "restore.main",
+    "up": "up.main",
+}
+"""The verbs that have a folder in `cli/`. Each other verb is one file."""
+
 VERBS = {
-    verb: (f"sturdis.cli.{'redis_cli' if verb == 'cli' else verb}", summary)
+    verb: (f"sturdis.cli.{_MODULES.get(verb, verb)}", summary)
     for verbs in GROUPS.values()
     for verb, summary in verbs.items()
 }
@@ -134,7 +144,7 @@ class LazyGroup(click.Group):
 
 def _show_version(ctx: click.Context, _option: click.Parameter, is_asked: bool) -> None:
     if is_asked and not ctx.resilient_parsing:
-        from sturdis.cli.version import version
+        from sturdis.cli.shared.version import version
 
         click.echo(f"sturdis {version()}")
         ctx.exit()

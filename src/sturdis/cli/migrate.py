@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 import click
 
 from sturdis.address import NO_FILES
-from sturdis.cli import output as cli_output
-from sturdis.cli.help import FoldingCommand
-from sturdis.cli.options import (
+from sturdis.cli.shared import output as cli_output
+from sturdis.cli.shared.help import FoldingCommand
+from sturdis.cli.shared.options import (
     ClusterOptions,
     ReachOptions,
     cluster_options,
@@ -22,8 +22,8 @@ from sturdis.cli.options import (
     typed_spec,
     yes_option,
 )
-from sturdis.cli.output import Output
-from sturdis.cli.progress import Seconds, StageLine
+from sturdis.cli.shared.output import Output
+from sturdis.cli.shared.progress import Seconds, StageLine
 from sturdis.commands import Commands
 from sturdis.errors import TargetError
 

@@ -4,12 +4,12 @@ from typing import TYPE_CHECKING
 
 import click
 
-from sturdis.cli import completion
-from sturdis.cli.options import json_option, named_spec, typed_spec
-from sturdis.cli.output import Output, paint
-from sturdis.cli.progress import Seconds
-from sturdis.cli.queue_options import Place, place_options
-from sturdis.cli.targets import TargetCommand
+from sturdis.cli.queues.options import Place, place_options
+from sturdis.cli.shared import completion
+from sturdis.cli.shared.options import json_option, named_spec, typed_spec
+from sturdis.cli.shared.output import Output, paint
+from sturdis.cli.shared.progress import Seconds
+from sturdis.cli.shared.targets import TargetCommand
 
 if TYPE_CHECKING:
     from sturdis.probe.judge import Verdict

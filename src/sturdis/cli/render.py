@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING
 import click
 
 from sturdis import errors
-from sturdis.cli import output as cli_output
-from sturdis.cli.findings import wrapped
-from sturdis.cli.options import json_option, spec_option, typed_spec
-from sturdis.cli.output import Output
+from sturdis.cli.shared import output as cli_output
+from sturdis.cli.shared.findings import wrapped
+from sturdis.cli.shared.options import json_option, spec_option, typed_spec
+from sturdis.cli.shared.output import Output
 from sturdis.errors import UsageError
 
 if TYPE_CHECKING:

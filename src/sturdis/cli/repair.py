@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING
 import click
 
 from sturdis import units
-from sturdis.cli import output as cli_output
-from sturdis.cli.options import dry_run_option, json_option, yes_option
-from sturdis.cli.output import Output, is_terminal, paint
-from sturdis.cli.progress import show_copying
+from sturdis.cli.shared import output as cli_output
+from sturdis.cli.shared.options import dry_run_option, json_option, yes_option
+from sturdis.cli.shared.output import Output, is_terminal, paint
+from sturdis.cli.shared.progress import show_copying
 from sturdis.commands import PLAIN, option_words
 
 if TYPE_CHECKING:

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import click
 
-from sturdis.cli.options import json_option, spec_option
-from sturdis.cli.output import Output
+from sturdis.cli.shared.options import json_option, spec_option
+from sturdis.cli.shared.output import Output
 
 
 @click.group

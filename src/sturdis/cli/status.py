@@ -4,8 +4,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from sturdis.cli.options import json_option
-from sturdis.cli.output import Output, paint
+from sturdis.cli.shared.options import json_option
+from sturdis.cli.shared.output import Output, paint
 from sturdis.errors import CHECK_FAILED, OK
 from sturdis.invocation import sturdis
 

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING
 
 import click
 
-from sturdis.cli import findings
-from sturdis.cli import output as cli_output
-from sturdis.cli.findings import Entry
-from sturdis.cli.ignore import ignore_option, warn_of_unused, with_spec
-from sturdis.cli.options import (
+from sturdis.cli.shared import findings
+from sturdis.cli.shared import output as cli_output
+from sturdis.cli.shared.findings import Entry
+from sturdis.cli.shared.ignore import ignore_option, warn_of_unused, with_spec
+from sturdis.cli.shared.options import (
     ClusterOptions,
     ReachOptions,
     cluster_options,
@@ -24,8 +24,8 @@ from sturdis.cli.options import (
     verbose_option,
     yes_option,
 )
-from sturdis.cli.output import Output
-from sturdis.cli.targets import TargetCommand
+from sturdis.cli.shared.output import Output
+from sturdis.cli.shared.targets import TargetCommand
 from sturdis.errors import OK, OutputError, SturdisError, UsageError
 
 if TYPE_CHECKING:
@@ -130,7 +130,7 @@ def _print(output: Output, report: "ServerReport", junit: str | None, *, verbose
     else:
         output.text(_text(report, verbose=verbose))
     if junit is not None:
-        from sturdis.cli import junit as junit_xml
+        from sturdis.cli.shared import junit as junit_xml
         from sturdis.local import files
 
         files.write_whole(junit, junit_xml.of_report(report))
@@ -139,7 +139,7 @@ def _print(output: Output, report: "ServerReport", junit: str | None, *, verbose
 def _write_error(output: Output, junit: str | None, error: SturdisError) -> None:
     if junit is None:
         return
-    from sturdis.cli import junit as junit_xml
+    from sturdis.cli.shared import junit as junit_xml
     from sturdis.local import files
 
     try:

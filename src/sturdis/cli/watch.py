@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING
 
 import click
 
-from sturdis.cli.expect import expect_option, stated
-from sturdis.cli.ignore import ignore_option, with_spec
-from sturdis.cli.options import (
+from sturdis.cli.shared.expect import expect_option, stated
+from sturdis.cli.shared.ignore import ignore_option, with_spec
+from sturdis.cli.shared.options import (
     AGE,
     ClusterOptions,
     ReachOptions,
@@ -28,8 +28,8 @@ from sturdis.cli.options import (
     spec_option,
     typed_spec,
 )
-from sturdis.cli.output import Output
-from sturdis.cli.targets import TargetCommand
+from sturdis.cli.shared.output import Output
+from sturdis.cli.shared.targets import TargetCommand
 from sturdis.errors import CHECK_FAILED, OK, UsageError
 from sturdis.invocation import sturdis
 

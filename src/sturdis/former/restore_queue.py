@@ -7,10 +7,10 @@ from pathlib import Path
 from sturdis.archive.stores.store import Store
 from sturdis.backup.kinds import open_backup
 from sturdis.bullmq.queues import Queue
-from sturdis.cli import restore_jobs
-from sturdis.cli.output import Output
-from sturdis.cli.recover import recover_queues
-from sturdis.cli.restore_jobs import Choices
+from sturdis.cli.restore import jobs as restore_jobs
+from sturdis.cli.restore.jobs import Choices
+from sturdis.cli.restore.queues import recover_queues
+from sturdis.cli.shared.output import Output
 from sturdis.former.recovery import Recovered
 from sturdis.jobs.rules import Policy
 from sturdis.reach.reached import Reached

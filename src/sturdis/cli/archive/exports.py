@@ -1,0 +1,133 @@
+"""`archive run --exports`: runs the exporter, and prints what it tells."""
+
+import socket
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+
+import msgspec
+
+from sturdis.archive import notices
+from sturdis.archive.stores.opening import open_store
+from sturdis.archive.writer.maintenance import Policy
+from sturdis.backup.exports import content, describe_proof, limits, record_values
+from sturdis.cli.archive.notices import printing
+from sturdis.cli.shared.output import Output
+from sturdis.errors import SturdisError
+from sturdis.exports import cost
+from sturdis.exports.records import Record
+from sturdis.exports.run import Exported, Exporter, Lost, Missed, Notice
+from sturdis.local import ports, signals
+from sturdis.reach.server import at_address
+from sturdis.target import TargetRequest
+
+POLL_SECONDS = 0.2
+
+STOP_SECONDS = 5.0
+"""Longest wait for a request that is under way when a signal comes."""
+
+
+def run(
+    output: Output,
+    target: TargetRequest,
+    address: str,
+    *,
+    every: float | None,
+    adopt: bool,
+    maintenance: Policy | None,
+    metrics: tuple[str, int] | None,
+    full_every: float | None = None,
+) -> None:
+    """Export a server until a signal comes; `metrics` is the host and port to serve them at."""
+    store, server = open_store(address), at_address(target, reads_only=True)
+    stop = threading.Event()
+    exporter = Exporter(
+        server, store, _printing(output), every=every, adopt=adopt,
+        maintenance=maintenance, full_every=full_every,
+    )  # fmt: skip
+    with signals.stopping(stop), _serving(output, exporter, *metrics) if metrics else nullcontext():
+        _run_in_thread(exporter, stop)
+
+
+def _run_in_thread(exporter: Exporter, stop: threading.Event) -> None:
+    """Keep the main thread free for signals: a request to a silent bucket blocks their handlers.
+
+    Abandoning that request is safe, since an export counts only once its record is stored.
+    """
+    failures: list[SturdisError] = []
+
+    def work() -> None:
+        try:
+            exporter.run(stop)
+        except SturdisError as error:
+            failures.append(error)
+
+    thread = threading.Thread(target=work, daemon=True)
+    thread.start()
+    while thread.is_alive() and not stop.is_set():
+        thread.join(POLL_SECONDS)
+    thread.join(STOP_SECONDS)
+    if failures:
+        raise failures[0]
+    if not stop.is_set():  # the thread has printed its traceback
+        raise RuntimeError("the exporter has crashed")
+
+
+@contextmanager
+def _serving(output: Output, exporter: Exporter, host: str, port: int) -> Iterator[None]:
+    from sturdis.metrics.http import MetricsServer
+
+    try:
+        listener = socket.create_server((host, port))
+    except OSError as error:
+        raise ports.refusal(port, error, option="--metrics", address=host) from error
+    with MetricsServer(listener, exporter.samples) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        url = f"http://{host}:{listener.getsockname()[1]}/metrics"
+        if output.json:
+            output.value({"event": "archive-metrics", "url": url})
+        else:
+            output.aside(f"archive: metrics at {url}")
+        try:
+            yield
+        finally:
+            server.shutdown()
+
+
+def _printing(output: Output) -> Callable[[Notice], None]:
+    show_other = printing(output)
+
+    def show(notice: Notice) -> None:
+        match notice:
+            case Exported(record=record, is_first=is_first) if output.json:
+                daily = (
+                    {"commands_a_day": msgspec.to_builtins(cost.of_a_day(record))}
+                    if is_first
+                    else {}
+                )
+                output.value({"event": "archive-exported", **record_values(record), **daily})
+            case Exported(record=record, is_first=is_first):
+                if is_first:
+                    lines = (f"archive: an export is stored: {content(record)}", *limits(record))
+                    output.aside("\n".join((*lines, *_cost(record))))
+            case Lost(what=what) if output.json:
+                output.value({"event": "archive-lost", "what": what})
+            case Missed(what=what) if output.json:
+                output.value({"event": "archive-gap", "what": what})
+            case Lost(what=what) | Missed(what=what):
+                output.warning(what)
+            case notices.Proven(proof=proof) if not output.json:
+                verdict = "" if proof.differences else "proven: "
+                output.aside(f"archive: {verdict}{describe_proof(proof)}")
+            case _:
+                show_other(notice)
+
+    return show
+
+
+def _cost(full: Record) -> Iterator[str]:
+    day = cost.of_a_day(full)
+    yield f"sends    about {day.idle:,} commands a day while no job changes"
+    if day.busy > day.idle:
+        per_job = cost.OF_NEW_JOB if full.is_journaled else cost.OF_CHANGED_JOB
+        yield f"         up to {day.busy:,} if all queues are busy, and {per_job} more for each job"

@@ -1,0 +1,87 @@
+"""`sturdis archive log`: the commands and accidents in an archive."""
+
+import os
+from typing import TYPE_CHECKING
+
+import click
+
+from sturdis import units
+from sturdis.cli.archive.options import store_options
+from sturdis.cli.shared.options import json_option
+from sturdis.cli.shared.output import Output
+from sturdis.errors import UsageError
+
+if TYPE_CHECKING:
+    from sturdis.archive.log import Logged
+    from sturdis.archive.stream_commands import StreamCommand
+
+
+@click.command("log")
+@click.option("--accidents", is_flag=True, help="Show only accidents, such as an obliterate.")
+@click.option("--queue", metavar="QUEUE", help="Show only this queue.")
+@click.option("--job", metavar="ID", help="Show only the commands that name this job.")
+@click.option("--command", "name", metavar="NAME", help="Show only this command, such as DEL.")
+@click.option("--raw", is_flag=True, help="Show the commands of accidents too, as --json does.")
+@json_option
+@store_options
+@click.pass_obj
+def log_command(
+    output: Output,
+    store: str,
+    queue: str | None,
+    job: str | None,
+    name: str | None,
+    *,
+    accidents: bool,
+    raw: bool,
+) -> None:
+    """Show the archived commands and accidents.
+
+    An obliterate, drain, clean, flush or deletion of a queue's keys takes one line. Each line
+    begins with the time and the position just before it, which `restore --to` takes.
+    """
+    from sturdis.archive import log
+    from sturdis.archive.layout import shown_time
+    from sturdis.archive.loss.deletions import Event
+    from sturdis.archive.stream_commands import NOISE
+
+    wants_commands = raw or job is not None or name is not None
+    if accidents and wants_commands:
+        raise UsageError(
+            "usage",
+            "--accidents cannot be combined with --job, --command or --raw",
+            why="those select single commands",
+            do="leave one of them out",
+        )
+    of_queue = os.fsencode(queue or "")
+
+    def is_wanted(found: "StreamCommand") -> bool:
+        return (
+            (found.name not in NOISE if name is None else found.name == os.fsencode(name.upper()))
+            and (queue is None or found.is_of_queue(of_queue))
+            and (job is None or found.names_job(os.fsencode(job), of_queue))
+        )
+
+    read = log.log if wants_commands or output.json else log.summarised
+    for found in log.accidents(store) if accidents else read(store, is_wanted):
+        if not isinstance(found, Event):
+            output.value(_logged_values(found)) if output.json else output.text(_logged_text(found))
+        elif not (queue and found.base) or (b":" + found.base).endswith(b":" + of_queue):
+            line = f"{shown_time(found.time_ms)}  {found.position:>21}  {found}"
+            output.value(found.values()) if output.json else output.text(line)
+
+
+def _logged_values(found: "Logged") -> dict[str, object]:
+    words = [word.decode(errors="backslashreplace") for word in found.command.words]
+    return {
+        "time_ms": found.time_ms, "position": found.position, "db": found.command.db,
+        "command": words,
+    }  # fmt: skip
+
+
+def _logged_text(found: "Logged") -> str:
+    from sturdis.archive.layout import shown_time
+
+    words = (word.decode(errors="backslashreplace") for word in found.command.words)
+    shown = " ".join(units.printable(word) for word in words)
+    return f"{shown_time(found.time_ms)}  {found.position:>21}  {shown}"

@@ -1,0 +1,190 @@
+"""`sturdis archive missing`: jobs that a server has lost."""
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+from click.core import ParameterSource
+
+from sturdis import units
+from sturdis.cli.shared import in_cluster
+from sturdis.cli.shared.options import (
+    AGE,
+    ReachOptions,
+    json_option,
+    key_option,
+    reach_options,
+    store_argument,
+)
+from sturdis.cli.shared.output import Output, hanging, paint
+from sturdis.cli.shared.progress import show_copying
+from sturdis.cli.shared.targets import TargetCommand
+from sturdis.commands import PLAIN
+from sturdis.errors import CHECK_FAILED, OK
+from sturdis.invocation import sturdis
+from sturdis.local import clock
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from sturdis.archive.advice import Advice
+    from sturdis.recover.missing import Group, Report
+
+SHOWN = 5
+"""Ids that are printed for each state; JSON has all."""
+
+MOST_LINES = 12
+"""States and queues that are printed for each gap."""
+
+RAN = {
+    "yes": "which have run",
+    "no": "",
+    "perhaps": "which workers had",
+    "unknown": "which may have run since, and are not saved",
+}
+
+
+@click.command("missing", cls=TargetCommand)
+@click.option(
+    "--since",
+    type=AGE,
+    default="7d",
+    metavar="AGE",
+    help="How far back to list lost jobs by id (default: 7d).",
+)
+@click.option(
+    "--export",
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help=f"Save the jobs for `{sturdis()} queues restore FILE`.",
+)
+@click.option("--include-removed", is_flag=True, help="Also save jobs that may have run in a gap.")
+@click.option(
+    "--new-ids",
+    is_flag=True,
+    help="Also save jobs whose custom or deduplication id was used again.",
+)
+@click.option(
+    "--rerun-active",
+    is_flag=True,
+    help="Save jobs that were running to run again (default: as failed).",
+)
+@click.option(
+    "--server",
+    metavar="PATH",
+    help="Redis or Valkey program that loads the archive (default: an installed one).",
+)
+@in_cluster.cluster_options
+@key_option
+@reach_options
+@json_option
+@store_argument
+@click.pass_obj
+def command(
+    output: Output,
+    /,
+    store: str,
+    *,
+    since: float,
+    target: str | None,
+    export: Path | None,
+    server: str | None,
+    reach: ReachOptions,
+    **flags: Any,
+) -> int:
+    """Show the jobs that a server has lost.
+
+    Lists the jobs that a restart took, and those of every other loss that `status` reports, such as
+    a flush. Those that are back on TARGET are left out. Exits with 1 if jobs or schedulers are
+    missing, or `status` reports a loss.
+    """
+    from contextlib import ExitStack
+
+    from sturdis.archive.advice import Advice
+    from sturdis.cli.restore.queues import wait_for_archiver
+    from sturdis.jobs.rules import Policy
+    from sturdis.local import signals
+    from sturdis.reach.server import at_address
+    from sturdis.recover import missing
+
+    policy = Policy(flags["include_removed"], flags["new_ids"], flags["rerun_active"])
+    request = missing.MissingRequest(store, clock.now_ms() - round(1000 * since), server, policy)
+    is_of_up = click.get_current_context().get_parameter_source("store") is ParameterSource.DEFAULT
+    with signals.unwinding(), ExitStack() as stack:
+        live, advice = None, Advice(store)
+        if target is not None or is_of_up:
+            asked = reach.server(output, target, "archive", "missing", store)
+            reached = at_address(asked, reads_only=True)
+            reached.require_one_server("archive missing", "leave the target out")
+            live, advice = stack.enter_context(reached.link()), Advice.of(store, reached)
+            wait_for_archiver(output, store, live)  # only the stream shows the latest deletions
+        report = missing.search(request, live, export, show_copying)
+    if output.json:
+        groups = [_values(group, ids) for group, ids in report.ids.items()]
+        output.value([*groups, *_unlisted(report)])
+    else:
+        output.text("\n".join(_lines(report, export, advice)))
+    return CHECK_FAILED if report.ids or report.schedulers or report.losses else OK
+
+
+def _values(one: "Group", ids: list[str]) -> dict[str, object]:
+    queue = one.queue
+    return {
+        "since_ms": one.gap.since_ms, "until_ms": one.gap.until_ms, "prefix": queue.prefix,
+        "queue": queue.name, "db": queue.db or 0, "state": one.state, "ran": one.ran, "ids": ids,
+        "cause": one.gap.cause, "jobs": len(ids),
+    }  # fmt: skip
+
+
+def _unlisted(report: "Report") -> "Iterator[dict[str, object]]":
+    """Yield the losses of `status` that have no ids: too old, added again, or of other keys."""
+    listed = {(group.queue, group.gap.cause) for group in report.ids}
+    for loss in report.losses:
+        values = {
+            "since_ms": loss.time_ms, "until_ms": loss.time_ms, "prefix": "", "queue": "", "db": 0,
+            "state": "unknown", "ran": "unknown", "ids": [], "cause": loss.cause, "jobs": None,
+        }  # fmt: skip
+        if not loss.queues:
+            yield values
+        for jobs in loss.queues:
+            if (jobs.name, loss.cause) not in listed:
+                queue = {"prefix": jobs.prefix, "queue": jobs.queue, "db": jobs.db}
+                yield values | queue | {"jobs": jobs.jobs}
+
+
+def _lines(report: "Report", export: Path | None, advice: "Advice") -> "Iterator[str]":
+    from itertools import groupby
+
+    from sturdis.archive.layout import shown_time
+    from sturdis.cli.restore.queues import fate_lines
+
+    for gap, some in groupby(report.ids.items(), lambda pair: pair[0].gap):
+        since, until = shown_time(gap.since_ms), shown_time(gap.until_ms)
+        when = f"there at {since}, and not at {until}"
+        if gap.cause != "restart":
+            when = f"taken by the {gap.cause} at {since}"
+        yield f"{paint('missing', 'red')}  {when}:"
+        shown = [_line(one, ids) for one, ids in some]
+        yield from shown[:MOST_LINES]
+        if len(shown) > MOST_LINES:
+            yield f"  {len(shown) - MOST_LINES:,} more states and queues; --json shows all"
+    for queue, names in [*report.schedulers.items()][:MOST_LINES]:
+        yield f"  {queue}: schedulers: {units.listed([*map(units.printable, names)], SHOWN)}"
+    outcomes = report.found.outcomes if report.found else ()
+    for loss in report.losses:
+        undo = loss.advice(advice.store, advice.target, advice.options)
+        yield hanging([f"{paint('problem', 'red')}  {loss}: {undo}"])
+    if not (report.ids or report.schedulers or report.losses):
+        yield "nothing is missing any more" if outcomes else "the archive shows no missing jobs"
+    if export:
+        yield from fate_lines(outcomes)
+    if report.saved is not None:
+        restore = PLAIN.sturdis("queues", "restore", "--target", "ADDRESS", str(export))
+        yield f"saved    {report.saved:,} jobs, schedulers and settings. To put them back:"
+        yield f"         {restore}"
+
+
+def _line(one: "Group", ids: list[str]) -> str:
+    names = units.listed([units.printable(name) for name in ids], SHOWN)
+    ran = f", {RAN[one.ran]}" if RAN[one.ran] else ""
+    return f"  {one.queue}: {len(ids):,} {one.state}{ran}: {names}"

@@ -1,0 +1,72 @@
+"""The arguments and options that name the store and the server of an `archive` command."""
+
+import functools
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import click
+from click.core import ParameterSource
+
+from sturdis.cli.shared.in_cluster import cluster_options
+from sturdis.cli.shared.options import (
+    Command,
+    ReachOptions,
+    key_option,
+    reach_options,
+    store_argument,
+)
+from sturdis.cli.shared.output import Output
+
+if TYPE_CHECKING:
+    from sturdis.target import TargetRequest
+
+
+@dataclass(frozen=True)
+class Source:
+    """A store, and the server that is archived there, as they were typed."""
+
+    store: str
+    target: str | None
+    reach: ReachOptions
+    is_of_up: bool = False
+    """Whether the store was left out, and is that of the running `up`."""
+
+    def server(self, output: Output, verb: str) -> "TargetRequest":
+        """Return the server for `archive VERB`."""
+        return self.reach.server(output, self.target, "archive", verb, self.store)
+
+    def server_if_known(self, output: Output, verb: str) -> "TargetRequest | None":
+        """Return the server for `archive VERB`; None if only a store was named."""
+        return self.server(output, verb) if self.target is not None or self.is_of_up else None
+
+
+def store_options(command: Command) -> Command:
+    """Add the store to a command that needs no server, which takes it as `store`."""
+    return cluster_options(key_option(store_argument(command)))
+
+
+def source_options(
+    *, needs_store: bool = False, in_cluster: bool = True
+) -> Callable[[Command], Command]:
+    """Add the store and the server to a `TargetCommand`, which takes them as `source`.
+
+    Args:
+        needs_store: Whether the store has no default.
+        in_cluster: Whether the command takes `--context`.
+    """
+
+    def decorate(command: Command) -> Command:
+        @functools.wraps(command)
+        def gathered(
+            *arguments: Any, store: str, target: str | None, reach: ReachOptions, **options: Any
+        ) -> Any:
+            origin = click.get_current_context().get_parameter_source("store")
+            source = Source(store, target, reach, origin is ParameterSource.DEFAULT)
+            return command(*arguments, source=source, **options)
+
+        argument = click.argument("store", metavar="STORE") if needs_store else store_argument
+        decorated = key_option(reach_options(argument(gathered)))
+        return cluster_options(decorated) if in_cluster else decorated
+
+    return decorate

@@ -1,0 +1,229 @@
+"""`sturdis archive run`: the archiver."""
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+from click.core import ParameterSource
+
+from sturdis.cli.archive.options import Source, source_options
+from sturdis.cli.shared.options import AGE, json_option, listen_address
+from sturdis.cli.shared.output import Output
+from sturdis.cli.shared.progress import Seconds
+from sturdis.cli.shared.targets import TargetCommand
+from sturdis.errors import ArchiveError, SturdisError, UsageError
+
+if TYPE_CHECKING:
+    from sturdis.archive.writer.maintenance import Policy
+
+LONGEST_WAIT_SECONDS = 60.0
+"""The upper limit of `--every` for the replication stream."""
+
+NO_STREAM = ("archive.refused", "archive.foreign", "target.cluster")
+"""Errors of a server that allows no replica, or of a store that may already hold exports."""
+
+
+@click.command("run", cls=TargetCommand, needs_target=True)
+@click.option(
+    "--exports",
+    is_flag=True,
+    help="Store exports of the queues and a journal of their events instead. A new store gets "
+    "these by itself if the server refuses replication.",
+)
+@click.option(
+    "--every",
+    type=Seconds(min=0.05, max=86_400),
+    default=1.0,
+    metavar="SECONDS",
+    help="Longest time that a write waits to be stored (default: 1, at most 60); with --exports, "
+    "the time between two exports (default: 600, or 3600 where commands are billed).",
+)
+@click.option(
+    "--full-every",
+    type=AGE,
+    metavar="AGE",
+    help="With --exports: time between two exports that read every job; the others read only "
+    "changed jobs (default: 1h, or 6h where commands are billed).",
+)
+@click.option(
+    "--metrics",
+    callback=listen_address,
+    metavar="[HOST:]PORT",
+    help="With --exports: serve the archive's metrics there (default HOST: 127.0.0.1).",
+)
+@click.option(
+    "--keep",
+    type=AGE,
+    metavar="AGE",
+    help="After each proof, prune restore points older than AGE (default: keep everything).",
+)
+@click.option(
+    "--snapshot-every",
+    type=AGE,
+    metavar="AGE",
+    help="Time between two proofs and snapshots (default: 1d, or --keep if that is shorter).",
+)
+@click.option("--no-snapshots", is_flag=True, help="Never prove, snapshot or prune.")
+@click.option(
+    "--server", metavar="PATH", help="Scratch server program (default: an installed one)."
+)
+@click.option(
+    "--max-loss",
+    type=Seconds(min=5, max=999),
+    metavar="SECONDS",
+    help="Make the server refuse writes before the archive lags more; it needs "
+    "min-replicas-to-write and min-replicas-max-lag (default: unbounded).",
+)
+@click.option("--adopt", is_flag=True, help="TARGET has replaced the server archived in STORE.")
+@click.option(
+    "--serve",
+    type=click.IntRange(0, 65535),
+    metavar="PORT",
+    help="In a pod: serve the archive to a server that lost its volume, and to the nightly proof.",
+)
+@click.option(
+    "--cluster-ca",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    metavar="FILE",
+    help="With --serve: identifies this Kubernetes cluster; archives of others are refused.",
+)
+@click.option(
+    "--sentinel",
+    metavar="ADDRESS",
+    help="With --serve: follow a replica of the master that these sentinels name.",
+)
+@source_options(needs_store=True, in_cluster=False)
+@json_option
+@click.pass_obj
+def run_command(output: Output, /, source: Source, *, exports: bool, **options: Any) -> None:
+    """Back up every write of a server, until Ctrl-C.
+
+    It follows the server as a replica, and resumes where it stopped if the backlog allows. The user
+    needs +psync +replconf +ping +info, and for proofs +@read +@transaction +select +time ~*.
+    Daily, and after many writes, it test-restores the archive into a scratch server on this machine
+    and adds a snapshot. If another archiver runs for STORE, this one ends.
+
+    With --exports it only reads, and covers the queues alone, on all masters. It follows their
+    events, and stores each new job within a second. Only queues can be restored from such a store.
+    """
+    from sturdis.archive.writer.maintenance import Policy
+
+    ctx = click.get_current_context()
+    _refuse_ineffective(ctx.params)
+    policy = Policy(options.pop("keep"), options.pop("snapshot_every"), options.pop("server"))
+    maintenance, metrics = None if options.pop("no_snapshots") else policy, options.pop("metrics")
+    full_every = options.pop("full_every")
+    is_default = ctx.get_parameter_source("every") is ParameterSource.DEFAULT
+    every = options["every"] if exports and not is_default else None
+    if not exports and _follow_if_possible(output, source, maintenance, options):
+        return
+    from sturdis.cli.archive import exports as archive_exports
+
+    archive_exports.run(
+        output, source.server(output, "run"), source.store, adopt=options["adopt"], every=every,
+        maintenance=maintenance, metrics=metrics, full_every=full_every,
+    )  # fmt: skip
+
+
+def _follow_if_possible(
+    output: Output, source: Source, policy: "Policy | None", options: Mapping[str, Any]
+) -> bool:
+    """Archive the replication stream; return False if exports are to take its place."""
+    from sturdis.archive.stores.opening import open_store
+    from sturdis.exports import storage
+
+    needs_replica = options["serve"] is not None or options["max_loss"] is not None
+    try:
+        _follow(output, source, policy, **options)
+    except SturdisError as error:
+        if needs_replica or error.code not in NO_STREAM:
+            raise
+        store = open_store(source.store)
+        try:
+            is_new = not storage.require_usable(store).times
+        except ArchiveError:  # it holds a stream, which never changes its kind
+            raise error from None
+        reason = f"{error.what} ({error.why})" if is_new else f"{store} holds exports"
+        if output.json:
+            output.value({"event": "archive-kind", "kind": "exports", "why": reason})
+        else:
+            output.aside(f"archive: {reason}, so only the queues are backed up, as with --exports")
+        if click.get_current_context().get_parameter_source("every") is not ParameterSource.DEFAULT:
+            output.warning("--every is not used; with --exports, it sets the time between exports")
+        return False
+    return True
+
+
+def _follow(
+    output: Output,
+    source: Source,
+    policy: "Policy | None",
+    *,
+    every: float,
+    max_loss: float | None,
+    adopt: bool,
+    serve: int | None,
+    cluster_ca: Path | None,
+    sentinel: str | None,
+) -> None:
+    import threading
+
+    from sturdis.archive import run
+    from sturdis.cli.archive.notices import printing
+    from sturdis.local import signals
+
+    if every > LONGEST_WAIT_SECONDS:
+        why = f"writes are held in memory for at most {LONGEST_WAIT_SECONDS:.0f} s"
+        raise UsageError("usage", "--every is too long", why=why, do="lower it, or add --exports")
+    stop = threading.Event()
+    request, store = source.server(output, "run"), source.store
+    tell = printing(output, segments=True)
+    with signals.stopping(stop):
+        if serve is None:
+            run.run(
+                request, store, tell, stop, every=every, adopt=adopt, max_loss=max_loss,
+                maintenance=policy,
+            )  # fmt: skip
+        else:
+            from sturdis.restore import serving
+
+            serving.run(
+                request, store, tell, stop, port=serve, authority=cluster_ca, every=every,
+                keep=policy.keep if policy else None, max_loss=max_loss, sentinel=sentinel,
+            )  # fmt: skip
+
+
+NEEDS = {"cluster_ca": "serve", "sentinel": "serve", "metrics": "exports", "full_every": "exports"}
+"""Options that have no effect without another."""
+
+EXCLUDES = {
+    "exports": ("serve",),
+    "serve": ("adopt", "snapshot_every", "no_snapshots", "server"),
+    "no_snapshots": ("keep", "snapshot_every", "server"),
+}
+"""Options that leave others without effect."""
+
+
+def _refuse_ineffective(values: Mapping[str, object]) -> None:
+    given = {name for name, value in values.items() if value is not None and value is not False}
+    if {"exports", "max_loss"} <= given:
+        raise UsageError(
+            "usage",
+            "--max-loss cannot be combined with --exports",
+            why="only a replica can make the server refuse writes; exports bound no loss",
+            do="leave --max-loss out, and set the time between two exports with --every",
+        )
+    reasons = {
+        one: f"it needs {_flag(other)}" for one, other in NEEDS.items() if other not in given
+    }
+    for name in given & EXCLUDES.keys():
+        reasons |= dict.fromkeys(EXCLUDES[name], f"{_flag(name)} is given too")
+    reasons |= {name: "it is zero" for name in ("keep", "snapshot_every") if values[name] == 0}
+    if ineffective := sorted(given & reasons.keys()):
+        flag, why = _flag(ineffective[0]), reasons[ineffective[0]]
+        raise UsageError("usage", f"{flag} would have no effect", why=why, do=f"leave {flag} out")
+
+
+def _flag(name: str) -> str:
+    return f"--{name.replace('_', '-')}"

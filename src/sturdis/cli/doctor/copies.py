@@ -1,0 +1,109 @@
+"""`sturdis doctor --copies`: compares kept copies with the master, and removes the redundant."""
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from sturdis import system
+from sturdis.cli.shared import output as cli_output
+from sturdis.cli.shared.output import Output
+from sturdis.cli.shared.progress import shown_meanwhile
+from sturdis.cli.shared.targets import announce
+from sturdis.errors import CHECK_FAILED, OK
+from sturdis.units import printable
+
+if TYPE_CHECKING:
+    from sturdis.doctor.mend.copies import Compared
+    from sturdis.spec import Spec
+    from sturdis.target import ClusterRequest, TargetRequest
+
+SHOWN = 10
+"""Most jobs or keys of a copy that are named; --json has all."""
+
+
+def compare(
+    output: Output,
+    request: "TargetRequest | ClusterRequest",
+    spec: "Spec | None",
+    folder: Path,
+    *,
+    yes: bool,
+    dry_run: bool,
+) -> int:
+    """Run `--copies`, and return the exit status."""
+    system.require_posix("comparing copies")
+    from sturdis.doctor.members import PUT_BACK
+    from sturdis.doctor.mend import copies
+    from sturdis.reach.server import reach
+    from sturdis.restore.run import temporary_folder
+
+    paths, found = copies.find(folder), []
+    with reach(request, spec, reads_only=True) as server:
+        server.require_master("doctor --copies")
+        announce(output, server)
+        for path in paths:
+            with (
+                shown_meanwhile(f"comparing {path}"),
+                temporary_folder("copy") as work,
+                server.link() as master,
+            ):
+                found.append(copies.compare(path, master, work))
+            output.text(_text(found[-1]), err=output.json)
+    removed = [
+        one.path for one in found if one.is_redundant and copies.is_kept_by(server, one.path)
+    ]
+    if dry_run:
+        removed = []
+    if removed:
+        again = server.commands.sturdis("doctor", "--copies", str(folder), "--yes")
+        question = "Remove the copies that hold nothing more?"
+        cli_output.ask(question, yes=yes, refused="nothing was removed", do=again)
+    for path in removed:
+        copies.remove(path)
+    if output.json:
+        values = [_values(one) | {"removed": one.path in removed} for one in found]
+        output.value({"target": server.name, "dry_run": dry_run, "copies": values})
+    else:
+        output.text(f"removed {len(removed)} of {len(found)} kept copies")
+        if any(one.jobs for one in found):
+            output.text(
+                f"those jobs may have run and been removed since; to put them back: {PUT_BACK}"
+            )
+    return OK if all(one.is_redundant for one in found) else CHECK_FAILED
+
+
+def _keys(copy: "Compared") -> list[str]:
+    return [key.decode(errors="backslashreplace") for key in copy.keys]
+
+
+def _values(copy: "Compared") -> dict[str, object]:
+    jobs = [
+        {"queue": printable(str(job.queue)), "id": printable(job.id), "state": job.state}
+        for job in copy.jobs
+    ]
+    return {
+        "path": str(copy.path),
+        "redundant": copy.is_redundant,
+        "jobs": jobs,
+        "keys": _keys(copy),
+        "unknown": copy.unknown or None,
+    }
+
+
+def _text(copy: "Compared") -> str:
+    if copy.is_redundant:
+        return f"{copy.path} holds nothing more than the master"
+    lines = [f"{copy.path} stays"]
+    if copy.jobs:
+        jobs = [f"{job.queue} {job.id} ({job.state})" for job in copy.jobs]
+        lines.append(f"jobs that only it has: {_some(jobs)}")
+    elif copy.keys:
+        lines.append(f"keys that differ on the master: {_some(_keys(copy))}")
+    if copy.unknown:
+        lines.append(f"unknown: {copy.unknown}")
+    return "\n  ".join(map(printable, lines))
+
+
+def _some(names: Sequence[str]) -> str:
+    more = f", and {len(names) - SHOWN:,} more" if len(names) > SHOWN else ""
+    return ", ".join(names[:SHOWN]) + more

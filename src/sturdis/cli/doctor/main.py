@@ -1,0 +1,392 @@
+"""`sturdis doctor`: what is wrong, why, and what to type next."""
+
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from sturdis.cli.doctor import copies as doctor_copies
+from sturdis.cli.doctor import logs as doctor_logs
+from sturdis.cli.doctor import mend as doctor_mend
+from sturdis.cli.shared import output as cli_output
+from sturdis.cli.shared.expect import expect_option, stated, warn_of_misspelled
+from sturdis.cli.shared.ignore import ignore_option, warn_of_unused, with_spec
+from sturdis.cli.shared.options import (
+    ClusterOptions,
+    ReachOptions,
+    cluster_options,
+    dry_run_option,
+    json_option,
+    key_option,
+    named_spec,
+    reach_options,
+    spec_option,
+    typed_spec,
+    verbose_option,
+    yes_option,
+)
+from sturdis.cli.shared.output import Output
+from sturdis.cli.shared.progress import WaitingLine, shown_meanwhile
+from sturdis.cli.shared.targets import TargetCommand
+from sturdis.errors import OK, UsageError
+from sturdis.invocation import sturdis
+
+if TYPE_CHECKING:
+    from sturdis.doctor.judge.nodes import NodeOffPlan
+    from sturdis.doctor.run import MovedPod
+    from sturdis.spec import Spec
+    from sturdis.target import ClusterRequest, TargetRequest
+
+
+@click.command(cls=TargetCommand)
+@spec_option("that of the running up")
+@click.option("--logs", metavar="FILE", help="Explain the errors in a log; - is standard input.")
+@click.option(
+    "--data",
+    type=click.Path(path_type=Path),
+    metavar="DIR",
+    help="Check only the files in this data folder.",
+)
+@click.option("--archive", metavar="STORE", help="Also check that this backup is current.")
+@key_option
+@ignore_option
+@expect_option
+@click.option("--html", metavar="FILE", help="Also write the result as a page, for a ticket.")
+@click.option(
+    "--append-only",
+    is_flag=True,
+    help="Turn the append-only file on.",
+)
+@click.option("--heal", is_flag=True, help="End MISCONF after a failed fsync.")
+@click.option(
+    "--free-memory",
+    is_flag=True,
+    help="Delete completed jobs and old events if full.",
+)
+@click.option(
+    "--copies",
+    type=click.Path(path_type=Path, exists=True, file_okay=False),
+    metavar="DIR",
+    help="Compare kept copies with the master.",
+)
+@cluster_options
+@click.option(
+    "--node-is-off",
+    metavar="NODE",
+    help="Move the pod off a node that is switched off.",
+)
+@click.option("--node-returned", metavar="NODE", help="Let a node that is back take pods again.")
+@click.option("--promote", metavar="POD", help="Choose the master if Sentinel has none.")
+@yes_option
+@dry_run_option
+@reach_options
+@verbose_option
+@json_option
+@click.pass_obj
+def command(
+    output: Output,
+    spec_file: Path | None,
+    environment: str | None,
+    data: Path | None,
+    append_only: bool,
+    heal: bool,
+    free_memory: bool,
+    where: ClusterOptions,
+    node_is_off: str | None,
+    node_returned: str | None,
+    yes: bool,
+    verbose: bool,
+    target: str | None,
+    reach: ReachOptions,
+    promote: str | None = None,
+    *,
+    dry_run: bool = False,
+    archive: str | None = None,
+    copies: Path | None = None,
+    ignore: tuple[str, ...] = (),
+    logs: str | None = None,
+    html: str | None = None,
+    expect: tuple[str, ...] = (),
+) -> int:
+    """Explain why jobs are stuck, and what to type next.
+
+    It samples the server and its queues twice, 2 s apart, and shows each problem with its evidence,
+    the most urgent last. Only the options below change anything.
+
+    Exit status: 0 without problems, 1 with, 3 when that could not be determined.
+    """
+    nodes = (node_is_off, node_returned)
+    asked = DoctorOptions(*nodes, data, append_only, heal, free_memory, promote, copies, logs)
+    asked.refuse_both(html=html is not None)
+    spec, typed = named_spec(spec_file, environment), typed_spec(spec_file, environment)
+    request = _no_server() if data else reach.anywhere(output, target, where, "doctor", typed=typed)
+    if node_is_off is not None:
+        return _declare_off(output, _cluster(request), spec, node_is_off, yes=yes, dry_run=dry_run)
+    if node_returned is not None:
+        return _declare_returned(output, _cluster(request), spec, node_returned, dry_run=dry_run)
+    if promote is not None:
+        return _promote(output, _cluster(request), spec, promote, dry_run=dry_run)
+    if copies is not None:
+        return doctor_copies.compare(output, request, spec, copies, yes=yes, dry_run=dry_run)
+    if append_only or heal or free_memory:
+        return _mend(output, request, spec, asked, yes=yes, dry_run=dry_run)
+    examine = partial(_examine, output, request, spec, asked.folder(target, where), archive)
+    return examine(ignore, stated(expect, spec), logs=logs, html=html, verbose=verbose)
+
+
+def _mend(
+    output: Output,
+    request: "TargetRequest | ClusterRequest",
+    spec: "Spec | None",
+    asked: "DoctorOptions",
+    *,
+    yes: bool,
+    dry_run: bool,
+) -> int:
+    mend = doctor_mend.switch_on if asked.switches else doctor_mend.free_memory
+    return (doctor_mend.heal if asked.heal else mend)(
+        output, request, spec, yes=yes, dry_run=dry_run
+    )
+
+
+def _examine(
+    output: Output,
+    request: "TargetRequest | ClusterRequest",
+    spec: "Spec | None",
+    data: Path | None,
+    archive: str | None,
+    ignore: tuple[str, ...],
+    expect: tuple[str, ...],
+    *,
+    logs: str | None,
+    html: str | None,
+    verbose: bool,
+) -> int:
+    if logs is not None:
+        return doctor_logs.examine(
+            output, request, spec, logs, archive, ignore, verbose=verbose, expect=expect
+        )
+    from sturdis.cli.doctor import diagnoses
+    from sturdis.doctor import run
+    from sturdis.local import files
+
+    rules = with_spec(output, ignore, spec)
+    examine = partial(
+        run.doctor, request, spec, data=data, store=archive, ignore=rules, expect=expect
+    )
+    with shown_meanwhile("looking; this takes a few seconds"):
+        if html is None:
+            found = examine()
+        else:
+            from sturdis.watch.page import snapshot
+
+            found, page = snapshot.examined(examine, None if data else request, spec, archive)
+    warn_of_unused(output, ignore, diagnoses.subjects(found))
+    warn_of_misspelled(output, expect, found)
+    diagnoses.show(output, found, verbose=verbose)
+    if html is not None:
+        files.write_whole(html, page)
+        output.aside(f"wrote {html}")
+    return found.exit_status
+
+
+@dataclass(frozen=True)
+class DoctorOptions:
+    """The options that give doctor something else to do, as they were typed."""
+
+    node_is_off: str | None
+    node_returned: str | None
+    data: Path | None
+    switches: bool
+    heal: bool
+    frees: bool
+    promote: str | None = None
+    copies: Path | None = None
+    logs: str | None = None
+
+    def refuse_both(self, *, html: bool = False) -> None:
+        """Refuse options that do not go together.
+
+        Raises:
+            UsageError: `usage`.
+        """
+        given = {
+            "--node-is-off": self.node_is_off is not None,
+            "--node-returned": self.node_returned is not None,
+            "--promote": self.promote is not None,
+            "--append-only": self.switches,
+            "--heal": self.heal,
+            "--free-memory": self.frees,
+            "--copies": self.copies is not None,
+            "--data": self.data is not None,
+            "--logs": self.logs is not None,
+            "--html": html and self.data is None,
+        }
+        named = [option for option, is_given in given.items() if is_given]
+        if len(named) > 1:
+            raise UsageError(
+                "usage",
+                f"{named[0]} and {named[1]} exclude each other",
+                why="each is a task of its own",
+                do="leave one of them out",
+            )
+
+    def folder(self, target: str | None, where: ClusterOptions) -> Path | None:
+        """Return the folder that is looked at in place of a target; None: there is none.
+
+        Raises:
+            UsageError: `usage`: both are named, or it is no folder.
+        """
+        if self.data is None:
+            return None
+        if target is not None or where.context is not None:
+            raise UsageError(
+                "usage",
+                "two targets are named",
+                why="one is a data folder, the other a server",
+                do="leave one of them out",
+            )
+        if not self.data.is_dir():
+            raise UsageError(
+                "usage",
+                f"there is no folder {self.data}",
+                why="--data names a data folder, which holds appendonlydir/",
+                do=f"{sturdis()} doctor --data DIR",
+            )
+        return self.data
+
+
+def _no_server() -> "TargetRequest":
+    """Return the request beside a data folder, which is never resolved."""
+    from sturdis.target import TargetRequest
+
+    return TargetRequest()
+
+
+def _cluster(request: "TargetRequest | ClusterRequest") -> "ClusterRequest":
+    """Return the cluster whose node is meant.
+
+    Raises:
+        UsageError: `usage`: none is named.
+    """
+    from sturdis.target import ClusterRequest
+
+    if isinstance(request, ClusterRequest):
+        return request
+    raise UsageError(
+        "usage",
+        "no cluster is named",
+        why="nodes and pods are parts of a cluster",
+        do="add --context CONTEXT; kubectl config get-contexts    lists them",
+    )
+
+
+def _declare_off(
+    output: Output,
+    request: "ClusterRequest",
+    spec: "Spec | None",
+    node: str,
+    *,
+    yes: bool,
+    dry_run: bool,
+) -> int:
+    from sturdis.doctor import run
+
+    line, agreed = WaitingLine(output), []
+
+    def agree(plan: "NodeOffPlan") -> None:
+        _agree(output, plan, yes=yes or dry_run)
+        agreed.append(plan)
+        if dry_run:
+            raise run.PlanOnly
+
+    try:
+        moved = run.declare_off(
+            request, spec, node=node, agree=agree, waiting=line.show,
+            done=lambda step: output.aside(f"done      {step}"),
+        )  # fmt: skip
+    except run.PlanOnly:
+        return doctor_mend.report_dry_run(output, agreed[0].target, [str(agreed[0])])
+    except KeyboardInterrupt:
+        line.end()
+        for plan in agreed:
+            output.aside(f"completed steps are kept; to continue from there: {plan.again}")
+        raise
+    finally:
+        line.end()
+    commands = moved.declared.commands
+    back = commands.sturdis("doctor", "--node-returned", node)
+    if output.json:
+        output.value(_moved(moved) | {"next": back})
+    else:
+        output.text(
+            f"serves   on {moved.node}, after {moved.seconds:.1f} s\n"
+            f"taint    stays on {node} until it is back; then {back}\n"
+            f"next     {commands.sturdis('doctor')}"
+        )
+    return OK
+
+
+def _agree(output: Output, plan: "NodeOffPlan", *, yes: bool) -> None:
+    """Show the plan; return when it is agreed to.
+
+    Raises:
+        UsageError: `usage.not_agreed`.
+    """
+    for warning in plan.warnings:
+        output.warning(warning)
+    output.text(str(plan), err=True)
+    cli_output.ask(
+        f"Have you checked that {plan.node} is switched off?",
+        yes=yes,
+        refused=f"node {plan.node} was not declared off",
+        do=f"{plan.again} --yes    once you have checked that it is switched off",
+    )
+
+
+def _declare_returned(
+    output: Output, request: "ClusterRequest", spec: "Spec | None", node: str, *, dry_run: bool
+) -> int:
+    from sturdis.doctor import run
+
+    changed = run.declare_returned(request, spec, node=node, dry_run=dry_run)
+    if dry_run and changed:
+        return _planned(output, request, f"doctor --node-returned removes the taint of node {node}")
+    if output.json:
+        output.value({"node": node, "changed": changed})
+    elif changed:
+        output.text(f"node {node} takes pods again; the pod stays where it is")
+    else:
+        output.text(f"nothing to change: node {node} is not declared off")
+    return OK
+
+
+def _promote(
+    output: Output, request: "ClusterRequest", spec: "Spec | None", pod: str, *, dry_run: bool
+) -> int:
+    from sturdis.doctor import run
+
+    run.promote(request, spec, pod=pod, dry_run=dry_run)
+    if dry_run:
+        return _planned(output, request, f"doctor --promote makes {pod} master")
+    if output.json:
+        output.value({"chosen": pod})
+    else:
+        output.text(f"{pod} becomes master within a minute; the others keep a copy of their data")
+    return OK
+
+
+def _planned(output: Output, request: "ClusterRequest", plan: str) -> int:
+    output.text(plan, err=True)
+    return doctor_mend.report_dry_run(output, request.context or "", [plan])
+
+
+def _moved(moved: "MovedPod") -> dict[str, object]:
+    return {
+        "node": moved.declared.node,
+        "target": moved.declared.target,
+        "serves_on": moved.node,
+        "seconds": round(moved.seconds, 3),
+    }

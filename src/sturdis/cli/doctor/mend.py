@@ -1,0 +1,265 @@
+"""The options of `sturdis doctor` that change a server: --append-only, --heal, --free-memory."""
+
+import sys
+from collections.abc import Sequence
+from contextlib import ExitStack
+from typing import TYPE_CHECKING
+
+from sturdis.cli.shared import output as cli_output
+from sturdis.cli.shared.output import Output
+from sturdis.cli.shared.progress import LiveLine
+from sturdis.cli.shared.targets import announce
+from sturdis.errors import CHECK_FAILED, OK
+
+if TYPE_CHECKING:
+    from sturdis.bullmq.coverage import Coverage
+    from sturdis.doctor.mend.append_only import SwitchOnPlan
+    from sturdis.doctor.mend.cleanup import CleanupPlan, Freed
+    from sturdis.doctor.mend.heal import HealPlan
+    from sturdis.reach.reached import Reached
+    from sturdis.spec import Spec
+    from sturdis.target import ClusterRequest, TargetRequest
+
+
+class Change(ExitStack):
+    """Shows each plan with its server and asks; on exit, logs the plans that were agreed to.
+
+    Args:
+        output: Where plans are shown.
+        task: The change's name in the log.
+        option: The option of `doctor` that makes it.
+        yes: Whether the user has agreed in advance.
+        dry_run: Raise `PlanOnly` after showing a plan.
+    """
+
+    def __init__(
+        self, output: Output, task: str, option: str, *, yes: bool, dry_run: bool = False
+    ) -> None:
+        super().__init__()
+        self._dry_run = dry_run
+        self.plans: list[str] = []
+        """Those that a dry run has shown."""
+        self._output, self._task, self._option, self._yes = output, task, option, yes
+        self._server: Reached | None = None
+        self._line = LiveLine()
+        self._details: dict[str, object] = {}
+        """The log entry of the plan that is being carried out."""
+        self._steps: list[str] = []
+        self._is_announced = False
+        self.callback(self._line.end)
+
+    @property
+    def origin(self) -> str:
+        """Where the name of the server came from."""
+        return self._server.origin if self._server else ""
+
+    def reached(self, server: "Reached") -> None:
+        """Note which server is meant."""
+        self._server = server
+
+    def searching(self, coverage: "Coverage") -> None:
+        """Show on a terminal how far the search for queues is."""
+        if sys.stderr.isatty():
+            self._line.show(f"searched {coverage.keys_searched:,} of {coverage.keys:,} keys")
+
+    def agree(self, plan: "SwitchOnPlan | HealPlan | CleanupPlan") -> None:
+        """Show a plan, and return once it is agreed to.
+
+        Raises:
+            UsageError: `usage.not_agreed`.
+        """
+        from sturdis.cli.queues.changes import logged, reporting_interrupt
+
+        self._line.end()
+        if self._server and not self._is_announced:
+            announce(self._output, self._server)
+        self._output.text(str(plan), err=True)
+        if self._dry_run:
+            from sturdis.doctor.run import PlanOnly
+
+            self._is_announced = True
+            self.plans.append(str(plan))
+            raise PlanOnly
+        done = "deleted" if self._task == "clean" else "changed"
+        refused = f"nothing was {done}" + (f" on {plan.target}" if self._is_announced else "")
+        self._is_announced = True
+        cli_output.ask("Continue?", yes=self._yes, refused=refused, do=plan.agreed)
+        self._steps = []
+        self._details = {"command": f"doctor {self._option}", "origin": self.origin}
+        if self._task == "clean":  # `cleanup.free_memory` writes the log itself
+            self.enter_context(reporting_interrupt(self._output, self._task, self._details, ""))
+        else:
+            self.enter_context(logged(self._output, self._task, plan.target, self._details))
+
+    def only_planned(self) -> int:
+        """Print the result of a dry run, and return the exit status."""
+        target = self._server.name if self._server else ""
+        return report_dry_run(self._output, target, self.plans)
+
+    def done(self, step: str, label: str = "") -> None:
+        """Show and log a completed step."""
+        self._output.aside(f"{label}{step}")
+        self._steps.append(" ".join(step.split()))
+        self._details["steps"] = self._steps
+
+    def deleted(self, jobs: int, events: int) -> None:
+        """Log how much was deleted so far."""
+        self._details.update(jobs=jobs, events=events)
+
+
+def report_dry_run(output: Output, target: str, plans: Sequence[str]) -> int:
+    """Print that plans were only shown, and return the exit status."""
+    if output.json:
+        output.value({"target": target, "dry_run": True, "changed": False, "plans": list(plans)})
+    else:
+        output.text("dry run: nothing was changed")
+    return OK
+
+
+def switch_on(
+    output: Output,
+    request: "TargetRequest | ClusterRequest",
+    spec: "Spec | None",
+    *,
+    yes: bool,
+    dry_run: bool = False,
+) -> int:
+    """Run `--append-only`, and return the exit status."""
+    from sturdis.doctor import run
+
+    with Change(output, "append-only", "--append-only", yes=yes, dry_run=dry_run) as change:
+        try:
+            on = run.switch_on(
+                request, spec, agree=change.agree, done=change.done, reached=change.reached
+            )
+        except run.PlanOnly:
+            return change.only_planned()
+    if output.json:
+        output.value(
+            {
+                "target": on.facts.target,
+                "origin": change.origin,
+                "changed": on.seconds > 0,
+                "file": on.facts.place,
+                "kept": [str(path) for path in on.kept],
+                "seconds": round(on.seconds, 3),
+                "nodes": [
+                    {
+                        "target": one.facts.target,
+                        "changed": one.seconds > 0,
+                        "file": one.facts.place,
+                    }
+                    for one in on.nodes
+                ],
+            }
+        )
+        return OK
+    for one in on.nodes or (on,):
+        if one.seconds:
+            output.text(f"on        all data is in {one.facts.place}, after {one.seconds:.1f} s")
+        else:
+            output.text(f"nothing to change: {one.facts.target} keeps an append-only file")
+    if on.seconds:
+        output.text(f"next      {on.next}\n            says how it stays on after a restart")
+    return OK
+
+
+def heal(
+    output: Output,
+    request: "TargetRequest | ClusterRequest",
+    spec: "Spec | None",
+    *,
+    yes: bool,
+    dry_run: bool = False,
+) -> int:
+    """Run `--heal`, and return the exit status."""
+    from sturdis.doctor import run
+
+    with Change(output, "heal", "--heal", yes=yes, dry_run=dry_run) as change:
+        try:
+            healed = run.heal(
+                request, spec, agree=change.agree, reached=change.reached,
+                done=lambda step: change.done(step, "done      "),
+            )  # fmt: skip
+        except run.PlanOnly:
+            return change.only_planned()
+    if output.json:
+        output.value(
+            {
+                "target": healed.target,
+                "origin": change.origin,
+                "changed": bool(healed.steps),
+                "steps": list(healed.steps),
+                "seconds": round(healed.seconds, 3),
+                "nodes": [
+                    {"target": one.target, "changed": bool(one.steps)} for one in healed.nodes
+                ],
+            }
+        )
+        return OK
+    for one in healed.nodes or (healed,):
+        if one.steps:
+            output.text(
+                f"healed    {one.target} accepts writes; its append-only file is rewritten, after "
+                f"{one.seconds:.1f} s"
+            )
+        else:
+            output.text(f"nothing to heal: {one.target} accepts writes")
+    return OK
+
+
+def free_memory(
+    output: Output,
+    request: "TargetRequest | ClusterRequest",
+    spec: "Spec | None",
+    *,
+    yes: bool,
+    dry_run: bool = False,
+) -> int:
+    """Run `--free-memory`, and return the exit status."""
+    from sturdis.doctor import run
+
+    with Change(output, "clean", "--free-memory", yes=yes, dry_run=dry_run) as change:
+        try:
+            freed = run.free_memory(
+                request, spec, agree=change.agree, reached=change.reached,
+                searching=change.searching, deleted=change.deleted,
+            )  # fmt: skip
+        except run.PlanOnly:
+            return change.only_planned()
+    if output.json:
+        output.value(
+            _freed_values(freed)
+            | {
+                "origin": change.origin,
+                "coverage": freed.coverage.values(),
+                "nodes": [_freed_values(one) for one in freed.nodes],
+            }
+        )
+    else:
+        output.text("\n".join(map(_freed_text, freed.nodes or (freed,))))
+        if not freed.coverage.is_complete:
+            output.warning(f"there may be more queues: {freed.coverage}")
+    return OK if all(one.after.is_low for one in freed.nodes or (freed,)) else CHECK_FAILED
+
+
+def _freed_values(freed: "Freed") -> dict[str, object]:
+    return {
+        "target": freed.target,
+        "jobs": freed.jobs,
+        "events": freed.events,
+        "used": freed.after.used,
+        "maxmemory": freed.after.limit,
+    }
+
+
+def _freed_text(freed: "Freed") -> str:
+    if freed.jobs or freed.events:
+        return (
+            f"deleted   {freed.jobs} completed jobs and {freed.events} events of {freed.target}; "
+            f"{freed.after} are in use, {freed.before} before\n"
+            "next      set removeOnComplete: {count: N} in the workers, or memory fills again"
+        )
+    if freed.before.is_low:
+        return f"nothing to delete: {freed.target} uses {freed.before}"
+    return f"nothing of {freed.target} can be deleted safely; it uses {freed.before}"

@@ -1,0 +1,5 @@
+"""`sturdis queues`: `main.py` defines the command."""
+
+from sturdis import former
+
+former.forward(__name__)

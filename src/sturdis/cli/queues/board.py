@@ -1,0 +1,68 @@
+"""`sturdis queues board`: bull-board for a server."""
+
+import contextlib
+from pathlib import Path
+
+import click
+
+from sturdis.cli.queues.options import Place, place_options
+from sturdis.cli.shared.options import json_option
+from sturdis.cli.shared.output import Output
+from sturdis.cli.shared.targets import TargetCommand
+from sturdis.errors import TargetError
+
+
+@click.command("board", cls=TargetCommand)
+@click.option(
+    "--port",
+    type=click.IntRange(0, 65535),
+    default=0,
+    metavar="PORT",
+    help="Port to listen on, on loopback (default: a free one).",
+)
+@click.option("--write", "writes", is_flag=True, help="Let the page change jobs and queues.")
+@click.option(
+    "--modules",
+    type=click.Path(path_type=Path),
+    default=".",
+    metavar="DIR",
+    help="Use the packages in its node_modules (default: this folder).",
+)
+@place_options
+@json_option
+@click.pass_obj
+def board(
+    output: Output, port: int, writes: bool, modules: Path, target: str | None, place: Place
+) -> None:
+    """Serve bull-board, a page for the browser, until Ctrl-C.
+
+    It only reads unless --write is given. Anyone with the URL can see all jobs.
+    """
+    from sturdis.queues import board as serving
+    from sturdis.reach import failover
+
+    command = serving.command(modules)
+    with place.reached(output, target, "queues board", reads_only=not writes) as server:
+        if server.unreached:
+            raise TargetError(
+                "target.cluster",
+                f"the page cannot show all queues of the Redis Cluster at {server.name}",
+                why="; ".join(f"{part}: {why}" for part, why in server.unreached.items()),
+                do=f"{server.commands.sturdis('queues')}    shows those of the other masters",
+            )
+        group = server.sentinels if server.kind == "sentinel" else None
+        page = serving.Board(
+            command,
+            server.address,
+            port=port,
+            writes=writes,
+            master_name=group.master_name if group else "",
+            sentinels=failover.sentinel_addresses(server) if group else (),
+            nodes=server.masters if server.kind == "cluster" else (),
+        )
+        with page, contextlib.suppress(KeyboardInterrupt):
+            if output.json:
+                output.value({"url": page.url, "target": server.name})
+            else:
+                output.text(f"{page.url}    shows the queues of {server.name}; Ctrl-C ends it")
+            page.wait()

@@ -1,0 +1,276 @@
+"""`sturdis queues clean`: what changes jobs shows a plan, saves the jobs, and is logged."""
+
+import functools
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from sturdis.cli.queues.coverage import changing_status, search_progress
+from sturdis.cli.queues.options import Place, place_options
+from sturdis.cli.shared import completion
+from sturdis.cli.shared import output as cli_output
+from sturdis.cli.shared.options import AGE, Command, dry_run_option, json_option, yes_option
+from sturdis.cli.shared.output import Output, is_terminal
+from sturdis.cli.shared.progress import LiveLine
+from sturdis.cli.shared.targets import TargetCommand
+from sturdis.commands import Commands
+from sturdis.units import human_bytes, printable
+
+if TYPE_CHECKING:
+    from sturdis.queues.clean import Cleaned, CleanPlan, Part
+    from sturdis.redis.client import Link
+
+SHOWN = 12
+"""Parts of a plan that are listed, the largest first."""
+
+
+@dataclass(frozen=True)
+class ChangeOptions:
+    """How a change is agreed to and saved, as it was typed."""
+
+    export: Path | None
+    saves: bool
+    dry_run: bool
+    yes: bool
+
+    def file(self, task: str) -> Path | None:
+        """Return where the jobs are saved; None: nowhere."""
+        if not self.saves:
+            return None
+        return self.export or Path(f"queues-{task}-{datetime.now(UTC):%Y%m%dT%H%M%S.%f}.jsonl")
+
+
+def change_options(command: Command, *, deletes: bool = True) -> Command:
+    """Add the options of `ChangeOptions` to a command, which takes them as `how`.
+
+    A command that `deletes` nothing still accepts the options of the export, but hides them.
+    """
+
+    @functools.wraps(command)
+    def gathered(
+        *arguments: Any,
+        export: Path | None,
+        no_export: bool,
+        dry_run: bool,
+        yes: bool,
+        **options: Any,
+    ) -> Any:
+        how = ChangeOptions(export, not no_export, dry_run, yes)
+        return command(*arguments, how=how, **options)
+
+    options = (
+        click.option(
+            "--export",
+            type=click.Path(path_type=Path),
+            metavar="FILE",
+            help="Save the jobs in this new file first (default: one in this folder).",
+            hidden=not deletes,
+        ),
+        click.option("--no-export", is_flag=True, help="Do not save the jobs.", hidden=not deletes),
+        dry_run_option,
+        yes_option,
+    )
+    return functools.reduce(lambda inner, option: option(inner), reversed(options), gathered)
+
+
+def ask(how: ChangeOptions, refused: str) -> None:
+    """Return when the plan that is shown is agreed to.
+
+    Raises:
+        UsageError: `usage.not_agreed`.
+    """
+    cli_output.ask("Continue?", yes=how.yes, refused=refused, do="add --yes to the same command")
+
+
+def undo(commands: Commands, export: Path | None) -> str:
+    """Return how saved jobs are put back, as a line of its own; empty: they were not saved."""
+    if export is None:
+        return ""
+    return f"\n{commands.sturdis('queues restore', str(export.absolute()))}\n  puts them back"
+
+
+@contextmanager
+def logged(
+    output: Output, task: str, target: str, details: dict[str, object], undoing: str = ""
+) -> Iterator[None]:
+    """Write to the log what the block did, also if it was interrupted, which is then said.
+
+    `undoing` is what `undo` gives.
+    """
+    from sturdis.queues import log
+
+    with (
+        log.recording(task, target, details, output.warning),
+        reporting_interrupt(output, task, details, undoing),
+    ):
+        yield
+
+
+@contextmanager
+def reporting_interrupt(
+    output: Output, task: str, details: dict[str, object], undoing: str
+) -> Iterator[None]:
+    """Say after Ctrl-C how many jobs the block has changed."""
+    try:
+        yield
+    except KeyboardInterrupt:
+        if done := details.get("jobs"):
+            output.aside(f"{task}: {done:,} jobs or a few more{undoing}")
+        raise
+
+
+@click.command("clean", cls=TargetCommand)
+@click.option(
+    "--keep",
+    type=AGE,
+    default="1h",
+    metavar="AGE",
+    help="Keep jobs that were completed within this time (default: 1h).",
+)
+@click.option(
+    "--keep-failed",
+    type=AGE,
+    metavar="AGE",
+    help="Also delete failed jobs, but keep those of this time (default: keep all).",
+)
+@click.option("--until-free", is_flag=True, help="Stop as soon as 70 % of memory are in use.")
+@place_options
+@change_options
+@json_option
+@click.argument("queues", nargs=-1, metavar="[QUEUE…]", shell_complete=completion.queue_names)
+@click.pass_obj
+def clean(
+    output: Output,
+    keep: float,
+    keep_failed: float | None,
+    until_free: bool,
+    target: str | None,
+    queues: tuple[str, ...],
+    place: Place,
+    how: ChangeOptions,
+) -> int:
+    """Delete old completed jobs and events.
+
+    Works when memory is full. Without a QUEUE it cleans all queues. Unfinished jobs are never
+    deleted, nor are children that their parent waits for.
+    """
+    from sturdis.bullmq.queues import named
+    from sturdis.queues import clean as cleaning
+
+    names = [named(queue) for queue in queues]
+    with place.opened(output, target, "queues clean", *queues) as (link, name, commands):
+        with search_progress(output, "looking for what can be deleted") as progress:
+            retention = cleaning.Retention(keep, keep_failed)
+            wanted = cleaning.plan(link, names, retention, progress=progress)
+        if how.dry_run or not wanted.parts:
+            _show_plan(output, name, wanted)
+            return changing_status(wanted.coverage)
+        file = how.file("clean")
+        output.text(_plan_text(name, wanted, file), err=True)
+        ask(how, "nothing was deleted")
+        undoing = undo(commands, file)
+        _clean(output, link, name, wanted, file, undoing, until_free=until_free)
+    return changing_status(wanted.coverage)
+
+
+def _clean(
+    output: Output,
+    link: "Link",
+    target: str,
+    wanted: "CleanPlan",
+    file: Path | None,
+    undoing: str,
+    *,
+    until_free: bool,
+) -> None:
+    """Carry out a plan, and print and log what was deleted, also if it is interrupted."""
+    from sturdis.queues import clean as cleaning
+    from sturdis.queues import memory
+    from sturdis.queues.undo_file import Export
+    from sturdis.redis.masters import Masters
+
+    done: dict[str, object] = {"jobs": 0, "events": 0, "export": file and str(file.absolute())}
+    line = LiveLine()
+
+    def tell(now: "Cleaned") -> None:
+        done.update(jobs=now.jobs, events=now.events)
+        if is_terminal(sys.stderr):
+            line.show(f"deleted {now.jobs:,} jobs; Ctrl-C ends it safely")
+
+    with (
+        logged(output, "clean", target, done, undoing),
+        Export(file, server=target, db=link.db, reason="clean") as export,
+    ):
+        try:
+            cleaned = cleaning.clean(link, wanted, export, done=tell, until_free=until_free)
+            tell(cleaned)
+        finally:
+            line.end()
+    with Masters(link) as masters:
+        after = memory.total_use(masters)
+    if output.json:
+        memory_now = {"used": after.used, "maxmemory": after.limit}
+        more = {"others": cleaned.others, **memory_now, "coverage": wanted.coverage.values()}
+        output.value({"target": target, **done, **more})
+        return
+    if cleaned.others:
+        shown = ", ".join(map(printable, cleaned.others[:SHOWN]))
+        output.warning(f"left {len(cleaned.others):,} entries alone that are not jobs: {shown}")
+    what = f"deleted {done['jobs']:,} jobs and {done['events']:,} events of {target}"
+    used = f"memory in use: {after}, before {human_bytes(wanted.use.used)}"
+    output.text(f"{what}{undoing if done['jobs'] else ''}\n{used}{_gaps(wanted)}")
+
+
+def _gaps(wanted: "CleanPlan") -> str:
+    """Return what the plan does not cover, as a line of its own; empty: nothing."""
+    return "" if wanted.coverage.is_complete else f"\nnot all queues are covered: {wanted.coverage}"
+
+
+def _show_plan(output: Output, target: str, wanted: "CleanPlan") -> None:
+    if output.json:
+        parts = [
+            {
+                "prefix": part.queue.prefix,
+                "name": part.queue.name,
+                "queue": part.queue.base,
+                "db": part.queue.db,
+                "kind": part.kind,
+                "count": part.count,
+                "bytes": part.size,
+                "error": part.error,
+            }
+            for part in wanted.parts
+        ]
+        coverage = wanted.coverage.values()
+        output.value({"target": target, "bytes": wanted.size, "parts": parts, "coverage": coverage})
+    else:
+        output.text(_plan_text(target, wanted, None))
+
+
+def _plan_text(target: str, wanted: "CleanPlan", file: Path | None) -> str:
+    if not wanted.parts:
+        why = "no completed jobs are older than --keep, and events are few"
+        where = target if wanted.coverage.is_complete else f"the searched part of {target}"
+        return f"nothing to clean in {where}: {why}{_gaps(wanted)}"
+    lines = [f"frees about {human_bytes(wanted.size)} of {target}, which uses {wanted.use}:"]
+    lines += [f"  {_part(part)}" for part in wanted.parts[:SHOWN]]
+    if more := wanted.parts[SHOWN:]:
+        jobs = sum(part.count for part in more)
+        lines.append(f"  {len(more):,} smaller parts with {jobs:,} jobs and events")
+    lines.append("The jobId of a deleted job can be added again.")
+    if file:
+        lines.append(f"The jobs are saved in {file} first, about as many bytes.")
+    return "\n".join(lines) + _gaps(wanted)
+
+
+def _part(part: "Part") -> str:
+    size = "not measured" if part.size is None else human_bytes(part.size)
+    error = f" ± {human_bytes(part.error)}" if part.error else ""
+    what = "old events" if part.kind == "events" else f"{part.kind} jobs"
+    return f"{size + error:>18}  {part.count:,} {what} of {part.queue}"

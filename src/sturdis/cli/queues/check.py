@@ -1,0 +1,214 @@
+"""`sturdis queues check`: finds stuck jobs and leaked keys."""
+
+import shutil
+import sys
+import textwrap
+import time
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+import click
+
+from sturdis.cli.queues.coverage import LOG_SECONDS
+from sturdis.cli.queues.options import Place, place_options
+from sturdis.cli.shared import completion
+from sturdis.cli.shared.ignore import Subject, ignore_option, warn_of_unused, with_spec
+from sturdis.cli.shared.options import json_option
+from sturdis.cli.shared.output import Output, is_terminal, paint
+from sturdis.cli.shared.progress import LiveLine
+from sturdis.cli.shared.targets import TargetCommand
+from sturdis.units import human_bytes
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    from sturdis.bullmq.problems import Cure, Problem
+    from sturdis.commands import Commands
+    from sturdis.queues.check.run import Report
+
+SHOWN = 3
+"""Queues that are listed for each kind of problem, unless queues are named."""
+
+COLORS = {"jobs": "red", "leak": "yellow", "note": "cyan"}
+
+queues_argument = click.argument(
+    "queues", nargs=-1, metavar="[QUEUE…]", shell_complete=completion.queue_names
+)
+
+
+@click.command("check", cls=TargetCommand)
+@ignore_option
+@place_options
+@json_option
+@queues_argument
+@click.pass_obj
+def check(
+    output: Output,
+    target: str | None,
+    queues: tuple[str, ...],
+    place: Place,
+    ignore: tuple[str, ...] = (),
+) -> int:
+    """Find stuck jobs and leaked keys.
+
+    Accounts for every key of the named queues, or of all, and changes nothing. Exits with 1 if it
+    finds a problem, and with 3 if it finds none but could not read everything.
+    """
+    from sturdis.bullmq.queues import named
+    from sturdis.jobs import scripts
+    from sturdis.queues.check import run as checking
+
+    names = [*map(named, queues)]
+    with (
+        place.reached(output, target, "queues check", *queues, reads_only=True) as reached,
+        reached.link() as link,
+        scripts.allowed(link, f"{reached.name} refuses to show its queues"),
+        step_progress(output) as progress,
+    ):
+        of_up = reached.running.spec.ignore if reached.running and not place.spec else ()
+        rules = (*with_spec(output, ignore, place.spec), *of_up)
+        measure = checking.can_measure(link)
+        report = checking.check(link, names=names, measure=measure, progress=progress, ignore=rules)
+    server, commands = reached.name, reached.commands
+    warn_of_unused(output, ignore, _subjects(report))
+    if output.json:
+        output.value({"target": server, **report_values(report, commands)})
+    else:
+        lines = problem_lines(report.problems, commands, shows_all=bool(names))
+        output.text("\n".join([*lines, *_summary(server, report)]))
+    return report.exit_status
+
+
+def _subjects(report: "Report") -> "Iterator[Subject]":
+    from sturdis.ignore import unseen_ids
+    from sturdis.queues.check.run import GAPS
+
+    for one in (*report.problems, *report.accepted):
+        yield one.ids, one.queue.name, one.queue.prefix
+    if not report.is_complete:
+        yield unseen_ids(GAPS), "", None
+
+
+@contextmanager
+def step_progress(output: Output) -> "Iterator[Callable[[str], None]]":
+    """Yield a function that shows the current step on stderr; an empty step clears the line."""
+    line, log_at = LiveLine(), time.monotonic() + LOG_SECONDS
+
+    def show(doing: str) -> None:
+        nonlocal log_at
+        if not doing:
+            line.end()
+        elif is_terminal(sys.stderr):
+            line.show(doing)
+        elif time.monotonic() >= log_at:
+            output.aside(doing)
+            log_at = time.monotonic() + LOG_SECONDS
+
+    try:
+        yield show
+    finally:
+        line.end()
+
+
+def problem_lines(
+    found: "Sequence[Problem]", commands: "Commands", *, shows_all: bool = False
+) -> "Iterator[str]":
+    """Yield the problems for people; effect and cure are given once for each kind."""
+    from itertools import groupby
+
+    for _kind, same in groupby(found, key=lambda problem: problem.kind):
+        problems = [*same]
+        shown = problems if shows_all else problems[:SHOWN]
+        for problem in shown:
+            severity = problem.severity.value
+            yield f"{paint(severity, COLORS[severity])}  {headline(problem)} [{problem.kind.value}]"
+            yield from _wrapped(_examples(problem))
+        if more := len(problems) - len(shown):
+            yield f"      the same in {more:,} more queues; --json lists all"
+        yield from _wrapped(problems[0].effect)
+        db = problems[0].queue.db
+        yield from (f"      {cure_line(cure, commands, db)}" for cure in problems[0].cure)
+        yield ""
+
+
+def headline(problem: "Problem") -> str:
+    """Return the summary of a problem with its size."""
+    return problem.summary + (f" ({human_bytes(problem.size)})" if problem.size else "")
+
+
+def cure_line(cure: "Cure", commands: "Commands", db: int | None = None) -> str:
+    """Return a cure for a queue in a database as a command with its note, or as the note alone."""
+    return f"{_command(cure, commands, db)}    {cure.note}" if cure.words else cure.note
+
+
+def _command(cure: "Cure", commands: "Commands", db: int | None) -> str:
+    from sturdis.doctor.judge.advice import in_database
+
+    # These two search all databases. Another task would act on a namesake in the target's.
+    place = None if cure.words[1] in ("check", "repair") else db
+    return in_database(commands, place, " ".join(cure.words[:2]), *cure.words[2:])
+
+
+def _examples(problem: "Problem") -> str:
+    if not problem.examples:
+        return problem.evidence
+    first, *others = problem.examples
+    more = ", …" if problem.count > len(problem.examples) else ""
+    if not problem.evidence:
+        return ", ".join(problem.examples) + more
+    return f"{first}: {problem.evidence}" + (f"; also {', '.join(others)}{more}" if others else "")
+
+
+def _wrapped(text: str) -> list[str]:
+    width = min(100, shutil.get_terminal_size().columns) if is_terminal(sys.stdout) else 10_000
+    indent = " " * 6
+    return textwrap.wrap(
+        text, width, initial_indent=indent, subsequent_indent=indent, break_on_hyphens=False
+    )
+
+
+def _summary(server: str, report: "Report") -> "Iterator[str]":
+    faults = sum(problem.severity.value != "note" for problem in report.problems)
+    found = "1 problem" if faults == 1 else f"{faults or 'no'} problems"
+    queues = "1 queue" if len(report.queues) == 1 else f"{len(report.queues):,} queues"
+    count = len(report.accepted) + report.accepts_gaps
+    accepted = f"; {count:,} accepted" if count else ""
+    yield f"{server}: {found} in {queues} ({report.keys_checked:,} keys scanned){accepted}"
+    yield from (f"incomplete: {gap}" for gap in report.gaps)
+
+
+def report_values(report: "Report", commands: "Commands") -> dict[str, object]:
+    """Return a report for JSON."""
+    return {
+        "problems": [problem_values(problem, commands) for problem in report.problems],
+        "accepted": [problem_values(problem, commands) for problem in report.accepted],
+        "queues": len(report.queues),
+        "keys": report.keys_checked,
+        "complete": report.is_complete,
+        "gaps": report.gaps,
+        "coverage": report.coverage.values(),
+    }
+
+
+def problem_values(problem: "Problem", commands: "Commands") -> dict[str, object]:
+    """Return a problem for JSON."""
+    return {
+        "kind": problem.kind.value,
+        "severity": problem.severity.value,
+        "prefix": problem.queue.prefix,
+        "queue": problem.queue.name,
+        "db": problem.queue.db,
+        "count": problem.count,
+        "bytes": problem.size,
+        "summary": problem.summary,
+        "examples": problem.examples,
+        "evidence": problem.evidence,
+        "effect": problem.effect,
+        "cures": [
+            {
+                "command": _command(cure, commands, problem.queue.db) if cure.words else None,
+                "note": cure.note,
+            }
+            for cure in problem.cure
+        ],
+    }

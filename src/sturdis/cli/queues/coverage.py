@@ -1,0 +1,50 @@
+"""How the tasks of `sturdis queues` show a search, and what it left out."""
+
+import sys
+import time
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+from sturdis import errors
+from sturdis.cli.shared.output import Output, is_terminal
+from sturdis.cli.shared.progress import LiveLine
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from sturdis.bullmq.coverage import Coverage
+
+LOG_SECONDS = 10.0
+"""Time between two lines of progress where stderr is not a terminal."""
+
+
+@contextmanager
+def search_progress(output: Output, doing: str) -> "Iterator[Callable[[Coverage], None]]":
+    """Show `doing` during the block, and yield a function that adds how far the search is."""
+    line, log_at = LiveLine(), time.monotonic() + LOG_SECONDS
+
+    def show(now: "Coverage") -> None:
+        nonlocal log_at
+        text = f"{doing}: searched {now.keys_searched:,} of {now.keys:,} keys"
+        if is_terminal(sys.stderr):
+            line.show(text)
+        elif time.monotonic() >= log_at:
+            output.aside(text)
+            log_at = time.monotonic() + LOG_SECONDS
+
+    if is_terminal(sys.stderr):
+        line.show(doing)
+    try:
+        yield show
+    finally:
+        line.end()
+
+
+def reading_status(coverage: "Coverage") -> int:
+    """Return the exit status of a task that only reads: 3 if a master is missing."""
+    return errors.UNDETERMINED if coverage.lacks_nodes else errors.OK
+
+
+def changing_status(coverage: "Coverage") -> int:
+    """Return the exit status of a change to all queues: 3 if a master or database is missing."""
+    return errors.UNDETERMINED if coverage.failures else errors.OK

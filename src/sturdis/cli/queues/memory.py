@@ -1,0 +1,102 @@
+"""`sturdis queues memory`: what uses the memory."""
+
+from typing import TYPE_CHECKING
+
+import click
+
+from sturdis.cli.queues.check import step_progress
+from sturdis.cli.queues.coverage import reading_status
+from sturdis.cli.queues.options import Place, place_options
+from sturdis.cli.shared.options import json_option
+from sturdis.cli.shared.output import Output
+from sturdis.cli.shared.targets import TargetCommand
+from sturdis.units import human_bytes
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from sturdis.bullmq.queues import MemoryShare
+    from sturdis.commands import Commands
+    from sturdis.queues.check.run import Report
+
+SAMPLED, MEASURED, SEARCH_SECONDS = 2_000, 200, 10.0
+"""Deprecated: limits of the sampling that `queues.memory.measure` does."""
+
+SECONDS = 20.0
+"""Budget without `--all`."""
+
+SHOWN = 30
+"""Parts of the data that are listed as text, the largest first."""
+
+
+@click.command("memory", cls=TargetCommand)
+@click.option("--all", "reads_all", is_flag=True, help="Measure every key, however long it takes.")
+@place_options
+@json_option
+@click.pass_obj
+def memory(output: Output, target: str | None, place: Place, *, reads_all: bool = False) -> int:
+    """Show memory by queue and state, leaks and other keys.
+
+    A large server is sampled for about 20 s, and the figures then have a 95 % interval.
+    """
+    from sturdis.queues import memory as measuring
+    from sturdis.queues.check import run as check
+    from sturdis.redis.masters import Masters
+
+    budget = check.Budget() if reads_all else check.Budget(SECONDS)
+    with place.opened(output, target, "queues memory", reads_only=True) as (link, name, commands):
+        with step_progress(output) as progress:
+            report = check.check(link, budget, measure=True, progress=progress)
+        if not check.can_measure(link):
+            output.warning("MEMORY USAGE is refused: sizes are estimated from the keys' contents")
+        with Masters(link) as masters:
+            use = measuring.total_use(masters)
+    coverage, shares = report.coverage, report.shares
+    if output.json:
+        totals = {"used": use.used, "maxmemory": use.limit, "attributed": _total(shares)}
+        scanned = {"keys": report.keys, "keys_measured": report.keys_checked}
+        values = {"shares": [_values(share) for share in shares], "coverage": coverage.values()}
+        output.value({"target": name, **totals, **scanned, **values})
+        return reading_status(coverage)
+    lines = [f"{_size(share):>18}  {share.count:,} {share.what}" for share in shares[:SHOWN]]
+    if more := shares[SHOWN:]:
+        lines.append(f"{human_bytes(_total(more)):>18}  in {len(more):,} smaller parts")
+    if coverage.nodes > 1:
+        name += f" ({coverage.nodes_searched} masters together)"
+    lines.append(f"{name} uses {use}; these keys hold {human_bytes(_total(shares))}")
+    output.text("\n".join([*lines, *_notes(report, commands)]))
+    return reading_status(coverage)
+
+
+def _total(shares: "Sequence[MemoryShare]") -> int:
+    return sum(share.size for share in shares)
+
+
+def _notes(report: "Report", commands: "Commands") -> "Iterator[str]":
+    if not report.coverage.is_complete:
+        yield f"queues may be missing, or count as other keys: {report.coverage}"
+    if report.keys_checked < report.keys:
+        yield f"estimated from {report.keys_checked:,} of {report.keys:,} keys; --all measures all"
+    if leaked := [share for share in report.shares if share.kind.startswith("leak.")]:
+        size = human_bytes(_total(leaked))
+        yield f"{commands.sturdis('queues check')}\n  explains the {size} that have leaked"
+
+
+def _size(share: "MemoryShare") -> str:
+    error = f" ± {human_bytes(share.error)}" if share.error else ""
+    return human_bytes(share.size) + error
+
+
+def _values(share: "MemoryShare") -> dict[str, object]:
+    queue = share.queue
+    return {
+        "what": share.what,
+        "prefix": queue and queue.prefix,
+        "name": queue and queue.name,
+        "queue": queue and queue.base,
+        "db": queue and queue.db,
+        "kind": share.kind,
+        "count": share.count,
+        "bytes": share.size,
+        "error": share.error,
+    }

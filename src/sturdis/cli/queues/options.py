@@ -1,0 +1,136 @@
+"""What the tasks of `sturdis queues` have in common: where the server is, and the queue."""
+
+import functools
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from sturdis.cli.shared import completion
+from sturdis.cli.shared.options import (
+    ClusterOptions,
+    Command,
+    ReachOptions,
+    cluster_options,
+    named_spec,
+    reach_options,
+    spec_option,
+    typed_spec,
+)
+from sturdis.cli.shared.output import Output
+from sturdis.cli.shared.targets import announce
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from sturdis.commands import Commands
+    from sturdis.reach.reached import Reached
+    from sturdis.redis.client import Link
+    from sturdis.spec import Spec
+    from sturdis.target import ClusterRequest, TargetRequest
+
+
+release_option = click.option(
+    "--release",
+    type=click.IntRange(3, 6),
+    metavar="N",
+    help="Major release of BullMQ, if not detected; of several, the oldest.",
+)
+
+
+@dataclass(frozen=True)
+class Place:
+    """The options that say where the server is, as they were typed."""
+
+    spec_file: Path | None
+    environment: str | None
+    where: ClusterOptions
+    reach: ReachOptions
+
+    @functools.cached_property
+    def spec(self) -> "Spec | None":
+        """The spec if the options name one. It is read once, as it may come from stdin."""
+        return named_spec(self.spec_file, self.environment)
+
+    def request(
+        self, output: Output, target: str | None, *verb: str
+    ) -> "tuple[TargetRequest | ClusterRequest, Spec | None]":
+        """Return the server that the options name, and the spec if they name one.
+
+        Raises:
+            SturdisError: The options do not go together, or the spec cannot be read.
+        """
+        typed = typed_spec(self.spec_file, self.environment)
+        request = self.reach.anywhere(output, target, self.where, *verb, typed=typed)
+        return request, self.spec
+
+    @contextmanager
+    def reached(
+        self, output: Output, target: str | None, *verb: str, reads_only: bool = False
+    ) -> "Iterator[Reached]":
+        """Yield the server; arguments as for `opened`. A change names it first, and needs a master.
+
+        Raises:
+            SturdisError: The options do not go together, or the server cannot be reached.
+        """
+        from sturdis.reach.server import reach
+
+        request, spec = self.request(output, target, *verb)
+        with reach(request, spec, reads_only=reads_only) as found:
+            if not reads_only:
+                found.require_master(verb[0])
+                announce(output, found)
+            elif found.kind == "replica":
+                output.warning(
+                    f"{found.name} is a replica of {found.replica_of or 'another server'}:"
+                    " its data may lag, and workers connect to the master"
+                )
+            yield found
+
+    @contextmanager
+    def opened(
+        self, output: Output, target: str | None, *verb: str, reads_only: bool = False
+    ) -> "Iterator[tuple[Link, str, Commands]]":
+        """Yield a connection to the server, its name, and commands that reach it.
+
+        Args:
+            output: Where warnings go.
+            target: As it was typed.
+            verb: What was typed.
+            reads_only: Whether the task changes nothing.
+
+        Raises:
+            SturdisError: As for `reached`; or the user may not run a command.
+        """
+        from sturdis.jobs import scripts
+
+        with (
+            self.reached(output, target, *verb, reads_only=reads_only) as server,
+            server.link() as link,
+            scripts.allowed(link, f"{server.name} refuses to show its queues"),
+        ):
+            yield link, server.name, server.commands
+
+
+def place_options(command: Command) -> Command:
+    """Add the options of `Place` to a command, which takes them as `place`."""
+
+    @functools.wraps(command)
+    def gathered(
+        *arguments: Any,
+        spec_file: Path | None,
+        environment: str | None,
+        where: ClusterOptions,
+        reach: ReachOptions,
+        **options: Any,
+    ) -> Any:
+        place = Place(spec_file, environment, where, reach)
+        return command(*arguments, place=place, **options)
+
+    spec = spec_option()
+    return cluster_options(spec(reach_options(gathered)))
+
+
+queue_argument = click.argument("queue", metavar="QUEUE", shell_complete=completion.queue_names)

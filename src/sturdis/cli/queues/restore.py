@@ -1,0 +1,136 @@
+"""`sturdis queues restore`: put back what `export`, `clean` or `remove` saved."""
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from sturdis.cli.queues.options import Place, place_options, release_option
+from sturdis.cli.shared.options import dry_run_option, json_option, yes_option
+from sturdis.cli.shared.output import Output
+from sturdis.cli.shared.progress import shown_meanwhile
+from sturdis.cli.shared.targets import TargetCommand
+from sturdis.errors import UsageError
+from sturdis.units import printable
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
+    from sturdis.bullmq.queues import Queue
+    from sturdis.jobs.restore_file import Saved
+
+
+@click.command("restore", cls=TargetCommand)
+@click.option(
+    "--new-ids",
+    is_flag=True,
+    help="Also restore jobs whose custom or deduplication ids are in use.",
+)
+@click.option(
+    "--source-db", type=click.IntRange(0), metavar="N", help="Restore only this saved database."
+)
+@click.option("--skip-damaged", is_flag=True, help="Restore what a damaged or partial file has.")
+@click.option("--again", is_flag=True, help="Restore jobs even if they may have run since.")
+@dry_run_option
+@yes_option
+@release_option
+@place_options
+@json_option
+@click.argument("file", type=click.Path(path_type=Path), metavar="FILE")
+@click.pass_obj
+def restore(
+    output: Output,
+    /,
+    new_ids: bool,
+    skip_damaged: bool,
+    dry_run: bool,
+    yes: bool,
+    target: str | None,
+    file: Path,
+    place: Place,
+    **options: Any,
+) -> int:
+    """Restore an export, or undo clean, remove or repair.
+
+    Nothing on the server is overwritten. Each unfinished job is restored once, however often
+    the file is. Queues return to their databases, unless the target names one. Status 1 if an
+    undo could not put something back.
+    """
+    from sturdis.cli.restore import jobs as restore_jobs
+    from sturdis.jobs.restore.targets import destinations
+    from sturdis.jobs.restore_file import read
+
+    again, release, source_db = options["again"], options["release"] or 0, options["source_db"]
+    with shown_meanwhile(f"reading {file}"):
+        saved = read(file)
+    with place.reached(output, target, "queues restore", str(file)) as server:
+        repeat = server.commands.sturdis("queues restore", str(file), *_typed(options))
+        if not skip_damaged:
+            _require_whole(file, saved, repeat)
+        with server.link() as link:
+            moves = [*_databases(saved, destinations(link, saved, source_db), link.db)]
+        origin = restore_jobs.Origin(
+            [*_heading(saved)],
+            {"gaps": saved.gaps},
+            [f"note     {line}" for line in (*moves, *_notes(saved, again=again))],
+            again=again,
+            saved=saved,
+            repeat=repeat + " --skip-damaged" * skip_damaged,
+        )
+        choices = restore_jobs.Choices(dry_run, yes, new_ids, release, source_db)
+        return restore_jobs.run(output, server, file, origin, choices)
+
+
+def _typed(options: "Mapping[str, Any]") -> "Iterator[str]":
+    """Yield the options that a suggested command has to repeat."""
+    if options["source_db"] is not None:
+        yield from ("--source-db", str(options["source_db"]))
+    if options["release"]:
+        yield from ("--release", str(options["release"]))
+
+
+def _require_whole(file: Path, saved: "Saved", repeat: str) -> None:
+    from sturdis.cli.restore.jobs import SHOWN, numbered_lines
+
+    readable = f"{saved.jobs.total():,} jobs of it can be read"
+    do = f"{repeat} --skip-damaged    puts those back"
+    if saved.damaged:
+        causes = [f"line {n}: {printable(saved.causes[n])}" for n in saved.damaged[:SHOWN]]
+        what = f"{numbered_lines(saved.damaged)} of {file} cannot be read, so no job was put back"
+        raise UsageError("usage", what, why="\n".join([*causes, readable]), do=do)
+    if saved.gaps:
+        what = f"{file} is not a whole export, so no job was put back"
+        raise UsageError(
+            "usage", what, why="\n".join([*map(printable, saved.gaps), readable]), do=do
+        )
+
+
+def _heading(saved: "Saved") -> "Iterator[str]":
+    origin = [
+        *(f"by `queues {printable(reason)}`" for reason in sorted(saved.reasons) if reason),
+        *(f"from {printable(name)}" for name in sorted(saved.servers) if name),
+        *([f"at {printable(saved.started)}"] if saved.started else []),
+    ]
+    if origin:
+        yield f"file     written {' '.join(origin)}"
+
+
+def _databases(saved: "Saved", where: "Mapping[Queue, Queue]", db: int) -> "Iterator[str]":
+    moved = {queue.db or 0 for queue, to in where.items() if to.db is None} - {db}
+    if saved.databases and moved:
+        yield f"the jobs were in database {moved.pop()}, and go into database {db}"
+    elif not saved.databases and any(to.db is None for to in where.values()):
+        yield f"the file does not name its database: the jobs go into database {db}"
+
+
+def _notes(saved: "Saved", *, again: bool) -> "Iterator[str]":
+    from sturdis.jobs.export_format import STAYS_IN_QUEUE, WHOLE
+
+    if WHOLE in saved.reasons:
+        yield "jobs that have finished since the export and are no longer kept will run again"
+    if saved.reasons.intersection(STAYS_IN_QUEUE):
+        fate = "they may run twice" if again else "they are left out, or they would run twice"
+        yield f"retried and promoted jobs were never removed: {fate}"
+    if saved.is_cut:
+        yield f"the file is cut off: its last job is incomplete; {saved.jobs.total():,} can be read"
+    yield from (f"the export is partial: {printable(gap)}" for gap in saved.gaps)

@@ -1,0 +1,213 @@
+"""`sturdis cli`: a small redis-cli; the embedded server brings none."""
+
+import functools
+import os
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from sturdis import errors
+from sturdis.cli.redis_cli.words import RedisCliCommand, named_target
+from sturdis.cli.shared.options import (
+    ClusterOptions,
+    ReachOptions,
+    cluster_options,
+    json_option,
+    named_spec,
+    reach_options,
+    spec_option,
+    typed_spec,
+)
+from sturdis.cli.shared.output import Output, is_terminal
+from sturdis.cli.shared.targets import announce
+from sturdis.errors import TargetError, UsageError
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from sturdis.reach.reached import Reached
+    from sturdis.redis.client import Link
+    from sturdis.replies import Reply
+    from sturdis.spec import Spec
+    from sturdis.target import ClusterRequest, TargetRequest
+
+NOT_ONE_REPLY = {
+    "hello", "monitor", "psubscribe", "psync", "replconf", "ssubscribe", "subscribe", "sync",
+}  # fmt: skip
+"""Commands that answer with a stream, or change the protocol."""
+
+PROSE = {"client", "cluster", "info", "latency", "lolwut", "memory"}
+"""Commands whose replies are texts of several lines, not values."""
+
+PER_NODE = {"dbsize", "flushall", "flushdb", "keys", "randomkey", "scan"}
+"""Commands that sound like the whole data set, and in a Cluster cover one node."""
+
+
+@click.command(
+    cls=RedisCliCommand,
+    context_settings={"allow_interspersed_args": False, "help_option_names": ["--help"]},
+)
+@click.option("-h", "host", metavar="HOST", help="Host, as in redis-cli; -h alone shows this help.")
+@click.option(
+    "-p", "port", type=click.IntRange(1, 65535), metavar="PORT", help="Port, as in redis-cli."
+)
+@click.option("-u", "url", metavar="ADDRESS", help="Address, as in redis-cli.")
+@click.option(
+    "--db",
+    type=click.IntRange(0),
+    metavar="N",
+    help="Database, also -n N (default: from the address, or 0).",
+)
+@cluster_options
+@spec_option()
+@reach_options
+@json_option
+@click.argument("words", nargs=-1, type=click.UNPROCESSED, metavar="[COMMAND…]")
+@click.pass_obj
+def command(
+    output: Output,
+    target: str | None,
+    host: str | None,
+    port: int | None,
+    url: str | None,
+    db: int | None,
+    spec_file: Path | None,
+    environment: str | None,
+    words: tuple[str, ...],
+    reach: ReachOptions,
+    where: ClusterOptions,
+) -> int:
+    """Send a Redis command, or open a prompt.
+
+    Options go before the COMMAND. Replies are formatted on a terminal and raw in a pipe. Streaming
+    commands (MONITOR, SUBSCRIBE) are refused. The prompt's history omits passwords.
+
+    Exit status: 1 if the server replies with an error.
+    """
+    if not words and not (is_terminal(sys.stdin) and is_terminal(sys.stdout)):
+        raise click.MissingParameter(param_hint="COMMAND…", param_type="argument")
+    _refuse_streams(words)
+    spec = named_spec(spec_file, environment)
+    typed = typed_spec(spec_file, environment)
+    if where.context is None and db is None and (where.namespace or "").isdecimal():
+        db, where = int(where.namespace or 0), ClusterOptions(None, None)  # -n of redis-cli
+    named = named_target(target, url, host, port)
+    request = reach.anywhere(output, named, where, "cli", typed=typed)
+    return _send(output, request, spec, db, words) if words else _prompt(output, request, spec, db)
+
+
+def _send(
+    output: Output,
+    request: "TargetRequest | ClusterRequest",
+    spec: "Spec | None",
+    db: int | None,
+    words: "Sequence[str]",
+) -> int:
+    """Send one command."""
+    from sturdis.reach.command import receiver
+
+    try:
+        with (
+            receiver(words[0], request, spec) as server,
+            server.link(server.address.with_db(db), reply_seconds=None) as link,
+        ):
+            if is_terminal(sys.stderr) and not _is_read_only(link, words):
+                announce(output, server)
+            _warn_of_one_node(output, server, words)
+            reply = link.call(*map(os.fsencode, words))
+    except TargetError as error:
+        if words[0].lower() == "shutdown" and error.code == "target.lost":
+            return errors.OK  # it shut down before it could reply
+        raise
+    return _show(output, words, reply)
+
+
+def _is_read_only(link: "Link", words: "Sequence[str]") -> bool:
+    """Return whether the server says that a command changes nothing."""
+    if words[0].lower() in ("info", "ping"):
+        return True
+    match link.call("COMMAND", "INFO", os.fsencode(words[0])):
+        case ((_name, _arity, tuple() as flags, *_more),):
+            return b"readonly" in flags
+    return False
+
+
+def _warn_of_one_node(output: Output, server: "Reached", words: "Sequence[str]") -> None:
+    if server.kind == "cluster" and words[0].lower() in PER_NODE:
+        others = [str(at) for at in server.masters if str(at) != server.name]
+        output.warning(
+            f"{words[0].upper()} covers only the node {server.name} of this Redis Cluster;"
+            f" it leaves out {', '.join((*others, *server.unreached)) or 'no other master'}"
+        )
+
+
+def _prompt(
+    output: Output, request: "TargetRequest | ClusterRequest", spec: "Spec | None", db: int | None
+) -> int:
+    """Send what is typed at a prompt."""
+    from sturdis.cli.redis_cli import prompt
+    from sturdis.reach.command import OF_A_SENTINEL, receiver
+
+    with ExitStack() as stack:
+        server = stack.enter_context(receiver("sentinel", request, spec))
+
+        @functools.cache
+        def master() -> "Link":
+            found = stack.enter_context(receiver("", request, spec))
+            announce(output, found)
+            return stack.enter_context(found.link(found.address.with_db(db), reply_seconds=None))
+
+        def send(link: "Link", words: "Sequence[str]") -> "Reply":
+            _refuse_streams(words)
+            _warn_of_one_node(output, server, words)
+            if server.kind == "sentinel itself" and words[0].lower() not in OF_A_SENTINEL:
+                link = master()
+            try:
+                reply = link.call(*map(os.fsencode, words))
+            except (TargetError, KeyboardInterrupt):
+                master.cache_clear()  # after a failover it is another one
+                raise
+            _show(output, words, reply)
+            return reply
+
+        address = server.address.with_db(None if server.kind == "sentinel itself" else db)
+        prompt.Prompt(output, address, server.name, send, connect=server.link).run()
+    return errors.OK
+
+
+def _show(output: Output, words: "Sequence[str]", reply: "Reply") -> int:
+    """Print a reply, and return the exit status for it."""
+    from sturdis import replies
+
+    if output.json:
+        output.value(replies.jsonable(reply))
+    elif is_terminal(sys.stdout):
+        output.text(replies.for_people(reply, prose=words[0].lower() in PROSE))
+    else:
+        output.text(replies.bare(reply))
+    return errors.CHECK_FAILED if isinstance(reply, replies.ErrorReply) else errors.OK
+
+
+def _refuse_streams(words: "Sequence[str]") -> None:
+    """Refuse commands that do not get exactly one reply.
+
+    Raises:
+        UsageError: `usage`.
+    """
+    if words and not _is_answered_once(words):
+        raise UsageError(
+            "usage",
+            f"{' '.join(words[:3])} does not get exactly one reply",
+            why="sturdis cli sends one command and prints one reply",
+            do="use redis-cli for it",
+        )
+
+
+def _is_answered_once(words: "Sequence[str]") -> bool:
+    """Return whether a command has one reply; the client splits `CLIENT REPLY` in one word."""
+    name, *rest = " ".join(words).lower().split() or [""]
+    silenced = (name, *rest[:1]) == ("client", "reply") and rest[1:2] != ["on"]
+    return name not in NOT_ONE_REPLY and not silenced

@@ -1,0 +1,144 @@
+"""A prompt for Redis commands, with a history that never holds a password."""
+
+import contextlib
+import os
+import shlex
+from collections.abc import Callable, Iterator, Sequence
+
+import click
+
+from sturdis import system
+from sturdis.address import Address
+from sturdis.cli.shared.output import Output
+from sturdis.errors import SturdisError, UsageError
+from sturdis.local import running
+from sturdis.redis.client import Link
+from sturdis.replies import ErrorReply, Reply
+
+LONGEST_HISTORY = 1000
+"""Lines that are kept."""
+
+BEFORE_SECRETS = (
+    "auth", "auth2", "masterauth", "masteruser", "requirepass", "setuser", "tls-key-file-pass",
+    "tls-client-key-file-pass",
+)  # fmt: skip
+"""Words of commands that contain a password."""
+
+Send = Callable[[Link, Sequence[str]], Reply]
+
+
+def has_secret(line: str) -> bool:
+    """Return whether a line may contain a password."""
+    words = line.lower().replace('"', " ").replace("'", " ").split()
+    return any(word in BEFORE_SECRETS for word in words)
+
+
+class Prompt:
+    """Sends what is typed on a terminal to one server, and prints the replies.
+
+    Args:
+        output: Where errors are printed.
+        address: The server.
+        name: What the prompt calls it.
+        send: Sends one command, prints its reply and returns it.
+        connect: Opens a connection, as `Link` does.
+
+    Raises:
+        SturdisError: The server cannot be reached.
+    """
+
+    def __init__(
+        self,
+        output: Output,
+        address: Address,
+        name: str,
+        send: Send,
+        *,
+        connect: Callable[..., Link] = Link,
+    ) -> None:
+        self._connect = connect
+        self._output, self._address, self._name, self._send = output, address, name, send
+        self._link: Link | None = connect(address, reply_seconds=None)
+
+    def __str__(self) -> str:
+        db = f"[{self._address.db}]" if self._address.db else ""
+        return f"{self._name.removesuffix(f'/{self._address.db}')}{db}>"
+
+    def run(self) -> None:
+        """Return after `exit`, Ctrl-D or Ctrl-C; during a command, Ctrl-C only gives that up."""
+        for line in _lines(self):
+            try:
+                self._answer(_split(line))
+            except UsageError as error:
+                self._output.error(error)
+            except SturdisError as error:
+                self._output.error(error)
+                self._close()
+            except KeyboardInterrupt:
+                self._close()  # or the next command would get this one's reply
+        self._close()
+
+    def _answer(self, words: Sequence[str]) -> None:
+        if self._link is None:
+            self._link = self._connect(self._address, reply_seconds=None)
+        reply = self._send(self._link, words)
+        if words[0].lower() == "select" and not isinstance(reply, ErrorReply):
+            self._address = self._address.with_db(int(words[1]))
+
+    def _close(self) -> None:
+        if self._link is not None:
+            self._link.close()
+        self._link = None
+
+
+def _split(line: str) -> list[str]:
+    try:
+        return shlex.split(line)
+    except ValueError as error:
+        raise UsageError(
+            "usage", "the command is not complete", why=str(error), do="close each quote"
+        ) from error
+
+
+def _lines(prompt: Prompt) -> Iterator[str]:
+    """Yield what is typed, but no empty lines."""
+    with _history() as remember:
+        while True:
+            try:
+                typed: str = click.prompt(
+                    str(prompt), default="", show_default=False, prompt_suffix=" "
+                )
+            except click.Abort:
+                click.echo()  # the cursor is behind the prompt
+                return
+            line = typed.strip()
+            if line.lower() in ("exit", "quit"):
+                return
+            if line:
+                if not has_secret(line):
+                    remember(line)
+                yield line
+
+
+@contextlib.contextmanager
+def _history() -> Iterator[Callable[[str], None]]:
+    """Let the arrow keys bring earlier lines back, also those of earlier prompts."""
+    try:
+        import readline
+    except ImportError:  # some builds of Python have none
+        yield lambda _line: None
+        return
+    readline.set_auto_history(False)
+    path = None
+    with contextlib.suppress(OSError):
+        path = running.state_folder() / "cli_history"
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        os.close(os.open(path, os.O_CREAT | os.O_RDONLY | system.NO_FOLLOW, 0o600))
+        readline.read_history_file(path)
+    try:
+        yield readline.add_history
+    finally:
+        readline.set_history_length(LONGEST_HISTORY)
+        if path is not None:
+            with contextlib.suppress(OSError):
+                readline.write_history_file(path)

@@ -1,0 +1,99 @@
+"""The command line of `sturdis cli`: our options, those of redis-cli, then the Redis command."""
+
+from collections.abc import Sequence
+
+import click
+
+from sturdis import address as addresses
+from sturdis.cli.shared.targets import (
+    OPTION,
+    TargetCommand,
+    is_option,
+    refuse_addresses,
+    several_targets,
+)
+from sturdis.errors import UsageError
+from sturdis.invocation import sturdis
+
+DELETING = {"del", "hdel", "srem", "unlink", "zrem"}
+"""Commands that delete any number of things, so that one more argument is no error."""
+
+NAMING_A_SERVER = {
+    OPTION, "-u", "-h", "-p", "--master-name", "--db", "-n", "--namespace", "--context", "--spec",
+    "--env",
+}  # fmt: skip
+"""Options that say where a command runs."""
+
+
+class RedisCliCommand(TargetCommand):
+    """A command whose words after the first argument are a Redis command."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Refuse an option that names a server after the Redis command, which would run elsewhere.
+
+        Raises:
+            UsageError: `usage`.
+        """
+        if args == ["-h"]:  # with anything else it names a host, and a health check must not pass
+            args = ["--help"]
+        arguments = self.split(ctx, args).arguments
+        start = next((at for at in arguments if not addresses.has_scheme(args[at])), None)
+        if start is None or ctx.resilient_parsing:
+            return super().parse_args(ctx, args)
+        refuse_addresses(args[start : start + 1])
+        _refuse_late_target(args[start:])
+        names = {name for one in self.get_params(ctx) for name in one.opts if is_option(name)}
+        return super().parse_args(ctx, [*args[:start], "--", *_literal(args[start:], names)])
+
+
+def _refuse_late_target(words: Sequence[str]) -> None:
+    """Refuse `del KEY redis://…`: it would delete KEY on the default server."""
+    if words[0].lower() in DELETING and words[2:] and addresses.has_scheme(words[-1]):
+        raise UsageError(
+            "usage",
+            "an address comes after the Redis command; nothing was sent",
+            why="there it would be one more thing to delete, on the default server",
+            do=f"{sturdis()} cli ADDRESS COMMAND, or if it is a key: {sturdis()} cli -- COMMAND",
+        )
+
+
+def _literal(words: Sequence[str], options: set[str]) -> list[str]:
+    """Return the Redis command, without a `--` that protects words that look like our options."""
+    ours = [at for at, word in enumerate(words) if word.partition("=")[0] in options]
+    if ours and "--" in words[: ours[0]]:
+        at = words.index("--")
+        return [*words[:at], *words[at + 1 :]]
+    naming = [at for at in ours if words[at].partition("=")[0] in NAMING_A_SERVER]
+    if not naming:
+        return list(words)
+    option = words[naming[0]].partition("=")[0]
+    raise UsageError(
+        "usage",
+        f"{option} comes after the Redis command; nothing was sent",
+        why="there it would be an argument of the command, not an option of sturdis cli",
+        do=f"{sturdis()} cli {option} … COMMAND, or to send it as an argument: {sturdis()} cli -- "
+        "COMMAND",
+    )
+
+
+def named_target(
+    target: str | None, url: str | None, host: str | None, port: int | None
+) -> str | None:
+    """Return the address that --target, or redis-cli's -u, -h and -p name; None: none does.
+
+    Raises:
+        UsageError: `usage`: several do; `usage.address`.
+    """
+    named = [one for one in (target, url) if one is not None]
+    if host is not None or port is not None:
+        if host is not None and (not host or is_option(host)):
+            raise UsageError(
+                "usage.address",
+                "-h has no host",
+                why="perhaps it came from a variable that is not set",
+                do=f"{sturdis()} cli -h HOST …, or {OPTION} ADDRESS; {sturdis()} cli --help",
+            )
+        named.append(addresses.from_host_and_port(host or "127.0.0.1", str(port or "")))
+    if len(named) > 1:
+        raise several_targets(click.get_current_context())
+    return named[0] if named else None

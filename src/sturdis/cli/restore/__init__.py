@@ -1,0 +1,5 @@
+"""`sturdis restore`: `main.py` defines the command."""
+
+from sturdis import former
+
+former.forward(__name__)

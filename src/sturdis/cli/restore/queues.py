@@ -1,0 +1,276 @@
+"""`sturdis restore --queue` and `--all-queues`: what the source says, around the one restore."""
+
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+
+from sturdis import units
+from sturdis.archive.stores.key_periods import ADD_KEY
+from sturdis.archive.stores.opening import open_store
+from sturdis.bullmq.queues import Queue
+from sturdis.cli.restore import jobs as restore_jobs
+from sturdis.cli.shared.output import Output
+from sturdis.cli.shared.progress import show_copying
+from sturdis.commands import PLAIN
+from sturdis.errors import OK, UNDETERMINED, ArchiveError
+from sturdis.invocation import sturdis
+from sturdis.jobs import restore_file as export_reader
+from sturdis.jobs import scripts
+from sturdis.jobs.restore.plan import Plan
+from sturdis.local import signals
+from sturdis.reach.reached import Reached
+from sturdis.recover import from_stream, pauses
+from sturdis.recover.other_databases import LeftOut
+from sturdis.recover.outcomes import NAMED, SHOWN, Found, Outcome, Request, queue_values
+from sturdis.recover.run import Source
+from sturdis.redis.client import Link
+from sturdis.restore import times
+from sturdis.restore.run import temporary_folder
+
+FindLeftOut = Callable[[Collection[Queue]], Sequence[LeftOut]]
+"""Returns the losses of other databases than the target's, given the queues taken from there."""
+
+_FATES = {
+    "ran": ("skips", "that ran since", ""),
+    "expired": ("skips", "that had finished, and that the queue has dropped since", ""),
+    "later": ("skips", "that another accident deleted", ""),
+    "restored_before": (
+        "skips",
+        "that were restored before, and may have run since",
+        "--again restores them anyway",
+    ),
+    "removed": ("skips", "that the application removed", "--include-removed restores them too"),
+    "vanished": (
+        "unknown",
+        "that left in a gap of the backup, and may have run or been deleted",
+        "they are left out; --include-removed restores them too",
+    ),
+    "reused": (
+        "skips",
+        "whose custom ids or deduplication ids were used again",
+        "--new-ids restores them too",
+    ),
+    "interrupted": (
+        "running",
+        "that workers had, and may have finished",
+        f"they return as failed, for `{sturdis()} queues retry`; --rerun-active runs them again",
+    ),
+}
+"""For each fate in the plan: its label, its description, and what the user can do."""
+
+
+def wait_for_archiver(output: Output, store: str, link: Link) -> bool:
+    """Wait until the archive has all that the server wrote; else warn, and return False."""
+    return from_stream.wait_for_archiver(open_store(store), link, output.warning)
+
+
+def recover_queues(
+    output: Output,
+    source: Source,
+    request: Request,
+    server: Reached | None,
+    *,
+    dry_run: bool,
+    yes: bool,
+    find_left_out: FindLeftOut = lambda _restored: (),
+) -> int:
+    """Have the source write what was lost, show the plan, and restore it; return the status.
+
+    Without a server it only shows what the archive has.
+
+    Raises:
+        ArchiveError: `archive.behind`: no deletion was found, but the archive may have missed one.
+    """
+    options = request.options
+    choices = restore_jobs.Choices(dry_run, yes, options.policy.new_ids, options.release)
+    with signals.unwinding(), temporary_folder("undo") as folder:
+        path = folder / "lost.jsonl"
+        with _advising_other_databases(find_left_out):
+            found = _find(source, request, server, path)
+        left_out = find_left_out(found.exported_queues)
+        origin = origin_of(source, found, request.store, server, left_out)
+        # With a time, every accident after it was asked for.
+        status = UNDETERMINED if found.unopened and found.since_ms is not None else OK
+        if found.outcomes and server:
+            restore_jobs.run(output, server, path, origin, choices)
+            return status
+        saved = export_reader.read(path) if found.outcomes else export_reader.Saved()
+    names = _searched(request.queues, server.address.db if server and left_out else None)
+    if not found.outcomes:
+        what = f"whether anything was deleted from {names} is unknown, so nothing was restored"
+        if found.unopened:
+            raise ArchiveError("archive.key", what, why=str(found.unopened), do=ADD_KEY)
+        source.require_coverage(request, found, what, has_server=server is not None)
+    plan = Plan(saved, saved.jobs, schedulers=saved.schedulers)
+    if output.json:
+        values = {"target": server and server.name, "dry_run": dry_run, **origin.values}
+        output.value(values | restore_jobs.plan_values(plan))
+    elif found.outcomes:
+        unseen = "unknown  which of them the server has, and which ids are in use: add --into"
+        lines = (*origin.heading, *restore_jobs.plan_lines(plan, origin), *origin.notes, unseen)
+        output.text("\n".join(lines))
+    else:
+        nothing = f"nothing  was deleted from {names} {source.extent}"
+        output.text("\n".join((*origin.heading, nothing, *origin.notes)))
+    return status
+
+
+def _searched(queues: Sequence[Queue], db: int | None) -> str:
+    names = ", ".join(queue.base for queue in queues) or "any queue"
+    return names if db is None else f"{names} of database {db}"
+
+
+@contextmanager
+def _advising_other_databases(find_left_out: FindLeftOut) -> Iterator[None]:
+    """An accident that is not found may have been in another database."""
+    try:
+        yield
+    except ArchiveError as error:
+        if error.code == "archive.moment":
+            for part in find_left_out(())[:SHOWN]:
+                error.do += f"\nto restore {part}:\n{part.command}"
+        raise
+
+
+def _find(source: Source, request: Request, server: Reached | None, path: Path) -> Found:
+    if server is None:
+        return source.find(request, None, path, show_copying)
+    with server.link() as link, scripts.allowed(link, f"{server.name} refuses to show its queues"):
+        return source.find(request, link, path, show_copying)
+
+
+def origin_of(
+    source: Source,
+    found: Found,
+    store: str,
+    server: Reached | None,
+    left_out: Sequence[LeftOut] = (),
+) -> restore_jobs.Origin:
+    """Return what the plan and the result say about the source."""
+    paused = [str(one.queue) for one in found.outcomes if one.pause_as]
+    closing = []
+    if paused and server:
+        resume = server.commands.sturdis("queues resume", "--restored")
+        closing.append(f"paused   {units.listed(paused, SHOWN)}; to let workers go on: {resume}")
+    missing = [*_unwritable_lines(found, store), *_left_out_lines(left_out)]
+    if missing:
+        closing.append(
+            "missing  some lost jobs are not restored; the plan above says how to get them"
+        )
+    values = {"store": store, "other_databases": [part.values() for part in left_out]}
+    return restore_jobs.Origin(
+        heading=[*source.heading(found)],
+        values=values | _values(found) | source.values(found),
+        notes=[*fate_lines(found.outcomes), *_limits(found), *missing, f"from     {store}"],
+        prepare=partial(pauses.pause, outcomes=found.outcomes),
+        closing=closing,
+        skipped=_back_already(found),
+        again=any(one.has_repeats for one in found.outcomes),
+    )
+
+
+def fate_lines(outcomes: Sequence[Outcome]) -> Iterator[str]:
+    """Yield the lines about the jobs and schedulers that do not return as they were."""
+    for fate, (label, description, advice) in _FATES.items():
+        if number := sum(one.jobs[fate] for one in outcomes):
+            ids = _ids(outcomes, [one.examples.get(fate, ()) for one in outcomes])
+            yield f"{label:8} {units.counted(number, 'job')}{ids} {description}"
+            yield from [f"         {advice}"] if advice else []
+    names = [one.removed_schedulers for one in outcomes]
+    if number := sum(map(len, names)):
+        schedulers = f"{units.counted(number, 'scheduler')}{_ids(outcomes, names)}"
+        yield f"skips    {schedulers} that the application removed"
+        yield "         --include-removed restores them too"
+
+
+def _limits(found: Found) -> Iterator[str]:
+    """Yield what the source cannot know or leaves as it is, and the pauses."""
+    if found.unopened:
+        yield f"unknown  {found.unopened}"
+    doubtful = [one for one in found.outcomes if one.jobs["unknown"]]
+    for one in doubtful[:SHOWN]:
+        why = "were deleted with it" if one.was_deleted else "have a gap"
+        jobs = units.counted(one.jobs["unknown"], "job")
+        yield f"unknown  whether {jobs} of {one.queue.short} ran since: its events {why}"
+        yield f"         may have run{_ids([one], [one.examples.get('unknown', ())])}"
+    if len(doubtful) > SHOWN:
+        yield f"unknown  the same for {len(doubtful) - SHOWN:,} more queues; --json lists all"
+    if doubtful:
+        yield "         those that did will run again"
+    if number := sum(one.deduplicated for one in found.outcomes):
+        jobs = units.counted(number, "deduplicated job")
+        yield f"unknown  whether the application has added {jobs} again, and that has run"
+    if paused := [str(one.queue) for one in found.outcomes if one.pause_as]:
+        yield f"pauses   {units.listed(paused, SHOWN)}, until you resume; --no-pause does not"
+    for other in found.others[:SHOWN]:
+        yield f"leaves   {times.shown(other.time_ms)}  {other.what}; see --to {other.point}"
+    if len(found.others) > SHOWN:
+        yield f"leaves   {len(found.others) - SHOWN:,} more accidents; --json lists all"
+
+
+def _left_out_lines(left_out: Sequence[LeftOut]) -> Iterator[str]:
+    for part in left_out[:SHOWN]:
+        yield f"leaves   {part}, since the address names another database; to restore them:"
+        yield f"         {part.command}"
+    if len(left_out) > SHOWN:
+        yield f"leaves   {len(left_out) - SHOWN:,} more losses of other databases; --json lists all"
+
+
+def _unwritable_lines(found: Found, store: str) -> Iterator[str]:
+    ids = [outcome.unwritable for outcome in found.outcomes]
+    if not any(ids):
+        return
+    jobs = f"{units.counted(sum(map(len, ids)), 'job')} of Bull{_ids(found.outcomes, ids)}"
+    yield f"lacks    {jobs}: a restore of queues cannot write ids that are keys of BullMQ"
+    accidents = [event for event in found.events if event.kind != "remove"] or found.events
+    point = accidents[0].position if len(accidents) == 1 else "TIME"
+    yield "         a whole restore brings them back:"
+    yield f"         {PLAIN.sturdis('restore', store, '--to', point, '--into', 'DIR')}"
+    yield f"         `{sturdis()} archive status` reports them until you accept their loss"
+
+
+def _back_already(found: Found) -> int:
+    return sum(one.jobs["back"] + one.jobs["present"] for one in found.outcomes)
+
+
+def _ids(outcomes: Sequence[Outcome], by_queue: Sequence[Sequence[str]]) -> str:
+    ids = [
+        units.printable(job if len(outcomes) == 1 else f"{one.queue.short} {job}")
+        for one, some in zip(outcomes, by_queue, strict=True)
+        for job in some
+    ]
+    return f" (id{'s' * (len(ids) > 1)} {units.listed(ids, SHOWN)})" if ids else ""
+
+
+def _values(found: Found) -> dict[str, object]:
+    outcomes = found.outcomes
+    values: dict[str, object] = {
+        fate: [
+            queue_values(one.queue) | {"id": job}
+            for one in outcomes
+            for job in one.examples.get(fate, ())
+        ]
+        for fate in NAMED
+    }
+    values["may_have_run"] = [
+        queue_values(outcome.queue) | {"id": job}
+        for outcome in outcomes
+        for job in outcome.examples.get("unknown", ())
+    ]
+    values["removed_schedulers"] = [
+        queue_values(one.queue) | {"id": name}
+        for one in outcomes
+        for name in one.removed_schedulers
+    ]
+    values["unwritable"] = [
+        queue_values(outcome.queue) | {"id": job}
+        for outcome in outcomes
+        for job in outcome.unwritable
+    ]
+    values["unopened_until_ms"] = found.unopened and found.unopened.until_ms
+    values["back_already"] = _back_already(found)
+    values["other_accidents"] = [
+        {"time_ms": one.time_ms, "description": one.what, "to": one.point} for one in found.others
+    ]
+    return values

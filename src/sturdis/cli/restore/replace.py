@@ -1,0 +1,75 @@
+"""`sturdis restore --replace`: the plan, the question, and the command that undoes it."""
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+import click
+
+from sturdis.cli.shared import output as cli_output
+from sturdis.cli.shared.output import Output
+from sturdis.cli.shared.progress import show_copying
+from sturdis.commands import PLAIN
+
+if TYPE_CHECKING:
+    from sturdis.restore.replacing import Replacement
+    from sturdis.restore.run import Restored, RestoreRequest
+    from sturdis.target import TargetRequest
+
+option = click.option(
+    "--replace",
+    is_flag=True,
+    help="Replace all data of a running server that is archived in STORE; implied by --context.",
+)
+
+
+def run(
+    output: Output,
+    request: "RestoreRequest",
+    target: "TargetRequest",
+    describe: Callable[["Restored"], str],
+    *,
+    yes: bool,
+    dry_run: bool,
+) -> None:
+    """Show the plan, ask, and replace the server's data; `describe` words the restore point."""
+    import msgspec
+
+    from sturdis.restore import replacing
+
+    def command(position: str, *words: str) -> str:
+        into = ("--into", str(target.address), "--replace")
+        return PLAIN.sturdis("restore", request.store, "--to", position, *into, *words)
+
+    def agree(planned: "Replacement") -> bool:
+        if not output.json:
+            output.text(f"{describe(planned.restored)}\n{_plan(planned)}", err=not dry_run)
+        if not dry_run:
+            pause = {None: (), True: ("--pause",), False: ("--no-pause",)}[request.pause]
+            do = command(planned.restored.position, *pause, "--yes")
+            cli_output.ask("Replace its data?", yes=yes, refused="nothing was changed", do=do)
+        return not dry_run
+
+    def emptied(position: str) -> None:
+        output.aside(f"emptied  to undo that: {command(position)}")
+
+    done = replacing.replace_data(request, target, agree, show_copying, emptied)
+    if output.json:
+        values = msgspec.to_builtins(done)
+        places = {"target": done.restored.place, "store": request.store}
+        output.value(values.pop("restored") | values | places)
+    elif not dry_run:
+        output.text(f"restored {done.restored.keys} keys, as of {done.restored.position}")
+        if done.undo is not None:
+            output.text(f"undo     {command(done.undo)}")
+
+
+def _plan(planned: "Replacement") -> str:
+    if not planned.replaced_keys:
+        return "replaces nothing: the server is empty"
+    lines = [
+        f"replaces all {planned.replaced_keys} keys, also newer jobs; --queue restores one queue",
+        "undo     the archive keeps them; the command is printed at the end",
+    ]
+    if planned.empties_first:
+        lines.append("empty    while the keys are copied: old and new do not fit in maxmemory")
+    return "\n".join(lines)

@@ -1,0 +1,62 @@
+"""Says what a run will cost, where a provider bills each command."""
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple
+
+from sturdis.cli.shared.output import Output
+
+
+class Cost(NamedTuple):
+    """The commands that a verb sends to such a server, rounded up; a test counts them."""
+
+    fixed: int
+    per_queue: int
+    per_key: float = 0.0
+    """For verbs that read every job."""
+
+
+COSTS: Mapping[str, Cost] = {
+    "verify": Cost(400, 50),
+    "doctor": Cost(700, 500),
+    "advise": Cost(500, 100),
+    "probe": Cost(100, 200),
+    "queues": Cost(50, 50),
+    "queues check": Cost(100, 100, 3),
+    "queues repair": Cost(100, 100, 3),
+    "queues memory": Cost(100, 150, 6),
+    "queues export": Cost(100, 100, 4),
+    "queues find": Cost(100, 50, 4),
+    "queues clean": Cost(100, 500, 6),
+}
+"""Other verbs send a few commands for each job that they are given."""
+
+KEYS_A_STEP = 1_000
+"""Keys that one SCAN passes."""
+
+
+def describe(provider: str, verb: str, keys: int | None) -> str | None:
+    """Return a line on the commands that a verb will send; None: it has no estimate."""
+    cost = COSTS.get(verb)
+    if cost is None:
+        return None
+    commands = cost.fixed + (cost.per_key + 2 / KEYS_A_STEP) * (keys or 0)
+    more = f"{cost.per_queue} for each queue"
+    if keys is None and cost.per_key:
+        more += f" and {cost.per_key:g} for each key"
+    return (
+        f"cost     {provider} may bill each command: this sends up to about "
+        f"{round(commands, -1):,.0f}, plus {more}"
+    )
+
+
+def announcer(output: Output, verb: Sequence[str]) -> Callable[[str, int | None], None]:
+    """Return what prints the cost of a verb to stderr once, given the provider and its keys."""
+    is_said = False
+
+    def announce(provider: str, keys: int | None) -> None:
+        nonlocal is_said
+        if verb and not is_said and (line := describe(provider, verb[0], keys)):
+            is_said = True
+            output.aside(line)
+
+    return announce

@@ -1,0 +1,56 @@
+"""The option `--expect`, and the spec's key of that name."""
+
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+import click
+
+from sturdis.cli.shared.output import Output
+from sturdis.errors import FormatError, SpecError
+
+if TYPE_CHECKING:
+    from sturdis.doctor.diagnosis import Diagnoses
+    from sturdis.spec import Spec
+
+
+def _validate(
+    ctx: click.Context, _parameter: click.Parameter, texts: tuple[str, ...]
+) -> tuple[str, ...]:
+    if texts and not ctx.resilient_parsing:
+        from sturdis.bullmq import expectations
+
+        expectations.parse(texts)
+    return texts
+
+
+expect_option = click.option(
+    "--expect",
+    multiple=True,
+    metavar="QUEUE:KEY=VALUE",
+    callback=_validate,
+    help="Set maxWait, workers, failures or runsEvery.",
+)
+
+
+def stated(typed: Sequence[str], named: "Spec | None") -> tuple[str, ...]:
+    """Return the statements of the named spec, or else of the one in this folder, and the typed."""
+    from sturdis.spec.load import SPEC_VARIABLE, STDIN, load_spec
+
+    if named is not None or os.environ.get(SPEC_VARIABLE) != STDIN:  # it can be read only once
+        with suppress(SpecError, FormatError):  # `ignore.with_spec` warns of it
+            return *(named or load_spec()).expect, *typed
+    return tuple(typed)
+
+
+def warn_of_misspelled(output: Output, statements: Sequence[str], result: "Diagnoses") -> None:
+    """Warn of unknown keys, and of queues that a complete search has not found."""
+    from sturdis.bullmq import expectations
+
+    parsed = expectations.parse(statements)
+    warnings = [*parsed.unknown_keys()]
+    if result.coverage is not None and result.coverage.is_complete:
+        warnings += parsed.unknown_queues(result.queues)
+    for warning in warnings:
+        output.warning(warning)

@@ -1,0 +1,68 @@
+"""The option `--ignore`, and the spec's key of that name."""
+
+import os
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING
+
+import click
+
+from sturdis.cli.shared.output import Output
+from sturdis.errors import FormatError, SpecError, closest
+from sturdis.invocation import sturdis
+
+if TYPE_CHECKING:
+    from sturdis.spec import Spec
+
+Subject = tuple[Sequence[str], str, str | None]
+"""The ids, the queue and the prefix of a finding."""
+
+
+def _validate(
+    ctx: click.Context, _parameter: click.Parameter, texts: tuple[str, ...]
+) -> tuple[str, ...]:
+    if texts and not ctx.resilient_parsing:
+        from sturdis import ignore
+
+        ignore.parse(texts)
+    return texts
+
+
+ignore_option = click.option(
+    "--ignore",
+    multiple=True,
+    metavar="ID[:QUEUE]",
+    callback=_validate,
+    help="Accept a finding; may be repeated.",
+)
+
+
+def with_spec(output: Output, typed: Sequence[str], named: "Spec | None") -> tuple[str, ...]:
+    """Return the typed rules, and those of the named spec or else of the one in this folder.
+
+    A server at an address is not compared with the spec in this folder, so an error in that file
+    is only a warning.
+    """
+    from sturdis.spec.load import SPEC_VARIABLE, STDIN, load_spec
+
+    if named is None and os.environ.get(SPEC_VARIABLE) == STDIN:  # it can be read only once
+        return tuple(typed)
+    try:
+        return *typed, *(named or load_spec()).ignore
+    except (SpecError, FormatError) as error:
+        output.warning(f"{error.what}, so it accepts no finding; {sturdis()} spec show    says why")
+        return tuple(typed)
+
+
+def warn_of_unused(output: Output, typed: Sequence[str], findings: Iterable[Subject]) -> None:
+    """Warn of each typed rule that matches none of the findings, as it may be misspelled."""
+    if not typed:
+        return
+    from sturdis import ignore, units
+
+    subjects = list(findings)
+    known = {name for ids, _queue, _prefix in subjects for name in ids}
+    for rule in ignore.parse(typed).rules:
+        if not any(rule.matches(*subject) for subject in subjects):
+            close = "" if rule.id in known else closest(rule.id, sorted(known))
+            hint = f'; did you mean "{close}"?' if close else ""
+            output.warning(f"--ignore {units.printable(str(rule))} matches no finding{hint}")

@@ -1,0 +1,298 @@
+"""`--context` for `restore` and `archive`: the command is run in a pod, and its output relayed."""
+
+import contextlib
+import functools
+import os
+import re
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+from click.core import ParameterSource
+
+from sturdis import errors
+from sturdis.cli.shared import options
+from sturdis.cli.shared.options import ClusterOptions, Command
+from sturdis.cli.shared.output import Output, columns, is_terminal
+from sturdis.commands import Commands
+from sturdis.errors import ClusterError, UsageError
+from sturdis.invocation import COMMAND, PLAIN_NAME, sturdis
+
+if TYPE_CHECKING:
+    from sturdis.render.task_pod import Archived
+    from sturdis.restore.in_cluster import Task
+
+OWN_OPTIONS = ("--context", "--namespace", "--spec", "--env")
+"""They select the deployment, and are not passed on."""
+
+LOCAL_OPTIONS = (
+    "--target", "--into", "--server", "--password-file", "--tls-ca", "--tls-cert", "--tls-key",
+    "--tls-server-name", "--tls-insecure", "--master-name",
+)  # fmt: skip
+"""They name a file of this machine, or a server; the pod has the deployment's own."""
+
+WITH_DATA_IN_OUTPUT = ("log",)
+"""Commands that print job data, in which nothing may be taken for advice."""
+
+
+def cluster_options(command: Command) -> Command:
+    """Add `--context`, `-n`, `--spec` and `--env` to a command that has the argument `store`."""
+
+    @functools.wraps(command)
+    def dispatch(
+        *arguments: Any, where: ClusterOptions, spec_file: Path | None, environment: str | None,
+        **others: Any,
+    ) -> Any:  # fmt: skip
+        ctx = click.get_current_context()
+        if where.names_a_cluster(ctx.params.get("target")):
+            return _run(ctx, where, spec_file, environment)
+        if spec_file or environment:
+            raise UsageError(
+                "usage",
+                "--spec and --env need --context",
+                why="they name a deployment in a cluster",
+                do="add --context CONTEXT, or leave them out",
+            )
+        return command(*arguments, **others)
+
+    decorated = options.cluster_options(options.spec_option()(dispatch))
+    for option in decorated.__click_params__:  # type: ignore[attr-defined]
+        if option.name == "context":
+            option.is_eager, option.callback = True, _make_store_optional
+    return decorated
+
+
+def _make_store_optional(ctx: click.Context, _option: click.Parameter, name: str | None) -> Any:
+    if name is not None:
+        ctx.default_map = {"store": "that of the deployment"}
+    return name
+
+
+def _run(
+    ctx: click.Context, where: ClusterOptions, spec_file: Path | None, environment: str | None
+) -> int:
+    from sturdis.cli.shared.progress import shown_meanwhile
+    from sturdis.kubernetes.api import connect
+    from sturdis.restore import in_cluster
+    from sturdis.spec.load import load_spec
+    from sturdis.target import ClusterRequest
+
+    output, typed = ctx.ensure_object(Output), typed_words(ctx)
+    named = options.typed_spec(spec_file, environment)
+    request = ClusterRequest(where.context, where.namespace, None, named)
+    zone = posix_zone(os.environ.get("TZ", "/etc/localtime"))
+    environ = {"TZ": zone, "COLUMNS": str(columns(sys.stdout))}
+    environ |= {} if sturdis() == PLAIN_NAME else {COMMAND: sturdis()}
+    environ |= {"NO_COLOR": "1"} if os.environ.get("NO_COLOR") else {}
+    with contextlib.ExitStack() as stack:
+        cluster, spec = stack.enter_context(connect(request, load_spec(spec_file, environment)))
+        with shown_meanwhile("starting a pod for the command"):
+            starting = in_cluster.task(cluster, spec, environ, with_server="server" in ctx.params)
+            task = stack.enter_context(starting)
+        relay = _Relay(task, cluster.commands, rewrites=ctx.info_name not in WITH_DATA_IN_OUTPUT)
+        if ctx.info_name == "restore":
+            stack.callback(_save_new_ids, output, task)  # also after Ctrl-C
+        status = relay.run([*typed, *implied_words(ctx, task.archived)])
+    if status == errors.USAGE and relay.saw_unknown_option:
+        output.aside(f"{task.image} is an older Sturdis: update tools.image, and apply")
+    return status
+
+
+def _save_new_ids(output: Output, task: "Task") -> None:
+    from sturdis.local.running import state_folder
+
+    try:
+        with _no_input() as stdin:
+            task.save_new_ids(state_folder(), stdin)
+    except (ClusterError, OSError) as error:
+        why = error.why if isinstance(error, ClusterError) else error.strerror
+        output.warning(f"no list of new ids was copied from the pod: {why}; each is ID-TIMESTAMP")
+
+
+def with_local_paths(text: str) -> str:
+    """Return output of the pod with the paths that its lists of new ids have on this machine."""
+    from sturdis.local.running import state_folder
+    from sturdis.render.task_pod import NEW_IDS
+
+    if NEW_IDS in text:
+        with contextlib.suppress(OSError):  # `_save_new_ids` reports it
+            return text.replace(NEW_IDS, str(state_folder() / Path(NEW_IDS).name))
+    return text
+
+
+def typed_words(ctx: click.Context) -> list[str]:
+    """Return the command and its typed options, as the pod is to get them.
+
+    Raises:
+        UsageError: An option has no meaning there; `usage.moment`.
+    """
+    json = ["--json"] if ctx.ensure_object(Output).json else []
+    return [*_verb(ctx), *_typed_options(ctx), *json]
+
+
+def _verb(ctx: click.Context) -> list[str]:
+    return [] if ctx.parent is None else [*_verb(ctx.parent), str(ctx.info_name)]
+
+
+def _typed_options(ctx: click.Context) -> Iterator[str]:
+    for option in ctx.command.params:
+        name, flag = str(option.name), max(option.opts, key=len)
+        is_typed = ctx.get_parameter_source(name) is ParameterSource.COMMANDLINE
+        if not (is_typed and isinstance(option, click.Option) and name in ctx.params):
+            continue
+        if flag in OWN_OPTIONS:
+            continue
+        if flag in LOCAL_OPTIONS or isinstance(option.type, click.Path):
+            raise UsageError(
+                "usage",
+                f"{flag} cannot be combined with --context",
+                why="the command runs in a pod, on the deployment's own server and store",
+                do=f"leave out {flag}; or leave out --context, and name the STORE",
+            )
+        value = ctx.params[name]
+        if option.is_flag:
+            yield flag if value else option.secondary_opts[0]
+        else:
+            values = value if option.multiple else (value,)
+            yield from (f"{flag}={_as_text(option, flag, one)}" for one in values)
+
+
+def _as_text(option: click.Option, flag: str, value: object) -> str:
+    if isinstance(option.type, options.Age):
+        return f"{value:f}s"
+    return _absolute(str(value)) if flag == "--to" else str(value)
+
+
+def _absolute(point: str) -> str:
+    """Return a time in UTC, since `10m ago` would move while the pod starts."""
+    from sturdis.archive.layout import shown_time
+    from sturdis.restore import plan
+
+    wanted = plan.parse_moment(point, time.time_ns() // 1_000_000)
+    return shown_time(wanted.time_ms) if isinstance(wanted, plan.AtTime) else point
+
+
+def implied_words(ctx: click.Context, archived: "Archived") -> Iterator[str]:
+    """Yield the words that name the server program, the running server and the store."""
+    from sturdis.render import task_pod
+
+    if "server" in ctx.params:
+        yield f"--server={task_pod.SERVER}"
+    if "target" in ctx.params:
+        yield f"--target={archived.target}"
+    is_of_queues = ctx.params.get("queue") or ctx.params.get("all_queues")
+    if ctx.params.get("replace") is False and not is_of_queues:
+        yield "--replace"
+    is_typed = ctx.get_parameter_source("store") is ParameterSource.COMMANDLINE
+    yield from ("--", ctx.params["store"] if is_typed else archived.store)
+
+
+def posix_zone(name: str) -> str:
+    """Return a time zone as a POSIX rule, which needs no zone files; else our present offset."""
+    with contextlib.suppress(OSError, ValueError):
+        content = Path("/usr/share/zoneinfo", name.removeprefix(":")).read_bytes()
+        if content.startswith(b"TZif") and (rule := content.rsplit(b"\n", 2)[-2]):
+            return rule.decode("ascii")  # the file's footer, RFC 8536
+    now = time.localtime()
+    hours, minutes = divmod(abs(now.tm_gmtoff) // 60, 60)
+    return f"<{now.tm_zone}>{'-' if now.tm_gmtoff > 0 else ''}{hours}:{minutes:02}"
+
+
+_PROGRAM = re.compile(f"(?:{re.escape(sturdis())}|sturdis) ")
+"""How advice from the pod begins: as we asked it to, or in an older image with the plain name."""
+
+_ADVICE = re.compile(
+    rf"{_PROGRAM.pattern}(restore|doctor|(?:archive|queues) (?!run)[a-z]+)\b([^\r\n`\";]*)"
+)
+
+
+def localized(text: str, commands: Commands, implied: Sequence[str]) -> str:
+    """Return output of the pod, with its suggested commands as they are typed on this machine.
+
+    Args:
+        text: The output.
+        commands: Names the deployment.
+        implied: The store, the server and its program, which `--context` stands for.
+    """
+    values = "|".join(re.escape(one) for one in (*implied, "STORE", "TARGET"))
+    option = "(?:--(?:into|target|server)[ =])?"
+    words = re.compile(rf" (?:--replace|{option}'?(?:{values})'?)(?![\w/])")
+
+    def rewrite(found: re.Match[str]) -> str:
+        if re.search(r"--into (?:DIR|PLACE)|--server PATH", found[2]):
+            return found[0]  # advice for this machine
+        rest = re.sub(rf" {option}redis://\S+", "", words.sub("", found[2]))
+        return commands.sturdis(found[1]) + rest
+
+    return _ADVICE.sub(rewrite, text)
+
+
+class _Relay:
+    """Connects the command in the pod to this process's input and output."""
+
+    def __init__(self, task: "Task", commands: Commands, *, rewrites: bool) -> None:
+        from sturdis.render import task_pod
+
+        self._task, self._rewrites = task, rewrites
+        self._commands = commands
+        self._has_terminal = all(map(is_terminal, (sys.stdin, sys.stdout, sys.stderr)))
+        self._implied = (task.archived.store, task.archived.target, task_pod.SERVER)
+        self._held: dict[int, bytes] = {}
+        """By channel, the start of a line that may have to be rewritten."""
+        self.saw_unknown_option = False
+
+    def run(self, words: Sequence[str]) -> int:
+        """Run `sturdis WORDS` there; it can ask questions if this process has a terminal."""
+        terminal = self._has_terminal
+        with _raw_terminal() if terminal else _no_input() as stdin:
+            status = self._task.run(words, stdin, self._received, terminal=terminal)
+            for channel, rest in self._held.items():
+                self._print(channel, rest)
+        return status
+
+    def _received(self, channel: int, data: bytes) -> None:
+        data = self._held.pop(channel, b"") + data
+        last_line = data.rpartition(b"\n")[2]
+        # Only a question, or a line of progress, must be shown before its end.
+        may_wait = not self._has_terminal or _PROGRAM.search(last_line.decode(errors="replace"))
+        if self._rewrites and may_wait:
+            data, self._held[channel] = data.removesuffix(last_line), last_line
+        self._print(channel, data)
+
+    def _print(self, channel: int, data: bytes) -> None:
+        from sturdis.kubernetes.streams import STDERR
+
+        self.saw_unknown_option |= b"No such option" in data
+        if self._rewrites or channel == STDERR:
+            text = localized(data.decode(errors="surrogateescape"), self._commands, self._implied)
+            data = with_local_paths(text).encode(errors="surrogateescape")
+        click.echo(data, nl=False, err=channel == STDERR)
+
+
+@contextlib.contextmanager
+def _raw_terminal() -> Iterator[int]:
+    """Yield standard input; echo, line editing and Ctrl-C are left to the pod's terminal."""
+    import termios
+    import tty
+
+    descriptor = sys.stdin.fileno()
+    before = termios.tcgetattr(descriptor)
+    try:
+        tty.setraw(descriptor, termios.TCSADRAIN)
+        yield descriptor
+    finally:
+        termios.tcsetattr(descriptor, termios.TCSADRAIN, before)
+
+
+@contextlib.contextmanager
+def _no_input() -> Iterator[int]:
+    """Yield a pipe that is at its end."""
+    reading, writing = os.pipe()
+    os.close(writing)
+    try:
+        yield reading
+    finally:
+        os.close(reading)

@@ -1,0 +1,449 @@
+"""Options that several commands share."""
+
+import functools
+import os
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from sturdis import address as addresses
+from sturdis import units
+from sturdis.address import NO_FILES, PASSWORD_VARIABLE, Tls
+from sturdis.cli.shared import completion, cost
+from sturdis.cli.shared.help import SharedOption
+from sturdis.cli.shared.output import Output
+from sturdis.commands import PLAIN, SAVED_JOBS, Commands, shell_command
+from sturdis.errors import UsageError
+
+if TYPE_CHECKING:
+    from click.shell_completion import CompletionItem
+
+    from sturdis.spec import Spec
+    from sturdis.target import ClusterRequest, TargetRequest
+
+Command = Callable[..., Any]
+
+SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
+
+
+class Age(click.ParamType[float]):
+    """A duration with its unit, such as 90s, 1h30m or 2 days, in seconds."""
+
+    name = "age"
+
+    def convert(
+        self, value: Any, parameter: click.Parameter | None, ctx: click.Context | None
+    ) -> float:
+        """Return the seconds."""
+        try:
+            return value if isinstance(value, float) else units.parse_duration(str(value))
+        except ValueError as error:
+            self.fail(f"{error}.", parameter, ctx)
+
+
+AGE = Age()
+
+
+def json_option(command: Command) -> Command:
+    """Add `--json` to a command; it switches the command's `Output`."""
+
+    def switch(ctx: click.Context, _parameter: click.Parameter, value: bool) -> None:
+        ctx.ensure_object(Output).json = value
+
+    return click.option(
+        "--json",
+        is_flag=True,
+        expose_value=False,
+        is_eager=True,
+        callback=switch,
+        help="Print JSON.",
+    )(command)
+
+
+def _named_server() -> str | None:
+    """Return the server that the command line names, as its target or with `--into`."""
+    typed = click.get_current_context().params
+    target, place = typed.get("target"), typed.get("place")
+    if isinstance(target, str):
+        return target
+    return place if isinstance(place, str) and "://" in place else None
+
+
+def _store_of_up() -> str:
+    from sturdis.local import archives
+
+    # Click handles the typed parameters first, so the server is known by now.
+    return archives.of_running_up(_named_server())
+
+
+store_argument = click.argument("store", metavar="[STORE]", default=_store_of_up)
+"""Adds the address of an archive to a command; default: that of the `up` which runs its server."""
+
+
+def key_option(command: Command) -> Command:
+    """Add `--key-file` and `--recipient` to a command: each store that it opens gets the keys."""
+
+    @functools.wraps(command)
+    def with_keys(
+        *arguments: Any, key_files: tuple[str, ...], recipients: tuple[str, ...], **others: Any
+    ) -> Any:
+        from sturdis.archive import keys
+
+        ctx = click.get_current_context()
+        is_of_up = ctx.get_parameter_source("store") is click.core.ParameterSource.DEFAULT
+        if is_of_up and not (key_files or keys.load(os.environ)):
+            from sturdis.local import archives
+
+            key_files, of_up = archives.keys_of_running_up(_named_server())
+            recipients = (*of_up, *(recipients or keys.recipients()))
+        with keys.using_keys(*key_files, recipients=recipients):
+            return command(*arguments, **others)
+
+    with_recipients = click.option(
+        "--recipient",
+        "recipients",
+        multiple=True,
+        metavar="PUBLIC_KEY",
+        help="With --key-file: also encrypt for this key, such as one in a safe; repeatable.",
+    )(with_keys)
+    return click.option(
+        "--key-file",
+        "key_files",
+        type=click.Path(readable=False),
+        multiple=True,
+        metavar="FILE",
+        help="Key of an encrypted archive, from age-keygen; repeatable (or: STURDIS_KEY_FILE).",
+    )(with_recipients)
+
+
+verbose_option = click.option(
+    "-v", "--verbose", is_flag=True, help="Also show the passed checks, with their evidence."
+)
+
+yes_option = click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
+
+dry_run_option = click.option("--dry-run", is_flag=True, help="Show the plan; change nothing.")
+
+
+def _warn_of_two_specs(
+    ctx: click.Context, _parameter: click.Parameter, path: Path | None
+) -> Path | None:
+    if path is None and not ctx.resilient_parsing:
+        from sturdis.spec import load
+
+        if warning := load.duplicate_warning():
+            ctx.ensure_object(Output).warning(warning)
+    return path
+
+
+def spec_option(default: str = "./sturdis.yaml") -> Callable[[Command], Command]:
+    """Add `--spec` and `--env` to a command; `default` names the spec used without `--spec`."""
+    spec = click.option(
+        "--spec",
+        "spec_file",
+        cls=SharedOption,
+        type=click.Path(path_type=Path),
+        metavar="FILE",
+        callback=_warn_of_two_specs,
+        help=f"Spec file; - is stdin (default: {default}).",
+    )
+    environment = click.option(
+        "--env",
+        "environment",
+        cls=SharedOption,
+        metavar="NAME",
+        shell_complete=completion.environments,
+        help="Environment in the spec (default: the base).",
+    )
+    return lambda command: spec(environment(command))
+
+
+def named_spec(spec_file: Path | None, environment: str | None) -> "Spec | None":
+    """Return the spec that the options name; None: they name none."""
+    if not spec_file and not environment:
+        return None
+    from sturdis.spec import load
+
+    return load.load_spec(spec_file, environment)
+
+
+def typed_spec(spec_file: Path | None, environment: str | None) -> Commands:
+    """Return commands that name the spec as it was typed."""
+    file = None if spec_file is None else str(spec_file)
+    return Commands(spec_file=file, environment=environment, saved_jobs=_free_name(SAVED_JOBS))
+
+
+def _free_name(wanted: str) -> str:
+    """An export refuses a file that exists, and a restore of that would bring back older jobs."""
+    name, number = wanted, 1
+    while os.path.lexists(name):
+        number += 1
+        name = wanted.replace(".", f"-{number}.")
+    return name
+
+
+class ContextName(click.ParamType[str]):
+    """A context of the kubeconfig. An empty one is most often a variable that is not set."""
+
+    name = "context"
+
+    def convert(
+        self, value: Any, _parameter: click.Parameter | None, _ctx: click.Context | None
+    ) -> str:
+        """Return the name as it was typed.
+
+        Raises:
+            UsageError: `usage`: it is empty.
+        """
+        if not value:
+            raise UsageError(
+                "usage",
+                "the context is empty",
+                why="perhaps it came from a variable that is not set",
+                do="kubectl config get-contexts    lists them",
+            )
+        return str(value)
+
+    def shell_complete(
+        self, ctx: click.Context, param: click.Parameter, incomplete: str
+    ) -> "list[CompletionItem]":
+        """Return the contexts that begin as typed."""
+        from click.shell_completion import CompletionItem
+
+        return [CompletionItem(name) for name in completion.contexts(ctx, param, incomplete)]
+
+
+CONTEXT = ContextName()
+
+
+def _announce_unused_url(output: Output, request: "TargetRequest | ClusterRequest") -> None:
+    from sturdis.target import APPLICATION_VARIABLES
+
+    if any(map(os.environ.get, APPLICATION_VARIABLES)):
+        from sturdis.cli.shared import unused_url
+
+        unused_url.announce(output, request)
+
+
+@dataclass(frozen=True)
+class ReachOptions:
+    """The options that say how to reach a target, as they were typed."""
+
+    password_file: str | None
+    tls: Tls
+    master_name: str | None = None
+
+    def server(
+        self, output: Output, address: str | None, *verb: str, typed: Commands = PLAIN
+    ) -> "TargetRequest":
+        """Return the server that a verb is asked to work on; warn where others see the password.
+
+        Args:
+            output: Where warnings go.
+            address: As it was typed; None: it was not.
+            verb: The verb, with its arguments, to suggest it again with an address.
+            typed: Names the spec that was typed.
+
+        Raises:
+            UsageError: `usage.address`.
+            AccessError: `access.unreadable`.
+        """
+        from sturdis.target import TargetRequest
+
+        if address is not None and addresses.parse(address).password is not None:
+            output.warning(
+                "every user of this machine can see the password in the address in the list of"
+                f" processes; use {PASSWORD_VARIABLE} instead"
+            )
+        if self.tls.insecure:
+            output.warning(
+                "--tls-insecure: the server is not verified, so whoever can intercept the "
+                "connection gets the password and the jobs"
+            )
+        commands = replace(typed, password_file=self.password_file)
+        password = self._password(output)
+        request = TargetRequest(
+            address,
+            password,
+            self.tls,
+            commands,
+            verb,
+            master_name=self.master_name,
+            on_billed=cost.announcer(output, verb),
+        )
+        _announce_unused_url(output, request)
+        return request
+
+    def anywhere(
+        self,
+        output: Output,
+        address: str | None,
+        where: "ClusterOptions",
+        *verb: str,
+        typed: Commands,
+    ) -> "TargetRequest | ClusterRequest":
+        """Return the server, or the deployment in a cluster, that a verb is asked to work on.
+
+        Args:
+            output: Where warnings go.
+            address: As it was typed; None: it was not.
+            where: The cluster, if one is named.
+            verb: As for `server`.
+            typed: As for `server`.
+
+        Raises:
+            UsageError: `usage.address`; `usage`: options that do not go together.
+            AccessError: `access.unreadable`.
+        """
+        if not where.names_a_cluster(address):
+            return self.server(output, address, *verb, typed=typed)
+        request = self.deployment(output, where, typed=typed)
+        _announce_unused_url(output, request)
+        return request
+
+    def deployment(
+        self, output: Output, where: "ClusterOptions", *, typed: Commands
+    ) -> "ClusterRequest":
+        """Return the deployment in a cluster that a verb is asked to work on.
+
+        Raises:
+            UsageError: `usage`: options that do not go together.
+            AccessError: `access.unreadable`.
+        """
+        from sturdis.target import ClusterRequest
+
+        if self.tls != NO_FILES:
+            raise UsageError(
+                "usage",
+                "--tls-… cannot be combined with --context",
+                why="the connection goes through the API server, as the kubeconfig says",
+                do="leave the --tls-… options out",
+            )
+        commands = replace(typed, password_file=self.password_file)
+        return ClusterRequest(where.context, where.namespace, self._password(output), commands)
+
+    def _password(self, output: Output) -> str | None:
+        if self.password_file is None:
+            return None
+        from sturdis.local import passwords
+
+        read = passwords.read_password(self.password_file)
+        if read.readable_by_all:
+            output.warning(
+                f"every user of this machine can read the password in {self.password_file};"
+                f" run {shell_command('chmod', 'o-r', self.password_file)}"
+            )
+        return read.password
+
+
+@dataclass(frozen=True)
+class ClusterOptions:
+    """The options that name a cluster, and a namespace in it, as they were typed."""
+
+    context: str | None
+    namespace: str | None
+
+    def names_a_cluster(self, target: str | None) -> bool:
+        """Return whether a cluster is meant, and not an address.
+
+        Raises:
+            UsageError: `usage`: both are named, or a namespace alone.
+        """
+        if self.context is not None and target is not None:
+            raise UsageError(
+                "usage",
+                "two targets are named",
+                why="one by its address, one with --context",
+                do="leave one of them out",
+            )
+        if self.context is None and self.namespace is not None:
+            raise UsageError(
+                "usage",
+                "-n needs --context",
+                why="a namespace is part of a cluster, and no cluster is named",
+                do="add --context CONTEXT; kubectl config get-contexts    lists them",
+            )
+        return self.context is not None
+
+
+def cluster_options(command: Command) -> Command:
+    """Add `--context` and `-n` to a command, which takes them as `where`."""
+
+    @functools.wraps(command)
+    def gathered(
+        *arguments: Any, context: str | None, namespace: str | None, **options: Any
+    ) -> Any:
+        return command(*arguments, where=ClusterOptions(context, namespace), **options)
+
+    context = click.option(
+        "--context",
+        cls=SharedOption,
+        type=CONTEXT,
+        metavar="CONTEXT",
+        help="Work on the deployment in this kubectl context.",
+    )
+    return context(namespace_option(gathered))
+
+
+namespace_option = click.option(
+    "-n",
+    "--namespace",
+    cls=SharedOption,
+    metavar="NAMESPACE",
+    help="Kubernetes namespace (default: from the spec).",
+)
+
+current_context_option = click.option(
+    "--context", type=CONTEXT, metavar="CONTEXT", help="kubectl context (default: the current one)."
+)
+"""`--context` for the verbs that work only in Kubernetes."""
+
+REACH_OPTIONS = tuple(
+    click.option(name, cls=SharedOption, metavar=metavar, is_flag=metavar is None, help=text)
+    for name, metavar, text in (
+        ("--password-file", "FILE", f"Password file; - prompts (default: ${PASSWORD_VARIABLE})."),
+        ("--tls-ca", "FILE", "Additional CA certificates to trust (PEM)."),
+        ("--tls-cert", "FILE", "Client certificate (PEM)."),
+        ("--tls-key", "FILE", "Key of the client certificate (PEM)."),
+        ("--tls-server-name", "NAME", "Name in the server's certificate (default: the host)."),
+        ("--tls-insecure", None, "Do not verify the server's certificate."),
+        ("--master-name", "NAME", "Sentinel master name, if there are several."),
+    )
+)
+
+
+def reach_options(command: Command) -> Command:
+    """Add the options of `ReachOptions` to a command, which takes them as `reach`."""
+
+    @functools.wraps(command)
+    def gathered(
+        *arguments: Any,
+        password_file: str | None,
+        tls_ca: str | None,
+        tls_cert: str | None,
+        tls_key: str | None,
+        tls_server_name: str | None,
+        tls_insecure: bool,
+        master_name: str | None,
+        **options: Any,
+    ) -> Any:
+        tls = Tls(tls_ca, tls_cert, tls_key, tls_server_name, tls_insecure)
+        reach = ReachOptions(password_file, tls, master_name)
+        return command(*arguments, reach=reach, **options)
+
+    return functools.reduce(lambda inner, option: option(inner), reversed(REACH_OPTIONS), gathered)
+
+
+def listen_address(
+    _ctx: click.Context, _option: click.Parameter, value: str | None
+) -> tuple[str, int] | None:
+    """Return the host and port of `[HOST:]PORT`; the host is loopback by default."""
+    if value is None:
+        return None
+    host, _colon, port = value.rpartition(":")
+    if not port.isdecimal() or int(port) >= 1 << 16:
+        raise click.BadParameter(f"{port!r} is not a port from 0 to 65535.")
+    return host or "127.0.0.1", int(port)

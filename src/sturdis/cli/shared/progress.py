@@ -1,0 +1,141 @@
+"""Progress on stderr: one line that is overwritten on a terminal, else a line for each change."""
+
+import contextlib
+import math
+import shutil
+import sys
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from sturdis.cli.shared.output import Output, is_terminal, labelled
+from sturdis.pasteable import commands_last
+from sturdis.units import parse_duration, shortened, visible
+
+if TYPE_CHECKING:
+    from sturdis.aof.copying import CopyProgress
+    from sturdis.kubernetes.progress import Progress
+
+
+class Seconds(click.FloatRange):
+    """A duration within a range: a number of seconds, or any form of `units.parse_duration`."""
+
+    name = "duration"
+    unit_seconds = 1.0
+    """The unit of a bare number, of the range, and of the result."""
+
+    def convert(
+        self, value: Any, parameter: click.Parameter | None, ctx: click.Context | None
+    ) -> float:
+        """Return the number."""
+        try:
+            number = float(value)
+        except ValueError:
+            try:
+                number = parse_duration(value) / self.unit_seconds
+            except ValueError as error:
+                self.fail(f"{error}.", parameter, ctx)
+        if not math.isfinite(number):
+            self.fail(f"{value!r} is not a duration.", parameter, ctx)
+        checked: float = super().convert(number, parameter, ctx)
+        return checked
+
+
+class Days(Seconds):
+    """The same in days."""
+
+    unit_seconds = 86_400.0
+
+
+@dataclass
+class LiveLine:
+    """A terminal's line that is overwritten."""
+
+    is_shown: bool = False
+
+    def show(self, text: str) -> None:
+        """Replace the line by `text`."""
+        width = shutil.get_terminal_size().columns - 1  # a longer line could not be overwritten
+        click.echo(f"\r{shortened(visible(text), width)}\x1b[K", nl=False, err=True)
+        self.is_shown = True
+
+    def end(self) -> None:
+        """Go to a fresh line."""
+        if self.is_shown:
+            click.echo("\r\x1b[K", nl=False, err=True)
+            self.is_shown = False
+
+
+@contextlib.contextmanager
+def shown_meanwhile(text: str) -> Iterator[None]:
+    """Show a text on a terminal while the block runs."""
+    line = LiveLine()
+    if is_terminal(sys.stderr):
+        line.show(text)
+    try:
+        yield
+    finally:
+        line.end()
+
+
+@dataclass
+class StageLine:
+    """What is waited for: on a terminal one line, else a line for each change but its numbers."""
+
+    output: Output
+    stage: str = ""
+    line: LiveLine = field(default_factory=LiveLine)
+
+    def show(self, stage: str) -> None:
+        """Show what is waited for now."""
+        words = "".join(char for char in stage if not char.isdigit())
+        if is_terminal(sys.stderr):
+            self.line.show(stage)
+        elif words != self.stage:
+            self.output.aside(stage)
+        self.stage = words
+
+    def end(self) -> None:
+        """Go to a fresh line."""
+        self.line.end()
+
+
+@dataclass
+class WaitingLine:
+    """The progress of a wait, and the troubles that were printed already."""
+
+    output: Output
+    warned: set[str] = field(default_factory=set)
+    stage: str = ""
+    line: LiveLine = field(default_factory=LiveLine)
+
+    def show(self, now: "Progress") -> None:
+        """Show the current stage, and each trouble once."""
+        for trouble in now.troubles:
+            if trouble.about not in self.warned:
+                self.warned.add(trouble.about)
+                self.end()
+                lines = (
+                    trouble.what, labelled("why:", trouble.why),
+                    labelled("do:", commands_last(trouble.do)),
+                )  # fmt: skip
+                self.output.warning("\n".join(lines))
+        text = f"{now.seconds:4.0f} s    {now.stage}"
+        if is_terminal(sys.stderr):
+            self.line.show(text)
+        elif now.stage != self.stage:
+            self.output.aside(text)
+        self.stage = now.stage
+
+    def end(self) -> None:
+        """Go to a fresh line."""
+        self.line.end()
+
+
+def show_copying(step: "CopyProgress") -> None:
+    """Show how far files are read or written, on a terminal alone."""
+    if is_terminal(sys.stderr):
+        share = f" {100 * step.done // step.total} %" if step.total else ""
+        click.echo(f"\r{step.doing}{share}\x1b[K\r", nl=False, err=True)

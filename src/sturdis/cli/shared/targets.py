@@ -1,0 +1,158 @@
+"""How every verb takes its target, as an argument or as `--target`, and says which it reached."""
+
+from collections.abc import Iterable, Sequence
+from itertools import takewhile
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import click
+
+from sturdis import address as addresses
+from sturdis.cli.shared.help import FoldingCommand, SharedOption
+from sturdis.cli.shared.output import Output
+from sturdis.errors import UsageError
+from sturdis.invocation import sturdis
+
+if TYPE_CHECKING:
+    from sturdis.reach.reached import Reached
+
+OPTION = "--target"
+
+ABOUT_TARGETS = (
+    f"TARGET is {addresses.FORMS}. Without one, commands use $STURDIS_TARGET, then the server of "
+    f"`{sturdis()} up`; read-only commands then try $REDIS_URL.\n\n"
+    "With --context, the target is the spec's deployment in that Kubernetes cluster. The spec is "
+    "--spec, else $STURDIS_SPEC, else ./sturdis.yaml or .yml, else the defaults. The server of "
+    f"`{sturdis()} up` is compared with the spec that it was started with."
+)
+
+
+class Positions(NamedTuple):
+    """Positions among the words of a command line."""
+
+    options: list[int]
+    arguments: list[int]
+    literal: list[int]
+    """The arguments after `--`."""
+
+
+class TargetCommand(FoldingCommand):
+    """A command with the option `--target`, whose value may also be typed as an argument.
+
+    Among other arguments, only a word with a Redis scheme before `--` is the target. Any word
+    serves where its place leaves no doubt: there are no other arguments, or the target is required.
+    """
+
+    def __init__(self, *arguments: Any, needs_target: bool = False, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self._needs_target = needs_target
+        self.params.insert(0, _target_option())
+
+    def collect_usage_pieces(self, ctx: click.Context) -> list[str]:
+        """Show the target before the other arguments."""
+        options, *arguments = super().collect_usage_pieces(ctx)
+        return [options, "TARGET" if self._needs_target else "[TARGET]", *arguments]
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Turn a positional target into the option.
+
+        Raises:
+            UsageError: `usage`: more than one target is named.
+        """
+        options, arguments, literal = self.split(ctx, args)
+        typed = {args[at].partition("=")[0] for at in options}
+        ctx.ensure_object(Output).json |= "--json" in typed  # for the errors below
+        if "--context" in typed - {name for one in self.params for name in one.opts}:
+            raise _not_in_kubernetes(ctx)
+        others = sum(isinstance(one, click.Argument) for one in self.params)
+        if not ctx.allow_interspersed_args:
+            arguments = list(takewhile(lambda at: addresses.has_scheme(args[at]), arguments))
+        targets = [at for at in arguments if addresses.has_scheme(args[at])]
+        every = [*arguments, *literal]
+        if not others:
+            targets = every
+        elif self._needs_target and not targets and len(every) > others:
+            targets = every[:1]
+        named = len(targets) + sum(args[at].partition("=")[0] == OPTION for at in options)
+        if named > 1 and not ctx.resilient_parsing:
+            # This refuses a misspelled option, whose value has passed for a target.
+            self.make_parser(ctx).parse_args([*args])
+            raise several_targets(ctx)
+        if not named and not ctx.resilient_parsing:
+            refuse_addresses(args[at] for at in arguments)
+        words = (word for at, word in enumerate(args) if at not in targets)
+        rest = super().parse_args(ctx, [*(f"{OPTION}={args[at]}" for at in targets), *words])
+        if self._needs_target and not (named or "--context" in typed or ctx.resilient_parsing):
+            raise click.MissingParameter(ctx=ctx, param_hint="'TARGET'", param_type="argument")
+        return rest
+
+    def split(self, ctx: click.Context, words: Sequence[str]) -> Positions:
+        """Return where options and arguments stand; the values of options are neither."""
+        options = (one for one in self.get_params(ctx) if isinstance(one, click.Option))
+        with_value = {name for one in options if not one.is_flag for name in one.opts}
+        found, is_value = Positions([], [], []), False
+        for position, word in enumerate(words):
+            if is_value:
+                is_value = False
+            elif word == "--":
+                found.literal.extend(range(position + 1, len(words)))
+                break
+            else:
+                is_value = word in with_value
+                (found.options if is_option(word) else found.arguments).append(position)
+        return found
+
+
+def _target_option() -> SharedOption:
+    return SharedOption([OPTION], metavar="ADDRESS", help="The server; the same as TARGET.")
+
+
+def shared_options() -> list[click.Parameter]:
+    """Return the options that select a server and log in to it."""
+    from sturdis.cli.shared.options import cluster_options, reach_options, spec_option
+
+    command = click.command(cluster_options(spec_option()(reach_options(lambda: None))))
+    return [_target_option(), *command.params]
+
+
+def is_option(word: str) -> bool:
+    """Return whether a word is an option; `-` alone is standard input."""
+    return word.startswith("-") and word != "-"
+
+
+def several_targets(ctx: click.Context) -> UsageError:
+    """Return the error that a command line names more than one server."""
+    return UsageError(
+        "usage",
+        "more than one target is named",
+        why=f"`{ctx.command_path}` works on one server",
+        do=f"name it once; {ctx.command_path} --help",
+    )
+
+
+def refuse_addresses(words: Iterable[str]) -> None:
+    """Refuse an address in the place of a name, which would send a command to the default server.
+
+    Raises:
+        UsageError: `usage.address`. The message omits the word, which may contain a password.
+    """
+    if any(map(addresses.resembles_address, words)):
+        raise UsageError(
+            "usage.address",
+            "an argument looks like an address, but does not begin with a Redis scheme",
+            why="it would be taken for the name of a queue, a folder or a command",
+            do="write redis://HOST:PORT; for such a name put -- before it, for a folder ./",
+        )
+
+
+def _not_in_kubernetes(ctx: click.Context) -> UsageError:
+    return UsageError(
+        "usage",
+        f"`{ctx.command_path}` does not take --context",
+        why="it works on a server at an address, not through a cluster's API server",
+        do=f"name the server's address; {ctx.command_path} --help",
+    )
+
+
+def announce(output: Output, server: "Reached") -> None:
+    """Print to stderr which server is about to be changed, and where its name came from."""
+    output.aside(f"server   {server.described}")

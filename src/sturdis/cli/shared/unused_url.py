@@ -1,0 +1,81 @@
+"""Says that a command works on another server than the one in the application's variables."""
+
+import os
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+from sturdis import target as targets
+from sturdis.address import TARGET_VARIABLE, URL_VARIABLE, Address
+from sturdis.cli.shared.output import Output
+from sturdis.errors import SturdisError
+from sturdis.local import running
+from sturdis.target import ClusterRequest, RunningUp, TargetRequest
+
+
+def announce(output: Output, request: TargetRequest | ClusterRequest) -> None:
+    """Print to stderr why REDIS_URL is not used; a warning, unless the user typed the target."""
+    is_typed = isinstance(request, ClusterRequest) or request.address is not None
+    if text := explain(request, os.environ, () if is_typed else running.find()):
+        output.aside(f"note: {text}") if is_typed else output.warning(text)
+
+
+def warn_of_inherited(output: Output) -> None:
+    """Warn if the command of `up` inherits variables that may lead it to another server."""
+    variables = (targets.HOST_VARIABLE, targets.PORT_VARIABLE)
+    if names := [name for name in variables if os.environ.get(name)]:
+        output.warning(
+            f"the command inherits {' and '.join(names)}, which may name another server; "
+            f"have it connect to ${URL_VARIABLE}"
+        )
+
+
+def explain(
+    request: TargetRequest | ClusterRequest, environ: Mapping[str, str], found: Sequence[RunningUp]
+) -> str:
+    """Return why the application's variable is not used; empty: it is, or names the same server."""
+    variable = next((name for name in targets.APPLICATION_VARIABLES if environ.get(name)), None)
+    if variable is None:
+        return ""
+    unused = f"{variable} is set, but not used"
+    if isinstance(request, ClusterRequest):
+        return f"{unused}: --context names the target"
+    try:
+        chosen = targets.choose(replace(request, fallbacks=()), environ, found)
+    except SturdisError:  # the variable serves after all, or the command ends with this error
+        return ""
+    named = _named(environ)
+    if named is not None and _is_same(named, chosen):
+        return ""
+    if chosen.origin == targets.TYPED:
+        # Under `up -- COMMAND`, the variable is ours, and only repeats STURDIS_TARGET.
+        is_ours = named is not None and environ.get(TARGET_VARIABLE) == str(named.without_login())
+        return "" if is_ours else f"{unused}: the command line names another target"
+    shown = chosen.address.without_login()
+    how = f'"${URL_VARIABLE}"' if variable == URL_VARIABLE else "redis://HOST:PORT"
+    return (
+        f"{unused}: {chosen.origin} takes precedence, so the target is {shown}; "
+        f"for the other server, set {TARGET_VARIABLE}={how}"
+    )
+
+
+def _named(environ: Mapping[str, str]) -> Address | None:
+    """Return the server in the application's variables; None: they hold no address."""
+    variables = {name: value for name, value in environ.items() if name != TARGET_VARIABLE}
+    request = TargetRequest(fallbacks=targets.APPLICATION_VARIABLES)
+    try:
+        return targets.choose(request, variables, ()).address
+    except SturdisError:
+        return None
+
+
+def _is_same(named: Address, chosen: targets.ResolvedTarget) -> bool:
+    used = chosen.address
+    if named.db != used.db:
+        return False
+    if named.path or used.path:
+        return named.path == used.path
+    if named.reaches(used.host, used.port):
+        return True
+    # The variables that `up` gives its command still name the first master after a failover.
+    at = chosen.running.at if chosen.running else None
+    return at is not None and (at.answers_at(named) or str(named.without_login()) == at.first_url)

@@ -1,0 +1,37 @@
+"""`sturdis up --board`: bull-board beside the server."""
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+from sturdis.address import Address
+from sturdis.archive.notices import Notice as ArchiveNotice
+from sturdis.cli.shared.output import Output
+from sturdis.cli.up.notices import NotifyBoth
+from sturdis.queues import board
+from sturdis.up.supervisor import Notice, Ready
+
+
+@contextmanager
+def beside(
+    output: Output, password: str | None, notify: NotifyBoth, *, beside_command: bool
+) -> Iterator[NotifyBoth]:
+    """Yield what passes notices on, and starts the page once the server is ready.
+
+    Raises:
+        MachineError: `machine.no_board`, before any server starts if a package is missing.
+    """
+    command = board.command(Path())
+    with ExitStack() as running:
+
+        def notify_and_serve(notice: Notice | ArchiveNotice) -> None:
+            notify(notice)
+            if isinstance(notice, Ready):
+                at = Address(notice.serving.host, notice.serving.port, password=password)
+                page = running.enter_context(board.Board(command, at))
+                if output.json:
+                    output.value({"event": "board", "url": page.url}, err=beside_command)
+                else:
+                    output.aside(f"sturdis: {page.url}  bull-board")
+
+        yield notify_and_serve

@@ -1,0 +1,89 @@
+"""`sturdis up --watch`: `watch` and its page beside the server."""
+
+import tempfile
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from pathlib import Path
+
+from sturdis import units
+from sturdis.archive.notices import Notice as ArchiveNotice
+from sturdis.cli.shared.output import Output
+from sturdis.cli.up.notices import NotifyBoth
+from sturdis.cli.watch import deployment_of, destinations
+from sturdis.errors import SturdisError
+from sturdis.target import TargetRequest, UpServer
+from sturdis.up.deployment import UpRequest
+from sturdis.up.supervisor import Notice, Ready
+from sturdis.watch.page.server import Page
+from sturdis.watch.run import Settings, View, Watcher
+from sturdis.watch.state import name_beside_up
+
+LAST_ROUND_SECONDS = 10
+"""How long the end of `up` waits for a round, which may be delivering a message."""
+
+
+@contextmanager
+def beside(
+    output: Output, request: UpRequest, port: int, notify: NotifyBoth
+) -> Iterator[NotifyBoth]:
+    """Yield what passes notices on, and starts to watch once the server is ready.
+
+    Raises:
+        UsageError: `usage`, before any server starts if a URL for messages is invalid.
+    """
+    urls, heartbeat = destinations((), None)
+    every = units.parse_duration(request.spec.monitoring.watch.every)
+    deployment = deployment_of(
+        request.spec, request.spec.monitoring.watch.name or request.spec.name
+    )
+    settings = Settings(every, urls, heartbeat, archive=request.archive, deployment=deployment)
+    settings.destinations()
+    with ExitStack() as running:
+
+        def notify_and_watch(notice: Notice | ArchiveNotice) -> None:
+            notify(notice)
+            if isinstance(notice, Ready):
+                watching = _watching(output, request, settings, notice.serving, port)
+                try:
+                    running.enter_context(watching)
+                except SturdisError as error:  # no reason to stop the server
+                    output.warning(f"nothing is watched: {error.what}: {error.why}; {error.do}")
+
+        yield notify_and_watch
+
+
+@contextmanager
+def _watching(
+    output: Output, request: UpRequest, settings: Settings, at: UpServer, port: int
+) -> Iterator[None]:
+    def event(values: dict[str, object], text: str) -> None:
+        if output.json:
+            output.value(values, err=bool(request.command))
+        else:
+            output.aside(text)
+
+    def show(view: View) -> None:
+        if view.told:
+            message = view.deployment.message(view.target, view.told)
+            event({"event": "message", **message.values()}, f"{message.body}\n")
+
+    with ExitStack() as stack:
+        if at.ephemeral:
+            state = stack.enter_context(tempfile.TemporaryDirectory(prefix="sturdis-watch-"))
+            settings = replace(settings, state=Path(state))
+        named = replace(settings, name=name_beside_up(at))
+        address = str(at.sentinels.addresses[0]) if at.sentinels else at.url
+        target = TargetRequest(address, request.password)
+        watcher = stack.enter_context(Watcher(target, request.spec, named, output.warning))
+        page = stack.enter_context(Page(watcher, "127.0.0.1", port))
+        event({"event": "watch", "url": page.url}, f"sturdis: {page.url}  the page of watch")
+        stop = threading.Event()
+        rounds = threading.Thread(target=watcher.run, args=(stop, show), daemon=True)
+        rounds.start()
+        try:
+            yield
+        finally:
+            stop.set()
+            rounds.join(LAST_ROUND_SECONDS)
