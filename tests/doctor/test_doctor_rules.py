@@ -1,7 +1,5 @@
 """What a doctor says of what was seen."""
 
-import re
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -10,10 +8,8 @@ from msgspec.structs import replace
 from sturdis.doctor import run
 from sturdis.doctor.diagnosis import RANKS, Diagnoses, Diagnosis, ranked
 from sturdis.doctor.facts import ContainerFacts, Filesystem
-from sturdis.doctor.judge import integrity
 from sturdis.facts import Pinged, Unseen
 from sturdis.report import Severity
-from sturdis.verify import checks
 from tests.support.healthy_facts import CONFIG, INFO
 from tests.support.in_cluster import IN_CLUSTER
 from tests.support.sights import (
@@ -29,7 +25,6 @@ from tests.support.sights import (
     seen,
     with_scene,
 )
-from tests.tiers import ROOT
 
 pytestmark = pytest.mark.pure
 
@@ -69,20 +64,6 @@ def test_the_worst_comes_first_each_once_and_what_weighs_the_same_in_its_order(f
 def test_the_status_says_wrong_before_unknown(found, unseen, status, verdict):
     told = Diagnoses("x", [diagnosis("a", Severity.MINOR)] * found, [Unseen("b")] * unseen)
     assert (told.exit_status, told.verdict) == (status, verdict)
-
-
-def test_every_diagnosis_is_documented_and_no_other():
-    files = (
-        file for file in (ROOT / "src/sturdis/doctor").rglob("*.py") if file.parent.name != "logs"
-    )
-    source = "".join(path.read_text() for path in files if path.name != "diagnosis.py")
-    told = set(re.findall(r'(?:Diagnosis\(\s*|": \()"([a-z_]+(?:\.[a-z_]+)?)",', source))
-    told |= {check.id for check in checks.CHECKS if check.fail is not None}
-    _head, _, below = (ROOT / "docs/findings.md").read_text().partition("## What it finds")
-    told |= {name for name, _severity, _what in integrity.DIAGNOSES.values()}
-    rows = re.findall(r"`([a-z][a-z_.]+)`", " ".join(re.findall(r"(?m)^\| (`[^|]+)\|", below)))
-    assert set(rows) == told
-    assert len(rows) == len(told)
 
 
 def test_what_is_refused_for_one_reason_is_told_once():

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from sturdis import errors
 from sturdis.bullmq.coverage import Coverage
 from sturdis.bullmq.queues import Queue
+from sturdis.doctor.catalog import CATALOG, Trait, ids_with
 from sturdis.facts import Unseen
 from sturdis.ignore import Rules
 from sturdis.report import Finding, Severity
@@ -18,42 +19,11 @@ RANKS = tuple(Severity)
 """The worst first."""
 
 FORMER_IDS: Mapping[str, tuple[str, ...]] = {
-    "bullmq.events": ("events.large",),
-    "bullmq.formats": ("jobs.older",),
-    "bullmq.retention": ("jobs.kept",),
-    "clients": ("clients.limit",),
-    "cluster.claim": ("claim.differs",),
-    "cluster.drift": ("drift",),
-    "cluster.image": ("image.other",),
-    "cluster.monitor": ("monitor.broken",),
-    "cluster.service": ("service.broken",),
-    "configuration": ("settings.changed",),
-    "keys.expiry": ("keys.stray",),
-    "memory.maxmemory": ("maxmemory.unset",),
-    "memory.overcommit": ("memory.fork",),
-    "memory.policy": ("policy.changed",),
-    "memory.used": ("memory.full",),
-    "metrics": ("exporter.silent",),
-    "persistence.appendfsync": ("aof.fsync",),
-    "persistence.appendonly": ("aof.off",),
-    "persistence.disk": ("disk.room",),
-    "persistence.fsync": ("aof.slow_disk",),
-    "persistence.rewrite": ("aof.rewrite",),
-    "persistence.write": ("aof.write",),
-    "ping": ("server.reply",),
-    "role": ("server.role",),
+    name: entry.former_ids for name, entry in CATALOG.items() if entry.former_ids
 }
 """The ids that earlier releases reported a problem under, by its id today."""
 
-RISKS = frozenset({
-    "archive", "bullmq.formats", "bullmq.release", "clients.slow", "cluster.claim",
-    "cluster.placement", "disk.slow", "disk.unsynced", "jobs.expiring", "member.stopped",
-    "memory.buffers", "memory.maxmemory", "memory.policy", "memory.room", "memory.used",
-    "persistence.appendfsync", "persistence.appendonly", "persistence.disk", "persistence.fsync",
-    "persistence.lasting", "persistence.rewrite", "pod.archiver", "sentinel.quorum",
-    "sentinel.replicas", "volume.filling",
-})  # fmt: skip
-"""The problems that, while they are only serious, neither stop jobs nor have deleted any."""
+RISKS = ids_with(Trait.RISK)
 
 OTHER = "other"
 """The id of what could not be seen, if it has none of its own."""

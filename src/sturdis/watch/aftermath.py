@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from sturdis.bullmq.queues import Queue
 from sturdis.commands import Commands
+from sturdis.doctor.catalog import Trait, ids_with
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import BACKLOG_JOBS
 from sturdis.doctor.judge.advice import jobs_are, queue_task
@@ -16,11 +17,7 @@ from sturdis.units import counted
 from sturdis.watch.activity import QueueActivity
 from sturdis.watch.rounds import Round
 
-ABOUT_FAILURES = frozenset({
-    "jobs.aborted", "jobs.failed", "jobs.failing", "jobs.name_failing", "jobs.retrying",
-    "jobs.stalling", "workers.crashing",
-})  # fmt: skip
-"""Findings whose jobs may have failed before a round saw the finding."""
+ABOUT_FAILURES = ids_with(Trait.FAILS_JOBS)
 
 FAILED_LEFT, DROPPED = "Over, but failed jobs are left", "Over, but jobs may be lost"
 REMOVED = "Over, but jobs were removed"

@@ -6,41 +6,14 @@ A finding may not come for months, so `watch` cannot tell a misspelling by what 
 from collections.abc import Collection, Iterable, Iterator
 
 from sturdis import ignore
-from sturdis.bullmq.problems import FINDING_IDS, Kind
+from sturdis.bullmq.problems import Kind
 from sturdis.bullmq.queues import Queue
+from sturdis.doctor.catalog import CATALOG
 from sturdis.doctor.diagnosis import FORMER_IDS, OTHER
 from sturdis.errors import closest
 from sturdis.units import printable
 from sturdis.verify.checks import CHECKS
-from sturdis.watch import dispatch, events, sight
-from sturdis.watch.rounds import UNREACHABLE
-from sturdis.watch.rules import IDS as OF_RULES
-
-OF_DOCTOR = (
-    "aof.cut_short", "aof.damaged", "aof.skipped", "aof.stale", "aof.torn", "aof.wrong_byte",
-    "archive", "claim.pending", "clients.churn", "clients.clock", "clients.contract",
-    "clients.denied", "clients.leak", "clients.slow", "disk.slow", "disk.unsynced", "errors.rising",
-    "groups.idle", "jobs.aborted", "jobs.absent", "jobs.failed",
-    "jobs.expiring", "jobs.failing", "jobs.ignored", "jobs.locked",
-    "jobs.looping", "jobs.moved", "jobs.overlong", "jobs.postponed", "jobs.retrying",
-    "jobs.stalled", "jobs.stalling", "jobs.starved", "keys.evicted", "keys.flushed", "load.costly",
-    "load.polling", "member.damaged", "member.empty", "member.foreign", "member.stopped",
-    "member.undecided", "member.unsaved", "memory.buffers", "memory.fragmented", "memory.killed",
-    "node.kubelet", "node.returned", "node.silent", "node.unreachable", "node.unwell",
-    "password.changed", "pod.archiver", "pod.container", "pod.crash", "pod.image", "pod.not_made",
-    "pod.restoring", "pod.unready", "pod.unscheduled", "pod.volumes", "pod.waiting",
-    "probe.liveness", "probe.startup", "queue.backlog", "queue.concurrency", "queue.limited",
-    "queue.paused", "repeat.legacy", "restore.undone", "scripts.failing", "set.missing",
-    "set.scaled_down", "volume.filling", "workers.busy", "workers.clock", "workers.idle",
-    "workers.none", "workers.prefix", "workers.refused", "workers.release", "workers.replica",
-    "workers.scheduler", "workers.timeout", "writes.paused",
-)  # fmt: skip
-"""Those that neither `verify` nor `queues check` has."""
-
-OF_WATCH = (
-    UNREACHABLE, events.RESTARTED, events.FAILED_OVER, events.FLUSHED, events.LOST,
-    sight.REPLICA_LOST, sight.ARCHIVER_LOST, dispatch.HEARTBEAT, *OF_RULES,
-)  # fmt: skip
+from sturdis.watch import sight
 
 OF_UNSEEN = (
     *sight.SUBJECTS, sight.CHECKS, OTHER, "connection", "files", "queues.all", "queues.keys",
@@ -53,7 +26,7 @@ OF_LOGS = "logs."
 
 def known_ids() -> set[str]:
     """Return the ids of all findings and events, and of all that can be unseen."""
-    ids = {*OF_DOCTOR, *OF_WATCH, *OF_UNSEEN, *FINDING_IDS.values()}
+    ids = {*CATALOG, *OF_UNSEEN}
     ids.update(check.id for check in CHECKS)
     ids.update(kind.value for kind in Kind)
     ids.update(former for names in FORMER_IDS.values() for former in names)

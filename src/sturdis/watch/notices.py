@@ -7,6 +7,7 @@ from typing import Literal
 
 from msgspec import Struct
 
+from sturdis.doctor.catalog import Trait, ids_with
 from sturdis.doctor.diagnosis import RANKS, Diagnosis
 
 Kind = Literal["event", "problem", "reminder", "resolved", "risk", "test"]
@@ -14,14 +15,7 @@ Kind = Literal["event", "problem", "reminder", "resolved", "risk", "test"]
 KINDS: Sequence[Kind] = ("event", "problem", "reminder", "resolved", "risk", "test")
 """In the order of a message."""
 
-SETTINGS = frozenset({
-    "bullmq.events", "bullmq.formats", "bullmq.release", "bullmq.retention", "clients.contract",
-    "cluster.claim", "cluster.drift", "cluster.image", "cluster.monitor", "cluster.placement",
-    "configuration", "jobs.expiring", "memory.maxmemory", "memory.overcommit", "memory.policy",
-    "memory.room", "metrics", "persistence.appendfsync", "persistence.appendonly",
-    "persistence.lasting", "repeat.legacy", "sentinel.password",
-})  # fmt: skip
-"""The findings about how a server or an application is set up. Only these are standing risks."""
+SETTINGS = ids_with(Trait.SETTING)
 
 DELETED = "It ended when jobs of the queue were deleted or lost, so it may not be cured."
 NOT_FETCHED = "No job is waiting any more, but no worker was seen to fetch one."

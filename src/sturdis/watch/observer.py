@@ -14,6 +14,7 @@ from sturdis import formats, replies, system
 from sturdis.bullmq.expectations import ANY_NAME, Expectations
 from sturdis.bullmq.queues import Queue, QueueSnapshot
 from sturdis.commands import Commands
+from sturdis.doctor.catalog import Trait, ids_with
 from sturdis.doctor.diagnosis import Diagnosis, ranked
 from sturdis.doctor.facts import QueueSamples, ServerActivity
 from sturdis.doctor.judge.refusals import STOPS_WRITES
@@ -37,8 +38,7 @@ FORGOTTEN_SECONDS = 86_400
 
 MAX_ABSENT_QUEUES = 200
 
-NEED_A_SURVEY = frozenset({"memory.used", "restore.undone"})
-"""Findings of the server whose evidence comes from the keys of all queues."""
+NEED_A_SURVEY = ids_with(Trait.NEEDS_ALL_QUEUES)
 
 NEED_NO_SAMPLES = frozenset({"archive", *(check.id for check in CHECKS)})
 """Findings that every round sees, whatever it examines."""

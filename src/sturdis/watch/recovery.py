@@ -8,6 +8,7 @@ queue is for hours or days. And it drops a finding whose jobs were only removed 
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
+from sturdis.doctor.catalog import Trait, ids_with
 from sturdis.doctor.facts import Client, QueueSamples
 from sturdis.doctor.history import History, Job
 from sturdis.doctor.judge.outcomes import FEW, KNOWN_ERRORS, ONE_INCIDENT_SECONDS, STALLED
@@ -15,16 +16,9 @@ from sturdis.doctor.judge.workers import CLOCK_SECONDS
 from sturdis.watch.activity import QueueActivity
 from sturdis.watch.notices import NOT_COMPLETED, NOT_FETCHED, STILL_PAUSED
 
-_CURED_BY_A_FETCH = (
-    "queue.concurrency", "queue.limited", "workers.busy", "workers.clock", "workers.idle",
-    "workers.none", "workers.prefix", "workers.refused", "workers.release", "workers.replica",
-    "workers.scheduler",
-)  # fmt: skip
+_CURED_BY_A_FETCH = ids_with(Trait.CURED_BY_FETCH)
 
-_CURED_BY_A_COMPLETION = (
-    "jobs.aborted", "jobs.failing", "jobs.looping", "jobs.moved", "jobs.retrying", "jobs.stalled",
-    "jobs.stalling",
-)  # fmt: skip
+_CURED_BY_A_COMPLETION = ids_with(Trait.CURED_BY_COMPLETION)
 
 DOUBTS = {
     **dict.fromkeys(_CURED_BY_A_FETCH, NOT_FETCHED),

@@ -6,6 +6,7 @@ from functools import cached_property
 
 from msgspec import Struct
 
+from sturdis.doctor.catalog import Trait, ids_with
 from sturdis.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.doctor.facts import Client, KeyCheck, QueueSamples, ServerActivity
 from sturdis.doctor.judge.refusals import STOPS_WRITES
@@ -14,13 +15,9 @@ from sturdis.watch.activity import QueueActivity
 
 UNREACHABLE = "server.unreachable"
 
-NEED_WHOLE_LISTS = frozenset(
-    {"jobs.orphaned", "jobs.failed_unlisted", "jobs.missing", "jobs.twice"}
-)
-"""Findings that can only be ruled out while the lists of a queue fit into the sample."""
+NEED_WHOLE_LISTS = ids_with(Trait.NEEDS_WHOLE_LISTS)
 
-NEED_ALL_KEYS = frozenset({"deduplication.stale", "jobs.orphaned", "keys.leaked"})
-"""Findings that come from the keys that were checked, which on a large server are a sample."""
+NEED_ALL_KEYS = ids_with(Trait.NEEDS_ALL_KEYS)
 
 LONG_LIST = 2_000
 """Entries from which a round only samples a list: a page of `jobs.lists`."""

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from sturdis.bullmq.expectations import ANY_NAME
 from sturdis.commands import Commands
+from sturdis.doctor.catalog import Trait, ids_with
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import BACKLOG_JOBS, QueueSamples
 from sturdis.doctor.judge import expected
@@ -26,14 +27,8 @@ from sturdis.watch.tally import ALL_NAMES, OTHER_NAMES, Record, Schedule, withou
 NAME_FAILING, CRASHING = "jobs.name_failing", "workers.crashing"
 SCHEDULER_GONE, PRODUCER_STOPPED = "schedulers.gone", "producer.stopped"
 
-IDS = (NAME_FAILING, CRASHING, SCHEDULER_GONE, PRODUCER_STOPPED)
-"""The findings that `doctor` does not have."""
 
-SYMPTOMS_OF_CRASHES = frozenset({
-    "jobs.aborted", "jobs.absent", "jobs.failed", "jobs.failing", "jobs.locked", "jobs.overlong",
-    "jobs.retrying", "jobs.stalled", "jobs.stalling", "queue.backlog", "schedulers.overdue",
-    "workers.busy", "workers.idle", "workers.none", "workers.timeout", NAME_FAILING,
-})  # fmt: skip
+SYMPTOMS_OF_CRASHES = ids_with(Trait.CRASH_SYMPTOM)
 
 LAPSE_SECONDS = 7 * DAY
 """Time after which a scheduler or producer that stays away is taken to be gone on purpose."""

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from sturdis.bullmq.expectations import ANY_NAME, Expectations
 from sturdis.bullmq.queues import Queue
 from sturdis.commands import Commands, shell_command
+from sturdis.doctor.catalog import Trait, ids_with
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import QueueSamples, ServerActivity
 from sturdis.doctor.history import History
@@ -17,15 +18,12 @@ from sturdis.facts import Unseen
 from sturdis.report import Severity
 from sturdis.units import counted, lasting, printable
 
-ONLY_DELAYS = frozenset(
-    {"jobs.starved", "queue.backlog", "queue.concurrency", "queue.limited", "workers.busy"}
-)
-"""Findings of a queue that has workers, and whose only harm is that jobs wait."""
+ONLY_DELAYS = ids_with(Trait.ONLY_DELAYS)
 
 EXPLAINS_A_WAIT = ("workers.", "queue.", "jobs.starved", "jobs.locked", "jobs.looping")
 """Beginnings of the ids of the findings that say why jobs wait."""
 
-EXPLAINS_A_FAILURE = frozenset({"jobs.aborted", "jobs.failing", "jobs.stalling"})
+EXPLAINS_A_FAILURE = ids_with(Trait.EXPLAINS_FAILURES)
 
 
 def attach(

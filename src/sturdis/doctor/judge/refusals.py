@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from sturdis import replies
 from sturdis.commands import Commands
+from sturdis.doctor.catalog import Trait, ids_with
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import Denial, ServerActivity
 from sturdis.facts import ServerFacts, Unseen
@@ -34,18 +35,9 @@ TOO_MANY_CLIENTS = "max number of clients reached"
 """The reply to a connection beyond maxclients (Redis 7.0 to 8.0, Valkey 8.1 to 9.1)."""
 
 
-STOPS_WRITES = frozenset({"ping", "persistence.write", "replicas", "role", "writes.paused"})
-"""Diagnoses of a server on which no worker can fetch or complete a job."""
+STOPS_WRITES = ids_with(Trait.STOPS_WRITES)
 
-SYMPTOMS = frozenset(
-    {
-        "jobs.overlong", "jobs.stalled", "jobs.starved", "queue.backlog", "queue.concurrency",
-        "workers.busy", "workers.clock", "workers.idle", "workers.prefix", "workers.release",
-        "workers.replica",
-        "workers.scheduler",
-    }
-)  # fmt: skip
-"""Diagnoses that would blame the workers for that."""
+SYMPTOMS = ids_with(Trait.BLAMES_WORKERS)
 
 
 def without_symptoms(

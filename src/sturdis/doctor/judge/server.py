@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from sturdis import replies
 from sturdis.bullmq.coverage import Coverage
 from sturdis.commands import Commands
+from sturdis.doctor.catalog import Trait, ids_with
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import (
     NO_POD,
@@ -280,8 +281,7 @@ def _evicted(spec: Spec, facts: ServerFacts) -> Iterator[Diagnosis]:
         )
 
 
-LOSSES = ("ids.behind", "keys.evicted", "keys.flushed")
-"""The findings which show that the server has lost jobs."""
+LOSSES = ids_with(Trait.LOST_JOBS)
 
 
 class RunningServer(Struct, frozen=True):
