@@ -110,7 +110,7 @@ environments:
             (
                 'line 3: environments.prod: unknown key "nothing"; possible are access, '
                 "annotations, archive, engine, expect, failover, gitops, ignore, labels, "
-                "memory, monitoring, persistence, pod, proxy, storage, tools, topology"
+                "memory, monitoring, persistence, pod, profile, proxy, storage, tools, topology"
             ),
         ),
         (

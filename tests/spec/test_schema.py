@@ -49,7 +49,7 @@ def test_the_defaults_are_in_the_schema_and_hold_to_it():
 WORDS = [
     "", "a", "A", "a-", "-a", "a.b", "a..b", "a" * 52, "a" * 53, "a" * 64, "x:1", "x@y", "a/b:c",
     "1Gi", "5.", ".5Gi", "+1", "-1", "1m", "1e3", "1E", "noeviction", "allkeys-lru", "everysec",
-    "no", "sentinel", "valkey", "é", "1" * 70, "redis:latest", "a b", "a" * 300,
+    "no", "sentinel", "plain", "valkey", "é", "1" * 70, "redis:latest", "a b", "a" * 300,
 ]  # fmt: skip
 OTHERS: list[Any] = [
     None, True, False, 0, 1, -1, 99, 100, 65535, 65536, 2**63 - 1, 2**63, {}, {"a": 1}, [], ["a"],

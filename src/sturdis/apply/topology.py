@@ -182,7 +182,7 @@ def arrange(spec: Spec, facts: Facts, steps: Sequence[Step]) -> tuple[Step, ...]
     ordered = list(steps)
     clients = Ref(SERVICE, spec.name, spec.namespace)
     stateful_set = Ref(STATEFUL_SET, spec.name, spec.namespace)
-    if is_changed(spec, facts):
+    if is_changed(spec, facts) and not metadata.is_plain(spec):
         # A container that restarts reads the new scripts, which need the new pod.
         _move(ordered, Ref(CONFIG_MAP, workload.name(spec), spec.namespace), stateful_set)
     if scales_in(spec, facts):

@@ -78,6 +78,11 @@ def is_replicated(spec: Spec) -> bool:
     return spec.topology == "sentinel"
 
 
+def is_plain(spec: Spec) -> bool:
+    """Return whether a deployment does without scripts, and so without a ConfigMap."""
+    return spec.profile == "plain"
+
+
 def has_proxy(spec: Spec) -> bool:
     """Return whether clients reach the master through a proxy."""
     return is_replicated(spec) and spec.proxy.image is not None

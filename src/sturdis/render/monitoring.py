@@ -8,7 +8,7 @@ from msgspec import Struct
 from sturdis import manifests, units
 from sturdis import spec as specs
 from sturdis.manifests import Manifest
-from sturdis.render import metadata, pod_scripts
+from sturdis.render import metadata, plain, pod_scripts
 from sturdis.render.sentinel_conf import QUORUM
 from sturdis.spec import Spec
 
@@ -129,6 +129,12 @@ def prometheus_rule(spec: Spec) -> Manifest:
 
 def alerts(spec: Spec) -> Iterator[Alert]:
     """Yield the alerts of the deployment; RedisQueueDepthHigh only if the spec names queues."""
+    for alert in _all_alerts(spec):
+        if alert.name in plain.ALERTS or not metadata.is_plain(spec):
+            yield alert
+
+
+def _all_alerts(spec: Spec) -> Iterator[Alert]:
     where = f"{spec.namespace}/{spec.name}"
     yield from (_serving_by_one if metadata.is_replicated(spec) else _serving)(spec, where)
     yield _restart_loop(spec, where)

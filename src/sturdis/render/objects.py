@@ -64,11 +64,12 @@ def deployment(spec: Spec) -> dict[str, Manifest]:
         SpecError: `spec.topology`.
     """
     spec = closed(spec)
-    config = workload.config_map(spec)
+    config = None if metadata.is_plain(spec) else workload.config_map(spec)
     found = {}
     if spec.namespace != NOT_OURS:
         found["namespace.yaml"] = network.namespace(spec)
-    found["configmap.yaml"] = config
+    if config is not None:
+        found["configmap.yaml"] = config
     if metadata.is_replicated(spec):
         found |= _of_several(spec)
     found["service.yaml"] = network.service(spec)
@@ -78,11 +79,16 @@ def deployment(spec: Spec) -> dict[str, Manifest]:
     found["statefulset.yaml"] = workload.stateful_set(spec, config)
     if spec.archive.store:
         found |= archive.objects(spec, spec.archive.store)
+    return found | _monitoring(spec)
+
+
+def _monitoring(spec: Spec) -> dict[str, Manifest]:
+    found = {}
     if spec.monitoring.service_monitor:
         found["servicemonitor.yaml"] = service_monitor(spec)
     if spec.monitoring.rules:
         found["prometheusrule.yaml"] = prometheus_rule(spec)
-    if spec.monitoring.dashboard:
+    if spec.monitoring.dashboard and not metadata.is_plain(spec):
         found["dashboard.yaml"] = dashboard(spec)
     if spec.monitoring.board.image:
         found |= board.objects(spec, spec.monitoring.board.image)
@@ -256,7 +262,9 @@ def is_guarded(place: ClusterDeployment, pod: Manifest, config: "LiveObject") ->
     (template,) = (
         item["spec"]["template"] for item in place.wanted if item["kind"] == STATEFUL_SET.kind
     )
-    (wanted,) = (item["data"] for item in place.wanted if ref_of(item) == place.config)
+    wanted = next((item["data"] for item in place.wanted if ref_of(item) == place.config), None)
+    if wanted is None:  # the plain profile
+        return False
     commands = [
         [
             container.get("command")

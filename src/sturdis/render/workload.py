@@ -9,7 +9,15 @@ import msgspec
 from sturdis import liveness, manifests, units
 from sturdis import spec as specs
 from sturdis.manifests import Manifest
-from sturdis.render import hand_over, metadata, pod_scripts, redis_conf, replication, sentinel_conf
+from sturdis.render import (
+    hand_over,
+    metadata,
+    plain,
+    pod_scripts,
+    redis_conf,
+    replication,
+    sentinel_conf,
+)
 from sturdis.render.pod_scripts import ArchivePlace, probe_script, start_script
 from sturdis.render.redis_conf import Replication, ServerSetup
 from sturdis.servers import REDIS_PORT, SENTINEL_PORT, TLS_PORT
@@ -163,22 +171,22 @@ STARTUP_BUDGET = "sturdis/startup-budget"
 """Annotations: the digest of the pod's configuration, and the calculation of its start budget."""
 
 
-def stateful_set(spec: Spec, config: Manifest) -> Manifest:
+def stateful_set(spec: Spec, config: Manifest | None) -> Manifest:
     """Return the StatefulSet.
 
     Args:
         spec: The deployment's spec.
-        config: Its ConfigMap; the pod is replaced when that changes.
+        config: Its ConfigMap; the pod is replaced when that changes. None: the profile is plain.
     """
+    notes: dict[str, str] = {}
+    pod_notes = spec.annotations
+    if config is not None:
+        notes = {STARTUP_BUDGET: _budget_in_words(spec)} | scanner_annotations(broken_rules(spec))
+        pod_notes = {CONFIG_DIGEST: config_digest(config)} | pod_notes
     return {
         "apiVersion": "apps/v1",
         "kind": "StatefulSet",
-        "metadata": metadata.meta(
-            spec,
-            spec.name,
-            annotations={STARTUP_BUDGET: _budget_in_words(spec)}
-            | scanner_annotations(broken_rules(spec)),
-        ),
+        "metadata": metadata.meta(spec, spec.name, annotations=notes),
         "spec": {
             "replicas": len(metadata.pod_numbers(spec)),
             **({"minReadySeconds": STEADY_SECONDS} if metadata.is_replicated(spec) else {}),
@@ -194,7 +202,7 @@ def stateful_set(spec: Spec, config: Manifest) -> Manifest:
             "template": {
                 "metadata": {
                     "labels": metadata.labels(spec) | spec.labels,
-                    "annotations": {CONFIG_DIGEST: config_digest(config)} | spec.annotations,
+                    **({"annotations": pod_notes} if pod_notes else {}),
                 },
                 "spec": _pod(spec, config),
             },
@@ -208,8 +216,8 @@ def exporter_port(spec: Spec) -> int:
     return spec.monitoring.exporter.port or EXPORTER_DEFAULT_PORT
 
 
-def _pod(spec: Spec, config: Manifest) -> Manifest:
-    volumes = own_volumes(spec, config["metadata"]["name"])
+def _pod(spec: Spec, config: Manifest | None) -> Manifest:
+    volumes = [] if config is None else own_volumes(spec, config["metadata"]["name"])
     if secret := spec.access.tls_secret:
         volumes.append({"name": "tls", "secret": {"secretName": secret, "defaultMode": 0o440}})
     if claim := spec.storage.existing_claim:
@@ -225,7 +233,7 @@ def _pod(spec: Spec, config: Manifest) -> Manifest:
             *([_sentinel(spec)] if metadata.is_replicated(spec) else []),
             _exporter(spec),
         ],
-        "volumes": volumes,
+        **({"volumes": volumes} if volumes else {}),
         **({"affinity": replication.apart(spec)} if metadata.is_replicated(spec) else {}),
         **placement(spec.pod),
     }
@@ -277,15 +285,18 @@ def cpu_limit(spec: Spec, cores: str | float | None) -> Manifest:
 
 def _redis(spec: Spec) -> Manifest:
     limit = units.canonical_bytes(specs.memory_limit(spec))
-    mounts = [
-        {"name": "data", "mountPath": metadata.DATA_FOLDER},
-        _config_mount(),
-    ]
+    mounts: list[Manifest] = [{"name": "data", "mountPath": metadata.DATA_FOLDER}]
+    is_plain = metadata.is_plain(spec)
+    if is_plain:
+        command = plain.command(spec, _setup(spec))
+    else:
+        command = ["sh", f"{metadata.CONFIG_FOLDER}/{START}"]
+        mounts.append(_config_mount())
     ports = [{"name": "redis", "containerPort": REDIS_PORT}]
     if spec.access.tls_secret:
         mounts.append({"name": "tls", "mountPath": metadata.TLS_FOLDER, "readOnly": True})
         ports.append({"name": "redis-tls", "containerPort": TLS_PORT})
-    if spec.access.password_secret or spec.access.tls_secret:
+    if not is_plain and (spec.access.password_secret or spec.access.tls_secret):
         mounts.append({"name": "run", "mountPath": metadata.RUN_FOLDER})
     variables = _passwords(spec)
     hooks: Manifest = {}
@@ -296,7 +307,7 @@ def _redis(spec: Spec) -> Manifest:
     return {
         "name": "redis",
         "image": specs.engine_image(spec),
-        "command": ["sh", f"{metadata.CONFIG_FOLDER}/{START}"],
+        "command": command,
         **({"env": variables} if variables else {}),
         "ports": ports,
         "resources": {
@@ -326,7 +337,7 @@ def _sentinel(spec: Spec) -> Manifest:
     """Return the container of a sentinel, whose configuration is on the server's volume."""
     period = round(liveness.PROBE_SECONDS)
     asked = {
-        what: {"exec": {"command": [*_probe(what)["exec"]["command"], f"{SENTINEL_PORT}"]}}
+        what: {"exec": {"command": [*_probe(spec, what)["exec"]["command"], f"{SENTINEL_PORT}"]}}
         for what in ("alive", "ready")
     }
     return {
@@ -377,16 +388,18 @@ def _probes(spec: Spec) -> Manifest:
     # a replica has started before it has a master to copy
     started, ready = ("alive", 2) if metadata.is_replicated(spec) else ("ready", period)
     return {
-        "startupProbe": _probe(started)
+        "startupProbe": _probe(spec, started)
         | {"periodSeconds": START_PERIOD, **answer, "failureThreshold": attempts},
-        "livenessProbe": _probe("alive")
+        "livenessProbe": _probe(spec, "alive")
         | {"periodSeconds": period, **answer, "failureThreshold": silent},
-        "readinessProbe": _probe("ready")
+        "readinessProbe": _probe(spec, "ready")
         | {"periodSeconds": ready, **answer, "failureThreshold": UNREADY_PROBES},
     }
 
 
-def _probe(what: str) -> Manifest:
+def _probe(spec: Spec, what: str) -> Manifest:
+    if metadata.is_plain(spec):
+        return {"exec": {"command": plain.probe(spec, what)}}
     script = f"{metadata.CONFIG_FOLDER}/{PROBE}"
     return {"exec": {"command": ["sh", script, what]}}
 
@@ -410,11 +423,13 @@ def _exporter(spec: Spec) -> Manifest:
         {"name": "REDIS_EXPORTER_WEB_LISTEN_ADDRESS", "value": f":{port}"},
         # /scrape?target= would send its password to whoever asks; releases before 1.83 have it
         {"name": "REDIS_EXPORTER_DISABLE_SCRAPE_ENDPOINT", "value": "true"},
-        {"name": "REDIS_EXPORTER_DISABLE_EXPORTING_KEY_VALUES", "value": "true"},
     ]
-    scripts = [pod_scripts.EVERY_QUEUE, *([pod_scripts.FILE] if spec.monitoring.queues else [])]
-    paths = ",".join(f"{metadata.CONFIG_FOLDER}/{script}" for script in scripts)
-    variables.append({"name": "REDIS_EXPORTER_SCRIPT", "value": paths})
+    has_scripts = not metadata.is_plain(spec)
+    if has_scripts:
+        scripts = [pod_scripts.EVERY_QUEUE, *([pod_scripts.FILE] if spec.monitoring.queues else [])]
+        paths = ",".join(f"{metadata.CONFIG_FOLDER}/{script}" for script in scripts)
+        variables.append({"name": "REDIS_EXPORTER_DISABLE_EXPORTING_KEY_VALUES", "value": "true"})
+        variables.append({"name": "REDIS_EXPORTER_SCRIPT", "value": paths})
     if secret := spec.access.password_secret:
         variables.append({"name": "REDIS_USER", "value": "exporter"})
         variables.append(from_secret("REDIS_PASSWORD", secret, metadata.EXPORTER_KEY))
@@ -428,7 +443,7 @@ def _exporter(spec: Spec) -> Manifest:
             "limits": {**cpu_limit(spec, EXPORTER_CPU_LIMIT), "memory": EXPORTER_LIMIT},
         },
         "securityContext": confined(),
-        "volumeMounts": [_config_mount()],
+        **({"volumeMounts": [_config_mount()]} if has_scripts else {}),
         # Only checks that it listens: an exporter that hangs must not make the server unready.
         "readinessProbe": {"tcpSocket": {"port": "metrics"}, "periodSeconds": 2},
         "livenessProbe": {

@@ -514,6 +514,14 @@ class Spec(Section, frozen=True):
             "as mails:maxWait=10m (docs/watch.md). Default none.",
         ),
     ] = ()
+    profile: Annotated[
+        Literal["full", "plain"],
+        Meta(
+            description="How much is rendered. plain: one server with its exporter and three "
+            "alerts, without any script. full: also a start script that checks the data, all "
+            "alerts and a dashboard. Default full (docs/kubernetes.md)."
+        ),
+    ] = "full"
 
 
 def only_ignores(spec: Spec) -> bool:

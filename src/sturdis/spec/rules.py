@@ -15,6 +15,7 @@ from sturdis.spec import (
     STORAGE_FACTOR,
     Board,
     Spec,
+    Thresholds,
     Toleration,
     maxmemory,
     memory_limit,
@@ -68,6 +69,7 @@ def broken(spec: Spec, environments: Collection[str] = ()) -> Iterator[Broken]:
         yield Broken(("namespace",), f"{what} of this deployment and be rejected when they restart")
     unreadable = list(_quantities(spec))
     yield from unreadable
+    yield from _profile(spec)
     yield from _images(spec)
     yield from _access(spec)
     yield from _archive(spec)
@@ -149,6 +151,32 @@ def _whole(count: int) -> str:
         if count > step:
             return f"{-(-count // step)}{unit}"
     return str(count)
+
+
+def _profile(spec: Spec) -> Iterator[Broken]:
+    if spec.profile != "plain":
+        return
+    monitoring = spec.monitoring
+    counting = "the script that counts jobs"
+    for path, is_set, needed in (
+        (("topology",), spec.topology != "single", "the scripts that find the master"),
+        (("archive", "store"), spec.archive.store, "the script that restores an empty volume"),
+        (("monitoring", "queues"), monitoring.queues, counting),
+        (
+            ("monitoring", "thresholds", "waitingJobs"),
+            monitoring.thresholds.waiting_jobs != Thresholds().waiting_jobs,
+            counting,
+        ),
+        (("monitoring", "board", "image"), monitoring.board.image, "the script of the page"),
+    ):
+        if is_set:
+            yield beyond_plain(path, needed)
+
+
+def beyond_plain(path: Path, needed: str) -> Broken:
+    """Return the problem of a key that needs something which the plain profile does not render."""
+    what = f"profile: plain lacks {needed}; remove this key, or use profile: full"
+    return Broken(path, what, (("profile",),))
 
 
 def _images(spec: Spec) -> Iterator[Broken]:

@@ -1,0 +1,76 @@
+"""What `profile: plain` has instead of scripts: docs/decisions/kubernetes.md#plain-profile."""
+
+from msgspec import structs
+
+from sturdis import liveness
+from sturdis.render import redis_conf
+from sturdis.render.redis_conf import APPLICATION, EXPORTER, STURDIS, ServerSetup, User
+from sturdis.spec import Spec
+
+SETTINGS = (
+    "appendonly", "appendfsync", "maxmemory-policy", "maxmemory", "save", "dir", "protected-mode",
+    "tls-port", "tls-cert-file", "tls-key-file", "tls-auth-clients",
+)  # fmt: skip
+"""The settings of redis.conf that become arguments. The others keep the server's defaults."""
+
+ALERTS = ("RedisDown", "RedisMemoryHigh", "RedisConnectionsHigh")
+
+USERS = (
+    # A server that loads a transaction skips what the default user may not run, and no start
+    # script corrects that: docs/decisions/persistence.md#transactions-at-a-restart.
+    structs.replace(APPLICATION, rules=STURDIS.rules),
+    STURDIS,
+    structs.replace(
+        EXPORTER,
+        rules=(
+            "+ping", "+info", "+config|get", "+client|setname", "+slowlog|get", "+slowlog|len",
+            "+latency|latest", "+latency|histogram",
+        ),
+    ),
+)  # fmt: skip
+"""The same users as in the full profile, so that both work with the same Secret."""
+
+
+def command(spec: Spec, setup: ServerSetup) -> list[str]:
+    """Return the command of the server's container, with its settings."""
+    server = f"{spec.engine.kind}-server"
+    lines = {directive.name: directive.line for directive in redis_conf.directives(spec, setup)}
+    settings = [f"--{lines[name]}" for name in SETTINGS if name in lines]
+    if spec.access.password_secret is None:
+        return [server, *settings]
+    return ["sh", "-c", _with_users(server), server, *settings]
+
+
+def _with_users(server: str) -> str:
+    """Return shell commands that start the server, and give it its users on standard input.
+
+    Digests need no quoting, whatever a password contains.
+    """
+    required = " ".join(f'"${{{user.variable}:?}}"' for user in USERS)
+    return (
+        "# Passwords go to standard input, where ps does not show them. None may be empty.\n"
+        f": {required}\n"
+        """digest() { printf %s "$1" | sha256sum | cut -c 1-64; }\n"""
+        f'exec {server} - "$@" <<EOF\n'
+        f"{''.join(map(_user_line, USERS))}"
+        "EOF\n"
+    )
+
+
+def _user_line(user: User) -> str:
+    passwords = f'#$(digest "${user.variable}")'
+    if user.previous:
+        passwords += f' ${{{user.previous}:+#$(digest "${user.previous}")}}'
+    return f"user {user.name} on {passwords} {' '.join(user.rules)}\n"
+
+
+def probe(spec: Spec, what: str) -> list[str]:
+    """Return the command that asks whether the server is `alive` or `ready`.
+
+    The client exits with 0 on any reply, so a server that is loading its data is alive.
+    """
+    cli = f"{spec.engine.kind}-cli"
+    if what == "alive":
+        return [cli, "ping"]
+    replies = "|".join(reply.lstrip("+-") for reply in liveness.READY)
+    return ["sh", "-c", f"{cli} ping | grep -E '{replies}'"]
