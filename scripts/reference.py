@@ -18,6 +18,7 @@ from sturdis.cli import main
 from sturdis.cli.shared import targets
 from sturdis.cli.shared.help import SharedOption, help_row
 from sturdis.cli.shared.options import dry_run_option, json_option, yes_option
+from sturdis.cli.shared.usage import USAGE
 from sturdis.metrics import archive, samples, server
 from sturdis.spec import Spec
 
@@ -80,14 +81,17 @@ def _command(ctx: click.Context, described: dict[Row, str]) -> Iterator[str]:
             yield f"### {ctx.info_name} {name}"
             yield from _command(below, described)
         return
+    path = ctx.command_path.removeprefix("sturdis ")
     yield f"    {_synopsis(ctx, described)}"
+    if USAGE[path].changes_data:
+        text[0] += " Changes data."
     yield from text
     items, repeated = [], {}
     for row in _rows(command.params, ctx):
         if row not in described:
             items.append(_item(row))
             if ctx.parent.parent:  # only the subcommands of one verb refer to each other
-                described[row] = ctx.command_path.removeprefix("sturdis ")
+                described[row] = path
         elif described[row].split()[:1] == [ctx.parent.info_name]:
             repeated.setdefault(described[row], []).append(f"`{row[0].split()[0].rstrip(',')}`")
         elif described[row]:

@@ -9,6 +9,7 @@ import pytest
 
 from sturdis.cli import main
 from sturdis.cli.shared import help as hints
+from sturdis.cli.shared.usage import USAGE
 from tests.documents import ROOT
 
 pytestmark = pytest.mark.pure
@@ -47,7 +48,30 @@ def test_the_overview_fits_a_terminal_together_with_the_prompt(capsys):
     assert status == 0
     assert len(lines) < 24
     assert max(map(len, lines)) < 80
-    assert [line[13:].split()[0] for line in lines[2:]] == list(main.VERBS)
+    described, _, named = out.partition("Start here:")[2].partition("Other commands:")
+    first = [line.split()[0] for line in described.strip().splitlines()]
+    assert first == ["verify", "doctor", "watch", "queues", "archive", "restore", "up"]
+    assert set(main.VERBS) - set(first) <= set(re.findall(r"\w+", named))
+    assert re.search("Destroys data +drill", named)
+
+
+def test_every_help_begins_with_an_example():
+    assert {f"sturdis {path}" for path in USAGE} == COMMANDS.keys() - {"sturdis"}
+    for path, usage in USAGE.items():
+        text = COMMANDS[f"sturdis {path}"].get_help()
+        assert text.split("\n\n")[2] == f"Example:\n  sturdis {path} {usage.example}".rstrip()
+
+
+def test_usual_and_changing_options_exist():
+    for path, usage in USAGE.items():
+        listed = {*usage.usual.split(), *usage.changing.split()}
+        assert listed <= names(COMMANDS[f"sturdis {path}"]), path
+
+
+def test_a_command_that_asks_for_confirmation_is_marked():
+    asking = {path for path, ctx in LEAVES.items() if "--yes" in names(ctx)}
+    for path in asking - {"sturdis render"}:  # it only overwrites its own files
+        assert re.search(r"[Cc]hanges?\s+data", LEAVES[path].get_help()), path
 
 
 @pytest.mark.parametrize(

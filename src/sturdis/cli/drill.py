@@ -12,6 +12,7 @@ from click.core import ParameterSource
 from msgspec import structs
 
 from sturdis.cli.shared import completion
+from sturdis.cli.shared.help import FoldingGroup
 from sturdis.cli.shared.options import (
     ClusterOptions,
     Command,
@@ -40,9 +41,9 @@ NAME, TEXT = 20, 78
 """Columns of a drill's name, and of the text beside it."""
 
 
-@click.group
+@click.group(cls=FoldingGroup)
 def command() -> None:
-    """Inject faults under load, and count lost jobs."""
+    """Inject faults into a test server, and count lost jobs. A drill can destroy its data."""
 
 
 class DrillCommand(TargetCommand):

@@ -13,48 +13,51 @@ import click
 from sturdis import errors, installation, invocation, system
 from sturdis.cli.shared.help import help_text, unknown_command
 from sturdis.cli.shared.output import Output, lost
+from sturdis.cli.shared.usage import ADDRESS
 from sturdis.errors import MachineError, OutputError, SturdisError, UsageError
 from sturdis.redaction import without_passwords
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
 
+FIRST_STEPS = "Start here"
+
 GROUPS = {
-    "Check": {
-        "verify": "Check that a Redis is safe for BullMQ.",
-        "doctor": "Find out why jobs are stuck, and what to do.",
-        "watch": "Run doctor in a loop, and tell the team what breaks.",
-        "probe": "Liveness check: fail if no worker takes waiting jobs.",
-        "drill": "Inject faults under load, and count lost jobs.",
-    },
-    "Use": {
+    FIRST_STEPS: {
+        "verify": "Check whether a Redis can lose jobs.",
+        "doctor": "Find out why jobs are stuck, failed or gone, and what to do.",
+        "watch": "Send a message when something breaks.",
         "queues": "List queues; find, retry, clean and export jobs.",
+        "archive": "Back up continuously, to a folder or a bucket.",
+        "restore": "Bring back lost jobs, or a whole server, from that backup.",
+        "up": "Start a local Redis configured for BullMQ.",
+    },
+    "Applications": {
         "connect": "Print BullMQ connection code, ready to paste.",
+        "probe": "Liveness check: fail if no worker takes waiting jobs.",
         "cli": "Send a Redis command, or open a prompt.",
     },
-    "Run locally": {
-        "up": "Start a local Redis configured for BullMQ.",
+    "Local server": {
         "status": "Show the local servers.",
         "down": "Stop the local server.",
     },
-    "Deploy": {
+    "Deployment": {
         "spec": "Show the settings of sturdis.yaml.",
         "render": "Write the files for GitOps, Helm or Compose.",
         "apply": "Deploy to Kubernetes, and wait until ready.",
+        "grow": "Expand the volume of a Kubernetes deployment.",
+        "advise": "Estimate headroom, and suggest how to scale.",
     },
-    "Back up": {
-        "archive": "Continuous backup to a folder or a bucket.",
-        "restore": "Point-in-time restore.",
+    "Data": {
         "copy": "Back up a running server once, to a folder.",
         "repair": "Repair a damaged append-only file.",
-    },
-    "Scale": {
-        "advise": "Estimate headroom, and suggest how to scale.",
-        "grow": "Expand the volume of a Kubernetes deployment.",
         "migrate": "Move all data to another server, losing no job.",
     },
+    "Destroys data": {
+        "drill": "Inject faults into a test server, and count lost jobs.",
+    },
 }
-"""The verbs by task, each with its line in `sturdis --help`."""
+"""The verbs by task, with their summaries. `sturdis --help` describes only the first group."""
 
 _MODULES = {
     "archive": "archive.main",
@@ -132,14 +135,19 @@ class LazyGroup(click.Group):
     def format_help(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write an overview that fits 24 lines, with the shell's prompt."""
         formatter.write(f"Usage: {ctx.command_path} COMMAND [ARGS]... | help [COMMAND] | version\n")
-        formatter.write(f"{self.help}\n")
+        formatter.write(f"{self.help}\n\n")
+        formatter.write(f"Example:\n  {ctx.command_path} doctor {ADDRESS}\n\n")
         self.format_commands(ctx, formatter)
 
     def format_commands(self, _ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """List the verbs by task, without importing any."""
+        """Describe the verbs that a team needs first and name the others, importing none."""
+        formatter.write(f"{FIRST_STEPS}:\n")
+        for verb, summary in GROUPS[FIRST_STEPS].items():
+            formatter.write(f"  {verb:<9}{summary}\n")
+        formatter.write("\nOther commands:\n")
         for task, verbs in GROUPS.items():
-            for number, (verb, summary) in enumerate(verbs.items()):
-                formatter.write(f"{'' if number else task:<13}{verb:<9}{summary}\n")
+            if task != FIRST_STEPS:
+                formatter.write(f"  {task:<15}{', '.join(verbs)}\n")
 
 
 def _show_version(ctx: click.Context, _option: click.Parameter, is_asked: bool) -> None:

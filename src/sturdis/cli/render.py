@@ -10,6 +10,7 @@ import click
 from sturdis import errors
 from sturdis.cli.shared import output as cli_output
 from sturdis.cli.shared.findings import wrapped
+from sturdis.cli.shared.help import FoldingCommand
 from sturdis.cli.shared.options import json_option, spec_option, typed_spec
 from sturdis.cli.shared.output import Output
 from sturdis.errors import UsageError
@@ -26,7 +27,7 @@ COMMENT_WIDTH = 98
 """Longest line of a comment, without its sign."""
 
 
-@click.command
+@click.command(cls=FoldingCommand)
 @spec_option()
 @click.option(
     "-o",

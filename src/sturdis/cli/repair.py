@@ -12,6 +12,7 @@ import click
 
 from sturdis import units
 from sturdis.cli.shared import output as cli_output
+from sturdis.cli.shared.help import FoldingCommand
 from sturdis.cli.shared.options import dry_run_option, json_option, yes_option
 from sturdis.cli.shared.output import Output, is_terminal, paint
 from sturdis.cli.shared.progress import show_copying
@@ -271,7 +272,7 @@ def _file_values(file: "FilePlan") -> dict[str, object]:
     }
 
 
-@click.command
+@click.command(cls=FoldingCommand)
 @dry_run_option
 @yes_option
 @click.option("--undo", is_flag=True, help="Restore the files from before the last repair.")

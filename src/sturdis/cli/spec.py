@@ -4,11 +4,12 @@ from pathlib import Path
 
 import click
 
+from sturdis.cli.shared.help import FoldingGroup
 from sturdis.cli.shared.options import json_option, spec_option
 from sturdis.cli.shared.output import Output
 
 
-@click.group
+@click.group(cls=FoldingGroup)
 def command() -> None:
     """Show the settings of sturdis.yaml."""
 

@@ -4,6 +4,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from sturdis.cli.shared.help import FoldingCommand
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output, paint
 from sturdis.errors import CHECK_FAILED, OK
@@ -13,7 +14,7 @@ if TYPE_CHECKING:
     from sturdis.up.background import Status
 
 
-@click.command
+@click.command(cls=FoldingCommand)
 @json_option
 @click.pass_obj
 def command(output: Output) -> int:

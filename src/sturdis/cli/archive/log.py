@@ -7,6 +7,7 @@ import click
 
 from sturdis import units
 from sturdis.cli.archive.options import store_options
+from sturdis.cli.shared.help import FoldingCommand
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output
 from sturdis.errors import UsageError
@@ -16,7 +17,7 @@ if TYPE_CHECKING:
     from sturdis.archive.stream_commands import StreamCommand
 
 
-@click.command("log")
+@click.command("log", cls=FoldingCommand)
 @click.option("--accidents", is_flag=True, help="Show only accidents, such as an obliterate.")
 @click.option("--queue", metavar="QUEUE", help="Show only this queue.")
 @click.option("--job", metavar="ID", help="Show only the commands that name this job.")

@@ -10,6 +10,7 @@ from sturdis.cli.archive.log import log_command
 from sturdis.cli.archive.options import Source, source_options, store_options
 from sturdis.cli.archive.run import run_command
 from sturdis.cli.shared import output as cli_output
+from sturdis.cli.shared.help import FoldingGroup
 from sturdis.cli.shared.options import AGE, dry_run_option, json_option, yes_option
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import Days, show_copying
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
     from sturdis.archive.prune import Expired
 
 
-@click.group
+@click.group(cls=FoldingGroup)
 def command() -> None:
     """Continuous backup to a folder or a bucket.
 

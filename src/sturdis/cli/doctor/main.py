@@ -113,7 +113,7 @@ def command(
     """Explain why jobs are stuck, and what to type next.
 
     It samples the server and its queues twice, 2 s apart, and shows each problem with its evidence,
-    the most urgent last. Only the options below change anything.
+    the most urgent last. It only reads, unless you give an option that changes data.
 
     Exit status: 0 without problems, 1 with, 3 when that could not be determined.
     """

@@ -24,6 +24,7 @@ from sturdis.cli.queues import repair as queue_repair
 from sturdis.cli.queues import restore as queue_restore
 from sturdis.cli.queues.coverage import reading_status, search_progress
 from sturdis.cli.queues.options import Place, place_options, queue_argument
+from sturdis.cli.shared.help import FoldingGroup
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output, columns, is_terminal, paint
 from sturdis.cli.shared.targets import TargetCommand
@@ -45,7 +46,7 @@ SHOWN = 20
 """Queues that a terminal shows without `--all`."""
 
 
-class TaskGroup(click.Group):
+class TaskGroup(FoldingGroup):
     """A group that runs `list` if no task is named."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:

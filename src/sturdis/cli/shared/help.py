@@ -1,10 +1,13 @@
-"""Help that fits one screen: `sturdis help`, folded shared options, and hints for other words."""
+"""The layout of help, `sturdis help`, and hints for words that are no command."""
 
+import inspect
 import re
-from collections.abc import Mapping
+import textwrap
+from collections.abc import Iterable, Mapping
 
 import click
 
+from sturdis.cli.shared.usage import USAGE, Usage
 from sturdis.errors import UsageError, closest
 from sturdis.invocation import sturdis
 
@@ -66,27 +69,92 @@ class SharedOption(click.Option):
 
 
 class FoldingCommand(click.Command):
-    """A command whose help describes its own options, and only names the shared ones."""
+    """A command whose help begins with an example, and only names the shared options."""
+
+    def format_help_text(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write the summary, the example and the usual options, and then the details."""
+        usage = _usage_of(ctx)
+        summary, _, details = inspect.cleandoc(self.help or "").partition("\n\n")
+        _write_paragraphs(formatter, f"{summary} Changes data." if usage.changes_data else summary)
+        with formatter.section("Example"):
+            # Not wrapped, so that it can be pasted.
+            formatter.write(f"  {ctx.command_path} {usage.example}".rstrip() + "\n")
+        by_name = {name: option for option in self.params for name in option.opts}
+        _write_options(formatter, ctx, "Options", [by_name[name] for name in usage.usual.split()])
+        _write_paragraphs(formatter, details)
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Write a row for each own option, then the shared options as one paragraph."""
-        options = [one for one in self.get_params(ctx) if isinstance(one, click.Option)]
-        shared = [one for one in options if isinstance(one, SharedOption)]
+        """Write the options that change data, the rare ones, and the names of the shared ones."""
+        usage = _usage_of(ctx)
+        changing, rare, shared = [], [], []
+        for option in self.get_params(ctx):
+            if not isinstance(option, click.Option) or set(option.opts) & set(usage.usual.split()):
+                continue
+            if set(option.opts) & set(usage.changing.split()):
+                changing.append(option)
+            elif isinstance(option, SharedOption):
+                shared.append(option)
+            else:
+                rare.append(option)
         if len(shared) < FEWEST_FOLDED:
-            shared = []
-        rows = (help_row(one, ctx) for one in options if one not in shared)
-        with formatter.section("Options"):
-            formatter.write_dl([row for row in rows if row])
+            rare, shared = [*shared, *rare], []
+        _write_options(formatter, ctx, "Options that change data", changing)
+        _write_options(formatter, ctx, "More options" if usage.usual else "Options", rare)
         if shared:
-            with formatter.section(f"Target options (see `{sturdis()} help {TOPIC}`)"):
-                lines = [""]
-                for name in ("/".join(one.opts) for one in shared):
-                    # click's own wrapping would break a name at its hyphens
-                    if len(lines[-1]) + len(name) > formatter.width - formatter.current_indent:
-                        lines.append("")
-                    lines[-1] += f"{name} "
-                for line in lines:
-                    formatter.write_text(line.rstrip())
+            _write_names(formatter, f"Target options (see `{sturdis()} help {TOPIC}`)", shared)
+
+
+class FoldingGroup(FoldingCommand, click.Group):
+    """A verb with subcommands, whose help lists those that change data apart."""
+
+    command_class = FoldingCommand
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """List the subcommands in the order of `USAGE`, which has the usual ones first."""
+        harmless, changing = [], []
+        for path, usage in USAGE.items():
+            verb, _, name = path.partition(" ")
+            if verb == ctx.info_name and name:
+                row = name, self.commands[name].get_short_help_str(formatter.width)
+                (changing if usage.changes_data else harmless).append(row)
+        for title, rows in (("Commands", harmless), ("Commands that change data", changing)):
+            if rows:
+                with formatter.section(title):
+                    formatter.write_dl(rows)
+
+
+def _usage_of(ctx: click.Context) -> Usage:
+    root = ctx.find_root().command_path
+    return USAGE.get(ctx.command_path.removeprefix(root).strip(), Usage(""))
+
+
+def _write_paragraphs(formatter: click.HelpFormatter, text: str) -> None:
+    if text:
+        formatter.write_paragraph()
+        with formatter.indentation():
+            formatter.write_text(text)
+
+
+def _write_options(
+    formatter: click.HelpFormatter,
+    ctx: click.Context,
+    title: str,
+    options: Iterable[click.Parameter],
+) -> None:
+    if rows := [row for option in options if (row := help_row(option, ctx))]:
+        with formatter.section(title):
+            formatter.write_dl(rows)
+
+
+def _write_names(
+    formatter: click.HelpFormatter, title: str, options: Iterable[click.Parameter]
+) -> None:
+    with formatter.section(title):
+        # click's own wrapping would break a name at its hyphens.
+        names = " ".join("/".join(option.opts) for option in options)
+        width = formatter.width - formatter.current_indent
+        for line in textwrap.wrap(names, width, break_on_hyphens=False):
+            formatter.write_text(line)
 
 
 def help_row(option: click.Parameter, ctx: click.Context) -> tuple[str, str] | None:
@@ -132,5 +200,5 @@ def _targets_text(ctx: click.Context) -> str:
     formatter = ctx.make_formatter()
     formatter.write_text(ABOUT_TARGETS)
     formatter.write_paragraph()
-    formatter.write_dl([row for one in shared_options() if (row := help_row(one, ctx))])
+    formatter.write_dl([row for option in shared_options() if (row := help_row(option, ctx))])
     return formatter.getvalue().rstrip("\n")
