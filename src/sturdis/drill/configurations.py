@@ -1,7 +1,7 @@
-"""Other ways to run the server: the settings of known deployments, to compare ours with.
+"""Server settings of well-known deployments, so that drills can compare them with ours.
 
-Each overrides settings of our redis.conf: name to arguments, separated by spaces. None of them has
-a guard that cuts the append-only file at its last complete unit before a start.
+Each overrides settings of our redis.conf: name to arguments, separated by spaces. None of them runs
+the AOF guard, which truncates a torn append-only file before the server starts.
 """
 
 from collections.abc import Mapping
@@ -20,8 +20,10 @@ SERVER_DEFAULTS: Mapping[str, str] = {
     "maxmemory-policy": "noeviction",
     "tcp-keepalive": "300",
 }
-"""What a server uses for the settings that our redis.conf changes: CONFIG GET of Redis 7.0.15 and
-8.0.2, Valkey 8.1.8 and 9.1.2, started without a file."""
+"""Server defaults of the settings that our redis.conf changes.
+
+From CONFIG GET of Redis 7.0.15 and 8.0.2, and Valkey 8.1.8 and 9.1.2, without a config file.
+"""
 
 CONFIGURATIONS: Mapping[str, Mapping[str, str]] = {
     DEPLOYMENT: {},

@@ -12,7 +12,7 @@ from sturdis.spec.yaml_lines import Path, Problem, Text, dotted
 
 
 def convert(text: Text, model: type) -> tuple[Text, list[Problem]]:
-    """Return the text with a number for each duration in a time field of `model`, and problems.
+    """Convert durations in the time fields of `model` to numbers; also return any problems.
 
     Numbers stay as they are, and so does whatever does not fit the model: msgspec reports that.
     """
@@ -45,10 +45,13 @@ def _type_info(model: type) -> inspect.Type:
 
 
 def _fields(kind: inspect.Type, value: Mapping[str, Any]) -> Iterator[tuple[str, inspect.Type]]:
-    """Yield key and type of each field of the struct that `value` stands for."""
-    for one in kind.types if isinstance(kind, inspect.UnionType) else (kind,):
-        if isinstance(one, inspect.StructType) and value.get(one.tag_field or "") == one.tag:
-            yield from ((field.encode_name, field.type) for field in one.fields)
+    """Yield the key and type of each field of the struct whose tag `value` has."""
+    for member in kind.types if isinstance(kind, inspect.UnionType) else (kind,):
+        if (
+            isinstance(member, inspect.StructType)
+            and value.get(member.tag_field or "") == member.tag
+        ):
+            yield from ((field.encode_name, field.type) for field in member.fields)
 
 
 def _in_unit(duration: str, per_second: int, kind: inspect.Type) -> float:

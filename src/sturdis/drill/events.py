@@ -1,4 +1,4 @@
-"""What happened to jobs and to the server during a drill, one event a line of the ledger's log.
+"""Events of jobs and of the server during a drill. Each is one line in the ledger's log.
 
 A job is known by the UUID in its data, never by BullMQ's job id: after a rollback BullMQ gives out
 ids again, and a lost job would look like the new one with its id.
@@ -20,11 +20,11 @@ class PhaseName(Enum):
     STEADY = "steady"
     """Load begins, until jobs are added and processed."""
     LOAD = "load"
-    """Load continues undisturbed, for as long as the seed says."""
+    """Load runs undisturbed, for a random time derived from the seed."""
     FAULT = "fault"
-    """The target is broken."""
+    """The fault is injected."""
     OBSERVE = "observe"
-    """It stays broken."""
+    """The fault stays in effect."""
     UNDO = "undo"
     """The fault is undone, until the target serves again."""
     RECOVERY = "recovery"
@@ -42,7 +42,7 @@ class _Line(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class _Event(_Line, frozen=True, tag_field="event", forbid_unknown_fields=True):
-    """Something that happened at a time, in milliseconds since 1970."""
+    """Base of all events. `at` is in milliseconds since 1970."""
 
     at: int
 
@@ -67,14 +67,14 @@ class Acknowledged(_Event, frozen=True, tag="acknowledged"):
 
 
 class Rejected(_Event, frozen=True, tag="rejected"):
-    """The server refused the add at its first write: the job is still the producer's."""
+    """The server refused the add at its first write, so the producer knows that it failed."""
 
     uuid: str
     reason: str
 
 
 class InDoubt(_Event, frozen=True, tag="in doubt"):
-    """The add ended, or never did, and whether the job exists is unknown."""
+    """The add failed or never returned, and whether the job exists is unknown."""
 
     uuid: str
     reason: str
@@ -87,9 +87,9 @@ class Started(_Event, frozen=True, tag="started"):
     job_id: str
     worker: str
     starts: int
-    """How often a worker got the job, by Redis, this time included (`ats`)."""
+    """BullMQ's `ats`: how many times the job has been started, including this time."""
     attempts: int
-    """How often the job had failed and been retried before, by Redis (`atm`)."""
+    """BullMQ's `atm`: how many attempts had failed before this start."""
 
 
 class FailedOnPurpose(_Event, frozen=True, tag="failed on purpose"):
@@ -120,17 +120,17 @@ class Killed(_Event, frozen=True, tag="killed"):
     fsync_pending: bool | None
     """Whether an fsync was under way when last seen; None: unknown."""
     unwritten: tuple[str, ...] = ()
-    """Jobs that were added shortly before, and that its files or its successor lack."""
+    """UUIDs of recently added jobs that are missing from the AOF, or from the new master."""
     files_read: bool = False
-    """Whether these were read right after the kill, so that `unwritten` is complete."""
+    """Whether the data was read right after the kill, so that `unwritten` is complete."""
     late_fsyncs: int | None = None
     """By how much `aof_delayed_fsync` rose right before the kill; None: unknown."""
     fsyncs_seen_at: int | None = None
-    """When its fsyncs were last seen (ms since 1970); None: unknown, or it had none."""
+    """When the fsync counters were last read (ms since 1970); None if unknown, or without AOF."""
     answered_at: int | None = None
-    """When it last answered anything (ms since 1970); None: unknown."""
+    """When the server last replied (ms since 1970); None if unknown."""
     most_lag: int | None = None
-    """By how many milliseconds the replica that succeeded it could lag; None: none did."""
+    """Maximum lag of the promoted replica in milliseconds; None if there was no failover."""
 
 
 class Served(_Event, frozen=True, tag="served"):
@@ -141,25 +141,25 @@ class Served(_Event, frozen=True, tag="served"):
 
 
 class Destroyed(_Event, frozen=True, tag="destroyed"):
-    """Bytes of the data are gone: a fault destroyed them, or its repair cut them off."""
+    """Data was lost: a fault destroyed it, or the repair truncated it."""
 
     round: int
     size: int
-    """How many bytes."""
+    """Bytes lost."""
     uuids: tuple[str, ...] = ()
-    """Jobs whose data is in these bytes, and maybe nowhere else."""
+    """Jobs whose data was in the lost bytes, and perhaps nowhere else."""
     everything: bool = False
     """Whether this was all data: every job that was acknowledged before may be lost."""
 
 
 class PowerCut(_Event, frozen=True, tag="power cut"):
-    """Some of what no fsync had covered is gone, since the kill of the same round."""
+    """A simulated power cut discarded unsynced data after the kill of the same round."""
 
     round: int
     synced_at: int | None
     """When the last completed fsync of an increment began (ms since 1970); None: none did."""
     longest_fsync: int
-    """Of all fsyncs until then, in milliseconds."""
+    """Duration of the longest fsync so far, in milliseconds."""
     lost: int
     """Bytes of the increments that are gone."""
     unsynced: int
@@ -167,7 +167,7 @@ class PowerCut(_Event, frozen=True, tag="power cut"):
     uuids: tuple[str, ...] = ()
     """Jobs whose data is in the bytes that are gone. A worker may still start one from memory."""
     at_stake: int = 0
-    """Jobs whose data no fsync had covered."""
+    """Number of jobs whose data no fsync had covered."""
 
 
 class Phase(_Event, frozen=True, tag="phase"):
@@ -181,7 +181,7 @@ class Phase(_Event, frozen=True, tag="phase"):
 
 
 ServerEvent = Killed | Served | Destroyed | PowerCut | Phase
-"""What happened to the server, its data or the drill, and not to one job."""
+"""Events that concern the server, its data or the drill, as opposed to a single job."""
 
 JobEvent = Intent | Acknowledged | Rejected | InDoubt | Started | FailedOnPurpose | Done
 
@@ -196,7 +196,7 @@ def encode(event: Event) -> bytes:
 
 
 def decode(line: bytes) -> Event | None:
-    """Return the event in one line of the log; None: there is none."""
+    """Return the event in one line of the log, or None if the line is not a valid event."""
     try:
         return _DECODER.decode(line)
     except (msgspec.DecodeError, UnicodeDecodeError):
@@ -215,7 +215,7 @@ class JobState(Enum):
     COMPLETED = "completed"
     FAILED = "failed"
     ORPHAN = "orphan"
-    """In none: its hash exists, and no worker will ever get it."""
+    """The job's hash exists, but no list or set holds its id, so no worker will get it."""
 
 
 class SurveyedJob(msgspec.Struct, frozen=True):
@@ -226,13 +226,13 @@ class SurveyedJob(msgspec.Struct, frozen=True):
     state: JobState
     failed_reason: str = ""
     starts: int = 0
-    """`ats`: how often a worker got it."""
+    """BullMQ's `ats`: how many times the job was started."""
     stalls: int = 0
-    """`stc`: how often a worker lost it."""
+    """BullMQ's `stc`: how many times the job stalled."""
 
 
 class Survey(msgspec.Struct, frozen=True):
-    """All jobs of the drill as Redis holds them, read from `at` on while nothing moved."""
+    """A snapshot of all jobs of the drill in Redis, read from `at` on with the load stopped."""
 
     at: int
     jobs: tuple[SurveyedJob, ...]

@@ -10,10 +10,10 @@ Count = Annotated[int, msgspec.Meta(ge=1, le=10_000)]
 Bytes = Annotated[int, msgspec.Meta(ge=1, le=1 << 24)]
 
 Memory = Annotated[int, msgspec.Meta(ge=16 << 20, le=1 << 32)]
-"""Bytes."""
+"""A memory size in bytes."""
 
 DiskSize = Annotated[int, msgspec.Meta(ge=16, le=1024)]
-"""MiB of the machine's memory."""
+"""Size of a RAM disk in MiB."""
 
 PER_SECOND = "per second"
 IN_SECONDS, IN_MILLISECONDS = {PER_SECOND: 1}, {PER_SECOND: 1000}
@@ -27,14 +27,14 @@ Part = Annotated[float, msgspec.Meta(ge=0, le=1)]
 
 
 class Options(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="kind"):
-    """One kind of fault; its tag is the word in the file."""
+    """Base of the options of all faults. The tag is the `kind` in the drill's file."""
 
 
 class ClockStep(Options, frozen=True, tag="clock-step"):
     """The server's clock jumps ahead in odd rounds and back in even ones, and later returns."""
 
     step: Annotated[float, msgspec.Meta(ge=120, le=10 * 365 * 86400, extra=IN_SECONDS)] = 3600.0
-    """Seconds."""
+    """Size of the jump in seconds."""
 
 
 class PodDelete(Options, frozen=True, tag="pod-delete"):
@@ -60,31 +60,31 @@ class Moment(Enum):
 
 
 class Kill(Options, frozen=True, tag="kill"):
-    """SIGKILL."""
+    """The server is killed with SIGKILL."""
 
     moment: Moment = Moment.ANY
 
 
 class Stop(Options, frozen=True, tag="stop"):
-    """SIGSTOP, for as long as the drill observes."""
+    """The server is frozen with SIGSTOP during the observe phase."""
 
 
 class PowerCut(Options, frozen=True, tag="power-cut"):
-    """SIGKILL; a random part of what no fsync has covered is gone."""
+    """The server is killed, and a random part of its unsynced data is discarded."""
 
     moment: Moment = Moment.ANY
-    """`any` or `rewrite`: as a rewrite begins, on a slow disk."""
+    """`any`, or `rewrite` to cut the power as an AOF rewrite begins on a slow disk."""
 
 
 class FailedFsync(Options, frozen=True, tag="failed-fsync"):
-    """Fsyncs of an increment fail with EIO, and then work again."""
+    """Fsyncs of the incremental AOF fail with EIO, and then work again."""
 
     errors: Count = 2
     """Failures in a row in odd rounds; in even ones there is one."""
 
 
 class SlowFsync(Options, frozen=True, tag="slow-fsync"):
-    """Fsyncs are slow, and SIGKILL hits one."""
+    """Each fsync takes `least` to `most` seconds, and the server is killed during one."""
 
     least: Seconds = 1.5
     most: Seconds = 5.0
@@ -94,38 +94,36 @@ class DiskFull(Options, frozen=True, tag="disk-full"):
     """The disk is filled, freed, and filled again; then SIGKILL."""
 
     size: DiskSize = 24
-    """Of the disk."""
 
 
 class DiskFullRewrite(Options, frozen=True, tag="disk-full-rewrite"):
-    """A rewrite has no room for the new base; then SIGKILL."""
+    """An AOF rewrite runs out of disk space for the new base file; then SIGKILL."""
 
     size: DiskSize = 24
-    """Of the disk."""
     ballast: Annotated[int, msgspec.Meta(ge=1, le=8)] = 2
-    """MiB of incompressible data, so that a base has a size."""
+    """MiB of incompressible data, which sets the minimum size of the base file."""
 
 
 class TornTail(Options, frozen=True, tag="torn-tail"):
-    """SIGKILL; the end of the last increment is cut off, inside a command or transaction."""
+    """SIGKILL; the last incremental AOF is truncated inside a command or transaction."""
 
     most: Bytes = 4000
-    """Most bytes that are cut off: a few of BullMQ's transactions."""
+    """Maximum number of bytes to cut off. The default is a few of BullMQ's transactions."""
 
 
 class NulTail(Options, frozen=True, tag="nul-tail"):
     """SIGKILL; zero bytes follow the last increment, as some file systems leave them."""
 
     most: Bytes = 4096
-    """Most zero bytes that follow."""
+    """Maximum number of zero bytes to append."""
     over: Bytes = 400
-    """Most bytes at the end that are overwritten; half of the time none is."""
+    """Maximum number of bytes at the end to overwrite with zeros, in half of the rounds."""
 
 
 class BitFlip(Options, frozen=True, tag="bit-flip"):
-    """SIGKILL; one bit flips in the frame of the last increment.
+    """SIGKILL; one bit flips in the RESP framing of the last incremental AOF.
 
-    The frame, a tenth of the bytes, delimits commands and arguments.
+    The framing, a tenth of the bytes, delimits commands and arguments.
     """
 
     among: Bytes = 20_000
@@ -133,21 +131,21 @@ class BitFlip(Options, frozen=True, tag="bit-flip"):
 
 
 class BitFlips(Options, frozen=True, tag="bit-flips"):
-    """One bit flips anywhere in an increment, in a copy for each."""
+    """One bit flips anywhere in an incremental AOF. Each trial uses a copy of its own."""
 
     trials: Count = 100
 
 
 class TornMulti(Options, frozen=True, tag="torn-multi"):
-    """The increment is cut at every byte inside its last transaction, in a copy for each.
+    """The incremental AOF is truncated at every offset of its last transaction, on copies.
 
     After each start more is written, and the server is killed and started again.
     """
 
     nuls: Bytes = 512
-    """Zero bytes that follow some of the cuts."""
+    """Number of zero bytes appended after some of the cuts."""
     every: Count = 8
-    """Every how many cuts that is tried as well."""
+    """Every Nth cut is also tried with zero bytes appended."""
 
 
 class VolumeLost(Options, frozen=True, tag="volume-lost"):
@@ -158,37 +156,39 @@ class MemoryFull(Options, frozen=True, tag="memory-full"):
     """`maxmemory` is lowered to what is in use, so that writes are refused."""
 
     room: Annotated[int, msgspec.Meta(ge=0, le=1 << 32)] = 0
-    """Bytes that may still be written."""
+    """Bytes of headroom above current usage."""
 
 
 class MemoryKernel(Options, frozen=True, tag="memory-kernel"):
-    """A server filled to `maxmemory` rewrites its file during writes, under a limit of the kernel.
+    """A server filled to `maxmemory` rewrites its AOF during writes, under a cgroup limit.
 
-    `maxmemory` is the share of the limit that a deployment has.
+    `maxmemory` is the same share of the limit as in a deployment.
     """
 
     limit: Memory = 64 << 20
-    """Bytes; the default is the least that a deployment may have."""
+    """The cgroup's memory limit in bytes. The default is a deployment's minimum."""
     churn: Part = 0.4
-    """The share of the data that is written again during the rewrite, and is then in memory twice.
-    From 0.75 on the kernel ends Valkey 8.1 and 9.1; docs/decisions/persistence.md#memory-limit."""
+    """Share of the data that is overwritten during the rewrite, and so copied on write.
+
+    From 0.75 on, Valkey 8.1 and 9.1 are OOM-killed; docs/decisions/persistence.md#memory-limit.
+    """
 
 
 class CutConnections(Options, frozen=True, tag="cut-connections"):
     """Replies are dropped for a moment, and then all connections are cut, several times."""
 
     swallow: Milliseconds = 60
-    """How long replies are dropped before a cut; up to 2 s longer while there was none yet."""
+    """How long replies are dropped before a cut. Waits up to 2 s more for a first reply."""
     cuts: Count = 3
     pause: Milliseconds = 400
     """Time between two cuts, in which clients reconnect."""
 
 
 class SlowLink(Options, frozen=True, tag="slow-link"):
-    """Everything arrives late, both ways."""
+    """Traffic between clients and server is delayed in both directions."""
 
     delay: Milliseconds = 50
-    """Each way."""
+    """Added latency in each direction."""
     seconds: Seconds = 3.0
 
 
@@ -207,21 +207,21 @@ class ClientStorm(Options, frozen=True, tag="client-storm"):
     more: Count = 50
     """Clients that must be refused before the storm ends."""
     seconds: Seconds = 1.5
-    """How long the others stay connected."""
+    """How long the accepted clients stay connected."""
 
 
 class ServerUpgrade(Options, frozen=True, tag="server-upgrade"):
     """A newer server starts on the same data, and then the old one again if it can."""
 
     to: str = ""
-    """Its path; empty: the newest on this machine that reads the data."""
+    """Path of the newer server; empty for the newest installed one that can read the data."""
 
 
 class ServerDowngrade(Options, frozen=True, tag="server-downgrade"):
     """An older server that cannot read the data is started, and must be refused."""
 
     to: str = ""
-    """Its path; empty: the newest on this machine that does not read the data."""
+    """Path of the older server; empty for the newest installed one that cannot read the data."""
 
 
 class Failover(Options, frozen=True, tag="failover"):
@@ -230,16 +230,16 @@ class Failover(Options, frozen=True, tag="failover"):
     frozen: bool = False
     """Send SIGSTOP instead."""
     thaws: bool = False
-    """Let a frozen master go on as soon as a replica has been promoted."""
+    """Resume a frozen master as soon as a replica has been promoted."""
     files: Literal["whole", "cut", "wiped"] = "whole"
-    """Unless `whole`, all three servers are killed, and this is done to the master's files."""
+    """Damage to the master's AOF. Unless `whole`, all three servers are killed."""
 
 
 Issue = Literal["ot-1094", "ot-1164", "ot-1403", "spotahome-205", "spotahome-297"]
 
 
 class OperatorBug(Options, frozen=True, tag="operator-bug"):
-    """The commands by which an operator lost data, on bare servers; then the same case on `up`."""
+    """Replays an operator's data-loss bug on plain servers, then the same failure on `up`."""
 
     issue: Issue
     """The operator, and the number of the issue."""

@@ -1,6 +1,6 @@
-"""The undo journal of a run: each step is on disk before it may be needed.
+"""A run's undo journal. Each undo step is fsynced before the change that it undoes.
 
-The file is locked while its run lives. `sturdis drill undo` handles those that nobody holds.
+The file is locked while its run is alive. `sturdis drill undo` replays unlocked journals.
 """
 
 import contextlib
@@ -33,13 +33,13 @@ START_TIME = 19
 """Position of `starttime` among the fields of /proc/PID/stat that follow the name; proc(5)."""
 
 ENDED = ("Z", "X")
-"""States of a process that has ended, and that nobody has waited for; proc(5)."""
+"""Process states zombie and dead; proc(5)."""
 
 ENDED_WITHIN = 10.0
-"""Seconds; a process that SIGKILL does not end in time waits for a disk that does not answer."""
+"""Seconds to wait after SIGKILL. A process that takes longer is stuck on disk I/O."""
 
 COMMAND_WITHIN = 60.0
-"""Seconds that a command may take to undo something."""
+"""Timeout of an undo command, in seconds."""
 
 
 def undo_step(step: Step) -> None:
@@ -82,10 +82,10 @@ def _undo(step: Step) -> None:
 
 
 def started(pid: int) -> str:
-    """Return when a process began, as the system writes it; empty: there is none, or it has ended.
+    """Return a process's start time in the system's format; empty if it has exited.
 
-    The same pid with the same time is the same process. In a container without an init, a process
-    that has ended keeps its pid.
+    Pid and start time together identify a process. Zombies count as exited, since nothing reaps
+    them in a container without an init.
     """
     if sys.platform != "linux":
         command = ["ps", "-o", "lstart=", "-p", str(pid)]
@@ -141,16 +141,16 @@ def _run(command: Sequence[str]) -> None:
     Raises:
         DrillError: `drill.not_undone`: it failed.
     """
-    ended = subprocess.run(
+    result = subprocess.run(
         command, capture_output=True, text=True, check=False, timeout=COMMAND_WITHIN
     )
-    if ended.returncode:
-        why = ended.stderr.strip() or f"exit status {ended.returncode}"
+    if result.returncode:
+        why = result.stderr.strip() or f"exit status {result.returncode}"
         raise not_undone(command[0], why)
 
 
 def not_undone(step: object, why: str) -> DrillError:
-    """Return the error that something of a drill is left."""
+    """Return the error for a change that a drill could not undo."""
     return DrillError(
         "drill.not_undone",
         f"a drill could not undo a change: {step}",
@@ -163,11 +163,11 @@ NAME = "undo.jsonl"
 """Name of the journal in the run's folder."""
 
 FULL = (errno.ENOSPC, errno.EDQUOT)
-"""Errors of a disk that has no room."""
+"""The errno values of a full disk or exceeded quota."""
 
 
 class Journal(AbstractContextManager["Journal"]):
-    """The journal in `folder`, made if it is missing; at the end everything is undone.
+    """The undo journal in `folder`, created if missing. Closing it undoes all open steps.
 
     Threads may share it.
 
@@ -178,7 +178,7 @@ class Journal(AbstractContextManager["Journal"]):
 
     def __init__(self, folder: Path) -> None:
         self.path = folder / NAME
-        self._turn = threading.RLock()
+        self._lock = threading.RLock()
         try:
             folder.mkdir(parents=True, exist_ok=True)
             self._file = os.open(self.path, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o600)
@@ -190,7 +190,7 @@ class Journal(AbstractContextManager["Journal"]):
             unless_claimed.pop_all()
 
     def _claim(self, folder: Path) -> None:
-        """Lock the file, and read the steps that an earlier holder left."""
+        """Lock the file, and read the open steps of an earlier process."""
         try:
             fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError as error:
@@ -207,12 +207,12 @@ class Journal(AbstractContextManager["Journal"]):
         self._next = max(self._open, default=0) + 1
 
     def note(self, step: Step) -> int:
-        """Write a step, before doing what it undoes; return its number.
+        """Record an undo step and return its number. Call this before making the change.
 
         Raises:
             DrillError: `drill.log_lost`: what it would undo must not be done.
         """
-        with self._turn:
+        with self._lock:
             noted = StepNoted(self._next, step)
             self._next += 1
             self._write(steps.encode(noted))
@@ -220,8 +220,8 @@ class Journal(AbstractContextManager["Journal"]):
             return noted.number
 
     def undone(self, number: int) -> None:
-        """Write that a step is no longer necessary. A second call does nothing."""
-        with self._turn:
+        """Mark a step as done without running it. A second call does nothing."""
+        with self._lock:
             if self._open.pop(number, None):
                 self._write(steps.encode(StepUndone(number)))
 
@@ -231,13 +231,13 @@ class Journal(AbstractContextManager["Journal"]):
         Raises:
             DrillError: `drill.not_undone`.
         """
-        with self._turn:
+        with self._lock:
             if noted := self._open.get(number):
                 undo_step(noted.step)
                 self.undone(number)
 
     def undo_all(self, notify: Callable[[Step], None] = lambda _step: None) -> None:
-        """Carry out all steps that are left, the last one first; `notify` gets each that succeeded.
+        """Run all open steps in reverse order, calling `notify` for each that succeeds.
 
         A step that fails does not stop the others.
 
@@ -258,7 +258,7 @@ class Journal(AbstractContextManager["Journal"]):
         refuse_failed(failed)
 
     def close(self, notify: Callable[[Step], None] = lambda _step: None) -> None:
-        """Undo what is left, which only SIGKILL interrupts, and release the lock.
+        """Undo all open steps with signals deferred, and release the lock.
 
         Raises:
             DrillError: As for `undo_all`.
@@ -281,15 +281,15 @@ class Journal(AbstractContextManager["Journal"]):
 
 
 def left_behind(runs: Path) -> tuple[Path, ...]:
-    """Return the folders below `runs` whose run is gone and has left something to undo."""
-    return tuple(path.parent for path in sorted(runs.glob(f"*/{NAME}")) if _is_left(path))
+    """Return the folders below `runs` of dead runs that have something left to undo."""
+    return tuple(path.parent for path in sorted(runs.glob(f"*/{NAME}")) if _is_abandoned(path))
 
 
-def _is_left(path: Path) -> bool:
-    """Return whether a journal that nobody holds has steps left, or cannot be read.
+def _is_abandoned(path: Path) -> bool:
+    """Return whether an unlocked journal has open steps, or cannot be read.
 
-    A newer format may have steps left. Those of another user do not count: steps run commands, and
-    sudo may leave HOME as it was.
+    A newer format counts, as it may have open steps. Another user's journal does not: steps run
+    commands, and sudo may leave HOME unchanged.
     """
     try:
         if path.lstat().st_uid != os.geteuid():
@@ -328,7 +328,7 @@ def _require_known(path: Path, content: bytes) -> None:
 
 
 def refuse_failed(failed: Sequence[SturdisError]) -> None:
-    """Raise everything that failed as one error, if anything did.
+    """Combine the errors in `failed` into one and raise it; do nothing if there are none.
 
     Raises:
         SturdisError: With the class and code of the first.
@@ -345,7 +345,7 @@ def refuse_failed(failed: Sequence[SturdisError]) -> None:
 
 
 def advice(error: Exception, place: str) -> str:
-    """Return what to do about a folder that cannot be used; `place` describes it."""
+    """Return the advice for a folder that is full or not writable, followed by `place`."""
     if isinstance(error, OSError) and error.errno not in FULL:
         return f"give this user a folder to write to, {place}"
     return f"make room on the disk, {place}"

@@ -1,7 +1,7 @@
-"""The ledger: what became of every job that was added, by the drill's events and a survey.
+"""The ledger: the fate of every added job, derived from the drill's events and a final survey.
 
-Each acknowledged job has exactly one `Fate`, so losses have a number, and lost jobs a name. Events
-are counted as a set: a log read twice, or in another order, changes nothing.
+Each acknowledged job has exactly one `Fate`, so losses can be counted and named. Events are treated
+as a set: reading a log twice, or in another order, changes nothing.
 """
 
 import math
@@ -48,7 +48,7 @@ class History:
     failed_on_purpose: tuple[FailedOnPurpose, ...]
     done: tuple[Done, ...]
     surveyed: tuple[SurveyedJob, ...]
-    """What Redis holds of it: one, none, or several after a double add."""
+    """The job's copies in Redis: usually one, none if it is gone, several after a double add."""
 
     @property
     def there(self) -> bool:
@@ -57,14 +57,14 @@ class History:
 
     @property
     def ran(self) -> tuple[Started | FailedOnPurpose | Done, ...]:
-        """What workers logged about it."""
+        """All events that workers logged for the job."""
         return (*self.started, *self.failed_on_purpose, *self.done)
 
     @property
     def seen_at(self) -> int:
-        """When the job was last known to be in Redis (ms since 1970); 0: never.
+        """When the job was last known to be in Redis (ms since 1970); 0 if never.
 
-        The end of a run proves nothing: a worker goes on with what it has in memory.
+        Completion does not count, because a worker finishes a job from its own memory.
         """
         seen = (self.acknowledged, *self.started)
         return max((event.at for event in seen if event), default=0)
@@ -88,7 +88,7 @@ def by_job(events: Iterable[Event], survey: Survey) -> Mapping[str, History]:
 
 
 def _history(uuid: str, logged: list[JobEvent], surveyed: list[SurveyedJob]) -> History:
-    logged.sort(key=_when)
+    logged.sort(key=_sort_key)
     return History(
         uuid=uuid,
         intent=next((event for event in logged if isinstance(event, Intent)), None),
@@ -102,8 +102,8 @@ def _history(uuid: str, logged: list[JobEvent], surveyed: list[SurveyedJob]) -> 
     )
 
 
-def _when(event: JobEvent) -> tuple[int, int, str]:
-    """Return the order: by time, within a millisecond by starts, then in any fixed way."""
+def _sort_key(event: JobEvent) -> tuple[int, int, str]:
+    """Order events by time, then by start number, then arbitrarily but deterministically."""
     starts = event.starts if isinstance(event, Started | FailedOnPurpose | Done) else 0
     return event.at, starts, repr(event)
 
@@ -114,9 +114,9 @@ class Cause(Enum):
     DOUBLE_ADD = "double add"
     """The job ran under two job ids: its add was sent again after its reply was lost."""
     REDELIVERY = "redelivery"
-    """Redis gave the job to a worker again, because the first one had lost it."""
+    """The job stalled, and Redis gave it to a worker again."""
     REPLAY = "replay"
-    """Redis counted a start that it had counted before: it was rolled back in between."""
+    """The same start number occurred twice, because Redis was rolled back in between."""
 
 
 def duplicate_causes(job: History) -> Counter[Cause]:
@@ -127,26 +127,26 @@ def duplicate_causes(job: History) -> Counter[Cause]:
     starts_by_id: dict[str, list[Started]] = {}
     for start in job.started:
         starts_by_id.setdefault(start.job_id, []).append(start)
-    found = Counter({Cause.DOUBLE_ADD: max(0, len(starts_by_id) - 1)})
+    causes = Counter({Cause.DOUBLE_ADD: max(0, len(starts_by_id) - 1)})
     for starts in starts_by_id.values():
-        found.update(_again(starts))
-    return +found  # without zeros
+        causes.update(_repeated_starts(starts))
+    return +causes  # without zeros
 
 
-def _again(starts: Sequence[Started]) -> Counter[Cause]:
+def _repeated_starts(starts: Sequence[Started]) -> Counter[Cause]:
     """Count the duplicates among the starts of one job id, in the order of their times.
 
     A worker that reads its reply late logs a start after the next one; that is no rollback.
     """
-    found: Counter[Cause] = Counter()
+    causes: Counter[Cause] = Counter()
     counted = set[int]()
     for before, start in pairwise(starts):
         counted.add(before.starts)
         if start.starts in counted:
-            found[Cause.REPLAY] += 1
+            causes[Cause.REPLAY] += 1
         elif start.attempts <= before.attempts:
-            found[Cause.REDELIVERY] += 1
-    return found
+            causes[Cause.REDELIVERY] += 1
+    return causes
 
 
 class Fate(Enum):
@@ -155,13 +155,13 @@ class Fate(Enum):
     PROCESSED = "processed"
     """A processor logged that it did the work."""
     UNLOGGED = "completed, not logged"
-    """Completed in Redis, but not by the log: the log has a gap."""
+    """Completed in Redis, but no worker logged it: the log has a gap."""
     PENDING = "pending"
     """It is in Redis, where a worker will get it."""
     HELD = "held by a failed child"
     """It is in Redis, and waits for a child that BullMQ put into `failed`."""
     STALLED = "failed as stalled"
-    """BullMQ gave it up, because workers lost it more often than `maxStalledCount`."""
+    """BullMQ failed it because it stalled more than `maxStalledCount` times."""
     FAILED = "failed"
     """It failed for another reason, and is in Redis."""
     ORPHAN = "orphan hash"
@@ -173,10 +173,10 @@ class Fate(Enum):
 BEST_FIRST = (
     Fate.UNLOGGED, Fate.PENDING, Fate.HELD, Fate.STALLED, Fate.FAILED, Fate.ORPHAN,
 )  # fmt: skip
-"""Which fate counts if Redis holds a job twice. A gap in the log comes first."""
+"""Precedence of fates if Redis holds a job twice. A gap in the log comes first."""
 
 ROUNDING = 1
-"""Milliseconds: clients round a time to whole ones, up or down."""
+"""Tolerance in milliseconds, since clients round times up or down."""
 
 STALLED_REASON = "job stalled more than allowable limit"
 """BullMQ's reason for giving up a job; measured on Node 6.7.0 and Python 3.4.4."""
@@ -190,13 +190,13 @@ class AccountedJob:
     acknowledged_at: int
     fate: Fate
     seen_at: int
-    """When it was last known to be there: acknowledged, started, or failed on purpose."""
+    """When it was last known to be in Redis: its acknowledgement, or its latest start."""
     detail: str = ""
     """The state of a pending job, the reason of a failed one."""
     asked_at: int = 0
-    """When its producer logged that it would add it; 0: it did not."""
+    """When its producer logged the intent to add it; 0 if it did not."""
     taken_for: str = ""
-    """An earlier job with its id, if a worker continued that one after a kill."""
+    """UUID of an older job with the same id that a worker ran in its place after a kill."""
 
 
 @dataclass(frozen=True)
@@ -231,13 +231,13 @@ class Account:
     delayed_early: tuple[str, ...]
     """Delayed jobs started before they were due."""
     strangers: tuple[str, ...]
-    """Jobs that no producer logged: the log has a gap."""
+    """UUIDs of jobs that no producer logged, which means that the log has a gap."""
     faults: tuple[Killed, ...]
-    """In the order of their times."""
+    """The kills, in time order."""
     served: Mapping[int, int]
     """Round to when the server served again (ms since 1970)."""
     destroyed: tuple[Destroyed, ...]
-    """In the order of their times."""
+    """The events of destroyed data, in time order."""
     power_cuts: Mapping[int, PowerCut]
     """By round, those kills that were power cuts."""
     last_due: int
@@ -254,7 +254,7 @@ class Account:
 
 
 def account(events: Iterable[Event], survey: Survey) -> Account:
-    """Return the account of every job in the events or the survey."""
+    """Account for every job that appears in the events or the survey."""
     happened = sorted(set(events), key=lambda event: event.at)
     known = by_job(happened, survey)
     jobs = [known[uuid] for uuid in sorted(known)]
@@ -284,7 +284,7 @@ def _entries(jobs: Sequence[History], kills: Sequence[int]) -> Iterator[Accounte
         for child in jobs
         if child.intent and any(copy.state is JobState.FAILED for copy in child.surveyed)
     }
-    mistaken = _mistaken(jobs, kills)
+    mistaken = _id_confusions(jobs, kills)
     for job in jobs:
         if job.acknowledged:
             fate, detail = _fate(job)
@@ -296,28 +296,29 @@ def _entries(jobs: Sequence[History], kills: Sequence[int]) -> Iterator[Accounte
             )  # fmt: skip
 
 
-def _mistaken(jobs: Sequence[History], kills: Sequence[int]) -> dict[str, str]:
-    """Return, for each acknowledged job, the earlier one with its id that a worker took it for.
+def _id_confusions(jobs: Sequence[History], kills: Sequence[int]) -> dict[str, str]:
+    """Map each acknowledged job to an older job with the same id that a worker ran instead.
 
-    The evidence is that the worker started or did the earlier job after the kill.
+    The value is empty if there is none. The evidence is that a worker started or finished the older
+    job after the kill.
     """
     ran: defaultdict[tuple[str, str], list[History]] = defaultdict(list)
     for job in jobs:
         for job_id in {event.job_id for event in job.ran}:
             ran[_queue(job), job_id].append(job)
-    found = {}
+    older_jobs = {}
     for job in jobs:
         if job.acknowledged:
             at, job_id = job.acknowledged.at, job.acknowledged.job_id
             before = [kill for kill in kills if kill <= at]
-            others = ran[_queue(job), job_id] if before else []
+            candidates = ran[_queue(job), job_id] if before else []
             taken_for = (
-                other.uuid
-                for other in others
-                if other != job and _was_continued(other, job_id, before[-1])
+                candidate.uuid
+                for candidate in candidates
+                if candidate != job and _was_continued(candidate, job_id, before[-1])
             )
-            found[job.uuid] = next(taken_for, "")
-    return found
+            older_jobs[job.uuid] = next(taken_for, "")
+    return older_jobs
 
 
 def _was_continued(job: History, job_id: str, killed_at: int) -> bool:
@@ -353,16 +354,17 @@ def _fate_of_copy(copy: SurveyedJob) -> tuple[Fate, str]:
 
 
 def _unpromised(jobs: Iterable[History]) -> Unpromised:
-    """Count the adds without an acknowledgement: those without any answer are in doubt."""
-    there = Counter[tuple[bool, bool]]()
+    """Count unacknowledged adds. Those without any reply are in doubt."""
+    # Keyed by (definitely rejected, job exists).
+    tally = Counter[tuple[bool, bool]]()
     for job in jobs:
         if job.intent and not job.acknowledged:
-            there[job.rejected is not None and job.in_doubt is None, job.there] += 1
+            tally[job.rejected is not None and job.in_doubt is None, job.there] += 1
     return Unpromised(
-        in_doubt=there[False, True] + there[False, False],
-        in_doubt_there=there[False, True],
-        rejected=there[True, True] + there[True, False],
-        rejected_there=there[True, True],
+        in_doubt=tally[False, True] + tally[False, False],
+        in_doubt_there=tally[False, True],
+        rejected=tally[True, True] + tally[True, False],
+        rejected_there=tally[True, True],
     )
 
 
@@ -384,32 +386,36 @@ def _started_before_due(job: History) -> bool:
 
 
 READ_WITHIN = 1000
-"""Milliseconds. On a busy machine, a client may read a reply from before the kill this long after
-the server serves again. Measured: 155, on two processors with a load of 30."""
+"""Milliseconds after a restart in which a client may still read a reply from before the kill.
+
+Measured: 155, on two processors with a load average of 30.
+"""
 
 BEGUN_WITHIN = 300
-"""Milliseconds. So long after the server serves again, a worker may begin with a job that it had
-fetched before the kill. Measured: 167, on two processors with a load of 14."""
+"""Milliseconds after a restart in which a worker may start a job fetched before the kill.
+
+Measured: 167, on two processors with a load average of 14.
+"""
 
 
 @dataclass(frozen=True)
 class LostJob:
-    """A lost job, and the kill that may have cost it: the first one after it was last seen."""
+    """A lost job, and its likely cause: the first kill after the job was last seen."""
 
     entry: AccountedJob
     kill: Killed | None
     destroyed: Destroyed | None = None
-    """What destroyed the bytes that it was in, if anything did."""
+    """The event that destroyed the job's bytes, if any."""
     cut: PowerCut | None = None
-    """What the kill left of the files, if it was a power cut."""
+    """The power cut, if the kill was one."""
     named: bool = False
-    """Whether the job is named among those that the files lacked, or that the cut took."""
+    """Whether the job is listed as missing from the AOF, or as lost in the power cut."""
     late: bool = False
-    """Whether its reply was read when the server served again: it may be older than the kill."""
+    """Whether its reply was read only after the restart, so the add may predate the kill."""
 
     @property
     def mistaken(self) -> bool:
-        """Whether a worker took it for another job with its id, and nothing else explains it."""
+        """Whether the only explanation is that a worker confused it with an older job of its id."""
         return bool(self.entry.taken_for) and not self.named and self.destroyed is None
 
     @property
@@ -419,9 +425,10 @@ class LostJob:
 
     @property
     def held(self) -> int:
-        """Milliseconds from the acknowledgement until the server last answered before the kill.
+        """Milliseconds from the acknowledgement to the server's last reply before the kill.
 
-        One that stands still, on a busy machine or in a write, cannot write what it holds back.
+        A server that is stalled, on a busy machine or in a write, cannot flush its buffer, so that
+        time does not count.
         """
         answered = self.kill.answered_at if self.kill else None
         return (
@@ -430,65 +437,68 @@ class LostJob:
 
 
 def losses(account: Account) -> tuple[LostJob, ...]:
-    """Return every lost job, with the kill that may have cost it."""
+    """Return every lost job, with the kill that may have caused its loss."""
     return tuple(_loss(entry, account) for entry in account.of(Fate.LOST))
 
 
 def _loss(entry: AccountedJob, account: Account) -> LostJob:
-    named = _naming(entry, account)
-    kill = named or _kill_of(entry, account)
+    named = _kill_by_evidence(entry, account)
+    kill = named or _kill_by_time(entry, account)
     if kill is None:
         return LostJob(entry, None, _destroyer_of(entry, account))
     cut = account.power_cuts.get(kill.round)
-    late = _is_late(kill, entry, account) and not _took(kill, entry, account)
+    late = _is_late(kill, entry, account) and not _is_in_power_cut(kill, entry, account)
     return LostJob(entry, kill, _destroyer_of(entry, account), cut, named is not None, late)
 
 
-def _naming(entry: AccountedJob, account: Account) -> Killed | None:
-    """Return the first kill that is known to have cost the job, even if a worker started it later.
+def _kill_by_evidence(entry: AccountedJob, account: Account) -> Killed | None:
+    """Return the first kill whose evidence lists the job, even if a worker started it later.
 
-    A worker continues with what it has in memory. A job that was acknowledged long after the kill
-    had been sent again, and existed. Bytes are better evidence than a reply that was read late.
+    A worker can start a job from its own memory. A job acknowledged long after a kill was sent
+    again, so that kill does not explain it. Lost bytes are better evidence than a late reply.
     """
     late, first = None, True
     for kill in account.faults:
-        if entry.acknowledged_at >= _read_by(kill, account):
+        if entry.acknowledged_at >= _reply_deadline(kill, account):
             continue
-        if _took(kill, entry, account):
+        if _is_in_power_cut(kill, entry, account):
             return kill
         is_late = _is_late(kill, entry, account)
         if first and entry.uuid in kill.unwritten:
             if not is_late:
                 return late or kill
             late = late or kill
-        first = first and is_late  # what survived one kill was not held back at the next
+        # A job that survived one kill was not still buffered at the next.
+        first = first and is_late
     return late
 
 
-def _took(kill: Killed, entry: AccountedJob, account: Account) -> bool:
+def _is_in_power_cut(kill: Killed, entry: AccountedJob, account: Account) -> bool:
     cut = account.power_cuts.get(kill.round)
     return cut is not None and entry.uuid in cut.uuids
 
 
 def _is_late(kill: Killed, entry: AccountedJob, account: Account) -> bool:
-    """Return whether the reply was read when the server served again."""
+    """Return whether the add's reply was read only after the server had restarted."""
     return entry.acknowledged_at >= account.served.get(kill.round, math.inf)
 
 
-def _read_by(kill: Killed, account: Account) -> float:
+def _reply_deadline(kill: Killed, account: Account) -> float:
     """Return until when a reply from before the kill may be read, in milliseconds since 1970."""
     return account.served.get(kill.round, math.inf) + READ_WITHIN
 
 
 def _destroyer_of(entry: AccountedJob, account: Account) -> Destroyed | None:
-    """Return what destroyed the job. One that the bytes name was in them, whatever the times."""
+    """Return the event that destroyed the job. A match by UUID counts regardless of timing."""
     for event in account.destroyed:
-        if entry.uuid in event.uuids or (event.everything and _before(entry, event, account)):
+        if entry.uuid in event.uuids or (
+            event.everything and _acknowledged_before_restart(entry, event, account)
+        ):
             return event
     return None
 
 
-def _before(entry: AccountedJob, event: Destroyed, account: Account) -> bool:
+def _acknowledged_before_restart(entry: AccountedJob, event: Destroyed, account: Account) -> bool:
     """Return whether the job was acknowledged before the server served again.
 
     That a worker was busy with it later does not mean that it was in Redis.
@@ -496,41 +506,41 @@ def _before(entry: AccountedJob, event: Destroyed, account: Account) -> bool:
     return entry.acknowledged_at < account.served.get(event.round, event.at)
 
 
-def _kill_of(entry: AccountedJob, account: Account) -> Killed | None:
-    """Return the kill that cost the job, which may come before its client read the reply."""
+def _kill_by_time(entry: AccountedJob, account: Account) -> Killed | None:
+    """Return the kill that lost the job, judging by time. It may precede the add's reply."""
     for kill in account.faults:
         served = account.served.get(kill.round, math.inf)
         if entry.seen_at < served + (BEGUN_WITHIN if entry.acknowledged_at < served else 0):
             return kill
         late = 0 < entry.asked_at < kill.at and entry.seen_at == entry.acknowledged_at
-        if late and entry.acknowledged_at < _read_by(kill, account):
+        if late and entry.acknowledged_at < _reply_deadline(kill, account):
             return kill
     return None
 
 
 def mistaken_jobs(account: Account) -> int:
-    """Count the jobs that were not done because a worker took them for others with their ids."""
+    """Count the jobs that never ran because a worker ran an older job with the same id."""
     lost = sum(loss.mistaken for loss in losses(account))
     return lost + sum(bool(entry.taken_for) for entry in account.of(Fate.UNLOGGED))
 
 
 LOST_TO_REUSED_IDS = "lost_to_reused_ids"
-"""Figure: jobs that a worker took for others, from before a rollback, that had their ids."""
+"""Name of the figure that counts jobs lost because a rollback made BullMQ reuse their ids."""
 
 
 def figures(account: Account, events: Sequence[Event]) -> Figures:
     """Return the figures of a ledger; docs/drill-reference.md explains each."""
-    fates, rest = account.fates, account.unpromised
+    fates, unacknowledged = account.fates, account.unpromised
     return {
         "acknowledged": len(account.entries),
         "processed": fates[Fate.PROCESSED],
         "lost": fates[Fate.LOST],
         "pending": fates[Fate.PENDING],
         "failed_as_stalled": fates[Fate.STALLED],
-        "refused": rest.rejected,
-        "refused_there": rest.rejected_there,
-        "in_doubt": rest.in_doubt,
-        "in_doubt_there": rest.in_doubt_there,
+        "refused": unacknowledged.rejected,
+        "refused_there": unacknowledged.rejected_there,
+        "in_doubt": unacknowledged.in_doubt,
+        "in_doubt_there": unacknowledged.in_doubt_there,
         "double_adds": account.duplicates.get(Cause.DOUBLE_ADD, 0),
         "redeliveries": account.duplicates.get(Cause.REDELIVERY, 0),
         "replays": account.duplicates.get(Cause.REPLAY, 0),
@@ -543,14 +553,14 @@ def figures(account: Account, events: Sequence[Event]) -> Figures:
 
 
 WATCHED = 10_000
-"""Milliseconds of load after the last fault from which idle workers are counted."""
+"""Minimum milliseconds of load after the last fault for idle workers to be counted."""
 
 
 def _idle_workers(events: Sequence[Event]) -> int | None:
-    """Count the queues whose workers in some load process took no more jobs after the last fault.
+    """Count the (load process, queue) pairs that processed no jobs after the last fault.
 
-    Those that hang may still work off what had gathered meanwhile, so the second half of the load
-    after the fault decides. None: that was too short.
+    A worker that hangs may first drain the backlog, so only the second half of the load after the
+    fault counts. Return None if that load was too short.
     """
     served = max((event.at for event in events if isinstance(event, Served)), default=0)
     added = max((event.at for event in events if isinstance(event, Acknowledged)), default=0)
@@ -558,8 +568,8 @@ def _idle_workers(events: Sequence[Event]) -> int | None:
         return None
     queues = {event.uuid: event.queue for event in events if isinstance(event, Intent)}
     done = [event for event in events if isinstance(event, Done) and event.uuid in queues]
-    busy = {(one.worker, queues[one.uuid]) for one in done if one.at > (served + added) / 2}
-    return len({one.worker for one in done}) * len(set(queues.values())) - len(busy)
+    busy = {(event.worker, queues[event.uuid]) for event in done if event.at > (served + added) / 2}
+    return len({event.worker for event in done}) * len(set(queues.values())) - len(busy)
 
 
 def _ids_reused(events: Sequence[Event]) -> int:

@@ -1,4 +1,4 @@
-"""The report of a run: its result as it is stored, its timeline, and every job lost or doubled."""
+"""The report of a run: its stored result, its timeline, and every lost or duplicated job."""
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -28,7 +28,7 @@ class StoredReason(msgspec.Struct, frozen=True):
 
 
 class Choices(msgspec.Struct, frozen=True):
-    """What was typed beside the drill's name, with defaults for the rest."""
+    """The command-line options of a drill, with their defaults."""
 
     target: str = LOCAL
     """`local`, `up`, an address, or a cluster's context."""
@@ -58,7 +58,7 @@ class StoredRun(msgspec.Struct, frozen=True):
     """One run of a drill. Times are in milliseconds since 1970."""
 
     drill: str
-    """Its name, or the path of its file."""
+    """The drill's name, or the path of its file."""
     hypothesis: str
     fault: str
     """Kind of the fault."""
@@ -71,13 +71,13 @@ class StoredRun(msgspec.Struct, frozen=True):
     began: int
     ended: int
     reasons: tuple[StoredReason, ...]
-    """The worst first; the first decides."""
+    """Sorted worst first. The first one is the run's verdict."""
     figures: Mapping[str, float | None] = {}
     longest_fsync: int | None = None
-    """Milliseconds; None: not measured."""
+    """The longest fsync in milliseconds; None if it was not measured."""
     lock_duration: int = 0
     stalled_interval: int = 0
-    """Milliseconds; 0: the drill has no load."""
+    """In milliseconds, like `lock_duration`; 0 if the drill has no load."""
     bullmq: str = ""
     """Release of the Node BullMQ that made load; empty: none did, or it is not known."""
     format: int = formats.FIRST
@@ -89,7 +89,7 @@ class StoredRun(msgspec.Struct, frozen=True):
 
     @property
     def parts(self) -> tuple[str, ...]:
-        """The releases that took part, for people: server and client."""
+        """The server and BullMQ versions of the run, for display."""
         return tuple(filter(None, (self.server, self.bullmq and f"BullMQ {self.bullmq}")))
 
     @property
@@ -114,8 +114,7 @@ class StoredRun(msgspec.Struct, frozen=True):
 
 
 BUCKET = 100
-"""Milliseconds that one step of the timeline counts together; ten times as many, and so on, if
-there would be more than `MOST_BUCKETS`."""
+"""Width of a timeline bucket in milliseconds. Grows tenfold until `MOST_BUCKETS` suffice."""
 
 MOST_BUCKETS = 6_000
 """Ten minutes in steps of 100 ms."""
@@ -158,7 +157,7 @@ class Report:
     step: int
     """Milliseconds that each bucket counts."""
     buckets: tuple[Bucket, ...]
-    """From the first phase to the last event of the load, without gaps."""
+    """Covers the time from the first phase to the last event of the load, without gaps."""
     phases: tuple[Phase, ...]
     origin: int
     """Where the timeline begins, in milliseconds since 1970."""
@@ -215,8 +214,8 @@ def _buckets(happened: Iterable[Event], origin: int, span: int, step: int) -> tu
 
 def _lost(account: Account, timing: Timing) -> Iterable[NotedJob]:
     for loss in ledger.losses(account):
-        verdict, how = verdicts.judge_loss(loss, timing)
-        what = f"{verdict.value}: LOST {how}"
+        verdict, cause = verdicts.judge_loss(loss, timing)
+        what = f"{verdict.value}: LOST {cause}"
         yield NotedJob(loss.entry.uuid, loss.entry.acknowledged_at, what)
     for fate in (Fate.ORPHAN, Fate.FAILED, Fate.STALLED, Fate.HELD):
         for entry in account.of(fate):
@@ -234,7 +233,7 @@ def _doubled(happened: Iterable[Event], survey: Survey) -> Iterable[NotedJob]:
 
 
 def per_second(report: Report) -> list[Bucket]:
-    """Return the buckets of whole seconds, or longer ones as they are."""
+    """Return the timeline merged into one-second buckets; wider buckets stay as they are."""
     size = max(1, 1000 // report.step)
     groups = (report.buckets[first : first + size] for first in range(0, len(report.buckets), size))
     return [
@@ -247,14 +246,14 @@ def per_second(report: Report) -> list[Bucket]:
 
 
 LEDGER_FIGURES = ("acknowledged", "processed", "lost")
-"""Figures that the logs and the survey must give again."""
+"""Figures that must come out the same when they are recomputed from the logs and the survey."""
 
 
 def differences(run: StoredRun, events: Sequence[Event], account: Account | None) -> str:
-    """Return how the logs and the survey differ from the stored result; empty: not at all.
+    """Describe how the logs and the survey contradict the stored result; empty if they agree.
 
-    A report would otherwise show a verdict beside figures that are not its own. `account` is that
-    of the logs and the survey; None: there is no survey.
+    A report would otherwise show a verdict beside figures that do not belong to it. `account` is
+    computed from the logs and the survey; None if there is no survey.
     """
     stored = [name for name in LEDGER_FIGURES if run.figures.get(name) is not None]
     if run.verdict is not Verdict.UNKNOWN and not any(isinstance(event, Phase) for event in events):
@@ -263,24 +262,24 @@ def differences(run: StoredRun, events: Sequence[Event], account: Account | None
         return ""
     if account is None:
         return "the survey of its jobs is missing"
-    found = ledger.figures(account, events)
+    recomputed = ledger.figures(account, events)
     return "; ".join(
-        f"{name}: {run.figures[name]} by the result, {found.get(name)} by its logs"
+        f"{name}: {run.figures[name]} by the result, {recomputed.get(name)} by its logs"
         for name in stored
-        if found.get(name) != run.figures[name]
+        if recomputed.get(name) != run.figures[name]
     )
 
 
 BARS = " ▁▂▃▄▅▆▇█"
 
 WIDTH = 60
-"""Bars in a line, each a second or more."""
+"""Maximum number of bars in a sparkline. Each covers a second or more."""
 
 LABEL = 14
 """Columns of a line's label."""
 
 SHOWN_LOSSES = 10
-"""Lost jobs that an outcome names; the log has them all."""
+"""Maximum number of lost jobs that an outcome lists. The log has them all."""
 
 
 def lines(report: Report) -> list[str]:
@@ -315,7 +314,7 @@ def outcome_lines(outcome: Outcome) -> list[str]:
 
 
 def account_lines(account: Account, timing: Timing) -> list[str]:
-    """Return the account as text: counts, and the times that it rests on."""
+    """Return the account as text: job counts, and the timing settings behind the verdict."""
     return [
         _line("asked", _asked(account)),
         _line("acknowledged", _fates(account)),
@@ -331,24 +330,26 @@ def _line(label: str, text: str) -> str:
 
 
 def at(moment: int) -> str:
-    """Return a time in milliseconds since 1970 for people, in UTC."""
+    """Format a time in milliseconds since 1970 as UTC."""
     return datetime.fromtimestamp(moment / 1000, UTC).isoformat(" ", "milliseconds")[:-6] + "Z"
 
 
 def figure(value: float | None) -> str:
-    """Return a figure for people."""
+    """Format a figure for display."""
     return "not measured" if value is None else f"{value:.6g}"
 
 
 def _asked(account: Account) -> str:
-    rest = account.unpromised
-    rejected = f"{rest.rejected} rejected{_added(rest.rejected_there)}"
-    unknown = f"{rest.in_doubt} with unknown outcome{_added(rest.in_doubt_there)}"
+    unacknowledged = account.unpromised
+    rejected = f"{unacknowledged.rejected} rejected{_added(unacknowledged.rejected_there)}"
+    unknown = (
+        f"{unacknowledged.in_doubt} with unknown outcome{_added(unacknowledged.in_doubt_there)}"
+    )
     return f"{account.asked}: {len(account.entries)} acknowledged, {rejected}, {unknown}"
 
 
 def _added(count: int) -> str:
-    """Return how many jobs exist although their add was not acknowledged."""
+    """Return a suffix for jobs that exist although their add was not acknowledged."""
     return f" ({count} added all the same)" if count else ""
 
 
@@ -413,11 +414,14 @@ def _bars(report: Report) -> Iterator[str]:
     if report.account is None:
         return
     seconds = per_second(report)
-    each = -(-len(seconds) // WIDTH) or 1
-    length = each * max(1000, report.step) // 1000
+    seconds_per_bar = -(-len(seconds) // WIDTH) or 1
+    length = seconds_per_bar * max(1000, report.step) // 1000
     for name in ("acknowledged", "done"):
         counts = [getattr(second, name) for second in seconds]
-        sums = [sum(counts[first : first + each]) for first in range(0, len(counts), each)]
+        sums = [
+            sum(counts[first : first + seconds_per_bar])
+            for first in range(0, len(counts), seconds_per_bar)
+        ]
         most = max(sums, default=0)
         drawn = "".join(BARS[_height(count, most)] for count in sums)
         yield _line(name, f"{drawn}  a bar is {length} s, the highest {most}")

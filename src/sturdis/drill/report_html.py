@@ -13,15 +13,15 @@ from sturdis.drill.report import NotedJob, Report, at, figure
 WIDTH, HEIGHT = 1000, 340
 LEFT, RIGHT = 48, 18
 TOP, FLOOR = 30, 220
-"""Throughput is drawn between these."""
+"""The y coordinates between which throughput is drawn."""
 ERRORS_TOP, ERRORS_FLOOR = 240, 300
 
 MOST_TICKS = 12
 MOST_NAMED = 12
-"""Faults that are named above the curve; more would overlap."""
+"""Maximum number of faults that are labelled above the curve; more would overlap."""
 
 NAMESPACE = "http://www.w3.org/2000/svg"
-"""A name, not an address: nothing is fetched."""
+"""SVG's XML namespace. It is only an identifier and is never fetched."""
 
 SVG_STYLE = """
 .phase-steady, .phase-load { fill: var(--line); opacity: .25; }
@@ -75,49 +75,53 @@ def timeline(found: Report) -> str:
 X = Callable[[float], float]
 
 
-def _phases(found: Report, x: X) -> Iterator[str]:
-    for phase in found.phases:
-        left, right = x(phase.at - found.origin), x(phase.until - found.origin)
+def _phases(drill_report: Report, x: X) -> Iterator[str]:
+    for phase in drill_report.phases:
+        left, right = x(phase.at - drill_report.origin), x(phase.until - drill_report.origin)
         number = f" {phase.round}" if phase.round else ""
         title = f"{phase.part.value}{number}: {phase.until - phase.at} ms"
         yield pages.band(
             f"phase-{phase.part.value}", left, right, TOP, ERRORS_FLOOR - TOP, title=title
         )
-        if phase.part is PhaseName.FAULT and found.run.rounds <= MOST_NAMED:
+        if phase.part is PhaseName.FAULT and drill_report.run.rounds <= MOST_NAMED:
             yield f'<text x="{left}" y="{TOP - 4}">fault{number}</text>'
 
 
-def _curves(found: Report, x: X) -> Iterator[str]:
-    buckets, step = found.buckets, found.step
-    most = max((max(bucket.acknowledged, bucket.done) for bucket in buckets), default=0)
-    if not most:
+def _curves(drill_report: Report, x: X) -> Iterator[str]:
+    buckets, step = drill_report.buckets, drill_report.step
+    peak = max((max(bucket.acknowledged, bucket.done) for bucket in buckets), default=0)
+    if not peak:
         return
     for name in ("acknowledged", "done"):
         steps = [
-            (x(one.at), x(one.at + step), pages.scaled(getattr(one, name) / most, FLOOR, TOP))
-            for one in buckets
+            (
+                x(bucket.at),
+                x(bucket.at + step),
+                pages.scaled(getattr(bucket, name) / peak, FLOOR, TOP),
+            )
+            for bucket in buckets
         ]
         yield from pages.curve(name, steps)
-    yield f'<text x="2" y="{TOP + 10}">{most * 1000 // step}/s</text>'
+    yield f'<text x="2" y="{TOP + 10}">{peak * 1000 // step}/s</text>'
     yield f'<text x="2" y="{FLOOR}">0/s</text>'
 
 
-def _errors(found: Report, x: X) -> Iterator[str]:
-    buckets, step = found.buckets, found.step
-    most = max((bucket.refused + bucket.in_doubt for bucket in buckets), default=0)
+def _errors(drill_report: Report, x: X) -> Iterator[str]:
+    buckets, step = drill_report.buckets, drill_report.step
+    peak = max((bucket.refused + bucket.in_doubt for bucket in buckets), default=0)
     yield f'<text x="2" y="{ERRORS_FLOOR}">errors</text>'
-    if not most:
+    if not peak:
         return
     for bucket in buckets:
         floor = float(ERRORS_FLOOR)
         for name, count in (("refused", bucket.refused), ("in-doubt", bucket.in_doubt)):
-            height = round((ERRORS_FLOOR - ERRORS_TOP) * count / most, 2)
+            height = round((ERRORS_FLOOR - ERRORS_TOP) * count / peak, 2)
             if not count:
                 continue
             floor = round(floor - height, 2)
             title = f"{count} {name.replace('-', ' ')}"
             yield pages.band(name, x(bucket.at), x(bucket.at + step), floor, height, title=title)
-    yield f'<text x="2" y="{ERRORS_TOP + 8}">{most}</text>'
+    yield f'<text x="2" y="{ERRORS_TOP + 8}">{peak}</text>'
 
 
 def _axis(span: int, x: X) -> Iterator[str]:
@@ -125,7 +129,7 @@ def _axis(span: int, x: X) -> Iterator[str]:
         yield f'<line class="axis" x1="{LEFT}" y1="{height}" x2="{WIDTH - RIGHT}" y2="{height}"/>'
     seconds = span / 1000
     steps = (1, 2, 5, 10, 20, 30, 60, 120, 300, 600, 1800, 3600)
-    step = next((item for item in steps if seconds / item <= MOST_TICKS), 7200)
+    step = next((candidate for candidate in steps if seconds / candidate <= MOST_TICKS), 7200)
     for second in range(0, int(seconds) + 1, step):
         at = f'x="{x(second * 1000)}" y="{ERRORS_FLOOR + 14}" text-anchor="middle"'
         yield f"<text {at}>{second} s</text>"
@@ -154,8 +158,8 @@ def page(found: Report) -> str:
     return pages.document(title, STYLE, _body(found))
 
 
-def _body(found: Report) -> Iterator[str]:
-    run = found.run
+def _body(drill_report: Report) -> Iterator[str]:
+    run = drill_report.run
     verdict = run.verdict.value
     yield f'<h1>{pages.text(run.drill)}: <span class="{verdict}">{verdict}</span></h1>'
     yield f"<p>Expected: {pages.text(' '.join(run.hypothesis.split()))}</p>"
@@ -164,21 +168,21 @@ def _body(found: Report) -> Iterator[str]:
         word = reason.verdict.value
         yield f'<li><b class="{word}">{word}</b> {pages.text(reason.what)}</li>'
     yield "</ul>"
-    yield from _facts(found)
-    if found.phases:
+    yield from _facts(drill_report)
+    if drill_report.phases:
         yield "<h2>Timeline</h2>"
-        yield f'<div class="scroll">{timeline(found)}</div>'
-    if found.account:
+        yield f'<div class="scroll">{timeline(drill_report)}</div>'
+    if drill_report.account:
         yield "<h2>Jobs</h2>"
-        lines = report.account_lines(found.account, found.timing)
+        lines = report.account_lines(drill_report.account, drill_report.timing)
         yield f"<pre>{pages.text(chr(10).join(lines))}</pre>"
-    yield from _jobs("Lost or not done", "lost", found.lost)
-    yield from _jobs("Doubled", "doubled", found.doubled)
-    yield from _numbers(found)
+    yield from _jobs("Lost or not done", "lost", drill_report.lost)
+    yield from _jobs("Doubled", "doubled", drill_report.doubled)
+    yield from _numbers(drill_report)
 
 
-def _facts(found: Report) -> Iterator[str]:
-    run = found.run
+def _facts(drill_report: Report) -> Iterator[str]:
+    run = drill_report.run
     rows = (
         ("began", at(run.began)),
         ("took", f"{(run.ended - run.began) / 1000:.1f} s"),
@@ -187,7 +191,7 @@ def _facts(found: Report) -> Iterator[str]:
         ("fault", run.fault),
         ("undone by", run.undo),
         ("seed, rounds", f"{run.seed}, {run.rounds}"),
-        ("log", found.folder),
+        ("log", drill_report.folder),
     )
     yield pages.facts(rows)
     yield f"<p>Run it again: <code>{pages.text(run.command)}</code></p>"
@@ -200,17 +204,17 @@ def _jobs(title: str, identity: str, jobs: Sequence[NotedJob]) -> Iterator[str]:
         yield from _table(identity, ("job", "when", "what"), rows)
 
 
-def _numbers(found: Report) -> Iterator[str]:
-    figures = ((name, figure(value)) for name, value in found.run.figures.items())
+def _numbers(drill_report: Report) -> Iterator[str]:
+    figures = ((name, figure(value)) for name, value in drill_report.run.figures.items())
     yield "<h2>Figures</h2>"
     yield from _table("figures", ("figure", "value"), figures)
-    if found.account is None:
+    if drill_report.account is None:
         return
     yield "<details><summary>The timeline in numbers</summary>"
     names = tuple(report.COUNTED.values())
     seconds = (
-        (f"{item.at / 1000:.1f}", *(str(getattr(item, name)) for name in names))
-        for item in report.per_second(found)
+        (f"{bucket.at / 1000:.1f}", *(str(getattr(bucket, name)) for name in names))
+        for bucket in report.per_second(drill_report)
     )
     yield from _table("seconds", ("second", *(name.replace("_", " ") for name in names)), seconds)
     yield "</details>"

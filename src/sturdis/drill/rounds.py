@@ -19,15 +19,15 @@ from sturdis.report import Verdict
 POLL_SECONDS = 0.05
 
 DRAINED_WITHIN = 30.0
-"""Longest wait in seconds for the last adds; and then, for one pending job less."""
+"""Seconds to wait for the last adds, and then for each decrease in the pending jobs."""
 
 
 ALWAYS = {"drill.lacking": Verdict.UNKNOWN, "drill.cut_too_far": Verdict.FAIL}
-"""Errors whose verdict does not depend on when they come."""
+"""Error codes with a fixed verdict, regardless of the phase in which they occur."""
 
 
 class _RunEndedError(Exception):
-    """The run cannot go on, for the last of its reasons."""
+    """Aborts the run. The reason is the last entry in the run's findings."""
 
 
 NotifyPhase = Callable[[PhaseName, int], None]
@@ -54,12 +54,12 @@ def run_rounds(stage: Stage, notify: NotifyPhase) -> RunResult:
     except _RunEndedError as ended:
         if signals.is_interrupt(ended):
             raise KeyboardInterrupt from ended
-    return RunResult(survey, dict(stage.fault.figures()), tuple(rounds.found))
+    return RunResult(survey, dict(stage.fault.figures()), tuple(rounds.findings))
 
 
 @dataclass
 class _Rounds:
-    """One run as it goes on."""
+    """The state of a run in progress."""
 
     stage: Stage
     notify: NotifyPhase
@@ -68,7 +68,7 @@ class _Rounds:
     """When the target last began to serve again (ms since 1970)."""
     undo_seconds: float = 0.0
     """How long the last undo took."""
-    found: list[tuple[Verdict, str]] = field(default_factory=list)
+    findings: list[tuple[Verdict, str]] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         self._log = LogFollower(self.stage.run.folder)
@@ -78,12 +78,14 @@ class _Rounds:
         """Prepare the fault, start the load, and wait until jobs are added and processed."""
         steady = self._scenario.steady
         with self._phase(PhaseName.STEADY):
-            with self._ending_by(Verdict.UNKNOWN, "the fault could not be prepared"):
+            with self._abort_on_error(Verdict.UNKNOWN, "the fault could not be prepared"):
                 self.stage.fault.prepare()
-            with self._ending_by(Verdict.UNKNOWN, "load could not be made"):
+            with self._abort_on_error(Verdict.UNKNOWN, "load could not be made"):
                 self.loads = self.stage.start_loads()
-            if self.loads and not self._reach(steady.acknowledged, steady.processed, steady.within):
-                self._end(
+            if self.loads and not self._wait_for_counts(
+                steady.acknowledged, steady.processed, steady.within
+            ):
+                self._abort(
                     Verdict.UNKNOWN,
                     f"no steady state within {steady.within:g} s: {self._log.count(Acknowledged)} "
                     f"of {steady.acknowledged} acknowledged, {self._log.count(Done)} of "
@@ -91,7 +93,7 @@ class _Rounds:
                 )
 
     def break_once(self, number: int, under_load: float) -> None:
-        """Run one round. What happened is logged as soon as it is known."""
+        """Run one round: load, fault, observation, undo and recovery. Events are logged at once."""
         stage = self.stage
         with self._phase(PhaseName.LOAD, number):
             if self.loads:
@@ -99,7 +101,7 @@ class _Rounds:
         try:
             with (
                 self._phase(PhaseName.FAULT, number),
-                self._ending_by(Verdict.UNKNOWN, "the fault could not be injected"),
+                self._abort_on_error(Verdict.UNKNOWN, "the fault could not be injected"),
             ):
                 stage.still_allowed()
                 stage.log.append(*stage.fault.inject(number)).result()
@@ -116,7 +118,7 @@ class _Rounds:
         if not self.loads:
             return None
         stage = self.stage
-        with self._ending_by(Verdict.UNKNOWN, "the jobs could not be surveyed"):
+        with self._abort_on_error(Verdict.UNKNOWN, "the jobs could not be surveyed"):
             with self._phase(PhaseName.SETTLE):
                 for load in self.loads:
                     load.stop_adding()
@@ -133,7 +135,7 @@ class _Rounds:
         with (
             signals.deferred(),
             self._phase(PhaseName.UNDO, number),
-            self._ending_by(Verdict.FAIL, f"after fault {number}"),
+            self._abort_on_error(Verdict.FAIL, f"after fault {number}"),
         ):
             within = self._scenario.serves_again_within
             stage.log.append(*stage.fault.undo(number, within)).result()
@@ -141,30 +143,31 @@ class _Rounds:
         self.undo_seconds = (self.served_at - began) / 1000
 
     def _recover(self, number: int) -> None:
-        """Wait until clients are served again: a fault without load would prove little."""
+        """Wait until adds succeed again, so that the next fault also happens under load."""
         least, within = self._scenario.steady.again, self._scenario.serves_again_within
         with self._phase(PhaseName.RECOVERY, number):
             before = self._log.count(Acknowledged)
-            if not self._reach(before + least, 0, within):
+            if not self._wait_for_counts(before + least, 0, within):
                 more = self._log.count(Acknowledged) - before
-                self._end(
+                self._abort(
                     Verdict.FAIL,
                     f"{more} of {least} adds were acknowledged within {within:g} s after fault "
                     f"{number} was undone",
                 )
 
     def _settle(self) -> None:
-        """Wait until every stalled job is on its way again and every job is done, if it ever is."""
+        """Wait for stalled jobs to be recovered and the queues to drain, or to stop draining."""
         clock, load = self.stage.clock, self._scenario.load
         delay = load.longest_delay if load else 0
         settled = max(self.served_at + Timing.of(self._scenario).settling, clock.now() + delay)
         while (now := clock.now()) < settled:
             clock.wait((settled - now) / 1000)
-        least, until = sys.maxsize, settled
-        while left := self._pending():
-            if left < least:  # a busy machine works off slowly what has gathered
-                least, until = left, clock.now() + round(DRAINED_WITHIN * 1000)
-            elif clock.now() > until:
+        fewest, deadline = sys.maxsize, settled
+        while pending := self._pending():
+            # A busy machine drains the backlog slowly, so any progress extends the deadline.
+            if pending < fewest:
+                fewest, deadline = pending, clock.now() + round(DRAINED_WITHIN * 1000)
+            elif clock.now() > deadline:
                 return
             clock.wait(POLL_SECONDS)
 
@@ -172,8 +175,8 @@ class _Rounds:
         with Link(self.stage.find_server()) as link:
             return load_survey.pending(link, self.stage.run.prefix, QUEUES)
 
-    def _reach(self, acknowledged: int, processed: int, seconds: float) -> bool:
-        """Wait until so many adds and jobs are logged; return whether they are within `seconds`."""
+    def _wait_for_counts(self, acknowledged: int, processed: int, seconds: float) -> bool:
+        """Wait until the log has these numbers of adds and processed jobs; False on timeout."""
         clock = self.stage.clock
         until = clock.now() + seconds * 1000
         while self._log.count(Acknowledged) < acknowledged or self._log.count(Done) < processed:
@@ -184,7 +187,7 @@ class _Rounds:
 
     @contextmanager
     def _phase(self, part: PhaseName, number: int = 0) -> Iterator[None]:
-        """Log when a phase begins and ends, and report its begin."""
+        """Notify the start of a phase, and log it with its duration when it ends."""
         began = self.stage.clock.now()
         self.notify(part, number)
         try:
@@ -194,17 +197,17 @@ class _Rounds:
             self.stage.log.append(phase).result()
 
     @contextmanager
-    def _ending_by(self, verdict: Verdict, what: str) -> Iterator[None]:
-        """End the run by an error, which becomes a reason of its verdict."""
+    def _abort_on_error(self, verdict: Verdict, what: str) -> Iterator[None]:
+        """Turn an error into a finding with this verdict, and abort the run."""
         try:
             yield
         except SturdisError as error:
             if error.code == "drill.log_lost":
                 raise
             reason = f"{what}: {error.what}: {error.why}"
-            self.found.append((ALWAYS.get(error.code, verdict), reason))
+            self.findings.append((ALWAYS.get(error.code, verdict), reason))
             raise _RunEndedError from error
 
-    def _end(self, verdict: Verdict, reason: str) -> None:
-        self.found.append((verdict, reason))
+    def _abort(self, verdict: Verdict, reason: str) -> None:
+        self.findings.append((verdict, reason))
         raise _RunEndedError

@@ -31,7 +31,7 @@ USUAL_MODULES = ("examples/bullmq", ".")
 MOST_SEED = (1 << 31) - 1
 
 WITHOUT_VERDICT = frozenset({"drill.log_lost", "drill.not_undone", "drill.not_marked"})
-"""Errors without a verdict: the user has to do something first."""
+"""Errors that are raised instead of becoming a verdict, because the user must act first."""
 
 
 @dataclass(frozen=True)
@@ -40,7 +40,7 @@ class ListedDrill:
 
     scenario: Scenario
     lacking: tuple[str, ...]
-    """Empty: it can."""
+    """Reasons why the drill cannot run; empty if it can."""
 
 
 @dataclass(frozen=True)
@@ -54,7 +54,7 @@ class Begun:
 
 @dataclass(frozen=True)
 class PhaseBegun:
-    """A phase of it begins, in a round; 0 before and after all rounds."""
+    """A phase begins. `round` is 0 before and after all rounds."""
 
     phase: "PhaseName"
     round: int
@@ -175,7 +175,7 @@ def check_options(choices: Choices, seed: int | None, rounds: int | None) -> Non
 
 
 def _describe(target: "Target", choices: Choices) -> str:
-    """Return the server of a target and where its name came from; empty: the drill starts one."""
+    """Describe the target's server and where its address came from; empty for a local rig."""
     from sturdis.drill.local.target import UpTarget
 
     if choices.in_cluster:
@@ -187,7 +187,7 @@ def _describe(target: "Target", choices: Choices) -> str:
 
 
 def _all_for(target: "Target") -> list[str]:
-    """Return the drills that come with Sturdis, but for those that such a target can never run."""
+    """Return the names of the shipped drills, except those that this kind of target never runs."""
     return [
         scenario.name
         for scenario in scenario_files.shipped()
@@ -219,7 +219,7 @@ def _run_stored(
     choices: Choices,
     notify: Callable[[Notice], None],
 ) -> StoredRun:
-    """Run one drill and store its result; if an error ends it, store which."""
+    """Run one drill and store its result. If it is aborted, store the reason."""
     from sturdis.drill import store
     from sturdis.drill.local.server import CLOCK
     from sturdis.local import signals
@@ -262,7 +262,7 @@ def _run_stored(
 
 
 def _stored(run: "DrillRun", outcome: Outcome, **known: Any) -> StoredRun:
-    """Return the result of a run as it is stored, with what else is known of it."""
+    """Build the stored result of a run; `known` supplies the remaining fields."""
     from sturdis.drill.load import process
 
     scenario = run.scenario
@@ -295,21 +295,21 @@ def run_on(
 
     if lacking := target.lacking(run.scenario):
         return verdict.not_run(lacking), None
-    ran, left = None, None
+    result, cleanup_error = None, None
     try:
         with target.stage(run) as stage:
-            ran = rounds.run_rounds(stage, notify)
+            result = rounds.run_rounds(stage, notify)
     except SturdisError as error:
         if error.code in WITHOUT_VERDICT:
             raise
-        if ran is None:
+        if result is None:
             return verdict.not_run([_reason(error)]), None
-        left = _reason(error)
-    outcome = verdict.conclude(run.scenario, log.read(run.folder), ran)
-    if left:  # a failure stays one, and a pass becomes unknown
-        found = verdict.worst_first([*outcome.found, (Verdict.UNKNOWN, left)])
-        outcome = replace(outcome, found=found)
-    return outcome, ran.survey
+        cleanup_error = _reason(error)
+    outcome = verdict.conclude(run.scenario, log.read(run.folder), result)
+    if cleanup_error:  # a failure stays one, and a pass becomes unknown
+        findings = verdict.worst_first([*outcome.found, (Verdict.UNKNOWN, cleanup_error)])
+        outcome = replace(outcome, found=findings)
+    return outcome, result.survey
 
 
 def _reason(error: SturdisError) -> str:
@@ -348,12 +348,12 @@ def drill(
 
 @contextmanager
 def _target(choices: Choices) -> "Iterator[Target]":
-    """Yield what is to be broken, if it is marked for that."""
+    """Yield the target that `choices` name, after checking that it allows drills."""
     if choices.in_cluster:
         from sturdis.drill.cluster import target as cluster_target
 
-        with cluster_target.find(choices) as found:
-            yield found
+        with cluster_target.find(choices) as target:
+            yield target
         return
     from sturdis.drill.local import target as local_target
 
@@ -407,10 +407,10 @@ def report_drill(named: str | None = None) -> "Report":
         run, survey = store.read(folder)
         events = log.read(folder)
     except FormatError as error:
-        if named is None and (other := store.readable_alternative()):
-            error.do += f"\n{other}"
+        if named is None and (advice := store.readable_alternative()):
+            error.do += f"\n{advice}"
         raise
-    found = report.report(run, events, survey, str(folder))
-    if differences := report.differences(run, events, found.account):
+    drill_report = report.report(run, events, survey, str(folder))
+    if differences := report.differences(run, events, drill_report.account):
         raise store.damaged(folder, differences)
-    return found
+    return drill_report

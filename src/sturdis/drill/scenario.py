@@ -29,7 +29,7 @@ class Ability(Enum):
     RESTART = "restart"
     """Start the server again, or have it restarted by its supervisor."""
     PRELOAD = "preload"
-    """Run the server with a library between it and the system: power cut, fsync, clock."""
+    """Run the server with the LD_PRELOAD shim, for power cuts and for fsync and clock faults."""
     SMALL_DISK = "small disk"
     """Keep the data on a disk of a few MiB."""
     DATA_FILES = "data files"
@@ -39,7 +39,7 @@ class Ability(Enum):
     SET_CONFIGURATION = "set configuration"
     """CONFIG SET at run time."""
     MEMORY_LIMIT = "memory limit"
-    """Limit the server's memory by the kernel, and count what that kills."""
+    """Run the server under a cgroup memory limit, and count OOM kills."""
     PROXY = "proxy"
     """Have clients connect through a proxy: slow links, cut connections."""
     FIREWALL = "firewall"
@@ -49,15 +49,15 @@ class Ability(Enum):
     DELETE_POD = "delete pod"
     """Delete the server's pod."""
     NODE = "node"
-    """Crash, cut off and return the node that the server runs on."""
+    """Power the server's node off and on."""
 
 
 Abilities = Mapping[Ability, str]
-"""Ability to the reason why the target lacks it; empty: it has it. It lacks any other."""
+"""Why the target lacks each ability; empty if it has it. Unlisted abilities are lacking."""
 
 
 NEVER = "this kind of target never has it"
-"""The reason for an ability that no machine could provide."""
+"""The reason given for an ability that is missing from a target's `Abilities`."""
 
 
 def missing_abilities(needed: Sequence[Ability], has: Abilities) -> list[str]:
@@ -71,11 +71,11 @@ Figures = Mapping[str, float | None]
 
 
 UNMET = "unmet"
-"""Figure: rounds in which a fault had no effect, which say nothing about the server."""
+"""Name of the figure that counts rounds in which the fault had no effect."""
 
 
 class Expectation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What one figure has to be, by all limits that are given.
+    """The limits that one figure must meet.
 
     Raises:
         ValueError: Any figure would do, or none; msgspec names the place in the file.
@@ -88,7 +88,7 @@ class Expectation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Name of the figure that this one is a part of, to be shown beside it."""
 
     def __post_init__(self) -> None:
-        """Check that some figures do, and not all."""
+        """Reject expectations that every value meets, or that no value can meet."""
         given = (self.equals, self.at_least, self.at_most)
         limits = [limit for limit in given if limit is not None]
         if not limits:
@@ -99,7 +99,7 @@ class Expectation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             raise ValueError(f"it must be: what a figure can be, not {self}")
 
     def __str__(self) -> str:
-        """Return it for people: `at least 1 and at most 3`."""
+        """Return the limits as text: `at least 1 and at most 3`."""
         limits = (("", self.equals), ("at least ", self.at_least), ("at most ", self.at_most))
         return " and ".join(f"{word}{limit:g}" for word, limit in limits if limit is not None)
 
@@ -123,23 +123,23 @@ def judge_figures(
 
     A figure that was not measured is unknown, never a pass; so is a fault that had no effect.
     """
-    found: list[tuple[Verdict, str]] = []
+    findings: list[tuple[Verdict, str]] = []
     for name, expectation in expected.items():
         figure = figures.get(name)
         if figure is None:
-            found.append((Verdict.UNKNOWN, f"{name} was not measured; expected {expectation}"))
+            findings.append((Verdict.UNKNOWN, f"{name} was not measured; expected {expectation}"))
             continue
         seen = f"{name} {figure:g}{_of(expectation.of, figures)}"
         if expectation.holds(figure):
-            found.append((Verdict.PASS, f"{seen}{AS_EXPECTED}{expectation}"))
+            findings.append((Verdict.PASS, f"{seen}{AS_EXPECTED}{expectation}"))
         else:
             verdict = Verdict.UNKNOWN if name == UNMET else Verdict.FAIL
-            found.append((verdict, f"{seen}; expected {expectation}"))
-    return found
+            findings.append((verdict, f"{seen}; expected {expectation}"))
+    return findings
 
 
 def _of(name: str, figures: Figures) -> str:
-    """Return what a figure is a part of: ` of 88 cuts`."""
+    """Return the suffix that names a figure's total, such as ` of 88 cuts`."""
     whole = figures.get(name)
     return "" if whole is None else f" of {whole:g} {name}"
 
@@ -151,7 +151,7 @@ Rest = Annotated[float, msgspec.Meta(le=3600, extra=IN_SECONDS)]
 Interval = Annotated[int, msgspec.Meta(ge=100, le=600_000, extra=IN_MILLISECONDS)]
 
 MOST_ROUNDS = 10_000
-"""More is most likely a slip: rounds take seconds."""
+"""Upper limit of `rounds`. More is probably a typo, as each round takes seconds."""
 
 
 class LoadSpec(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -167,25 +167,27 @@ class LoadSpec(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     work: Milliseconds = 5
     """How long the work of a job takes, in milliseconds."""
     filling: Annotated[int, msgspec.Meta(ge=0, le=1 << 20)] = 0
-    """Bytes that each job carries beside its own few."""
+    """Bytes of padding in each job's data."""
     longest_delay: Milliseconds = 500
     """Delayed jobs wait up to this, in milliseconds."""
     lock_duration: Interval = 1000
-    """Milliseconds; BullMQ's 30,000 would make each verdict wait for 90 s."""
+    """BullMQ's `lockDuration` in milliseconds. Its default, 30,000, delays verdicts by 90 s."""
     stalled_interval: Interval = 500
-    """Milliseconds; BullMQ's: 30,000."""
+    """BullMQ's `stalledInterval` in milliseconds, whose default is 30,000."""
     most_stalls: Least = 100
-    """How often a job's worker may lose it; BullMQ's: 1. Locks are 30 times shorter than BullMQ's
-    and faults come each second, so that several may hit one job."""
+    """BullMQ's `maxStalledCount`, whose default is 1.
+
+    Locks are 30 times shorter than usual and faults come each second, so one job may stall often.
+    """
 
 
 class SteadyState(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What must be reached before the first fault, or the drill is unknown."""
+    """The job counts to reach before the first fault. Otherwise the verdict is unknown."""
 
     acknowledged: Least = 10
     processed: Least = 5
     within: Seconds = 30.0
-    """Seconds."""
+    """Seconds allowed for reaching them."""
     again: Some = 1
     """Adds that must be acknowledged after each fault is undone."""
 
@@ -195,9 +197,9 @@ class AllowedLoss(Enum):
 
     NONE = "none"
     WINDOW = "window"
-    """Those within the window: 2 s, or the longest fsync plus 1 s."""
+    """Jobs acknowledged shortly before a kill: within 2 s, or the longest fsync plus 1 s."""
     DAMAGE = "damage"
-    """Also those that only the destroyed bytes held."""
+    """Also jobs whose only copy was in bytes that the fault destroyed."""
     ALL = "all"
     """The fault destroys everything, and each lost job is named."""
 
@@ -206,7 +208,7 @@ class Expected(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """What makes the drill pass."""
 
     lost: AllowedLoss = AllowedLoss.NONE
-    """The ledger's other rules (orphans, order) always apply."""
+    """Which losses are tolerated. The ledger's other rules (orphans, order) always apply."""
     figures: Mapping[str, Expectation] = {}
     """Expected figures of the ledger and the fault; docs/drill-reference.md#figures."""
 
@@ -215,7 +217,7 @@ class Scenario(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """One drill."""
 
     name: str
-    """Words with hyphens, to be typed."""
+    """The name to type: lower-case words joined by hyphens."""
     hypothesis: str
     """What is expected, in a sentence that the drill tries to prove wrong."""
     fault: Fault
@@ -224,7 +226,7 @@ class Scenario(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     needs: tuple[Ability, ...]
     expect: Expected = Expected()
     load: LoadSpec | None = LoadSpec()
-    """None: the fault writes by itself, and the ledger stays empty."""
+    """None if the fault makes its own writes; the ledger then stays empty."""
     steady: SteadyState = SteadyState()
     rounds: int = 3
     under_load: tuple[Rest, Rest] = (0.3, 1.5)
@@ -245,7 +247,7 @@ WORDS: Mapping[Path, tuple[str, ...]] = {
     ("expect", "lost"): tuple(loss.value for loss in AllowedLoss),
     ("load", "mix"): tuple(kind.value for kind in JobKind),
 }
-"""Path to the words that are allowed there."""
+"""The allowed values of each enumerated key, by its path in the file."""
 
 _WHERE = re.compile(r" - at `(?:key in )?\$(?P<path>.*)`$")
 _STEP = re.compile(r"\.([A-Za-z_][\w-]*)|\[(\d+|\.\.\.)\]")
@@ -259,16 +261,16 @@ def read(text: str, *, source: str) -> Scenario:
         DrillError: `drill.invalid`, with the line of each problem that is found.
         FormatError: `format.newer`.
     """
-    said, problems = document.read(text, "drill", source=source)
+    parsed, problems = document.read(text, "drill", source=source)
     if not problems:
-        said, problems = durations.convert(said, Scenario)
+        parsed, problems = durations.convert(parsed, Scenario)
     if not problems:
         try:
-            scenario = msgspec.convert(said.plain, Scenario)
+            scenario = msgspec.convert(parsed.plain, Scenario)
         except msgspec.ValidationError as refusal:
-            problems = [_problem(str(refusal), said)]
+            problems = [_problem(str(refusal), parsed)]
         else:
-            problems = list(_senseless(scenario, said))
+            problems = list(_invalid_values(scenario, parsed))
             if not problems:
                 return scenario
     count = "1 problem" if len(problems) == 1 else f"{len(problems)} problems"
@@ -280,23 +282,23 @@ def read(text: str, *, source: str) -> Scenario:
     )
 
 
-def _problem(refusal: str, said: Text) -> Problem:
+def _problem(refusal: str, parsed: Text) -> Problem:
     """Return msgspec's error with the line that it is about, and what was probably meant."""
-    found = _WHERE.search(refusal)
-    path = _path(found["path"]) if found else ()
-    what = refusal[: found.start()] if found else refusal
+    location = _WHERE.search(refusal)
+    path = _path(location["path"]) if location else ()
+    what = refusal[: location.start()] if location else refusal
     place = f"{yaml_lines.dotted(path)}: " if path else ""
     if unknown := _UNKNOWN.fullmatch(what):
-        known = _known_at(path, said)
+        known = _known_at(path, parsed)
         hint = f"; {errors.did_you_mean(unknown['field'], known)}" if known else ""
         key = (*path, unknown["field"])
         what = f'{place}unknown key "{unknown["field"]}"{hint}'
-        return Problem(said.line(key, key=True), what)
-    value = _at(said.plain, path)
-    understood = WORDS.get(tuple(part for part in path if isinstance(part, str)), ())
-    is_word = bool(understood) and isinstance(value, str)
-    hint = f"; {errors.did_you_mean(str(value), understood)}" if is_word else ""
-    return Problem(said.line(path), place + what[:1].lower() + what[1:] + hint)
+        return Problem(parsed.line(key, key=True), what)
+    value = _at(parsed.plain, path)
+    allowed = WORDS.get(tuple(part for part in path if isinstance(part, str)), ())
+    is_word = bool(allowed) and isinstance(value, str)
+    hint = f"; {errors.did_you_mean(str(value), allowed)}" if is_word else ""
+    return Problem(parsed.line(path), place + what[:1].lower() + what[1:] + hint)
 
 
 def _at(plain: object, path: Path) -> object:
@@ -313,7 +315,7 @@ def _path(text: str) -> Path:
     return tuple(key or int(index) for key, index in parts if index != "...")
 
 
-def _known_at(path: Path, said: Text) -> tuple[str, ...]:
+def _known_at(path: Path, parsed: Text) -> tuple[str, ...]:
     """Return the keys that are allowed at `path`."""
     if not path:
         return _keys(Scenario)
@@ -325,7 +327,7 @@ def _known_at(path: Path, said: Text) -> tuple[str, ...]:
         kind for kind in kinds if isinstance(kind, type) and issubclass(kind, msgspec.Struct)
     ]
     if path == ("fault",):
-        tag = _at(said.plain, ("fault", "kind"))
+        tag = _at(parsed.plain, ("fault", "kind"))
         structs = [struct for struct in structs if struct.__struct_config__.tag == tag]
     return _keys(structs[0]) if structs else ()
 
@@ -334,8 +336,8 @@ def _keys(kind: type[msgspec.Struct]) -> tuple[str, ...]:
     return tuple(field.name for field in msgspec.structs.fields(kind))
 
 
-def _senseless(scenario: Scenario, said: Text) -> Iterator[Problem]:
-    """Find values of the right form that make no sense."""
+def _invalid_values(scenario: Scenario, parsed: Text) -> Iterator[Problem]:
+    """Yield a problem for each value that is well-formed but invalid."""
     least, most = scenario.under_load
     wrong = (
         (not NAME.fullmatch(scenario.name), ("name",), "small letters, digits and hyphens"),
@@ -352,4 +354,4 @@ def _senseless(scenario: Scenario, said: Text) -> Iterator[Problem]:
     )
     for is_wrong, path, wanted in wrong:
         if is_wrong:
-            yield Problem(said.line(path), f"{yaml_lines.dotted(path)}: it must be: {wanted}")
+            yield Problem(parsed.line(path), f"{yaml_lines.dotted(path)}: it must be: {wanted}")

@@ -11,7 +11,7 @@ from sturdis.invocation import sturdis
 from sturdis.spec import document, yaml_lines
 
 FOLDER = Path(__file__).with_name("scenarios")
-"""One file for each drill, with its name."""
+"""The shipped drills: one YAML file each, named after the drill."""
 
 
 @cache
@@ -45,7 +45,7 @@ def _read(path: Path) -> Scenario:
 
 
 def read_yaml(path: Path, kind: str, *, do: str) -> str:
-    """Return the text of a file, cut only where it is too long, which its parser refuses.
+    """Return a file's text. An oversized file is read only far enough for its parser to refuse.
 
     Args:
         path: The file.

@@ -1,4 +1,4 @@
-"""What a run of a drill works with: a fault, a load, a log; made by the target that it breaks."""
+"""The interfaces between a drill's rounds and its target: fault, load, stage and target."""
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
@@ -35,7 +35,7 @@ class DrillRun:
     """Decides when each fault comes, what it does, and which jobs are added."""
     rounds: int
     folder: Path
-    """Of this run alone, for its logs, journal and files."""
+    """The run's own folder, for its logs, undo journal and data."""
     name: str
     """Distinguishes its keys from those of other runs."""
     modules: Path | None = None
@@ -49,7 +49,7 @@ class DrillRun:
     def load_plans(
         self, address: Address, writers: Sequence[str], sentinels: Sentinels | None = None
     ) -> Iterator[LoadPlan]:
-        """Return the plan of each load process, by its name: they share rate and queues."""
+        """Yield the plan of each load process in `writers`. They share the rate and the queues."""
         load = self.scenario.load
         if load is None:
             return
@@ -75,14 +75,14 @@ class Fault(Protocol):
     """
 
     def prepare(self) -> None:
-        """Do what must be done before load starts: fill a disk, find a second server.
+        """Set the fault up before the load starts, such as by finding a second server.
 
         Raises:
             DrillError: It cannot be done here.
         """
 
     def inject(self, number: int) -> Sequence[Event]:
-        """Break the target, in round `number` from 1 on; return what happened, for the log.
+        """Inject the fault in round `number`, counted from 1; return events for the log.
 
         Raises:
             DrillError: It could not be injected.
@@ -98,7 +98,7 @@ class Fault(Protocol):
         """
 
     def figures(self) -> Figures:
-        """Return what was counted over all rounds, beside the ledger."""
+        """Return the fault's own counters over all rounds."""
 
 
 class Load(Protocol):
@@ -121,7 +121,7 @@ class Stage:
     run: DrillRun
     fault: Fault
     find_server: Callable[[], Address]
-    """Returns where the server answers now: a failover changes it."""
+    """Returns the server's current address, which a failover changes."""
     log: LedgerLog
     """The drill's own part of the ledger's log."""
     start_loads: Callable[[], Sequence[Load]]
@@ -129,7 +129,7 @@ class Stage:
     clock: SystemClock = CLOCK
     """Stamps the drill's events."""
     rest: float = 0.0
-    """How long the target is left alone before a fault, in durations of the last undo."""
+    """Minimum pause before a fault, as a multiple of the last undo's duration."""
     still_allowed: Callable[[], None] = lambda: None
     """Called before each fault; raises `drill.not_marked` if the target may not be broken now."""
 
@@ -145,7 +145,7 @@ class Target(Protocol):
         """Return why the drill cannot run here; empty: it can. Nothing is changed."""
 
     def stage(self, run: DrillRun) -> AbstractContextManager[Stage]:
-        """Make the stage of a run, which leaves nothing behind.
+        """Return a context that sets up a run's stage, and cleans everything up on exit.
 
         The undo journal is in the run's folder (`drill/journal`).
 

@@ -28,7 +28,7 @@ KEPT = 50
 """Runs that are kept; older ones are removed when a new one begins."""
 
 RIG = "rig"
-"""Folder of the drill's own server, with data and log, in that of the run."""
+"""Subfolder of a run that holds its server's data and log."""
 
 RESULT, SURVEY, LOCK = "run.json", "survey.json", "lock"
 
@@ -40,7 +40,7 @@ def home() -> Path:
 
 @contextlib.contextmanager
 def alone() -> Iterator[None]:
-    """Keep other drills of this user from running while the block lasts.
+    """Hold the lock that allows only one drill at a time for this user.
 
     Raises:
         DrillError: `drill.running`: one is running. `drill.log_lost`: the folder is not writable.
@@ -72,13 +72,13 @@ def refuse_left_behind() -> None:
         DrillError: `drill.left_behind`.
         FormatError: `format.newer`: an undo journal cannot be read by this release.
     """
-    if left := journal.left_behind(home()):
-        for folder in left:
+    if runs := journal.left_behind(home()):
+        for folder in runs:
             journal.require_readable(folder)
         raise DrillError(
             "drill.left_behind",
-            f"{len(left)} earlier {'drill' if len(left) == 1 else 'drills'} left something behind",
-            why=f"its process was killed: {left[0]}",
+            f"{len(runs)} earlier {'drill' if len(runs) == 1 else 'drills'} left something behind",
+            why=f"its process was killed: {runs[0]}",
             do=f"{sturdis()} drill undo",
         )
 
@@ -97,9 +97,9 @@ def new_folder(drill: str, seed: int) -> Path:
         folder.mkdir(mode=0o700, parents=True)
     except OSError as error:
         raise _unwritable(folder, error) from error
-    left = set(journal.left_behind(home()))
+    abandoned = set(journal.left_behind(home()))
     for old in _folders()[:-KEPT]:
-        if old not in left and _is_readable(old):
+        if old not in abandoned and _is_readable(old):
             shutil.rmtree(old, ignore_errors=True)
     return folder
 
@@ -138,7 +138,7 @@ def _folders() -> list[Path]:
 
 
 def write(folder: Path, stored: StoredRun, survey: Survey | None) -> None:
-    """Write the result of a run: all of it, or nothing.
+    """Write the result of a run atomically.
 
     Raises:
         DrillError: `drill.log_lost`.
@@ -168,7 +168,7 @@ def forget_data(folder: Path) -> None:
 
 
 def find(named: str | None) -> Path:
-    """Return the folder of a run, by its name, the beginning of that, or its path.
+    """Return the folder of a run, given its name, a prefix of its name, or its path.
 
     Args:
         named: None: the latest run.
@@ -179,9 +179,9 @@ def find(named: str | None) -> Path:
     if named and (Path(named) / RESULT).is_file():
         return Path(named)
     runs = [path for path in _folders() if (path / RESULT).is_file()]
-    found = [path for path in runs if not named or path.name.startswith(named)]
-    if found:
-        return found[-1]
+    matches = [path for path in runs if not named or path.name.startswith(named)]
+    if matches:
+        return matches[-1]
     raise DrillError(
         "drill.no_run",
         f"there is no run {named!r}" if named else "no drill has been run yet",
@@ -210,7 +210,7 @@ def read(folder: Path) -> tuple[StoredRun, Survey | None]:
 
 
 def damaged(folder: Path, why: str) -> DrillError:
-    """Return the error that a stored run is of no use."""
+    """Return the error for a stored run that is damaged."""
     return DrillError(
         "drill.log_damaged",
         f"the run stored in {folder} is damaged",

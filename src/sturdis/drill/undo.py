@@ -12,7 +12,7 @@ class _Step(msgspec.Struct, frozen=True, tag_field="step", forbid_unknown_fields
     """Something to undo."""
 
     def __str__(self) -> str:
-        """Return it for people: `end process 4711`."""
+        """Return the step as text: `end process 4711`."""
         fields = msgspec.structs.asdict(self)
         values = (value for name, value in fields.items() if name != "started")
         return " ".join(map(str, (self.__struct_config__.tag, *values)))
@@ -23,7 +23,7 @@ class EndProcess(_Step, frozen=True, tag="end process"):
 
     pid: int
     started: str
-    """When it began, as `journal.started` returns it: its pid may be used again."""
+    """The start time from `journal.started`, which guards against pid reuse."""
 
 
 class ResumeProcess(_Step, frozen=True, tag="resume process"):
@@ -68,7 +68,7 @@ class SetConfiguration(_Step, frozen=True, tag="set configuration"):
 
 
 class RunCommand(_Step, frozen=True, tag="run command"):
-    """Run a hook of the user's; no shell reads it."""
+    """Run one of the user's hooks, without a shell."""
 
     arguments: tuple[str, ...]
 
@@ -97,7 +97,7 @@ class SetPodConfiguration(_Step, frozen=True, tag="set pod configuration"):
     namespace: str
     pod: str
     secret: str
-    """Holds the password of the user sturdis; empty: the server has none."""
+    """The Secret with the password of the user `sturdis`; empty if the server has no password."""
     name: str
     value: str
 
@@ -118,7 +118,7 @@ Step = (
 
 
 class StepNoted(msgspec.Struct, frozen=True, tag_field="entry", tag="noted"):
-    """A line of the journal: a step that will be necessary."""
+    """A journal entry that records an undo step."""
 
     number: int
     step: Step
@@ -126,7 +126,7 @@ class StepNoted(msgspec.Struct, frozen=True, tag_field="entry", tag="noted"):
 
 
 class StepUndone(msgspec.Struct, frozen=True, tag_field="entry", tag="undone"):
-    """A line of the journal: a step that is no longer necessary."""
+    """A journal entry that marks an undo step as done."""
 
     number: int
     format: int = formats.FIRST

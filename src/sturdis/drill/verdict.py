@@ -1,10 +1,10 @@
-"""The verdict on a drill: was anything lost that may not be, by the times in the ledger itself.
+"""Judges a drill: did it lose any job that it must not have lost?
 
-A kill of the server's process loses nothing that it had written to its file. What it had not is
-lost: while an fsync is under way, a server holds writes back for up to 2 s, and acknowledges them.
-So a loss is excused only within that window before a kill, and only by evidence that names the job:
-files that lacked it right after the kill, or bytes that a power cut took. Where no file could be
-read, an fsync that was under way or late at the kill excuses it.
+Killing the server loses nothing that it had written to its AOF. But while an fsync is in progress,
+a server acknowledges writes and buffers them for up to 2 s. So a loss is excused only within that
+window before a kill, and only with evidence that names the job: an AOF that lacked it right after
+the kill, or bytes lost in a power cut. Where no file could be read, an fsync that was in progress
+or delayed at the kill excuses it.
 """
 
 from collections import Counter
@@ -22,16 +22,16 @@ LEAST_WINDOW = 2000
 """Milliseconds for which servers hold writes back while an fsync is under way."""
 
 FSYNC_EVERY = 1000
-"""Milliseconds from one fsync to the next with `everysec`: what one misses is that much older."""
+"""Milliseconds between fsyncs with `everysec`, which add to the age of an unsynced write."""
 
 STALLED_CHECKS = 2
 """Checks until a job without a lock goes to a worker again: one marks it, the next one moves it."""
 
 LONGEST_FSYNC = "longest_fsync"
-"""Figure of faults that slow down fsyncs: the longest that was measured, in seconds."""
+"""Name of the figure that holds the longest measured fsync, in seconds."""
 
 REUSED = "because a worker took it for an older job with the same id"
-"""After a rollback BullMQ gives out ids again, and its workers know jobs by them."""
+"""After a rollback BullMQ reuses job ids, and workers identify jobs only by id."""
 
 
 def window_of(longest_fsync: int) -> int:
@@ -41,12 +41,12 @@ def window_of(longest_fsync: int) -> int:
 
 @dataclass(frozen=True)
 class Timing:
-    """The times that workers ran with, in milliseconds."""
+    """The workers' timing settings and the longest fsync, in milliseconds."""
 
     lock_duration: int = 30_000
-    """BullMQ's default."""
+    """BullMQ's `lockDuration`, with its default."""
     stalled_interval: int = 30_000
-    """BullMQ's default."""
+    """BullMQ's `stalledInterval`, with its default."""
     longest_fsync: int | None = None
     """The longest fsync of the server's file during the drill; None: it was not measured."""
 
@@ -59,12 +59,12 @@ class Timing:
 
     @property
     def settling(self) -> int:
-        """How long after the last fault a job may still be on its way to a worker."""
+        """Milliseconds after the last fault until every stalled job has been redelivered."""
         return self.lock_duration + STALLED_CHECKS * self.stalled_interval
 
     @property
     def window(self) -> int:
-        """The age of the oldest write that a kill may cost where an fsync was under way."""
+        """Maximum age in milliseconds of a write that a kill during an fsync may lose."""
         return window_of(self.longest_fsync or 0)
 
     @property
@@ -88,7 +88,7 @@ class RunResult:
     """None: there was no load, or the run ended before its jobs were surveyed."""
     figures: Figures = field(default_factory=dict)
     ended_by: Findings = ()
-    """What ended the run early."""
+    """The findings that aborted the run; empty if it completed."""
 
 
 @dataclass(frozen=True)
@@ -108,7 +108,7 @@ class Outcome:
 
     @property
     def reasons(self) -> tuple[str, ...]:
-        """Why, the worst first."""
+        """The reasons for the verdict, worst first."""
         return tuple(reason for _verdict, reason in self.found)
 
 
@@ -122,15 +122,15 @@ def conclude(scenario: Scenario, events: Sequence[Event], ran: RunResult) -> Out
     timing = Timing.of(scenario, ran.figures.get(LONGEST_FSYNC))
     account = ledger.account(events, ran.survey) if ran.survey else None
     figures = {**ran.figures, **(ledger.figures(account, events) if account else {})}
-    found = list(ran.ended_by)
+    findings = list(ran.ended_by)
     if account and ran.survey:
-        found += judge_account(account, ran.survey.at, timing)
-        found += _unexpected(account, scenario.expect, found)
+        findings += judge_account(account, ran.survey.at, timing)
+        findings += _unexpected(account, scenario.expect, findings)
     if not ran.ended_by:  # a run that ended early has few figures
-        found += judge_figures(figures, scenario.expect.figures)
-    if not found:
-        found = [(Verdict.UNKNOWN, "the drill expects nothing, and saw no job")]
-    return Outcome(worst_first(found), figures, account, timing)
+        findings += judge_figures(figures, scenario.expect.figures)
+    if not findings:
+        findings = [(Verdict.UNKNOWN, "the drill expects nothing, and saw no job")]
+    return Outcome(worst_first(findings), figures, account, timing)
 
 
 def worst_first(found: Iterable[tuple[Verdict, str]]) -> Findings:
@@ -139,10 +139,10 @@ def worst_first(found: Iterable[tuple[Verdict, str]]) -> Findings:
 
 
 def _unexpected(
-    account: Account, expected: Expected, found: Findings
+    account: Account, expected: Expected, findings: Findings
 ) -> Iterator[tuple[Verdict, str]]:
     """Find losses that evidence excuses, and that the drill does not allow."""
-    if any(verdict is Verdict.FAIL for verdict, _reason in found):
+    if any(verdict is Verdict.FAIL for verdict, _reason in findings):
         return  # they are reported already
     count = sum(not (loss.mistaken or may_be_lost(loss, expected.lost)) for loss in losses(account))
     if count:
@@ -171,7 +171,7 @@ def judge_account(account: Account, surveyed_at: int, timing: Timing) -> Finding
     Unknown, which is not a pass: no job was acknowledged, the survey came too early, jobs are still
     pending, or the evidence that would excuse a loss is missing.
     """
-    found = [
+    findings = [
         *_too_early(account, surveyed_at, timing),
         *_lost(account, timing),
         *_stuck(account),
@@ -179,7 +179,7 @@ def judge_account(account: Account, surveyed_at: int, timing: Timing) -> Finding
         *_gaps(account),
     ]
     all_done = (Verdict.PASS, f"all {len(account.entries)} acknowledged jobs were processed")
-    return worst_first(found or [all_done])
+    return worst_first(findings or [all_done])
 
 
 def settled_at(account: Account, timing: Timing) -> int | None:
@@ -206,11 +206,11 @@ def _lost_jobs(count: int) -> str:
 
 def _lost(account: Account, timing: Timing) -> Findings:
     tally = Counter(judge_loss(loss, timing) for loss in losses(account))
-    return [(verdict, f"{_lost_jobs(count)} {how}") for (verdict, how), count in tally.items()]
+    return [(verdict, f"{_lost_jobs(count)} {cause}") for (verdict, cause), count in tally.items()]
 
 
 def judge_loss(loss: LostJob, timing: Timing) -> tuple[Verdict, str]:
-    """Return whether evidence excuses one loss, which is a pass, and what cost the job."""
+    """Return the verdict on a lost job (PASS if the fault explains it) and the cause."""
     if loss.destroyed:
         what = "all data" if loss.destroyed.everything else "the bytes"
         return Verdict.PASS, f"with {what} destroyed in round {loss.destroyed.round}"
@@ -227,7 +227,7 @@ def judge_loss(loss: LostJob, timing: Timing) -> tuple[Verdict, str]:
 
 
 def _judge_named(loss: LostJob, kill: Killed, timing: Timing) -> tuple[Verdict, str]:
-    """Judge a job that is named among those that nobody had, or in the bytes that are gone."""
+    """Judge a lost job that the evidence lists as unwritten, unsynced or unreplicated."""
     cut, fault = loss.cut, _fault(loss, kill)
     oldest, where = timing.window, "not written yet"
     if cut:
@@ -250,9 +250,9 @@ def _either_side(fault: str) -> tuple[Verdict, str]:
 
 
 def _judge_by_fsyncs(loss: LostJob, kill: Killed, timing: Timing) -> tuple[Verdict, str]:
-    """Judge by the window, if an fsync was late: nobody read the files after the kill.
+    """Judge a lost job by the server's fsync state, as the AOF was not read after the kill.
 
-    An fsync that was late earlier in the server's life is no evidence: it has written since.
+    An fsync that was delayed earlier in the server's life is no evidence: it has written since.
     """
     if kill.fsync_pending or kill.late_fsyncs:
         return _judge_by_age(loss, kill, timing)
@@ -277,11 +277,11 @@ def _judge_by_age(loss: LostJob, kill: Killed, timing: Timing) -> tuple[Verdict,
 
 
 def _too_old(loss: LostJob, window: int, fault: str) -> tuple[Verdict, str]:
-    """Judge a job that is older than the window; a server that stands still holds it longer."""
-    how = f"more than {window / 1000:g} s before {fault}"
+    """Judge a lost job older than the window: FAIL, or UNKNOWN if the server was stalled."""
+    cause = f"more than {window / 1000:g} s before {fault}"
     if loss.held > window:
-        return Verdict.FAIL, how
-    return Verdict.UNKNOWN, f"{how}, which the server had not answered for some time"
+        return Verdict.FAIL, cause
+    return Verdict.UNKNOWN, f"{cause}, which the server had not answered for some time"
 
 
 def _stuck(account: Account) -> Findings:
@@ -301,23 +301,23 @@ def _stuck(account: Account) -> Findings:
 
 
 def _out_of_order(account: Account) -> Findings:
-    found: list[tuple[Verdict, str]] = []
+    findings: list[tuple[Verdict, str]] = []
     if early := len(account.parents_early):
-        found.append((Verdict.FAIL, f"{early} parents started before their children were done"))
+        findings.append((Verdict.FAIL, f"{early} parents started before their children were done"))
     if early := len(account.delayed_early):
-        found.append((Verdict.FAIL, f"{early} delayed jobs started before they were due"))
-    return found
+        findings.append((Verdict.FAIL, f"{early} delayed jobs started before they were due"))
+    return findings
 
 
 def _gaps(account: Account) -> Findings:
-    found: list[tuple[Verdict, str]] = []
+    findings: list[tuple[Verdict, str]] = []
     if not account.entries:
-        found.append((Verdict.UNKNOWN, "no job was acknowledged"))
+        findings.append((Verdict.UNKNOWN, "no job was acknowledged"))
     unlogged = account.of(Fate.UNLOGGED)
     if count := sum(bool(entry.taken_for) for entry in unlogged):
-        found.append((Verdict.PASS, f"{count} completed in Redis and not done, {REUSED}"))
+        findings.append((Verdict.PASS, f"{count} completed in Redis and not done, {REUSED}"))
     if count := sum(not entry.taken_for for entry in unlogged):
-        found.append((Verdict.UNKNOWN, f"{count} completed in Redis and not done by the log"))
+        findings.append((Verdict.UNKNOWN, f"{count} completed in Redis and not done by the log"))
     if account.strangers:
-        found.append((Verdict.UNKNOWN, f"{len(account.strangers)} jobs that nobody logged"))
-    return found
+        findings.append((Verdict.UNKNOWN, f"{len(account.strangers)} jobs that nobody logged"))
+    return findings

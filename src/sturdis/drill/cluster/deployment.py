@@ -24,18 +24,18 @@ from sturdis.replies import Reply, text
 from sturdis.spec import Spec
 
 COMMAND_SECONDS = 180.0
-"""Longest run of a hook: a machine takes a while to turn off or on."""
+"""Timeout of a hook. It is long because a machine takes a while to turn off or on."""
 
 
 @dataclass(frozen=True)
 class BrokenDeployment:
-    """The deployment, a connection to its server, and what the faults need besides."""
+    """The deployment under test, with the connections and tools that cluster faults use."""
 
     cluster: Cluster
     spec: Spec
     place: ClusterDeployment
     address: Address
-    """The server's, through a forwarded port, as the user sturdis."""
+    """The server's address through a port forward, logged in as the ACL user `sturdis`."""
     hooks: cluster_hooks.Hooks
     journal: Journal
     now: Callable[[], int]
@@ -45,10 +45,10 @@ class BrokenDeployment:
     prefix: str
     """BullMQ's prefix of the drill's queues."""
     declare_off: Callable[[str], None]
-    """Declares a node off, and returns when the pod serves on another."""
+    """Runs `doctor`'s recovery for a dead node; returns once the pod serves on another node."""
 
     def pod(self) -> Manifest:
-        """Return the pod as it is.
+        """Return the current manifest of the server's pod.
 
         Raises:
             ClusterError: `cluster.no_pod`, or it may not be read.
@@ -56,12 +56,12 @@ class BrokenDeployment:
         return kubernetes_pod.find_pod(self.cluster, self.place)
 
     def container(self, pod: Manifest) -> Manifest:
-        """Return the kubelet's status of the server's container; empty: there is none yet."""
+        """Return the kubelet's status of the server's container; empty if there is none yet."""
         statuses = container_statuses(pod)
         return next((status for status in statuses if status["name"] == self.place.container), {})
 
     def server(self, pod: Manifest) -> NodeServer:
-        """Return where the server is, for the hooks."""
+        """Return the node, pod and container ids that fill the placeholders of hooks."""
         meta, container = pod["metadata"], self.container(pod).get("containerID", "")
         return NodeServer(
             node=pod["spec"].get("nodeName", ""),
@@ -72,11 +72,11 @@ class BrokenDeployment:
         )
 
     def call(self, *words: str | bytes | int) -> Reply:
-        """Send the server one command and return its reply.
+        """Send one command to the server and return its reply.
 
         Raises:
-            TargetError: It does not answer.
-            AccessError: It does not let us in.
+            TargetError: The server does not answer.
+            AccessError: Authentication failed.
         """
         with Link(self.address) as link:
             return link.call(*words)
@@ -85,8 +85,8 @@ class BrokenDeployment:
         """Return the fields of INFO.
 
         Raises:
-            TargetError: It does not answer.
-            AccessError: It does not let us in.
+            TargetError: The server does not answer.
+            AccessError: Authentication failed.
         """
         return replies.parse(text(self.call("INFO")))
 
@@ -96,19 +96,19 @@ class BrokenDeployment:
         Raises:
             DrillError: `drill.hook_failed`.
         """
-        words = cluster_hooks.about(command, server)
+        argv = cluster_hooks.about(command, server)
         try:
-            ended = subprocess.run(
-                words, capture_output=True, text=True, check=False, timeout=COMMAND_SECONDS
+            result = subprocess.run(
+                argv, capture_output=True, text=True, check=False, timeout=COMMAND_SECONDS
             )
         except (OSError, subprocess.TimeoutExpired) as error:
-            raise _failed(words, str(error)) from error
-        if ended.returncode:
-            why = ended.stderr.strip() or f"it ended with status {ended.returncode}"
-            raise _failed(words, why)
+            raise _failed(argv, str(error)) from error
+        if result.returncode:
+            why = result.stderr.strip() or f"it ended with status {result.returncode}"
+            raise _failed(argv, why)
 
     def run_undoable(self, command: Command, counterpart: Command, server: NodeServer) -> int:
-        """Run a hook, after noting its counterpart in the journal; return the step's number.
+        """Journal the hook that undoes `command`, then run `command`. Return the step's number.
 
         Raises:
             DrillError: `drill.hook_failed`; or `drill.log_lost`, and it was not run.
@@ -118,17 +118,17 @@ class BrokenDeployment:
         return step
 
     def wait_until_ready(self, is_another: Callable[[Manifest], bool], seconds: float) -> Manifest:
-        """Return the pod once it is ready and `is_another` holds.
+        """Wait until the pod is ready and satisfies `is_another`, and return it.
 
         Raises:
             DrillError: `drill.not_served`: it was not within `seconds`.
             ClusterError: It may not be watched.
         """
-        ref, until = self.place.pod, time.monotonic() + seconds
-        while (left := until - time.monotonic()) > 0:
-            for pod in self.cluster.watch(POD, ref.namespace, name=ref.name, seconds=left):
-                ending = "deletionTimestamp" in pod["metadata"]
-                if is_ready(pod) and not ending and is_another(pod):
+        ref, deadline = self.place.pod, time.monotonic() + seconds
+        while (remaining := deadline - time.monotonic()) > 0:
+            for pod in self.cluster.watch(POD, ref.namespace, name=ref.name, seconds=remaining):
+                terminating = "deletionTimestamp" in pod["metadata"]
+                if is_ready(pod) and not terminating and is_another(pod):
                     return pod
         describe = self.cluster.commands.kubectl("describe", "pod", ref.name)
         raise DrillError(
@@ -160,12 +160,12 @@ def refuse_unmarked(cluster: Cluster, ref: Ref) -> None:
         ClusterError: The API server does not answer.
     """
     try:
-        found = cluster.get(ref)
+        manifest = cluster.get(ref)
     except ClusterError as error:
         if error.code != "cluster.forbidden":
             raise
         raise _not_marked(cluster, ref, f"{error.what}: its labels cannot be read") from error
-    labels = ((found or {}).get("metadata") or {}).get("labels") or {}
+    labels = ((manifest or {}).get("metadata") or {}).get("labels") or {}
     if labels.get(LABEL) != ALLOWED:
         label = f"{LABEL}={labels[LABEL]}" if LABEL in labels else f"no label {LABEL}"
         raise _not_marked(cluster, ref, f"it has {label}, and its data may be lost")

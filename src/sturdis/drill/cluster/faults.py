@@ -1,4 +1,4 @@
-"""The faults of a deployment in a cluster, and which class injects which."""
+"""Faults that are injected into a deployment in Kubernetes."""
 
 import time
 from collections import Counter
@@ -22,10 +22,10 @@ from sturdis.manifests import NODE, POD, Manifest, Ref
 from sturdis.servers import REDIS_PORT
 
 DEAD_SECONDS = 10.0
-"""Longest wait after the hook until the server's connections break."""
+"""How long to wait, after the `kill` hook, for the server's connections to break."""
 
 SIGKILLED = 128 + 9
-"""The kubelet's status of a container that SIGKILL has ended."""
+"""Exit code of a container that was killed with SIGKILL."""
 
 
 class ClusterFault:
@@ -38,7 +38,7 @@ class ClusterFault:
 
     options: Any
     hook: ClassVar[str] = ""
-    """The hook that injects it; empty: it needs none."""
+    """Name of the hook that injects the fault; empty if it needs no hook."""
 
     def __init__(self, options: Any, on: BrokenDeployment) -> None:
         self.options = options
@@ -47,23 +47,23 @@ class ClusterFault:
 
     @staticmethod
     def rights(namespace: str) -> Iterator[Right]:
-        """Return what the user must be allowed to do for it, beside what every drill needs."""
+        """Return the RBAC permissions that this fault needs beyond those of every drill."""
         del namespace
         return iter(())
 
     def prepare(self) -> None:
-        """Do what must be done before load starts."""
+        """Set the fault up, before the load starts."""
 
     def inject(self, number: int) -> Sequence[Event]:
-        """Break the deployment in round `number`; return what happened."""
+        """Inject the fault in round `number`, and return the events for the ledger."""
         raise NotImplementedError
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
-        """Undo that, and return when the deployment serves again."""
+        """Undo the fault, and wait up to `seconds` until the deployment serves again."""
         raise NotImplementedError
 
     def figures(self) -> Figures:
-        """Return what was counted and measured over all rounds."""
+        """Return the counters and measurements of all rounds."""
         return dict(self.counts)
 
 
@@ -81,7 +81,7 @@ class PodDeleted(ClusterFault):
         yield Right("delete", POD, namespace)
 
     def inject(self, number: int) -> Sequence[Event]:
-        """Delete the current pod, and no other."""
+        """Delete the current pod by its UID, so that a replacement is never deleted."""
         del number
         uid = self.on.pod()["metadata"]["uid"]
         self._began = time.monotonic()
@@ -90,7 +90,7 @@ class PodDeleted(ClusterFault):
         return ()
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
-        """Return when the next pod is ready."""
+        """Wait until the replacement pod is ready."""
         del number
         if self._uid:
             self.on.wait_until_ready(lambda pod: pod["metadata"]["uid"] != self._uid, seconds)
@@ -100,7 +100,7 @@ class PodDeleted(ClusterFault):
         return ()
 
     def figures(self) -> Figures:
-        """Return how many pods were deleted, and the longest time without one, in seconds."""
+        """Return the number of deleted pods, and the longest downtime in seconds."""
         return {"deleted": self.counts["deleted"], "longest_away": self._longest}
 
 
@@ -112,7 +112,7 @@ class ContainerKilled(ClusterFault):
     _container = ""
 
     def inject(self, number: int) -> Sequence[Event]:
-        """Kill the server; return that with the last INFO before.
+        """Kill the server, and return a `Killed` event filled from its last INFO.
 
         Raises:
             DrillError: `drill.hook_failed`, also if the server lives on.
@@ -133,7 +133,7 @@ class ContainerKilled(ClusterFault):
         )  # fmt: skip
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
-        """Return when the pod is ready, with another container if the server was killed."""
+        """Wait until the pod is ready, with a new container if the server was killed."""
         pod = self.on.wait_until_ready(self._has_another_container, seconds)
         if not self._container:  # the hook failed, so it may be the same container
             return ()
@@ -147,12 +147,12 @@ class ContainerKilled(ClusterFault):
         return bool(self.on.container(pod).get("containerID") not in {None, self._container})
 
     def figures(self) -> Figures:
-        """Return how often SIGKILL ended it, which is zero if it was asked to shut down."""
+        """Return the number of containers that died of SIGKILL. Clean shutdowns do not count."""
         return {"kills": self.counts["kills"]}
 
 
 class NodeCrashed(ClusterFault):
-    """The node loses power, is declared off by the drill, and returns."""
+    """The node loses power, the drill declares it out of service, and it is powered on again."""
 
     options: fault_options.NodeCrash
     hook = "node_crash"
@@ -167,14 +167,14 @@ class NodeCrashed(ClusterFault):
         yield from nodes.rights(namespace)
 
     def inject(self, number: int) -> Sequence[Event]:
-        """Take the node's power, and return when the API server notices.
+        """Power the node off, and wait until the API server notices.
 
         Raises:
             DrillError: `drill.hook_failed`, also if the node still reports.
         """
         del number
         server = self.on.server(self.on.pod())
-        # undone in reverse: first its power, then its taint
+        # Steps are undone in reverse: the node is powered on before its taint is removed.
         taint = self.on.journal.note(TakeOffTaint(self.on.cluster.name, server.node))
         self._node, self._steps = server.node, [taint]
         hooks, within = self.on.hooks, self.options.silent_within
@@ -191,13 +191,13 @@ class NodeCrashed(ClusterFault):
         )
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
-        """Declare the node off, and then give it power again; the pod stays on another."""
+        """Declare the node out of service so that the pod moves, then power the node on."""
         del number
         if not self._node:
             return ()
         node, self._node = self._node, ""
-        found = self.on.cluster.get(Ref(NODE, node))
-        if found is not None and nodes.is_silent(found):
+        manifest = self.on.cluster.get(Ref(NODE, node))
+        if manifest is not None and nodes.is_silent(manifest):
             began = time.monotonic()
             self.on.declare_off(node)
             self._longest = max(self._longest or 0.0, time.monotonic() - began)
@@ -219,7 +219,7 @@ class NodeCrashed(ClusterFault):
 
 
 class MemoryFilled(ClusterFault):
-    """`maxmemory` is what is in use already, until cleaning by BullMQ has made room."""
+    """`maxmemory` is lowered to current usage, until BullMQ's `clean` has freed memory."""
 
     options: fault_options.MemoryFull
     _memory: FullMemory
@@ -227,12 +227,12 @@ class MemoryFilled(ClusterFault):
     _restarts = 0
 
     def prepare(self) -> None:
-        """Measure from here on."""
+        """Record the container's restart count as a baseline."""
         self._memory = FullMemory(self.on, self.options.room)
         self._restarts = self._restart_count()
 
     def inject(self, number: int) -> Sequence[Event]:
-        """Have writes refused that need memory."""
+        """Lower `maxmemory`, so that writes fail with OOM."""
         del number
         on, limit = self.on, self._memory.limit()
         ref, secret = on.place.pod, on.spec.access.password_secret or ""
@@ -298,7 +298,7 @@ class PodPartitioned(ClusterFault):
         return ()
 
     def figures(self) -> Figures:
-        """Return how often a pod could connect all the same; without load nobody tries."""
+        """Return how often a pod connected despite the partition; None without load pods."""
         return {"unmet": self.counts["unmet"] if self.on.pods.writers else None}
 
 
@@ -309,4 +309,4 @@ FAULTS: Mapping[type[Options], type[ClusterFault]] = {
     fault_options.MemoryFull: MemoryFilled,
     fault_options.Partition: PodPartitioned,
 }
-"""A cluster has no others."""
+"""Options class to its injector. Other faults cannot run in a cluster."""

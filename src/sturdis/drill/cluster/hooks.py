@@ -1,7 +1,7 @@
-"""Hooks: the user's commands that control the nodes of a cluster, in the file of `--hooks`.
+"""Hooks: the user's commands that control the nodes of a cluster, from the `--hooks` file.
 
-A command is a list of words that no shell reads. In each word `{node}`, `{namespace}`, `{pod}`,
-`{pod-uid}` and `{container-id}` stand for those of the server.
+A command is a list of arguments and runs without a shell. The placeholders `{node}`, `{namespace}`,
+`{pod}`, `{pod-uid}` and `{container-id}` are replaced by the server's values.
 """
 
 import re
@@ -21,16 +21,16 @@ from sturdis.spec.yaml_lines import Problem, Text
 Command = tuple[str, ...]
 
 PLACES = ("node", "namespace", "pod", "pod-uid", "container-id")
-"""What may be in braces."""
+"""The placeholders that a command may contain, in braces."""
 
 OF_SERVER = frozenset({"pod", "pod-uid", "container-id"})
-"""Those that identify the server."""
+"""Placeholders that identify the server itself, as opposed to its node."""
 
 BRACED = re.compile(r"\{([^{}]*)\}")
 
 
 class Images(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Images for the pods of load."""
+    """Container images for the load pods."""
 
     python: str = ""
     """Contains python3 with bullmq and msgspec; empty: `tools.image` of the spec."""
@@ -44,28 +44,28 @@ class Hooks(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="keb
     kill: Command = ()
     """Kill process 1 of the server's container, which ignores signals from inside."""
     node_crash: Command = ()
-    """Turn the node off; returns when it is off."""
+    """Power the node off, and return once it is off."""
     node_return: Command = ()
-    """Turn it on again; harmless if it is on."""
+    """Power the node on; must be harmless if it is already on."""
     partition: Command = ()
-    """Drop all packets between the server's pod and others, from its return on."""
+    """Drop all packets to and from the server's pod; in effect once the command returns."""
     partition_end: Command = ()
-    """Let them pass again; harmless if they do."""
+    """End the partition; must be harmless if there is none."""
     images: Images = Images()
 
 
 PAIRS = (("node-crash", "node-return"), ("partition", "partition-end"))
-"""Pairs of a hook and the one that undoes it: neither is accepted alone."""
+"""Each hook with the hook that undoes it. Neither is accepted without the other."""
 
 NONE = Hooks()
 
 COMMANDS = ("kill", "node_crash", "node_return", "partition", "partition_end")
-"""Names of the commands."""
+"""The fields of `Hooks` that are commands."""
 
 
 @dataclass(frozen=True)
 class NodeServer:
-    """Where the server is, for the braces of a command."""
+    """Identifies the server's node, pod and container, for the placeholders of hooks."""
 
     node: str
     namespace: str
@@ -75,19 +75,19 @@ class NodeServer:
 
     @property
     def words(self) -> Mapping[str, str]:
-        """What stands in each place."""
+        """The value of each placeholder."""
         values = (self.node, self.namespace, self.pod, self.pod_uid, self.container_id)
         return dict(zip(PLACES, values, strict=True))
 
 
 def about(command: Command, server: NodeServer) -> Command:
     """Return the command with the server's values in place of the braces."""
-    words = server.words
-    return tuple(BRACED.sub(lambda found: words[found[1]], word) for word in command)
+    values = server.words
+    return tuple(BRACED.sub(lambda match: values[match[1]], word) for word in command)
 
 
 def names_server(command: Command) -> bool:
-    """Return whether a command acts on the server alone, and not on its whole node.
+    """Return whether a command targets the server's pod or container, not its whole node.
 
     One that names neither pod nor container does the same to everything that runs there.
     """
@@ -95,7 +95,7 @@ def names_server(command: Command) -> bool:
 
 
 def abilities(hooks: Hooks) -> Abilities:
-    """Return what can be done to a deployment in a cluster with these hooks."""
+    """Return each ability of a cluster with the reason why it is missing; empty if present."""
 
     def why(command: Command, key: str) -> str:
         return "" if command else f"no command `{key}` for it in the file of --hooks"
@@ -117,13 +117,15 @@ def parse_hooks(text: str, path: str) -> Hooks:
         DrillError: `drill.invalid`, with what is wrong.
         FormatError: `format.newer`.
     """
-    said, unreadable = document.read(text, "file of hooks", source=path)
+    parsed, unreadable = document.read(text, "file of hooks", source=path)
     if unreadable:
         raise _invalid(path, "\n".join(map(str, unreadable)))
     try:
-        hooks = msgspec.convert(said.plain, Hooks)
+        hooks = msgspec.convert(parsed.plain, Hooks)
     except msgspec.ValidationError as error:
-        raise _invalid(path, _unquoted_words(said) or str(error) + _meant(said.plain)) from error
+        raise _invalid(
+            path, _unquoted_words(parsed) or str(error) + _suggestion(parsed.plain)
+        ) from error
     if problems := "; ".join(_problems(hooks)):
         raise _invalid(path, problems)
     return hooks
@@ -136,7 +138,7 @@ def _problems(hooks: Hooks) -> Iterator[str]:
             given, missing = (breaks, undoes) if commands[breaks] else (undoes, breaks)
             yield f"`{given}` needs `{missing}`"
     for key, command in commands.items():
-        for place in (found for word in command for found in BRACED.findall(word)):
+        for place in (name for word in command for name in BRACED.findall(word)):
             if place not in PLACES:
                 yield f"`{key}` names {{{place}}}; there are {', '.join(PLACES)}"
 
@@ -154,10 +156,10 @@ def _unquoted_words(text: Text) -> str:
     )
 
 
-def _meant(plain: object) -> str:
+def _suggestion(plain: object) -> str:
     known = tuple(field.encode_name for field in msgspec.structs.fields(Hooks))
-    odd = [str(key) for key in plain if key not in known] if isinstance(plain, dict) else []
-    return f"; {errors.did_you_mean(odd[0], known)}" if odd else ""
+    unknown = [str(key) for key in plain if key not in known] if isinstance(plain, dict) else []
+    return f"; {errors.did_you_mean(unknown[0], known)}" if unknown else ""
 
 
 def _invalid(path: str, why: str) -> DrillError:
@@ -170,7 +172,7 @@ def _invalid(path: str, why: str) -> DrillError:
 
 
 def read(path: Path | None) -> Hooks:
-    """Return the hooks in a file; None: there are none.
+    """Read the hooks from a file; without a path, return no hooks.
 
     The path of a program is relative to the folder of the file.
 

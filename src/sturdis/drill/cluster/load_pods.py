@@ -1,4 +1,4 @@
-"""Pods of load: BullMQ's producers and workers in the cluster, beside the deployment."""
+"""Load pods: BullMQ producers and workers that run in the cluster, beside the deployment."""
 
 import io
 import socket
@@ -33,13 +33,13 @@ PACKAGE = Path(__file__).parent.parent.parent
 """The folder of Sturdis' own sources."""
 
 PROGRAMS_FOLDER = "/programs"
-"""Where a pod has the programs."""
+"""Mount path of the ConfigMap with the load programs."""
 
 LIBRARY = "library.zip"
-"""Key of the modules that the Python load imports, which Python reads from the archive."""
+"""ConfigMap key of the zip file from which the Python load imports its modules."""
 
 SCRIPT = "load.mjs"
-"""Key of the Node load, and its file's name."""
+"""ConfigMap key and file name of the Node load."""
 
 LIBRARY_FILES = (
     "__init__.py",
@@ -73,19 +73,19 @@ COMMANDS: Mapping[str, Sequence[str]] = {
     ),
     "node": ("node", f"{PROGRAMS_FOLDER}/{SCRIPT}", "/app"),
 }  # fmt: skip
-"""Language to the command of its load in a pod."""
+"""The command that runs the load in a pod, by language."""
 
 IDLE: Mapping[str, Sequence[str]] = {
     "python": ("python3", "-c", "import signal; signal.pause()"),
     "node": ("node", "-e", "setInterval(() => {}, 1 << 30)"),
 }
-"""Language to what its pod runs before the load."""
+"""The main process of a load pod, by language. It only keeps the pod alive for `exec`."""
 
 CLOCKS: Mapping[str, Sequence[str]] = {
     "python": ("python3", "-c", "import time; print(time.time_ns() // 10**6)"),
     "node": ("node", "-e", "console.log(Date.now())"),
 }
-"""Language to a program that prints the time, in milliseconds since 1970."""
+"""A command that prints the pod's time in milliseconds since 1970, by language."""
 
 CONNECTED = b"connected"
 
@@ -109,11 +109,11 @@ CONNECTS: Mapping[str, Sequence[str]] = {
     "python": ("python3", "-c", _PYTHON_CONNECTS),
     "node": ("node", "-e", _NODE_CONNECTS),
 }
-"""Language to a program that prints `CONNECTED` if host and port accept it within seconds."""
+"""A TCP probe by language. Takes host, port and timeout, and prints `CONNECTED` on success."""
 
 
 def programs_config_map(name: str, namespace: str, labels: Mapping[str, str]) -> Manifest:
-    """Return the ConfigMap of that name with all programs."""
+    """Return a ConfigMap with the Python and Node load programs."""
     packed = io.BytesIO()
     with zipfile.ZipFile(packed, "w", zipfile.ZIP_DEFLATED) as library:
         for path in (PACKAGE / name for name in LIBRARY_FILES):
@@ -134,7 +134,7 @@ READY_SECONDS = 180.0
 """Longest wait for the pods, whose images may have to be pulled."""
 
 LIFE_SECONDS = 4 * 3600
-"""After this time Kubernetes ends a pod, even if nothing undoes the drill."""
+"""Deadline after which Kubernetes stops a load pod, even if the drill never cleans up."""
 
 MEMORY = "512Mi"
 """Limit of each pod; a load needs about 100 MB."""
@@ -143,7 +143,7 @@ ANSWER_SECONDS = 30.0
 """Longest wait for a program that only prints something."""
 
 LOGS = "/ledger"
-"""Where a pod has the ledger's logs: on a volume of its own."""
+"""Mount path of the emptyDir to which a load pod writes its ledger logs."""
 
 CONTAINER = "load"
 COMPONENT = "drill"
@@ -152,15 +152,15 @@ CLOCK_SAMPLES = 3
 
 
 class LoadPods(AbstractContextManager["LoadPods"]):
-    """A pod for each language, all on one node, so that they share a clock.
+    """One load pod per language, all on the same node so that they share a clock.
 
     Args:
-        cluster: Where they run.
-        spec: The deployment that they load, in whose namespace they are.
-        images: Language to the image of its pod.
-        journal: Where their removal is noted first.
-        name: Distinguishes them from those of other drills.
-        away_from: A node that they may not be on.
+        cluster: The cluster to run them in.
+        spec: The deployment under test. The pods run in its namespace.
+        images: The container image for each language.
+        journal: Records how to delete each object before it is created.
+        name: Distinguishes the pods from those of other drills.
+        away_from: A node that the pods must avoid.
     """
 
     def __init__(
@@ -199,7 +199,7 @@ class LoadPods(AbstractContextManager["LoadPods"]):
         return self
 
     def __exit__(self, *_error: object) -> None:
-        """Do nothing: the journal removes them when its run ends."""
+        """Do nothing: the journal deletes the pods at the end of the run."""
 
     @property
     def writers(self) -> Sequence[str]:
@@ -211,7 +211,7 @@ class LoadPods(AbstractContextManager["LoadPods"]):
         return Ref(POD, f"{self._name}-{writer}", self._spec.namespace)
 
     def command(self, writer: str) -> Sequence[str]:
-        """Return the command of a local process that is the load of a language in its pod."""
+        """Return a local command that runs a language's load in its pod, through `exec`."""
         words = COMMANDS[writer]
         return pod_load.exec_command(self._cluster.name, self.pod(writer), CONTAINER, words)
 
@@ -223,11 +223,11 @@ class LoadPods(AbstractContextManager["LoadPods"]):
             DrillError: `drill.load_failed`: it failed.
         """
         pod = self.pod(writer)
-        ran = streams.run_program(self._cluster, pod, CONTAINER, command, seconds=ANSWER_SECONDS)
-        if ran.status:
-            why = ran.err.decode(errors="replace").strip().splitlines()[-1:]
-            raise self._failure(f"{command[0]} ended with status {ran.status}", *why)
-        return ran.out
+        result = streams.run_program(self._cluster, pod, CONTAINER, command, seconds=ANSWER_SECONDS)
+        if result.status:
+            why = result.err.decode(errors="replace").strip().splitlines()[-1:]
+            raise self._failure(f"{command[0]} ended with status {result.status}", *why)
+        return result.out
 
     def connects(self, host: str, port: int, seconds: float) -> bool:
         """Return whether a pod can connect to a server within `seconds`.
@@ -250,13 +250,14 @@ class LoadPods(AbstractContextManager["LoadPods"]):
         return min(self._clock_sample() for _sample in range(CLOCK_SAMPLES))[1]
 
     def _clock_sample(self) -> tuple[int, int]:
-        """Return the duration of a sample, and how far the pods' clock was ahead in its middle."""
+        """Return the round-trip time and the offset of the pods' clock, in milliseconds."""
         writer = next(iter(self._images))
         began = CLOCK.now()
-        there = int(self.run(writer, CLOCKS[writer]))
-        took = CLOCK.now() - began
-        ahead = there - began - took // 2
-        return took, 0 if abs(ahead) <= took else ahead  # less may be an error of measurement
+        pod_time = int(self.run(writer, CLOCKS[writer]))
+        round_trip = CLOCK.now() - began
+        ahead = pod_time - began - round_trip // 2
+        # Below the round-trip time, an offset may be measurement error.
+        return round_trip, 0 if abs(ahead) <= round_trip else ahead
 
     def _labels(self) -> Mapping[str, str]:
         """Return labels that no Service of the deployment selects."""
@@ -301,11 +302,11 @@ class LoadPods(AbstractContextManager["LoadPods"]):
         return affinity
 
     def _wait_until_ready(self) -> None:
-        until = time.monotonic() + READY_SECONDS
+        deadline = time.monotonic() + READY_SECONDS
         for writer in self._images:
             ref, last = self.pod(writer), {}
-            left = max(1.0, until - time.monotonic())
-            for last in self._cluster.watch(POD, ref.namespace, name=ref.name, seconds=left):
+            remaining = max(1.0, deadline - time.monotonic())
+            for last in self._cluster.watch(POD, ref.namespace, name=ref.name, seconds=remaining):
                 if is_ready(last) or cluster_target.is_stuck(last.get("status") or {}):
                     break
             if not is_ready(last):
@@ -328,27 +329,27 @@ def _required(terms: object) -> Manifest:
 
 
 PAUSE_SECONDS = 0.5
-"""Time from a broken connection to the next one."""
+"""Delay before reconnecting to a pod whose log stream broke."""
 
 REST_SECONDS = 60.0
-"""Longest wait for the rest of a log."""
+"""Timeout for fetching the remainder of a log."""
 
 
 class FollowedLog(AbstractContextManager["FollowedLog"]):
-    """The file `there` in a container, followed into the file `here` until the block ends.
+    """Tails the file `there` in a container into the local file `here`, until the block ends.
 
-    After a broken connection the next one continues where it was.
+    After a broken connection it reconnects and resumes at the same offset.
     """
 
     def __init__(self, cluster: Cluster, pod: Ref, container: str, there: str, here: Path) -> None:
         self._cluster = cluster
         self._pod = pod
         self._container = container
-        self._there = there
-        self._here = here
+        self._remote_path = there
+        self._local_path = here
         self._size = 0
-        self._ours, self._end = socket.socketpair()
-        self._ended = threading.Event()
+        self._stdin, self._stdin_peer = socket.socketpair()
+        self._stopped = threading.Event()
         self._following = threading.Thread(target=self._follow, daemon=True)
         self._following.start()
 
@@ -359,55 +360,59 @@ class FollowedLog(AbstractContextManager["FollowedLog"]):
             ClusterError: It cannot be fetched.
         """
         self._stop()
-        command = ["tail", "-c", f"+{self._size + 1}", self._there]
-        ran = streams.run_program(
+        command = ["tail", "-c", f"+{self._size + 1}", self._remote_path]
+        result = streams.run_program(
             self._cluster, self._pod, self._container, command, seconds=REST_SECONDS
         )
-        self._took(STDOUT, ran.out)
+        self._append(STDOUT, result.out)
 
     def __exit__(self, *_error: object) -> None:
         self._stop()
 
     def _stop(self) -> None:
-        if not self._ended.is_set():
-            self._ended.set()
-            self._end.close()
+        if not self._stopped.is_set():
+            self._stopped.set()
+            self._stdin_peer.close()
             self._following.join()
-            self._ours.close()
+            self._stdin.close()
 
     def _follow(self) -> None:
-        while not self._ended.is_set():
-            command = ["tail", "-c", f"+{self._size + 1}", "-f", self._there]
+        while not self._stopped.is_set():
+            command = ["tail", "-c", f"+{self._size + 1}", "-f", self._remote_path]
             with suppress(ClusterError):
                 streams.attach_program(
                     self._cluster, self._pod, self._container, command,
-                    given=self._ours.fileno(), wrote=self._took,
+                    given=self._stdin.fileno(), wrote=self._append,
                 )  # fmt: skip
-            self._ended.wait(PAUSE_SECONDS)
+            self._stopped.wait(PAUSE_SECONDS)
 
-    def _took(self, channel: int, data: bytes) -> None:
+    def _append(self, channel: int, data: bytes) -> None:
         if channel == STDOUT:
-            with self._here.open("ab") as file:
+            with self._local_path.open("ab") as file:
                 file.write(data)
             self._size += len(data)
 
 
 class PodLoad(AbstractContextManager["PodLoad"]):
-    """One load in its pod; its log is followed into the plan's folder here.
+    """A load that runs in a pod. Its log is copied continuously into the plan's local folder.
 
     Raises:
         DrillError: `drill.load_failed`: it did not become ready.
     """
 
     def __init__(self, cluster: Cluster, pods: LoadPods, plan: LoadPlan) -> None:
-        here, there = Path(plan.folder), f"{LOGS}/{Path(plan.folder).name}"
+        local_folder, pod_folder = Path(plan.folder), f"{LOGS}/{Path(plan.folder).name}"
         name = f"{plan.writer}{SUFFIX}"
         with ExitStack() as parts:
-            moved = msgspec.structs.replace(plan, folder=there)
-            process = LoadProcess(pods.command(plan.writer), moved, errors_in=here)
+            pod_plan = msgspec.structs.replace(plan, folder=pod_folder)
+            process = LoadProcess(pods.command(plan.writer), pod_plan, errors_in=local_folder)
             self._process = parts.enter_context(process)
             followed = FollowedLog(
-                cluster, pods.pod(plan.writer), CONTAINER, f"{there}/{name}", here / name
+                cluster,
+                pods.pod(plan.writer),
+                CONTAINER,
+                f"{pod_folder}/{name}",
+                local_folder / name,
             )
             self._log = parts.enter_context(followed)
             self._parts = parts.pop_all()
@@ -425,7 +430,7 @@ class PodLoad(AbstractContextManager["PodLoad"]):
         self._process.wait_until_added(seconds)
 
     def end(self) -> None:
-        """Let its workers finish what they have, and return when its whole log is here.
+        """Let the workers finish their jobs, then fetch the remainder of the log.
 
         Raises:
             DrillError: `drill.load_failed`: it ended with another status than 0, or not at all.

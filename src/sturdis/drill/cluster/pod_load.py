@@ -1,8 +1,8 @@
-"""A load in a pod, as a local process: `python -m` and this module's name.
+"""A local process that proxies a load running in a pod. Run it with `python -m`.
 
-Arguments: context (empty: the current one), namespace, pod, container, then the load's command.
-Input and output are those of the load. At the end of the input the load receives the line `end`. If
-this process is killed, the connection ends, and with its input the load.
+Arguments: context (empty for the current one), namespace, pod, container, then the load's command.
+Standard input and output are passed through. At the end of the input the load receives the line
+`end`. If this process is killed, the load's input closes, which stops it.
 """
 
 import os
@@ -18,7 +18,7 @@ from sturdis.local.process import RUN_MODULE
 from sturdis.manifests import POD, Ref
 
 STANDARD = {STDOUT: 1}
-"""Channel to file descriptor; the others go to standard error."""
+"""Local file descriptor for each exec channel. Other channels go to standard error."""
 
 
 def exec_command(

@@ -1,4 +1,4 @@
-"""The target of drills that is a deployment in a cluster."""
+"""A deployment in Kubernetes as the target of drills."""
 
 import functools
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -37,17 +37,17 @@ from sturdis.target import ClusterRequest
 from sturdis.verify.cluster_target import ClusterTarget
 
 NAME = 8
-"""Characters of a run's name in the names of its pods."""
+"""How many characters of a run's name go into the names of its pods."""
 
 POD_EXEC = Kind("", "v1", "Pod", "pods/exec")
 POD_PORT_FORWARD = Kind("", "v1", "Pod", "pods/portforward")
 
 
 class PodsClock(SystemClock):
-    """The clock of the pods of load, so that all events of a ledger are those of one clock."""
+    """The clock of the load pods, so that all events in a ledger are timed by one clock."""
 
     ahead = 0
-    """Milliseconds that it is ahead of this machine's."""
+    """Offset from this machine's clock, in milliseconds."""
 
     def now(self) -> int:
         """Return the time in milliseconds since 1970."""
@@ -96,7 +96,7 @@ class ClusterDrillTarget:
 
     @cached_property
     def place(self) -> ClusterDeployment:
-        """The names of its objects."""
+        """The names of the deployment's Kubernetes objects."""
         return objects.place(self.spec)
 
     @property
@@ -127,7 +127,7 @@ class ClusterDrillTarget:
             deployment.refuse_unmarked(self.cluster, Ref(NODE, node))
 
     def lacking(self, scenario: Scenario) -> Sequence[str]:
-        """Return why the drill cannot run here; empty: it can. Nothing is changed."""
+        """Return the reasons why the drill cannot run here, if any. Changes nothing."""
         if unfit := _unfit(scenario):
             return [unfit]
         missing = scenarios.missing_abilities(scenario.needs, cluster_hooks.abilities(self.hooks))
@@ -146,7 +146,7 @@ class ClusterDrillTarget:
     def stage(
         self, run: DrillRun, fault: Callable[[BrokenDeployment], Fault] | None = None
     ) -> Iterator[Stage]:
-        """Make the stage of a run; at its end nothing of it is left.
+        """Set up the load pods and the fault for a run, and remove them afterwards.
 
         Args:
             run: What is run.
@@ -222,7 +222,7 @@ class ClusterDrillTarget:
 
 
 def _unfit(scenario: Scenario) -> str:
-    """Return why no cluster can have the fault; empty: it can."""
+    """Return why the fault cannot be injected in any cluster; empty if it can."""
     fault = scenario.fault
     if isinstance(fault, Kill) and fault.moment is not Moment.ANY:
         return f"kill at the moment {fault.moment.value}: {scenarios.NEVER}"
@@ -230,7 +230,7 @@ def _unfit(scenario: Scenario) -> str:
 
 
 def affects_node(scenario: Scenario, hooks: Hooks) -> bool:
-    """Return whether the fault may affect what else runs on the server's node."""
+    """Return whether the fault may affect other workloads on the server's node."""
     kind = FAULTS.get(type(scenario.fault))
     if kind is None or not kind.hook:
         return False
@@ -239,18 +239,18 @@ def affects_node(scenario: Scenario, hooks: Hooks) -> bool:
 
 
 def needed_rights(scenario: Scenario, spec: Spec) -> list[Right]:
-    """Return what the user must be allowed to do to run a drill on the deployment of `spec`."""
+    """Return the RBAC permissions needed to run a drill on the deployment of `spec`."""
     return list(dict.fromkeys(_needed_rights(scenario, spec)))
 
 
 def _needed_rights(scenario: Scenario, spec: Spec) -> Iterator[Right]:
-    here = spec.namespace
-    yield from (Right(verb, POD, here) for verb in ("get", "watch"))
-    yield Right("get", POD_PORT_FORWARD, here)
+    namespace = spec.namespace
+    yield from (Right(verb, POD, namespace) for verb in ("get", "watch"))
+    yield Right("get", POD_PORT_FORWARD, namespace)
     if spec.access.password_secret is not None:
-        yield Right("get", SECRET, here)
+        yield Right("get", SECRET, namespace)
     if scenario.load is not None:
         for kind in (CONFIG_MAP, POD):
-            yield from (Right(verb, kind, here) for verb in ("create", "patch", "delete"))
-        yield Right("get", POD_EXEC, here)
-    yield from FAULTS[type(scenario.fault)].rights(here)
+            yield from (Right(verb, kind, namespace) for verb in ("create", "patch", "delete"))
+        yield Right("get", POD_EXEC, namespace)
+    yield from FAULTS[type(scenario.fault)].rights(namespace)

@@ -1,4 +1,4 @@
-"""Undoes the steps of a drill in a cluster; and INFO until a server's death."""
+"""Undoes a drill's changes in a cluster, and captures the last INFO of a killed server."""
 
 import threading
 import time
@@ -45,21 +45,21 @@ def undo(step: steps.InCluster) -> None:
                 wait_until_back(cluster, node, BACK_WITHIN)
                 observe_cluster.remove_taint(cluster, node)
             case steps.SetPodConfiguration():
-                _set(cluster, step)
+                _config_set(cluster, step)
 
 
 def wait_until_back(cluster: Cluster, node: str, seconds: float) -> None:
-    """Return when a node reports that it is Ready, or does not exist.
+    """Wait until a node is Ready. Return at once if the node does not exist.
 
     Raises:
         ClusterError: `cluster.node`: it does not within `seconds`; or nodes may not be watched.
     """
-    found = cluster.get(Ref(NODE, node))
-    if found is None or is_ready(found):
+    manifest = cluster.get(Ref(NODE, node))
+    if manifest is None or is_ready(manifest):
         return
-    until = time.monotonic() + seconds
-    while (left := until - time.monotonic()) > 0:
-        if any(map(is_ready, cluster.watch(NODE, "", name=node, seconds=left))):
+    deadline = time.monotonic() + seconds
+    while (remaining := deadline - time.monotonic()) > 0:
+        if any(map(is_ready, cluster.watch(NODE, "", name=node, seconds=remaining))):
             return
     raise ClusterError(
         "cluster.node",
@@ -69,7 +69,7 @@ def wait_until_back(cluster: Cluster, node: str, seconds: float) -> None:
     )
 
 
-def _set(cluster: Cluster, step: steps.SetPodConfiguration) -> None:
+def _config_set(cluster: Cluster, step: steps.SetPodConfiguration) -> None:
     password = None
     if step.secret:
         where = (step.secret, step.namespace, metadata.STURDIS_KEY)
@@ -89,16 +89,16 @@ def _set(cluster: Cluster, step: steps.SetPodConfiguration) -> None:
 
 
 class LastInfo(AbstractContextManager["LastInfo"]):
-    """Reads INFO again and again, in a thread, until the server dies."""
+    """Polls INFO in a thread until the server dies, to keep the last reply."""
 
     def __init__(self, address: Address, now: Callable[[], int]) -> None:
         self._address = address
         self._now = now
         self._last: tuple[int, Mapping[str, str]] | None = None
-        self._looked = threading.Event()
-        self._over = threading.Event()
+        self._polled = threading.Event()
+        self._stopped = threading.Event()
         self._dead = threading.Event()
-        self._looking = threading.Thread(target=self._look, daemon=True)
+        self._poller = threading.Thread(target=self._poll, daemon=True)
 
     def __enter__(self) -> Self:
         """Return when the server has answered once.
@@ -106,18 +106,18 @@ class LastInfo(AbstractContextManager["LastInfo"]):
         Raises:
             DrillError: `drill.not_served`: it does not answer.
         """
-        self._looking.start()
-        self._looked.wait()
+        self._poller.start()
+        self._polled.wait()
         if self._last is None:
             raise _not_served("it did not answer INFO before it was killed")
         return self
 
     def __exit__(self, *_error: object) -> None:
-        self._over.set()
-        self._looking.join()
+        self._stopped.set()
+        self._poller.join()
 
     def last(self, seconds: float) -> tuple[int, Mapping[str, str]]:
-        """Return the last INFO, and when it came, once the server is dead.
+        """Wait until the server is dead, and return the time and fields of its last INFO.
 
         Raises:
             DrillError: `drill.hook_failed`: it still answers after `seconds`.
@@ -131,17 +131,17 @@ class LastInfo(AbstractContextManager["LastInfo"]):
             )
         return self._last
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         try:
             with Link(self._address) as link:
-                while not self._over.is_set():
+                while not self._stopped.is_set():
                     info = text(link.call("INFO"))
                     self._last = self._now(), replies.parse(info)
-                    self._looked.set()
+                    self._polled.set()
         except SturdisError:
             self._dead.set()
         finally:
-            self._looked.set()
+            self._polled.set()
 
 
 def _not_served(why: str) -> DrillError:

@@ -1,4 +1,4 @@
-"""Which class injects which fault into a server of the drill's own."""
+"""Faults that are injected into a local server which the drill starts itself."""
 
 from collections.abc import Mapping
 
@@ -43,4 +43,4 @@ FAULTS: Mapping[type[Options], type[RigFault]] = {
     options.ServerUpgrade: version.ServerUpgradeFault,
     options.ServerDowngrade: version.ServerDowngradeFault,
 }
-"""Faults that are missing here are those of a cluster: `drill/cluster/faults.py`."""
+"""Options class to its injector. Cluster-only faults are in `drill/cluster/faults.py`."""

@@ -1,4 +1,4 @@
-"""A clock of the server that jumps."""
+"""The fault in which the server's clock jumps."""
 
 import math
 import time
@@ -14,22 +14,21 @@ from sturdis.redis.client import Link
 from sturdis.replies import Reply
 
 FSYNC_WITHIN = 2.5
-"""Seconds. Under writes `everysec` begins an fsync each second."""
+"""Seconds to wait for fsyncs. Under writes, `everysec` begins one each second."""
 
 TOLERANCE = 60.0
-"""Most seconds between the clock that was set and the one that the server reports."""
+"""Allowed difference in seconds between the clock that was set and the server's TIME."""
 
 LATE = 60_000
-"""Milliseconds. No key of a drill expires so late, unless the clock was ahead."""
+"""A TTL in milliseconds that no key of a drill has, unless the clock was ahead."""
 
 
 class ClockStepFault(ShimFault):
-    """The server's clock jumps ahead in odd rounds and back in even ones, and later returns.
+    """The server's clock jumps ahead in odd rounds and back in even ones, and is then reset.
 
-    Each return is a step as well, so one of the two goes back. After a step back, a server that
-    decides by the clock when the next fsync is due makes none until the clock has caught up, and
-    keys that were to expire soon expire after that. Both are counted, and repaired as a person
-    would.
+    The reset is a jump too, so every round has one backward jump. After it, a server that schedules
+    fsyncs by the wall clock makes none until the clock has caught up, and short TTLs become long.
+    Both effects are counted, and repaired as an operator would.
     """
 
     options: fault_options.ClockStep
@@ -39,12 +38,12 @@ class ClockStepFault(ShimFault):
     _ahead = 0.0
 
     def inject(self, number: int) -> Sequence[Event]:
-        """Let the clock jump."""
+        """Shift the server's clock."""
         self._step(self.options.step if number % 2 else -self.options.step)
         return ()
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
-        """Let the clock return."""
+        """Reset the server's clock."""
         del number, seconds
         if self._ahead:
             self._step(0.0)
@@ -70,12 +69,12 @@ class ClockStepFault(ShimFault):
         return int(seconds) - time.time() if isinstance(seconds, bytes) else math.inf
 
     def _fsyncs(self, number: int) -> bool:
-        """Return whether the server makes so many fsyncs in time."""
+        """Return whether the server completes `number` more fsyncs within `FSYNC_WITHIN`."""
         wanted = self.shim.count(SwitchWord.COMPLETED) + number
         return wait_for(lambda: self.shim.count(SwitchWord.COMPLETED) >= wanted, FSYNC_WITHIN)
 
     def _fsync_now(self) -> None:
-        """Have one write fsynced at once: from then on the server goes by its new clock."""
+        """Force one immediate fsync, after which the server schedules fsyncs by its new clock."""
         with Link(self.rig.address) as link:
             link.call("CONFIG", "SET", "appendfsync", "always")
             link.call("SET", "sturdis:drill:clock", 1, "PX", 1)
@@ -84,8 +83,8 @@ class ClockStepFault(ShimFault):
     def _delete_late_checks(self) -> int:
         """Delete `stalled-check` keys that would keep BullMQ from looking for stalled jobs."""
         with Link(self.rig.address) as link:
-            found = list(client.steps(link, "MATCH", "*:stalled-check"))
-            late = [key for keys in found for key in keys if _is_late(link.call("PTTL", key))]
+            batches = list(client.steps(link, "MATCH", "*:stalled-check"))
+            late = [key for keys in batches for key in keys if _is_late(link.call("PTTL", key))]
             return sum(link.call("DEL", key) == 1 for key in late)
 
 

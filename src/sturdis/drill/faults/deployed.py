@@ -1,4 +1,4 @@
-"""A `sturdis up` with topology: sentinel of a drill's own: three servers and three sentinels."""
+"""A private `sturdis up` with `topology: sentinel` for drills: three servers, three sentinels."""
 
 import os
 import signal
@@ -18,11 +18,11 @@ from sturdis.up.sentinel import layout
 from sturdis.up.sentinel.layout import Parts
 
 WITHIN = 90.0
-"""Longest wait in seconds for what takes a moment, or a failover."""
+"""Timeout in seconds for a start, a sync or a failover."""
 
 
 class Deployed:
-    """A running deployment, which ends with its workshop.
+    """A running Sentinel deployment. It is stopped when its `Workshop` closes.
 
     Raises:
         DrillError: `drill.not_served`: it did not get ready.
@@ -37,23 +37,24 @@ class Deployed:
         options = {"--spec": spec, "--data": self.data, "--server": workshop.program}
         words = [str(word) for option in options.items() for word in option]
         free = ["--port", "0", "--metrics-port", "0", "--json"]
-        hidden = ["env", f"XDG_STATE_HOME={workshop.folder}"]  # else the user's commands find it
+        # Keeps it out of the user's registry of running servers.
+        hidden = ["env", f"XDG_STATE_HOME={workshop.folder}"]
         self._up = workshop.start([*hidden, *RUN_MODULE, "sturdis", "up", *words, *free], "up")
-        said = workshop.folder / "up/process.log"
-        require(lambda: b'"ready"' in said.read_bytes(), WITHIN, "sturdis up")
+        log = workshop.folder / "up/process.log"
+        require(lambda: b'"ready"' in log.read_bytes(), WITHIN, "sturdis up")
         parts = files.read_value(self.data / layout.RECORD, Parts)
         assert parts is not None  # noqa: S101  written before the servers started
         password = (self.data / layout.PASSWORD).read_text().strip()
-        at = Address(ports.LOOPBACK, password=password)
-        self.servers = [replace(at, port=port) for port in parts.servers]
-        self.sentinels = [replace(at, port=peer.port) for peer in parts.sentinels]
+        loopback = Address(ports.LOOPBACK, password=password)
+        self.servers = [replace(loopback, port=port) for port in parts.servers]
+        self.sentinels = [replace(loopback, port=peer.port) for peer in parts.sentinels]
         workshop.stack.callback(self._end)
         self._links = SentinelLinks(parts.master_name, self.sentinels)
         workshop.stack.callback(self._links.close)
         self.named = Sentinels(
-            parts.master_name, tuple(at.without_login() for at in self.sentinels)
+            parts.master_name, tuple(loopback.without_login() for loopback in self.sentinels)
         )
-        """What clients are told of the sentinels."""
+        """The master name and sentinel addresses that clients are configured with."""
 
     def call(self, address: Address, *words: str | int) -> str:
         """Return a reply as text."""
@@ -70,33 +71,34 @@ class Deployed:
         return replace(self.servers[0], host=host, port=port)
 
     def is_whole(self) -> bool:
-        """Return whether each server but the master has all data, and may be promoted."""
+        """Return whether every replica is in sync with the master and eligible for promotion."""
         try:
-            infos = [self.info(at, "replication") for at in self.servers]
+            infos = [self.info(address, "replication") for address in self.servers]
         except SturdisError:
             return False
         linked = [info for info in infos if info.get("master_link_status") == "up"]
-        fit = [info for info in linked if info["slave_priority"] != "0"]
-        return len(fit) == len(self.servers) - 1
+        eligible = [info for info in linked if info["slave_priority"] != "0"]
+        return len(eligible) == len(self.servers) - 1
 
     def kill(self, *addresses: Address) -> None:
         """Kill servers or sentinels at the same time."""
-        infos = [self.info(at, "server") for at in addresses]
+        infos = [self.info(address, "server") for address in addresses]
         for info in infos:
             os.kill(int(info["process_id"]), signal.SIGKILL)
 
     def _end(self) -> None:
-        """Kill `up`, and then each server that is left.
+        """Kill `up`, and then any server that survived.
 
-        They end with it, but for one that writes its first append-only file: it ignores SIGTERM.
+        Servers normally stop with `up`, but one that is writing its first AOF ignores SIGTERM.
         """
         self._up.kill()
         self._up.wait()
         for address in (*self.servers, *self.sentinels):
             with suppress(SturdisError, ProcessLookupError):
                 self.kill(address)
-        for number in range(len(self.servers)):  # one may not listen yet, or has lost its address
-            left, _hidden = survey.servers_on(layout.server_folder(self.data, number))
-            for pid in left:
+        # A server may not be listening yet, or may have lost its port.
+        for number in range(len(self.servers)):
+            pids, _hidden = survey.servers_on(layout.server_folder(self.data, number))
+            for pid in pids:
                 with suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)

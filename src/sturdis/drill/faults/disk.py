@@ -1,4 +1,4 @@
-"""Faults of the disk under the data: power cuts, slow and failed fsyncs, and no room."""
+"""Disk faults: power cuts, slow and failed fsyncs, and a full disk."""
 
 import contextlib
 import os
@@ -31,7 +31,7 @@ FSYNC_WITHIN = 2.5
 """Longest wait for the next fsync under load, in seconds: `everysec` begins one each second."""
 
 SINCE_FSYNC = (0.05, 0.85)
-"""Seconds from an fsync to the cut: jobs were added since, and the next fsync has not begun."""
+"""Range of seconds from an fsync to the power cut: after new adds, before the next fsync."""
 
 FSYNC_IN_REWRITE = (0.2, 0.5)
 """Seconds that each fsync takes while a rewrite begins."""
@@ -40,18 +40,18 @@ DELAYED_WITHIN = 30.0
 """Longest wait for an fsync that delays a write or a rewrite, in seconds: a few fsyncs."""
 
 HELD_BACK = (0.1, 1.0)
-"""Seconds from a delayed write to the kill: the server holds back the writes that follow."""
+"""Range of seconds from a delayed write to the kill, while the server buffers new writes."""
 
 REFUSED_WITHIN = 15.0
-"""Longest wait for refused writes: the next fsync comes within a second, or a write."""
+"""Seconds to wait for writes to be refused, which the next fsync or write triggers."""
 
 RECOVERS_WITHIN = 2.5
-"""How long a server may take to recover by itself: two fsyncs of `everysec`."""
+"""Seconds that a server gets to recover by itself: two fsyncs of `everysec`."""
 
 HEALED_WITHIN = 10.0
 REWRITTEN_WITHIN = 30.0
 FREED_WITHIN = 10.0
-"""Seconds."""
+"""Seconds to wait for writes to succeed again after the disk was freed."""
 
 EXPOSURE = 0.3
 """How long clients are exposed to a fault before the next step, in seconds."""
@@ -62,7 +62,7 @@ MIB = 1 << 20
 
 
 class ShimFault(RigFault):
-    """A fault that needs the shim between the server and the system."""
+    """A fault that needs the LD_PRELOAD shim, which intercepts the server's system calls."""
 
     _longest = 0.0
 
@@ -74,7 +74,7 @@ class ShimFault(RigFault):
 
     @property
     def shim(self) -> Shim:
-        """The shim in the server.
+        """The controller of the shim that is loaded into the server.
 
         Raises:
             DrillError: `drill.lacking`.
@@ -94,10 +94,10 @@ class ShimFault(RigFault):
 
 
 class PowerCutFault(ShimFault):
-    """SIGKILL of the server and its children, and any part of what no fsync has covered is gone.
+    """The server and its children are killed, and a random part of unsynced data is discarded.
 
-    As a rewrite begins, the previous increment is fsynced while the next one is written, so a cut
-    may leave both torn. No server loads that; the guard refuses it, and the data is repaired.
+    As a rewrite begins, the previous incremental AOF is fsynced while the next one is written, so a
+    cut may leave both torn. No server loads that; the AOF guard refuses it, and it is repaired.
     """
 
     options: fault_options.PowerCut
@@ -121,7 +121,7 @@ class PowerCutFault(ShimFault):
         return (killed, cut)
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
-        """Start the server, on repaired data if the guard refuses what is left."""
+        """Start the server, repairing the data first if the AOF guard refuses it."""
         self.shim.slow_down(0, 0, 0)
         return self.start_repaired(number, seconds)
 
@@ -133,7 +133,10 @@ class PowerCutFault(ShimFault):
         return True
 
     def _begin_a_rewrite(self) -> bool:
-        """Begin a rewrite on a slow disk; return, while the old increment is fsynced, if it did."""
+        """Begin a rewrite on a slow disk; return whether it began.
+
+        Returns while the previous incremental AOF is still being fsynced.
+        """
         before = self.rig.increment()
         self.shim.slow_down(*FSYNC_IN_REWRITE, self.dice.getrandbits(60))
         self.rig.call("BGREWRITEAOF")
@@ -170,7 +173,7 @@ class SlowFsyncFault(ShimFault):
         return (killed,)
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
-        """Start the server on a fast disk, and make that slow again."""
+        """Start the server with fast fsyncs, then slow them down again."""
         if not self.down:
             return ()
         self.shim.slow_down(0, 0, 0)
@@ -186,11 +189,11 @@ class SlowFsyncFault(ShimFault):
 
 
 class FailedFsyncFault(ShimFault):
-    """EIO from an fsync: writes are refused, and come back once the fault is gone; then SIGKILL.
+    """Fsync fails with EIO: writes are refused until the fault ends; then SIGKILL.
 
-    After one error, a server that was written to meanwhile fsyncs again, and recovers by that. When
-    that fsync fails as well, a failed one has covered everything that was written: no write comes
-    any more, so no fsync does, and writes stay refused although the disk is well.
+    After one error, a server that took writes meanwhile fsyncs again, and so recovers. If that
+    fsync fails too, the server has nothing left to sync. It accepts no write, so it never fsyncs
+    again, and writes stay refused although the disk is healthy.
     """
 
     options: fault_options.FailedFsync
@@ -218,11 +221,11 @@ class FailedFsyncFault(ShimFault):
         return (self.kill(number), *super().undo(number, seconds))
 
     def figures(self) -> Figures:
-        """Return the counts, and the longest time until writes came back, in seconds."""
+        """Return the counters, and the longest time in seconds until writes succeeded again."""
         return {**super().figures(), "longest_heal": self._longest_heal}
 
     def _heal(self) -> str:
-        """Wait until writes recover, else do what `doctor --heal` does; return what helped.
+        """Wait for writes to recover, else repair as `doctor --heal` does; name the remedy.
 
         Raises:
             DrillError: `drill.not_served`: nothing did.
@@ -240,11 +243,11 @@ class FailedFsyncFault(ShimFault):
 
 
 class SmallDiskFault(RigFault):
-    """A fault of a disk without room.
+    """Base of the faults that fill a small disk.
 
-    After a rewrite, a server writes its increment without O_APPEND: a write that was cut short is
-    taken back, and the next begins that far behind it, over zeros that no server loads. The guard
-    refuses such data, and it is repaired.
+    After a rewrite, a server writes its incremental AOF without O_APPEND. A short write is then
+    truncated away, but the file offset stays, so the next write leaves a hole of zeros that no
+    server loads. The AOF guard refuses such data, and it is repaired.
     """
 
     options: fault_options.DiskFull | fault_options.DiskFullRewrite
@@ -255,12 +258,12 @@ class SmallDiskFault(RigFault):
         return replace(plan, small_disk=options.size)
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
-        """Free the disk, and start the server, on repaired data if the guard refuses the rest."""
+        """Free the disk and start the server, repairing the data if the AOF guard refuses it."""
         self.free()
         return self.start_repaired(number, seconds)
 
     def fill(self, room: int = 0) -> None:
-        """Fill the disk, but for `room` bytes."""
+        """Fill the disk, leaving `room` bytes free."""
         self._write_until_full(CHUNK)
         if room:
             os.truncate(self._filler, max(0, self._filler.stat().st_size - room))
@@ -268,7 +271,7 @@ class SmallDiskFault(RigFault):
             self._write_until_full(PAGE)
 
     def free(self) -> None:
-        """Remove what fills the disk."""
+        """Delete the filler file."""
         self._filler.unlink(missing_ok=True)
 
     def _write_until_full(self, size: int) -> None:
@@ -282,10 +285,11 @@ class SmallDiskFault(RigFault):
 
 
 class DiskFullFault(SmallDiskFault):
-    """No room: writes are refused, reads work; room, and writes come back; no room, and SIGKILL.
+    """The disk is filled, freed and filled again, and then the server is killed.
 
-    What the server acknowledged and could not write is in its memory alone: the jobs that it holds
-    right before the kill, when it takes no write, and that its files lack.
+    Writes must be refused while reads work, and must recover once there is space. Jobs that the
+    server acknowledged but could not write exist only in memory. They are found by comparing its
+    memory right before the kill, when it accepts no writes, with its AOF.
     """
 
     options: fault_options.DiskFull
@@ -294,7 +298,7 @@ class DiskFullFault(SmallDiskFault):
     _most_unwritten = 0
 
     def prepare(self) -> None:
-        """Let the server rewrite its file, as one that has run for long did."""
+        """Rewrite the AOF once, as a long-running server would have done."""
         self.rig.as_healed().rewrite()
 
     def inject(self, number: int) -> Sequence[Event]:
@@ -306,14 +310,14 @@ class DiskFullFault(SmallDiskFault):
         self._longest_heal = max(self._longest_heal, time.monotonic() - began)
         CLOCK.wait(EXPOSURE)
         self._expose_to_a_full_disk()
-        held, buffer = jobs_held(self.rig), int(self.rig.info().get("aof_buffer_length", 0))
+        in_memory, buffer = jobs_held(self.rig), int(self.rig.info().get("aof_buffer_length", 0))
         killed = self.kill(number)
-        unwritten = tuple(sorted(held - jobs_written(self.rig)))
+        unwritten = tuple(sorted(in_memory - jobs_written(self.rig)))
         self._most_unwritten = max(self._most_unwritten, len(unwritten))
         return (killed, Destroyed(killed.at, number, buffer, unwritten))
 
     def figures(self) -> Figures:
-        """Return the counts, the longest return of writes, and the most jobs not written."""
+        """Return the counters, the longest recovery in seconds, and the most unwritten jobs."""
         more = {"longest_heal": self._longest_heal, "most_unwritten": self._most_unwritten}
         return {**super().figures(), **more}
 
@@ -325,13 +329,13 @@ class DiskFullFault(SmallDiskFault):
 
 
 class DiskFullRewriteFault(SmallDiskFault):
-    """A rewrite without room for its base: it fails, and the old files stay valid; then SIGKILL."""
+    """A rewrite runs out of disk space and fails, leaving the old AOF valid; then SIGKILL."""
 
     options: fault_options.DiskFullRewrite
     figures_from_zero = ("repaired",)
 
     def prepare(self) -> None:
-        """Write data that a base cannot compress."""
+        """Write incompressible data, so that the base file has a minimum size."""
         for number in range(self.options.ballast):
             self.rig.call("SET", f"sturdis:drill:ballast:{number}", self.dice.randbytes(MIB))
 
@@ -367,10 +371,10 @@ def jobs_held(rig: Rig) -> set[str]:
     Raises:
         TargetError: It does not answer.
     """
-    found: set[str] = set()
+    job_uuids: set[str] = set()
     with Link(rig.address) as link:
         for keys in client.steps(link, "TYPE", "hash"):
             for data in link.call_all([("HGET", key, "data") for key in keys]):
                 uuids = JOB_UUID.findall(data) if isinstance(data, bytes) else ()
-                found.update(uuid.decode() for uuid in uuids)
-    return found
+                job_uuids.update(uuid.decode() for uuid in uuids)
+    return job_uuids

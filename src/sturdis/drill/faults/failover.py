@@ -1,4 +1,4 @@
-"""The failure of a master, whose place a replica takes."""
+"""The fault in which a master fails and a replica is promoted."""
 
 import os
 import shutil
@@ -33,7 +33,7 @@ for _, key in ipairs(redis.call('KEYS', '*')) do
 end
 return table.concat(found, ' ')
 """
-"""Returns the data of all jobs, of which a drill has some thousand."""
+"""Lua script that returns the data of all jobs. A drill has only a few thousand."""
 
 WINDOW = 5000
 """Milliseconds of writes that a master can acknowledge after its replicas have fallen silent."""
@@ -49,11 +49,11 @@ class FailoverFault(RigFault):
     figures_from_zero = ("failovers",)
     deployed: Deployed
     _former: Address
-    """The master that was broken last."""
+    """The master that was most recently killed or frozen."""
     _failed: Killed | None = None
-    """How it ended, with all jobs that were added before; None: another one serves."""
+    """The kill, listing all recently added jobs; None when no failover is pending."""
     _step: int | None = None
-    """Of the journal: it resumes a frozen master."""
+    """The undo journal's step that resumes a frozen master."""
 
     def __init__(self, options: Any, rig: Rig, dice: Random, ledger: Path) -> None:
         super().__init__(options, rig, dice, ledger)
@@ -61,7 +61,7 @@ class FailoverFault(RigFault):
 
     @property
     def address(self) -> Address:
-        """Where the master answers now."""
+        """The address of the current master."""
         return self.deployed.master()
 
     def prepare(self) -> None:
@@ -90,15 +90,17 @@ class FailoverFault(RigFault):
         return ()
 
     def _stop_all(self, pid: int) -> None:
-        """Take data from the files of the frozen master, and kill it after its replicas."""
+        """Damage the frozen master's AOF, kill the replicas, and then kill the master."""
         try:
-            number = [at.port for at in self.deployed.servers].index(self._former.port)
-            parts = layout.server_folder(self.deployed.data, number) / guard.FOLDER
+            number = [server.port for server in self.deployed.servers].index(self._former.port)
+            aof_folder = layout.server_folder(self.deployed.data, number) / guard.FOLDER
             if self.options.files == "wiped":
-                shutil.rmtree(parts)
-            for increment in parts.glob("*.incr.aof"):
+                shutil.rmtree(aof_folder)
+            for increment in aof_folder.glob("*.incr.aof"):
                 os.truncate(increment, increment.stat().st_size // 2)
-            self.deployed.kill(*(at for at in self.deployed.servers if at != self._former))
+            self.deployed.kill(
+                *(server for server in self.deployed.servers if server != self._former)
+            )
         finally:
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
@@ -106,12 +108,14 @@ class FailoverFault(RigFault):
     def _is_replaced(self) -> bool:
         """Return whether a replica has been promoted, even if no sentinel says so yet."""
         with suppress(SturdisError):
-            others = (at for at in self.deployed.servers if at != self._former)
-            return any(self.deployed.info(at, "replication")["role"] == "master" for at in others)
+            others = (server for server in self.deployed.servers if server != self._former)
+            return any(
+                self.deployed.info(server, "replication")["role"] == "master" for server in others
+            )
         return False
 
     def _has_successor(self) -> bool:
-        """Return whether another master is named, and answers: on a busy machine it may be down."""
+        """Return whether the sentinels name a new master, and that master answers."""
         master = self.address
         if master.port in (0, self._former.port):
             return False
@@ -139,15 +143,15 @@ class FailoverFault(RigFault):
         master = self.address
         pid = int(self.deployed.info(master, "server")["process_id"])
         served = Served(CLOCK.now(), number, pid)
-        has = jobs_in(self.deployed.call(master, "EVAL", JOBS, 0).encode())
-        lacking = tuple(sorted(set(failed.unwritten).difference(has)))
+        present = jobs_in(self.deployed.call(master, "EVAL", JOBS, 0).encode())
+        missing = tuple(sorted(set(failed.unwritten).difference(present)))
         require(lambda: not journal.started(failed.pid), seconds, "the former master to end")
         if self._step is not None:
             self.rig.journal.undone(self._step)
         require(self.deployed.is_whole, seconds, "the former master to have all data")
         self.counts["failovers"] += 1
-        return structs.replace(failed, unwritten=lacking, files_read=True), served
+        return structs.replace(failed, unwritten=missing, files_read=True), served
 
     def close(self) -> None:
-        """End the deployment."""
+        """Stop the deployment."""
         self._stack.close()

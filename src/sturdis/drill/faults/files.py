@@ -20,29 +20,29 @@ from sturdis.local import data_folder
 from sturdis.redis.client import Link
 
 TRIES = 100
-"""Cuts that are drawn until one is inside a unit; nine in ten are."""
+"""Maximum random draws to find a cut inside a command or transaction; nine in ten are."""
 
 
 class DamageFault(RigFault):
-    """SIGKILL, and then damage to the last increment."""
+    """SIGKILL, followed by damage to the last incremental AOF."""
 
     def inject(self, number: int) -> Sequence[Event]:
-        """Kill the server, and damage what it left."""
+        """Kill the server, and damage its last incremental AOF."""
         killed = self.rig.kill(number)
         self.down = True
         increment = self.rig.increment()
         return (killed, *self.damage(number, increment, increment.read_bytes()))
 
     def damage(self, number: int, increment: Path, content: bytes) -> Sequence[Event]:
-        """Damage the increment, which holds `content`; return what that destroyed."""
+        """Damage the file `increment`, which holds `content`; return events for the lost data."""
         raise NotImplementedError
 
 
 class TornFault(DamageFault):
-    """Damage to the end of the increment: what is whole before it must stay, and nothing else.
+    """Damage to the tail of the incremental AOF. Only the intact part before it must remain.
 
-    `left_torn` counts the starts after which the file is not whole: the torn part is still in it,
-    and later writes follow it.
+    `left_torn` counts the starts after which the torn part is still in the file, with later writes
+    behind it.
     """
 
     figures_from_zero: ClassVar[Sequence[str]] = ("left_torn", "bytes_behind_the_last_unit")
@@ -50,20 +50,20 @@ class TornFault(DamageFault):
     _whole = b""
 
     def tear(self, number: int, increment: Path, before: bytes, left: bytes) -> Sequence[Event]:
-        """Replace the content `before` by `left`; return what that destroyed."""
+        """Overwrite the file, which held `before`, with `left`; return events for lost data."""
         increment.write_bytes(left)
         end = last_unit_end(left)
         self._increment, self._whole = increment, left[:end]
         self.counts["bytes_behind_the_last_unit"] += len(left) - end
         if before == left[:end]:
             return ()
-        gone = destroyed(number, before[end:])
-        self.counts["destroyed_bytes"] += gone.size
-        self.counts["destroyed_jobs"] += len(gone.uuids)
-        return (gone,)
+        loss = destroyed(number, before[end:])
+        self.counts["destroyed_bytes"] += loss.size
+        self.counts["destroyed_jobs"] += len(loss.uuids)
+        return (loss,)
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
-        """Start the server, and check what it and the guard made of the file."""
+        """Start the server, and check that the torn tail was removed from the file."""
         events = super().undo(number, seconds)
         if self._increment is not None:
             self.counts["left_torn"] += not self._is_repaired(self._increment)
@@ -71,20 +71,20 @@ class TornFault(DamageFault):
         return events
 
     def _is_repaired(self, increment: Path) -> bool:
-        """Read twice: a write may be under way, which is whole a moment later."""
+        """Return whether the file is intact. Reads twice, as a write may be in progress."""
         if self._is_whole(increment.read_bytes()):
             return True
         self.rig.call("PING")
         return self._is_whole(increment.read_bytes())
 
     def _is_whole(self, content: bytes) -> bool:
-        found = scan([content])
-        nothing_left = found.safe_end > len(self._whole) or not found.excess
-        return content.startswith(self._whole) and nothing_left and found.tail is not Tail.CORRUPT
+        scanned = scan([content])
+        nothing_left = scanned.safe_end > len(self._whole) or not scanned.excess
+        return content.startswith(self._whole) and nothing_left and scanned.tail is not Tail.CORRUPT
 
 
 class TornTailFault(TornFault):
-    """The increment breaks off inside a command or transaction."""
+    """The incremental AOF is truncated inside a command or transaction."""
 
     options: fault_options.TornTail
     figures_from_zero = (*TornFault.figures_from_zero, "unmet")
@@ -93,15 +93,15 @@ class TornTailFault(TornFault):
         """Cut the end off."""
         lowest = max(0, len(content) - self.options.most)
         for _try in range(TRIES if content else 0):
-            left = content[: self.dice.randrange(lowest, len(content))]
-            if last_unit_end(left) < len(left):
-                return self.tear(number, increment, content, left)
+            truncated = content[: self.dice.randrange(lowest, len(content))]
+            if last_unit_end(truncated) < len(truncated):
+                return self.tear(number, increment, content, truncated)
         self.counts["unmet"] += 1
         return ()
 
 
 class NulTailFault(TornFault):
-    """Zero bytes follow the increment, and half of the time replace its end, too."""
+    """Zero bytes are appended to the incremental AOF; half of the time they overwrite its end."""
 
     options: fault_options.NulTail
     figures_from_zero = (*TornFault.figures_from_zero, "overwritten")
@@ -110,9 +110,9 @@ class NulTailFault(TornFault):
         """Write zero bytes."""
         over = self.dice.choice((0, self.dice.randint(1, self.options.over)))
         zeros = self.dice.randint(1, self.options.most)
-        kept = content[: max(0, len(content) - over)]
+        intact = content[: max(0, len(content) - over)]
         self.counts["overwritten"] += over > 0
-        return self.tear(number, increment, content, kept + bytes(over + zeros))
+        return self.tear(number, increment, content, intact + bytes(over + zeros))
 
 
 SNAPSHOT = "dump.rdb"
@@ -125,7 +125,7 @@ class VolumeLostFault(RigFault):
     options: fault_options.VolumeLost
 
     def inject(self, number: int) -> Sequence[Event]:
-        """Kill the server, and delete what it and the guard left; settings and locks stay."""
+        """Kill the server, and delete its data and the guard's backups. Settings and locks stay."""
         killed = self.rig.kill(number)
         self.down = True
         data = self.rig.data
@@ -144,19 +144,19 @@ REFUSED_DATA = frozenset({"data.corrupt", "data.torn_earlier", "data.long_tail"}
 """Codes by which the guard refuses an append-only file for its content."""
 
 REFUSED_FILE = "reading the append only file"
-"""What every server of the matrix says when it ends because of the file's content."""
+"""Log message of every supported server that exits because its AOF is damaged."""
 
 
 def is_about_damage(error: SturdisError) -> bool:
-    """Return whether a start was refused for the data, and not for want of time or a port."""
+    """Return whether a start failed because of damaged data, as opposed to a timeout or port."""
     return error.code in REFUSED_DATA or REFUSED_FILE in error.why
 
 
 class BitFlipFault(DamageFault):
-    """One bit of the frame flips. The start is refused, and `sturdis repair` repairs the data.
+    """One bit of the RESP framing flips. The start is refused, and `sturdis repair` runs.
 
-    `untold` counts the flips that neither guard nor server reported; `cut_whole_units` the units
-    that the guard cut off beside the damaged one.
+    `untold` counts the flips that neither the AOF guard nor the server reported. `cut_whole_units`
+    counts the intact commands and transactions that the guard cut off with the damaged one.
     """
 
     options: fault_options.BitFlip
@@ -165,17 +165,19 @@ class BitFlipFault(DamageFault):
     _hit = Span(0, 0)
 
     def damage(self, number: int, increment: Path, content: bytes) -> Sequence[Event]:
-        """Flip a bit; the unit around it is lost."""
+        """Flip a bit, which destroys the command or transaction that contains it."""
         self._layout = layout(content)
         start = max(0, len(content) - self.options.among)
-        # no server reads the line ends
-        frame = [at for at in self._layout.frame_bytes(start) if content[at] not in b"\r\n"]
+        # Servers skip line ends without checking them.
+        frame = [
+            offset for offset in self._layout.frame_bytes(start) if content[offset] not in b"\r\n"
+        ]
         if not frame:
             self.counts["unmet"] += 1
             return ()
-        at = self.dice.choice(frame)
-        self._hit = self._layout.unit_at(at) or Span(at, len(content))
-        increment.write_bytes(flipped(content, at * 8 + self.dice.randrange(8)))
+        offset = self.dice.choice(frame)
+        self._hit = self._layout.unit_at(offset) or Span(offset, len(content))
+        increment.write_bytes(flipped(content, offset * 8 + self.dice.randrange(8)))
         return (destroyed(number, content[self._hit.start : self._hit.end]),)
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
@@ -200,7 +202,7 @@ class BitFlipFault(DamageFault):
 
 
 def others_cut(found: Layout, hit: Span, offset: int) -> int:
-    """Count the units that a cut at `offset` removed beside the one that was hit."""
+    """Count the intact commands and transactions that a cut at `offset` removes besides `hit`."""
     return sum(unit.end > offset and unit != hit for unit in found.units)
 
 
@@ -212,14 +214,14 @@ def flipped(content: bytes, bit: int) -> bytes:
 
 
 TOLD, HARMLESS, WRONG = "told", "harmless", "wrong"
-"""What a flip leads to: a refused start or a cut tail; the same data; other data without a word."""
+"""Outcomes of a flip: detected (start refused or tail cut), same data, or silently wrong data."""
 
 
 class BitFlipsFault(CopiesFault):
-    """Flips of any bit, each in a copy of what BullMQ wrote.
+    """Flips random bits, each in its own copy of an AOF that BullMQ wrote.
 
-    `wrong` counts those after which a server has other data and says nothing; `untold_in_frame`
-    those of them in the frame.
+    `wrong` counts the flips after which a server silently has different data. `untold_in_frame`
+    counts how many of these hit the RESP framing.
     """
 
     options: fault_options.BitFlips
@@ -229,7 +231,7 @@ class BitFlipsFault(CopiesFault):
     _truth: Mapping[bytes, bytes]
 
     def prepare(self) -> None:
-        """Have BullMQ write, and read the data back."""
+        """Generate an AOF with BullMQ, and record the digests of its undamaged data."""
         super().prepare()
         whole = Trial(self.written, self.written.increment, self.home, guarded=True)
         with whole, whole.started() as server:
@@ -274,10 +276,10 @@ class BitFlipsFault(CopiesFault):
 def _digests(server: TrialServer) -> Mapping[bytes, bytes]:
     """Return each key that does not expire with a digest of its value."""
     with Link(server.address) as link:
-        found = link.call("KEYS", "*")
-        keys = [key for key in found if isinstance(key, bytes)] if isinstance(found, tuple) else []
-        left = link.call_all([("PTTL", key) for key in keys])
-        lasting = [key for key, ttl in zip(keys, left, strict=True) if ttl == -1]
+        reply = link.call("KEYS", "*")
+        keys = [key for key in reply if isinstance(key, bytes)] if isinstance(reply, tuple) else []
+        ttls = link.call_all([("PTTL", key) for key in keys])
+        lasting = [key for key, ttl in zip(keys, ttls, strict=True) if ttl == -1]
         digests = link.call_all([("DEBUG", "DIGEST-VALUE", key) for key in lasting])
     return {
         key: digest[0]
@@ -287,7 +289,7 @@ def _digests(server: TrialServer) -> Mapping[bytes, bytes]:
 
 
 LAST = "redis.call('set', 'a', '1'); redis.call('set', 'half', 'done')"
-"""What is written last: 15 bytes of MULTI, 60 of two commands, 14 of EXEC, so 88 offsets inside."""
+"""The last write. Its 89 bytes (MULTI 15, two commands 60, EXEC 14) allow 88 cuts."""
 
 LATER = "redis.call('set', 'lua', 'v'); redis.call('incr', 'n')"
 """A later write by a script, which the server writes as a transaction."""
@@ -299,9 +301,9 @@ def inside(written: WrittenFiles) -> range:
 
 
 def keeps_later_writes(trial: Trial) -> bool:
-    """Return whether writes after the first and second start are there after the third.
+    """Return whether writes made after the first and second start survive until the third.
 
-    The first start may not find a part of the transaction either. A refused start keeps nothing.
+    Also False if the first start loads half of the torn transaction, or if a start is refused.
     """
     with trial:
         try:
@@ -312,14 +314,14 @@ def keeps_later_writes(trial: Trial) -> bool:
                 plain = second.call("GET", "plain")
                 second.call("EVAL", LATER, 0)
             with trial.started() as third:
-                found = [plain, *(third.call("GET", name) for name in ("plain", "lua", "n"))]
-                return not half_done and found == [b"v", b"v", b"v", b"1"]
+                values = [plain, *(third.call("GET", name) for name in ("plain", "lua", "n"))]
+                return not half_done and values == [b"v", b"v", b"v", b"1"]
         except SturdisError:
             return False
 
 
 class TornMultiFault(CopiesFault):
-    """Cuts at every offset inside the last transaction; counts those that lose something."""
+    """Truncates at every offset inside the last transaction; counts the cuts that lose data."""
 
     options: fault_options.TornMulti
     last_script = LAST
@@ -336,7 +338,7 @@ class TornMultiFault(CopiesFault):
         return ()
 
     def _losing(self, cuts: Sequence[int], nuls: int) -> int:
-        """Count the cuts that lose something."""
+        """Count the cuts that lose data when followed by `nuls` zero bytes."""
 
         def is_kept(cut: int) -> bool:
             torn = self.written.increment[:cut] + bytes(nuls)

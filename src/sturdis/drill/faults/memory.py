@@ -1,4 +1,4 @@
-"""Full memory, by the server's measure and by the kernel's."""
+"""Out-of-memory faults: reaching `maxmemory`, and reaching the cgroup's limit."""
 
 import asyncio
 import time
@@ -24,7 +24,7 @@ REFUSED_WITHIN = 10.0
 """Longest wait for the first refused write, in seconds."""
 
 FREED_WITHIN = 60.0
-"""Longest that jobs are cleaned until a write is accepted again, in seconds."""
+"""Seconds to keep cleaning jobs until a write is accepted again."""
 
 REWRITTEN_WITHIN = 30.0
 """Longest wait for a rewrite, in seconds."""
@@ -33,20 +33,20 @@ FILLING = "sturdis:drill:filling:"
 """Prefix of a drill's keys that belong to no job."""
 
 VALUE = b"x" * 10_000
-"""What fills the memory."""
+"""The value of each filler key."""
 
 KEYS_AT_ONCE = 100
 
 SAVE_DELAY = "100"
-"""Microseconds for each key that a rewrite writes: time to write to all pages."""
+"""`rdb-key-save-delay` in microseconds. Slows the rewrite, so that all pages can be dirtied."""
 
 
 class ServerCalls(Protocol):
-    """A server that takes commands: of a rig, or in a cluster."""
+    """A server that accepts commands, whether local or in a cluster."""
 
     @property
     def address(self) -> Address:
-        """Where it answers."""
+        """The server's address."""
 
     def call(self, *words: str | bytes | int) -> Reply:
         """Send one command and return its reply."""
@@ -72,7 +72,7 @@ class FullMemory:
         return value.decode() if isinstance(value, bytes) else ""
 
     def fill(self) -> bool:
-        """Lower the limit, so that writes that need memory are refused; return whether one was."""
+        """Lower `maxmemory`, and return whether a write was then refused with OOM."""
         self._limit_before = self.limit()
         self._refusals_before, self._filled_at = self._refusals(), time.monotonic()
         used = int(self._server.info()["used_memory"]) + self._room
@@ -95,10 +95,11 @@ class FullMemory:
         self._limit_before = ""
 
     def figures(self) -> Figures:
-        """Return what was counted.
+        """Return the counters.
 
-        `refusals_per_second` counts refused writes: far more than adds where workers that are given
-        no job ask again at once. `unfreed`: rounds in which cleaning made no room.
+        `refusals_per_second` is the peak rate of OOM errors. It far exceeds the add rate if workers
+        that get no job retry at once. `unfreed` counts the rounds in which cleaning freed no
+        memory.
         """
         return {
             "cleaned_jobs": self._cleaned,
@@ -107,7 +108,10 @@ class FullMemory:
         }
 
     def _makes_room(self, queues: Iterable[tuple[str, str]]) -> bool:
-        """Clean once, and write behind each step: refused jobs soon use what was freed."""
+        """Clean once, and return whether a test write succeeded.
+
+        A write is tried after each batch, because retried adds soon use up the freed memory.
+        """
         replies: list[Reply] = []
 
         def write() -> None:
@@ -162,17 +166,17 @@ async def _clean(
 
 
 class MemoryFullFault(RigFault):
-    """`maxmemory` is what is in use already, until cleaning by BullMQ has made room."""
+    """`maxmemory` is lowered to current usage, until BullMQ's `clean` has freed memory."""
 
     options: fault_options.MemoryFull
     _memory: FullMemory
 
     def prepare(self) -> None:
-        """Measure from here on."""
+        """Set up the counters."""
         self._memory = FullMemory(self.rig, self.options.room)
 
     def inject(self, number: int) -> Sequence[Event]:
-        """Have writes refused that need memory."""
+        """Lower `maxmemory`, so that writes fail with OOM."""
         del number
         self.counts["unmet"] += not self._memory.fill()
         return ()
@@ -196,15 +200,14 @@ class MemoryFullFault(RigFault):
 
 
 MOST_STARTS = 5
-"""Starts until a server at its limit has deleted what fills it."""
+"""Maximum number of restarts while the filler keys are deleted."""
 
 
 class MemoryKernelFault(RigFault):
-    """Memory filled to `maxmemory`, and a part of it written again during a rewrite.
+    """Memory is filled to `maxmemory`, and part of the data is overwritten during a rewrite.
 
-    `kernel_kills` counts the processes that the kernel ended for want of memory; `peak_of_limit` is
-    the most that server and rewrite used at once, without the kernel's cache, as a share of the
-    limit.
+    `kernel_kills` counts OOM-killed processes. `peak_of_limit` is the peak memory of the server and
+    its rewrite child together, without page cache, as a share of the limit.
     """
 
     options: fault_options.MemoryKernel
@@ -226,13 +229,13 @@ class MemoryKernelFault(RigFault):
         try:
             self._fill()
             self._rewrite()
-        except TargetError:  # the kernel ended the server
+        except TargetError:  # The server was OOM-killed.
             self.counts["failed_rewrites"] += 1
         self._measure()
         return ()
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
-        """Start the server if the kernel ended it, and delete what filled the memory."""
+        """Restart the server if it was OOM-killed, and delete the filler keys."""
         events: list[Event] = []
         for starts_left in reversed(range(MOST_STARTS)):
             if not self.rig.info():
@@ -242,7 +245,7 @@ class MemoryKernelFault(RigFault):
             try:
                 self._delete()
                 break
-            except TargetError:  # the kernel ended it again; what it has deleted stays deleted
+            except TargetError:  # OOM-killed again. The keys deleted so far stay deleted.
                 if not starts_left:
                     raise
         return events
@@ -254,7 +257,7 @@ class MemoryKernelFault(RigFault):
         self._keys = 0
 
     def figures(self) -> Figures:
-        """Return the counts, and what the kernel measured."""
+        """Return the counters, the OOM kills and the peak memory."""
         return {**self.counts, "kernel_kills": self._kills, "peak_of_limit": self._peak}
 
     def _fill(self) -> None:
@@ -267,7 +270,7 @@ class MemoryKernelFault(RigFault):
                 self._keys += KEYS_AT_ONCE
 
     def _rewrite(self) -> None:
-        """Write keys again while a rewrite reads all of them."""
+        """Overwrite keys during an AOF rewrite, to force copy-on-write."""
         self.rig.call("CONFIG", "SET", "rdb-key-save-delay", SAVE_DELAY)
         self.rig.call("BGREWRITEAOF")
         with Link(self.rig.address) as link:
@@ -284,7 +287,7 @@ class MemoryKernelFault(RigFault):
         return (keys[at : at + KEYS_AT_ONCE] for at in range(0, len(keys), KEYS_AT_ONCE))
 
     def _measure(self) -> None:
-        """Read what the kernel reports on the control group, of either version."""
+        """Update OOM kills and peak memory from the cgroup's files, v1 or v2."""
         if (cgroup := self.rig.cgroup) is None:
             return
         events = _fields(cgroup / "memory.events") or _fields(cgroup / "memory.oom_control")

@@ -39,22 +39,21 @@ table inet {name} {{
 """
 
 SERVED_WITHIN = 10.0
-"""Seconds. Longest wait until the server accepts clients again, or serves an earlier one while a
-storm lasts."""
+"""Seconds to wait until the server accepts new clients, or serves old ones during a storm."""
 
 REFUSED = b"-ERR max number of clients"
 
 CONNECT_SECONDS = 5.0
 
 ASKED_WITHIN = 2.0
-"""Seconds. Longest wait for a first reply to swallow: clients on a busy machine ask late."""
+"""Seconds to wait for a first reply to drop. Clients on a busy machine send late."""
 
 TOLERANCE = 0.9
 """Share of the delay that a round trip must take: clocks are read a moment early."""
 
 
 class ProxyFault(RigFault):
-    """A fault of a proxy that clients come through."""
+    """A fault that is injected by a TCP proxy between the clients and the server."""
 
     proxy: Proxy | None = None
 
@@ -97,7 +96,7 @@ class CutConnectionsFault(ProxyFault):
 
 
 class SlowLinkFault(ProxyFault):
-    """Everything that is sent takes longer."""
+    """The proxy delays all traffic."""
 
     options: fault_options.SlowLink
 
@@ -166,11 +165,11 @@ class Firewall:
         """
         self._step = self._journal.note(RemoveTable(FAMILY, self.name))
         rules = RULES.format(name=self.name, port=self._port)
-        ended = subprocess.run(
+        result = subprocess.run(
             ["nft", "-f", "-"], input=rules, capture_output=True, text=True, check=False
         )
-        if ended.returncode:
-            raise lacking("rules that drop packets", ended.stderr.strip())
+        if result.returncode:
+            raise lacking("rules that drop packets", result.stderr.strip())
 
     def dropped(self) -> int:
         """Return the number of packets that were dropped."""
@@ -191,20 +190,20 @@ def firewall_missing() -> str:
         return "rules of nftables need root"
     if shutil.which("nft") is None:
         return "no nft on PATH (Debian: apt install nftables)"
-    ended = subprocess.run(["nft", "list", "tables"], capture_output=True, text=True, check=False)
-    return "" if ended.returncode == 0 else f"nft is refused: {ended.stderr.strip()}"
+    result = subprocess.run(["nft", "list", "tables"], capture_output=True, text=True, check=False)
+    return "" if result.returncode == 0 else f"nft is refused: {result.stderr.strip()}"
 
 
 class Answer(Enum):
-    """What happens to a client that connects."""
+    """The server's response to a new connection."""
 
     ACCEPTED = "accepted"
     REFUSED = "refused"
-    """With an error."""
+    """Refused with the `maxclients` error."""
     RESET = "reset"
-    """Its connection ended before anything was read."""
+    """The connection was closed without a reply."""
     SILENT = "silent"
-    """Nothing came: the server hangs."""
+    """No reply within the timeout: the server hangs."""
 
 
 class ClientStormFault(RigFault):
@@ -227,7 +226,7 @@ class ClientStormFault(RigFault):
         return replace(plan, file_limit=options.files)
 
     def inject(self, number: int) -> Sequence[Event]:
-        """Connect until as many are refused as the options say, and stay connected for a while."""
+        """Open connections until `options.more` are refused, and hold them for a while."""
         del number
         self._clients = contextlib.ExitStack()
         answers: Counter[Answer] = Counter()
@@ -262,7 +261,7 @@ class ClientStormFault(RigFault):
         return super().undo(number, seconds)
 
     def _has_served(self, since: int) -> bool:
-        """Return whether the load, if there is any, was served since then (ms since 1970)."""
+        """Return whether an add was acknowledged since `since` (ms); True without load."""
         events = log.read(self.ledger)
         added = [event.at for event in events if isinstance(event, Acknowledged)]
         return not added or max(added) >= since

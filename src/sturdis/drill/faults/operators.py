@@ -1,6 +1,6 @@
-"""Bugs by which operators lost data or their master, replayed on bare servers and on `up`.
+"""Bugs by which Kubernetes operators lost data or their master, on plain servers and on `up`.
 
-What the operators send is in their source; docs/decisions/drills.md#operators names it.
+The commands come from the operators' source, which docs/decisions/drills.md#operators names.
 """
 
 import shutil
@@ -23,26 +23,26 @@ from sturdis.slots import slot_of
 from sturdis.up.sentinel import layout
 
 KEYS = 1000
-"""Keys that are there before a bug strikes."""
+"""Number of keys written before a bug is replayed."""
 
 NO_FAILOVER = 8.0
-"""Seconds after which a failover will not come: with these settings it takes 1.4."""
+"""Seconds to wait before concluding that no failover comes. With these settings it takes 1.4."""
 
 WRITE = "for i = 1, ARGV[1] do redis.call('SET', 'key:' .. i, i) end"
 
 
 def _server(workshop: Workshop, name: str, *settings: str, port: int = 0) -> BareServer:
     """Start a server with an append-only file."""
-    kept = ("--appendonly", "yes", "--save", "", "--repl-diskless-sync-delay", "0")
-    server = BareServer(workshop, name, *kept, *settings, port=port)
+    persistence = ("--appendonly", "yes", "--save", "", "--repl-diskless-sync-delay", "0")
+    server = BareServer(workshop, name, *persistence, *settings, port=port)
     require(server.answers, WITHIN, f"the server on port {server.port}")
     return server
 
 
 def _replica(workshop: Workshop, name: str, master: BareServer, port: int = 0) -> BareServer:
     """Start a replica, and return when it has all data."""
-    copied = ("--replicaof", f"{ports.LOOPBACK} {master.port}")
-    replica = _server(workshop, name, *copied, port=port)
+    replicaof = ("--replicaof", f"{ports.LOOPBACK} {master.port}")
+    replica = _server(workshop, name, *replicaof, port=port)
     require(lambda: _follows(replica), WITHIN, "a replica with all data")
     return replica
 
@@ -59,7 +59,7 @@ def _fill(master: Address, replicas: int) -> None:
 
 
 def no_master(workshop: Workshop) -> int:
-    """Replay OT-CONTAINER-KIT #1403: the master is the one that has replicas, and none has.
+    """Replay OT-CONTAINER-KIT #1403: the operator finds the master by its replicas, and fails.
 
     Master and replica restart with new addresses, and follow nobody; the other replica follows the
     address that is gone.
@@ -94,7 +94,7 @@ def forgetful_sentinels(workshop: Workshop) -> int:
         _sentinel(workshop, f"s{number}", master.port, port=sentinel.port)
         for number, sentinel in enumerate(first)
     ]
-    return KEYS if wait_for(lambda: _named(rendered[0]) != master.port, NO_FAILOVER) else 0
+    return KEYS if wait_for(lambda: _master_port(rendered[0]) != master.port, NO_FAILOVER) else 0
 
 
 def _sentinel(workshop: Workshop, name: str, master: int, port: int = 0) -> BareServer:
@@ -110,19 +110,19 @@ def _sentinel(workshop: Workshop, name: str, master: int, port: int = 0) -> Bare
     return sentinel
 
 
-def _asked(sentinel: BareServer) -> dict[str, str]:
+def _master_fields(sentinel: BareServer) -> dict[str, str]:
     words = replies.texts(sentinel.call("SENTINEL", "MASTER", "mymaster"))
     return dict(zip(words[::2], words[1::2], strict=False))
 
 
 def _sees(sentinel: BareServer, *, replicas: int, others: int) -> bool:
-    seen = _asked(sentinel)
+    fields = _master_fields(sentinel)
     wanted = {"num-slaves": str(replicas), "num-other-sentinels": str(others)}
-    return wanted.items() <= seen.items()
+    return wanted.items() <= fields.items()
 
 
-def _named(sentinel: BareServer) -> int:
-    return replies.number(_asked(sentinel), "port")
+def _master_port(sentinel: BareServer) -> int:
+    return replies.number(_master_fields(sentinel), "port")
 
 
 def flushed_cluster(workshop: Workshop) -> int:
@@ -135,22 +135,22 @@ def flushed_cluster(workshop: Workshop) -> int:
     for number, server in enumerate(servers):
         last = min((number + 1) * share, 16384) - 1
         server.call("CLUSTER", "ADDSLOTSRANGE", number * share, last)
-    require(lambda: all(map(_is_whole, servers)), WITHIN, "a cluster that serves")
+    require(lambda: all(map(_is_cluster_ok, servers)), WITHIN, "a cluster that serves")
     for number in range(KEYS):
         key = f"key:{number}"
         servers[slot_of(key) // share].call("SET", key, number)
     for server in servers:
         server.kill()
-    again = [_in_cluster(workshop, name) for name in "abc"]
-    for server in again:
+    restarted = [_in_cluster(workshop, name) for name in "abc"]
+    for server in restarted:
         if server.refuses("CLUSTER", "RESET"):
             server.call("FLUSHALL")
             server.call("CLUSTER", "RESET")
-    return sum(server.keys() for server in again)
+    return sum(server.keys() for server in restarted)
 
 
 def _in_cluster(workshop: Workshop, name: str) -> BareServer:
-    """Start a server of a cluster, whose second port is not the usual one: that may be taken."""
+    """Start a Redis Cluster node. Its bus port is a free one, as the default may be taken."""
     settings = {
         "--cluster-enabled": "yes",
         "--cluster-require-full-coverage": "no",
@@ -159,14 +159,14 @@ def _in_cluster(workshop: Workshop, name: str) -> BareServer:
     return _server(workshop, name, *(word for setting in settings.items() for word in setting))
 
 
-def _is_whole(server: BareServer) -> bool:
+def _is_cluster_ok(server: BareServer) -> bool:
     return "cluster_state:ok" in replies.text(server.call("CLUSTER", "INFO"))
 
 
 def early_replica(workshop: Workshop) -> int:
-    """Replay spotahome #205: a replica counts as ready while its copy is still to begin.
+    """Replay spotahome #205: a replica counts as ready before its full sync has begun.
 
-    The only full server is then replaced, as a change of its resources demands.
+    The only server with data is then replaced, as happens when its resources are changed.
     """
     master = _server(workshop, "a", "--repl-diskless-sync-delay", "30")
     master.call("EVAL", WRITE, 0, KEYS)
@@ -224,7 +224,7 @@ def lose_all(deployed: Deployed) -> None:
 
 
 def lose_copies_first(deployed: Deployed) -> None:
-    """Kill the master while its replicas are empty, and wait for their copies to begin."""
+    """Kill the master while its replicas are empty and still waiting for their full sync."""
     master, *replicas = deployed.servers
     deployed.call(master, "CONFIG", "SET", "repl-diskless-sync-delay", 60)
     for number in (1, 2):
@@ -232,7 +232,9 @@ def lose_copies_first(deployed: Deployed) -> None:
         while folder.exists():  # the server may remove old files at the same time
             shutil.rmtree(folder, ignore_errors=True)
     deployed.kill(*replicas)
-    require(lambda: all(_is_empty(deployed, at) for at in replicas), WITHIN, "empty replicas")
+    require(
+        lambda: all(_is_empty(deployed, replica) for replica in replicas), WITHIN, "empty replicas"
+    )
     deployed.kill(master)
 
 
@@ -246,13 +248,13 @@ def _is_empty(deployed: Deployed, replica: Address) -> bool:
 
 def lose_address(deployed: Deployed) -> None:
     """Kill the master, and start a replica of another deployment at its address."""
-    master, strange = deployed.servers[0], "of another"
-    other = BareServer(deployed.workshop, "other", password=strange)
+    master, other_password = deployed.servers[0], "of another"
+    other = BareServer(deployed.workshop, "other", password=other_password)
     require(other.answers, WITHIN, "another deployment")
     deployed.kill(master)
-    copied = ("--replicaof", f"{ports.LOOPBACK} {other.port}")
+    replicaof = ("--replicaof", f"{ports.LOOPBACK} {other.port}")
     stranger = BareServer(
-        deployed.workshop, "stranger", *copied, port=master.port, password=strange
+        deployed.workshop, "stranger", *replicaof, port=master.port, password=other_password
     )
     require(stranger.answers, WITHIN, "a stranger at the master's address")
 
@@ -267,14 +269,14 @@ BUGS: Mapping[fault_options.Issue, tuple[Theirs, Ours]] = {
     "spotahome-205": (early_replica, lose_copies_first),
     "spotahome-297": (reused_address, lose_address),
 }
-"""Issue to the operator's own commands, and to the same misfortune for `up`."""
+"""For each issue: the replay of the operator's bug, and the same failure applied to `up`."""
 
 
 class OperatorBugFault(RigFault):
-    """An operator's commands on bare servers, then the misfortune that they met on `up`.
+    """Replays an operator's bug on plain servers, then applies the same failure to `up`.
 
-    `keys`: there before. `left_by_operator`, `left_by_sturdis`: those that clients of the master
-    still have; 0 without a master.
+    `keys` is the number of keys before. `left_by_operator` and `left_by_sturdis` count the keys on
+    the master afterwards; 0 if there is no master.
     """
 
     options: fault_options.OperatorBug
@@ -282,17 +284,19 @@ class OperatorBugFault(RigFault):
 
     def inject(self, number: int) -> Sequence[Event]:
         """Replay the bug, and then the same on `up`."""
-        theirs, ours = BUGS[self.options.issue]
+        replay_bug, break_up = BUGS[self.options.issue]
         folder = self.rig.data.parent / f"replay-{number}"
         program = self.rig.server.path
         with ExitStack() as stack:
-            left = theirs(Workshop(program, folder / "operator", self.rig.journal, stack))
+            left_by_operator = replay_bug(
+                Workshop(program, folder / "operator", self.rig.journal, stack)
+            )
         with ExitStack() as stack:
             deployed = Deployed(Workshop(program, folder / "sturdis", self.rig.journal, stack))
             _fill(deployed.servers[0], replicas=2)
-            ours(deployed)
-            kept = _keys(deployed)
+            break_up(deployed)
+            left_by_sturdis = _keys(deployed)
         self.counts["keys"] += KEYS
-        self.counts["left_by_operator"] += left
-        self.counts["left_by_sturdis"] += kept
+        self.counts["left_by_operator"] += left_by_operator
+        self.counts["left_by_sturdis"] += left_by_sturdis
         return ()

@@ -1,4 +1,4 @@
-"""What a power cut leaves of a data folder: any part of what no fsync had covered."""
+"""Simulates a power cut on a data directory: a random part of the unsynced data is lost."""
 
 import os
 from collections.abc import Mapping
@@ -11,25 +11,24 @@ from sturdis.drill.faults.rig_fault import jobs_in, last_unit_end
 from sturdis.drill.local.shim import FsyncRecord, NameChange, NameChangeKind, Shim
 
 ZEROS_SHARE = 1 / 3
-"""Share of the cuts after which zeros follow: file systems that record a file's size before its
-bytes leave them there."""
+"""Share of cuts that leave trailing zeros, as on file systems that sync size before data."""
 
 INCREMENT = ".incr.aof"
-"""How the names of increments end."""
+"""File name suffix of incremental AOFs."""
 
 
 @dataclass(frozen=True)
 class FileRemains:
-    """What is left of a file."""
+    """The content of a file after a power cut."""
 
     kept: int
-    """Bytes at its start that are as they were written."""
+    """Length of the intact start of the file, in bytes."""
     zeros: int
-    """Zero bytes behind them, up to its new end."""
+    """Number of zero bytes after the intact part."""
 
 
 def remains(synced: int, size: int, rolls: tuple[float, float, float]) -> FileRemains:
-    """Return what a power cut leaves of a file.
+    """Return how much of a file survives a power cut.
 
     Args:
         synced: Its size when its last completed fsync began; 0 without one.
@@ -46,25 +45,25 @@ def remains(synced: int, size: int, rolls: tuple[float, float, float]) -> FileRe
 
 @dataclass(frozen=True)
 class PowerCutLoss:
-    """What a power cut took from the increments."""
+    """The data that a power cut removed from the incremental AOFs."""
 
     lost: int
     """Bytes that are gone."""
     unsynced: int
-    """Bytes that no fsync had covered, or whose file had a name that none had."""
+    """Bytes not covered by an fsync of their file, or of its directory entry."""
     jobs: tuple[str, ...]
-    """Jobs whose data is in what is gone, or in the half unit before it."""
+    """UUIDs of jobs whose data is in the lost bytes, or in the torn transaction before them."""
     at_stake: int
-    """Jobs whose data is in what no fsync had covered."""
+    """Number of jobs whose data was not yet fsynced."""
 
 
 def cut(data: Path, shim: Shim, dice: Random) -> PowerCutLoss:
-    """Leave of a data folder what a power cut leaves; no server runs on it.
+    """Simulate a power cut on a data directory whose server is stopped.
 
-    Names that were created, changed or removed since the last fsync of their folder are undone from
-    a random one on: file systems keep the order. Of each file the part is kept that its last
-    completed fsync covers, and a random part of the rest; zeros may follow. Files with a page
-    missing in their middle are not simulated.
+    Creations, renames and deletions since the last fsync of their directory are undone from a
+    random one on, because file systems keep them in order. Each file keeps its fsynced part and a
+    random amount of the rest; zeros may follow. A missing page in the middle of a file is not
+    simulated.
     """
     records = shim.covered()
     before = {path: path.read_bytes() for path in _files(data) if path.name.endswith(INCREMENT)}
@@ -72,38 +71,40 @@ def cut(data: Path, shim: Shim, dice: Random) -> PowerCutLoss:
     changes = shim.changes()
     for change in reversed(changes[dice.randint(0, len(changes)) :]):
         _undo_name_change(change, data)
-    kept = {}
+    intact_sizes = {}
     for path in (*_files(data), *data.glob("temp-*")):
         covered = _synced(path, records)
         if covered is None:
             continue
         rolls = (dice.random(), dice.random(), dice.random())
-        left = remains(covered, path.stat().st_size, rolls)
-        kept[path] = left.kept
-        os.truncate(path, left.kept)
-        os.truncate(path, left.kept + left.zeros)
+        remainder = remains(covered, path.stat().st_size, rolls)
+        intact_sizes[path] = remainder.kept
+        os.truncate(path, remainder.kept)
+        os.truncate(path, remainder.kept + remainder.zeros)
     shim.settle(durable=True)
     for path in before:
         if not _is_loaded(path):
-            kept[path] = 0  # it exists, and no manifest names it any more
-    return _loss(before, synced, kept)
+            intact_sizes[path] = 0  # it exists, and no manifest names it any more
+    return _loss(before, synced, intact_sizes)
 
 
 def _loss(
-    before: Mapping[Path, bytes], synced: Mapping[Path, int | None], kept: Mapping[Path, int]
+    before: Mapping[Path, bytes],
+    synced: Mapping[Path, int | None],
+    intact_sizes: Mapping[Path, int],
 ) -> PowerCutLoss:
-    """Compare the increments with what is left of them; one that lost its name is gone."""
+    """Compare the incremental AOFs before and after the cut. An unlinked file is lost entirely."""
     lost = unsynced = 0
-    gone, stake = set[str](), set[str]()
+    lost_jobs, unsynced_jobs = set[str](), set[str]()
     for path, content in before.items():
-        left = kept.get(path, len(content) if path.exists() else 0)
+        intact = intact_sizes.get(path, len(content) if path.exists() else 0)
         covered = synced[path]
-        safe = min(left, len(content) if covered is None else covered)
-        lost += len(content) - left
+        safe = min(intact, len(content) if covered is None else covered)
+        lost += len(content) - intact
         unsynced += max(0, len(content) - safe)
-        stake.update(jobs_in(content[safe:]))
-        gone.update(jobs_in(content[last_unit_end(content[:left]) :]))
-    return PowerCutLoss(lost, unsynced, tuple(sorted(gone)), len(stake))
+        unsynced_jobs.update(jobs_in(content[safe:]))
+        lost_jobs.update(jobs_in(content[last_unit_end(content[:intact]) :]))
+    return PowerCutLoss(lost, unsynced, tuple(sorted(lost_jobs)), len(unsynced_jobs))
 
 
 def _is_loaded(path: Path) -> bool:
@@ -123,7 +124,7 @@ def _synced(path: Path, records: Mapping[tuple[int, int], FsyncRecord]) -> int |
 
 
 def _undo_name_change(change: NameChange, data: Path) -> None:
-    """Undo a change of names; one that was recorded and not made is left alone."""
+    """Undo a creation, rename or deletion. One that was logged but never happened is skipped."""
     before, after = data / change.before, data / change.after
     match change.kind:
         case NameChangeKind.MADE:
@@ -141,5 +142,5 @@ def _restore(change: NameChange, path: Path) -> None:
 
 
 def _files(data: Path) -> list[Path]:
-    """Return the files of the append-only file; none where the server keeps none."""
+    """Return the files in the AOF directory; empty if the AOF is off."""
     return sorted(path for path in (data / guard.FOLDER).glob("*") if path.is_file())

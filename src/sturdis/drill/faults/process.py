@@ -20,16 +20,16 @@ if TYPE_CHECKING:
 
 REWRITE_BEGINS_WITHIN = 5.0
 LOADING_BEGINS_WITHIN = 10.0
-"""Seconds."""
+"""Seconds to wait for a starting server to begin loading its data."""
 
 STOPPED_WITHIN = 2.0
-"""Seconds from the signal until the process is stopped: it ends its time slice first."""
+"""Seconds to wait for SIGSTOP to take effect: the process finishes its time slice first."""
 
 SAVE_DELAY = "50000"
-"""Microseconds for each key that a rewrite writes, so that it takes long enough."""
+"""`rdb-key-save-delay` in microseconds, so that a rewrite lasts long enough to be hit."""
 
 LOAD_DELAY = "20000"
-"""Microseconds for each command that is loaded, so that it takes long enough."""
+"""`key-load-delay` in microseconds, so that loading lasts long enough to be hit."""
 
 LOADING = b"Reading RDB base file"
 READY = b"Ready to accept connections"
@@ -37,17 +37,17 @@ READY = b"Ready to accept connections"
 
 LONGEST_REWRITE = 0.15
 LONGEST_LOADING = 0.25
-"""Longest time from the beginning to the kill, in seconds."""
+"""Maximum seconds from the start of the rewrite or the loading to the kill."""
 
 EXPIRED_WITHIN = 60.0
-"""Seconds in which the locks of jobs expire: until then the data depends on the time."""
+"""Seconds to wait for job locks to expire. Until then the data's digest depends on the time."""
 
 
 class KillFault(RigFault):
-    """SIGKILL under load: at any moment, in a rewrite, or while the next server loads.
+    """SIGKILL under load: at any moment, during an AOF rewrite, or while the server loads.
 
-    After a kill in a rewrite, what is left is checked: its base and increments hold the same as the
-    base that the next rewrite makes of them.
+    After a kill in a rewrite, the remaining AOF is verified: it must have the same digest before
+    and after another rewrite.
     """
 
     options: fault_options.Kill
@@ -63,7 +63,7 @@ class KillFault(RigFault):
         return (self.kill(number),)
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
-        """Start the server, after a kill in a rewrite on data that was checked."""
+        """Start the server. After a kill in a rewrite, verify the AOF first."""
         in_rewrite = self.down and self.options.moment is Moment.REWRITE
         if in_rewrite:
             self.counts["broken_chains"] += not is_same_rewritten(self.rig, number)
@@ -110,7 +110,7 @@ class KillFault(RigFault):
 
 
 def is_same_rewritten(rig: Rig, number: int) -> bool:
-    """Return whether a rewrite of the data holds the same; tried on a copy while the rig is down.
+    """Return whether an AOF rewrite preserves the data's digest. Runs on a copy of the data.
 
     Raises:
         DataError: The guard refuses the data.

@@ -1,4 +1,4 @@
-"""A TCP proxy between a server and its clients that delays, swallows replies, and cuts."""
+"""A TCP proxy for network faults: it delays traffic, drops replies and resets connections."""
 
 import asyncio
 import contextlib
@@ -14,7 +14,7 @@ from sturdis.local.ports import LOOPBACK
 
 CHUNK = 1 << 16
 MOST_WAITING = 64
-"""Chunks that wait in one direction before no more are read: the sender is held up then."""
+"""Maximum chunks queued per direction. Beyond that, the sender gets backpressure."""
 
 RESET = struct.pack("ii", 1, 0)
 """SO_LINGER: closing the socket resets the connection."""
@@ -33,7 +33,7 @@ class Proxy(AbstractContextManager["Proxy"]):
 
     def __init__(self, port: int) -> None:
         self.delay = 0.0
-        """Seconds that everything takes longer, each way."""
+        """Added latency in seconds, in each direction."""
         self.swallowed = 0
         """Bytes of replies that no client received."""
         self.cut_off = 0
@@ -48,7 +48,7 @@ class Proxy(AbstractContextManager["Proxy"]):
         self.port = int(self._server.sockets[0].getsockname()[1])
 
     def swallow(self) -> None:
-        """Pass no reply on from now until `cut`; what clients ask still reaches the server."""
+        """Drop all replies until `cut` is called. Requests still reach the server."""
         self._swallowing = True
 
     def cut(self) -> None:
@@ -82,19 +82,19 @@ class Proxy(AbstractContextManager["Proxy"]):
     async def _close(self) -> None:
         self._server.close()
         await self._cut()
-        # A connection that was reset fails its tasks; that is what closing means to them.
+        # Reset connections make their tasks fail, which is expected while closing.
         others = asyncio.all_tasks() - {asyncio.current_task()}
         await asyncio.gather(*others, return_exceptions=True)
 
-    async def _connect(self, asks: asyncio.StreamReader, client: asyncio.StreamWriter) -> None:
+    async def _connect(self, requests: asyncio.StreamReader, client: asyncio.StreamWriter) -> None:
         """Forward for one client until both sides have ended."""
         writers = self._connections[client] = [client]
         try:
             replies, server = await asyncio.open_connection(LOOPBACK, self._target)
             writers.append(server)
-            async with asyncio.TaskGroup() as ways:
-                ways.create_task(self._forward(asks, server))
-                ways.create_task(self._forward(replies, client, are_replies=True))
+            async with asyncio.TaskGroup() as directions:
+                directions.create_task(self._forward(requests, server))
+                directions.create_task(self._forward(replies, client, are_replies=True))
         except* OSError:
             pass  # one side is gone, or the server is down
         finally:
@@ -105,7 +105,7 @@ class Proxy(AbstractContextManager["Proxy"]):
     async def _forward(
         self, source: asyncio.StreamReader, sink: asyncio.StreamWriter, *, are_replies: bool = False
     ) -> None:
-        """Pass on everything that comes, each part after the delay, and then the end."""
+        """Forward each chunk after the delay, and then the end of the stream."""
         waiting: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(MOST_WAITING)
         async with asyncio.TaskGroup() as sending:
             sending.create_task(_send(waiting, sink))
@@ -124,7 +124,7 @@ async def _send(waiting: asyncio.Queue[tuple[float, bytes]], sink: asyncio.Strea
             with contextlib.suppress(OSError):
                 sink.write_eof()
             return
-        if (left := due - time.monotonic()) > 0:
-            await asyncio.sleep(left)
+        if (remaining := due - time.monotonic()) > 0:
+            await asyncio.sleep(remaining)
         sink.write(chunk)
         await sink.drain()

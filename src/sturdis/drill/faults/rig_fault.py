@@ -1,4 +1,4 @@
-"""What all faults of a drill's own server share: kill, repair, start again, and count."""
+"""Base class and helpers for faults of a local server: kill, repair, restart and count."""
 
 import re
 import shutil
@@ -27,29 +27,29 @@ from sturdis.local.clock import POLL_SECONDS, wait_for
 from sturdis.local.process import RUN_MODULE
 
 RECENT = 30_000
-"""Milliseconds, longer than any window in which a loss may be excused."""
+"""Look-back for recently added jobs, in milliseconds. Exceeds every tolerated loss window."""
 
 REPAIRED_WITHIN = 300.0
-"""Seconds; the data of a drill is repaired within two on an idle machine."""
+"""Timeout of a repair in seconds. On an idle machine a drill's data takes two."""
 
 UUID = re.compile(rb"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
 JOB_UUID = re.compile(rb'"uuid" ?: ?"(' + UUID.pattern + rb')"')
-"""A job's UUID in its data, as JSON of either language has it."""
+"""Matches a job's UUID in its data, in the JSON of both Python and Node."""
 
 
 class RigFault:
-    """A fault of the server of a rig, for all rounds of a drill.
+    """A fault of a local server, used for all rounds of a drill.
 
     Args:
-        options: What the drill's file says about the fault; each class names its kind.
-        rig: The server, which serves.
-        dice: Decides what the seed leaves to chance.
+        options: The fault's options from the drill's file. Subclasses narrow the type.
+        rig: The running server.
+        dice: The seeded source of randomness.
         ledger: The folder of the drill's logs.
     """
 
     options: Any
     figures_from_zero: ClassVar[Sequence[str]] = ()
-    """Counts that are reported even where nothing was counted.
+    """Counters that are reported even when they are zero.
 
     `unmet` counts the rounds in which a fault had no effect. Faults that always have one lack this
     figure, so that no drill can expect it to be 0."""
@@ -69,11 +69,11 @@ class RigFault:
         self.down = False
         """Whether the server was ended, and has to be started again."""
         self.sentinels: Sentinels | None = None
-        """Who names the server to clients; None: they connect to `entry`."""
+        """The sentinels that clients ask for the master; None if they connect to `entry`."""
 
     @property
     def address(self) -> Address:
-        """Where the server answers now."""
+        """The server's current address."""
         return self.rig.address
 
     @property
@@ -82,10 +82,10 @@ class RigFault:
         return self.address
 
     def prepare(self) -> None:
-        """Do what must be done before load starts."""
+        """Set the fault up, before the load starts."""
 
     def inject(self, number: int) -> Sequence[Event]:
-        """Break the server in round `number`; return what happened.
+        """Inject the fault in round `number`, and return the events for the ledger.
 
         Raises:
             DrillError: It could not be injected.
@@ -110,17 +110,17 @@ class RigFault:
         return (self.rig.wait_until_served(seconds),)
 
     def figures(self) -> Figures:
-        """Return what was counted and measured over all rounds."""
+        """Return the counters and measurements of all rounds."""
         return dict(self.counts)
 
     def close(self) -> None:
-        """End what the fault itself runs."""
+        """Stop any process or proxy that the fault started."""
 
     def kill(self, number: int) -> Killed:
-        """Kill the server, and find the jobs that its files lack.
+        """Kill the server, and find the recently added jobs that are missing from its AOF.
 
-        A server holds back what it acknowledges while an fsync is under way or due. Where there is
-        no append-only file, the event has only what was observed before the kill.
+        A server delays writing acknowledged commands while an fsync is in progress or due. Without
+        an AOF, the event holds only the observations from before the kill.
         """
         killed = self.rig.kill(number)
         self.down = True
@@ -144,7 +144,7 @@ class RigFault:
             return self._start(seconds)
 
     def repair(self, number: int, *, seconds: float = REPAIRED_WITHIN) -> None:
-        """Replace the data by a repaired copy of it: the drill holds the folder itself.
+        """Repair a copy of the data and swap it in, as the drill has the directory locked.
 
         Raises:
             DrillError: `drill.not_served`: it cannot be repaired. `drill.lacking`: this machine is
@@ -177,7 +177,7 @@ class RigFault:
             return True
 
     def _jobs_added_since(self, since: int) -> set[str]:
-        """Return the jobs that producers wrote they would add (ms since 1970).
+        """Return the UUIDs of jobs that producers began to add after `since` (ms since 1970).
 
         Raises:
             DrillError: `drill.log_damaged` or `drill.log_lost`.
@@ -189,12 +189,12 @@ class RigFault:
 def _repair(folder: Path, server: str, seconds: float) -> None:
     command = [*RUN_MODULE, "sturdis", "repair", str(folder), "--yes"]
     command += ["--server", server, "--keep", f"{folder}-kept"]
-    ended = subprocess.run(command, capture_output=True, text=True, check=False, timeout=seconds)
-    if ended.returncode:
+    result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=seconds)
+    if result.returncode:
         raise DrillError(
             "drill.not_served",
             "the damaged data could not be repaired",
-            why=" ".join(ended.stderr.split())[-300:],
+            why=" ".join(result.stderr.split())[-300:],
             do=PLAIN.sturdis("repair", str(folder), "--dry-run"),
         )
 
@@ -221,30 +221,30 @@ def require(
 
 
 def jobs_written(rig: Rig) -> set[str]:
-    """Return all UUIDs in whole transactions of the increments, which every add is.
+    """Return the UUIDs in complete transactions of the incremental AOFs. Every add is one.
 
     Where nothing was rewritten since the load began, the base is empty.
     """
     increments = (rig.data / guard.FOLDER).glob("*.incr.aof")
     whole = (path.read_bytes().rpartition(EXEC)[0] for path in increments)
-    return {found.decode() for content in whole for found in UUID.findall(content)}
+    return {uuid.decode() for content in whole for uuid in UUID.findall(content)}
 
 
 def jobs_in(content: bytes) -> tuple[str, ...]:
     """Return the UUIDs of the jobs whose data is in these bytes."""
-    return tuple(sorted({found.decode() for found in JOB_UUID.findall(content)}))
+    return tuple(sorted({uuid.decode() for uuid in JOB_UUID.findall(content)}))
 
 
 def destroyed(number: int, content: bytes) -> Destroyed:
-    """Return the event that these bytes are gone now, in round `number`."""
+    """Return a `Destroyed` event for `content`, timed now, in round `number`."""
     return Destroyed(CLOCK.now(), number, len(content), jobs_in(content))
 
 
 def last_unit_end(content: bytes) -> int:
-    """Return where the last whole unit ends, even behind earlier damage.
+    """Return the offset after the last complete command or transaction, ignoring earlier damage.
 
-    The search begins behind the last transaction; in a file that is whole up to there this is its
-    safe end.
+    Scanning starts after the last EXEC. For a file that is intact up to there, the result equals
+    its safe end.
     """
     start = content.rfind(EXEC) + len(EXEC) if EXEC in content else 0
     return start + scan([content[start:]]).safe_end

@@ -1,6 +1,6 @@
-"""Many copies of what one server wrote, each damaged differently, and servers started on them.
+"""Starts servers on many copies of one AOF, each damaged differently.
 
-Each copy is a folder of its own below `home`; its server listens on a socket in it, and ends with
+Each copy has its own folder below `home`. Its server listens on a Unix socket there, and dies with
 the thread that started it.
 """
 
@@ -33,25 +33,25 @@ from sturdis.replies import ErrorReply, Reply
 from sturdis.servers import Server
 
 ENOUGH = 15_000
-"""Bytes of BullMQ's writes in an increment: some 20 jobs, and a few more complete it."""
+"""Minimum size in bytes of the generated incremental AOF: about 20 jobs."""
 
 WRITTEN_WITHIN = 30.0
 STARTED_WITHIN = 30.0
-"""Seconds."""
+"""Seconds to wait for a server on a copy to answer."""
 
 LOG_CHARACTERS = 400
-"""How much of the log's end an error shows: what a server says of a damaged file has 200."""
+"""Characters of the log's end to show in an error. The message about a damaged AOF has 200."""
 
 AT_ONCE = 4
 """Servers that run at once: more gain nothing on two cores."""
 
 FORKING = threading.Lock()
-"""Held while a process is started: until its exec it has all open files, and their locks."""
+"""Held while starting a process, which shares all open files and their locks until its exec."""
 
 
 @dataclass(frozen=True)
 class WrittenFiles:
-    """What a server wrote: the folder of its append-only file, and its last increment."""
+    """An AOF that a server wrote: its directory, and the content of its last incremental file."""
 
     server: Server
     folder: Path
@@ -61,16 +61,16 @@ class WrittenFiles:
 
 
 def write(rig: Rig, folder: Path, last: str = "") -> WrittenFiles:
-    """Let BullMQ add and process jobs on a rig's server; return what that wrote.
+    """Let BullMQ add and process jobs on a rig's server, and return the resulting AOF.
 
     Args:
-        rig: Its server serves, and nobody else uses it.
-        folder: For the load's log; made.
-        last: A script that writes last, once no client is connected any more; empty: none.
+        rig: A running server that nobody else uses.
+        folder: Where the load writes its log. It is created.
+        last: A Lua script to run after all clients have disconnected; empty for none.
 
     Raises:
-        DrillError: `drill.load_failed`, or `drill.not_served`: it wrote too little.
-        TargetError: It does not answer.
+        DrillError: `drill.load_failed`, or `drill.not_served` if too little was written.
+        TargetError: The server does not answer.
     """
     plan = LoadPlan(
         "python", str(folder), rig.address, ("torn",),
@@ -89,29 +89,29 @@ def write(rig: Rig, folder: Path, last: str = "") -> WrittenFiles:
 
 
 class CopiesFault(RigFault):
-    """A fault that is tried on copies of what BullMQ wrote on the rig's server."""
+    """A fault that is tried on copies of an AOF which BullMQ's load generated."""
 
     last_script: ClassVar[str] = ""
-    """A script that writes last; empty: none."""
+    """A Lua script that makes the last write to the AOF; empty for none."""
     home: Path
     written: WrittenFiles
 
     def prepare(self) -> None:
-        """Have BullMQ write."""
+        """Generate the AOF."""
         self.home = short_folder(self.rig.journal)
         self.written = write(self.rig, self.home / "load", self.last_script)
 
 
 def short_folder(journal: Journal) -> Path:
     """Make a folder with a path short enough for sockets in it; the journal removes it."""
-    made = Path("/tmp") / f"sturdis-{uuid.uuid4().hex[:8]}"  # noqa: S108  nobody can guess it
-    journal.note(RemoveFolder(str(made)))
-    made.mkdir(mode=0o700)
-    return made
+    folder = Path("/tmp") / f"sturdis-{uuid.uuid4().hex[:8]}"  # noqa: S108  nobody can guess it
+    journal.note(RemoveFolder(str(folder)))
+    folder.mkdir(mode=0o700)
+    return folder
 
 
 class Trial(AbstractContextManager["Trial"]):
-    """A copy of what was written, with another increment; removed at the end.
+    """A temporary copy of an AOF, with different content in its last incremental file.
 
     Args:
         written: What is copied.
@@ -168,7 +168,7 @@ class Trial(AbstractContextManager["Trial"]):
 
 @dataclass(frozen=True)
 class TrialServer:
-    """A server on a copy."""
+    """A server that runs on a damaged copy of the data."""
 
     process: process.ServerProcess
     address: Address

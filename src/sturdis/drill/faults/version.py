@@ -24,7 +24,7 @@ UP_ENDS_WITHIN = 60.0
 """Longest wait for `sturdis up` to serve or to refuse, in seconds; it needs about one."""
 
 REFUSED = "data.newer_server"
-"""The code of a refusal for the server's release."""
+"""The error code when data was written by a newer server release."""
 
 ERROR = re.compile(r"^error\[([a-z._]+)\]", re.MULTILINE)
 
@@ -34,7 +34,7 @@ class VersionFault(RigFault):
 
     options: fault_options.ServerUpgrade | fault_options.ServerDowngrade
     wanted: ClassVar[str]
-    """The kind of server that the drill needs, before the name of the current one."""
+    """Describes the server that the drill needs, for the error "no server that ... CURRENT"."""
     old: Server
     other: Server
 
@@ -60,20 +60,20 @@ class VersionFault(RigFault):
         )
 
     def suits(self, other: Server) -> bool:
-        """Return whether it is the kind of server that the drill needs."""
+        """Return whether `other` is the kind of server that the drill needs."""
         raise NotImplementedError
 
     def stop(self) -> None:
-        """Let the server write and end, as an upgrade does."""
+        """Shut the server down cleanly, as for an upgrade."""
         self.rig.stop()
         self.down = True
 
 
 class ServerUpgradeFault(VersionFault):
-    """A newer server takes over the data, and returns it if the old one can read it then.
+    """A newer server takes over the data; afterwards the old one does, if it can read it.
 
-    `not_loaded`: rounds in which it did not load data that `up` lets it load. `unmet`: rounds in
-    which another server answered.
+    `not_loaded` counts the rounds in which the newer server failed to load data that `up` would
+    allow. `unmet` counts those in which a server of another version answered.
     """
 
     options: fault_options.ServerUpgrade
@@ -116,12 +116,12 @@ class ServerUpgradeFault(VersionFault):
 class ServerDowngradeFault(VersionFault):
     """An older server is started on data that it cannot read.
 
-    Twice: by `sturdis up` on a copy, and on the data itself, without the record of who wrote it, so
-    that only the guard protects it.
+    This is tried twice: with `sturdis up` on a copy, and on the data itself after deleting the
+    record of which release wrote it, so that only the AOF guard protects it.
 
-    `turned_away`: how often it was refused for its release. `untold`: how often it was not refused.
-    `changed_files`: files that had changed afterwards. `unmet`: starts that failed for another
-    reason.
+    `turned_away` counts starts refused because of the release, `untold` starts that were not
+    refused, and `unmet` starts that failed for another reason. `changed_files` counts modified
+    files.
     """
 
     options: fault_options.ServerDowngrade
@@ -162,7 +162,7 @@ class ServerDowngradeFault(VersionFault):
         self.counts["changed_files"] += len({path for path, _ in before ^ files_in(folder)})
 
     def _start_other(self) -> str:
-        """Start the older server; return the code of the refusal, or nothing."""
+        """Start the older server; return the error code, or an empty string if it started."""
         try:
             self.rig.use(self.other.path)
             self.rig.start(wait=False)
@@ -173,7 +173,7 @@ class ServerDowngradeFault(VersionFault):
 
 
 def up(server: str, data: Path) -> str:
-    """Run `sturdis up` with a server on a data folder; return the code of its error, or nothing.
+    """Run `sturdis up` on a data directory; return its error code, or "" on success.
 
     Raises:
         DrillError: `drill.not_served`: it neither served nor refused in time.
@@ -182,15 +182,15 @@ def up(server: str, data: Path) -> str:
     command += ["--port", "0", "--metrics-port", "0", "--", sys.executable, "-c", ""]
     environ = {name: value for name, value in os.environ.items() if name != "STURDIS_SPEC"}
     try:
-        ended = subprocess.run(
+        result = subprocess.run(
             command, cwd=data.parent, env=environ, capture_output=True, text=True, check=False,
             timeout=UP_ENDS_WITHIN,
         )  # fmt: skip
     except subprocess.TimeoutExpired as error:
         what = f"sturdis up neither served nor refused {data}"
         raise not_served(f"not within {UP_ENDS_WITHIN:g} s", what) from error
-    code = ERROR.search(ended.stderr)
-    return code[1] if code else "" if not ended.returncode else f"status {ended.returncode}"
+    code = ERROR.search(result.stderr)
+    return code[1] if code else "" if not result.returncode else f"status {result.returncode}"
 
 
 def files_in(folder: Path) -> set[tuple[str, bytes]]:

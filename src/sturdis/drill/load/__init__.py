@@ -1,1 +1,1 @@
-"""BullMQ's producers and workers, and the log of what was promised to them."""
+"""BullMQ producers and workers that generate load, and the log of their events."""

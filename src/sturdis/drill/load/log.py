@@ -1,7 +1,7 @@
-"""The ledger's log: one file a process, one event a line, on disk before anyone relies on it.
+"""The ledger's event log: one file per process, one event per line, fsynced before use.
 
-An append is durable when its future is done. Appends that come while an fsync is under way share
-the next one, so the disk decides how long a line waits, and not the number of lines.
+An append is durable when its future is done. Appends that arrive during an fsync share the next one
+(group commit), so latency depends on the disk and not on the number of lines.
 """
 
 import os
@@ -19,10 +19,10 @@ from sturdis.errors import DrillError
 from sturdis.local import files
 
 SUFFIX = ".events.jsonl"
-"""What follows the writer's name in the name of its file."""
+"""File name suffix, after the writer's name."""
 
 NEW = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_EXCL
-"""How a log is opened: two writers in one file could tear each other's lines."""
+"""Flags for opening a log. Exclusive, because two writers could tear each other's lines."""
 
 CHUNK = 1 << 20
 """Bytes read at a time."""
@@ -44,15 +44,15 @@ class LedgerLog(AbstractContextManager["LedgerLog"]):
         try:
             folder.mkdir(parents=True, exist_ok=True)
             self._file = os.open(self._path, NEW, mode=0o600)
-            files.sync_folder(folder)  # a file on disk is lost if its name is not there
+            files.sync_folder(folder)  # A new file is durable only once its directory entry is.
         except OSError as error:
             raise _lost(self._path, error) from error
         self._lines: list[bytes] = []
         self._durable: Future[None] = Future()
-        self._wanted = threading.Condition()
+        self._wakeup = threading.Condition()
         self._closing = False
-        self._writing = threading.Thread(target=self._write_on, daemon=True)
-        self._writing.start()
+        self._writer = threading.Thread(target=self._write_batches, daemon=True)
+        self._writer.start()
 
     def append(self, *events: Event) -> "Future[None]":
         """Return a future that is done when the events are on disk; at once if there are none.
@@ -63,27 +63,27 @@ class LedgerLog(AbstractContextManager["LedgerLog"]):
             done: Future[None] = Future()
             done.set_result(None)
             return done
-        with self._wanted:
+        with self._wakeup:
             if self._closing:
                 raise ValueError("the log is closed")
             self._lines.extend(map(drill_events.encode, events))
-            self._wanted.notify()
+            self._wakeup.notify()
             return self._durable
 
     def close(self) -> None:
         """Write what was appended, and close the file. A second call does nothing."""
-        with self._wanted:
+        with self._wakeup:
             if self._closing:
                 return
             self._closing = True
-            self._wanted.notify()
-        self._writing.join()
+            self._wakeup.notify()
+        self._writer.join()
         os.close(self._file)
 
     def __exit__(self, *_error: object) -> None:
         self.close()
 
-    def _write_on(self) -> None:
+    def _write_batches(self) -> None:
         while batch := self._next_batch():
             lines, durable = batch
             try:
@@ -96,8 +96,8 @@ class LedgerLog(AbstractContextManager["LedgerLog"]):
 
     def _next_batch(self) -> "tuple[list[bytes], Future[None]] | None":
         """Wait for events; return them with the future that they share, or None once closed."""
-        with self._wanted:
-            self._wanted.wait_for(lambda: self._lines or self._closing)
+        with self._wakeup:
+            self._wakeup.wait_for(lambda: self._lines or self._closing)
             if not self._lines:
                 return None
             batch = self._lines, self._durable
@@ -112,7 +112,7 @@ def _write_all(file: int, content: bytes) -> None:
 
 
 class LogFollower:
-    """Counts the events in the logs of `folder`, and reads only what is new at each count."""
+    """Counts the events in the logs of `folder` incrementally, reading only new lines."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -166,7 +166,7 @@ def require_readable(folder: Path) -> None:
 
 
 def _complete_lines(path: Path) -> Iterator[bytes]:
-    """Return the lines of a file that end with a newline, and hold one chunk at a time."""
+    """Yield the newline-terminated lines of a file, reading it in chunks."""
     rest = b""
     try:
         with path.open("rb") as file:

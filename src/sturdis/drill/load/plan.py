@@ -13,7 +13,7 @@ from sturdis.address import Address, Sentinels
 
 
 class JobKind(Enum):
-    """What is special about a job."""
+    """The kinds of BullMQ jobs that a load adds."""
 
     PLAIN = "plain"
     DELAYED = "delayed"
@@ -27,45 +27,48 @@ class JobKind(Enum):
 DEFINITE = (
     "LOADING", "MASTERDOWN", "MISCONF", "NOAUTH", "NOPERM", "NOREPLICAS", "OOM", "READONLY",
 )  # fmt: skip
-"""First words of error replies that mean that nothing was written. BullMQ's scripts to add a job
-are refused at their first write or before; see `processCommand` and `scriptCall` of Redis."""
+"""Error prefixes which guarantee that an add wrote nothing.
+
+BullMQ's add scripts are refused at or before their first write; see `processCommand` and
+`scriptCall` in Redis.
+"""
 
 RETRY_AFTER = 50
-"""Milliseconds from a failure on purpose to the next attempt."""
+"""Backoff in milliseconds after a deliberate failure."""
 
 PRIORITIES = 10
-"""Priorities used, from 1; BullMQ knows up to 2^21."""
+"""Number of priorities used, starting at 1. BullMQ allows up to 2^21."""
 
 CHILDREN = 2
 """Children of a flow's parent."""
 
 END = b"end\n"
-"""A line that ends a load as the end of its input does, which a connection to a pod cannot send."""
+"""An input line that stops a load like end of file, which a pod's exec stream cannot send."""
 
 
 class LoadPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What one load process does. Times are in milliseconds."""
+    """The configuration of one load process. Times are in milliseconds."""
 
     writer: str
     """Names the process in its log's file name, and as the worker in its events."""
     folder: str
-    """Where it writes its log."""
+    """The folder for its log."""
     address: Address
     queues: tuple[str, ...]
     sentinels: Sentinels | None = None
-    """Who names the master, whose password is that of `address`; None: `address` is the server."""
+    """Sentinels to ask for the master, with the password of `address`; None connects directly."""
     seed: int = 0
     prefix: str = "bull"
     rate: float = 50.0
     """Adds a second, a flow counting as one; 0: it adds nothing."""
     adds_at_once: int = 50
-    """Most adds that may wait for their answers at once."""
+    """Maximum number of adds in flight."""
     mix: tuple[JobKind, ...] = tuple(JobKind)
     """Kinds of jobs, in even shares; a kind that is listed twice comes twice as often."""
     longest_delay: int = 1000
     """Delayed jobs wait from 1 ms up to this."""
     most_failures: int = 2
-    """Retried jobs fail up to so often, and at least once."""
+    """Maximum number of deliberate failures of a retried job; the minimum is one."""
     workers: int = 1
     """Workers for each queue; 0: it processes nothing."""
     jobs_at_once: int = 10
@@ -75,13 +78,13 @@ class LoadPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     filling: int = 0
     """Extra bytes in each job, to fill the server's memory."""
     lock_duration: int = 30_000
-    """BullMQ's default."""
+    """BullMQ's `lockDuration`, with its default."""
     stalled_interval: int = 30_000
-    """BullMQ's default."""
+    """BullMQ's `stalledInterval`, with its default."""
     most_stalls: int = 1
-    """`maxStalledCount`, with BullMQ's default: a job that is lost more often is given up."""
+    """BullMQ's `maxStalledCount`, with its default. A job that stalls more often fails."""
     settle: int = 10_000
-    """How long adds may take after the last one was sent, before they are in doubt."""
+    """How long to wait for outstanding adds at the end, before logging them as in doubt."""
     definite: tuple[str, ...] = DEFINITE
     """First words of error replies that mean that nothing was written."""
 
@@ -93,12 +96,12 @@ class JobOrder(msgspec.Struct, frozen=True):
     queue: str
     delay: int = 0
     priority: int = 0
-    """0: none."""
+    """BullMQ's priority; 0 for none."""
     failures: int = 0
 
 
 def order(plan: LoadPlan, number: int) -> JobOrder:
-    """Return the `number`-th order of a plan, the same for the same seed and writer."""
+    """Return the plan's `number`-th job to add; deterministic for a given seed and writer."""
     dice = hashlib.sha256(f"{plan.seed}:{plan.writer}:{number}".encode()).digest()
     kind = plan.mix[int.from_bytes(dice[:4]) % len(plan.mix)]
     queue = plan.queues[int.from_bytes(dice[4:8]) % len(plan.queues)]

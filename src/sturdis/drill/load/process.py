@@ -1,4 +1,4 @@
-"""A process that makes load: started, controlled over its input, and ended with it."""
+"""A load generator as a child process, controlled through its standard input."""
 
 import json
 import os
@@ -19,7 +19,7 @@ from sturdis.errors import DrillError
 from sturdis.local.process import RUN_MODULE
 
 PYTHON = (*RUN_MODULE, "sturdis.drill.load.python_bullmq")
-"""Load by the Python BullMQ, on which Sturdis depends."""
+"""The command of the load that uses Python's BullMQ, a dependency of Sturdis."""
 
 READY_SECONDS = 180.0
 """Longest wait for a load to be ready; importing its client takes 1 s, or 60 on a busy machine."""
@@ -48,7 +48,7 @@ def node(modules: Path) -> Sequence[str]:
 
 
 def release(modules: Path) -> str:
-    """Return the release of the Node BullMQ in `modules`/node_modules; empty: not known."""
+    """Return the version of BullMQ in `modules`/node_modules; empty if unknown."""
     try:
         package = json.loads((modules / "node_modules/bullmq/package.json").read_text())
     except (OSError, ValueError):
@@ -66,12 +66,12 @@ def commands(modules: Path | None) -> Mapping[str, Sequence[str]]:
 
 
 class LoadProcess(AbstractContextManager["LoadProcess"]):
-    """One load, from its start until the context ends; killed if it does not end by itself.
+    """A running load process. It is killed on exit from the context if it has not stopped.
 
     Args:
-        command: `PYTHON`, or what `node` gives.
-        plan: What it does; sent to its input, since it may contain a password.
-        errors_in: The folder for its standard error; None: the plan's, which a pod has elsewhere.
+        command: `PYTHON`, or the result of `node`.
+        plan: Its configuration. Sent on standard input, since it may contain a password.
+        errors_in: The local folder for its standard error; None for the plan's folder.
 
     Raises:
         DrillError: `drill.load_failed`: it did not get ready.
@@ -86,7 +86,7 @@ class LoadProcess(AbstractContextManager["LoadProcess"]):
         with self._errors.open("wb") as errors:
             self._process = subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=errors)
         self._input = cast("IO[bytes]", self._process.stdin)
-        self._words: SimpleQueue[bytes] = SimpleQueue()
+        self._output_lines: SimpleQueue[bytes] = SimpleQueue()
         self._listening = threading.Thread(target=self._listen, daemon=True)
         self._listening.start()
         with ExitStack() as unless_ready:
@@ -97,7 +97,7 @@ class LoadProcess(AbstractContextManager["LoadProcess"]):
 
     @property
     def pid(self) -> int:
-        """Its process."""
+        """The process id."""
         return self._process.pid
 
     @property
@@ -118,7 +118,7 @@ class LoadProcess(AbstractContextManager["LoadProcess"]):
         self._await(b"added", seconds)
 
     def end(self) -> None:
-        """Let its workers finish what they have, and return when it has ended.
+        """Let the workers finish their current jobs, and wait until the process exits.
 
         Raises:
             DrillError: `drill.load_failed`: it ended with another status than 0, or not at all.
@@ -132,12 +132,12 @@ class LoadProcess(AbstractContextManager["LoadProcess"]):
             raise self._failure(f"it ended with status {status}")
 
     def kill(self) -> None:
-        """Kill it. A second call does nothing."""
+        """Kill the process. A second call does nothing."""
         if self._process.poll() is None:
             self._process.kill()
             self._process.wait()
         self._listening.join()
-        with suppress(OSError):  # the buffer may hold what it did not read
+        with suppress(OSError):  # Closing flushes buffered input, which a dead process cannot read.
             self._input.close()
 
     def __exit__(self, *_error: object) -> None:
@@ -152,7 +152,7 @@ class LoadProcess(AbstractContextManager["LoadProcess"]):
 
     def _await(self, word: bytes, seconds: float) -> None:
         try:
-            received = self._words.get(timeout=seconds)
+            received = self._output_lines.get(timeout=seconds)
         except Empty as error:
             raise self._failure(f"it was not {word.decode()} within {seconds:.0f} s") from error
         if received != word:
@@ -161,8 +161,8 @@ class LoadProcess(AbstractContextManager["LoadProcess"]):
     def _listen(self) -> None:
         with cast("IO[bytes]", self._process.stdout) as output:
             for line in output:
-                self._words.put(line.strip())
-        self._words.put(b"")
+                self._output_lines.put(line.strip())
+        self._output_lines.put(b"")
 
     def _failure(self, why: str) -> DrillError:
         last = self._errors.read_text(errors="replace").strip().splitlines()[-1:]

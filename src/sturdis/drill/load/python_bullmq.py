@@ -1,8 +1,8 @@
-"""Load by the Python BullMQ, run as a process of its own with `python -m` and this module's name.
+"""A load generator that uses Python's BullMQ. It runs as its own process, with `python -m`.
 
-Standard input: the plan as a line of JSON, later the line `stop adding`; the load ends with the
-input, or with the line `end`.
-Standard output: the line `ready`, and `added` once every add has an answer.
+Standard input: the plan as a line of JSON, later the line `stop adding`. The load stops at the end
+of the input, or at the line `end`.
+Standard output: the line `ready`, and `added` once every add has a reply.
 """
 
 import asyncio
@@ -53,7 +53,7 @@ LEFT_AND_RETRIED = [
 
 
 class MasterConnection(SentinelManagedConnection):
-    """Asks the sentinels whenever it connects: docs/workers.md#sentinel."""
+    """Asks the sentinels for the master on every reconnect: docs/workers.md#sentinel."""
 
     async def send_packed_command(self, *command: Any, **options: Any) -> None:
         """Connect if necessary, and send."""
@@ -62,11 +62,11 @@ class MasterConnection(SentinelManagedConnection):
 
 
 def connect_bullmq(address: Address, sentinels: Sentinels | None = None) -> Redis:
-    """Return a client as `bullmq/connection` recommends it, which waits for Redis without limit.
+    """Return a client configured as `bullmq/connection` recommends, which retries forever.
 
     Args:
-        address: The server, and the password.
-        sentinels: Who names the server instead; None: nobody.
+        address: The server's address and password.
+        sentinels: Sentinels to ask for the master's address; None to connect directly.
     """
     settings: dict[str, Any] = {
         "decode_responses": True,
@@ -78,12 +78,14 @@ def connect_bullmq(address: Address, sentinels: Sentinels | None = None) -> Redi
     if sentinels is None:
         return redis_py.client(address, **settings)
     login: dict[str, Any] = {"password": address.password}
-    places = [(sentinel.host, sentinel.port) for sentinel in sentinels.addresses]
-    # a transaction that meets a former master would otherwise repeat there for ever
+    sentinel_addresses = [(sentinel.host, sentinel.port) for sentinel in sentinels.addresses]
+    # Otherwise a transaction sent to a demoted master would be retried there forever.
     settings["retry_on_error"].remove(exceptions.ReadOnlyError)
-    asked = Sentinel(places, sentinel_kwargs=login | {"socket_timeout": connection.CONNECT_SECONDS})
+    sentinel_client = Sentinel(
+        sentinel_addresses, sentinel_kwargs=login | {"socket_timeout": connection.CONNECT_SECONDS}
+    )
     settings["connection_class"] = MasterConnection
-    master: Redis = asked.master_for(sentinels.master_name, **login, **settings)
+    master: Redis = sentinel_client.master_for(sentinels.master_name, **login, **settings)
     return master
 
 
@@ -122,7 +124,7 @@ class Producer:
         }
         self._flows = FlowProducer({"connection": self._client(), "prefix": plan.prefix})
         self._filling = {"filling": "x" * plan.filling} if plan.filling else {}
-        self._places = asyncio.Semaphore(plan.adds_at_once)
+        self._slots = asyncio.Semaphore(plan.adds_at_once)
         self._adds: dict[asyncio.Task[None], Sequence[Intent]] = {}
 
     async def run(self) -> None:
@@ -130,12 +132,12 @@ class Producer:
         number, begun = 0, time.monotonic()
         while True:
             await asyncio.sleep(begun + number / self._plan.rate - time.monotonic())
-            await self._places.acquire()
+            await self._slots.acquire()
             order = load_plan.order(self._plan, number)
             intents = _intents(order)
             add = asyncio.create_task(self._add(order, intents))
             self._adds[add] = intents
-            add.add_done_callback(self._ended)
+            add.add_done_callback(self._on_add_done)
             number += 1
 
     async def settle(self) -> None:
@@ -143,7 +145,7 @@ class Producer:
         if self._adds:
             _settled, open_adds = await asyncio.wait(self._adds, timeout=self._plan.settle / 1000)
             for add in open_adds:
-                self._doubt(self._adds[add], NEVER_SETTLED)
+                self._log_in_doubt(self._adds[add], NEVER_SETTLED)
                 add.cancel()
             await asyncio.gather(*open_adds, return_exceptions=True)
         for queue in self._queues.values():
@@ -153,9 +155,9 @@ class Producer:
     def _client(self) -> Redis:
         return connect_bullmq(self._plan.address, self._plan.sentinels)
 
-    def _ended(self, add: "asyncio.Task[None]") -> None:
+    def _on_add_done(self, add: "asyncio.Task[None]") -> None:
         del self._adds[add]
-        self._places.release()
+        self._slots.release()
         error = None if add.cancelled() else add.exception()
         if error and not self._failed.done():
             self._failed.set_exception(error)
@@ -170,7 +172,7 @@ class Producer:
                 at = now()
                 self._log.append(*(Rejected(at, intent.uuid, reason) for intent in intents))
             else:
-                self._doubt(intents, reason)
+                self._log_in_doubt(intents, reason)
         else:
             at = now()
             pairs = zip(intents, ids, strict=True)
@@ -201,13 +203,13 @@ class Producer:
         data = {"uuid": intent.uuid, "failures": 0, **self._filling}
         return {"name": intent.kind, "queueName": intent.queue, "data": data}
 
-    def _doubt(self, intents: Sequence[Intent], reason: str) -> None:
+    def _log_in_doubt(self, intents: Sequence[Intent], reason: str) -> None:
         at = now()
         self._log.append(*(InDoubt(at, intent.uuid, reason) for intent in intents))
 
 
 def _intents(order: JobOrder) -> tuple[Intent, ...]:
-    """Return what is about to be added: one job, or a parent and its children."""
+    """Return the intents of an order: one job, or a parent and its children."""
     at, kind = now(), order.kind.value
     first = Intent(at, str(uuid4()), order.queue, kind, order.delay)
     if order.kind is not JobKind.FLOW:
@@ -228,7 +230,7 @@ class FailureOnPurpose(Exception):  # noqa: N818  not an error of the drill
 
 
 class Workers:
-    """The workers of a plan, on all of its queues; they run from here on.
+    """The workers of a plan, on all of its queues. They start on construction.
 
     Args:
         plan: What to run.
@@ -257,7 +259,7 @@ class Workers:
             for _ in range(plan.workers)
         ]
         for worker in self._workers:
-            worker.on("error", _complain)
+            worker.on("error", _print_error)
 
     async def close(self) -> None:
         """Close all workers, after running jobs have ended or time is up."""
@@ -291,7 +293,7 @@ class Workers:
         await written
 
 
-def _complain(error: Exception, *_job: object) -> None:
+def _print_error(error: Exception, *_job: object) -> None:
     sys.stderr.write(f"worker: {error_line(error)}\n")
 
 
@@ -299,7 +301,7 @@ def main() -> int:
     """Run the plan on standard input until that ends; return the exit status."""
     # BullMQ warns about the server's eviction policy, which does not concern the drill.
     warnings.simplefilter("ignore")
-    gc.freeze()  # searching all modules for garbage would pause the load
+    gc.freeze()  # Full garbage collections over all modules would pause the load.
     try:
         asyncio.run(_run())
     except DrillError as error:
@@ -314,7 +316,7 @@ async def _run() -> None:
     failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
     with LedgerLog(Path(plan.folder), plan.writer) as log:
         workers = Workers(plan, log, failed)
-        load = asyncio.create_task(_obey(lines, plan, Producer(plan, log, failed)))
+        load = asyncio.create_task(_follow_commands(lines, plan, Producer(plan, log, failed)))
         await asyncio.wait([load, failed], return_when=asyncio.FIRST_COMPLETED)
         if failed.done():
             load.cancel()
@@ -323,7 +325,7 @@ async def _run() -> None:
         await workers.close()
 
 
-async def _obey(lines: asyncio.StreamReader, plan: LoadPlan, producer: Producer) -> None:
+async def _follow_commands(lines: asyncio.StreamReader, plan: LoadPlan, producer: Producer) -> None:
     """Add jobs until `stop adding`, and return at the end of the input."""
     adding = asyncio.create_task(producer.run() if plan.rate else asyncio.sleep(0))
     _print("ready")

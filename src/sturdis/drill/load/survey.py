@@ -1,4 +1,4 @@
-"""What Redis holds of a drill's jobs: every job hash of its queues, with the state it is in."""
+"""Reads the final state of a drill's jobs from Redis: every job hash, with its state."""
 
 from collections.abc import Iterator, Sequence
 from itertools import chain
@@ -15,7 +15,7 @@ from sturdis.redis.queues import JobIds, read_jobs
 from sturdis.replies import text
 
 FIELDS = ("data", "failedReason", "ats", "stc")
-"""What is read of a job's hash: its UUID is in `data`."""
+"""The fields read from a job's hash. The UUID is inside `data`."""
 
 
 class _Data(msgspec.Struct):
@@ -23,18 +23,18 @@ class _Data(msgspec.Struct):
 
 
 def pending(link: Link, prefix: str, names: Sequence[str]) -> int:
-    """Return how many jobs of the queues are still to be done, orphans left out.
+    """Return the number of unfinished jobs in the queues, not counting orphans.
 
-    All are counted at one moment: a job that moves meanwhile is in one of two places, not in none.
+    One transaction counts all states, so a job that is changing state cannot be missed.
 
     Raises:
-        TargetError: The server does not answer, or refuses to.
+        TargetError: The server does not answer, or refuses the commands.
     """
     counting = [Queue(prefix, name).counting() for name in names]
-    *_queued, done = link.call_all([("MULTI",), *chain(*counting), ("EXEC",)])
-    if not isinstance(done, tuple):
-        raise _refused(text(done))
-    sizes = iter(done)
+    *_queued, results = link.call_all([("MULTI",), *chain(*counting), ("EXEC",)])
+    if not isinstance(results, tuple):
+        raise _refused(text(results))
+    sizes = iter(results)
     counts = (counted([next(sizes) for _ in commands])[0] for commands in counting)
     return sum(map(unfinished, counts))
 
@@ -74,7 +74,7 @@ def _jobs(link: Link, queue: Queue, ids: JobIds) -> Iterator[SurveyedJob]:
 
 
 def _uuid(data: str) -> str:
-    """Read the UUID out of a job's data; empty: the job is not of a drill."""
+    """Return the UUID in a job's data; empty if the job does not belong to a drill."""
     try:
         return msgspec.json.decode(data or "{}", type=_Data).uuid
     except (msgspec.DecodeError, msgspec.ValidationError):

@@ -1,4 +1,4 @@
-"""Servers and sentinels as others run them: without a guard, a supervisor or a spec."""
+"""Plain servers and sentinels, run without the AOF guard, a supervisor or a spec."""
 
 from collections.abc import Sequence
 from contextlib import ExitStack
@@ -19,10 +19,10 @@ from sturdis.replies import ErrorReply, Reply
 
 @dataclass(frozen=True)
 class Workshop:
-    """Where processes of a drill run, and what ends them."""
+    """Starts a drill's helper processes below one folder, and kills them when its stack closes."""
 
     program: str
-    """The server."""
+    """Path of the server binary."""
     folder: Path
     journal: Journal
     stack: ExitStack = field(default_factory=ExitStack)
@@ -45,14 +45,14 @@ class Workshop:
 
 
 class BareServer:
-    """A server or sentinel on a folder and a port of its own.
+    """A plain server or sentinel with its own folder and port.
 
     Args:
-        workshop: Where it runs.
-        name: Its folder's name.
-        settings: Its arguments, beside folder and port.
-        port: 0: a free one.
-        password: What it demands, and shows to a master.
+        workshop: Starts and stops the process.
+        name: The name of its folder.
+        settings: Command-line arguments other than address and password.
+        port: The port; 0 picks a free one.
+        password: Used for both `requirepass` and `masterauth`.
     """
 
     def __init__(
@@ -70,7 +70,7 @@ class BareServer:
         self._process = workshop.start([workshop.program, *settings, *where, *login], name)
 
     def answers(self) -> bool:
-        """Return whether it has loaded its data."""
+        """Return whether the server answers PING, which implies that it has loaded its data."""
         try:
             return self.call("PING") == b"PONG"
         except SturdisError:
@@ -98,10 +98,10 @@ class BareServer:
         return replies.count(self.call("DBSIZE"))
 
     def stop(self) -> None:
-        """Ask it to end, as a platform does, and return when it has ended."""
+        """Shut the server down gracefully, and wait until it has exited."""
         process.end(self._process)
 
     def kill(self) -> None:
-        """End it with SIGKILL."""
+        """Kill the server with SIGKILL."""
         self._process.kill()
         self._process.wait()

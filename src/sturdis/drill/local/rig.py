@@ -1,7 +1,7 @@
-"""A server of a drill's own on this machine: set up, killed and started again without waiting.
+"""The rig: a local server that a drill owns, and can kill and restart without delay.
 
-It has the settings, guard and folder of `up`. Only the supervisor is missing, which would wait
-longer after each kill (docs/decisions/supervision.md#restarts).
+It has the same settings, AOF guard and data directory as under `up`, but no supervisor, which would
+back off after each kill (docs/decisions/supervision.md#restarts).
 """
 
 import contextlib
@@ -58,21 +58,21 @@ class RigPlan:
     server: str | None = None
     """A path, a name on PATH, or `embedded`; None chooses as `up` does."""
     guarded: bool = True
-    """Whether the guard repairs the end of the data before each start, as for `up`."""
+    """Whether the AOF guard truncates a torn tail before each start, as under `up`."""
     settings: Mapping[str, str] = field(default_factory=dict)
     """Settings of redis.conf that override the deployment's: name to arguments."""
     preload: bool = False
-    """Whether the server runs with the shim between it and the system."""
+    """Whether the server runs with the LD_PRELOAD shim that intercepts its system calls."""
     small_disk: int | None = None
-    """MiB of a disk of its own for the data; None: the data is on the disk of the run's folder."""
+    """Size in MiB of a tmpfs for the data; None keeps the data in the run's folder."""
     file_limit: int | None = None
     """Most files that the server may have open at once, connections included."""
     memory_limit: int | None = None
-    """Bytes of memory that the kernel allows the server."""
+    """The server's cgroup memory limit in bytes; None for no limit."""
 
 
 class Rig(AbstractContextManager["Rig"]):
-    """A server as `plan` describes it, its data in `folder`; at the end nothing of it runs.
+    """A server set up as `plan` says, with its data in `folder`. It is killed on exit.
 
     Start, kill and close it from one thread: the kernel ends the server with the thread that
     started it.
@@ -91,7 +91,7 @@ class Rig(AbstractContextManager["Rig"]):
         self.plan = plan
         self.journal = journal
         self.guarded: list[GuardResult] = []
-        """What the guard did before each start; nothing where the data was whole."""
+        """The AOF guard's result for each start at which it changed something."""
         self.cgroup: Path | None = None
         """The control group that limits its memory, if the plan does."""
         self._process: ServerProcess | None = None
@@ -107,39 +107,39 @@ class Rig(AbstractContextManager["Rig"]):
             self.shim = Shim(folder / "shim", self.data) if plan.preload else None
             self.address = Address(ports.LOOPBACK, ports.free_port())
             self.configure()
-            stack.callback(self._leave)
+            stack.callback(self._shut_down)
             self._stack = stack.pop_all()
 
     @property
     def pid(self) -> int:
-        """The process of the server that was started last."""
+        """The process id of the most recently started server."""
         if self._process is None:
             raise not_served("it was never started")
         return self._process.pid
 
     def increment(self) -> Path:
-        """Return the path of the last increment of its append-only file.
+        """Return the path of the server's last incremental AOF.
 
         Raises:
             DrillError: `drill.not_served`: there is none.
         """
         folder = self.data / guard.FOLDER
         try:
-            read = manifest.parse((folder / guard.MANIFEST).read_bytes())
-            return folder / os.fsdecode(read.increments[-1].name)
+            parsed = manifest.parse((folder / guard.MANIFEST).read_bytes())
+            return folder / os.fsdecode(parsed.increments[-1].name)
         except (OSError, IndexError, manifest.ManifestError) as error:
             raise not_served(f"its append-only file has no increment ({error})") from error
 
     def use(self, server: str) -> None:
-        """Take another server for the next start; refuse it as `up` does.
+        """Use another server binary from the next start on, with the version check of `up`.
 
         Raises:
             ServerError: There is no such server.
             DataError: `data.newer_server`.
         """
-        other = servers.choose(binaries.offers(server, None)).server
-        servers.refuse_unreadable(other, self._folder.record())
-        self.server = other
+        candidate = servers.choose(binaries.offers(server, None)).server
+        servers.refuse_unreadable(candidate, self._folder.record())
+        self.server = candidate
 
     def configure(self, **settings: str) -> None:
         """Write redis.conf for the next start: the deployment's, the plan's, and `settings`.
@@ -147,8 +147,8 @@ class Rig(AbstractContextManager["Rig"]):
         Underscores in a name stand for hyphens.
         """
         setup = redis_conf.ServerSetup(str(self.data), ports.LOOPBACK, self.address.port)
-        own = {name.replace("_", "-"): value for name, value in settings.items()}
-        lines = (f"{name} {value}\n" for name, value in {**self.plan.settings, **own}.items())
+        overrides = {name.replace("_", "-"): value for name, value in settings.items()}
+        lines = (f"{name} {value}\n" for name, value in {**self.plan.settings, **overrides}.items())
         self._folder.write_conf(redis_conf.redis_conf(Spec(), setup) + "".join(lines))
 
     def start(self, *, wait: bool = True) -> Served:
@@ -199,7 +199,7 @@ class Rig(AbstractContextManager["Rig"]):
         return Served(at, self._round, self.pid)
 
     def kill(self, number: int) -> Killed:
-        """Kill the server, in round `number`, and then its children, as a container's end does.
+        """Kill the server and then its children, as when a container dies, in round `number`.
 
         Raises:
             DrillError: `drill.not_served`: it had ended by itself.
@@ -212,7 +212,7 @@ class Rig(AbstractContextManager["Rig"]):
         return killed
 
     def end_all(self) -> None:
-        """Kill the server and its children, without observing it."""
+        """Kill the server and its children, without sampling its fsync state first."""
         if self._process is None:
             return
         with contextlib.suppress(ProcessLookupError, PermissionError):
@@ -221,7 +221,7 @@ class Rig(AbstractContextManager["Rig"]):
         self.journal.undone(self._process_step)
 
     def stop(self) -> int:
-        """Stop the server as SIGTERM does, which lets it write; return its status."""
+        """Shut the server down with SIGTERM, so that it flushes; return its exit status."""
         if self._process is None:
             return 0
         self._process.terminate()
@@ -249,7 +249,7 @@ class Rig(AbstractContextManager["Rig"]):
         return dict(self._client.info()) if self._client else {}
 
     def as_healed(self) -> HealTarget:
-        """Return the server as `doctor --heal` works on it: whether it refuses writes, and why."""
+        """Return the server as a target of `doctor --heal`, to check or repair refused writes."""
         return HealTarget(self.address, "the drill's server")
 
     def log_end(self) -> str:
@@ -289,7 +289,7 @@ class Rig(AbstractContextManager["Rig"]):
         except subprocess.TimeoutExpired:
             return None
 
-    def _leave(self) -> None:
+    def _shut_down(self) -> None:
         if self._client is not None:
             self._client.close()
         with contextlib.suppress(SturdisError):
@@ -299,13 +299,13 @@ class Rig(AbstractContextManager["Rig"]):
 
 
 def whole_units(folder: Path) -> Mapping[Path, bytes]:
-    """Return the bytes of each increment up to its first torn or damaged unit."""
+    """Return the content of each incremental AOF up to its first torn or damaged command."""
     contents = {path: path.read_bytes() for path in folder.glob("*.incr.aof")}
     return {path: content[: scan([content]).safe_end] for path, content in contents.items()}
 
 
 def require_whole_units(before: Mapping[Path, bytes]) -> None:
-    """Check that everything that was whole is still there.
+    """Check that the AOF guard preserved everything that was intact in `before`.
 
     Raises:
         DrillError: `drill.cut_too_far`.
@@ -313,18 +313,18 @@ def require_whole_units(before: Mapping[Path, bytes]) -> None:
     for path, whole in before.items():
         if not path.exists():  # the guard removes files that no manifest names
             continue
-        left = path.read_bytes()
-        if not left.startswith(whole):
+        content = path.read_bytes()
+        if not content.startswith(whole):
             raise DrillError(
                 "drill.cut_too_far",
                 "the guard removed more than what was torn",
-                why=f"{path.name} was whole up to byte {len(whole)}, and now has {len(left)}",
+                why=f"{path.name} was whole up to byte {len(whole)}, and now has {len(content)}",
                 do=f"keep {path.parent.parent}, where cut/ holds what was removed",
             )
 
 
 def _mount_small_disk(path: Path, mebibytes: int, journal: Journal) -> int:
-    """Mount a disk in memory at `path`; return the journal's number of the step that unmounts it.
+    """Mount a tmpfs at `path`, and return the number of the undo step that unmounts it.
 
     Raises:
         DrillError: `drill.lacking`: this user may not mount anything.
@@ -334,11 +334,11 @@ def _mount_small_disk(path: Path, mebibytes: int, journal: Journal) -> int:
     size = f"size={mebibytes}m,mode=0700"
     command = ["mount", "-t", "tmpfs", "-o", size, "sturdis-drill", str(path)]
     try:
-        ended = subprocess.run(command, capture_output=True, text=True, check=False)
+        result = subprocess.run(command, capture_output=True, text=True, check=False)
     except OSError as error:
         raise lacking("a small disk", error.strerror or str(error)) from error
-    if ended.returncode:
-        raise lacking("a small disk", ended.stderr.strip())
+    if result.returncode:
+        raise lacking("a small disk", result.stderr.strip())
     return step
 
 
@@ -384,7 +384,7 @@ def memory_controller() -> tuple[Path, str]:
 def _limits(
     cgroup: Path | None, file_limit: int | None, environ: Mapping[str, str]
 ) -> Sequence[str]:
-    """Return the words that run a command with these limits and variables.
+    """Return the command prefix that applies these limits and environment variables.
 
     Root's power over limits is dropped, or the server would raise its own.
     """

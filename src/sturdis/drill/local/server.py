@@ -1,4 +1,4 @@
-"""A server on this machine that a drill kills, and something else, such as `up`, starts again."""
+"""A local server that a drill kills and that a supervisor, such as `up`, restarts."""
 
 import os
 import signal
@@ -38,7 +38,7 @@ class SystemClock:
 CLOCK = SystemClock()
 
 SAMPLES = 500
-"""Samples that are requested ahead: half a second of them, far longer than a kill takes."""
+"""Number of pipelined samples: half a second's worth, far longer than a kill takes."""
 
 REPLY_SECONDS = 2.0
 """Longest wait for the first sample: a server that is behind on its disk answers late."""
@@ -56,7 +56,7 @@ return {
 
 @dataclass(frozen=True)
 class FsyncSample:
-    """A sample of the server's fsyncs; None: it was not seen."""
+    """One sample of the server's fsync state. A field is None if it was not observed."""
 
     delayed: int | None = None
     """`aof_delayed_fsync`."""
@@ -65,11 +65,11 @@ class FsyncSample:
     late: int | None = None
     """By how much `aof_delayed_fsync` rose since the first sample."""
     at: int | None = None
-    """When it was taken (ms since 1970); None: no fsync could begin after it."""
+    """Server time of the sample (ms since 1970); None if unknown, or if the AOF is off."""
 
 
 class FsyncWatch(AbstractContextManager["FsyncWatch"]):
-    """Samples the fsyncs of the server at `address`, from here on until it is dead."""
+    """Samples a server's fsync state about every millisecond, until the server dies."""
 
     def __init__(self, address: Address) -> None:
         self._link: Link | None = None
@@ -81,9 +81,9 @@ class FsyncWatch(AbstractContextManager["FsyncWatch"]):
             self._seen = fsync_sample(self._link.receive())
 
     def last(self) -> FsyncSample:
-        """Return the last sample of a server that was killed meanwhile.
+        """Return the last sample before the server was killed.
 
-        It is empty if the server answered nothing, or everything before it was killed.
+        The sample is empty if the server never replied, or if the samples ran out before the kill.
         """
         first, last = self._seen.delayed, self._last()
         if first is None or last.delayed is None:
@@ -132,16 +132,17 @@ POLL_SECONDS = 0.02
 
 
 class LocalServer(AbstractContextManager["LocalServer"]):
-    """The server that answers at `address`, a process of this machine; left alone at the end.
+    """The local server at `address`. Closing this object leaves the server running.
 
     Args:
-        address: Where it answers.
-        owned: Returns the process that whoever started the server says it is now, or None. INFO
-            alone would let whatever answers there, through a tunnel or from a container, name a
-            process of this machine, which is then killed.
+        address: The server's address.
+        owned: Returns the server's current pid according to its supervisor, or None. INFO alone is
+            not trusted: a server behind a tunnel or in a container would report a pid that belongs
+            to an unrelated local process, which would then be killed.
 
     Raises:
-        DrillError: `drill.not_served`: it does not serve now. `drill.not_ours`: another one does.
+        DrillError: `drill.not_served`: the server is not serving. `drill.not_ours`: a different
+            server answers.
     """
 
     def __init__(self, address: Address, owned: Callable[[], int | None]) -> None:
@@ -151,7 +152,7 @@ class LocalServer(AbstractContextManager["LocalServer"]):
         self._started = ""
         self._answered_at = 0
         self.pid = 0
-        """Its process, as last seen."""
+        """The server's process id, as last seen."""
         try:
             self.wait_until_served(0, POLL_SECONDS)
         except DrillError:
@@ -159,7 +160,7 @@ class LocalServer(AbstractContextManager["LocalServer"]):
             raise
 
     def kill(self, number: int) -> Killed:
-        """Kill its process with SIGKILL; return that with the last sample of its fsyncs.
+        """Kill the server with SIGKILL, and return the event with its last fsync sample.
 
         Raises:
             DrillError: `drill.not_served`: it had ended by itself. `drill.not_ours`: whoever
@@ -201,7 +202,7 @@ class LocalServer(AbstractContextManager["LocalServer"]):
         return replies.parse(reply.decode(errors="replace")) if isinstance(reply, bytes) else {}
 
     def wait_until_served(self, number: int, seconds: float) -> Served:
-        """Return when another process than before answers, and has loaded its data.
+        """Wait until a new server process answers and has loaded its data.
 
         Raises:
             DrillError: `drill.not_served`: none did within `seconds`. `drill.not_ours`: one did,
@@ -241,10 +242,10 @@ def _not_ours(address: Address, pid: int) -> DrillError:
 
 
 def server_of_up(address: Address) -> int | None:
-    """Return the process that serves `address` for an `up` of this user that allows drills.
+    """Return the pid of the server at `address`, if this user's `up --drills` runs it.
 
-    None: there is no such `up`, or its server does not listen there: the record may be shared with
-    another container, whose process ids mean nothing here.
+    Return None if there is no such `up`, or if that pid does not listen on the port. The registry
+    may be shared with another container, whose pids mean nothing here.
     """
     for up in running.find():
         if up.at.drills and address.reaches(up.at.host, up.at.port):

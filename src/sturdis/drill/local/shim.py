@@ -1,6 +1,6 @@
-"""The library that is preloaded into a server: compiled when it is needed, and its switches.
+"""The LD_PRELOAD shim that injects disk and clock faults: its compilation and its control file.
 
-Both sides map a file with its records and switches; `shim.c` has the same layout.
+This module and `shim.c` both map the control file, and must agree on its layout.
 """
 
 import hashlib
@@ -36,7 +36,7 @@ COMPILE_SECONDS = 60.0
 
 
 class SwitchWord(IntEnum):
-    """The words at the start of the file, by their position."""
+    """The 64-bit header fields of the control file, by position."""
 
     DICE = 0
     LEAST_DELAY = 1
@@ -53,7 +53,7 @@ class SwitchWord(IntEnum):
 
 
 class NameChangeKind(IntEnum):
-    """How a name changed."""
+    """The kinds of change to a directory entry."""
 
     MADE = 1
     RENAMED = 2
@@ -62,12 +62,12 @@ class NameChangeKind(IntEnum):
 
 @dataclass(frozen=True)
 class FsyncRecord:
-    """What fsyncs have covered of one file."""
+    """The fsync state of one file."""
 
     synced: int
-    """Its size when the last completed one began; 0: none completed."""
+    """The file's size when its last completed fsync began; 0 if none completed."""
     began: float | None
-    """When that one began, in seconds since 1970; None: none completed."""
+    """When that fsync began, in seconds since 1970; None if none completed."""
     under_way: float | None
     """When an fsync that has not completed began; None: there is none."""
     increment: bool
@@ -76,24 +76,24 @@ class FsyncRecord:
 
 @dataclass(frozen=True)
 class NameChange:
-    """A name that was made, changed or removed since the last fsync of its folder."""
+    """A file creation, rename or deletion since the last fsync of its directory."""
 
     kind: NameChangeKind
     before: str
     after: str
     kept: Path | None
-    """The file that had the name before, if any."""
+    """A hard link to the file that previously had the name, if any."""
 
 
 class Shim:
-    """The switches and records of one server, over all its starts.
+    """Controls the shim of one server, across restarts.
 
     Args:
-        folder: For its own files; on the file system of the data.
-        data: The server's data folder.
+        folder: Where the control file is kept; on the same file system as the data.
+        data: The server's data directory.
 
     Raises:
-        DrillError: `drill.lacking`: it cannot be compiled.
+        DrillError: `drill.lacking`: the shim cannot be compiled.
     """
 
     def __init__(self, folder: Path, data: Path) -> None:
@@ -106,7 +106,7 @@ class Shim:
             self._map = mmap.mmap(file.fileno(), SIZE)
 
     def environ(self) -> Mapping[str, str]:
-        """Return the variables that preload it into a server."""
+        """Return the environment variables that preload the shim into a server."""
         return {
             "LD_PRELOAD": str(self._library),
             "STURDIS_SHIM": str(self._path),
@@ -114,13 +114,13 @@ class Shim:
         }
 
     def slow_down(self, least: float, most: float, seed: int) -> None:
-        """Delay each fsync by a random time, in seconds; 0 and 0: not at all."""
+        """Delay each fsync by a random `least` to `most` seconds; two zeros turn this off."""
         self._put(SwitchWord.DICE, seed & (1 << 62) - 1)
         self._put(SwitchWord.LEAST_DELAY, round(least * SECOND))
         self._put(SwitchWord.MOST_DELAY, round(most * SECOND))
 
     def fail(self, count: int) -> None:
-        """Make so many of the next fsyncs of increments fail with EIO."""
+        """Make the next `count` fsyncs of incremental AOFs fail with EIO."""
         self._put(SwitchWord.FAILURES, count)
 
     def set_clock(self, ahead: float) -> None:
@@ -128,13 +128,13 @@ class Shim:
         self._put(SwitchWord.OFFSET, round(ahead * SECOND))
 
     def count(self, word: SwitchWord) -> int:
-        """Return a counter, such as that of completed fsyncs, or a switch."""
+        """Return a header field of the control file, such as the number of completed fsyncs."""
         value: int = WORD.unpack_from(self._map, word * WORD.size)[0]
         return value
 
     @property
     def loaded(self) -> bool:
-        """Whether it was ever in a process."""
+        """Whether any process has ever loaded the shim."""
         return bool(self.count(SwitchWord.LOADED))
 
     def longest_fsync(self) -> float:
@@ -148,34 +148,38 @@ class Shim:
         return any(record.under_way and record.increment for record in self.covered().values())
 
     def covered(self) -> Mapping[tuple[int, int], FsyncRecord]:
-        """Return what fsyncs have covered of each file, by device and inode."""
-        found = {}
-        for at in self._slots():
-            device, inode, synced, began, under_way, increment = SLOT.unpack_from(self._map, at)
+        """Return the fsync state of each file, by device and inode."""
+        records = {}
+        for offset in self._slots():
+            device, inode, synced, began, under_way, increment = SLOT.unpack_from(self._map, offset)
             if inode:
-                found[device, inode] = FsyncRecord(
+                records[device, inode] = FsyncRecord(
                     max(0, synced),
                     began / SECOND if began else None,
                     under_way / SECOND if under_way else None,
                     bool(increment),
                 )
-        return found
+        return records
 
     def changes(self) -> list[NameChange]:
-        """Return the changes of names that are not durable, in their order."""
+        """Return the directory changes that are not yet fsynced, in order."""
         last, durable = self.count(SwitchWord.CHANGES), self.count(SwitchWord.DURABLE)
         first = HEADER * WORD.size + SLOTS * SLOT.size
-        found = []
+        changes = []
         for number in range(max(durable, last - CHANGES), last):
-            at = first + number % CHANGES * CHANGE.size
-            _when, kind, kept, before, after = CHANGE.unpack_from(self._map, at)
+            offset = first + number % CHANGES * CHANGE.size
+            _when, kind, link_number, before, after = CHANGE.unpack_from(self._map, offset)
             if kind:
-                link = self._path.with_name(f"{self._path.name}.kept.{kept}") if kept else None
-                found.append(NameChange(NameChangeKind(kind), _text(before), _text(after), link))
-        return found
+                link = (
+                    self._path.with_name(f"{self._path.name}.kept.{link_number}")
+                    if link_number
+                    else None
+                )
+                changes.append(NameChange(NameChangeKind(kind), _text(before), _text(after), link))
+        return changes
 
     def settle(self, *, durable: bool) -> None:
-        """Update the records while no server runs: the guard may have cut a file.
+        """Match the records to the files on disk, which the guard may have cut. No server may run.
 
         Args:
             durable: Whether everything that exists now is on disk, as after a power cut.
@@ -185,17 +189,19 @@ class Shim:
             if path.is_file():
                 stat = path.stat()
                 sizes[stat.st_dev, stat.st_ino] = stat.st_size
-        for at in self._slots():
-            device, inode, synced, began, _under_way, increment = SLOT.unpack_from(self._map, at)
+        for offset in self._slots():
+            device, inode, synced, began, _under_way, increment = SLOT.unpack_from(
+                self._map, offset
+            )
             if (size := sizes.get((device, inode))) is None:  # gone, and its inode free for another
                 synced, began, size = -1, 0, 0
-            now = size if durable else min(synced, size)
+            synced_now = size if durable else min(synced, size)
             if inode:
-                SLOT.pack_into(self._map, at, device, inode, now, began, 0, increment)
+                SLOT.pack_into(self._map, offset, device, inode, synced_now, began, 0, increment)
         if durable:
             self._put(SwitchWord.DURABLE, self.count(SwitchWord.CHANGES))
-            for kept in self._path.parent.glob(f"{self._path.name}.kept.*"):
-                kept.unlink()
+            for link in self._path.parent.glob(f"{self._path.name}.kept.*"):
+                link.unlink()
 
     def close(self) -> None:
         """Unmap the file."""
@@ -232,11 +238,11 @@ def _compile(output: Path) -> None:
     if compiler is None:
         raise _lacking("no cc on PATH (Debian: apt install gcc libc6-dev)")
     command = [compiler, "-O2", "-shared", "-fPIC", "-o", str(output), str(SOURCE), "-ldl"]
-    ended = subprocess.run(
+    result = subprocess.run(
         command, capture_output=True, text=True, check=False, timeout=COMPILE_SECONDS
     )
-    if ended.returncode:
-        raise _lacking(f"cc failed: {ended.stderr.strip().splitlines()[-1:] or ended.returncode}")
+    if result.returncode:
+        raise _lacking(f"cc failed: {result.stderr.strip().splitlines()[-1:] or result.returncode}")
 
 
 def missing(server: str) -> str:
