@@ -1,4 +1,4 @@
-"""The clients of a server whose address is not ours: they are waited for, never cut off."""
+"""Waits for the clients of a server whose address Sturdis cannot redirect."""
 
 import threading
 import time
@@ -10,15 +10,15 @@ from sturdis.migrate.server import CLIENT_NAME, MovingServer
 POLL_SECONDS = 0.2
 
 WAIT_SECONDS = 600.0
-"""Longest wait until the clients have left a server, unless another is named."""
+"""Default timeout for all clients to disconnect from a server."""
 
 
 class LeavingClients:
-    """Clients that have the address of one server, and are stopped and moved by their owners.
+    """Clients that their owners stop and reconfigure. They are waited for, never disconnected.
 
     Args:
-        seconds: How long to wait until they have left.
-        tell: Called with what is waited for.
+        seconds: How long to wait for them to disconnect.
+        tell: Called with progress messages.
     """
 
     def __init__(self, seconds: float, tell: Callable[[str], None]) -> None:
@@ -31,19 +31,19 @@ class LeavingClients:
         Raises:
             MigrateError: `migrate.clients`.
         """
-        end, pause = time.monotonic() + self._seconds, threading.Event()
-        while found := preflight.clients(leader.list_clients(), CLIENT_NAME):
-            if time.monotonic() > end:
-                raise preflight.connected(str(leader), found)
-            self._tell(f"clients that still use {leader}: {len(found)}")
+        deadline, pause = time.monotonic() + self._seconds, threading.Event()
+        while connected := preflight.clients(leader.list_clients(), CLIENT_NAME):
+            if time.monotonic() > deadline:
+                raise preflight.connected(str(leader), connected)
+            self._tell(f"clients that still use {leader}: {len(connected)}")
             pause.wait(POLL_SECONDS)
 
     def hold(self, leader: MovingServer) -> None:
-        """Do nothing: there are none."""
+        """Do nothing: all clients have already disconnected."""
 
     def send_to(self, server: MovingServer) -> None:
         """Do nothing: their owners give them the new address."""
 
     def see_off(self, _server: MovingServer) -> Sequence[str]:
-        """Return none: they are stopped."""
+        """Return no addresses: all clients have already disconnected."""
         return ()

@@ -1,7 +1,7 @@
-"""A move within a cluster: the old server behind a Service, and the deployment of a spec.
+"""Connects to both servers of a migration inside a Kubernetes cluster.
 
-This program talks to both through forwarded ports. They replicate each other directly, at addresses
-that stay when a pod is replaced.
+The old server is behind a Service, and the new one is a spec's deployment. Sturdis reaches both
+through port forwards. They replicate directly, by DNS names that survive a pod's replacement.
 """
 
 import re
@@ -47,22 +47,24 @@ def reached(
     Raises:
         ClusterError: One of them is not found or not reached, or the Service cannot lead there.
     """
-    with connect(target, spec) as (cluster, wanted), ExitStack() as stack:
-        found = OldServer(cluster, source, wanted.namespace)
-        _refuse_unfit(found, wanted, source)
-        login = kubernetes_pod.login(cluster, wanted, target.password)
-        master = sentinel_pods.find_serving(cluster, wanted, login).place
-        old_socket = stack.enter_context(PortForward(cluster, ref_of_pod(found.pod), found.port))
+    with connect(target, spec) as (cluster, deployed), ExitStack() as stack:
+        old_pod = OldServer(cluster, source, deployed.namespace)
+        _refuse_unfit(old_pod, deployed, source)
+        login = kubernetes_pod.login(cluster, deployed, target.password)
+        master = sentinel_pods.find_serving(cluster, deployed, login).place
+        old_socket = stack.enter_context(
+            PortForward(cluster, ref_of_pod(old_pod.pod), old_pod.port)
+        )
         new_socket = stack.enter_context(PortForward(cluster, master.pod, _port(source)))
         with _explained(old_socket, source):
-            old = stack.enter_context(_old_server(found, source, old_socket))
-        new = _new_server(cluster, wanted, master, target.password, source, new_socket)
+            old = stack.enter_context(_old_server(old_pod, source, old_socket))
+        new = _new_server(cluster, deployed, master, target.password, source, new_socket)
         stack.enter_context(new)
-        if metadata.is_replicated(wanted):
-            new.sentinels = _sentinels(cluster, wanted, new.usual, stack)
+        if metadata.is_replicated(deployed):
+            new.sentinels = _sentinels(cluster, deployed, new.usual, stack)
         with _explained(old_socket, old), _explained(new_socket, new):
             place = ClusterPlace(
-                cluster, wanted, found, old, new, forwards=forwards, pod=master.pod
+                cluster, deployed, old_pod, old, new, forwards=forwards, pod=master.pod
             )
             if source.tls is not None:  # redis-py has no TLS over a local socket; as `verify` does
                 plain = stack.enter_context(PortForward(cluster, master.pod, REDIS_PORT))
@@ -75,40 +77,40 @@ def reached(
 
 
 def _in_cluster(do: str, place: ClusterPlace) -> str:
-    """Return what an error suggests, with commands that reach servers in the cluster."""
+    """Rewrite the commands in an error's advice so that they reach servers in the cluster."""
     old, new, commands = str(place.old), str(place.new), place.commands
-    other = replace(commands, spec_file="EMPTY")
+    to_empty = replace(commands, spec_file="EMPTY")
     pods = commands.kubectl("get", "pods", "-A", "-o", "wide", namespace="")
-    reaching = {
+    replacements = {
         PLAIN.sturdis("migrate", "--from", old, "--to", new): commands.sturdis(
             "migrate", "--from", old
         ),
-        PLAIN.sturdis("migrate", "--from", new, "--to", "EMPTY"): other.sturdis(
+        PLAIN.sturdis("migrate", "--from", new, "--to", "EMPTY"): to_empty.sturdis(
             "migrate", "--from", new
         ),
         PLAIN.sturdis("cli", "--target", old, "client", "list"): pods,
         AT_OLD: f"typed into {place.prompt(place.old)}",
         AT_NEW: f"typed into {place.prompt(place.new)}",
     }
-    for plain, better in reaching.items():
-        do = do.replace(plain, better)
+    for plain, replacement in replacements.items():
+        do = do.replace(plain, replacement)
     return do
 
 
-def _refuse_unfit(found: OldServer, spec: Spec, source: Address) -> None:
+def _refuse_unfit(old_pod: OldServer, spec: Spec, source: Address) -> None:
     """Refuse a deployment that is the old server, or that clients cannot reach as they did.
 
     Raises:
         MigrateError: `migrate.not_suited`.
     """
     new = objects.place(spec).pod
-    is_own = found.service == Ref(SERVICE, spec.name, spec.namespace)
-    if is_own or ref_of_pod(found.pod) in {
+    is_own = old_pod.service == Ref(SERVICE, spec.name, spec.namespace)
+    if is_own or ref_of_pod(old_pod.pod) in {
         objects.place(spec, number).pod for number in metadata.pod_numbers(spec)
     }:
         raise MigrateError(
             "migrate.not_suited",
-            f"{found.service} leads to {new} itself",
+            f"{old_pod.service} leads to {new} itself",
             why="clients use that server already; if it was moved, that was confirmed",
             do="name the Service of another server with --from",
         )
@@ -127,10 +129,10 @@ def _port(source: Address) -> int:
     return REDIS_PORT if source.tls is None else TLS_PORT
 
 
-def _old_server(found: OldServer, source: Address, socket: PortForward) -> MovingServer:
+def _old_server(old_pod: OldServer, source: Address, socket: PortForward) -> MovingServer:
     login = client.admitted(replace(source, path=socket.path))
-    usual = replace(login, host=_host(found.service), path="")
-    place = _host(found.keeper), found.port
+    usual = replace(login, host=_host(old_pod.service), path="")
+    place = _host(old_pod.keeper), old_pod.port
     return MovingServer(usual, route=Route(socket.path, place, source.host))
 
 
@@ -163,7 +165,7 @@ def _new_server(  # noqa: PLR0917  one caller
     within = f"{place.pod.name}.{metadata.headless_name(spec)}.{spec.namespace}.svc", port
     try:
         with _explained(socket, usual):
-            # by the name that clients use, so its certificate must be valid for that
+            # Connect by the name that clients use, so that the certificate must be valid for it.
             return MovingServer(usual, route=Route(socket.path, within, source.host))
     except AccessError as error:
         given = password is not None
@@ -174,7 +176,7 @@ def _new_server(  # noqa: PLR0917  one caller
 
 @contextmanager
 def _explained(socket: PortForward, server: Address | MovingServer) -> Iterator[None]:
-    """Let errors about a local socket name the server behind it.
+    """Replace the port forward's socket path in errors with the server's address.
 
     Raises:
         ClusterError: Its port cannot be reached.

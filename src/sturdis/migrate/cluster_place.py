@@ -1,4 +1,4 @@
-"""What a move changes in a cluster: the Service of clients, and one for the old server."""
+"""A migration's changes in Kubernetes: the clients' Service, and one for the old server."""
 
 import threading
 import time
@@ -24,20 +24,22 @@ from sturdis.spec import Spec
 from sturdis.units import listed
 
 AUTHORITY = "tls-ca-cert-file"
-"""Setting without which a server replicates none that uses TLS."""
+"""The setting that a server needs in order to replicate from a master over TLS."""
 
 READY_SECONDS = 60.0
-"""Longest wait until a pod that has all data is ready, without which no Service leads to it."""
+"""Seconds to wait for a synced pod to become ready. Services route only to ready pods."""
 
 QUIET_SECONDS = 1.5
-"""Time without a client after which none comes back: BullMQ's connect again after a second."""
+"""Seconds without clients after which none is expected back. BullMQ reconnects after one."""
 
 CUT_SECONDS = 8.0
-"""Longest time for which clients that come back are cut off: writes wait no longer than that."""
+"""Maximum seconds spent disconnecting clients that keep returning, while writes are paused."""
 
 LEARN_SECONDS = 1.2
-"""Time for the cluster's nodes to learn where a Service leads, and to be ready to learn anew:
-kube-proxy does so once a second at the most (--iptables-min-sync-period)."""
+"""Seconds for a Service change to reach the nodes, and for them to accept the next one.
+
+kube-proxy syncs at most once a second (--iptables-min-sync-period).
+"""
 
 POLL_SECONDS = 0.1
 
@@ -67,7 +69,7 @@ class ClusterPlace(Place):
         pod: Ref | None = None,
     ) -> None:
         self._cluster = cluster
-        self._found = found
+        self._old_pod = found
         super().__init__(old, new)
         self._pods = {old: ref_of_pod(found.pod), new: pod or objects.place(spec).pod}
         self.commands = cluster.commands
@@ -75,11 +77,13 @@ class ClusterPlace(Place):
         self.origins = "the command line", "the spec"
         before, port = found.before, old.usual.port
         labels = self._selector(spec, forwards=forwards)
-        self._nowhere = services.led_to(before, labels, port, services.CLOSED)
+        self._closed_route = services.led_to(before, labels, port, services.CLOSED)
         target = "redis" if old.usual.tls is None else "redis-tls"
-        self._wanted = {old: before, new: services.led_to(before, labels, port, target)}
-        self._service, self._kept = found.look()
-        is_led = self._kept is not None and services.change(self._service, before) is not None
+        self._routes = {old: before, new: services.led_to(before, labels, port, target)}
+        self._service, self._keeper_service = found.look()
+        is_led = (
+            self._keeper_service is not None and services.change(self._service, before) is not None
+        )
         self.clients = self if forwards or is_led else None
         if forwards:
             refuse_copying(old, new)
@@ -92,31 +96,33 @@ class ClusterPlace(Place):
             self.warnings = tuple(services.warnings(self._service, found.service, others))
 
     def _selector(self, spec: Spec, *, forwards: bool) -> Mapping[str, str]:
-        """Return the labels of the pods that lead clients to the deployment's master.
+        """Return the pod selector that routes clients to the deployment's master.
 
         Raises:
             MigrateError: `migrate.clients`: clients are to be forwarded, and there are none.
         """
         if not metadata.is_replicated(spec):
             return metadata.selector(spec)
-        own = (self._cluster.get(Ref(SERVICE, spec.name, spec.namespace)) or {}).get("spec", {})
-        if forwards and all(port["port"] != REDIS_PORT for port in own.get("ports", ())):
+        service_spec = (self._cluster.get(Ref(SERVICE, spec.name, spec.namespace)) or {}).get(
+            "spec", {}
+        )
+        if forwards and all(port["port"] != REDIS_PORT for port in service_spec.get("ports", ())):
             raise MigrateError(
                 "migrate.clients",
                 f"no Service leads to the master of {spec.name}",
                 why="the deployment has no proxy, so its clients must ask its sentinels",
                 do="leave out --forward, and give the clients the sentinels when migrate says so",
             )
-        return dict(own.get("selector") or metadata.selector(spec))
+        return dict(service_spec.get("selector") or metadata.selector(spec))
 
     def prompt(self, server: MovingServer) -> str:
-        """Return the command that opens a prompt at a server itself, wherever Services lead."""
+        """Return a `kubectl exec` command that opens redis-cli on a server, bypassing Services."""
         pod = self._pods[server]
         words = ("exec", "-it", pod.name, "--", "redis-cli")
         return self.commands.kubectl(*words, namespace=pod.namespace)
 
     def _refuse_other_login(self, spec: Spec) -> None:
-        """Refuse to lead clients to a server that would not admit them.
+        """Refuse to redirect clients to a server that would reject their credentials.
 
         Raises:
             MigrateError: `migrate.clients`.
@@ -145,24 +151,23 @@ class ClusterPlace(Place):
             ) from error
 
     def _refuse_unlabelled(self, spec: Spec) -> None:
-        """Refuse to lead clients to a server whose NetworkPolicy would keep them out.
+        """Refuse to redirect clients to a server whose NetworkPolicy would block them.
 
-        It must admit the old server too, which replicates the new one on the way back.
-
-        Those that seem to come from their nodes, or are in other namespaces, are not recognised.
+        The policy must also admit the old server, which replicates from the new one in a rollback.
+        Clients that appear with their node's address, or run in other namespaces, are not checked.
 
         Raises:
             MigrateError: `migrate.clients`.
         """
         if not spec.access.network_policy:
             return
-        found = preflight.clients(self.old.list_clients(), CLIENT_NAME)
-        addresses = {one.address.rpartition(":")[0] for one in found}
-        addresses.add(self._found.pod["status"]["podIP"])
+        clients = preflight.clients(self.old.list_clients(), CLIENT_NAME)
+        addresses = {client.address.rpartition(":")[0] for client in clients}
+        addresses.add(self._old_pod.pod["status"]["podIP"])
         wanted = metadata.client_label(spec).items()
         shut_out = [
             pod["metadata"]["name"]
-            for pod in self._cluster.list(POD, self._found.service.namespace)
+            for pod in self._cluster.list(POD, self._old_pod.service.namespace)
             if (pod.get("status") or {}).get("podIP") in addresses
             and not wanted <= (pod["metadata"].get("labels") or {}).items()
         ]
@@ -178,15 +183,15 @@ class ClusterPlace(Place):
 
     def is_settled(self, goal: Goal) -> bool:
         """Return whether nothing is left to change in the cluster once the servers are moved."""
-        service, kept = self._found.look()
+        service, keeper = self._old_pod.look()
         if goal is not Goal.MOVE:
-            return kept is None
-        return self.clients is None or services.change(service, self._wanted[self.new]) is None
+            return keeper is None
+        return self.clients is None or services.change(service, self._routes[self.new]) is None
 
     def changes(self, goal: Goal) -> Iterator[tuple[str, str]]:
-        """Yield what will be changed in the cluster: an action, and what it does."""
-        service, keeper = self._found.service, self._found.keeper
-        if goal is Goal.MOVE and self._kept is None:
+        """Yield each planned change in the cluster, as an action and a description."""
+        service, keeper = self._old_pod.service, self._old_pod.keeper
+        if goal is Goal.MOVE and self._keeper_service is None:
             yield "create", f"{keeper}, which keeps leading to {self._pods[self.old]}"
         if goal is Goal.MOVE and self.clients:
             yield "change", f"{service}, which leads clients to {self._pods[self.new]} then"
@@ -196,39 +201,41 @@ class ClusterPlace(Place):
             yield "delete", f"{keeper}"
 
     def refuse_unallowed(self, goal: Goal) -> None:
-        """Refuse if the user may not make these changes.
+        """Refuse if the user lacks the RBAC permissions for these changes.
 
         Raises:
             ClusterError: `cluster.forbidden`.
         """
         verbs = ["create", "patch"] if goal is Goal.MOVE else ["patch", "delete"]
-        found = [Right(verb, SERVICE, self._found.service.namespace) for verb in verbs]
-        found += [Right("watch", POD, pod.namespace) for pod in self._pods.values()]
-        rights.refuse_unallowed(self._cluster.missing(dict.fromkeys(found)), self.commands)
+        needed = [Right(verb, SERVICE, self._old_pod.service.namespace) for verb in verbs]
+        needed += [Right("watch", POD, pod.namespace) for pod in self._pods.values()]
+        rights.refuse_unallowed(self._cluster.missing(dict.fromkeys(needed)), self.commands)
 
     def begin(self, goal: Goal) -> None:
-        """Give the old server an address that stays its own."""
-        if goal is Goal.MOVE and self._kept is None:
-            found = self._found
-            made = services.keeper(found.service, found.before, found.pod, found.port)
-            self._kept = self._cluster.apply(made)
+        """Create a Service that keeps pointing at the old server, and set the CA for TLS."""
+        if goal is Goal.MOVE and self._keeper_service is None:
+            old_pod = self._old_pod
+            manifest = services.keeper(old_pod.service, old_pod.before, old_pod.pod, old_pod.port)
+            self._keeper_service = self._cluster.apply(manifest)
         if self.old.usual.tls is not None:
             self.new.configure({AUTHORITY: f"{metadata.TLS_FOLDER}/ca.crt"})
 
     def end(self, goal: Goal) -> None:
-        """Remove that address, unless the way back is open."""
+        """Delete the old server's Service after an abort or confirmation."""
         if goal is not Goal.MOVE:
-            self._cluster.delete(self._found.keeper)
+            self._cluster.delete(self._old_pod.keeper)
 
     def prepare(self, leader: MovingServer) -> None:
-        """Return when a Service can lead to the server that clients will be sent to.
+        """Wait until the pod that clients will be sent to is ready.
 
         Raises:
             MigrateError: `migrate.clients`.
         """
         pod = self._pods[self.new if leader is self.old else self.old]
-        for seen in self._cluster.watch(POD, pod.namespace, name=pod.name, seconds=READY_SECONDS):
-            if is_ready(seen):
+        for manifest in self._cluster.watch(
+            POD, pod.namespace, name=pod.name, seconds=READY_SECONDS
+        ):
+            if is_ready(manifest):
                 return
         raise MigrateError(
             "migrate.clients",
@@ -238,34 +245,34 @@ class ClusterPlace(Place):
         )
 
     def hold(self, _leader: MovingServer) -> None:
-        """Let the clients' Service lead nowhere: who connects again tries until it leads on.
+        """Point the clients' Service at a closed port, so that reconnecting clients keep retrying.
 
-        Connections that stand are kept, so clients do not wait for the nodes to learn of it.
+        Existing connections stay open, so clients are not stalled while the change propagates.
         """
-        self._service, _kept = self._found.look()
-        self._lead(self._nowhere)
+        self._service, _keeper = self._old_pod.look()
+        self._route(self._closed_route)
         threading.Event().wait(LEARN_SECONDS)
 
     def send_to(self, server: MovingServer) -> None:
-        """Let the clients' Service lead to a server."""
-        self._lead(self._wanted[server])
+        """Point the clients' Service at a server."""
+        self._route(self._routes[server])
 
-    def _lead(self, wanted: Former) -> None:
-        """Change the clients' Service, from how it was when it was last seen."""
+    def _route(self, wanted: Former) -> None:
+        """Patch the clients' Service, relative to its last known state."""
         change = services.change(self._service, wanted)
         if change is not None:
-            self._service = self._cluster.patch(self._found.service, change)
+            self._service = self._cluster.patch(self._old_pod.service, change)
 
     def see_off(self, server: MovingServer) -> Sequence[str]:
-        """Cut off clients that the cluster's nodes still lead to a server, until none comes."""
-        self._service, _kept = self._found.look()  # others may have changed it meanwhile
-        self._lead(self._wanted[self.new if server is self.old else self.old])
+        """Disconnect clients still routed to `server` until none returns; list any that persist."""
+        self._service, _keeper = self._old_pod.look()  # others may have changed it meanwhile
+        self._route(self._routes[self.new if server is self.old else self.old])
         begun = last = time.monotonic()
         pause = threading.Event()
         while (now := time.monotonic()) - last < QUIET_SECONDS:
-            if found := preflight.clients(server.list_clients(), CLIENT_NAME):
-                if now - begun > CUT_SECONDS:  # they have another way there
-                    return [one.address for one in found]
+            if clients := preflight.clients(server.list_clients(), CLIENT_NAME):
+                if now - begun > CUT_SECONDS:  # They must reach it by another route.
+                    return [client.address for client in clients]
                 server.cut_clients()
                 last = now
             pause.wait(POLL_SECONDS)

@@ -15,10 +15,10 @@ Key = tuple[int | None, bytes]
 """A database and a key in it."""
 
 COMMON = Dialect(before_7=True)
-"""Reads what every release has."""
+"""The commands that every supported release has."""
 
 WORDS_OF_ELEMENT = {"HSET": 2, "ZADD": 2, "SADD": 1}
-"""Commands whose elements come in no fixed order or batches."""
+"""Arguments per element, for write commands whose element order and batching may differ."""
 
 
 def suspects(leader: Link, follower: Link, tell: Callable[[int], None]) -> list[Key]:
@@ -27,22 +27,22 @@ def suspects(leader: Link, follower: Link, tell: Callable[[int], None]) -> list[
     Raises:
         RefusedError: The user may not run a command.
     """
-    found: list[Key] = []
+    differing: list[Key] = []
     compared = 0
     for db in redis_queues.databases(leader):
         with redis_queues.selected(leader, db), redis_queues.selected(follower, db):
             for keys in steps(leader, at_once=copying.AT_ONCE):
-                found += [(db, key) for key in _differing(leader, follower, keys)]
+                differing += [(db, key) for key in _differing(leader, follower, keys)]
                 compared += len(keys)
                 tell(compared)
-    return found
+    return differing
 
 
 def difference(leader: Link, follower: Link, keys: Iterable[Key], seconds: float) -> str:
-    """Name a key that still differs now that writes wait; empty: none was found in time."""
-    end = time.monotonic() + seconds
+    """Recheck keys while writes are paused; describe the first that differs, or return ""."""
+    deadline = time.monotonic() + seconds
     for db, key in keys:
-        if time.monotonic() > end:
+        if time.monotonic() > deadline:
             break
         with redis_queues.selected(leader, db), redis_queues.selected(follower, db):
             # A key that expires between the two reads is gone from both the second time.
@@ -53,20 +53,23 @@ def difference(leader: Link, follower: Link, keys: Iterable[Key], seconds: float
 
 
 def _differing(leader: Link, follower: Link, keys: Sequence[bytes]) -> list[bytes]:
-    mine, theirs = _digests(leader, keys), _digests(follower, keys)
-    return [key for key in keys if mine.get(key) != theirs.get(key)]
+    on_leader, on_follower = _digests(leader, keys), _digests(follower, keys)
+    return [key for key in keys if on_leader.get(key) != on_follower.get(key)]
 
 
 def _digests(link: Link, keys: Sequence[bytes]) -> dict[bytes, object]:
-    """Return a digest of each value; of a type that cannot be read, only the type."""
+    """Return a digest of each key's value. For an unsupported type, return only the type."""
     kinds = dict(zip(keys, map(text, ask(link, (("TYPE", key) for key in keys))), strict=True))
     values = copying.read_values(link, [key for key in keys if kinds[key] in copying.FIRST], COMMON)
-    other = {key: kind for key, kind in kinds.items() if kind not in {*copying.FIRST, "none"}}
-    return {**other, **{value.key: (value.expires, _digest(value.writes)) for value in values}}
+    unsupported = {key: kind for key, kind in kinds.items() if kind not in {*copying.FIRST, "none"}}
+    return {
+        **unsupported,
+        **{value.key: (value.expires, _digest(value.writes)) for value in values},
+    }
 
 
 def _digest(writes: Iterable[Command]) -> tuple[bytes, frozenset[int]]:
-    """Return a digest of the commands that rebuild a value, without the times in them."""
+    """Return a digest of the commands that rebuild a value, ignoring timestamps."""
     ordered, unordered = hashlib.sha256(), set[int]()
     for name, *words in writes:
         if size := WORDS_OF_ELEMENT.get(str(name)):

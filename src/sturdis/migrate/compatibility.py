@@ -26,7 +26,7 @@ MODULE_OF_TYPE = {
 POD_MODULES = (
     "the pods of a Sturdis deployment load none of the modules that the Redis 8 image bundles"
 )
-"""docs/decisions/migrate.md#modules."""
+"""The reason is in docs/decisions/migrate.md#modules."""
 
 
 class OtherKeys(Struct, frozen=True):
@@ -38,11 +38,11 @@ class OtherKeys(Struct, frozen=True):
 
 
 class Inventory(Struct, frozen=True):
-    """What INFO does not say about a server's data."""
+    """Properties of a server's data that need a scan of its keys, since INFO lacks them."""
 
     other_keys: tuple[OtherKeys, ...] = ()
     fields_expire: bool | None = None
-    """Whether hash fields have an expiry; None: not looked for."""
+    """Whether any hash field has an expiry; None if that was not checked."""
     has_expiry_encoding: bool = False
     """Whether hashes are encoded for expiring fields, as Redis keeps them after the last expiry."""
     idempotent_streams: int = 0
@@ -52,7 +52,7 @@ class Inventory(Struct, frozen=True):
 
 
 class Transfer(Struct, frozen=True):
-    """All data of one server on its way to another, in a move or on the way back."""
+    """A planned transfer of all data between two servers, in a migration or its rollback."""
 
     sender: Observed
     receiver: Observed
@@ -62,66 +62,66 @@ class Transfer(Struct, frozen=True):
     """How many databases the receiver has."""
     libraries: Mapping[bytes, bytes] | Unseen = {}
     names: tuple[str, str] = ("source", "target")
-    """What messages call sender and receiver."""
+    """The names of sender and receiver in messages."""
 
 
 def objections(transfer: Transfer) -> Iterator[tuple[str, str]]:
-    """Yield each thing that would not arrive, and what works instead."""
-    sender, receiver, (here, there) = transfer.sender, transfer.receiver, transfer.names
+    """Yield each reason why data would be lost in the transfer, with a remedy."""
+    sender, receiver, (source, target) = transfer.sender, transfer.receiver, transfer.names
     expire = transfer.inventory.fields_expire
     expire = replies.fields_expire(sender.info) if expire is None else expire
     if expire and not receiver.expires_fields:
         example = transfer.inventory.expiring_hash
         hashes = f"hashes, such as {example}," if example else "hashes"
-        persist = f"end these expiries on the {here}: HPERSIST KEY FIELDS 1 FIELD"
+        persist = f"end these expiries on the {source}: HPERSIST KEY FIELDS 1 FIELD"
         yield (
             f"fields of {hashes} expire by themselves, and {receiver.product} cannot do that",
             f"move to Redis 7.4, Valkey 9 or newer; or {persist}",
         )
     if (highest := sender.highest_database) >= transfer.databases:
         yield (
-            f"the {here} uses database {highest}, and the {there} has {transfer.databases}",
-            f"set databases {highest + 1} in the {there}'s configuration",
+            f"the {source} uses database {highest}, and the {target} has {transfer.databases}",
+            f"set databases {highest + 1} in the {target}'s configuration",
         )
     libraries = transfer.libraries
     has_functions = not (receiver.release.too_old or servers.is_dragonfly(receiver.info))
     if not isinstance(libraries, Unseen) and libraries and not has_functions:
         names = listed([name.decode(errors="replace") for name in libraries], 3)
         yield (
-            f"the {here} has functions ({names}), and {receiver.product} cannot have any",
-            f"move to Redis 7.0 or newer, or to Valkey; or function delete NAME    on the {here}",
+            f"the {source} has functions ({names}), and {receiver.product} cannot have any",
+            f"move to Redis 7.0 or newer, or to Valkey; or function delete NAME    on the {source}",
         )
     for keys in transfer.inventory.other_keys:
         yield from _other_keys(transfer, keys)
 
 
 def _other_keys(transfer: Transfer, keys: OtherKeys) -> Iterator[tuple[str, str]]:
-    sender, receiver, (here, there) = transfer.sender, transfer.receiver, transfer.names
-    found = f"the {here} has keys of type {keys.type} ({keys.count:,}, such as {keys.example})"
-    delete = f"delete them on the {here} (scan 0 type {keys.type} finds them)"
+    sender, receiver, (source, target) = transfer.sender, transfer.receiver, transfer.names
+    problem = f"the {source} has keys of type {keys.type} ({keys.count:,}, such as {keys.example})"
+    delete = f"delete them on the {source} (scan 0 type {keys.type} finds them)"
     module = MODULE_OF_TYPE.get(keys.type)
     if module in sender.modules and module not in receiver.modules:
         pods = f": {POD_MODULES}" if receiver.is_pod else ""
         yield (
-            f"{found}, and the {there} lacks the module {module}{pods}",
+            f"{problem}, and the {target} lacks the module {module}{pods}",
             f"move to {sender.product} or newer with that module; or {delete}",
         )
     elif transfer.copies:
         replicate = f"move without --copy to {sender.product} or newer with the same modules; or "
         yield (
-            f"{found}, which only replication can move",
+            f"{problem}, which only replication can move",
             delete if servers.is_dragonfly(sender.info) else replicate + delete,
         )
 
 
 def warnings(transfer: Transfer) -> Iterator[str]:
-    """Yield what the receiver will lack, although all keys arrive."""
-    sender, receiver, (here, there) = transfer.sender, transfer.receiver, transfer.names
+    """Yield warnings about non-key data and features that the receiver will lack."""
+    sender, receiver, (source, target) = transfer.sender, transfer.receiver, transfer.names
     if lacking := sorted(sender.modules.keys() - receiver.modules.keys() - {"lua", "vectorset"}):
         pods = f"; {POD_MODULES}" if receiver.is_pod else ""
         yield (
-            f"the {there} lacks modules of the {here} ({listed(lacking, 6)}): their commands will "
-            f"fail there, and what they store outside of keys is not moved{pods}"
+            f"the {target} lacks modules of the {source} ({listed(lacking, 6)}): their commands "
+            f"will fail there, and what they store outside of keys is not moved{pods}"
         )
     if transfer.copies and sender.has_search_data:
         yield "search indexes are not copied: create them again afterwards"

@@ -1,4 +1,4 @@
-"""What a server has: its queues, a digest of their jobs, and the counters of job ids."""
+"""Reads and compares a server's queues: job digests, key counts and job id counters."""
 
 import hashlib
 import importlib.util
@@ -16,10 +16,10 @@ from sturdis.redis.search import search_queues
 from sturdis.replies import Command, ErrorReply, Reply, count, texts
 
 AT_ONCE = 200
-"""Queues that one script reads, since a script blocks all clients."""
+"""Maximum queues per script call, since a script blocks all clients."""
 
 ENDS = 1_000
-"""Jobs at each end of a state that are part of its digest, besides their number."""
+"""Number of job ids from each end of a state that go into its digest, besides the count."""
 
 DIGEST = """
 local found = {}
@@ -38,7 +38,7 @@ for at, key in ipairs(KEYS) do
 end
 return found
 """
-"""Returns the number of jobs in each state, and a hash of their ids in order."""
+"""Lua script that returns `count:sha1` for each state key, hashing the ids at both ends."""
 
 RAISE = """
 for _, key in ipairs(KEYS) do
@@ -53,10 +53,10 @@ def find_queues(link: Link) -> tuple[QueueSnapshot, ...]:
     Raises:
         RefusedError: The user may not run a command; so do the other functions here.
     """
-    found = search_queues(link, one_node=True)
-    if not found.coverage.is_complete:
-        raise RefusedError(str(found.coverage))
-    return found.queues
+    search = search_queues(link, one_node=True)
+    if not search.coverage.is_complete:
+        raise RefusedError(str(search.coverage))
+    return search.queues
 
 
 def names(link: Link) -> tuple[Queue, ...]:
@@ -65,7 +65,7 @@ def names(link: Link) -> tuple[Queue, ...]:
 
 
 class Question(NamedTuple):
-    """A command that reads several queues of one database."""
+    """A prepared digest command for several queues of one database."""
 
     db: int | None
     queues: tuple[Queue, ...]
@@ -73,35 +73,35 @@ class Question(NamedTuple):
 
 
 def questions(queues: Sequence[Queue]) -> tuple[Question, ...]:
-    """Return what `difference` asks, which takes a moment to write for thousands of queues."""
-    found = []
-    for db, some in _grouped(queues):
-        keys = [queue.key(state.part) for queue in some for state in STATES]
-        found.append(Question(db, some, ("EVAL_RO", DIGEST, len(keys), *keys, ENDS)))
-    return tuple(found)
+    """Prepare the commands for `difference` in advance: that is slow for thousands of queues."""
+    prepared = []
+    for db, batch in _grouped(queues):
+        keys = [queue.key(state.part) for queue in batch for state in STATES]
+        prepared.append(Question(db, batch, ("EVAL_RO", DIGEST, len(keys), *keys, ENDS)))
+    return tuple(prepared)
 
 
 def difference(one: Link, other: Link, asked: Sequence[Question]) -> str:
-    """Return what differs between two servers that nobody writes to; empty: nothing.
+    """Describe the first difference between two idle servers; empty if there is none.
 
-    Both are asked at once.
+    Both servers are queried concurrently.
     """
     for question in asked:
         with redis_queues.selected(one, question.db), redis_queues.selected(other, question.db):
             one.send(question.command)
             other.send(question.command)
             answers = one.receive(), other.receive()
-            mine, theirs = (
+            digests, other_digests = (
                 _digest_without_script(link, question.queues) if _is_unknown(reply) else reply
                 for link, reply in zip((one, other), answers, strict=True)
             )
-        for reply in (mine, theirs):
+        for reply in (digests, other_digests):
             if isinstance(reply, ErrorReply):
                 raise RefusedError(f"EVAL_RO is refused: {reply.text}")
-        if mine != theirs:
-            return _first_difference(question.queues, texts(mine), texts(theirs))
-    keys, others = (lasting_keys(_fields(link)) for link in (one, other))
-    return "" if keys == others else f"there are {dict(keys)} and {dict(others)} keys"
+        if digests != other_digests:
+            return _first_difference(question.queues, texts(digests), texts(other_digests))
+    keys, other_keys = (lasting_keys(_fields(link)) for link in (one, other))
+    return "" if keys == other_keys else f"there are {dict(keys)} and {dict(other_keys)} keys"
 
 
 def _is_unknown(reply: Reply) -> bool:
@@ -109,7 +109,7 @@ def _is_unknown(reply: Reply) -> bool:
 
 
 def _digest_without_script(link: Link, queues: Sequence[Queue]) -> Reply:
-    """Return what `DIGEST` would: Redis 6.2 has no EVAL_RO, and a pause of writes holds EVAL."""
+    """Compute `DIGEST` without Lua: Redis 6.2 has no EVAL_RO, and a write pause blocks EVAL."""
     states = [queue.key(state.part) for queue in queues for state in STATES]
     kinds = dict(zip(states, ask(link, (("TYPE", key) for key in states)), strict=True))
     reads = {b"list": ("LLEN", "LRANGE"), b"zset": ("ZCARD", "ZRANGE")}
@@ -126,11 +126,13 @@ def _digest_without_script(link: Link, queues: Sequence[Queue]) -> Reply:
     return tuple(digests.values())
 
 
-def _first_difference(queues: Sequence[Queue], mine: Sequence[str], theirs: Sequence[str]) -> str:
+def _first_difference(
+    queues: Sequence[Queue], digests: Sequence[str], other_digests: Sequence[str]
+) -> str:
     states = ((queue, state) for queue in queues for state in STATES)
-    for (queue, state), here, there in zip(states, mine, theirs, strict=True):
-        if here != there:
-            sizes = (text.partition(":")[0] for text in (here, there))
+    for (queue, state), digest, other_digest in zip(states, digests, other_digests, strict=True):
+        if digest != other_digest:
+            sizes = (text.partition(":")[0] for text in (digest, other_digest))
             return f"{queue} has {' and '.join(sizes)} jobs in {state.name}, or other ones"
     return ""
 
@@ -159,25 +161,25 @@ def _fields(link: Link) -> Mapping[str, str]:
 
 
 def added(link: Link, queues: Sequence[Queue]) -> int:
-    """Return how many jobs were ever added to some queues."""
+    """Return the sum of the queues' job id counters, which is the number of jobs ever added."""
     total = 0
-    for db, some in _grouped(queues):
+    for db, batch in _grouped(queues):
         with redis_queues.selected(link, db):
-            (counters,) = ask(link, [("MGET", *(queue.key("id") for queue in some))])
+            (counters,) = ask(link, [("MGET", *(queue.key("id") for queue in batch))])
             total += sum(map(count, counters if isinstance(counters, tuple) else ()))
     return total
 
 
 def raise_ids(link: Link, queues: Sequence[Queue]) -> None:
     """Raise the counters of job ids, so that the next ones differ from the other server's."""
-    for db, some in _grouped(queues):
+    for db, batch in _grouped(queues):
         with redis_queues.selected(link, db):
-            keys = [queue.key("id") for queue in some]
+            keys = [queue.key("id") for queue in batch]
             ask(link, [("EVAL", RAISE, len(keys), *keys, SPARE_IDS)])
 
 
 def load_scripts(link: Link) -> None:
-    """Load BullMQ's scripts, which a client that was cut off in a transaction expects."""
+    """Preload BullMQ's scripts, for clients that retry a transaction with EVALSHA."""
     package = importlib.util.find_spec("bullmq")
     if package is not None and package.origin is not None:
         scripts = sorted(Path(package.origin).parent.joinpath("commands").glob("*.lua"))
@@ -185,7 +187,7 @@ def load_scripts(link: Link) -> None:
 
 
 def _grouped(queues: Iterable[Queue]) -> Iterator[tuple[int | None, tuple[Queue, ...]]]:
-    """Yield the queues of each database in groups."""
+    """Yield the queues of each database in batches of `AT_ONCE`."""
     for db, group in groupby(queues, lambda queue: queue.db):
-        while some := tuple(islice(group, AT_ONCE)):
-            yield db, some
+        while batch := tuple(islice(group, AT_ONCE)):
+            yield db, batch

@@ -1,6 +1,6 @@
-"""Copies all keys from a closed server to an empty one, type by type.
+"""Copies all keys from a server without writers to an empty one, with per-type commands.
 
-DUMP and RESTORE only do where both servers have the same format, and then the target can replicate.
+DUMP and RESTORE are no help: they need the same RDB format, and then replication works too.
 """
 
 import time
@@ -20,11 +20,11 @@ AT_ONCE = 1_000
 """Elements that one command reads or writes, so that it blocks neither server for long."""
 
 LASTS, EXPIRED = -1, -2
-"""Replies to PEXPIRETIME that are no time."""
+"""PEXPIRETIME's special replies: no expiry, and no such key."""
 
 
 class Dialect(NamedTuple):
-    """What decides the commands that copy a key."""
+    """The capabilities of both servers, which decide the commands that copy a key."""
 
     fields_expire: bool = False
     """Whether single fields of hashes have an expiry."""
@@ -40,11 +40,11 @@ class Dialect(NamedTuple):
 
 
 class Value(NamedTuple):
-    """A key of the source, with the commands that rebuild it; they read the source as they go."""
+    """A source key with the commands that rebuild it. Iterating them reads the source lazily."""
 
     key: bytes
     expires: bool
-    """Whether it may expire, whole or in part."""
+    """Whether the key, or any of its hash fields, may expire."""
     writes: Iterator[Command]
 
 
@@ -89,18 +89,18 @@ def copy_all(
     for db in redis_queues.databases(source):
         with redis_queues.selected(source, db), redis_queues.selected(target, db):
             for keys in steps(source, at_once=AT_ONCE):
-                some = [key for key in keys if db or key != without]
-                passing.update(_copy(source, target, some, dialect))
+                batch = [key for key in keys if db or key != without]
+                passing.update(_copy(source, target, batch, dialect))
                 copied += len(keys)
                 tell(copied)
 
 
 def _copy(source: Link, target: Link, keys: Sequence[bytes], dialect: Dialect) -> Sequence[bytes]:
-    """Copy keys, and return those that end by themselves, or in part."""
-    found = read_values(source, keys, dialect)
+    """Copy keys, and return those that expire or may have expiring fields."""
+    values = read_values(source, keys, dialect)
     deletes = (("DEL", key) for key in keys)
-    ask(target, chain(deletes, *(value.writes for value in found)))
-    return [value.key for value in found if value.expires]
+    ask(target, chain(deletes, *(value.writes for value in values)))
+    return [value.key for value in values if value.expires]
 
 
 def read_values(source: Link, keys: Sequence[bytes], dialect: Dialect) -> list[Value]:
@@ -115,7 +115,8 @@ def read_values(source: Link, keys: Sequence[bytes], dialect: Dialect) -> list[V
     for key, kind in kinds.items():
         if kind not in FIRST:
             raise _unknown(key, kind)
-    # before the values, or a lock that ends in between would be copied as one that never does
+    # Read expiries before values. Otherwise a lock that expires in between would be copied without
+    # a TTL.
     expiries = _expiries(source, list(kinds), dialect)
     first = ask(source, (FIRST[kind](key) for key, kind in kinds.items()))
     return [
@@ -133,10 +134,10 @@ def _expiries(source: Link, keys: Sequence[bytes], dialect: Dialect) -> list[int
     """Return when each key expires, in ms since 1970, or `LASTS` or `EXPIRED`."""
     if not dialect.before_7:
         return [count(reply) for reply in ask(source, (("PEXPIRETIME", key) for key in keys))]
-    *left, now = ask(source, [*(("PTTL", key) for key in keys), ("TIME",)])
+    *ttls, now = ask(source, [*(("PTTL", key) for key in keys), ("TIME",)])
     seconds, micros = map(int, _words(now))
     now_ms = seconds * 1000 + micros // 1000
-    return [ms if ms < 0 else now_ms + ms for ms in map(count, left)]
+    return [ms if ms < 0 else now_ms + ms for ms in map(count, ttls)]
 
 
 def _writes(  # noqa: PLR0917  all of them describe the key
@@ -164,7 +165,7 @@ FIRST: dict[str, Callable[[bytes], Command]] = {
 
 
 def _elements(source: Link, key: bytes, kind: str, reply: Reply) -> Iterator[Sequence[Reply]]:
-    """Yield the elements of a key, beginning with those in the reply to its first command."""
+    """Yield a key's elements in pages. `reply` is the first page, from its `FIRST` command."""
     if kind == "string":
         yield (reply,)
         return
@@ -204,7 +205,7 @@ def _field_expiries(
     read, write = ("HTTL", "HEXPIRE") if dialect.to_dragonfly else ("HPEXPIRETIME", "HPEXPIREAT")
     (expiries,) = ask(source, [(read, key, "FIELDS", len(names), *names)])
     for name, expiry in zip(names, expiries if isinstance(expiries, tuple) else (), strict=False):
-        if count(expiry) == EXPIRED:  # since its value was read
+        if count(expiry) == EXPIRED:  # The field expired after its value was read.
             yield ("HDEL", key, name)
         elif count(expiry) != LASTS:
             yield (write, key, count(expiry), "FIELDS", 1, name)
@@ -216,8 +217,8 @@ def _write_scores(key: bytes, elements: Sequence[Reply]) -> list[Command]:
 
 
 def _write_entries(key: bytes, entries: Sequence[Reply]) -> list[Command]:
-    found = (entry for entry in entries if isinstance(entry, tuple))
-    return [("XADD", key, *_words((entry[0],)), *_words(entry[1])) for entry in found]
+    valid = (entry for entry in entries if isinstance(entry, tuple))
+    return [("XADD", key, *_words((entry[0],)), *_words(entry[1])) for entry in valid]
 
 
 def _words(elements: Reply) -> Iterator[bytes]:
@@ -233,24 +234,24 @@ WRITES: dict[str, Callable[[bytes, Sequence[Reply]], list[Command]]] = {
     "set": lambda key, elements: [("SADD", key, *_words(elements))],
     "stream": _write_entries,
 }
-"""Returns the commands that write elements, by the type of their key."""
+"""For each key type, a function that returns the commands to write a page of elements."""
 
 
 def _end_of_stream(source: Link, key: bytes, dialect: Dialect) -> Iterator[Command]:
-    """Yield what lets a stream go on with the ids that it would have had, and its groups."""
+    """Yield the commands that restore a stream's last id, counters and consumer groups."""
     (reply,) = ask(source, [("XINFO", "STREAM", key)])
-    about = fields_of(reply)
-    last = text(about["last-generated-id"])
+    stream = fields_of(reply)
+    last = text(stream["last-generated-id"])
     if last == "0-0":  # XADD would use up an ID
         yield ("XGROUP", "CREATE", key, "", "0", "MKSTREAM")
         yield ("XGROUP", "DESTROY", key, "")
-    elif not count(about.get("length")):
+    elif not count(stream.get("length")):
         yield ("XADD", key, last, "empty", "")
         yield ("XTRIM", key, "MAXLEN", 0)
-    added, deleted = count(about.get("entries-added")), text(about.get("max-deleted-entry-id"))
+    added, deleted = count(stream.get("entries-added")), text(stream.get("max-deleted-entry-id"))
     counters = ("ENTRIESADDED", added, "MAXDELETEDID", deleted) if dialect.has_counters else ()
     yield ("XSETID", key, last, *counters)
-    if count(about.get("groups")):
+    if count(stream.get("groups")):
         (groups,) = ask(source, [("XINFO", "GROUPS", key)])
         for group in map(fields_of, _items(groups)):
             yield from _group(source, key, group, dialect)

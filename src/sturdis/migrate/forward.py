@@ -25,28 +25,28 @@ GRACE_SECONDS = 0.5
 """How long clients have to read their last replies when the forwarding ends."""
 
 WAITING = 512
-"""Connections that may wait to be accepted."""
+"""The listen backlog."""
 
 Result = TypeVar("Result")
 
 
 class Relay(AbstractContextManager["Relay"]):
-    """Accepts connections, holds them until it knows where to, and passes on what comes.
+    """A TCP proxy that holds accepted connections until `send_to` names their destination.
 
     Args:
         hosts: Addresses of this machine to listen on.
         port: The port.
 
     Raises:
-        OSError: It cannot be listened on.
+        OSError: The address cannot be bound.
     """
 
     def __init__(self, hosts: Sequence[str], port: int) -> None:
-        self._to: Address | None = None
+        self._destination: Address | None = None
         self._clients: set[asyncio.StreamWriter] = set()
-        self._asking: set[asyncio.Task[None]] = set()
+        self._request_tasks: set[asyncio.Task[None]] = set()
         self._loop = asyncio.new_event_loop()
-        self._known = asyncio.Event()
+        self._has_destination = asyncio.Event()
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
         self._thread.start()
         with ExitStack() as unless_started:
@@ -62,8 +62,8 @@ class Relay(AbstractContextManager["Relay"]):
 
     def send_to(self, address: Address) -> None:
         """Forward all connections from now on, those that wait too."""
-        self._to = address
-        self._loop.call_soon_threadsafe(self._known.set)
+        self._destination = address
+        self._loop.call_soon_threadsafe(self._has_destination.set)
 
     def __exit__(self, *_error: object) -> None:
         self._run(self._close())
@@ -78,32 +78,32 @@ class Relay(AbstractContextManager["Relay"]):
         self._loop.close()
 
     async def _close(self) -> None:
-        """Pass on no more commands, then the replies to earlier ones, and close all connections."""
+        """Stop forwarding commands, let pending replies drain, and close all connections."""
         self._server.close()
-        for task in tuple(self._asking):
+        for task in tuple(self._request_tasks):
             task.cancel()
-        if self._asking:
+        if self._request_tasks:
             await asyncio.sleep(GRACE_SECONDS)
         tasks = asyncio.all_tasks() - {asyncio.current_task()}
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _connect(self, asks: asyncio.StreamReader, client: asyncio.StreamWriter) -> None:
+    async def _connect(self, requests: asyncio.StreamReader, client: asyncio.StreamWriter) -> None:
         """Forward for one client until one side has ended."""
         connection = client.get_extra_info("socket")
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         self._clients.add(client)
         writers = [client]
         try:
-            await self._known.wait()
+            await self._has_destination.wait()
             replies, server = await self._open()
             writers.append(server)
-            async with asyncio.TaskGroup() as ways:
-                asking = ways.create_task(_pass_on(asks, server))
-                self._asking.add(asking)
-                asking.add_done_callback(self._asking.discard)
-                ways.create_task(_pass_on(replies, client))
+            async with asyncio.TaskGroup() as directions:
+                request_task = directions.create_task(_pass_on(requests, server))
+                self._request_tasks.add(request_task)
+                request_task.add_done_callback(self._request_tasks.discard)
+                directions.create_task(_pass_on(replies, client))
         except* OSError:
             pass  # one side is gone, or the server is down
         finally:
@@ -112,10 +112,10 @@ class Relay(AbstractContextManager["Relay"]):
                 writer.close()
 
     async def _open(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        assert self._to is not None  # noqa: S101  it is known
-        if self._to.path:
-            return await asyncio.open_unix_connection(self._to.path)
-        return await asyncio.open_connection(self._to.host, self._to.port)
+        assert self._destination is not None  # noqa: S101  it is known
+        if self._destination.path:
+            return await asyncio.open_unix_connection(self._destination.path)
+        return await asyncio.open_connection(self._destination.host, self._destination.port)
 
 
 async def _pass_on(source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> None:
@@ -127,9 +127,9 @@ async def _pass_on(source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> 
 
 
 class ForwardedClients(AbstractContextManager["ForwardedClients"]):
-    """Clients that keep the old server's address, on which this program listens from now on.
+    """Clients that keep using the old server's address, which a `Relay` takes over.
 
-    The old server goes on listening on another port.
+    The old server moves to another port.
 
     Args:
         source: The old server, which runs on this machine.
@@ -145,7 +145,7 @@ class ForwardedClients(AbstractContextManager["ForwardedClients"]):
         return 0 if self._relay is None else self._relay.connections
 
     def prepare(self, leader: MovingServer) -> None:
-        """Note at which port the old server will be found, also if this program is killed."""
+        """Record the old server's spare port in the marker, so a later run can find the server."""
         note = leader.look().note
         if note is not None and not note.spare_port:
             leader.write_note(msgspec.structs.replace(note, spare_port=ports.free_port()))
@@ -168,7 +168,7 @@ class ForwardedClients(AbstractContextManager["ForwardedClients"]):
             raise _cannot_listen(self._source.usual, error) from error
 
     def send_to(self, server: MovingServer) -> None:
-        """Forward clients to a server; give the old one its address back if it is that."""
+        """Forward clients to a server. For the old server, stop the relay to free its port."""
         if server is self._source:
             self.__exit__()
             return
@@ -178,7 +178,7 @@ class ForwardedClients(AbstractContextManager["ForwardedClients"]):
             self._relay.send_to(server.address)
 
     def see_off(self, _server: MovingServer) -> Sequence[str]:
-        """Return none: none can reach the old address but through this program."""
+        """Return no addresses: clients can reach the old address only through the relay."""
         return ()
 
     def __exit__(self, *_error: object) -> None:
@@ -204,7 +204,7 @@ def refuse_unlike(source: MovingServer, target: MovingServer) -> None:
 
 
 def refuse_copying(source: MovingServer, target: MovingServer) -> None:
-    """Refuse to let clients wait for as long as it takes to copy all keys.
+    """Refuse to forward if keys must be copied, as clients would wait for the whole copy.
 
     Raises:
         MigrateError: `migrate.clients`.

@@ -1,6 +1,6 @@
-"""Libraries of functions: replication brings them along, copying keys does not.
+"""Copies Redis function libraries. Replication carries them over, but copying keys does not.
 
-They are copied as source code, which every release reads; FUNCTION DUMP has a format of its own.
+They are copied as source code, which every release reads, unlike the format of FUNCTION DUMP.
 """
 
 from collections.abc import Mapping
@@ -15,7 +15,7 @@ TRIAL = b"sturdis_migrate_trial"
 """Name under which a library is loaded to see whether that works."""
 
 POSITION = stamp.LIBRARY.encode()
-"""The library in which a Sentinel deployment records its replication offset. It is no data."""
+"""The library in which a Sentinel deployment records its replication offset. Never copied."""
 
 
 def libraries(link: Link) -> Mapping[bytes, bytes] | Unseen:
@@ -24,11 +24,11 @@ def libraries(link: Link) -> Mapping[bytes, bytes] | Unseen:
     if isinstance(reply, ErrorReply):
         return Unseen(reply.text)
     entries = reply if isinstance(reply, tuple) else ()
-    found = [dict(zip(one[::2], one[1::2], strict=True)) for one in entries]
+    listing = [dict(zip(entry[::2], entry[1::2], strict=True)) for entry in entries]
     return {
-        one[b"library_name"]: one[b"library_code"]
-        for one in found
-        if one[b"library_name"] != POSITION
+        library[b"library_name"]: library[b"library_code"]
+        for library in listing
+        if library[b"library_name"] != POSITION
     }
 
 
@@ -38,9 +38,9 @@ def copy(source: Link, target: Link) -> None:
     Raises:
         RefusedError: The target refuses one.
     """
-    found = libraries(source)
-    if not isinstance(found, Unseen):
-        ask(target, (("FUNCTION", "LOAD", "REPLACE", code) for code in found.values()))
+    code_by_name = libraries(source)
+    if not isinstance(code_by_name, Unseen):
+        ask(target, (("FUNCTION", "LOAD", "REPLACE", code) for code in code_by_name.values()))
 
 
 def refuse_unloadable(source: Link, target: Link) -> None:
@@ -49,13 +49,13 @@ def refuse_unloadable(source: Link, target: Link) -> None:
     Raises:
         MigrateError: `migrate.not_suited`: one cannot be loaded there.
     """
-    found = libraries(source)
-    for name, code in () if isinstance(found, Unseen) else found.items():
+    code_by_name = libraries(source)
+    for name, code in () if isinstance(code_by_name, Unseen) else code_by_name.items():
         renamed = code.replace(b"name=" + name, b"name=" + TRIAL, 1)
         load, delete = ("FUNCTION", "LOAD", renamed), ("FUNCTION", "DELETE", TRIAL)
-        *queued, ended = target.call_all([("MULTI",), load, delete, ("EXEC",)])
-        results = (*queued, *(ended if isinstance(ended, tuple) else (ended,)))
-        refused = next((one.text for one in results if isinstance(one, ErrorReply)), "")
+        *queued, executed = target.call_all([("MULTI",), load, delete, ("EXEC",)])
+        results = (*queued, *(executed if isinstance(executed, tuple) else (executed,)))
+        refused = next((result.text for result in results if isinstance(result, ErrorReply)), "")
         if refused:
             raise MigrateError(
                 "migrate.not_suited",

@@ -27,20 +27,23 @@ if TYPE_CHECKING:
     from sturdis.bullmq.queues import Queue
 
 GRACE_SECONDS = 0.5
-"""How long clients have to read their last replies, unless another time is named."""
+"""Default time for clients to read their last replies before they are disconnected."""
 
 HOLD_SECONDS = 10.0
 """Longest pause of writes. It ends by itself if this program is killed."""
 
 SILENT_SECONDS = 60.0
-"""Longest time without progress while no client waits. The target answers nobody while it resolves
-the source's name, and a lost DNS query alone takes 5 s; nor does the source while it forks."""
+"""Timeout without progress, as long as no client is paused.
+
+The target is unresponsive while it resolves the source's name, where one lost DNS query takes 5 s.
+The source is unresponsive while it forks.
+"""
 
 ATTEMPTS = 3
-"""How often the target may begin anew to receive all data."""
+"""Maximum number of full syncs before the migration gives up."""
 
 REST_SECONDS = 5.0
-"""Longest wait for what was written last."""
+"""Seconds to wait for the last writes to reach the replica."""
 
 RECHECK_SECONDS = 1.0
 """Longest time, while writes wait, for comparing the keys that changed during the comparison."""
@@ -49,31 +52,31 @@ POLL_SECONDS = 0.1
 
 
 class Clients(Protocol):
-    """The clients of the servers, and how they get from one to the other."""
+    """Controls how clients are switched from one server to the other."""
 
     def prepare(self, leader: MovingServer) -> None:
-        """Return when the clients of a server may be held."""
+        """Wait until the switch may begin for the clients of `leader`."""
 
     def hold(self, leader: MovingServer) -> None:
-        """Keep new connections from both servers; those that stand are closed next."""
+        """Keep new connections away from both servers. The caller then closes existing ones."""
 
     def send_to(self, server: MovingServer) -> None:
-        """Let clients reach a server, and no other. Called again, it changes nothing."""
+        """Route clients to `server` only. Idempotent."""
 
     def see_off(self, server: MovingServer) -> Sequence[str]:
-        """Return who still uses a server that clients have left, when no others come back."""
+        """Wait for clients to leave the former master; return the addresses that remain."""
 
 
 class Handover:
-    """Two servers, and what this run has done with their clients.
+    """Executes the steps of a migration, and tracks what this run has done with the clients.
 
     Args:
-        source: The server that is moved.
-        target: The server that it is moved to.
-        clients: How clients get from one to the other.
-        tell: Called with what is waited for.
+        source: The old server.
+        target: The new server.
+        clients: Switches clients from one to the other.
+        tell: Called with progress messages.
         grace: Seconds that clients have to read their last replies.
-        copies: Whether keys are copied in any case.
+        copies: Whether to copy keys even if replication is possible.
     """
 
     def __init__(
@@ -92,8 +95,8 @@ class Handover:
         self._clients = clients
         self._tell = tell
         self._queues: Sequence[Queue] = ()
-        self._held: Side | None = None
-        self._held_at = 0.0
+        self._paused_side: Side | None = None
+        self._paused_at = 0.0
         self._may_reopen = False
         self._added: int | None = None
         self._sent_to: Side | None = None
@@ -111,24 +114,24 @@ class Handover:
 
     def look(self) -> Pair:
         """Return both servers as they are now."""
-        with self._patience():
+        with self._reply_timeouts():
             source, target = (server.look() for server in self._servers.values())
         can_load = not self._copies
         pair = Pair(
             observed.standing(source, target, may_follow=can_load),
             observed.standing(target, source, may_follow=can_load),
-            self._held is not None,
+            self._paused_side is not None,
             self._sent_to,
         )
         if pair.source.can_resume and pair.source.role is Role.CLOSED:
             can_resume = not way_back.writes_unknown_to(*self._servers.values())
             pair = replace(pair, source=replace(pair.source, can_resume=can_resume))
-        return pair if self._held or not pair.has_turned else self._counted(pair)
+        return pair if self._paused_side or not pair.has_turned else self._with_job_count(pair)
 
     @contextmanager
-    def _patience(self) -> Iterator[None]:
-        """Give both servers time to answer, unless clients wait."""
-        seconds = SILENT_SECONDS if self._held is None else REPLY_SECONDS
+    def _reply_timeouts(self) -> Iterator[None]:
+        """Use a long reply timeout on both links, or the normal one while clients are paused."""
+        seconds = SILENT_SECONDS if self._paused_side is None else REPLY_SECONDS
         source, target = self._servers.values()
         with source.link.patient(seconds), target.link.patient(seconds):
             yield
@@ -148,20 +151,20 @@ class Handover:
             Act.RELEASE: self._release,
             Act.FORGET: self._forget,
         }
-        with self._patience():
+        with self._reply_timeouts():
             acts[step.act](step.on)
 
     def end(self) -> None:
-        """Let clients go on where they were, if they are still held, and sentinels fail over.
+        """Clean up: release paused clients to their old server, and re-enable Sentinel failover.
 
-        The server that they used accepts writes again, unless the other may have been promoted.
+        That server accepts writes again, unless the other one may already have been promoted.
         """
-        self._let_go()
+        self._release_paused()
         with suppress(SturdisError):  # `finish` reports it, unless there is another error already
             resume_failovers(*self._both(Side.TARGET), self._tell)
 
     def finish(self, goal: Goal) -> None:
-        """Return when the new server's sentinels fail over again, and its replicas have all data.
+        """Re-enable Sentinel failover, and wait until the new server's replicas are in sync.
 
         Raises:
             MigrateError: `migrate.not_synced`, or a sentinel cannot be configured.
@@ -170,10 +173,10 @@ class Handover:
         if goal is not Goal.ABORT:
             await_replicas(self._servers[Side.TARGET], self.replicas, self._tell)
 
-    def _let_go(self) -> None:
-        if self._held is None:
+    def _release_paused(self) -> None:
+        if self._paused_side is None:
             return
-        leader, self._held = self._servers[self._held], None
+        leader, self._paused_side = self._servers[self._paused_side], None
         if self._may_reopen:
             leader.promote()
         leader.resume()
@@ -185,8 +188,8 @@ class Handover:
         """Return the server on a side, and the other one."""
         return self._servers[side], self._servers[side.other]
 
-    def _counted(self, pair: Pair) -> Pair:
-        """Return the pair with the jobs that were ever added to the server that clients left."""
+    def _with_job_count(self, pair: Pair) -> Pair:
+        """Add the former master's total job count to the pair, to detect jobs added there later."""
         old = pair.writer.other
         if self._added is None:
             link = self._servers[old].link
@@ -195,16 +198,21 @@ class Handover:
 
     def _note(self, side: Side) -> None:
         source, target = self._both(side)
-        before = target.settings(*SETTINGS, RELAXED)
+        original_settings = target.settings(*SETTINGS, RELAXED)
         now = int(time.time())
-        source.write_note(Note(uuid.uuid4().hex, str(source), str(target), now, settings=before))
+        source.write_note(
+            Note(uuid.uuid4().hex, str(source), str(target), now, settings=original_settings)
+        )
 
     def _follow(self, side: Side) -> None:
         server, other = self._both(side)
         self._tell(f"{server} begins to replicate {other}")
-        seen, leader = server.look(), other.look()
-        if not observed.can_resume(seen, leader) or _noted(other).failed_writes is None:
-            other.write_note(_noted(other, failed_writes=seen.failed_writes))
+        observation, leader = server.look(), other.look()
+        if (
+            not observed.can_resume(observation, leader)
+            or _current_note(other).failed_writes is None
+        ):
+            other.write_note(_current_note(other, failed_writes=observation.failed_writes))
         server.follow(other)
 
     def _receive(self, side: Side) -> None:
@@ -212,7 +220,7 @@ class Handover:
         if not server.look().is_empty:
             server.discard_old_copy(other)
         server.promote()
-        server.write_note(_noted(other, copying=True, is_left=False))
+        server.write_note(_current_note(other, copying=True, is_left=False))
 
     def _await_data(self, side: Side) -> None:
         """Return when the follower has received all data.
@@ -228,22 +236,22 @@ class Handover:
 
     def _watch_data(self, follower: MovingServer, leader: MovingServer) -> None:
         last, since = "", time.monotonic()
-        most = number(leader.look().info, "sync_full") + ATTEMPTS
-        for seen, sender in self._looks(follower, leader):
-            if observed.standing(seen, sender).is_synced:
+        max_syncs = number(leader.look().info, "sync_full") + ATTEMPTS
+        for observation, sender in self._poll_both(follower, leader):
+            if observed.standing(observation, sender).is_synced:
                 return
-            if seen.is_master:
+            if observation.is_master:
                 raise _promoted(follower, leader)
-            stage = _stage(seen, sender)
+            stage = _sync_progress(observation, sender)
             self._tell(stage)
             if stage != last:
                 last, since = stage, time.monotonic()
             if time.monotonic() - since > SILENT_SECONDS:
                 raise _not_synced(follower, leader, stage)
-            if number(sender.info, "sync_full") > most:
-                raise _too_much(follower, leader)
+            if number(sender.info, "sync_full") > max_syncs:
+                raise _too_many_syncs(follower, leader)
 
-    def _looks(
+    def _poll_both(
         self, follower: MovingServer, leader: MovingServer, every: float = POLL_SECONDS
     ) -> Iterator[tuple[Observed, Observed]]:
         pause = threading.Event()
@@ -252,7 +260,7 @@ class Handover:
             pause.wait(every)
 
     def _hold(self, side: Side) -> None:
-        """Let writes wait until the follower has all of them, and compare what both have."""
+        """Pause writes, wait until the follower has caught up, and compare both servers."""
         leader, follower = self._both(side)
         follows = observed.role_of(follower.look(), leader.look()) is Role.FOLLOWER
         if follows and side is Side.SOURCE:
@@ -265,14 +273,14 @@ class Handover:
         self._tell("writes wait")
         if not follows:
             self._await_departure(leader)
-            self._await_departure(follower)  # what they write there would be overwritten
-            self._held, self._held_at = side, time.monotonic()
+            self._await_departure(follower)  # Writes there would be overwritten by the copy.
+            self._paused_side, self._paused_at = side, time.monotonic()
             return  # clients have left, and keys are copied when the leader is closed
         _require_complete(follower, leader)
-        self._held = side
-        with self._patience():  # it is shorter from here on
+        self._paused_side = side
+        with self._reply_timeouts():  # Re-enter for the shorter timeout, now that clients wait.
             self._clients.hold(leader)
-            self._held_at = time.monotonic()
+            self._paused_at = time.monotonic()
             leader.pause_and_cut_clients(HOLD_SECONDS, self._grace)
             self._await_writes(follower, leader)
             _require_complete(follower, leader)
@@ -281,13 +289,13 @@ class Handover:
                 leader.link, follower.link, suspects, RECHECK_SECONDS
             )
             self._compared_at = leader.look().written
-        if time.monotonic() - self._held_at > HOLD_SECONDS + self._grace:
+        if time.monotonic() - self._paused_at > HOLD_SECONDS + self._grace:
             raise _too_slow(leader)
         if differs:
             raise _different(leader, follower, differs)
 
     def _suspects(self) -> Sequence[comparison.Key]:
-        """Compare all values on the way back, if another release has interpreted the writes."""
+        """In a rollback between releases, compare all values and return the keys that differ."""
         old, new = self._both(Side.SOURCE)
         if old.look().release == new.look().release:
             return ()
@@ -303,27 +311,27 @@ class Handover:
         clients.prepare(server)
 
     def _await_writes(self, follower: MovingServer, leader: MovingServer) -> None:
-        """Return when the follower has all that the other has written; nothing is added to it."""
-        end = time.monotonic() + REST_SECONDS
-        for seen, last in self._looks(follower, leader, every=0.002):
-            same = seen.info.get("master_replid") == last.info.get("master_replid")
-            if same and observed.received(seen, last) >= last.written:
+        """Wait until the follower has reached the paused leader's replication offset."""
+        deadline = time.monotonic() + REST_SECONDS
+        for observation, sender in self._poll_both(follower, leader, every=0.002):
+            same = observation.info.get("master_replid") == sender.info.get("master_replid")
+            if same and observed.received(observation, sender) >= sender.written:
                 return
-            if not same or time.monotonic() > end:
+            if not same or time.monotonic() > deadline:
                 raise _not_synced(follower, leader, "the last writes did not arrive")
 
     def _close(self, side: Side) -> None:
-        self._may_reopen = self._held is side
+        self._may_reopen = self._paused_side is side
         self._added = None  # it may have got jobs until now
         self._servers[side].close()
 
     def _promote(self, side: Side) -> None:
         """Promote a server once it has the last write of the other, which is closed."""
         server, other = self._both(side)
-        seen, closed = server.look(), other.look()
-        # A closed Redis 6.2 has dropped its replicas, and no longer says how far a Dragonfly is.
+        observation, closed = server.look(), other.look()
+        # A closed Redis 6.2 has dropped its replicas, so it no longer reports a Dragonfly's offset.
         is_compared = closed.written == self._compared_at
-        if observed.role_of(seen, closed) is Role.FOLLOWER and not is_compared:
+        if observed.role_of(observation, closed) is Role.FOLLOWER and not is_compared:
             self._await_writes(server, other)
         self._may_reopen = False
         server.promote()
@@ -338,8 +346,8 @@ class Handover:
         with ForeignChanges(server.link, server.address) as foreign:
 
             def tell(copied: int) -> None:
-                if theirs := foreign.lasting():
-                    raise _used_already(server, closed, theirs)
+                if changed_keys := foreign.lasting():
+                    raise _used_already(server, closed, changed_keys)
                 self._tell(f"{copied:,} of {total:,} keys are copied")
 
             copying.copy_all(
@@ -353,21 +361,23 @@ class Handover:
         questions = contents.questions(contents.names(closed.link))
         if differs := contents.difference(closed.link, server.link, questions):
             raise _different(closed, server, differs)
-        server.write_note(_noted(server, copying=False))
+        server.write_note(_current_note(server, copying=False))
 
     def _settle(self, side: Side) -> None:
-        """Raise the job ids of the server that is written to next, and note that it is."""
+        """Raise the new master's job id counters, and mark it as the writer in its marker."""
         server, other = self._both(side)
         self._added = None
-        note = _noted(server)
+        note = _current_note(server)
         if side is Side.TARGET:
             server.configure(SETTINGS)
         queues = self._queues or contents.names(server.link)
-        left = contents.added(other.link, queues)
+        old_job_count = contents.added(other.link, queues)
         contents.raise_ids(server.link, queues)
         closed = other.look()
         closed_at = "" if closed.is_master else closed.place_in_history
-        note = replace(note, turn=note.turn + 1, writer=side, left=left, closed_at=closed_at)
+        note = replace(
+            note, turn=note.turn + 1, writer=side, left=old_job_count, closed_at=closed_at
+        )
         unknown = inventory.unknown_writes(server.link, other.link)
         note = replace(note, failed_writes=closed.failed_writes, unknown_writes=unknown)
         server.write_note(replace(note, is_left=False))
@@ -380,19 +390,19 @@ class Handover:
             server.move_back()
         if observed.role_of(other.look(), server.look()) is Role.CLOSED:
             other.cut_clients()
-        held, self._held = self._held, None
-        if held is not None:
-            self.paused = time.monotonic() - self._held_at
+        paused_side, self._paused_side = self._paused_side, None
+        if paused_side is not None:
+            self.paused = time.monotonic() - self._paused_at
         self._sent_to = side
         server.restore_access(other)
         self.astray = tuple(self._clients.see_off(other))
-        if held is not None:
-            self._servers[held].resume()
-        left = other.look()
-        closed = not left.is_master
-        self.still_open = not closed and left.note is not None and left.note.is_left
+        if paused_side is not None:
+            self._servers[paused_side].resume()
+        former = other.look()
+        closed = not former.is_master
+        self.still_open = not closed and former.note is not None and former.note.is_left
         both = (server, other) if closed else (server,)
-        self.forgetful = tuple(one for one in both if not one.remember_role())
+        self.forgetful = tuple(member for member in both if not member.remember_role())
 
     def _forget(self, side: Side) -> None:
         server = self._servers[side]
@@ -404,7 +414,7 @@ class Handover:
         server.write_note(None)
 
 
-def _noted(server: MovingServer, **changes: Any) -> Note:
+def _current_note(server: MovingServer, **changes: Any) -> Note:
     """Return the note of a server, with some changes.
 
     Raises:
@@ -422,20 +432,20 @@ def _noted(server: MovingServer, **changes: Any) -> Note:
 
 
 def _require_complete(follower: MovingServer, leader: MovingServer) -> None:
-    """Refuse a follower that was promoted, or that has skipped writes; that one is stopped.
+    """Refuse a follower that was promoted or has dropped writes; in the latter case detach it.
 
     Raises:
         MigrateError: `migrate.not_synced`, `migrate.differs`.
     """
-    seen, sender = follower.look(), leader.look()
-    if seen.is_master:
+    observation, sender = follower.look(), leader.look()
+    if observation.is_master:
         raise _promoted(follower, leader)
-    if observed.has_dropped_writes(seen, sender):
+    if observed.has_dropped_writes(observation, sender):
         follower.close()
         raise MigrateError(
             "migrate.differs",
             f"{follower} has dropped writes of {leader}",
-            why=f"{seen.product} does not understand them; its log names the commands",
+            why=f"{observation.product} does not understand them; its log names the commands",
             do=f"clients stay where they were, and {leader} has everything; empty {follower} "
             "(replicaof no one, flushall, function flush), then run the command again with --copy",
         )
@@ -471,11 +481,11 @@ def _used_already(server: MovingServer, closed: MovingServer, keys: int) -> Migr
     )
 
 
-def _stage(follower: Observed, leader: Observed) -> str:
-    """Return how far a follower has come, for people."""
-    left = int(follower.info.get("master_sync_left_bytes", "-1"))
-    if follower.info.get("master_sync_in_progress") == "1" and left > 0:
-        return f"the target receives data: {human_bytes(left)} left"
+def _sync_progress(follower: Observed, leader: Observed) -> str:
+    """Describe the progress of a follower's full sync."""
+    bytes_left = int(follower.info.get("master_sync_left_bytes", "-1"))
+    if follower.info.get("master_sync_in_progress") == "1" and bytes_left > 0:
+        return f"the target receives data: {human_bytes(bytes_left)} left"
     if follower.info.get("loading") == "1":
         return f"the target loads data: {follower.info.get('loading_loaded_perc', '0')} %"
     replica = leader.replica(follower)
@@ -494,7 +504,7 @@ def _not_synced(follower: MovingServer, leader: MovingServer, why: str) -> Migra
     )
 
 
-def _too_much(follower: MovingServer, leader: MovingServer) -> MigrateError:
+def _too_many_syncs(follower: MovingServer, leader: MovingServer) -> MigrateError:
     return MigrateError(
         "migrate.not_synced",
         f"{leader} has begun to send all data more than {ATTEMPTS} times, and never finished",

@@ -1,4 +1,4 @@
-"""Finds the data of a server that not every other server can hold."""
+"""Scans a server for data that another release or product may be unable to hold."""
 
 import re
 from collections import Counter
@@ -17,7 +17,7 @@ FIRST_WITH_MORE = (7, 4)
 """First Redis with more than the six classic types: expiring fields, later vector sets, arrays."""
 
 QUIET_KEYS = 20_000
-"""Keys that are checked before progress is shown."""
+"""Number of keys to scan before progress messages begin."""
 
 REPLICATED_AS_OLDER = frozenset(
     {"blmpop", "bzmpop", "delex", "delifeq", "hgetdel", "lmpop", "zmpop"}
@@ -28,11 +28,11 @@ REPLICATED_AS_OLDER = frozenset(
 def modules(link: Link) -> Mapping[str, int]:
     """Return the version of each loaded module, by INFO: providers often deny MODULE LIST."""
     lines = re.findall(r"(?m)^module:(\S+)", text(link.call("INFO", "modules")))
-    return {one["name"]: replies.number(one, "ver") for one in map(replies.parts, lines)}
+    return {module["name"]: replies.number(module, "ver") for module in map(replies.parts, lines)}
 
 
 def take(link: Link, seen: Observed, tell: Callable[[str], None] = lambda _text: None) -> Inventory:
-    """Read the type of every key, unless the server can only have the classic types.
+    """Scan the type of every key. Skipped if the server can only have the six classic types.
 
     Raises:
         RefusedError: The user may not run a command.
@@ -58,16 +58,16 @@ def take(link: Link, seen: Observed, tell: Callable[[str], None] = lambda _text:
         read += len(kinds)
         if read > QUIET_KEYS:
             tell(f"the types of {read:,} keys are checked")
-    other = (
+    other_keys = (
         OtherKeys(kind, counts[kind], printable(examples[kind].decode(errors="replace")))
         for kind in sorted(counts.keys() - {*copying.FIRST, "none"})
     )
     example = printable((expiring or b"").decode(errors="replace"))
-    return Inventory(tuple(other), expiring is not None, encoded, idempotent, example)
+    return Inventory(tuple(other_keys), expiring is not None, encoded, idempotent, example)
 
 
 def fields_expire(link: Link, seen: Observed) -> bool:
-    """Return whether hash fields have an expiry; only on Dragonfly that takes a scan."""
+    """Return whether any hash field has an expiry. This needs a scan only on Dragonfly."""
     if servers.is_dragonfly(seen.info):
         return bool(take(link, seen).fields_expire)
     return replies.fields_expire(seen.info)
@@ -90,20 +90,20 @@ def _hash_with_expiry(link: Link, hashes: Sequence[bytes]) -> bytes | None:
     """Return the first of `hashes` in which a field expires."""
     fields = zip(hashes, ask(link, (("HKEYS", key) for key in hashes)), strict=True)
     filled = {key: names for key, names in fields if isinstance(names, tuple) and names}
-    asked = [("HTTL", key, "FIELDS", len(names), *names) for key, names in filled.items()]
-    for key, reply in zip(filled, link.call_all(asked), strict=True):
+    commands = [("HTTL", key, "FIELDS", len(names), *names) for key, names in filled.items()]
+    for key, reply in zip(filled, link.call_all(commands), strict=True):
         if isinstance(reply, tuple) and any(count(seconds) >= 0 for seconds in reply):
             return key
     return None
 
 
 def _count_idempotent(link: Link, streams: Sequence[bytes]) -> int:
-    found = link.call_all([("XINFO", "STREAM", key) for key in streams])
-    return sum(count(copying.fields_of(about).get("iids-tracked")) > 0 for about in found)
+    infos = link.call_all([("XINFO", "STREAM", key) for key in streams])
+    return sum(count(copying.fields_of(stream).get("iids-tracked")) > 0 for stream in infos)
 
 
 def unknown_writes(link: Link, other: Link) -> dict[str, int]:
-    """Return how often a server has run each write command that another server does not know.
+    """Return the call counts of write commands run on `link` that `other` does not know.
 
     Empty if either denies INFO or COMMAND.
     """
@@ -113,12 +113,16 @@ def unknown_writes(link: Link, other: Link) -> dict[str, int]:
         for name, value in stats.items()
         if name.startswith("cmdstat_")
     }
-    names = [name for name, made in calls.items() if made and name not in REPLICATED_AS_OLDER]
-    here, there = (one.call_all([("COMMAND", "INFO", n) for n in names]) for one in (link, other))
+    names = [
+        name for name, call_count in calls.items() if call_count and name not in REPLICATED_AS_OLDER
+    ]
+    own_infos, other_infos = (
+        server.call_all([("COMMAND", "INFO", n) for n in names]) for server in (link, other)
+    )
     return {
         name: calls[name]
-        for name, mine, theirs in zip(names, here, there, strict=True)
-        if theirs == (None,) and "write" in _flags(mine)
+        for name, own_info, other_info in zip(names, own_infos, other_infos, strict=True)
+        if other_info == (None,) and "write" in _flags(own_info)
     }
 
 

@@ -1,4 +1,4 @@
-"""What a server says of itself, and what that makes it in a move."""
+"""A snapshot of a server's INFO and migration marker, and its role derived from them."""
 
 import re
 from collections.abc import Mapping
@@ -10,22 +10,26 @@ from sturdis.migrate.plan import Note, Role, Standing
 from sturdis.servers import Product, Release
 
 NOWHERE = ("127.0.0.1", 0)
-"""The master of a closed server. Nothing can listen on port 0, so it never receives other data,
-keeps its own, and refuses writes: docs/decisions/migrate.md#closed-servers."""
+"""The REPLICAOF address that "closes" a server: makes it read-only while it keeps its data.
+
+Nothing can listen on port 0, so no sync ever happens; docs/decisions/migrate.md#closed-servers.
+"""
 
 FIELDS_EXPIRE: Mapping[Product, tuple[int, int]] = {"redis": (7, 4), "valkey": (9, 0)}
 """First releases in which a single field of a hash can expire."""
 
 BUILT_IN_MODULES = frozenset({"lua", "vectorset"})
-"""Parts of a server that call themselves modules, and store nothing outside of keys."""
+"""Built-in features that are listed as modules, and store nothing outside of keys."""
 
 BUNDLED_MODULES = frozenset({"ReJSON", "bf", "search", "timeseries"})
 BUNDLED_SINCE = 80_000
 """The modules of Redis 8, and their first version there. Unused, they add nothing to an RDB."""
 
 MOST_OF_BACKLOG = 0.75
-"""Share of the backlog up to which a server may follow without receiving everything anew; more is
-written before it has connected."""
+"""Share of the backlog within which a partial resync is expected to work.
+
+The rest is headroom for writes that arrive before the replica has connected.
+"""
 
 
 class Observed(Struct, frozen=True):
@@ -34,7 +38,7 @@ class Observed(Struct, frozen=True):
     place: tuple[str, int]
     """Host and port at which the other server reaches it."""
     usual_place: tuple[str, int]
-    """The same, before another program took over its port."""
+    """Its host and port before the relay of `--forward` took that port over."""
     info: Mapping[str, str]
     """The fields of INFO."""
     note: Note | None = None
@@ -46,11 +50,11 @@ class Observed(Struct, frozen=True):
     modules: Mapping[str, int] = {}
     """The version of each loaded module."""
     has_search_data: bool = False
-    """Whether its search module may have indexes, which are no keys."""
+    """Whether its search module may have indexes, which are stored outside of keys."""
     has_expiry_encoding: bool = False
     """Whether hashes were found that are encoded for expiring fields."""
     is_watched: bool = False
-    """Whether it is the new server, and its sentinels are known."""
+    """Whether it is the new server and is monitored by known sentinels."""
     emulates_cluster: bool = False
     """Whether it reports cluster mode, and yet is one server with all keys."""
     trial_keys: int = 0
@@ -68,12 +72,12 @@ class Observed(Struct, frozen=True):
 
     @property
     def run_id(self) -> str:
-        """Which run of which server it is. Dragonfly has only a replication ID."""
+        """Identifies the server process: `run_id`, or the replication ID on Dragonfly."""
         return self.info.get("run_id") or f"{self.is_master}:{self.info.get('master_replid')}"
 
     @property
     def product(self) -> str:
-        """Its product and release for people; Dragonfly's `release` is the Redis it imitates."""
+        """The product and version for display. For Dragonfly, `release` is the emulated Redis."""
         return servers.other_product(self.info) or str(self.release)
 
     @property
@@ -83,7 +87,7 @@ class Observed(Struct, frozen=True):
 
     @property
     def failed_writes(self) -> int:
-        """How many commands of a master have failed there; a replica skips them, and goes on."""
+        """Number of replicated commands that failed here. A replica skips them and continues."""
         return replies.number(self.info, "unexpected_error_replies")
 
     @property
@@ -104,7 +108,7 @@ class Observed(Struct, frozen=True):
 
     @property
     def release(self) -> Release:
-        """What it is."""
+        """The server's product and version."""
         product, version = servers.told(self.info)
         numbers = [int(part) for part in version.split(".") if part.isdigit()]
         major, minor, patch = (*numbers, 0, 0, 0)[:3]
@@ -113,12 +117,12 @@ class Observed(Struct, frozen=True):
     @property
     def is_empty(self) -> bool:
         """Whether it has no functions, and no keys except those of `migrate` itself."""
-        own = self.trial_keys if self.note is None else 1
-        return not self.has_functions and self.key_counts in ({}, {0: own})
+        own_keys = self.trial_keys if self.note is None else 1
+        return not self.has_functions and self.key_counts in ({}, {0: own_keys})
 
     @property
     def written(self) -> int:
-        """How many bytes its stream of writes has had."""
+        """The server's replication offset, in bytes."""
         return replies.number(self.info, "master_repl_offset")
 
     @property
@@ -128,32 +132,33 @@ class Observed(Struct, frozen=True):
 
     @property
     def replicas(self) -> tuple[Mapping[str, str], ...]:
-        """What it says of each of its replicas."""
+        """The fields of each `slaveN` line of INFO."""
         count = replies.number(self.info, "connected_slaves")
         return tuple(replies.parts(self.info.get(f"slave{at}", "")) for at in range(count))
 
     def count_replicas_at(self, offset: int) -> int:
-        """Return how many replicas have acknowledged an offset; an archiver serves at no port."""
+        """Count the replicas that have acknowledged `offset`, except archivers (port 0)."""
         return sum(
-            one.get("state") == "online"
-            and one.get("port") != "0"
-            and replies.number(one, "offset") >= offset
-            for one in self.replicas
+            replica.get("state") == "online"
+            and replica.get("port") != "0"
+            and replies.number(replica, "offset") >= offset
+            for replica in self.replicas
         )
 
     def replica(self, follower: "Observed") -> Mapping[str, str] | None:
-        """Return what it says of a replica, which it knows by its port; None: it has none.
+        """Return the INFO fields of a replica, matched by port; None if it is not connected.
 
-        In a cluster all may have the same port, and seem to come from their nodes. So that none is
-        taken for another, it is the one that has received least.
+        In Kubernetes all replicas may have the same port and appear with their node's address. If
+        several match, one that is not yet online is returned, so a sync is never reported too
+        early.
         """
         ports = {follower.info.get("tcp_port"), str(follower.place[1])}
-        found = (one for one in self.replicas if one.get("port") in ports)
-        return min(found, key=lambda one: one.get("state") == "online", default=None)
+        matches = (replica for replica in self.replicas if replica.get("port") in ports)
+        return min(matches, key=lambda replica: replica.get("state") == "online", default=None)
 
 
 def standing(server: Observed, other: Observed, *, may_follow: bool = True) -> Standing:
-    """Return what a server is to the move, beside the other one.
+    """Return a server's role and options in the migration, relative to the other server.
 
     Args:
         server: The server.
@@ -176,7 +181,7 @@ def standing(server: Observed, other: Observed, *, may_follow: bool = True) -> S
 
 
 def can_load(server: Observed, other: Observed) -> bool:
-    """Return whether a server can load what the other sends to a replica.
+    """Return whether `server` can load the RDB that `other` sends in a full sync.
 
     Each product has a format of its own for hashes whose fields expire.
     """
@@ -204,13 +209,13 @@ def lacking_modules(server: Observed, other: Observed) -> list[str]:
 
 
 def has_dropped_writes(server: Observed, other: Observed) -> bool:
-    """Return whether commands from the other have failed on a server since both were equal."""
+    """Return whether commands replicated from `other` have failed since the last clean sync."""
     before = None if other.note is None else other.note.failed_writes
     return before is not None and server.failed_writes > before
 
 
 def role_of(server: Observed, other: Observed) -> Role:
-    """Return what a server does with writes."""
+    """Return a server's replication role relative to the other server."""
     if server.is_master:
         return Role.CLOSED if server.note is not None and server.note.is_left else Role.PRIMARY
     master = server.info.get("master_host", ""), replies.number(server.info, "master_port")
@@ -220,10 +225,10 @@ def role_of(server: Observed, other: Observed) -> Role:
 
 
 def _is_synced(follower: Observed, leader: Observed) -> bool:
-    """Return whether a follower has all data.
+    """Return whether a follower has completed its full sync.
 
-    Its own word is not enough: Dragonfly says `up` before it has received a key. The note must have
-    arrived, and the leader must say so too.
+    Its own INFO is not enough: Dragonfly reports `up` before it has received a key. The marker must
+    have arrived, and the leader must list the replica as online.
     """
     replica = leader.replica(follower)
     return (
@@ -237,10 +242,10 @@ def _is_synced(follower: Observed, leader: Observed) -> bool:
 
 
 def received(follower: Observed, leader: Observed) -> int:
-    """Return how many bytes of a leader's stream its follower has carried out.
+    """Return the replication offset that a follower has applied.
 
-    Redis and Valkey know that themselves at once. The leader is told once a second, and is asked
-    about all others.
+    Redis and Valkey report it themselves, without delay. For Dragonfly it is read from the leader,
+    which learns it once a second.
     """
     if "dragonfly_version" not in follower.info:
         return replies.number(follower.info, "slave_repl_offset")
@@ -249,28 +254,28 @@ def received(follower: Observed, leader: Observed) -> int:
 
 
 def can_resume(server: Observed, other: Observed) -> bool:
-    """Return whether a server can follow the other by its stream alone, which deletes nothing.
+    """Return whether `server` can follow `other` by a partial resync, which deletes nothing.
 
-    Then all that it has came from the other's history: it has accepted no writes of its own since.
+    That implies that all its data came from the other's history, with no writes of its own since.
     """
-    history, at = server.info.get("master_replid"), server.written
+    history, offset = server.info.get("master_replid"), server.written
     if server.is_empty or other.info.get("repl_backlog_active") != "1":
         return False
     if other.is_watched or has_dropped_writes(server, other):
         return False
     shared = history == other.info.get("master_replid") or (
         history == other.info.get("master_replid2")
-        and at < replies.number(other.info, "second_repl_offset")
+        and offset < replies.number(other.info, "second_repl_offset")
     )
     first = replies.number(other.info, "repl_backlog_first_byte_offset")
-    kept = replies.number(other.info, "repl_backlog_size") * MOST_OF_BACKLOG
-    return shared and first <= at + 1 and 0 <= other.written - at <= kept
+    max_lag = replies.number(other.info, "repl_backlog_size") * MOST_OF_BACKLOG
+    return shared and first <= offset + 1 and 0 <= other.written - offset <= max_lag
 
 
 def can_replace(server: Observed, other: Observed) -> bool:
-    """Return whether a server has nothing but an old copy, and room for the new one beside it."""
+    """Return whether a server holds only a stale copy, and has memory to load the new one too."""
     limit = replies.number(server.info, "maxmemory")
     room = limit or replies.number(server.info, "total_system_memory")
-    needed = sum(replies.number(one.info, "used_memory") for one in (server, other))
+    needed = sum(replies.number(side.info, "used_memory") for side in (server, other))
     is_old = other.note is not None and other.note.closed_at == server.place_in_history
     return is_old and needed < room

@@ -26,15 +26,15 @@ class OldServer:
         self._cluster = cluster
         self.service = services.ref_of_host(address.host, namespace)
         self.keeper = services.keeper_ref(self.service)
-        found, kept = self.look()
-        self.before = services.former(found, kept)
+        service, keeper = self.look()
+        self.before = services.former(service, keeper)
         port = self.before.port(address.port)
         if port is None or not self.before.selector:
             raise self._not_found(
                 f"{self.service} leads to no pod at port {address.port}",
                 "it has no selector" if port else "it has no such port",
             )
-        labels = self.before.selector if kept is None else kept["spec"]["selector"]
+        labels = self.before.selector if keeper is None else keeper["spec"]["selector"]
         pods = [
             pod for pod in cluster.list(POD, self.service.namespace, labels=labels) if _runs(pod)
         ]
@@ -49,21 +49,21 @@ class OldServer:
         self.port = services.container_port(port, self.pod)
 
     def look(self) -> tuple[Manifest, Manifest | None]:
-        """Return the clients' Service, and the old server's own, if it is there."""
-        found, kept = self._cluster.get(self.service), self._cluster.get(self.keeper)
-        if found is None:
+        """Return the clients' Service, and the old server's `-before-move` Service if it exists."""
+        service, keeper = self._cluster.get(self.service), self._cluster.get(self.keeper)
+        if service is None:
             raise self._not_found(
                 f"{self.service} does not exist in namespace {self.service.namespace}",
                 "--from must be the address that clients in the cluster use",
             )
-        if kept is not None and not owners.is_ours(kept):
+        if keeper is not None and not owners.is_ours(keeper):
             raise ClusterError(
                 "cluster.foreign",
                 f"{self.keeper} exists already",
                 why="a move needs a Service of that name for the old server",
                 do="rename or remove it, and run the same command again",
             )
-        return found, kept
+        return service, keeper
 
     def _is_master(self, pod: Manifest, port: Mapping[str, object], address: Address) -> bool:
         number = services.container_port(port, pod)

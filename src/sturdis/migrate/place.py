@@ -1,4 +1,4 @@
-"""Where a move happens: both servers, and what else it changes."""
+"""The environment of a migration: both servers, and hooks for changes outside of them."""
 
 from collections.abc import Iterable
 
@@ -9,7 +9,7 @@ from sturdis.migrate.server import MovingServer
 
 
 class Place:
-    """Both servers, and nothing else that a move changes.
+    """A migration between two plain addresses. `ClusterPlace` adds the changes in Kubernetes.
 
     Args:
         old: The server that is moved.
@@ -17,36 +17,36 @@ class Place:
     """
 
     commands: Commands = PLAIN
-    """Commands that name the place."""
+    """Builds suggested commands with the options that select this environment."""
     clients: Clients | None = None
-    """How clients get from one server to the other; None: their owners see to that."""
+    """Switches clients between the servers; None if their owners reconfigure them."""
     warnings: tuple[str, ...] = ()
     pod: str = ""
-    """That of the old server in a cluster, where its address may lead to the new one."""
+    """The old server's pod, as its Service may point at the new one; empty outside a cluster."""
 
     origins: tuple[str, str] = ("", "")
-    """Where the names of the old and the new server came from."""
+    """Where the addresses of the old and the new server came from, for display."""
     to: tuple[str, ...] = ()
-    """Options that name the new server also after a failover; empty: its address does."""
+    """Options that identify the new server even after a failover; empty if its address does."""
 
     def __init__(self, old: MovingServer, new: MovingServer) -> None:
         self.old, self.new = old, new
         self.job_address = new.address
-        """Where the BullMQ of this program reaches the new server."""
+        """The address at which the trial job reaches the new server."""
 
     def is_settled(self, _goal: Goal) -> bool:
         """Return whether nothing is left to change once the servers are moved."""
         return True
 
     def changes(self, _goal: Goal) -> Iterable[tuple[str, str]]:
-        """Return what will be changed: an action, and what it does."""
+        """Return each planned change outside the servers, as an action and a description."""
         return ()
 
     def refuse_unallowed(self, goal: Goal) -> None:
         """Refuse if the user may not make these changes."""
 
     def begin(self, goal: Goal) -> None:
-        """Make the changes that come first."""
+        """Make the changes that are needed before the handover."""
 
     def end(self, goal: Goal) -> None:
-        """Undo what nothing needs any more when the goal is reached."""
+        """Remove temporary resources once the goal is reached."""

@@ -1,10 +1,10 @@
-"""The steps of a move, from what both servers say of themselves.
+"""Decides the next step of a migration from the observed state of both servers.
 
-A move has no state of its own that could be lost: it is the roles of the two servers, and a note
-among the data of both. So whoever dies, the next run continues from there or takes it back.
+A migration keeps no state outside the servers: only their roles, and a marker key (the note) in the
+data of both. So after any crash, the next run can continue or roll back.
 
-At any time at most one server accepts writes. The one that clients write to is closed before the
-other is promoted, and clients are sent to that one only when its note says so.
+At most one server accepts writes at any time. The current master is closed (made read-only) before
+the other is promoted, and clients are sent there only once its marker says so.
 
     source     target
     primary    empty        not begun
@@ -14,7 +14,7 @@ other is promoted, and clients are sent to that one only when its note says so.
     follower   primary      on the way back, and so on with the sides changed
     primary    closed       taken back
 
-If the target cannot load what the source sends, keys are copied instead, once the source is closed.
+If the target cannot load the source's RDB, keys are copied instead, once the source is closed.
 """
 
 from collections.abc import Mapping
@@ -29,8 +29,10 @@ from sturdis.errors import MigrateError
 from sturdis.invocation import sturdis
 
 AT_OLD, AT_NEW = "typed at the old server itself", "typed at the new server itself"
-"""Where commands of an error belong. In a cluster it names the pods: the address of the old server
-may lead to the new one, which has the only copy of what was written since."""
+"""Placeholders in advice for where to type a command. In a cluster they become pod commands.
+
+There the old address may already lead to the new server, which has the only copy of new writes.
+"""
 
 
 class Goal(Enum):
@@ -38,7 +40,7 @@ class Goal(Enum):
 
     MOVE = "move"
     ABORT = "abort"
-    """The source is to accept writes again, with all that was written since."""
+    """Roll back: the source accepts writes again, and gets everything written since."""
     CONFIRM = "confirm"
     """The move is final: there is no way back any more."""
 
@@ -56,7 +58,7 @@ class Side(Enum):
 
 
 class Role(Enum):
-    """What a server does with writes."""
+    """A server's replication role in a migration."""
 
     PRIMARY = "accepts writes"
     FOLLOWER = "replicates the other server"
@@ -65,7 +67,7 @@ class Role(Enum):
 
 
 class Note(Struct, frozen=True):
-    """The note of a move: a key that replication brings from one server to the other."""
+    """The migration marker: a key that replication carries from one server to the other."""
 
     move: str
     """An id, the same on both servers."""
@@ -75,27 +77,26 @@ class Note(Struct, frozen=True):
     begun: int
     """Unix time in seconds."""
     turn: int = 0
-    """How often clients were sent to the other server. A server that they left keeps the turn in
-    which it was closed."""
+    """How many times clients have been switched. A closed server keeps its last value."""
     writer: Side = Side.SOURCE
-    """The server that clients were sent to in this turn."""
+    """The server that clients were sent to by the latest switch."""
     left: int = 0
-    """How many jobs had ever been added to the other server when clients left it."""
+    """The other server's total of jobs ever added, at the time clients left it."""
     closed_at: str = ""
-    """History and offset at which the other server was closed; empty: it was not."""
+    """Replication id and offset at which the other server was closed; empty if it was not."""
     copying: bool = False
     """Whether keys are still being copied to the server that has this note."""
     is_left: bool = False
-    """Whether clients have left this server, if it cannot refuse writes."""
+    """Marks a server as closed that cannot be made read-only, such as a managed one."""
     spare_port: int = 0
     """Where the old server listens while its address is forwarded; 0: it is not."""
     settings: Mapping[str, str] = {}
     """Settings of the target before the move."""
     format: int = formats.FIRST
     failed_writes: int | None = None
-    """The other server's count of failed commands from a master, when it had missed none."""
+    """The other server's `unexpected_error_replies` when it was last known to be complete."""
     unknown_writes: Mapping[str, int] = {}
-    """Calls of write commands that the old server lacks, when clients came to the new one."""
+    """Call counts, at the switch, of the new server's write commands that the old one lacks."""
 
     def command(self, option: str) -> str:
         """Return the command that takes this move back or ends it: `--abort`, `--confirm`."""
@@ -103,28 +104,26 @@ class Note(Struct, frozen=True):
 
 
 class Standing(Struct, frozen=True):
-    """What one server is to the move."""
+    """One server's role in the migration, and what it is able to do next."""
 
     role: Role
     note: Note | None = None
     is_empty: bool = False
-    """Whether it has nothing but perhaps a note."""
+    """Whether it has no data other than a marker."""
     can_load: bool = True
     """Whether it can replicate the other server."""
     is_synced: bool = False
-    """As a follower: whether it has received all data, and gets what is written from now on."""
+    """For a follower: whether its full sync is complete and it is streaming."""
     can_resume: bool = False
-    """Whether it has exactly the beginning of the other's data, and the other still has the rest of
-    the stream, so that following it deletes nothing."""
+    """Whether it can follow the other server by a partial resync, which deletes nothing."""
     can_replace: bool = False
-    """Whether it has had no write since clients left it, so that all it has is an old copy, and can
-    keep that until it has loaded everything that the other server has."""
+    """Whether it holds only a stale, unmodified copy, and has the memory to load a new one too."""
     is_open: bool = False
     """Whether it still accepts writes though clients have left it, since it cannot refuse them."""
     added: int = 0
     """How many jobs were ever added to its queues."""
     may_overwrite: bool = False
-    """Whether the user has asked for a copy, which may take the place of an old copy."""
+    """Whether the user passed `--copy`, which allows overwriting a stale copy."""
 
 
 class Pair(Struct, frozen=True):
@@ -133,9 +132,9 @@ class Pair(Struct, frozen=True):
     source: Standing
     target: Standing
     held: bool = False
-    """Whether the clients are held back."""
+    """Whether this run has paused the clients."""
     sent_to: Side | None = None
-    """Where clients were sent."""
+    """The server to which this run has sent the clients, if any."""
 
     def of(self, side: Side) -> Standing:
         """Return the server on a side."""
@@ -143,13 +142,13 @@ class Pair(Struct, frozen=True):
 
     @property
     def is_one_move(self) -> bool:
-        """Whether both servers have the note of the same move."""
+        """Whether both servers have the marker of the same migration."""
         source, target = self.source.note, self.target.note
         return source is not None and target is not None and source.move == target.move
 
     @property
     def writer(self) -> Side:
-        """The server that has all that clients have written, whatever it does with writes now."""
+        """The server with the clients' latest writes, regardless of its current role."""
         target = self.target.note
         emptied = self.source.is_empty and self.source.note is None
         emptied = emptied and self.target.role is Role.PRIMARY
@@ -160,11 +159,11 @@ class Pair(Struct, frozen=True):
 
     @property
     def has_forgotten(self) -> bool:
-        """Whether the source has other data than when clients left it, and no note of the move."""
+        """Whether the source lost its marker after the switch, yet has data and accepts writes."""
         target = self.target
-        left = target.note is not None and target.note.writer is Side.TARGET
+        has_switched = target.note is not None and target.note.writer is Side.TARGET
         accepting = target.role is self.source.role is Role.PRIMARY
-        return left and accepting and self.source.note is None and not self.source.is_empty
+        return has_switched and accepting and self.source.note is None and not self.source.is_empty
 
     @property
     def has_turned(self) -> bool:
@@ -174,10 +173,10 @@ class Pair(Struct, frozen=True):
 
     @property
     def strays(self) -> int:
-        """How many jobs the other server accepted after clients had left it.
+        """How many jobs were added to the former master after clients had left it.
 
-        That can happen if it was restarted, and has forgotten that it must not. With the other's
-        newest note it has received all data from there.
+        That can happen if it restarted and forgot that it was closed. The result is 0 once it has
+        the current master's latest marker, since it has then been resynced.
         """
         note, old = self.of(self.writer).note, self.of(self.writer.other)
         if note is None or old.note is None or old.note.turn >= note.turn or not self.is_one_move:
@@ -237,81 +236,81 @@ def is_reached(goal: Goal, seen: Pair) -> bool:
     return next_step(goal, replace(seen, sent_to=to)) is None
 
 
-def _hand_over(seen: Pair, to: Side) -> Step | None:
-    """Return the next step until the server on a side is the one that accepts writes."""
-    match seen.of(to).role, seen.of(to.other).role:
+def _hand_over(pair: Pair, to: Side) -> Step | None:
+    """Return the next step towards making `to` the only server that accepts writes."""
+    match pair.of(to).role, pair.of(to.other).role:
         case Role.PRIMARY, Role.CLOSED:
-            return _finish(seen, to)
+            return _finish(pair, to)
         case Role.PRIMARY, Role.PRIMARY:
-            return _choose(seen, to)
-        case Role.PRIMARY, Role.FOLLOWER if to is seen.writer:
+            return _choose(pair, to)
+        case Role.PRIMARY, Role.FOLLOWER if to is pair.writer:
             return Step(Act.CLOSE, to.other)
         case Role.FOLLOWER, Role.PRIMARY:
-            return _take_over(seen, to)
+            return _take_over(pair, to)
         case (Role.FOLLOWER, Role.CLOSED) | (Role.CLOSED, Role.FOLLOWER):
             return Step(Act.PROMOTE, to)
         case Role.CLOSED, Role.PRIMARY:
-            return _follow(seen, to)
+            return _follow(pair, to)
     raise _unclear("neither server accepts writes")
 
 
-def _choose(seen: Pair, to: Side) -> Step | None:
-    """Return the next step when both servers accept writes: there is no move, or one forgot it."""
-    note = seen.of(to).note
+def _choose(pair: Pair, to: Side) -> Step | None:
+    """Return the next step when both are masters: before a migration, or after a restart."""
+    note = pair.of(to).note
     receives = note is not None and note.copying
-    if seen.is_one_move and (to is seen.writer or (seen.has_turned and not receives)):
-        return Step(Act.CLOSE, seen.writer.other)
-    return _finish(seen, to) if to is seen.writer else _follow(seen, to)
+    if pair.is_one_move and (to is pair.writer or (pair.has_turned and not receives)):
+        return Step(Act.CLOSE, pair.writer.other)
+    return _finish(pair, to) if to is pair.writer else _follow(pair, to)
 
 
-def _take_over(seen: Pair, to: Side) -> Step:
+def _take_over(pair: Pair, to: Side) -> Step:
     """Return the next step of a follower that is to accept writes."""
-    if not seen.of(to).is_synced:
+    if not pair.of(to).is_synced:
         return Step(Act.SYNC, to)
-    return Step(Act.CLOSE if seen.held else Act.HOLD, to.other)
+    return Step(Act.CLOSE if pair.held else Act.HOLD, to.other)
 
 
-def _finish(seen: Pair, to: Side) -> Step | None:
-    """Return what is left to do when only the server on a side accepts writes."""
-    note = seen.of(to).note
+def _finish(pair: Pair, to: Side) -> Step | None:
+    """Return the next step once `to` is the only server that accepts writes."""
+    note = pair.of(to).note
     if note is None and to is Side.TARGET:
-        raise _emptied() if seen.target.is_empty else _confirmed(seen)
+        raise _emptied() if pair.target.is_empty else _confirmed(pair)
     if note is not None and note.copying:
-        if seen.of(to.other).is_open and not seen.of(to).is_empty:
+        if pair.of(to.other).is_open and not pair.of(to).is_empty:
             raise _copied_in_part(note)
         return Step(Act.COPY, to)
     if note is not None and note.writer is not to:
         return Step(Act.SETTLE, to)
-    if seen.held or seen.sent_to is not to:
+    if pair.held or pair.sent_to is not to:
         return Step(Act.RELEASE, to)
     return Step(Act.FORGET, to) if note is not None and to is Side.SOURCE else None
 
 
-def _follow(seen: Pair, to: Side) -> Step:
-    """Return how the server on a side begins to follow, which may delete nothing of value."""
-    follower = seen.of(to)
-    if to is Side.SOURCE and seen.target.note is None:
-        raise _emptied() if seen.target.is_empty else _confirmed(seen)
-    if seen.writer is to and not follower.can_resume:
+def _follow(pair: Pair, to: Side) -> Step:
+    """Return the next step to get the data to `to`, refusing to delete data only it has."""
+    follower = pair.of(to)
+    if to is Side.SOURCE and pair.target.note is None:
+        raise _emptied() if pair.target.is_empty else _confirmed(pair)
+    if pair.writer is to and not follower.can_resume:
         return Step(Act.PROMOTE, to)  # clients have never left it
     reloads = follower.can_load or (follower.may_overwrite and to is Side.SOURCE)
-    replaces = follower.can_replace and reloads and to is not seen.writer
+    replaces = follower.can_replace and reloads and to is not pair.writer
     if not (follower.is_empty or follower.can_resume or replaces):
-        raise _not_empty(seen, to)
-    if seen.writer is Side.SOURCE and seen.source.note is None:
+        raise _not_empty(pair, to)
+    if pair.writer is Side.SOURCE and pair.source.note is None:
         return Step(Act.NOTE, Side.SOURCE)
     if follower.can_load or follower.can_resume:
         return Step(Act.FOLLOW, to)
-    if not (seen.is_one_move and follower.note is not None and follower.note.copying):
+    if not (pair.is_one_move and follower.note is not None and follower.note.copying):
         return Step(Act.RECEIVE, to)
-    return Step(Act.CLOSE if seen.held else Act.HOLD, to.other)
+    return Step(Act.CLOSE if pair.held else Act.HOLD, to.other)
 
 
-def _confirm(seen: Pair) -> Step | None:
-    source, target = seen.source, seen.target
+def _confirm(pair: Pair) -> Step | None:
+    source, target = pair.source, pair.target
     if (source.role, target.role, target.note) == (Role.CLOSED, Role.PRIMARY, None):
         return None
-    if not (seen.is_one_move and seen.writer is Side.TARGET and target.role is Role.PRIMARY):
+    if not (pair.is_one_move and pair.writer is Side.TARGET and target.role is Role.PRIMARY):
         raise MigrateError(
             "migrate.not_moved",
             "there is no finished move to confirm",
@@ -323,8 +322,8 @@ def _confirm(seen: Pair) -> Step | None:
     return Step(Act.FORGET, Side.TARGET)
 
 
-def _confirmed(seen: Pair) -> MigrateError:
-    to = "another server" if seen.source.note is None else seen.source.note.target
+def _confirmed(pair: Pair) -> MigrateError:
+    to = "another server" if pair.source.note is None else pair.source.note.target
     return MigrateError(
         "migrate.unclear",
         "the source refuses writes, and there is no move to continue",
@@ -371,30 +370,30 @@ def _copied_in_part(note: Note) -> MigrateError:
     )
 
 
-def _not_empty(seen: Pair, side: Side) -> MigrateError:
+def _not_empty(pair: Pair, side: Side) -> MigrateError:
     if side is Side.SOURCE:
-        return _not_replaced(seen)
-    left = seen.target.note
-    if left is not None and seen.source.is_empty:
+        return _not_replaced(pair)
+    old_note = pair.target.note
+    if old_note is not None and pair.source.is_empty:
         return _forgotten()
     return MigrateError(
         "migrate.not_empty",
         "the target is not empty",
-        why="a move would delete what it has" if left is None
-        else f"it has what a move from {left.source} to {left.target} left there",
+        why="a move would delete what it has" if old_note is None
+        else f"it has what a move from {old_note.source} to {old_note.target} left there",
         do="name an empty server; or, if nothing on the target is needed, empty it yourself: "
         f"replicaof no one, flushall, function flush, {AT_NEW}",
     )  # fmt: skip
 
 
-def _not_replaced(seen: Pair) -> MigrateError:
-    """Return the error that the old server has data that must not be deleted unasked."""
-    note = seen.target.note
+def _not_replaced(pair: Pair) -> MigrateError:
+    """Return the error for a rollback that would have to delete the old server's data."""
+    note = pair.target.note
     confirm = note.command("--confirm") if note else PLAIN.sturdis("migrate", "--confirm")
     move = PLAIN.sturdis(
         "migrate", "--from", "NEW" if note is None else note.target, "--to", "EMPTY"
     )
-    if note is not None and seen.source.can_replace:
+    if note is not None and pair.source.can_replace:
         return MigrateError(
             "migrate.not_empty",
             "the way back needs the old server to be empty",

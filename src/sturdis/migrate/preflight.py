@@ -1,4 +1,4 @@
-"""What is known before a move: whether the servers suit it, and what it will be like."""
+"""Preflight checks of a migration: reasons to refuse it, and warnings."""
 
 from collections.abc import Iterator, Mapping, Sequence
 
@@ -20,8 +20,7 @@ from sturdis.servers import DATABASES
 from sturdis.units import human_bytes, listed
 
 ROOM = 1.1
-"""Memory that the target needs for each byte that the source uses: other releases store some values
-in other forms."""
+"""Target memory required per byte used on the source, as other releases encode differently."""
 
 OLDEST_SOURCE = (6, 2, 0)
 """First Redis that can pause writes alone (CLIENT PAUSE WRITE)."""
@@ -30,20 +29,23 @@ WATCHING = (
     "auth", "client", "command", "config", "function", "hello", "info", "null", "ping", "role",
     "slowlog",
 )  # fmt: skip
-"""Last commands of connections that neither add jobs nor take them: exporters, probes, people."""
+"""Last commands that mark a connection as monitoring only: exporters, probes, redis-cli."""
 
 BEGINNING = ("auth", "client", "hello", "info")
-"""Commands with which the libraries of clients begin a connection. One that has sent nothing else
-for a while belongs to an application that has had nothing to say yet, such as a FlowProducer."""
+"""Handshake commands of client libraries.
+
+A connection that has been idle since its handshake belongs to an application that has not sent
+anything yet, such as a FlowProducer.
+"""
 
 APPEND_FSYNC = ("no", "everysec", "always")
 """Values of appendfsync, the safest last."""
 
 SENTINEL = "sentinel-"
-"""How Sentinels name their connections."""
+"""Prefix of the connection names that sentinels use."""
 
 WITHOUT_DATA = ("M", "S", "O")
-"""Flags of connections between servers, and of MONITOR."""
+"""CLIENT LIST flags of masters, replicas and MONITOR."""
 
 
 class Client(Struct, frozen=True):
@@ -72,15 +74,15 @@ class Survey(Struct, frozen=True):
     libraries: Mapping[bytes, bytes] | Unseen = {}
     """The functions of the source."""
     inventory: Inventory = Inventory()
-    """Of the source; only taken before a move begins."""
+    """The scan of the source's keys; only taken before a migration begins."""
     replicas: tuple[int, int] = (0, 0)
     """How many replicas of the target are up, and how many its sentinels know."""
     provider: Provider | None = None
-    """That of the target."""
+    """The managed service that runs the target, if any."""
 
     @property
     def transfer(self) -> Transfer:
-        """The data that is moved."""
+        """The transfer from source to target, for the compatibility checks."""
         return Transfer(
             self.source, self.target, self.copies, self.inventory, self.databases, self.libraries
         )
@@ -107,10 +109,12 @@ UNLISTED = "unknown"
 
 def clients(listed_clients: str, own_name: str) -> tuple[Client, ...]:
     """Return the clients in the reply to CLIENT LIST that may add or take jobs."""
-    found = []
+    job_clients = []
     lines = listed_clients.splitlines()
     connections = [dict(word.partition("=")[::2] for word in line.split(" ")) for line in lines]
-    data_ports = {_port(one) for one in connections if one.get("name") == own_name}
+    data_ports = {
+        _port(connection) for connection in connections if connection.get("name") == own_name
+    }
     for fields in connections:
         # Dragonfly names no last command. Its operator and its metrics use another port, or HTTP.
         is_elsewhere = "cmd" not in fields and data_ports and _port(fields) not in data_ports
@@ -121,8 +125,8 @@ def clients(listed_clients: str, own_name: str) -> tuple[Client, ...]:
             and not _only_watches(fields)
             and not set(fields.get("flags", "")).intersection(WITHOUT_DATA)
         ):
-            found.append(Client(fields.get("addr", ""), fields.get("name", "")))
-    return tuple(found)
+            job_clients.append(Client(fields.get("addr", ""), fields.get("name", "")))
+    return tuple(job_clients)
 
 
 def _port(fields: Mapping[str, str]) -> str:
@@ -147,17 +151,17 @@ def refuse_unsuited(survey: Survey) -> None:
     Raises:
         MigrateError: `migrate.not_suited`, with all reasons.
     """
-    if found := tuple(_objections(survey)):
+    if objections := tuple(_objections(survey)):
         raise MigrateError(
             "migrate.not_suited",
             "these servers do not suit a move; nothing was changed",
-            why="\n".join(why for why, _do in found),
-            do="\n".join(do for _why, do in found),
+            why="\n".join(why for why, _do in objections),
+            do="\n".join(do for _why, do in objections),
         )
 
 
 def _objections(survey: Survey) -> Iterator[tuple[str, str]]:
-    """Yield what is wrong, and what to do."""
+    """Yield each reason to refuse the migration, with a remedy."""
     source, target = survey.source, survey.target
     if source.is_cluster_node or target.is_cluster_node:
         yield "a server in cluster mode cannot follow another", "name servers without cluster mode"
@@ -189,7 +193,7 @@ def _objections(survey: Survey) -> Iterator[tuple[str, str]]:
 
 
 def _lesser_target(survey: Survey) -> Iterator[tuple[str, str]]:
-    """Yield in what the target would be worse than the source, or too small."""
+    """Yield objections if the target evicts keys, is less durable, or is too small."""
     source, target, provider = survey.source.info, survey.target.info, survey.provider
     policy, limit = target.get("maxmemory_policy", ""), replies.number(target, "maxmemory")
     if policy not in {"noeviction", ""}:
@@ -216,32 +220,33 @@ def _lesser_target(survey: Survey) -> Iterator[tuple[str, str]]:
 
 
 def _saves_less(survey: Survey) -> Iterator[tuple[str, str]]:
-    """Yield what the target would lose at a restart or power cut that the source keeps."""
+    """Yield objections if the target's persistence settings are weaker than the source's."""
     before, after = survey.saving
-    has_file = [one.info.get("aof_enabled") == "1" for one in (survey.source, survey.target)]
+    has_file = [server.info.get("aof_enabled") == "1" for server in (survey.source, survey.target)]
     if before.get("save") and after.get("save") == "" and not any(has_file):
         yield (
             "the source has snapshots, and the target keeps nothing: a restart would lose all jobs",
             "set appendonly yes in the target's configuration",
         )
-    often = [one.get("appendfsync", "") for one in (before, after)]
-    if all(has_file) and {*often} <= {*APPEND_FSYNC}:
-        here, there = map(APPEND_FSYNC.index, often)
-        if there < here:
+    policies = [settings.get("appendfsync", "") for settings in (before, after)]
+    if all(has_file) and {*policies} <= {*APPEND_FSYNC}:
+        source_safety, target_safety = map(APPEND_FSYNC.index, policies)
+        if target_safety < source_safety:
+            wanted = policies[0]
             yield (
-                f"the source has appendfsync {often[0]}: a power cut would lose more on the target",
-                f"set appendfsync {often[0]} in the target's configuration",
+                f"the source has appendfsync {wanted}: a power cut would lose more on the target",
+                f"set appendfsync {wanted} in the target's configuration",
             )
 
 
 def warnings(survey: Survey) -> Iterator[str]:
-    """Yield what will be affected by the move, or later."""
-    limits = [replies.number(one.info, "maxmemory") for one in (survey.source, survey.target)]
+    """Yield warnings about side effects of the migration, during it and afterwards."""
+    limits = [replies.number(server.info, "maxmemory") for server in (survey.source, survey.target)]
     if 0 < limits[1] < limits[0]:
-        here, there = map(human_bytes, limits)
-        yield f"the target may use {there} of memory, and the source {here}"
-    if others := len(survey.source.replicas):
-        yield f"the source has {others} replicas; they stay with it, and need a new master"
+        source_limit, target_limit = map(human_bytes, limits)
+        yield f"the target may use {target_limit} of memory, and the source {source_limit}"
+    if replica_count := len(survey.source.replicas):
+        yield f"the source has {replica_count} replicas; they stay with it, and need a new master"
     if survey.unknown_users:
         yield (
             f"the target lacks {listed(survey.unknown_users, 5)}, who may log in to the source:"
@@ -263,12 +268,12 @@ def warnings(survey: Survey) -> Iterator[str]:
     for text, queues in affected.items():
         yield f"{text}: restart the workers of {listed(queues, 3)} after the move"
     if not survey.source.info.get("config_file"):
-        then = (
+        event = (
             "its pod was replaced; --abort would then need an empty server"
             if survey.source.is_pod
             else "a restart: do not start it again"
         )
-        yield f"the source has no configuration file, and would accept writes again after {then}"
+        yield f"the source has no configuration file, and would accept writes again after {event}"
 
 
 def _target_warnings(survey: Survey) -> Iterator[str]:

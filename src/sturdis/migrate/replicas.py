@@ -1,4 +1,4 @@
-"""What a move into a Sentinel deployment waits for: its replicas, and its sentinels."""
+"""Waits for replicas and sentinels when the new server is a Sentinel deployment."""
 
 import threading
 import time
@@ -15,16 +15,16 @@ SENTINEL_POLL_SECONDS = 0.5
 
 
 def await_replicas(server: MovingServer, replicas: int, tell: Callable[[str], None]) -> None:
-    """Return when so many replicas have acknowledged all that a server has now.
+    """Wait until `replicas` replicas have acknowledged the server's current offset.
 
     Raises:
         MigrateError: `migrate.not_synced`.
     """
     offset, since, pause = server.look().written, time.monotonic(), threading.Event()
-    while (ready := (seen := server.look()).count_replicas_at(offset)) < replicas:
+    while (ready := (observation := server.look()).count_replicas_at(offset)) < replicas:
         stage = f"{ready} of {replicas} replicas of {server} have all data"
         tell(stage)
-        if any(one.get("state") != "online" for one in seen.replicas):
+        if any(replica.get("state") != "online" for replica in observation.replicas):
             since = time.monotonic()  # the server's own repl-timeout limits a transfer
         if time.monotonic() - since > SILENT_SECONDS:
             raise MigrateError(
@@ -37,7 +37,7 @@ def await_replicas(server: MovingServer, replicas: int, tell: Callable[[str], No
 
 
 def resume_failovers(new: MovingServer, old: MovingServer, tell: Callable[[str], None]) -> None:
-    """Undo what let the master of a Sentinel group replicate, once it is a master again.
+    """Re-enable Sentinel failover, which was suspended while the group's master replicated.
 
     Raises:
         MigrateError: A sentinel cannot be configured.
@@ -47,8 +47,8 @@ def resume_failovers(new: MovingServer, old: MovingServer, tell: Callable[[str],
         return
     new.restore_access(old)
     new.remember_role()
-    end, pause = time.monotonic() + SILENT_SECONDS, threading.Event()
-    while group.would_fail_over() and time.monotonic() < end:
+    deadline, pause = time.monotonic() + SILENT_SECONDS, threading.Event()
+    while group.would_fail_over() and time.monotonic() < deadline:
         tell("the sentinels learn that the move has ended")
         pause.wait(SENTINEL_POLL_SECONDS)
     group.resume()

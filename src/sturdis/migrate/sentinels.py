@@ -16,12 +16,17 @@ from sturdis.replies import ErrorReply, Reply
 DOWN_AFTER = "down-after-milliseconds"
 
 SUSPENDED_MS = 1_000_000_000
-"""Added to `DOWN_AFTER` to suspend failovers, for 11 days. Subtracting it restores the setting, so
-a run that is killed leaves nothing to remember."""
+"""Added to `DOWN_AFTER` to suspend failovers for 11 days.
+
+Subtracting it restores the setting, so no state is lost if a run is killed.
+"""
 
 HARMLESS_MS = 5_000
-"""A sentinel asks for the role every 10 s, and counts a master as down that has been a replica for
-20 s. One that has seen a replica for no longer than this asks again in time."""
+"""How long a sentinel may have seen the master as a replica for failover to be safe to resume.
+
+A sentinel polls the role every 10 s, and marks a master as down after 20 s as a replica. Within
+this limit it polls again in time.
+"""
 
 
 @dataclass(frozen=True)
@@ -30,7 +35,7 @@ class SentinelGroup:
 
     master_name: str
     addresses: Mapping[str, Address]
-    """With the login, by their names in messages."""
+    """Each sentinel's address with credentials, by its name in messages."""
 
     def require_control(self) -> None:
         """Refuse unless each sentinel answers and may be configured; change nothing."""
@@ -40,16 +45,16 @@ class SentinelGroup:
     def suspend(self) -> None:
         """Keep the sentinels from promoting a replica."""
         for name in self.addresses:
-            if (now := self._down_after(name)) < SUSPENDED_MS:
-                self._set(name, now + SUSPENDED_MS)
+            if (down_after := self._down_after(name)) < SUSPENDED_MS:
+                self._set(name, down_after + SUSPENDED_MS)
 
     def resume(self) -> None:
-        """Let the sentinels fail over again; one that fails does not keep the others from it."""
+        """Re-enable failover on every sentinel, even if some of them cannot be configured."""
         failures = []
         for name in self.addresses:
             try:
-                if (now := self._down_after(name)) > SUSPENDED_MS:
-                    self._set(name, now - SUSPENDED_MS)
+                if (down_after := self._down_after(name)) > SUSPENDED_MS:
+                    self._set(name, down_after - SUSPENDED_MS)
             except MigrateError as error:
                 failures.append(error)
         if failures:
@@ -59,12 +64,12 @@ class SentinelGroup:
             raise failures[0]
 
     def is_suspended(self) -> bool:
-        """Return whether a sentinel that answers would not fail over."""
+        """Return whether failover is suspended on any reachable sentinel."""
         masters = (sentinels.fields(reply) for reply in self._answers("MASTER"))
         return any(replies.number(master, DOWN_AFTER) > SUSPENDED_MS for master in masters)
 
     def would_fail_over(self) -> bool:
-        """Return whether a sentinel has taken the master for a replica for too long to resume."""
+        """Return whether resuming would fail over, as the master was too long seen as replica."""
         masters = (sentinels.fields(reply) for reply in self._answers("MASTER"))
         return any(
             master.get("role-reported") == "slave"
@@ -76,18 +81,18 @@ class SentinelGroup:
         """Return how many replicas are up, and how many the sentinels know."""
         counts = [(0, 0)]
         for reply in self._answers("REPLICAS"):
-            known = [sentinels.fields(one) for one in reply] if isinstance(reply, tuple) else []
-            counts.append((sum("s_down" not in one["flags"] for one in known), len(known)))
+            known = [sentinels.fields(entry) for entry in reply] if isinstance(reply, tuple) else []
+            counts.append((sum("s_down" not in replica["flags"] for replica in known), len(known)))
         return max(counts)
 
     def _answers(self, subcommand: str) -> list[Reply]:
-        found = []
+        answers = []
         for name in self.addresses:
             try:
-                found.append(self._call(name, subcommand))
+                answers.append(self._call(name, subcommand))
             except MigrateError:
                 continue
-        return found
+        return answers
 
     def _down_after(self, name: str) -> int:
         return replies.number(sentinels.fields(self._call(name, "MASTER")), DOWN_AFTER)

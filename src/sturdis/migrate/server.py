@@ -28,13 +28,13 @@ if TYPE_CHECKING:
     from sturdis.migrate.sentinels import SentinelGroup
 
 NOTE_KEY = "sturdis:migrate"
-"""Key of the note of a move, in database 0."""
+"""Key of the migration marker, in database 0."""
 
 CLIENT_NAME = "sturdis-migrate"
 """Name of our connections, by which a second run finds the first."""
 
 REST_SECONDS = 5.0
-"""Longest time for which the connection of a run that has ended still stands in a cluster."""
+"""Seconds for which a finished run's connection may linger behind a port forward."""
 
 POLL_SECONDS = 0.2
 
@@ -44,13 +44,13 @@ REJOIN_SECONDS = 60.0
 REJOIN_POLL_SECONDS = 0.01
 
 BACKLOG = 64 << 20
-"""Bytes of the stream that the target keeps for the way back: about 40,000 jobs."""
+"""The target's replication backlog in bytes, for a rollback: about 40,000 jobs."""
 
 SETTINGS = {"repl-backlog-size": str(BACKLOG), "repl-backlog-ttl": "0"}
 """Settings of the target for the time of a move."""
 
 KEEPS_OLD = {"repl-diskless-load": "swapdb"}
-"""Lets a replica keep its data until it has loaded that of another history."""
+"""Makes a replica keep its data until a full sync has loaded completely."""
 
 SERVES = "replica-serve-stale-data"
 """Whether a replica answers reads while it has no master, as a closed server must."""
@@ -65,7 +65,7 @@ class Route(Struct, frozen=True):
     socket: str
     """Path of the local socket that leads to it."""
     place: tuple[str, int]
-    """Host and port at which the other server reaches it."""
+    """The host name to verify in its certificate, if it uses TLS."""
     name: str
     """The host's name that its certificate must have, if it uses TLS."""
 
@@ -93,7 +93,7 @@ class MovingServer(AbstractContextManager["MovingServer"]):
         self._modules: Mapping[str, int] | None = None
         self._inventory: Inventory | None = None
         self.sentinels: SentinelGroup | None = None
-        """Those that watch it, if it is the new server."""
+        """The sentinels that monitor it; only set for the new server."""
 
     def __exit__(self, *_error: object) -> None:
         self.link.close()
@@ -109,7 +109,7 @@ class MovingServer(AbstractContextManager["MovingServer"]):
         return replace(self.usual, port=self.port)
 
     def look(self) -> Observed:
-        """Return what the server says of itself.
+        """Return a snapshot of the server's INFO, marker and modules.
 
         Raises:
             FormatError: `format.newer`: a newer Sturdis is moving it.
@@ -124,7 +124,7 @@ class MovingServer(AbstractContextManager["MovingServer"]):
         place = usual if self.port == self.usual.port else (usual[0], self.port)
         if self._modules is None and fields.get("loading") != "1":
             self._modules = inventory.modules(self.link)
-        seen = Observed(
+        observation = Observed(
             place,
             usual,
             fields,
@@ -136,17 +136,19 @@ class MovingServer(AbstractContextManager["MovingServer"]):
             is_watched=self.sentinels is not None,
             emulates_cluster=fields.get("cluster_enabled") == "1" and emulates_cluster(self.link),
         )
-        if seen.note is None and 0 < seen.key_counts.get(0, 0) <= len(trial_job.KEYS):
-            seen = msgspec.structs.replace(seen, trial_keys=trial_job.count_left(self.link))
-        if not seen.is_empty:
-            return seen
-        found = functions.libraries(self.link)  # following another server deletes them
+        if observation.note is None and 0 < observation.key_counts.get(0, 0) <= len(trial_job.KEYS):
+            observation = msgspec.structs.replace(
+                observation, trial_keys=trial_job.count_left(self.link)
+            )
+        if not observation.is_empty:
+            return observation
+        libraries = functions.libraries(self.link)  # following another server deletes them
         return msgspec.structs.replace(
-            seen, has_functions=not isinstance(found, Unseen) and bool(found)
+            observation, has_functions=not isinstance(libraries, Unseen) and bool(libraries)
         )
 
     def take_inventory(self, tell: Callable[[str], None] = lambda _text: None) -> Inventory:
-        """Scan its keys once for data that not every server can hold; `look` then knows of it."""
+        """Scan the keys for incompatible data. The result is cached, and `look` uses it."""
         if self._inventory is None:
             self._inventory = inventory.take(self.link, self.look(), tell)
         return self._inventory
@@ -166,13 +168,13 @@ class MovingServer(AbstractContextManager["MovingServer"]):
         return reply
 
     def list_clients(self) -> str:
-        """Return a line for each client; if CLIENT LIST is refused, INFO says only how many."""
+        """Return CLIENT LIST. If it is refused, return a placeholder line per client in INFO."""
         reply = self.link.call("CLIENT", "LIST")
         if not isinstance(reply, ErrorReply):
             return text(reply)
-        if not reply.withheld or (others := fallbacks.other_connections(self.link)) is None:
+        if not reply.withheld or (other_count := fallbacks.other_connections(self.link)) is None:
             raise self._refused("CLIENT LIST", reply.text)
-        return f"addr={preflight.UNLISTED} cmd=unknown\n" * others
+        return f"addr={preflight.UNLISTED} cmd=unknown\n" * other_count
 
     def users(self) -> frozenset[str]:
         """Return the names of all users; none if they may not be seen."""
@@ -186,10 +188,10 @@ class MovingServer(AbstractContextManager["MovingServer"]):
         """
         if fallbacks.lacks_command(self.link.call("CLIENT", "SETNAME", CLIENT_NAME)):
             return  # another run then counts as a client, which this one waits for
-        end, pause = time.monotonic() + self._rest_seconds, threading.Event()
-        while len(others := self._runs()) > 1:
-            if time.monotonic() >= end:
-                where = next(word for word in others[0].split() if word.startswith("addr="))
+        deadline, pause = time.monotonic() + self._rest_seconds, threading.Event()
+        while len(runs := self._runs()) > 1:
+            if time.monotonic() >= deadline:
+                where = next(word for word in runs[0].split() if word.startswith("addr="))
                 raise MigrateError(
                     "migrate.running",
                     f"another run is moving data to or from {self}",
@@ -200,10 +202,12 @@ class MovingServer(AbstractContextManager["MovingServer"]):
 
     def _runs(self) -> list[str]:
         """Return the connections of runs, this one included."""
-        return [one for one in self.list_clients().splitlines() if f" name={CLIENT_NAME} " in one]
+        return [
+            line for line in self.list_clients().splitlines() if f" name={CLIENT_NAME} " in line
+        ]
 
     def require_rights(self, *, replicates: bool) -> None:
-        """Try the commands of a move where they change nothing: on a server that accepts writes.
+        """Check permissions by running the migration's commands as no-ops, on a master.
 
         Raises:
             TargetError: `target.not_allowed`.
@@ -235,16 +239,16 @@ class MovingServer(AbstractContextManager["MovingServer"]):
         }
 
     def restore_access(self, other: "MovingServer") -> None:
-        """Forget how the other server is reached, also if an earlier run has set that."""
+        """Reset the credentials for replicating from `other`, even if an earlier run set them."""
         if self._access_before:
             self.configure(self._access_before)
             self._access_before = {}
             return
-        access, own = other.access(), self.access()
+        access, own_access = other.access(), self.access()
         del access["tls-replication"]
         if self.settings(*access) == access:
             # After a failover it replicates a server of its own group, which has the same login.
-            self.configure({name: own[name] if self.sentinels else "" for name in access})
+            self.configure({name: own_access[name] if self.sentinels else "" for name in access})
 
     def follow(self, other: "MovingServer") -> None:
         """Replicate the other server, if that deletes nothing that only this one has.
@@ -254,32 +258,34 @@ class MovingServer(AbstractContextManager["MovingServer"]):
         Raises:
             MigrateError: `migrate.not_empty`.
         """
-        access, leader, seen = other.access(), other.look(), self.look()
-        if observed.can_replace(seen, leader):
+        access, leader, observation = other.access(), other.look(), self.look()
+        if observed.can_replace(observation, leader):
             access |= KEEPS_OLD
         self._access_before = self.settings(*access)
         self.configure(access)
-        if not servers.can_follow(seen.release, leader.release):
+        if not servers.can_follow(observation.release, leader.release):
             self.configure({RELAXED: "relaxed"})
-        seen = self.look()
-        follows = observed.can_resume(seen, leader) or observed.can_replace(seen, leader)
-        if not (seen.is_empty or follows):
+        observation = self.look()
+        follows = observed.can_resume(observation, leader) or observed.can_replace(
+            observation, leader
+        )
+        if not (observation.is_empty or follows):
             raise self._got_data("to replicate another server")
         if self.sentinels is not None:
             self.sentinels.suspend()
         self.order("REPLICAOF", *leader.place)
 
     def close(self) -> None:
-        """Refuse writes from now on, and keep all data.
+        """Make the server read-only, keeping all its data.
 
-        A managed server cannot, nor can Dragonfly or a server whose role Sentinels restore. It gets
-        a note that clients have left it.
+        That is impossible on a managed server, on Dragonfly, and where sentinels would restore the
+        role. There the marker only records that clients have left.
         """
-        seen = self.look()
-        note = seen.note
-        stays_master = seen.is_watched or servers.is_dragonfly(seen.info)
+        observation = self.look()
+        note = observation.note
+        stays_master = observation.is_watched or servers.is_dragonfly(observation.info)
         if stays_master or (note is not None and preflight.is_watched(self.list_clients())):
-            self._stop_replicating(seen)
+            self._stop_replicating(observation)
             if (note := self.look().note) is not None:
                 self.write_note(msgspec.structs.replace(note, is_left=True))
             return
@@ -295,25 +301,25 @@ class MovingServer(AbstractContextManager["MovingServer"]):
 
     def promote(self) -> None:
         """Accept writes from now on."""
-        seen = self.look()
-        self._stop_replicating(seen)
-        if seen.note is not None and seen.note.is_left:
-            self.write_note(msgspec.structs.replace(seen.note, is_left=False))
+        observation = self.look()
+        self._stop_replicating(observation)
+        if observation.note is not None and observation.note.is_left:
+            self.write_note(msgspec.structs.replace(observation.note, is_left=False))
 
-    def _stop_replicating(self, seen: Observed) -> None:
-        """Become a master, and wait for the replicas without which it refuses writes."""
-        if seen.is_master:
+    def _stop_replicating(self, observation: Observed) -> None:
+        """Become a master, and wait for the replicas that `min-replicas-to-write` requires."""
+        if observation.is_master:
             return
         self.order("REPLICAOF", "NO", "ONE")
         needed = number(self.settings("min-replicas-to-write"), "min-replicas-to-write")
-        end, pause = time.monotonic() + REJOIN_SECONDS, threading.Event()
-        while needed and seen.is_watched and time.monotonic() < end:
+        deadline, pause = time.monotonic() + REJOIN_SECONDS, threading.Event()
+        while needed and observation.is_watched and time.monotonic() < deadline:
             if number(self.look().info, "min_slaves_good_slaves") >= needed:
                 return
             pause.wait(REJOIN_POLL_SECONDS)
 
     def discard_old_copy(self, other: "MovingServer") -> None:
-        """Delete all data, if it is only what the other server has had since clients left.
+        """Delete all data, provided that it is only a stale copy of the other server's.
 
         Raises:
             MigrateError: `migrate.not_empty`.
@@ -333,11 +339,11 @@ class MovingServer(AbstractContextManager["MovingServer"]):
         )
 
     def pause_and_cut_clients(self, seconds: float, grace: float) -> None:
-        """Let writes wait for so many seconds at the most, and close all clients' connections.
+        """Pause writes for at most `seconds`, and disconnect all clients.
 
-        During the grace period all commands wait, so that clients read the replies that they were
-        sent: one that is lost is a job that is added twice. The next two commands are the first to
-        run after it: docs/decisions/migrate.md#cut.
+        All commands are paused during the grace period, so that clients can read the replies
+        already sent: a lost reply means a job added twice. The write pause and CLIENT KILL are
+        pipelined, so they run first afterwards; docs/decisions/migrate.md#cut.
         """
         kill = ("CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes")
         write = ("CLIENT", "PAUSE", int(seconds * 1000), "WRITE")
@@ -354,24 +360,24 @@ class MovingServer(AbstractContextManager["MovingServer"]):
         """Close the connections of all clients except this one, if the server allows it."""
         reply = self.link.call("CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes")
         if isinstance(reply, ErrorReply) and not reply.withheld:  # Dragonfly knows no TYPE
-            found = preflight.clients(self.list_clients(), CLIENT_NAME)
-            self.link.call_all([("CLIENT", "KILL", "ADDR", one.address) for one in found])
+            clients = preflight.clients(self.list_clients(), CLIENT_NAME)
+            self.link.call_all([("CLIENT", "KILL", "ADDR", client.address) for client in clients])
 
     def write_note(self, note: Note | None) -> None:
-        """Write the note of the move, or remove it."""
+        """Write the migration marker, or delete it if `note` is None."""
         if note is None:
             self.order("DEL", NOTE_KEY)
         else:
             self.order("SET", NOTE_KEY, msgspec.json.encode(note).decode())
 
     def settings(self, *names: str) -> dict[str, str]:
-        """Return the settings that the server has among some."""
-        found = {}
+        """Return the values of the named settings, omitting those that the server lacks."""
+        values = {}
         for name in names:
             reply = self.link.call("CONFIG", "GET", name)
             if isinstance(reply, tuple) and len(reply) > 1:
-                found[name] = text(reply[1])
-        return found
+                values[name] = text(reply[1])
+        return values
 
     def configure(self, settings: Mapping[str, str]) -> None:
         """Change settings until the server is restarted."""
@@ -387,7 +393,7 @@ class MovingServer(AbstractContextManager["MovingServer"]):
         return [host for host in hosts if ":" not in host or socket.has_dualstack_ipv6()]
 
     def move_aside(self, port: int) -> None:
-        """Listen on another port; connections that stand are kept."""
+        """Move the server to another port. Existing connections stay open."""
         if self.port != port:
             self.order("CONFIG", "SET", "port", port)
             self.port = port

@@ -1,7 +1,8 @@
-"""The Services of a move in a cluster: the one that clients use, and one for the old server.
+"""The two Services of a migration in Kubernetes: the clients' own, and the keeper.
 
-The second is made for the move. It keeps the old server's address while clients are led elsewhere,
-and notes how the first one was: so the next run finds the old server, and the way back is known.
+The keeper is created for the migration. It keeps pointing at the old server while clients are
+redirected, and records the original selector and ports of the clients' Service. So a later run can
+find the old server and roll back.
 """
 
 import json
@@ -18,22 +19,24 @@ from sturdis.render import metadata
 from sturdis.units import listed
 
 SUFFIX = "-before-move"
-"""Of the name of the old server's Service."""
+"""Name suffix of the keeper Service."""
 
 LONGEST = 63
 """Characters that the name of a Service may have."""
 
 FORMER = "sturdis/former-service"
-"""Annotation of that Service: selector and ports of the other one, as JSON."""
+"""Annotation on the keeper: the original selector and ports of the clients' Service, as JSON."""
 
 COMPONENT = "move"
 
 LAST_APPLIED = "kubectl.kubernetes.io/last-applied-configuration"
-"""Annotation of what `kubectl apply` has made."""
+"""The annotation that marks objects created by `kubectl apply`."""
 
 CLOSED = 1
-"""A port at which no server listens, so that connections are refused at once. A Service without a
-pod refuses only some of them: the kernel limits how often it says so."""
+"""A port on which nothing listens, so that connections are refused at once.
+
+A Service without endpoints refuses only some, because the kernel rate-limits its rejections.
+"""
 
 POD_NAME = "statefulset.kubernetes.io/pod-name"
 """Label by which a StatefulSet's pods differ."""
@@ -61,13 +64,13 @@ def ref_of_host(host: str, namespace: str) -> Ref:
 
 
 def keeper_ref(service: Ref) -> Ref:
-    """Return the name of the old server's own Service."""
+    """Return the reference to the keeper Service that belongs to the clients' Service."""
     name = service.name[: LONGEST - len(SUFFIX)].rstrip("-")
     return Ref(SERVICE, f"{name}{SUFFIX}", service.namespace)
 
 
 class Former(Struct, frozen=True):
-    """How the clients' Service leads to the old server."""
+    """The routing of the clients' Service: its selector and ports."""
 
     selector: Mapping[str, str]
     ports: Sequence[Mapping[str, Any]]
@@ -78,21 +81,21 @@ class Former(Struct, frozen=True):
 
 
 def former(service: Manifest, keeper: Manifest | None) -> Former:
-    """Return how the clients' Service leads to the old server, or did before the move.
+    """Return the original routing of the clients' Service, from the keeper if that exists.
 
     Raises:
         FormatError: `format.newer`.
     """
-    noted = (keeper or {"metadata": {}})["metadata"].get("annotations") or {}
-    if keeper is not None and FORMER in noted:
+    annotations = (keeper or {"metadata": {}})["metadata"].get("annotations") or {}
+    if keeper is not None and FORMER in annotations:
         name = f"the annotation {FORMER} of the Service {keeper['metadata']['name']}"
-        formats.require_readable(name, noted[FORMER])
-    spec = json.loads(noted[FORMER]) if FORMER in noted else service["spec"]
+        formats.require_readable(name, annotations[FORMER])
+    spec = json.loads(annotations[FORMER]) if FORMER in annotations else service["spec"]
     return Former(spec.get("selector") or {}, spec.get("ports") or ())
 
 
 def keeper(service: Ref, before: Former, pod: Manifest, port: int) -> Manifest:
-    """Return the old server's own Service, which leads to its pod even if that is not ready.
+    """Return the keeper Service, which routes to the old server's pod even if it is not ready.
 
     Args:
         service: The clients' Service.
@@ -101,8 +104,8 @@ def keeper(service: Ref, before: Former, pod: Manifest, port: int) -> Manifest:
         port: The server's port in it.
     """
     ref, labels = keeper_ref(service), pod["metadata"].get("labels") or {}
-    only = {POD_NAME: labels[POD_NAME]} if POD_NAME in labels else {}
-    noted = {"format": formats.FIRST, "selector": before.selector, "ports": before.ports}
+    pod_label = {POD_NAME: labels[POD_NAME]} if POD_NAME in labels else {}
+    original = {"format": formats.FIRST, "selector": before.selector, "ports": before.ports}
     return {
         "apiVersion": "v1",
         "kind": "Service",
@@ -110,19 +113,19 @@ def keeper(service: Ref, before: Former, pod: Manifest, port: int) -> Manifest:
             "name": ref.name,
             "namespace": ref.namespace,
             "labels": {metadata.MANAGED_BY: metadata.MANAGER, metadata.COMPONENT: COMPONENT},
-            "annotations": {FORMER: json.dumps(noted, sort_keys=True)},
+            "annotations": {FORMER: json.dumps(original, sort_keys=True)},
         },
         "spec": {
             "type": "ClusterIP",
             "publishNotReadyAddresses": True,
-            "selector": {**before.selector, **only},
+            "selector": {**before.selector, **pod_label},
             "ports": [{"name": "redis", "protocol": "TCP", "port": port, "targetPort": port}],
         },
     }
 
 
 def led_to(before: Former, selector: Mapping[str, str], port: int, target: str | int) -> Former:
-    """Return how the clients' Service leads to the new server.
+    """Return the routing that points the clients' Service at the new server.
 
     Args:
         before: How it leads to the old one.
@@ -130,20 +133,23 @@ def led_to(before: Former, selector: Mapping[str, str], port: int, target: str |
         port: The port that clients use.
         target: The new server's port, or `CLOSED`.
     """
-    ports = [{**one, "targetPort": target} if one["port"] == port else one for one in before.ports]
+    ports = [
+        {**entry, "targetPort": target} if entry["port"] == port else entry
+        for entry in before.ports
+    ]
     return Former(selector, ports)
 
 
 def change(service: Manifest, wanted: Former) -> Manifest | None:
-    """Return what to merge into a Service so that it leads as wanted; None: it does."""
+    """Return the merge patch that gives a Service the wanted routing; None if it has it."""
     spec = service["spec"]
-    now = Former(spec.get("selector") or {}, spec.get("ports") or ())
-    if now == wanted:
+    current = Former(spec.get("selector") or {}, spec.get("ports") or ())
+    if current == wanted:
         return None
-    gone = dict.fromkeys(now.selector.keys() - wanted.selector.keys())
+    removed = dict.fromkeys(current.selector.keys() - wanted.selector.keys())
     return {
         "metadata": {"uid": service["metadata"]["uid"]},
-        "spec": {"selector": {**gone, **wanted.selector}, "ports": list(wanted.ports)},
+        "spec": {"selector": {**removed, **wanted.selector}, "ports": list(wanted.ports)},
     }
 
 
@@ -152,13 +158,13 @@ def container_port(port: Mapping[str, Any], pod: Manifest) -> int:
     target = port.get("targetPort") or port["port"]
     if isinstance(target, int):
         return target
-    named = (
-        int(one["containerPort"])
+    numbers = (
+        int(declared["containerPort"])
         for container in pod["spec"]["containers"]
-        for one in container.get("ports") or ()
-        if one.get("name") == target
+        for declared in container.get("ports") or ()
+        if declared.get("name") == target
     )
-    return next(named, 0)
+    return next(numbers, 0)
 
 
 def refuse_unmovable(service: Manifest, ref: Ref, new: Ref) -> None:
@@ -187,13 +193,13 @@ def refuse_unmovable(service: Manifest, ref: Ref, new: Ref) -> None:
 
 def others(found: Iterable[Manifest], service: Ref, pod: Manifest) -> tuple[str, ...]:
     """Return the names of other Services that lead to the old server, too."""
-    own = {service.name, keeper_ref(service).name}
-    names = (one["metadata"]["name"] for one in found if selects(one, pod))
-    return tuple(name for name in names if name not in own)
+    excluded = {service.name, keeper_ref(service).name}
+    names = (candidate["metadata"]["name"] for candidate in found if selects(candidate, pod))
+    return tuple(name for name in names if name not in excluded)
 
 
 def warnings(service: Manifest, ref: Ref, others: Sequence[str]) -> Iterator[str]:
-    """Yield who would be led to the old server, which refuses writes then.
+    """Yield warnings about ways in which clients could still reach the read-only old server.
 
     Args:
         service: The clients' Service.

@@ -17,8 +17,10 @@ from sturdis.replies import count
 from sturdis.units import listed
 
 TAGGED, UNTAGGED = f"{OURS}{{migrate}}", f"{OURS}migrate"
-"""Prefixes of the job's queue. They are fixed, so that the next run knows the keys of a killed one;
-only one run at a time uses a server."""
+"""Prefixes of the trial queue, with and without a hash tag.
+
+They are fixed, so that a later run can clean up after a killed one. Runs never overlap.
+"""
 
 KEYS = tuple(
     key
@@ -32,7 +34,7 @@ SECONDS = 30.0
 
 
 def count_left(link: Link) -> int:
-    """Return how many keys of a killed run's job a server has."""
+    """Count the keys that the trial job of a killed run has left on a server."""
     return count(link.call("EXISTS", *KEYS))
 
 
@@ -51,29 +53,31 @@ def require_completed(link: Link, address: Address, survey: Survey) -> None:
     """
     from sturdis.redis import bullmq_job  # BullMQ takes long to import
 
-    untagged = [str(one.queue) for one in survey.queues if not slots.tag_of(one.queue.base)]
+    untagged = [
+        str(snapshot.queue) for snapshot in survey.queues if not slots.tag_of(snapshot.queue.base)
+    ]
     link.call("DEL", *KEYS)
     try:
-        seen = bullmq_job.run(address, UNTAGGED if untagged else TAGGED, seconds=SECONDS)
+        outcome = bullmq_job.run(address, UNTAGGED if untagged else TAGGED, seconds=SECONDS)
     finally:
         with signals.deferred(), suppress(TargetError):
             link.call("DEL", *KEYS)
-    if isinstance(seen, JobRun):
-        if seen.state == "completed" and seen.returned == seen.sent:
+    if isinstance(outcome, JobRun):
+        if outcome.state == "completed" and outcome.returned == outcome.sent:
             return
-        seen = Refused(f"the job is {seen.state}, and returned {seen.returned!r}")
+        outcome = Refused(f"the job is {outcome.state}, and returned {outcome.returned!r}")
     raise MigrateError(
         "migrate.not_suited",
         "a BullMQ job does not run on the target; nothing was changed",
-        why=seen.reason,
-        do=_remedy(seen, survey, untagged),
+        why=outcome.reason,
+        do=_remedy(outcome, survey, untagged),
     )
 
 
-def _remedy(seen: Refused | Unseen, survey: Survey, untagged: Sequence[str]) -> str:
-    if isinstance(seen, Unseen):
+def _remedy(outcome: Refused | Unseen, survey: Survey, untagged: Sequence[str]) -> str:
+    if isinstance(outcome, Unseen):
         return "allow that user BullMQ's commands and all keys, or name a target that has them"
-    if not (servers.is_dragonfly(survey.target.info) and "undeclared key" in seen.reason):
+    if not (servers.is_dragonfly(survey.target.info) and "undeclared key" in outcome.reason):
         return f"{sturdis()} verify --write, with the address of the target, shows what it lacks"
     do = "start Dragonfly with --default_lua_flags=allow-undeclared-keys --proactor_threads=1"
     if untagged:

@@ -9,7 +9,7 @@ from sturdis.units import listed
 
 
 def check(old: MovingServer, new: MovingServer, seen: Pair) -> tuple[str, ...]:
-    """Refuse a way back that would lose data, before anyone is told to empty the old server.
+    """Refuse a rollback that would lose data, before any advice to empty the old server.
 
     Returns:
         Warnings.
@@ -30,13 +30,13 @@ def check(old: MovingServer, new: MovingServer, seen: Pair) -> tuple[str, ...]:
         libraries=functions.libraries(new.link),
         names=("new server", "old server"),
     )
-    if found := tuple(compatibility.objections(transfer)):
+    if objections := tuple(compatibility.objections(transfer)):
         stay = f"or stay on the new server: {note.command('--confirm')}"
         raise MigrateError(
             "migrate.not_suited",
             "the old server cannot hold what the new one has now; nothing was changed",
-            why="\n".join(why for why, _do in found),
-            do="\n".join((*(do for _why, do in found), stay)),
+            why="\n".join(why for why, _do in objections),
+            do="\n".join((*(do for _why, do in objections), stay)),
         )
     source = seen.source
     reloads = source.can_replace and (source.can_load or source.may_overwrite)
@@ -57,5 +57,5 @@ def writes_unknown_to(old: MovingServer, new: MovingServer) -> list[str]:
     """Return the write commands that the new server has run since the move, and the old lacks."""
     note = new.look().note
     before = {} if note is None else note.unknown_writes
-    now = inventory.unknown_writes(new.link, old.link)
-    return sorted(name.upper() for name, calls in now.items() if calls != before.get(name, 0))
+    current = inventory.unknown_writes(new.link, old.link)
+    return sorted(name.upper() for name, calls in current.items() if calls != before.get(name, 0))
