@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 def refuse_idle_keep(request: "UpRequest") -> None:
-    """Refuse the retention of a request if it would have no effect.
+    """Refuse `--keep` if it would have no effect.
 
     Raises:
         UsageError: `usage`.
@@ -70,9 +70,9 @@ def archiving(
         notify(notice)
 
     known = claimed = ""
-    before = archives.recall(folder)
-    if before is not None and before.store == str(store):
-        known, claimed = ("", before.chain) if before.is_source else (before.chain, "")
+    recorded = archives.recall(folder)
+    if recorded is not None and recorded.store == str(store):
+        known, claimed = ("", recorded.chain) if recorded.is_source else (recorded.chain, "")
     archiver = Archiver(
         address, store, note, known=known, claimed=claimed, max_loss=specs.max_loss(request.spec),
         find_server=find_server, recorded_as=recorded_as,

@@ -1,4 +1,4 @@
-"""An `up` without a terminal: start it, look at it, end it."""
+"""Starts, inspects and stops an `up` that runs in the background."""
 
 import os
 import signal
@@ -21,10 +21,10 @@ from sturdis.redis import client
 from sturdis.target import TargetRequest, UpServer
 
 EVERY = 0.05
-"""Seconds between two looks at a process that starts or ends."""
+"""Poll interval in seconds while a process starts or stops."""
 
 AFTER_SERVER = 5.0
-"""Longest wait, in seconds, for a process to end that has ended its server."""
+"""Seconds to wait for `up` to exit after it has stopped its server."""
 
 
 class NotStarted(Struct, frozen=True):
@@ -44,7 +44,7 @@ def log_file() -> Path:
 
 
 def start(words: Sequence[str]) -> UpServer | NotStarted:
-    """Start an `up` that goes on by itself, and return when its server is ready.
+    """Start a detached `up`, and wait until its server is ready.
 
     Args:
         words: What follows `sturdis up` on its command line.
@@ -64,14 +64,14 @@ def start(words: Sequence[str]) -> UpServer | NotStarted:
             do=f"{sturdis()} up    without -d",
         ) from error
     with log:
-        before = log.tell()
+        log_offset = log.tell()
         command = [*RUN_MODULE, "sturdis", "up", *words]
         process = subprocess.Popen(
             command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
         )
     started = None
     try:
-        started = _when_ready(process, path, before)
+        started = _when_ready(process, path, log_offset)
     finally:
         if started is None:  # interrupted
             process.terminate()
@@ -79,19 +79,21 @@ def start(words: Sequence[str]) -> UpServer | NotStarted:
     return started
 
 
-def _when_ready(process: subprocess.Popen[bytes], log: Path, before: int) -> UpServer | NotStarted:
+def _when_ready(
+    process: subprocess.Popen[bytes], log: Path, log_offset: int
+) -> UpServer | NotStarted:
     while process.poll() is None:
-        for found in running.processes():
-            if found.pid == process.pid:
-                return found.up.at
+        for candidate in running.processes():
+            if candidate.pid == process.pid:
+                return candidate.up.at
         clock.sleep(EVERY)
     with log.open("rb") as file:
-        file.seek(before)
+        file.seek(log_offset)
         return NotStarted(process.returncode, file.read().decode(errors="replace").rstrip())
 
 
 def stop(address: str | None = None) -> UpServer | None:
-    """End a running `up`, and return when its server has ended; None: nothing runs.
+    """Stop a running `up` and wait for its server to exit. Return None if none is running.
 
     Args:
         address: That of its server; None: the only one.
@@ -100,24 +102,29 @@ def stop(address: str | None = None) -> UpServer | None:
         UsageError: `usage.address`, or `usage`: no `up` runs there.
         TargetError: `target.ambiguous`: several are running.
     """
-    found = running.processes()
-    if not found and address is None:
+    processes = running.processes()
+    if not processes and address is None:
         return None
-    process = _process_at(address, found)
+    process = _process_at(address, processes)
     os.kill(process.pid, signal.SIGTERM)
-    while any(other.pid == process.pid for other in running.processes()):
+    while any(remaining.pid == process.pid for remaining in running.processes()):
         clock.sleep(EVERY)
     clock.wait_for(lambda: _is_gone(process), AFTER_SERVER, every=EVERY)
     return process.up.at
 
 
-def _process_at(address: str | None, found: Sequence[UpProcess]) -> UpProcess:
-    """Return the `up` with this master, sentinel or first master; variables choose none."""
-    chosen = aims.choose(TargetRequest(address, verb=("down",)), {}, [one.up for one in found])
-    for process in found:
+def _process_at(address: str | None, processes: Sequence[UpProcess]) -> UpProcess:
+    """Return the `up` whose master, sentinel or first master is at `address`.
+
+    Environment variables are ignored.
+    """
+    chosen = aims.choose(
+        TargetRequest(address, verb=("down",)), {}, [candidate.up for candidate in processes]
+    )
+    for process in processes:
         if process.up == chosen.running:
             return process
-    for process in found:
+    for process in processes:
         first = process.up.at.first_url and addresses.parse(process.up.at.first_url)
         if first and chosen.address.reaches(first.host, first.port):
             return process
@@ -139,13 +146,13 @@ def _is_gone(process: UpProcess) -> bool:
 
 
 class Status(Struct, frozen=True):
-    """How the server of an `up` is."""
+    """The status of the server of one `up`."""
 
     at: UpServer
     trouble: str = ""
-    """Why it cannot be asked; empty: it answers."""
+    """Why the server could not be queried; empty if it answered."""
     seconds: int = 0
-    """Time since its start."""
+    """Its uptime."""
     memory: int = 0
     """Bytes in use."""
     limit: int = 0
@@ -153,17 +160,17 @@ class Status(Struct, frozen=True):
 
 
 def look() -> list[Status]:
-    """Return how the servers of all running `up` are, by port."""
-    return [_status(found.up.at) for found in running.processes()]
+    """Return the status of every running `up`, ordered by port."""
+    return [_status(process.up.at) for process in running.processes()]
 
 
-def _status(at: UpServer) -> Status:
+def _status(server: UpServer) -> Status:
     try:
-        with at_address(at.url).link() as link:
+        with at_address(server.url).link() as link:
             info = client.info(link)
     except SturdisError as error:
-        return Status(at, f"{error.what}: {error.why}")
+        return Status(server, f"{error.what}: {error.why}")
     if not isinstance(info, dict):
-        return Status(at, "INFO is refused")
+        return Status(server, "INFO is refused")
     fields = ("uptime_in_seconds", "used_memory", "maxmemory")
-    return Status(at, "", *(replies.number(info, field) for field in fields))
+    return Status(server, "", *(replies.number(info, field) for field in fields))

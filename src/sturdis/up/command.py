@@ -25,7 +25,7 @@ class CommandBeside:
         self._running: subprocess.Popen[bytes] | None = None
 
     def start(self, ended: Callable[[int], None]) -> None:
-        """Start it; `ended` is called with its exit status, negative for a signal.
+        """Start the command. `ended` is called with its exit status, negative for a signal.
 
         Raises:
             CommandError: `command.not_found`.
@@ -49,6 +49,6 @@ class CommandBeside:
         self._running.send_signal(number)
 
     def close(self) -> None:
-        """Stop it: ask, wait, then kill."""
+        """Stop the command with SIGTERM, and with SIGKILL if it does not exit in time."""
         if self._running is not None:
             process.end(self._running)

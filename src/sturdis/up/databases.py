@@ -1,6 +1,7 @@
-"""How many databases the data in a folder needs: a server that has fewer harms them as it loads.
+"""Finds how many databases existing data needs, since too few would corrupt it on loading.
 
-It passes over a SELECT beyond its databases, and runs what follows on the one before: FLUSHDB, say.
+A server skips a SELECT that is out of range, and applies the following commands, such as FLUSHDB,
+to the previous database.
 """
 
 import mmap
@@ -17,10 +18,10 @@ _SELECT = re.compile(rb"\$6\r\n(?i:SELECT)\r\n\$[0-9]\r\n([0-9]{1,6})\r\n")
 
 
 def setting(folder: DataFolder) -> str:
-    """Return the line of redis.conf that gives a server all databases of the data; empty: none.
+    """Return the `databases` line for redis.conf; empty if the default is enough.
 
-    A rewrite leaves no SELECT, so the last start's line counts, too. A snapshot with more databases
-    needs no look: no server loads it.
+    A rewrite leaves no SELECT in the AOF, so the previous start's setting counts too. RDB files
+    need no check: a server refuses to load one with too many databases.
 
     Raises:
         DataError: `data.not_writable`: the folder cannot be read.
@@ -40,4 +41,4 @@ def _needed(path: Path) -> int:
     if path.is_symlink() or not path.is_file() or not path.stat().st_size:
         return 0  # links and pipes are refused later, by name
     with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
-        return max((int(found[1]) + 1 for found in _SELECT.finditer(data)), default=0)
+        return max((int(match[1]) + 1 for match in _SELECT.finditer(data)), default=0)

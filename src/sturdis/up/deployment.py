@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class UpRequest:
-    """What `up` is asked for."""
+    """The options of `up`."""
 
     spec: Spec
     data: str | None = None
@@ -52,7 +52,7 @@ class UpRequest:
     bind: str | None = None
     """An address of this machine to listen on beside loopback; None: loopback alone."""
     password: str | None = field(default=None, repr=False)
-    """What clients must know; None: nothing. It is needed to listen beyond loopback."""
+    """The password that clients need; None for none. Required to listen beyond loopback."""
     adopt: bool = False
     """Take over the server that an `up` which was killed left on the folder."""
     command: tuple[str, ...] = ()
@@ -68,7 +68,7 @@ class UpRequest:
 
 
 def refuse_open(request: UpRequest) -> None:
-    """Refuse to let other machines in without a password.
+    """Refuse to listen beyond loopback without a password.
 
     Raises:
         UsageError: `usage`.
@@ -124,7 +124,7 @@ def refuse_for_several(request: UpRequest, *, board: bool = False) -> None:
 
 
 def adopted_offer(folder: DataFolder) -> Offer:
-    """Return the server that runs, as the folder remembers it.
+    """Return the binary of the running server to adopt, from the folder's record.
 
     Raises:
         DataError: `data.locked`: which one it is, is not known.
@@ -133,32 +133,32 @@ def adopted_offer(folder: DataFolder) -> Offer:
     record = folder.record()
     if record is None:
         raise _not_ours(folder, "the folder does not say which server it is")
-    (found,) = binaries.offers(None, record, folder.path)
-    return Offer(OfferOrigin.ADOPTED, found.server)
+    (recorded,) = binaries.offers(None, record, folder.path)
+    return Offer(OfferOrigin.ADOPTED, recorded.server)
 
 
 def adopted_address(folder: DataFolder, request: UpRequest) -> ports.ProbeAddress:
-    """Return where the running server answers, having made sure that it is the folder's.
+    """Return the address of the server to adopt, after checking that it runs on this folder.
 
     Raises:
         DataError: `data.locked`: it does not answer, or is another.
         AccessError: `access.denied`.
     """
-    at = address.parse(folder.holder_address)
-    found = ports.ProbeAddress(
-        at.host, at.port, folder.conf, request.password, folder.holder_socket
+    holder = address.parse(folder.holder_address)
+    probe_address = ports.ProbeAddress(
+        holder.host, holder.port, folder.conf, request.password, folder.holder_socket
     )
     try:
-        reply = ports.ping(found, seconds=ports.REPLY_SECONDS)
+        reply = ports.ping(probe_address, seconds=ports.REPLY_SECONDS)
         if reply.startswith(("-NOAUTH", "-WRONGPASS", "-ERR AUTH")):
             raise _denied(folder, reply)
-        info = ports.server_info(found)
+        info = ports.server_info(probe_address)
     except (OSError, ValueError) as error:
-        raise _not_ours(folder, f"it does not answer at {at}: {error}") from error
+        raise _not_ours(folder, f"it does not answer at {holder}: {error}") from error
     pid = info.get("process_id")
     if pid != str(folder.left_behind) or not ports.runs_with(info, folder.conf):
-        raise _not_ours(folder, f"another server, process {pid}, answers at {at}")
-    return found
+        raise _not_ours(folder, f"another server, process {pid}, answers at {holder}")
+    return probe_address
 
 
 def _not_ours(folder: DataFolder, why: str) -> DataError:
@@ -190,7 +190,7 @@ class Deployment:
     offer: Offer
     stack: ExitStack
     archived: "tuple[Store, Address] | None" = None
-    """Where the archive is, and how its archiver reaches the server."""
+    """The archive's store, and the address at which the archiver reaches the server."""
     more_metrics: "list[Callable[[], list[Sample]]]" = field(default_factory=list)
     """Sources of metrics beside the server's, which the endpoint reads at each scrape."""
 
@@ -208,7 +208,7 @@ class Deployment:
             key_files=key_files(),
             recipients=recipients(),
         )
-        notes = [note for note in (self._full(), self.host.note) if note]
+        notes = [note for note in (self._full_memory_note(), self.host.note) if note]
         if self.folder.is_open:
             close = shell_command("chmod", "700", str(self.folder.path))
             notes.append(f"other users of this machine may look into the data folder: {close}")
@@ -231,11 +231,11 @@ class Deployment:
         self.more_metrics.append(samples)
         return str(store)
 
-    def _full(self) -> str:
-        """Say that the server refuses new jobs, if its data leave no room; else nothing."""
+    def _full_memory_note(self) -> str:
+        """Return a warning if the server is already at `maxmemory`; otherwise an empty string."""
         try:
             info = ports.server_info(self.host.place, "memory")
-        except OSError:  # it has just ended, which is told anyway
+        except OSError:  # The server has just exited, which is reported elsewhere.
             return ""
         limit = replies.number(info, "maxmemory")
         used = replies.counted_memory(info)
@@ -298,22 +298,22 @@ def _archive(request: UpRequest, folder: DataFolder) -> "Store | None":
 
 
 def environment(at: UpServer, password: str | None) -> dict[str, str]:
-    """Return what the command finds in its environment, beside our own."""
-    found = {"REDIS_URL": at.url_with(password), TARGET_VARIABLE: at.url}
-    return found if password is None else found | {PASSWORD_VARIABLE: password}
+    """Return the variables to add to the environment of the user's command."""
+    variables = {"REDIS_URL": at.url_with(password), TARGET_VARIABLE: at.url}
+    return variables if password is None else variables | {PASSWORD_VARIABLE: password}
 
 
 def _place(request: UpRequest, folder: DataFolder) -> ports.ProbeAddress:
-    """Return where the server will answer, and write its redis.conf, unless it is there already."""
+    """Return the server's address. Claim a port and write redis.conf, unless it is adopted."""
     if folder.left_behind is not None:
         return adopted_address(folder, request)
     port = _claim_redis_port(request)
     listening = " ".join(ports.listening(request.bind))
     socket = ports.private_socket(running.folder(), port) if request.password else ""
-    place = redis_conf.ServerSetup(str(folder.path), listening, port, request.password, socket,
+    setup = redis_conf.ServerSetup(str(folder.path), listening, port, request.password, socket,
         archived=request.archive is not None,
     )  # fmt: skip
-    conf = redis_conf.redis_conf(request.spec, place)
+    conf = redis_conf.redis_conf(request.spec, setup)
     folder.write_conf(conf + databases.setting(folder))
     return ports.ProbeAddress(ports.LOOPBACK, port, folder.conf, request.password, socket)
 
@@ -400,22 +400,22 @@ def choose_server(request: UpRequest, folder: DataFolder) -> Offer:
 
 
 def remember(folder: DataFolder, offer: Offer) -> None:
-    """Write into a folder which server uses it."""
+    """Record in the data folder which server binary uses it."""
     folder.remember(binaries.record(offer.server))
     if not folder.ephemeral:
         programs.remember(folder.path, offer.server.path)
 
 
 def _claim_redis_port(request: UpRequest) -> int:
-    usual = 0 if request.ephemeral else REDIS_PORT
-    wanted = usual if request.port is None else request.port
+    default = 0 if request.ephemeral else REDIS_PORT
+    wanted = default if request.port is None else request.port
     return ports.claim(wanted, option="--port", beside=request.bind)
 
 
 def describe(
     request: UpRequest, folder: DataFolder, offer: Offer, port: int, metrics_port: int
 ) -> UpServer:
-    """Return how a server on a folder is reached, and what it is."""
+    """Return the description of a server: its addresses, data folder and binary."""
     return UpServer(
         host=ports.shown(request.bind),
         port=port,
@@ -432,13 +432,13 @@ def describe(
 
 
 def listen_for_metrics(request: UpRequest) -> MetricsEndpoint:
-    """Listen for Prometheus, and answer nothing yet.
+    """Bind the metrics port. Metrics are served only after `serve` is called.
 
     Raises:
         PortError: The port cannot be listened on.
     """
-    usual = 0 if request.ephemeral else request.spec.monitoring.exporter.port
-    wanted = usual if request.metrics_port is None else request.metrics_port
+    default = 0 if request.ephemeral else request.spec.monitoring.exporter.port
+    wanted = default if request.metrics_port is None else request.metrics_port
     try:
         return MetricsEndpoint(ports.LOOPBACK, wanted)
     except OSError as error:

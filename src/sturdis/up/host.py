@@ -51,7 +51,7 @@ LOG_LINES = 3
 """How many of the last lines of a server's log are shown."""
 
 LOG_BYTES = 8192
-"""How much of the log's end is read for them."""
+"""Bytes read from the end of the log to find those lines."""
 
 
 class LocalHost:
@@ -97,8 +97,8 @@ class LocalHost:
         self._ended_at = 0.0
         """When the server last ended by itself, by the monotonic clock."""
         self.note = ""
-        """What to tell of the data when the server is ready; empty: nothing."""
-        self._settled = threading.Event()
+        """A note about the data, shown when the server is ready; empty for none."""
+        self._stop_probing = threading.Event()
 
     @property
     def data(self) -> str:
@@ -115,15 +115,15 @@ class LocalHost:
             DataError: The guard refuses the data, another server has taken the folder since an
                 adopted one ended, or `data.newer_snapshot`.
         """
-        self._settled.set()  # ends the probes of the last life
-        self._settled = threading.Event()
+        self._stop_probing.set()  # Stops the probes of the previous start.
+        self._stop_probing = threading.Event()
         adopted = self._adopted(life)
         repaired = None if adopted else self._before_start(life)
         self._process = process = adopted or self._spawned(life)
         address = f"redis://{self.place.host}:{self.place.port}"
         self._folder.hold(Holder(os.getpid(), process.pid, address, self.place.socket))
         _in_background(lambda: self.events.put(ServerExited(life, process.wait())))
-        _in_background(watch, self.place, life, self._every, self.events.put, self._settled)
+        _in_background(watch, self.place, life, self._every, self.events.put, self._stop_probing)
         return repaired
 
     def _make_safe(self, life: int) -> GuardResult | None:
@@ -152,7 +152,7 @@ class LocalHost:
             ) from error
 
     def act(self, action: Action) -> None:
-        """Carry out an action that has no notice.
+        """Carry out a supervisor action that reports nothing to the user.
 
         Raises:
             CommandError: `command.not_found`.
@@ -173,7 +173,7 @@ class LocalHost:
 
     def _stop_server(self) -> None:
         """Ask the server to save its data and exit, unless it has ended already."""
-        self._settled.set()
+        self._stop_probing.set()
         if self._process is not None:
             self._process.terminate()
 
@@ -216,11 +216,11 @@ class LocalHost:
         return ""
 
     def close(self) -> None:
-        """Stop all processes: ask, wait, then kill."""
+        """Stop all processes with SIGTERM, and with SIGKILL if they do not exit in time."""
         self.command.close()
         if self._process is not None:
             local_process.end(self._process)
-        self._settled.set()
+        self._stop_probing.set()
 
 
 def _in_background(target: Callable[..., None], *args: object) -> None:
@@ -232,7 +232,7 @@ INTERVAL = 0.01
 
 
 LONGEST_INTERVAL = 0.1
-"""Longest interval while a server loads much data."""
+"""Maximum seconds between probes while a server loads a large data set."""
 
 
 EmitProbe = Callable[[Replied | Unanswered | Loaded], None]
@@ -241,7 +241,7 @@ EmitProbe = Callable[[Replied | Unanswered | Loaded], None]
 def watch(
     place: ProbeAddress, life: int, every: float, emit: EmitProbe, stop: threading.Event
 ) -> None:
-    """Probe the server in its `life`th life until `stop` is set.
+    """Probe the server with PING until `stop` is set. `life` counts its starts.
 
     Until it is ready, probes are frequent; then they begin every `every` seconds, which is also the
     longest wait for a reply.
@@ -303,17 +303,19 @@ def emitted(
 
     def request_stop(number: int, _frame: FrameType | None) -> None:
         moment = now()
-        apart = ONE_HANGUP_SECONDS if number == signal.SIGHUP else ONE_REQUEST_SECONDS
-        is_new = moment - last.get(number, -math.inf) > apart
+        window = ONE_HANGUP_SECONDS if number == signal.SIGHUP else ONE_REQUEST_SECONDS
+        is_new = moment - last.get(number, -math.inf) > window
         last[number] = moment
         if is_new:
             emit(StopRequested(number))
 
     under_nohup = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
-    taken = [item for item in STOP_SIGNALS if not (under_nohup and item is signal.SIGHUP)]
-    before = {number: signal.signal(number, request_stop) for number in taken}
+    handled = [
+        candidate for candidate in STOP_SIGNALS if not (under_nohup and candidate is signal.SIGHUP)
+    ]
+    previous_handlers = {number: signal.signal(number, request_stop) for number in handled}
     try:
         yield
     finally:
-        for number, handler in before.items():
+        for number, handler in previous_handlers.items():
             signal.signal(number, handler)

@@ -63,8 +63,8 @@ def up(request: UpRequest, notify: Callable[[Notice | ArchiveNotice], None]) -> 
 
 def _up_once(request: UpRequest, notify: Callable[[Notice | ArchiveNotice], None]) -> int:
     limits = Limits(start=liveness.start_budget(spec.maxmemory(request.spec)))
-    with deployment.prepare(request) as ready:
-        return run_server(ready.host, limits, lambda: Ready(ready.announce(notify)), notify)
+    with deployment.prepare(request) as prepared:
+        return run_server(prepared.host, limits, lambda: Ready(prepared.announce(notify)), notify)
 
 
 def run_server(
@@ -140,7 +140,7 @@ def _failure(state: RunState, limits: Limits, last_words: str, data: str) -> Stu
             do=f"{sturdis()} up again, or choose another port with --port",
         )
     if state.reason is EndReason.SERVER_EXITED and re.search(servers.LOADING_FAILED, last_words):
-        # The guard reads no base: the server verifies its checksum.
+        # The AOF guard does not read the base file; only the server verifies its checksum.
         return aof_guard.newer_base_error(Path(data)) or DataError(
             "data.corrupt",
             f"the server cannot load the append-only file in {data}",

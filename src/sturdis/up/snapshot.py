@@ -1,7 +1,7 @@
-"""A snapshot that is newer than the append-only file beside it: whether it holds something else.
+"""Checks whether an RDB snapshot that is newer than the AOF beside it holds different data.
 
-Servers that keep both write a snapshot when they end, and both hold the same. One that ran with
-`appendonly no` since left the file as it was: on that, jobs would run again that have finished.
+A server with both enabled writes a snapshot at shutdown, and the two agree. But a later run with
+`appendonly no` leaves the AOF stale, and starting from that would rerun finished jobs.
 """
 
 import os
@@ -30,7 +30,7 @@ SETTINGS = (
 
 
 def compare(folder: DataFolder, server: Server) -> str:
-    """Return what to tell of newer data beside an append-only file that the guard has passed.
+    """Return a note about data newer than the (already checked) AOF; empty if there is none.
 
     Both are loaded, one after the other, by servers that only read them.
 
@@ -39,29 +39,29 @@ def compare(folder: DataFolder, server: Server) -> str:
     """
     if folder.ephemeral or folder.fresh:
         return ""
-    found = survey(folder.path)
-    if unloaded := forms.passed_over(found):
-        look = PLAIN.sturdis("doctor", "--data", found.folder)
-        return f"a server once started empty beside {unloaded.name}: {look}"
-    note = forms.newer_beside(found)
-    if not note or found.newest is None or not found.newest.is_snapshot:
+    contents = survey(folder.path)
+    if unloaded := forms.passed_over(contents):
+        doctor_command = PLAIN.sturdis("doctor", "--data", contents.folder)
+        return f"a server once started empty beside {unloaded.name}: {doctor_command}"
+    note = forms.newer_beside(contents)
+    if not note or contents.newest is None or not contents.newest.is_snapshot:
         return note
     try:
         with tempfile.TemporaryDirectory(prefix="sturdis-") as top:
             of_file = _digest(server, _linked_file(folder.path, Path(top, "file")), "yes")
-            snapshot = folder.path / found.newest.name
+            snapshot = folder.path / contents.newest.name
             of_snapshot = _digest(server, _linked_snapshot(snapshot, Path(top, "rdb")), "no")
     except OSError:
         return note
     if of_file is None or of_snapshot is None:
         return note
     if of_file != of_snapshot:
-        raise forms.newer_snapshot(found, found.newest)
+        raise forms.newer_snapshot(contents, contents.newest)
     return ""
 
 
 def _linked_file(folder: Path, copy: Path) -> Path:
-    """Make a folder with links to the append-only file, and an increment to append to."""
+    """Make a folder with symlinks to the AOF, plus a new incremental file that takes all writes."""
     parts = copy / guard.FOLDER
     parts.mkdir(parents=True)
     loaded = manifests.parse((folder / guard.FOLDER / guard.MANIFEST).read_bytes()).loaded
@@ -69,9 +69,9 @@ def _linked_file(folder: Path, copy: Path) -> Path:
         name = os.fsdecode(entry.name)
         (parts / name).symlink_to(folder.absolute() / guard.FOLDER / name)
     last = max((entry.sequence for entry in loaded), default=0)
-    own = ManifestEntry(b"own.incr.aof", last + 1, FileKind.INCREMENT)
+    scratch_entry = ManifestEntry(b"own.incr.aof", last + 1, FileKind.INCREMENT)
     (parts / "own.incr.aof").touch()
-    (parts / guard.MANIFEST).write_bytes(Manifest((*loaded, own)).write())
+    (parts / guard.MANIFEST).write_bytes(Manifest((*loaded, scratch_entry)).write())
     return copy
 
 
@@ -82,7 +82,7 @@ def _linked_snapshot(snapshot: Path, copy: Path) -> Path:
 
 
 def _digest(server: Server, folder: Path, appendonly: str) -> Reply:
-    """Return the digest of all lasting keys that a server loads; None: it does not load them."""
+    """Load a folder and return the digest of its non-expiring keys; None if loading fails."""
     from sturdis import scratch
 
     settings = ("--appendonly", appendonly, *SETTINGS)
@@ -97,7 +97,7 @@ def _digest(server: Server, folder: Path, appendonly: str) -> Reply:
 
 
 def _remove_expiring(link: "Link") -> None:
-    """Remove the keys that expire: locks, say, which may do so between the two looks."""
+    """Delete keys with a TTL, such as locks, which might expire between the two digests."""
     from sturdis.redis import client
 
     info = client.info(link, "keyspace")
@@ -111,4 +111,4 @@ def _remove_expiring(link: "Link") -> None:
 
 
 _NEVER = -1
-"""What PTTL answers for a key that stays."""
+"""PTTL's reply for a key without an expiry."""

@@ -25,7 +25,7 @@ class Loading(Struct, frozen=True):
 
 
 class Answers(Struct, frozen=True):
-    """The server answers PING with another reply than before."""
+    """The server's reply to PING has changed."""
 
     reply: str
 
@@ -46,7 +46,7 @@ class Ended(Struct, frozen=True):
     """The server ended by itself, and is restarted."""
 
     status: int
-    """Negative: by that signal."""
+    """The exit status; negative for a signal."""
     wait: float
     """Seconds until the restart."""
     last_words: str = ""
@@ -67,16 +67,16 @@ class Promoted(Struct, frozen=True):
 
 
 class Elected(Struct, frozen=True):
-    """All servers were stopped, and the one that is furthest along starts as master."""
+    """All servers were stopped, and the one with the newest data starts as master."""
 
     master: str
     why: str
     holdings: tuple[str, ...]
-    """A line for each server."""
+    """A line for each server that describes its data."""
 
 
 class Kept(Struct, frozen=True):
-    """A server's data was copied, since the master is not known to have all of it."""
+    """A server's data was backed up, since the master is not known to have all of it."""
 
     path: str
     holds: str
@@ -93,7 +93,7 @@ class Failed(Struct, frozen=True):
 
 
 class TooBusy(Struct, frozen=True):
-    """The master has worked without answering for longer than the spec allows, and is killed."""
+    """The master was busy for longer than the spec allows a script to run, and is killed."""
 
     seconds: int
     """The spec's limit."""
@@ -115,7 +115,7 @@ OfServerNotice = (
 
 
 class OfMember(Struct, frozen=True):
-    """What happened to one of several servers, or to a sentinel."""
+    """A notice about one server or sentinel of a Sentinel deployment."""
 
     member: str
     notice: OfServerNotice
@@ -191,7 +191,7 @@ class StopRequested(Struct, frozen=True):
 OfServer = (
     Replied | Unanswered | Loaded | ServerExited | StartOverdue | StopOverdue | Steady | RestartDue
 )
-"""Events of one life of the server."""
+"""Events of one server process. Their `life` counts starts, so stale events can be ignored."""
 
 Event = OfServer | CommandExited | StopRequested
 
@@ -290,9 +290,9 @@ class RunState(Struct, frozen=True):
     command_running: bool = False
     reason: EndReason | None = None
     status: int = 0
-    """Of the command when it ended, else of the server; negative for a signal."""
+    """The command's exit status if it exited, else the server's; negative for a signal."""
     server_status: int = 0
-    """Of the server at the run's end; negative for a signal."""
+    """The server's exit status at the end of the run; negative for a signal."""
 
     @property
     def over(self) -> bool:

@@ -1,1 +1,1 @@
-"""`up` with several servers, and sentinels that watch over them."""
+"""`up` with `topology: sentinel`: three servers, monitored by three sentinels."""

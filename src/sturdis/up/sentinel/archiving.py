@@ -17,7 +17,7 @@ from sturdis.up.sentinel.group import Group, Site
 
 
 class GroupArchive:
-    """The archive of a group, across failovers and elections; the first server stands for all.
+    """One archive for the whole group, across failovers. It is recorded under the first server.
 
     Raises:
         UsageError: `usage.store`.
@@ -53,5 +53,5 @@ class GroupArchive:
         return [] if self._samples is None else self._samples()
 
     def close(self) -> None:
-        """Store what has arrived, and stop."""
+        """Flush received writes to the store, and stop the archiver."""
         self._running.close()

@@ -18,14 +18,14 @@ from sturdis.up.sentinel.layout import Parts
 
 @dataclass(frozen=True)
 class ElectedData:
-    """The data for which a server was elected."""
+    """Identifies the data for which a server was elected, to check it again after the start."""
 
     holding: Holding
     closed_files: Mapping[str, tuple[int, bytes]]
-    """Its position does not show whether these were replaced."""
+    """Fingerprints of the AOF files no longer appended to, whose replacement the position hides."""
 
     def is_in(self, folder: Path) -> bool:
-        """Return whether a server's folder has all of it. A master may have appended to it."""
+        """Return whether a server's folder still has the elected data; later writes may follow."""
         if self.holding.state == "empty":
             return True
         if stored.closed_files(folder) != self.closed_files:
@@ -39,15 +39,15 @@ class Outcome:
 
     holdings: Sequence[Holding]
     source: int
-    """The server whose data all get."""
+    """The server with the most recent data, which all others will replicate."""
     master: int
-    """The same, unless that cannot run: another one then starts with a copy of its data."""
+    """Equal to `source`, unless that cannot run and another server starts with a copy."""
     surprise: str
-    """Why the last master does not simply go on; empty: it does."""
+    """Why the previous master does not simply continue; empty if it does."""
     data: ElectedData | None = None
 
     def covers(self, number: int) -> bool:
-        """Return whether the elected data is known to have all of a server's."""
+        """Return whether the elected data is known to include all data of server `number`."""
         source = self.holdings[self.source]
         stamp = source.stamp if source.state == "whole" else None
         return number == self.source or election.covers(stamp, self.holdings[number])
@@ -82,18 +82,19 @@ def elect(
     source = election.elect(holdings, named) if promote is None else _chosen(promote, holdings)
     if source is None:
         raise members.undecided(path, holdings)
-    able = [number for number, name in enumerate(members.SERVERS) if name not in absent]
-    master = source if source in able else able[0]
+    runnable = [number for number, name in enumerate(members.SERVERS) if name not in absent]
+    master = source if source in runnable else runnable[0]
     is_replaced = named is not None and named != source
-    last = holdings[named or 0]
+    last_master = holdings[named or 0]
     reasons = {
         "it was chosen with --promote": promote is not None,
         f"{members.SERVERS[source]} cannot run, and its data was copied": master != source,
         "it alone has data; later writes that only the others had are lost": is_replaced
-        and [one.state for one in holdings].count("empty") == len(holdings) - 1,
+        and [holding.state for holding in holdings].count("empty") == len(holdings) - 1,
         "the last master has the data of another deployment": is_replaced
         and named in election.foreign(holdings),
-        f"the data of the last master is {last.state}": is_replaced and last.state != "whole",
+        f"the data of the last master is {last_master.state}": is_replaced
+        and last_master.state != "whole",
         "it is further along than the last master": is_replaced,
     }
     surprise = next((reason for reason, applies in reasons.items() if applies), "")
@@ -103,8 +104,8 @@ def elect(
 
 
 def _chosen(name: str, holdings: Sequence[Holding]) -> int:
-    found = dict(zip(members.SERVERS, holdings, strict=True)).get(name)
-    if found is None or found.state not in ("whole", "repaired"):
+    holding = dict(zip(members.SERVERS, holdings, strict=True)).get(name)
+    if holding is None or holding.state not in ("whole", "repaired"):
         raise UsageError(
             "usage",
             f"{name} has no data that a server can start with",
@@ -115,11 +116,13 @@ def _chosen(name: str, holdings: Sequence[Holding]) -> int:
 
 
 def _named_master(path: Path, parts: Parts) -> int | None:
-    """Return the master after the latest failover that a sentinel wrote down."""
+    """Return the master's index after the latest failover recorded in a sentinel.conf."""
     known = []
     for name in members.SENTINELS:
         with suppress(OSError):
             text = (path / name / layout.CONF).read_text(errors="replace")
             known.append(sentinel_conf.known_master(text, parts.master_name))
-    ours = [one for one in known if one and one.port in parts.servers]
-    return election.named_master([(one.epoch, parts.servers.index(one.port)) for one in ours])
+    ours = [master for master in known if master and master.port in parts.servers]
+    return election.named_master(
+        [(master.epoch, parts.servers.index(master.port)) for master in ours]
+    )

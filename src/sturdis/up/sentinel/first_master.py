@@ -6,16 +6,16 @@ from msgspec import Struct
 
 
 class Evidence(Struct, frozen=True):
-    """What a server left on the disk."""
+    """The state of a stopped server's data files."""
 
     written: float = 0.0
     """When its files were written last, in seconds since 1970."""
     is_empty: bool = True
-    """Whether there is no key in them."""
+    """Whether the files contain no keys."""
 
 
 def choose(found: Sequence[Evidence], known: int | None) -> int:
-    """Return the position of the server that all others copy.
+    """Return the index of the server that should become master.
 
     An empty server is never chosen if another one has data. The times of files only decide where
     nothing better is known: a replica may rewrite old data.

@@ -38,7 +38,7 @@ from sturdis.up.sentinel.watch import MasterWatch
 from sturdis.up.supervisor import Elected, Failed, Notice, OfMember
 
 ASKED_EVERY = 1.0
-"""Seconds between two SIGTERMs to what a killed `up` left running."""
+"""Seconds between repeated SIGTERMs to a process that a killed `up` left running."""
 
 
 @dataclass(frozen=True)
@@ -48,7 +48,7 @@ class Group:
     servers: Sequence[Member]
     sentinels: Sequence[Member]
     master: Member
-    """The first."""
+    """The master at the start; a failover may change it."""
     addresses: Sentinels
     links: SentinelLinks
     password: str
@@ -78,7 +78,7 @@ class Site:
     unloadable: dict[str, str] = field(default_factory=dict)
     """Why a server that was elected could not load its data, by its name."""
     folders: dict[str, DataFolder] = field(default_factory=dict)
-    """They stay locked: the child of a killed server may share a lock for some time yet."""
+    """The open data folders. They stay locked, as a killed server's child may still hold a lock."""
     locks: ExitStack = field(default_factory=ExitStack)
     """Releases the folders."""
 
@@ -93,14 +93,14 @@ def prepare(request: UpRequest, stack: ExitStack, site: Site | None = None, why:
             data of a single server.
     """
     site = site or Site(folder_of(request, stack), locks=stack)
-    usual = 0 if request.ephemeral else REDIS_PORT
-    wanted = usual if request.port is None else request.port
+    default_port = 0 if request.ephemeral else REDIS_PORT
+    wanted = default_port if request.port is None else request.port
     parts = layout.open_parts(site.path, request.spec.name, wanted)
     password = layout.open_password(site.path, request.password)
-    folders, troubles = _open_members(site, parts)
-    for name, error in troubles.items():
+    folders, errors = _open_members(site, parts)
+    for name, error in errors.items():
         site.notify(OfMember(name, Failed(error.code, error.what, error.why)))
-    outcome = cold_start.elect(site.path, parts, troubles, site.unloadable, request.promote)
+    outcome = cold_start.elect(site.path, parts, errors, site.unloadable, request.promote)
     if why or outcome.surprise:
         lines = tuple(members.describe(outcome.holdings).splitlines())
         site.notify(Elected(members.SERVERS[outcome.master], why or outcome.surprise, lines))
@@ -109,17 +109,17 @@ def prepare(request: UpRequest, stack: ExitStack, site: Site | None = None, why:
         parts.master_name, tuple(Address(LOOPBACK, peer.port) for peer in parts.sentinels)
     )
     links = SentinelLinks(
-        parts.master_name, [replace(at, password=password) for at in addresses.addresses]
+        parts.master_name, [replace(address, password=password) for address in addresses.addresses]
     )
     stack.callback(links.close)
     watch = MasterWatch(Address(LOOPBACK, parts.servers[outcome.master], password=password))
-    making = _Making(request, site, parts, password, links, watch, offer, troubles)
-    servers = making.servers(folders, outcome)
-    sentinels = [making.sentinel(folders[name]) for name in members.SENTINELS if name in folders]
+    factory = _MemberFactory(request, site, parts, password, links, watch, offer, errors)
+    servers = factory.servers(folders, outcome)
+    sentinels = [factory.sentinel(folders[name]) for name in members.SENTINELS if name in folders]
     master = next(member for member in servers if member.at.port == watch.master.port)
     return Group(
         servers, sentinels, master, addresses, links, password, site.path / layout.PASSWORD,
-        site.events, making.stopping, watch, offer.server.path, specs.longest_script(request.spec),
+        site.events, factory.stopping, watch, offer.server.path, specs.longest_script(request.spec),
         outcome.data,
     )  # fmt: skip
 
@@ -135,13 +135,13 @@ def folder_of(request: UpRequest, stack: ExitStack) -> Path:
 def _open_members(
     site: Site, parts: Parts
 ) -> tuple[dict[str, DataFolder], dict[str, SturdisError]]:
-    """Return the folders that can be opened, and why members cannot run, both by name.
+    """Return the members' open folders, and the errors of members that cannot run, by name.
 
     Raises:
         SturdisError: Another `up` runs there, or too few members could run to accept a write.
     """
     folders: dict[str, DataFolder] = {}
-    troubles: dict[str, SturdisError] = {}
+    errors: dict[str, SturdisError] = {}
     all_ports = (*(peer.port for peer in parts.sentinels), *parts.servers)
     for name, port in zip((*members.SENTINELS, *members.SERVERS), all_ports, strict=True):
         try:
@@ -154,11 +154,11 @@ def _open_members(
         except (DataError, PortError) as error:
             if error.code == "data.locked":
                 raise
-            troubles[name] = error
+            errors[name] = error
     for names in (members.SERVERS, members.SENTINELS):
-        if len(failed := [troubles[name] for name in names if name in troubles]) > 1:
+        if len(failed := [errors[name] for name in names if name in errors]) > 1:
             raise failed[0]
-    return folders, troubles
+    return folders, errors
 
 
 def _choose_server(request: UpRequest, folders: Mapping[str, DataFolder], source: str) -> Offer:
@@ -166,26 +166,26 @@ def _choose_server(request: UpRequest, folders: Mapping[str, DataFolder], source
     opened = [folders[name] for name in (source, *members.SERVERS) if name in folders]
     known = (folder for folder in opened if not folder.fresh and folder.record() is not None)
     offer = deployment.choose_server(request, next(known, opened[0]))
-    for folder in opened:  # which may have data that this server cannot read
+    for folder in opened:  # Check that this binary can read each folder's data.
         deployment.choose_server(replace(request, server=offer.server.path), folder)
     return offer
 
 
 def _opened(path: Path, stack: ExitStack) -> DataFolder:
-    """Open a member's folder. What a killed `up` left running there is ended first.
+    """Open a member's folder, first stopping any process that a killed `up` left there.
 
     Sentinels are opened before servers, so that they promote none of those that end.
     """
     folder = data_folder.open_folder(path, adopt=True)
     if folder.left_behind is not None:
-        _end(Adopted(folder.left_behind))
+        _terminate(Adopted(folder.left_behind))
         folder.close()
         folder = data_folder.open_folder(path)
     return stack.enter_context(closing(folder))
 
 
-def _end(process: Adopted) -> None:
-    """End a server or sentinel: a replica that writes its first file ignores SIGTERM until then."""
+def _terminate(process: Adopted) -> None:
+    """Stop a process, repeating SIGTERM: a replica ignores it while writing its first AOF."""
     until = time.monotonic() + liveness.STOP_SECONDS
     while time.monotonic() < until:
         process.terminate()
@@ -197,7 +197,7 @@ def _end(process: Adopted) -> None:
 
 
 @dataclass(frozen=True)
-class _Making:
+class _MemberFactory:
     """Makes the members of a deployment."""
 
     request: UpRequest
@@ -211,20 +211,20 @@ class _Making:
     stopping: threading.Event = field(default_factory=threading.Event)
 
     def servers(self, folders: Mapping[str, DataFolder], outcome: Outcome) -> list[Member]:
-        """Return the servers, after keeping all data that the master is not known to have."""
-        made = []
+        """Return the servers, after backing up any data that the master may lack."""
+        servers = []
         for number, name in enumerate(members.SERVERS):
             if name not in folders:
                 continue
             server = self._replicated(folders[name], self.parts.servers[number])
-            made.append(self._server(server))
+            servers.append(self._server(server))
             try:
-                if name not in self.troubles:  # else it rejoins when it can
+                if name not in self.troubles:  # Otherwise it rejoins once it can run.
                     self._configure(server, number, outcome)
             except DataError:  # a replica fails the same way at its start, which is reported
                 if number == outcome.master:
                     raise
-        return made
+        return servers
 
     def _configure(self, server: ReplicatedServer, number: int, outcome: Outcome) -> None:
         is_master = number == outcome.master
@@ -277,16 +277,19 @@ class _Making:
             return sentinel_conf.is_intact(conf.read_text(errors="replace"))
         return False
 
-    def _setup(self, folder: DataFolder, me: Peer) -> SentinelSetup:
+    def _setup(self, folder: DataFolder, identity: Peer) -> SentinelSetup:
         master = self.watch.master.port
-        # A stranger on a member's port must not be known: it would be made a replica, or master.
-        ours = zip(members.SERVERS, self.parts.servers, strict=True)
-        replicas = [port for name, port in ours if port != master and name not in self.troubles]
+        # Omit ports that a foreign process holds: Sentinel would make it a replica, or even the
+        # master.
+        named_ports = zip(members.SERVERS, self.parts.servers, strict=True)
+        replicas = [
+            port for name, port in named_ports if port != master and name not in self.troubles
+        ]
         return SentinelSetup(
             folder=str(folder.path),
             bind=LOOPBACK,
-            me=me,
-            peers=[(LOOPBACK, peer) for peer in self.parts.sentinels if peer != me],
+            me=identity,
+            peers=[(LOOPBACK, peer) for peer in self.parts.sentinels if peer != identity],
             master_name=self.parts.master_name,
             master=(LOOPBACK, master),
             replicas=[(LOOPBACK, port) for port in replicas],
@@ -295,9 +298,9 @@ class _Making:
         )
 
     def _member(self, folder: DataFolder, host: LocalHost, limits: Limits) -> Member:
-        at = deployment.describe(self.request, folder, self.offer, host.place.port, 0)
-        at = structs.replace(at, password_required=True)
-        member = Member(folder.path.name, at, host, limits, self.site.events)
+        description = deployment.describe(self.request, folder, self.offer, host.place.port, 0)
+        description = structs.replace(description, password_required=True)
+        member = Member(folder.path.name, description, host, limits, self.site.events)
         if error := self.troubles.get(member.name):
             member.trouble = error.code
         return member

@@ -1,7 +1,7 @@
-"""The folder of a Sentinel deployment on this machine.
+"""The directory layout of a Sentinel deployment on this machine.
 
-`sentinel.json` says how its parts find each other, and `password` is theirs alone. Each server has
-a data folder as that of a single one, and each sentinel a folder with its own sentinel.conf.
+`sentinel.json` records the ports and the master name, and `password` holds the shared password.
+Each server has an ordinary data folder, and each sentinel a folder with its sentinel.conf.
 """
 
 import os
@@ -36,15 +36,15 @@ SENTINEL_PORTS = 20_000
 IS_REPLICA = holdings.IS_REPLICA
 
 FORMER_MASTER = "former-master"
-"""Folder in a server's own, where earlier releases kept its data as a former master."""
+"""Subfolder in which earlier releases kept the data of a demoted master."""
 
 
 class Parts(Struct, frozen=True):
-    """How the parts of a deployment find each other. It never changes: sentinels remember it."""
+    """The master name and ports of a deployment. They never change, as sentinels store them."""
 
     master_name: str
     servers: tuple[int, ...]
-    """Their ports."""
+    """The servers' ports."""
     sentinels: tuple[Peer, ...]
     format: int = formats.FIRST
 
@@ -60,7 +60,7 @@ def sentinel_folder(path: Path, number: int) -> Path:
 
 
 def open_parts(path: Path, name: str, port: int) -> Parts:
-    """Read how the parts of the deployment in `path` find each other; a new one is arranged first.
+    """Read the ports and master name of the deployment in `path`; assign them if it is new.
 
     Args:
         path: Its folder.
@@ -103,8 +103,10 @@ def _require_new(path: Path) -> None:
         )
     if sentinel_folder(path, 0).name in names:
         new = path.with_name(f"{path.name}-new")
-        kept = (path / PASSWORD, *(server_folder(path, number) for number in range(SERVERS)))
-        copied = shell_command("cp", "-aH", *(str(one) for one in kept if one.exists()), str(new))
+        sources = (path / PASSWORD, *(server_folder(path, number) for number in range(SERVERS)))
+        copied = shell_command(
+            "cp", "-aH", *(str(source) for source in sources if source.exists()), str(new)
+        )
         raise DataError(
             "data.foreign",
             f"{path / RECORD} is missing or damaged",
@@ -114,29 +116,29 @@ def _require_new(path: Path) -> None:
         )
     expected = {RECORD, f"{RECORD}.new", PASSWORD}
     expected |= {server_folder(path, number).name for number in range(SERVERS)}
-    if strange := sorted(names - expected):
+    if unexpected := sorted(names - expected):
         raise DataError(
             "data.foreign",
             f"{path} holds other files",
-            why=f"found {', '.join(strange[: data_folder.NAMES_SHOWN])}",
+            why=f"found {', '.join(unexpected[: data_folder.NAMES_SHOWN])}",
             do=f"{sturdis()} up --data DIR, with a new or empty folder",
         )
 
 
 def _arranged(name: str, port: int) -> Parts:
     if port:
-        usual = [port + number for number in range(SERVERS)]
-        both = [*usual, *(number + SENTINEL_PORTS for number in usual)]
-        for wanted in both:
+        server_ports = [port + number for number in range(SERVERS)]
+        all_ports = [*server_ports, *(number + SENTINEL_PORTS for number in server_ports)]
+        for wanted in all_ports:
             ports.claim(wanted, option="--port")
     else:
-        both = sorted(ports.free_port() for _ in range(SERVERS + SENTINELS))
-    peers = (Peer(number, secrets.token_hex(20)) for number in both[SERVERS:])
-    return Parts(f"{name}-{secrets.token_hex(3)}", tuple(both[:SERVERS]), tuple(peers))
+        all_ports = sorted(ports.free_port() for _ in range(SERVERS + SENTINELS))
+    peers = (Peer(number, secrets.token_hex(20)) for number in all_ports[SERVERS:])
+    return Parts(f"{name}-{secrets.token_hex(3)}", tuple(all_ports[:SERVERS]), tuple(peers))
 
 
 def open_password(path: Path, wanted: str | None) -> str:
-    """Return the password of the deployment in `path`; a new one gets `wanted`, or its own.
+    """Return the deployment's password. A new one gets `wanted`, or a random password.
 
     Raises:
         AccessError: `access.denied`: it has another than `wanted`. `access.unreadable`.
@@ -159,17 +161,17 @@ def open_password(path: Path, wanted: str | None) -> str:
 
 
 def evidence(folder: Path) -> Evidence:
-    """Return what a server that does not run has in its data folder.
+    """Return when a stopped server's AOF was last written, and whether it is empty.
 
     Data that is damaged counts: the server's start reports that.
     """
     parts = folder / AOF_FOLDER
     try:
-        led = manifest.parse((parts / guard.MANIFEST).read_bytes())
-        increments = [parts / os.fsdecode(entry.name) for entry in led.increments]
-        base = None if led.base is None else parts / os.fsdecode(led.base.name)
-        both = increments if base is None else [*increments, base]
-        written = max((file.stat().st_mtime for file in both), default=0.0)
+        parsed = manifest.parse((parts / guard.MANIFEST).read_bytes())
+        increments = [parts / os.fsdecode(entry.name) for entry in parsed.increments]
+        base = None if parsed.base is None else parts / os.fsdecode(parsed.base.name)
+        aof_files = increments if base is None else [*increments, base]
+        written = max((file.stat().st_mtime for file in aof_files), default=0.0)
         has_writes = any(file.stat().st_size for file in increments)
         return Evidence(written, is_empty=not has_writes and (base is None or _has_no_key(base)))
     except FileNotFoundError:
@@ -184,7 +186,7 @@ def _has_no_key(base: Path) -> bool:
 
 
 def last_role(folder: Path) -> Literal["master", "replica"] | None:
-    """Return what a server was when it ran last; None: its redis.conf cannot be read."""
+    """Return a server's role at its last run; None if its redis.conf cannot be read."""
     try:
         conf = (folder / data_folder.CONF).read_text(errors="replace")
     except OSError:
@@ -193,19 +195,19 @@ def last_role(folder: Path) -> Literal["master", "replica"] | None:
 
 
 def set_aside(folder: Path) -> None:
-    """Keep the data of a server that was master, so that it can start as an empty replica.
+    """Move a former master's data aside, so that it can start as an empty replica.
 
-    What it kept before is removed.
+    Data that was set aside earlier is deleted.
 
     Raises:
         DataError: `data.not_writable`.
     """
-    parts, kept = folder / AOF_FOLDER, folder / FORMER_MASTER
+    parts, backup = folder / AOF_FOLDER, folder / FORMER_MASTER
     with data_folder.refusing(folder):
         if parts.exists():
-            shutil.rmtree(kept, ignore_errors=True)
-            kept.mkdir(mode=0o700)
-            parts.rename(kept / AOF_FOLDER)
+            shutil.rmtree(backup, ignore_errors=True)
+            backup.mkdir(mode=0o700)
+            parts.rename(backup / AOF_FOLDER)
 
 
 def hand_over(giver: Path, taker: Path) -> None:

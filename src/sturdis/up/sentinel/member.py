@@ -1,4 +1,4 @@
-"""A server or sentinel of a deployment, supervised by a thread of its own as a single one is."""
+"""One server or sentinel of a deployment. Each has its own supervisor thread."""
 
 import signal
 import threading
@@ -22,14 +22,14 @@ class StartCancelledError(Exception):
 
 
 class Reported(Struct, frozen=True):
-    """Something happened to a member."""
+    """A notice from a member's supervisor."""
 
     member: "Member"
     notice: Notice
 
 
 class Over(Struct, frozen=True):
-    """A member has ended for good."""
+    """A member's supervisor has exited, perhaps with an error."""
 
     member: "Member"
     error: SturdisError | None
@@ -67,15 +67,15 @@ class Member:
         self.is_over = True
         """Whether it has ended for good, or was never started."""
         self.trouble = ""
-        """Why it could not run when that was tried last; empty once it is ready."""
+        """The error code of its last failed start; empty once it is ready."""
 
     def start(self) -> None:
-        """Start it. Only this thread may start it again: the kernel ends it with its thread."""
+        """Start its supervisor thread, which does all restarts: a server dies with its thread."""
         self.is_over = False
         threading.Thread(target=self._run, daemon=True).start()
 
     def ask_to_stop(self) -> None:
-        """Have it save its data and end; asked again, it is killed."""
+        """Ask it to save its data and exit. A second request kills it."""
         self._host.events.put(StopRequested(signal.SIGTERM))
 
     def kill(self) -> None:
@@ -98,8 +98,8 @@ class Member:
         error = None
         try:
             run.run_server(self._host, self._limits, lambda: Ready(self.at), self._notify)
-        except SturdisError as ended:
-            error = ended
+        except SturdisError as failure:
+            error = failure
         except StartCancelledError:
             pass
         finally:

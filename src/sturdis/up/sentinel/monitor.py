@@ -22,7 +22,7 @@ from sturdis.up.supervisor import TooBusy
 
 
 class Monitor:
-    """The replication of a deployment, from one election to the next."""
+    """Monitors a deployment's replication and failovers, from one election to the next."""
 
     def __init__(self, group: Group) -> None:
         self._group = group
@@ -36,7 +36,7 @@ class Monitor:
         self._has_ended = False
 
     def start(self) -> None:
-        """Begin to stamp and watch the master."""
+        """Start the thread that writes position stamps to the master and fences it if it hangs."""
         self._group.watch.down_after = down_after(self._group.longest_script) / 1000
         self._group.watch.start(self._fence, lambda: self.master.cpu_ticks())  # noqa: PLW0108  it changes
 
@@ -63,7 +63,7 @@ class Monitor:
             self._lost.setdefault(master, time.monotonic())
 
     def has_elected_data(self, folder: Path) -> bool:
-        """Return whether the first master has loaded, from `folder`, what it was elected for."""
+        """Return whether the elected master has loaded the data that it was elected for."""
         data = self._group.elected_for
         if data is None or data.is_in(folder):
             return True
@@ -78,11 +78,11 @@ class Monitor:
         return all(_has_all_data(info) and info.get("slave_priority") != "0" for info in infos)
 
     def sentinels_agree(self) -> bool:
-        """Return whether the sentinels that can run have found each other."""
-        able = [member for member in self._group.sentinels if not member.trouble]
-        question = ("SENTINEL", "CKQUORUM", self._group.addresses.master_name)
-        answers = (replies.text(self._call(member, *question)) for member in able)
-        return len(able) < QUORUM or all(answer.startswith("OK") for answer in answers)
+        """Return whether the runnable sentinels have discovered each other (CKQUORUM)."""
+        runnable = [member for member in self._group.sentinels if not member.trouble]
+        command = ("SENTINEL", "CKQUORUM", self._group.addresses.master_name)
+        answers = (replies.text(self._call(member, *command)) for member in runnable)
+        return len(runnable) < QUORUM or all(answer.startswith("OK") for answer in answers)
 
     def allow_promotion(self) -> None:
         """Let the sentinels promote replicas that have all data."""
@@ -101,9 +101,11 @@ class Monitor:
         if master is None or master is self.master:
             return None
         former, lost = self.master, self._lost.get(self.master)
-        # A server that is or may be ahead of the new master is restarted, which keeps its data.
+        # A server that may be ahead of the new master is restarted, which backs up its data first.
         silent = [
-            one for one in self._replicas() if one is not master and not self._replication(one)
+            replica
+            for replica in self._replicas()
+            if replica is not master and not self._replication(replica)
         ]
         for member in (former, *silent):
             member.kill()
@@ -112,7 +114,7 @@ class Monitor:
         return 0.0 if lost is None else time.monotonic() - lost
 
     def set_down_after(self) -> None:
-        """Have the sentinels wait for a master that may be busy, and not for one that is lost."""
+        """Set `down-after-milliseconds`: long enough for scripts, but short for a lost master."""
         name, setting = self._group.addresses.master_name, "down-after-milliseconds"
         wanted = DOWN_AFTER if self.master in self._lost else down_after(self._group.longest_script)
         settings = []
@@ -120,16 +122,16 @@ class Monitor:
             view = sentinels.fields(self._call(member, "SENTINEL", "MASTER", name))
             if setting not in view:
                 continue
-            now = replies.number(view, setting)
-            if now != wanted and now < SUSPENDED:
+            current = replies.number(view, setting)
+            if current != wanted and current < SUSPENDED:
                 self._call(member, "SENTINEL", "SET", name, setting, wanted)
-                now = wanted
-            settings.append(now)
+                current = wanted
+            settings.append(current)
         if settings:
             self._group.watch.down_after = min(settings) / 1000
 
     def why_elect(self) -> str:
-        """Return why a lost master's successor cannot be left to the sentinels; empty: it can."""
+        """Return why an election must replace a lost master; empty if the sentinels can."""
         lost = self._lost.get(self.master)
         if lost is None:
             return ""
@@ -151,14 +153,18 @@ class Monitor:
         info = self._replication(member)
         if not info or info.get("slave_priority") == "0":
             return False
-        last, own = self._group.watch.stamp, find_stamp(self._call(member, *stamps.READ))
-        return last is None or (own is not None and own >= last)
+        master_stamp, replica_stamp = (
+            self._group.watch.stamp,
+            find_stamp(self._call(member, *stamps.READ)),
+        )
+        return master_stamp is None or (replica_stamp is not None and replica_stamp >= master_stamp)
 
     def _named(self) -> Member | None:
         """Return the master that the sentinels name."""
         name = self._group.addresses.master_name
         views = (
-            sentinels.ask_master(partial(self._call, one), name) for one in self._group.sentinels
+            sentinels.ask_master(partial(self._call, sentinel), name)
+            for sentinel in self._group.sentinels
         )
         port = replies.number(sentinels.choose_master(views), "port")
         return next((member for member in self._group.servers if member.at.port == port), None)
@@ -171,7 +177,7 @@ class Monitor:
 
     def _call(self, member: Member, *words: str | int) -> Reply:
         """Return a member's reply; None: it does not run or answer."""
-        if member.is_over:  # a stranger may have its port
+        if member.is_over:  # Another program may be listening on its port.
             return None
         try:
             (reply,) = self._links[member].call_all([words])
@@ -190,8 +196,8 @@ def is_port_free(member: Member) -> bool:
 
 
 def _has_all_data(info: Mapping[str, str]) -> bool:
-    """Return whether a replica has copied its master, and follows it.
+    """Return whether a replica has completed its sync and is connected to its master.
 
-    While a copy is still to begin, no copy is in progress either: only the link tells.
+    `master_sync_in_progress` is also 0 before a sync has begun, so only the link status tells.
     """
     return info.get("role") == "slave" and info.get("master_link_status") == "up"

@@ -1,4 +1,4 @@
-"""How others find the master of a Sentinel deployment, whoever that is."""
+"""Publishes the current master of a Sentinel deployment to other commands and to Prometheus."""
 
 from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class Publication:
-    """The master's metrics, and its entry among the running `up`.
+    """The master's metrics endpoint, and its entry in the registry of running `up` processes.
 
     Raises:
         PortError: The port of the metrics cannot be listened on.
@@ -35,9 +35,9 @@ class Publication:
         self._last: UpServer | None = None
 
     def publish(self, group: Group, master: Member) -> UpServer:
-        """Let others find `master` instead of the last one; return how it is reached."""
+        """Publish `master` in place of the previous one, and return its description."""
         copies = ", ".join(members.copies(group.password_file.parent))
-        at = structs.replace(
+        server = structs.replace(
             master.at,
             metrics_url=f"http://{LOOPBACK}:{self._metrics.port}/metrics",
             ephemeral=self._request.ephemeral,
@@ -46,20 +46,25 @@ class Publication:
             first_url=master.at.url if self._last is None else self._last.first_url,
             password_file=str(group.password_file),
         )
-        # The old entry goes last, so that no command finds none; one of the same port is its file.
-        if self._last is not None and self._last.port == at.port:
+        # Remove the old entry last, so that commands always find one. With the same port it is the
+        # same file, and must go first.
+        if self._last is not None and self._last.port == server.port:
             self._entry.close()
         store = "" if self.archive is None else str(self.archive.store)
         entry = RunningUp(
-            at, self._request.spec, archive=store, key_files=key_files(), recipients=recipients()
+            server,
+            self._request.spec,
+            archive=store,
+            key_files=key_files(),
+            recipients=recipients(),
         )
         with self._entry.pop_all(), suppress(OSError):  # other commands then need the address
             self._entry.enter_context(running.announced(entry))
-        self._last = at
+        self._last = server
         self._metrics.serve(group.address(master))
-        return at
+        return server
 
     def close(self) -> None:
-        """Withdraw both."""
+        """Remove the registry entry, and close the metrics endpoint."""
         self._entry.close()
         self._metrics.close()

@@ -39,10 +39,10 @@ RETRY_SECONDS = 5.0
 """Time until a member that could not run is tried again."""
 
 STARTING_EVERY = 0.1
-"""Seconds between two looks at the servers until all have the same data."""
+"""Poll interval in seconds during startup, until all replicas are in sync."""
 
 EVERY = 0.5
-"""Seconds between two looks at them later."""
+"""Poll interval in seconds afterwards."""
 
 
 def up(request: UpRequest, notify: Notify) -> int:
@@ -57,7 +57,7 @@ def up(request: UpRequest, notify: Notify) -> int:
     """
     deployment.refuse_for_several(request)
     deployment.require_command(request)
-    notify = _one_at_a_time(notify)
+    notify = _serialized(notify)
     with signals.unwinding(), ExitStack() as stack:
         site = Site(groups.folder_of(request, stack), notify=notify, locks=stack)
         archive = None
@@ -65,26 +65,26 @@ def up(request: UpRequest, notify: Notify) -> int:
             from sturdis.up.sentinel.archiving import GroupArchive
 
             archive = GroupArchive(request, request.archive, site, notify)
-        held = stack.enter_context(ExitStack())
-        group = groups.prepare(request, held, site)
+        members_stack = stack.enter_context(ExitStack())
+        group = groups.prepare(request, members_stack, site)
         publication = stack.enter_context(closing(Publication(request, archive)))
         if archive is not None:
             stack.callback(archive.close)  # after the members, whose last writes it stores
         stack.callback(signals.ignore)
 
         def elect(why: str) -> Group:
-            held.close()
-            return groups.prepare(replace(request, promote=None), held, site, why)
+            members_stack.close()
+            return groups.prepare(replace(request, promote=None), members_stack, site, why)
 
         with host.emitted(site.events.put):
             return _Run(group, publication, request.command, site, elect).run()
 
 
-def _one_at_a_time(notify: Notify) -> Notify:
-    turn = threading.Lock()
+def _serialized(notify: Notify) -> Notify:
+    lock = threading.Lock()
 
     def locked(notice: Notice | ArchiveNotice) -> None:
-        with turn:
+        with lock:
             notify(notice)
 
     return locked
@@ -109,10 +109,10 @@ class _Run:
         self._elect = elect
         self._command = CommandBeside(command, {})
         self._has_served = False
-        self._is_beside = False
+        self._command_running = False
         """Whether the command runs."""
         self._status: int | None = None
-        """The exit status, once the end has begun."""
+        """The exit status; None until shutdown begins."""
         self._error: SturdisError | None = None
         self._election = ""
         """Why all members must stop for an election; empty: they go on."""
@@ -151,14 +151,14 @@ class _Run:
         self._start([group.master])
         self._check_master()
         self._start([member for member in group.servers if member is not group.master])
-        if self._goes_on:
+        if self._should_continue:
             monitor.start()
-        self._until(monitor.is_replicated)
-        if self._goes_on and (archive := self._publication.archive):
+        self._wait_until(monitor.is_replicated)
+        if self._should_continue and (archive := self._publication.archive):
             archive.start(group, lambda: self._group.watch.master)
         self._start(group.sentinels)
-        self._until(monitor.sentinels_agree)
-        if not self._goes_on:
+        self._wait_until(monitor.sentinels_agree)
+        if not self._should_continue:
             return
         self._site.unloadable.clear()
         serving = self._publication.publish(group, monitor.master)
@@ -168,26 +168,26 @@ class _Run:
             self._has_served = True
             self._notify(Ready(serving))
             self._begin_command()
-        self._until(lambda: False, EVERY)
+        self._wait_until(lambda: False, EVERY)
 
     def _check_master(self) -> None:
-        """Call another election unless the master, which no replica copies yet, has its data."""
+        """Call another election unless the master loaded its data. No replica has synced yet."""
         name = self._group.master.name
-        if self._goes_on and not self._monitor.has_elected_data(self._site.path / name):
+        if self._should_continue and not self._monitor.has_elected_data(self._site.path / name):
             self._site.unloadable[name] = "its files changed between the election and its start"
             self._election = f"{name} started without the data that it was elected for"
 
     @property
-    def _goes_on(self) -> bool:
+    def _should_continue(self) -> bool:
         return self._status is None and not self._election
 
     def _start(self, members: Sequence[Member]) -> None:
-        for member in members if self._goes_on else ():
+        for member in members if self._should_continue else ():
             if member.trouble:
                 self._retries[member] = time.monotonic() + RETRY_SECONDS
             else:
                 member.start()
-        self._until(lambda: all(member.is_ready or member.trouble for member in members))
+        self._wait_until(lambda: all(member.is_ready or member.trouble for member in members))
 
     def _begin_command(self) -> None:
         if not self._command.words:
@@ -199,7 +199,7 @@ class _Run:
         }
         self._command = CommandBeside(self._command.words, environ)
         self._command.start(lambda status: group.events.put(CommandExited(status)))
-        self._is_beside = True
+        self._command_running = True
 
     def _stop_all(self) -> None:
         """Stop the sentinels before they promote anybody, and the master before its replicas."""
@@ -224,27 +224,27 @@ class _Run:
                     if not self._election and not over.trouble:
                         self._error = self._error or error
                 case StopRequested() if self._status is not None or not self._election:
-                    for member in members:  # asked again, they are killed
+                    for member in members:  # A second request kills them.
                         member.ask_to_stop()
                 case StopRequested() | CommandExited():
                     self._handle(event)
 
-    def _until(self, holds: Callable[[], bool], every: float = STARTING_EVERY) -> None:
-        """Handle events until `holds()`, which is asked now and then, an election, or the end."""
-        while self._goes_on and not holds():
+    def _wait_until(self, holds: Callable[[], bool], every: float = STARTING_EVERY) -> None:
+        """Handle events and poll until `holds()` is true, an election is due, or the run ends."""
+        while self._should_continue and not holds():
             try:
                 self._handle(self._group.events.get(timeout=every))
             except Empty:
-                self._look()
+                self._poll()
 
     def _handle(self, event: GroupEvent) -> None:
         match event:
-            case StopRequested(signal=number) if self._is_beside:
+            case StopRequested(signal=number) if self._command_running:
                 self._command.signal(number)
             case StopRequested(signal=number):
                 self._status = -number if self._command.words else 0
             case CommandExited(status=status):
-                self._is_beside, self._status = False, status
+                self._command_running, self._status = False, status
             case Over(member=member, error=error):
                 member.is_over = True
                 self._failed(member, error)
@@ -277,12 +277,12 @@ class _Run:
         if is_master and isinstance(notice, Ended):
             self._monitor.lose_master()
         if isinstance(notice, Loading):
-            if is_master:  # the others load the same
+            if is_master:  # The replicas load the same data.
                 self._notify(notice)
         elif not isinstance(notice, Promoted | Elected | OfMember):
             self._notify(OfMember(member.name, notice))
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         """Follow a failover, call an election where none is safe, and retry failed members."""
         monitor = self._monitor
         monitor.allow_promotion()

@@ -1,4 +1,4 @@
-"""Prepares each start of a server in a Sentinel deployment: whom it copies, and what is kept."""
+"""Prepares each start of a server in a Sentinel deployment: its master, and a data backup."""
 
 import re
 import threading
@@ -26,7 +26,7 @@ from sturdis.up.sentinel.watch import MasterWatch, find_stamp
 from sturdis.up.supervisor import Kept
 
 EVERY = 0.1
-"""Seconds between two questions to the sentinels."""
+"""Seconds between polls for the current master."""
 
 PROOF_SECONDS = 1.0
 """Longest wait for a stamp which shows that the master has all of this server's data."""
@@ -34,17 +34,17 @@ PROOF_SECONDS = 1.0
 
 @dataclass(frozen=True)
 class ReplicatedServer:
-    """One of several servers.
+    """One server of a Sentinel deployment.
 
-    Only an election makes it start as master. After any other end it waits for a master that
-    answers, and copies that one: docs/decisions/sentinel.md#who-is-master.
+    It starts as master only after an election. On any other restart it waits for a reachable
+    master, and replicates that: docs/decisions/sentinel.md#who-is-master.
     """
 
     spec: Spec
     server: Server
     folder: DataFolder
     setup: ServerSetup
-    """Its settings, but for its part in the replication."""
+    """Its settings, except those for replication."""
     sentinels: SentinelLinks
     stopping: threading.Event
     """Ends the wait for a master."""
@@ -54,7 +54,7 @@ class ReplicatedServer:
     """Set while its next start is prepared by an election."""
 
     def copy_from(self, master: tuple[str, int] | None) -> None:
-        """Write its redis.conf: it will copy `master`, or be master.
+        """Write its redis.conf as a replica of `master`, or as a master if that is None.
 
         Raises:
             DataError: `data.not_writable`.
@@ -100,7 +100,7 @@ class ReplicatedServer:
         return any(re.search(LOADING_FAILED, line) for line in last_lines)
 
     def _wait_for_master(self, holding: Holding) -> tuple[Address, bool]:
-        """Return another server that is master, and whether it has all of `holding`."""
+        """Wait for a master; return it, and whether it has all the data described by `holding`."""
         until = None
         while not self.stopping.wait(EVERY):
             master = self._master()

@@ -1,4 +1,7 @@
-"""Stamps the master's data with its position, and fences a master that has gone silent."""
+"""Writes position stamps to the master, and fences a master that stops answering.
+
+A stamp records how far the data has come, so that stopped servers can be compared.
+"""
 
 import threading
 import time
@@ -15,13 +18,13 @@ from sturdis.render.sentinel_conf import DOWN_AFTER, SUSPENDED
 from sturdis.replies import Reply
 
 EVERY = 0.1
-"""Seconds between two questions to the master."""
+"""Seconds between polls of the master."""
 
 STAMP_EVERY = 0.5
 """Seconds between two stamps while there are writes."""
 
 HEAD_START = 0.2
-"""Seconds by which a silent master is fenced before a sentinel can take it for down."""
+"""How many seconds before a sentinel could mark it as down a silent master is fenced."""
 
 REPLY_SECONDS = DOWN_AFTER / 1000 - HEAD_START
 """Longest wait for one reply of the master."""
@@ -38,7 +41,7 @@ def find_stamp(reply: Reply) -> Stamp | None:
 
 
 def must_fence(silent: float, down_after: float, *, is_idle: bool) -> bool:
-    """Return whether a master that has just left a question unanswered must be fenced.
+    """Return whether a master that has just missed a poll must be fenced.
 
     Args:
         silent: Seconds since the first question that it has not answered.
@@ -48,7 +51,7 @@ def must_fence(silent: float, down_after: float, *, is_idle: bool) -> bool:
     """
     if silent < REPLY_SECONDS or down_after >= SUSPENDED / 1000:
         return False
-    # After one more unanswered question, the sentinels would have been first.
+    # Waiting for one more poll would let the sentinels fail over first.
     return is_idle or silent + DOWN_AFTER / 1000 >= down_after
 
 
@@ -57,20 +60,20 @@ class MasterWatch:
 
     def __init__(self, master: Address) -> None:
         self.master = master
-        """Set anew after a failover."""
+        """The master to watch. The monitor replaces it after a failover."""
         self.stamp: Stamp | None = None
         """The last stamp that a master has acknowledged."""
         self.down_after = DOWN_AFTER / 1000
         """The sentinels' setting, in seconds."""
         self.wanted = threading.Event()
-        """Asks for a stamp even without writes."""
+        """Set to request a stamp even if there were no writes."""
         self._closing = threading.Event()
         self._thread: threading.Thread | None = None
         self._seen: tuple[str, int] | None = None
         """Replication ID and count of changes at the last stamp."""
         self._due = 0.0
         self.is_idle = False
-        """Whether the master used no processor time during the last unanswered question."""
+        """Whether the master used no CPU time during the last unanswered poll."""
 
     def start(
         self, fence: Callable[[Address], None], cpu_ticks: Callable[[], int | None] = lambda: None
@@ -85,31 +88,31 @@ class MasterWatch:
         self._thread.start()
 
     def close(self) -> None:
-        """End with a stamp that no write follows, which shows that the replicas have no more."""
+        """Write a final stamp and pause writes, so that the stamp is the last data replicated."""
         self._closing.set()
         if self._thread is not None:
             self._thread.join()
 
     def _run(self, fence: Callable[[Address], None], cpu_ticks: Callable[[], int | None]) -> None:
-        watched, asked, is_answered = self.master, time.monotonic(), True
+        watched, polled_at, is_answered = self.master, time.monotonic(), True
         while not self._closing.wait(EVERY):
             if watched != self.master:
-                watched, asked = self.master, time.monotonic()
-            used = cpu_ticks()
+                watched, polled_at = self.master, time.monotonic()
+            ticks = cpu_ticks()
             with suppress(SturdisError), Link(watched, reply_seconds=REPLY_SECONDS) as link:
                 while watched == self.master:
                     is_last = self._closing.wait(EVERY)
-                    used = cpu_ticks()
+                    ticks = cpu_ticks()
                     if is_answered:
-                        asked, is_answered = time.monotonic(), False
+                        polled_at, is_answered = time.monotonic(), False
                     is_answered = self._stamp(link, is_last=is_last)
                     if is_last:
                         return
                     if not is_answered:  # to the sentinels, BUSY is no answer either
-                        used = None
+                        ticks = None
                         break
-            self.is_idle = used is not None and used == cpu_ticks()
-            if must_fence(time.monotonic() - asked, self.down_after, is_idle=self.is_idle):
+            self.is_idle = ticks is not None and ticks == cpu_ticks()
+            if must_fence(time.monotonic() - polled_at, self.down_after, is_idle=self.is_idle):
                 fence(watched)
 
     def _stamp(self, link: Link, *, is_last: bool) -> bool:
@@ -128,7 +131,7 @@ class MasterWatch:
         stamp = stamps.advance(find_stamp(link.call(*stamps.READ)), history, int(time.time()))
         pause = [("CLIENT", "PAUSE", LAST_PAUSE, "WRITE")] if is_last else []
         loaded, *_ = link.call_all([("FUNCTION", "LOAD", "REPLACE", stamp.code), *pause])
-        if replies.text(loaded) == stamps.LIBRARY:  # else it refuses all writes
+        if replies.text(loaded) == stamps.LIBRARY:  # Otherwise the master is refusing all writes.
             self.stamp, self._seen = stamp, (history, changes + 1)
         self._due = time.monotonic() + STAMP_EVERY
         self.wanted.clear()
