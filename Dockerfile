@@ -1,4 +1,4 @@
-# The image of Sturdis; docs/image.md. Any Debian with Python 3.11 or newer serves as the base.
+# The image of Sturdis; docs/install.md. Any Debian with Python 3.11 or newer serves as the base.
 ARG BASE=docker.io/library/python:3.13-slim
 
 FROM ${BASE} AS build

@@ -151,6 +151,11 @@ def test_every_document_that_code_cites_is_there():
             assert not anchor or anchor in anchors(ROOT / cited), f"{path}: {cited}#{anchor}"
 
 
+def test_the_index_of_the_manual_has_every_page():
+    linked = set(re.findall(r"\]\(([\w-]+\.md)", text("docs/README.md")))
+    assert linked == {path.name for path in (ROOT / "docs").glob("*.md")} - {"README.md"}
+
+
 def test_the_index_of_decisions_has_each():
     index = text("docs/decisions/README.md")
     for path in DECISIONS:

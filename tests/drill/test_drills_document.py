@@ -1,4 +1,4 @@
-"""docs/drill-reference.md names all fields, faults, abilities and figures of the ledger."""
+"""docs/drills.md names all fields, faults, abilities and figures of the ledger."""
 
 import re
 from typing import get_args
@@ -14,7 +14,7 @@ from tests.tiers import ROOT
 
 pytestmark = pytest.mark.pure
 
-TEXT = (ROOT / "docs/drill-reference.md").read_text()
+TEXT = (ROOT / "docs/drills.md").read_text()
 DRILLS = scenario_files.shipped()
 
 

@@ -119,7 +119,7 @@ NO_ENVIRONMENTS = "environments: {}\n"
             "archive:\n  store: s3://jobs/redis\n",
             (
                 "line 2: archive.store: it needs tools.image: the image of Sturdis that archives "
-                "(docs/image.md)"
+                "(docs/install.md)"
             ),
         ),
         ("pod:\n  cpu: '0.0'\n", "line 2: pod.cpu: it is 0; use at least 1m"),

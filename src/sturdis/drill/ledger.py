@@ -529,7 +529,7 @@ LOST_TO_REUSED_IDS = "lost_to_reused_ids"
 
 
 def figures(account: Account, events: Sequence[Event]) -> Figures:
-    """Return the figures of a ledger; docs/drill-reference.md explains each."""
+    """Return the figures of a ledger; docs/drills.md explains each."""
     fates, unacknowledged = account.fates, account.unpromised
     return {
         "acknowledged": len(account.entries),

@@ -210,7 +210,7 @@ class Expected(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     lost: AllowedLoss = AllowedLoss.NONE
     """Which losses are tolerated. The ledger's other rules (orphans, order) always apply."""
     figures: Mapping[str, Expectation] = {}
-    """Expected figures of the ledger and the fault; docs/drill-reference.md#figures."""
+    """Expected figures of the ledger and the fault; docs/drills.md#figures."""
 
 
 class Scenario(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -278,7 +278,7 @@ def read(text: str, *, source: str) -> Scenario:
         "drill.invalid",
         f"{count} in the drill {source}",
         why="\n".join(map(str, sorted(problems))),
-        do=f"correct {source}; docs/drill-reference.md explains every field",
+        do=f"correct {source}; docs/drills.md explains every field",
     )
 
 

@@ -1,7 +1,7 @@
 """Exports as a source: writes the jobs that may return into an export file.
 
 They come from the file of an accident, or from an export if an earlier release found the loss. The
-live server says which are back already; docs/backup-exports.md.
+live server says which are back already; docs/backup-reference.md#exports.
 """
 
 import sqlite3

@@ -1,6 +1,6 @@
 """The stream as a source: writes what accidents and restarts took from queues into an export.
 
-It needs the archive and a scratch server, but not the live one: docs/restore.md#undo-an-accident.
+It needs the archive and a scratch server, but not the live one: docs/restore.md.
 """
 
 import hashlib

@@ -179,7 +179,7 @@ class Tools(Section, frozen=True):
         Meta(
             description="Container image of Sturdis, for what needs it in the cluster: the "
             "archiver, `watch` and the load of drills; with a fixed tag or a digest "
-            "(docs/image.md). Default none."
+            "(docs/install.md). Default none."
         ),
     ] = None
 

@@ -210,7 +210,7 @@ def _access(spec: Spec) -> Iterator[Broken]:
 
 def _archive(spec: Spec) -> Iterator[Broken]:
     if spec.archive.store and spec.tools.image is None:
-        what = "it needs tools.image: the image of Sturdis that archives (docs/image.md)"
+        what = "it needs tools.image: the image of Sturdis that archives (docs/install.md)"
         yield Broken(("archive", "store"), what, (("tools", "image"),))
     if spec.archive.store and len(spec.name) > LONGEST_ARCHIVED:
         what = f"with archive.store it may have {LONGEST_ARCHIVED} letters: a job is named after it"
@@ -258,7 +258,7 @@ def _monitoring(spec: Spec) -> Iterator[Broken]:
         yield Broken(("monitoring", "exporter", "port"), what)
     yield from _board(spec.monitoring.board)
     if spec.monitoring.watch.secret and spec.tools.image is None:
-        what = "it needs tools.image: the image of Sturdis that watches (docs/image.md)"
+        what = "it needs tools.image: the image of Sturdis that watches (docs/install.md)"
         yield Broken(("monitoring", "watch", "secret"), what, (("tools", "image"),))
     seen = set()
     for position, queue in enumerate(spec.monitoring.queues):

@@ -1,7 +1,7 @@
 """Recognises accidents in the replication stream.
 
 A script replicates as its effects, so the stream never says `obliterate`. Each call of Bull and
-BullMQ that deletes jobs leaves its own pattern: docs/restore-reference.md#how-accidents-are-found.
+BullMQ that deletes jobs leaves its own pattern: docs/restore.md#how-accidents-are-found.
 """
 
 import re
