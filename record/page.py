@@ -58,13 +58,15 @@ def between(page: str, name: str, lines: Sequence[str]) -> str:
 
 
 def reasons(batches: Sequence[Batch]) -> list[str]:
-    """List our own batches that did not pass: a failure with its reason."""
-    ours = (one for one in batches if one.configuration == DEPLOYMENT and one.reasons)
-    lines = [
-        f"- {one.verdict.value}: {one.drill} on {one.server}, seed {one.seed}"
-        + (f": {one.reasons[0]}" if one.verdict is Verdict.FAIL else "")
-        for one in sorted(ours, key=lambda one: one.key)
-    ]
+    """List our own batches that did not pass: a failure with its seed and its reason."""
+    lines = []
+    for batch in sorted(batches, key=lambda batch: batch.key):
+        if batch.configuration != DEPLOYMENT or not batch.reasons:
+            continue
+        line = f"- {batch.verdict.value}: {batch.drill} on {batch.server}"
+        if batch.verdict is Verdict.FAIL:
+            line += f", seed {batch.seed}: {batch.reasons[0]}"
+        lines.append(line)
     return lines or ["None."]
 
 

@@ -99,7 +99,7 @@ every_text = pytest.mark.parametrize(
 )
 
 CITED = re.compile(
-    r"`((?:aof|apply|archive|bullmq|cli|copy|doctor|drill|gitops|grow|kubernetes|local|metrics|redis|render|repair|restore|spec|up|verify)/[a-z_]+(?:[./][A-Za-z_]\w*)*)"
+    r"`((?:aof|apply|archive|backup|bullmq|cli|copy|doctor|drill|gitops|grow|jobs|kubernetes|local|metrics|migrate|reach|recover|redis|render|repair|restore|spec|up|verify|watch)/[a-z_]+(?:[./][A-Za-z_]\w*)*)"
 )
 RUN = re.compile(
     r"\b(?:pytest (?P<tests>tests[\w/.]*)(?: -k (?P<words>\w+))?|python -m (?P<module>[\w.]+))"
