@@ -14,7 +14,7 @@ DEFAULT_PORT = 6379
 MAX_PORT = 65_535
 
 LOOPBACK = ("127.0.0.1", "::1", "localhost")
-"""Names of this machine."""
+"""Host names and addresses of the loopback interface."""
 
 FORMS = "redis://[USER@]HOST[:PORT][/DB], rediss://… over TLS, or unix://[USER@]/PATH[?db=DB]"
 """The forms of an address, for help."""
@@ -26,7 +26,7 @@ TARGET_VARIABLE = "STURDIS_TARGET"
 """Variable with the default target; `up` sets it for the command that it runs."""
 
 URL_VARIABLE = "REDIS_URL"
-"""Variable with an application's server, the target where nothing else names one."""
+"""Variable with the application's server; the fallback target of read-only commands."""
 
 APPLICATION_PASSWORD_VARIABLE = "REDIS_PASSWORD"  # noqa: S105  its name, not its value
 """Variable with an application's password, where its URL has none."""
@@ -35,7 +35,7 @@ SENTINELS_VARIABLE = "REDIS_SENTINELS"
 """Variable with the sentinels that an application asks for the master: HOST:PORT,…"""
 
 MASTER_NAME_VARIABLE = "REDIS_MASTER_NAME"
-"""Variable with the name that they know the master by."""
+"""Variable with the name of the master in the sentinels' configuration."""
 
 _TLS_SCHEMES = ("rediss", "valkeys")
 _SOCKET_SCHEMES = ("unix", "redis+unix", "redis+socket", "valkey+unix")
@@ -81,9 +81,9 @@ class Address:
     path: str = ""
     """A Unix socket, instead of host and port."""
     tls: Tls | None = None
-    """None: without TLS."""
+    """TLS settings; None for a plain connection."""
     is_of_db: bool = field(default=False, compare=False)
-    """Whether it names a database, be it 0, and so speaks of that one alone."""
+    """Whether a database was named, even 0. Commands then cover only that database."""
     lone_user: bool = field(default=False, compare=False)
     """Whether `username` stood before the @ without a password.
 
@@ -91,9 +91,9 @@ class Address:
     is a secret, and the text of the address omits it.
     """
     family: int | None = field(default=None, compare=False)
-    """ioredis' option of that name: 4, 6, or 0 for both. Sturdis itself always tries both."""
+    """ioredis' `family` option: 4 or 6 for the IP version, 0 for both. Sturdis tries both."""
     provider: str = field(default="", compare=False, repr=False)
-    """The key of its provider, if the user or INFO named one; ask `providers.of`."""
+    """The key of the managed provider, if the user or INFO named one; see `providers.of`."""
 
     def reaches(self, host: str, port: int) -> bool:
         """Return whether this is the address of `host`:`port`, by any name of this machine."""
@@ -105,7 +105,7 @@ class Address:
         return self if db is None else replace(self, db=db, is_of_db=True)
 
     def without_db(self) -> "Address":
-        """Return the address that speaks of all databases."""
+        """Return the address without a database, so that commands cover all databases."""
         return replace(self, db=0, is_of_db=False)
 
     def without_login(self) -> "Address":
@@ -114,11 +114,11 @@ class Address:
         return replace(anonymous, db=0, is_of_db=False, password_offered=False)
 
     def with_lone_word_as_user(self) -> "Address":
-        """Return the address with its lone word confirmed as the user, which may be printed."""
+        """Treat the word in `WORD@host` as the user name, which may then be printed."""
         return replace(self, lone_user=False)
 
     def with_lone_word_as_password(self) -> "Address":
-        """Return the address with its lone word, if any, as the default user's password."""
+        """Treat the word in `WORD@host`, if there is one, as the default user's password."""
         if not self.lone_user:
             return self
         return replace(
@@ -126,8 +126,8 @@ class Address:
         )
 
     def __str__(self) -> str:
-        name = None if self.lone_user else self.username
-        user = f"{quote(name, safe='', errors='surrogateescape')}@" if name else ""
+        username = None if self.lone_user else self.username
+        user = f"{quote(username, safe='', errors='surrogateescape')}@" if username else ""
         if self.path:
             db = f"?db={self.db}" if self.db else ""
             return f"unix://{user}{quote(self.path, errors='surrogateescape')}{db}"
@@ -139,14 +139,14 @@ class Address:
 
 @dataclass(frozen=True)
 class Sentinels:
-    """The sentinels that watch over a master, and the name that they know it by."""
+    """The sentinels that monitor a master, and the master's name in their configuration."""
 
     master_name: str
     addresses: tuple[Address, ...]
-    """Without the password, which is that of the servers."""
+    """The sentinels' addresses, without a password: they use the servers' password."""
 
     def __str__(self) -> str:
-        return ",".join(f"{at.host}:{at.port}" for at in self.addresses)
+        return ",".join(f"{sentinel.host}:{sentinel.port}" for sentinel in self.addresses)
 
 
 class _InvalidError(Exception):
@@ -181,14 +181,14 @@ def parse(text: str, *, origin: str = "") -> Address:
 
 def has_scheme(word: str) -> bool:
     """Return whether a word begins with a Redis scheme, and so is meant as an address."""
-    found = _SCHEME.match(_clean(word).lstrip("".join(_QUOTES)))
-    return found is not None and found[0].lower() != "tcp://"
+    scheme = _SCHEME.match(_clean(word).lstrip("".join(_QUOTES)))
+    return scheme is not None and scheme[0].lower() != "tcp://"
 
 
 def covering(printed: str, databases: Collection[int] = ()) -> str:
-    """Return a printed target, without its database unless that is the only one of `databases`.
+    """Return a target URL that covers all of `databases`, dropping its database if needed.
 
-    No `databases` means all. A target that is no URL, such as a placeholder, stays as it is.
+    Empty `databases` means all. A target that is no URL, such as a placeholder, is unchanged.
     """
     if not has_scheme(printed):
         return printed
@@ -237,7 +237,7 @@ def from_host_and_port(host: str | None, port: str | None) -> str:
 
 
 def _clean(text: str) -> str:
-    """Return a value without what a .env file leaves around it: spaces, quotes, a comment."""
+    """Strip the spaces, quotes and comment that surround a value in a .env file."""
     text = re.sub(r"\s+#[^@]*$", "", text.lstrip("\ufeff")).strip()
     while len(text) > 1 and _QUOTES.get(text[0]) == text[-1]:
         text = text[1:-1].strip()
@@ -247,10 +247,10 @@ def _clean(text: str) -> str:
 def _parse(text: str) -> Address:
     if not text:
         raise _InvalidError("it is empty; perhaps a variable is not set")
-    found = _SCHEME.match(text)
-    if found is None:
+    scheme_match = _SCHEME.match(text)
+    if scheme_match is None:
         return _parse(_add_scheme(text))
-    scheme, rest = (found[1] or found[2]).lower(), text[found.end() :]
+    scheme, rest = (scheme_match[1] or scheme_match[2]).lower(), text[scheme_match.end() :]
     if _SCHEME.match(rest):
         raise _InvalidError("it has two schemes")
     if scheme in _SOCKET_SCHEMES:
@@ -363,20 +363,20 @@ def _endpoint(text: str, options: Mapping[str, str]) -> tuple[str, int]:
         raise _InvalidError("it has a comma after the host; give one server, and options after a ?")
     if _is_ipv6(text) and not re.search(r":[0-9]{4}$", text):
         text = f"[{text}]"
-    found = _HOST_AND_PORT.fullmatch(text)
-    if found is None:
+    match = _HOST_AND_PORT.fullmatch(text)
+    if match is None:
         raise _InvalidError(
             "it has several colons after the host; an IPv6 host needs brackets, as in [::1]:6379, "
             "and a password needs an @ after it"
         )
-    port = found["port"] or options.get("port", "")
-    if found["ipv6"] is not None:
-        host = found["ipv6"].replace("%25", "%")
+    port = match["port"] or options.get("port", "")
+    if match["ipv6"] is not None:
+        host = match["ipv6"].replace("%25", "%")
         if not _is_ipv6(host):
             raise _InvalidError("the host in brackets is not an IPv6 address")
         number, percent, zone = host.partition("%")
         return number.lower() + percent + zone, _port(port)
-    host = found["name"] or options.get("host") or ("localhost" if port else "")
+    host = match["name"] or options.get("host") or ("localhost" if port else "")
     return _host_name(host), _port(port)
 
 
@@ -415,11 +415,11 @@ def _port(text: str) -> int:
 
 
 def _database(in_path: str, options: Mapping[str, str]) -> int | None:
-    given = [text for text in (in_path, options.get("db")) if text]
-    if not all(re.fullmatch(r"[0-9]{1,10}", text) for text in given):
+    spellings = [text for text in (in_path, options.get("db")) if text]
+    if not all(re.fullmatch(r"[0-9]{1,10}", text) for text in spellings):
         hint = "; a socket is written unix:///PATH" if ".sock" in in_path else ""
         raise _InvalidError(f"its database is not a number{hint}")
-    numbers = set(map(int, given))
+    numbers = set(map(int, spellings))
     if len(numbers) > 1:
         raise _InvalidError("its path and ?db= name different databases; clients disagree on that")
     return numbers.pop() if numbers else None
@@ -455,11 +455,11 @@ def parse_metrics_url(text: str) -> str:
     """
     try:
         parts = urlsplit(text)
-        known = parts.scheme in ("http", "https") and bool(parts.hostname) and not parts.username
+        is_valid = parts.scheme in ("http", "https") and bool(parts.hostname) and not parts.username
         (parts.hostname or "").encode("idna")
     except ValueError:
-        known = False
-    if known:
+        is_valid = False
+    if is_valid:
         return text
     raise UsageError(
         "usage.address",

@@ -14,7 +14,7 @@ from sturdis.address import NO_FILES, Tls, has_scheme, resembles_address
 from sturdis.invocation import PLAIN_NAME, pod_namespace, sturdis
 
 key_options: list[tuple[str, str]] = []
-"""This process's `--key-file` and `--recipient`, which each command for its archive needs too."""
+"""The `--key-file` and `--recipient` of this process, repeated in advice about its archive."""
 
 SAVED_JOBS = "saved-jobs.jsonl"
 
@@ -51,16 +51,16 @@ WITH_SPEC = (*WITH_CONTEXT, "render", "up")
 _TAKE_KEYS = ("archive", "restore")
 _TAKE_NAMES = ("probe", "queues")
 _TAKE_PATHS = ("archive", "copy", "queues restore", "repair", "restore")
-_ANY_QUEUES = ("probe", "queues check", "queues clean", "queues repair")
-_FEWEST_ARGUMENTS = {
+_TAKE_QUEUE_LISTS = ("probe", "queues check", "queues clean", "queues repair")
+_MIN_ARGUMENTS = {
     **dict.fromkeys(("queues promote", "queues remove", "queues retry", "queues show"), 2),
     **dict.fromkeys(("queues find", "queues pause", "queues restore", "queues resume"), 1),
     **dict.fromkeys(("copy", "repair", "restore"), 1),
 }
-"""Arguments that these commands are suggested with, even if one is called `--yes`."""
+"""The minimum number of arguments, to recognise one that is spelled like an option."""
 
 _FLAGS = ("--adopt", "--dry-run", "--undo", "--yes")
-"""Options without a value that are suggested before an argument."""
+"""Flags that advice puts before an argument; unlike other options, they take no value."""
 
 _OPTION = re.compile(r"--[a-z][a-z-]*|-[a-zA-Z]")
 _PLAIN_IN_POWERSHELL = re.compile(
@@ -72,22 +72,26 @@ _FILE_TOOLS = ("cd", "chmod", "chown", "cp", "ln", "mkdir", "mv", "rm")
 
 
 def shell_command(*words: str) -> str:
-    """Return a command that a shell reads back as these words, on one line.
+    """Return the words as one line, quoted for the shell; on Windows, for PowerShell.
 
-    What cannot be printed is written as bash, ksh and zsh read it; to others it is another name.
-    On Windows the shell is PowerShell.
+    Unprintable characters use the $'...' form of bash, ksh and zsh. Other shells read that as a
+    different, harmless name.
     """
     if words and words[0] in _FILE_TOOLS:
         # Such a tool is suggested with at most one group of short options, which comes first.
         start = 2 if words[2:] and re.fullmatch(r"-[a-zA-Z]{1,2}", words[1]) else 1
-        words = (*words[:start], *(f"./{one}" if one[:1] == "-" else one for one in words[start:]))
+        words = (
+            *words[:start],
+            *(f"./{word}" if word[:1] == "-" else word for word in words[start:]),
+        )
     return powershell_command(*words) if sys.platform == "win32" else " ".join(map(_quoted, words))
 
 
 def powershell_command(*words: str) -> str:
     """Return a command that PowerShell reads back as these words, on one line."""
     line = " ".join(map(_for_powershell, words))
-    return f"& {line}" if words[1:] and line[0] in "'\"" else line  # or it is a string
+    # Without `&`, PowerShell reads a quoted program name as a string.
+    return f"& {line}" if words[1:] and line[0] in "'\"" else line
 
 
 def _for_powershell(word: str) -> str:
@@ -98,21 +102,28 @@ def _for_powershell(word: str) -> str:
     if word.isprintable():
         return "'" + re.sub("['\u2018-\u201b]", r"\g<0>\g<0>", word) + "'"
     escaped = re.sub('[`$"\u201c-\u201e]', r"`\g<0>", word)
-    return '"' + "".join(one if one.isprintable() else _by_number(one) for one in escaped) + '"'
+    return (
+        '"'
+        + "".join(
+            character if character.isprintable() else _powershell_escape(character)
+            for character in escaped
+        )
+        + '"'
+    )
 
 
-def _by_number(character: str) -> str:
+def _powershell_escape(character: str) -> str:
     units = character.encode("utf-16-be", "surrogatepass").hex(" ", 2).split()
     return "".join(f"$([char]0x{unit})" for unit in units)
 
 
 def is_misread(name: str) -> bool:
-    """Return whether Sturdis takes an argument for an option or a target, unless `--` is before."""
+    """Return whether an argument needs `--` before it, lest it be read as an option or target."""
     return name.startswith("-") or has_scheme(name) or resembles_address(name)
 
 
 def literally(names: Sequence[str]) -> list[str]:
-    """Return names as the last words of a command, after `--` if one of them needs it."""
+    """Return names as trailing arguments, after `--` if one looks like an option or a target."""
     return ["--", *names] if any(map(is_misread, names)) else [*names]
 
 
@@ -126,48 +137,53 @@ def _quoted(word: str) -> str:
     return f"'{quoted}'" if re.search(r"^=|,$|[^./]\.$", quoted) else quoted
 
 
-def _protected(verb: str, words: Sequence[str]) -> Sequence[str]:
-    """Return the words after a verb so that each name and path among them is read as one."""
+def _escape_arguments(verb: str, words: Sequence[str]) -> Sequence[str]:
+    """Escape names and paths with `--` or `./`, so that none is read as an option or a target."""
     name = verb.partition(" ")[0]
     if verb == "cli":
         start = 2 if words[:1] in (("--db",), ("--target",)) else 0
         # `cli` looks for its options and for a target among the words of the Redis command too.
-        is_safe = not any(_OPTION.match(one) or has_scheme(one) for one in words[start + 1 :])
+        is_safe = not any(_OPTION.match(word) or has_scheme(word) for word in words[start + 1 :])
         return words if is_safe else (*words[:start], "--", *words[start:])
     if verb == "queues" and words[:1] == ("restore",):
-        return ("restore", *_protected("queues restore", words[1:]))
+        return ("restore", *_escape_arguments("queues restore", words[1:]))
     takes_paths = verb in _TAKE_PATHS or name in _TAKE_PATHS
     if not (takes_paths or (name in _TAKE_NAMES and verb != "queues")):
         return words
-    places = _argument_places(verb, words)
+    positions = _argument_positions(verb, words)
     if takes_paths:
         # `./` also lets a caller append options. Only an archive has a target among its arguments.
-        is_odd = is_misread if name not in ("archive", "restore") else lambda one: one[:1] == "-"
-        return [f"./{one}" if at in places and is_odd(one) else one for at, one in enumerate(words)]
-    arguments = [words[at] for at in places]
+        needs_prefix = (
+            is_misread if name not in ("archive", "restore") else lambda word: word[:1] == "-"
+        )
+        return [
+            f"./{word}" if index in positions and needs_prefix(word) else word
+            for index, word in enumerate(words)
+        ]
+    arguments = [words[index] for index in positions]
     if not any(map(is_misread, arguments)):
         return words
-    options = [one for at, one in enumerate(words) if at not in places and one != "--"]
+    options = [word for index, word in enumerate(words) if index not in positions and word != "--"]
     return (*options, "--", *arguments)
 
 
-def _argument_places(verb: str, words: Sequence[str]) -> list[int]:
+def _argument_positions(verb: str, words: Sequence[str]) -> list[int]:
     """Return the positions of the words that are neither options nor their values."""
-    places: list[int] = []
+    positions: list[int] = []
     is_value = False
-    for at, word in enumerate(words):
-        if word == "--" and not is_value and words[at + 1 :] and verb not in _TAKE_PATHS:
-            return [*places, *range(at + 1, len(words))]
+    for index, word in enumerate(words):
+        if word == "--" and not is_value and words[index + 1 :] and verb not in _TAKE_PATHS:
+            return [*positions, *range(index + 1, len(words))]
         is_option = bool(_OPTION.fullmatch(word))
         if not (is_option or is_value):
-            places.append(at)
+            positions.append(index)
         is_value = is_option and word not in _FLAGS
-    fewest = _FEWEST_ARGUMENTS.get(verb, 0)
-    if len(places) >= fewest or (verb, *words[:1]) == ("queues resume", "--restored"):
-        return places
-    if len(words) <= fewest:
+    minimum = _MIN_ARGUMENTS.get(verb, 0)
+    if len(positions) >= minimum or (verb, *words[:1]) == ("queues resume", "--restored"):
+        return positions
+    if len(words) <= minimum:
         return [*range(len(words))]
-    return places or [1 if words[0] == "--undo" else 0]
+    return positions or [1 if words[0] == "--undo" else 0]
 
 
 def _escaped(word: str) -> str:
@@ -185,7 +201,7 @@ class Commands:
     """Composes commands for the same target; none contains a password."""
 
     address: str | None = None
-    """None: not needed."""
+    """The target to name in commands; None if they find it by default."""
     password_file: str | None = None
     """The value of --password-file; `-` asks for the password."""
     tls: Tls = NO_FILES
@@ -200,36 +216,36 @@ class Commands:
     master_name: str | None = None
     """The value of --master-name."""
     master_of: tuple[str, str] | None = None
-    """A sentinel's address and its master's. `cli` names the latter: both answer INFO."""
+    """The addresses of a sentinel and of its master. Redis commands are sent to the master."""
     saved_jobs: str = SAVED_JOBS
     """The file into which advice exports the jobs before a risky step."""
 
     def sturdis(self, verb: str, *words: str) -> str:
-        """Return a command of Sturdis; a verb with several tasks is `queues clean`.
+        """Return a Sturdis command; `verb` includes the subcommand, as in `queues clean`.
 
         A name or path among the words stays one, whatever it looks like. Where an optional name
         could be spelled like an option, as the second of two job ids, pass it through `literally`.
         """
         name, _space, task = verb.partition(" ")
-        place = [self.address] if self.address and name in WITH_ADDRESS else []
+        target = [self.address] if self.address and name in WITH_ADDRESS else []
         is_for_master = verb == "cli" and words[:1] != ("sentinel",)
-        if is_for_master and self.master_of and place == [self.master_of[0]]:
-            place = [self.master_of[1]]
-        if place and (task or verb in ("cli", "copy", "probe")):
-            place = ["--target", *place]
-        options, rest = option_words(self._options(name)), _protected(verb, words)
+        if is_for_master and self.master_of and target == [self.master_of[0]]:
+            target = [self.master_of[1]]
+        if target and (task or verb in ("cli", "copy", "probe")):
+            target = ["--target", *target]
+        options, rest = option_words(self._options(name)), _escape_arguments(verb, words)
         if self.tls.insecure and name in WITH_TARGET:
             options.append("--tls-insecure")
         is_in_cluster = self.context or "--context" in rest  # its pod has the keys
         pairs = key_options if name in _TAKE_KEYS and not is_in_cluster else []
         keys = [word for pair in pairs for word in pair]
-        return f"{sturdis()} {shell_command(*verb.split(' '), *place, *options, *rest, *keys)}"
+        return f"{sturdis()} {shell_command(*verb.split(' '), *target, *options, *rest, *keys)}"
 
     def repeated(self, verb: str, *typed: str) -> str:
-        """Return the command that the user has typed, given its verb and its arguments."""
+        """Return the command line that the user typed, to suggest running it again."""
         if verb == "queues export" and typed[-2:-1] == ("--output",):
             return self.sturdis(verb, *typed[-2:], *literally(typed[:-2]))
-        return self.sturdis(verb, *(literally(typed) if verb in _ANY_QUEUES else typed))
+        return self.sturdis(verb, *(literally(typed) if verb in _TAKE_QUEUE_LISTS else typed))
 
     def redis(self, *words: str, db: int | None = None) -> str:
         """Return a command that sends a Redis command to the target.
@@ -248,8 +264,8 @@ class Commands:
             namespace: None: the deployment's; empty: none, for objects without one.
         """
         where = self.namespace if namespace is None else namespace
-        place = option_words({"--context": self.context, "-n": where})
-        return shell_command("kubectl", *place, *words)
+        options = option_words({"--context": self.context, "-n": where})
+        return shell_command("kubectl", *options, *words)
 
     def _options(self, verb: str) -> Mapping[str, str | None]:
         options: dict[str, str | None] = {}
@@ -264,14 +280,14 @@ class Commands:
         return options | self.reach_options() if verb in WITH_TARGET else options
 
     def reach_options(self) -> dict[str, str | None]:
-        """Return the options with which the target is reached."""
+        """Return the connection options (password file, TLS, master name) and their values."""
         options = {"--password-file": self.password_file, "--tls-ca": self.tls.ca}
         options |= {"--tls-cert": self.tls.cert, "--tls-key": self.tls.key}
         options["--tls-server-name"] = self.tls.server_name
         return options | {"--master-name": self.master_name}
 
     def archive_options(self) -> tuple[str, ...]:
-        """Return the words with which `archive` and `restore` reach the target."""
+        """Return the connection options for `archive` and `restore`, as command-line words."""
         if self.context:
             return tuple(option_words(self._options("restore")))
         insecure = ["--tls-insecure"] if self.tls.insecure else []
@@ -288,7 +304,7 @@ PLAIN = Commands()
 
 
 def restore(store: str, which: Sequence[str], into: Sequence[str], to: Sequence[str]) -> str:
-    """Return a restore of queues.
+    """Return the `sturdis restore` command that brings back the jobs of some queues.
 
     Args:
         store: The archive.
@@ -302,5 +318,5 @@ def restore(store: str, which: Sequence[str], into: Sequence[str], to: Sequence[
         words = shell_command("-n", namespace, *which, "--to", *to)
         return f'{PLAIN_NAME} restore --context "$(kubectl config current-context)" {words}'
     target, *options = into
-    place = ("--into", target) if target else ()
-    return PLAIN.sturdis("restore", store, *which, *place, *options, "--to", *to)
+    destination = ("--into", target) if target else ()
+    return PLAIN.sturdis("restore", store, *which, *destination, *options, "--to", *to)

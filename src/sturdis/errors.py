@@ -285,6 +285,10 @@ def closest(word: str, known: Collection[str]) -> str:
     """Return the known word that `word` may be a misspelling of, or an empty string."""
     import difflib
 
-    more = max(1, len(word) // 3)  # difflib alone takes "tls" for "tools"
-    similar = [one for one in known if one.startswith(word) or abs(len(one) - len(word)) <= more]
+    tolerance = max(1, len(word) // 3)  # difflib alone takes "tls" for "tools"
+    similar = [
+        candidate
+        for candidate in known
+        if candidate.startswith(word) or abs(len(candidate) - len(word)) <= tolerance
+    ]
     return next(iter(difflib.get_close_matches(word, similar, n=1, cutoff=0.6)), "")

@@ -23,7 +23,7 @@ class Unseen(Struct, frozen=True, eq=False):
 
     reason: str
     ids: tuple[str, ...] = ()
-    """In a result of `doctor`, the names by which `--ignore` accepts it. They are not compared."""
+    """The ids under which `doctor --ignore` accepts this gap. Equality ignores them."""
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Unseen) and other.reason == self.reason
@@ -33,7 +33,7 @@ class Unseen(Struct, frozen=True, eq=False):
 
 
 NOT_TRIED = Unseen("not tried: it would write")
-"""A fact that only a write would show."""
+"""Marks a fact that a read-only run cannot collect."""
 
 
 def not_searched(reason: Unseen) -> Coverage:
@@ -42,16 +42,16 @@ def not_searched(reason: Unseen) -> Coverage:
 
 
 class NotVisible(Struct, frozen=True):
-    """A fact that cannot be seen from here: docs/decisions/checks.md#not-applicable."""
+    """A fact that this kind of target never exposes: docs/decisions/checks.md#not-applicable."""
 
     reason: str
 
 
 class Login(Struct, frozen=True):
-    """A password of a user, by its digest."""
+    """An ACL user and the hash of its password."""
 
     key: str
-    """Where the Secret has it."""
+    """The key of the password in the Kubernetes Secret."""
     user: str
     digest: str
     """SHA-256, as ACL SETUSER takes it."""
@@ -108,24 +108,24 @@ class Scrape(Struct, frozen=True):
 
 
 class OldSnapshot(Struct, frozen=True):
-    """A snapshot in the server's folder, which its next one replaces."""
+    """An RDB file in the server's data directory, which the next snapshot would overwrite."""
 
     path: str
     copy: str
-    """A free name beside it."""
+    """An unused path beside it, for a backup."""
     keys: int | None = None
     """Keys in its first database; None: not known."""
     is_left_out: bool = False
-    """Whether it has keys, and the server began an append-only file without them."""
+    """Whether it has keys that the server's new append-only file lacks."""
 
     @property
     def keep(self) -> str:
-        """The command that keeps it; typed twice, it leaves the first copy as it is.
+        """The shell command that backs it up; running it twice keeps the first backup.
 
         A snapshot is replaced as a whole, so another link to it is a copy, and needs no room.
         """
-        is_there = shell_command("test", "-e", self.copy)
-        return f"{is_there} || {shell_command('ln', self.path, self.copy)}"
+        test_exists = shell_command("test", "-e", self.copy)
+        return f"{test_exists} || {shell_command('ln', self.path, self.copy)}"
 
 
 class Neighbour(Struct, frozen=True):
@@ -133,15 +133,15 @@ class Neighbour(Struct, frozen=True):
 
     pid: int
     address: str
-    """Where it answers; empty: not known."""
+    """Its address; empty if unknown."""
     files: tuple[str, ...] | None
-    """The data files that both write, or would with `appendonly yes`; None: it does not say."""
+    """The data files that both servers write, or would with AOF on; None if unknown."""
     reads_config: bool = False
     """Whether it reads the same configuration file."""
 
     @property
     def name(self) -> str:
-        """What people may know it by."""
+        """Its process id and address, for messages."""
         return f"process {self.pid} at {self.address}" if self.address else f"process {self.pid}"
 
 
@@ -151,7 +151,7 @@ class Machine(Struct, frozen=True):
     memory_limit: int | Unseen
     """The memory that the server's process may use: the machine's, or less in a cgroup."""
     limited_by: str
-    """What sets that limit."""
+    """The source of that limit, such as a cgroup, for messages."""
     available: int | Unseen
     """Memory for a fork: what new processes may use without swapping, and the free swap."""
     commit_room: int | Unseen
@@ -163,14 +163,14 @@ class Machine(Struct, frozen=True):
     disk_free: int | NotVisible | Unseen
     """Free space for the server on the disk with its data."""
     old_snapshot: OldSnapshot | NotVisible | None = None
-    """None: there is none."""
+    """An RDB file that the next snapshot would overwrite; None if there is none."""
     unloaded_file: str = ""
-    """An append-only file in the folder of a server that keeps none; empty: none is seen."""
+    """The path of an AOF that the server ignores since AOF is off; empty if none is seen."""
     neighbours: Sequence[Neighbour] | NotVisible = ()
     saved: Mapping[str, str] | NotVisible = NotVisible("it has no configuration file")
     """The settings in its configuration file, which options of its start command override."""
     listening: Sequence[str] = ()
-    """The addresses on which a Dragonfly listens, since it does not say; empty: not known."""
+    """A Dragonfly's listening addresses, which CONFIG does not show; empty if unknown."""
 
 
 class KeySample(Struct, frozen=True):
@@ -189,7 +189,7 @@ class KeySample(Struct, frozen=True):
 
 
 class Features(Struct, frozen=True):
-    """The features that BullMQ needs, and those that are missing, with the server's reply."""
+    """The result of trying the commands that BullMQ needs; `missing` has the error replies."""
 
     missing: Mapping[str, str]
     tried: int
@@ -198,13 +198,13 @@ class Features(Struct, frozen=True):
 
 
 class Restarted(Struct, frozen=True):
-    """A server that was restarted with a marker in it."""
+    """The result of a restart test: a marker key was written before, and read after."""
 
     marker: str
     written: str
     read: str | None
     downtime_milliseconds: float
-    """From the server's end to the first PONG of the new one."""
+    """From the server's exit to the first PONG after the restart."""
 
 
 class SettingChanges(Struct, frozen=True):
@@ -221,17 +221,17 @@ class SettingChanges(Struct, frozen=True):
 
 
 class SentinelView(Struct, frozen=True):
-    """What one sentinel says."""
+    """One sentinel's view of the master."""
 
     address: str
     trouble: str = ""
-    """Why it says nothing; empty: it answers."""
+    """Why the sentinel could not be queried; empty if it answered."""
     master: str = ""
     """HOST:PORT of the master that it names."""
     agreement: str = ""
-    """Its reply to whether enough sentinels could promote a replica: `OK …`, or what is missing."""
+    """Its reply to SENTINEL CKQUORUM: `OK …`, or what is missing for a failover."""
     down_after: int = 0
-    """Milliseconds of silence after which it takes the master for down; 0: not known."""
+    """Its `down-after-milliseconds`; 0 if unknown."""
     epoch: int = 0
     """Its `config-epoch`, which grows with each failover that it knows of."""
 
@@ -258,14 +258,14 @@ class ServerFacts(Struct, frozen=True):
     address: str
     """Its address, without the password."""
     commands: Commands
-    """Commands that reach it again."""
+    """Builds the commands that advice suggests for this server."""
     ping: Pinged | Unseen
     config: Mapping[str, str] | NotVisible | Unseen
-    """The settings that `CONFIG GET` shows, by name. Not visible: it shows none."""
+    """The settings from `CONFIG GET`, by name; `NotVisible` if the server shows none."""
     info: Mapping[str, str] | Unseen
     """The fields of `INFO`."""
     guarded: bool
-    """Whether the guard checks the append-only file before each start."""
+    """Whether Sturdis checks the append-only file for a torn end before each start."""
     machine: Machine | NotVisible | Unseen
     password_required: bool | Unseen
     round_trip: RoundTrip | Refused | Unseen
@@ -277,9 +277,9 @@ class ServerFacts(Struct, frozen=True):
     restarted: Restarted | Refused | NotVisible | Unseen | None = None
     """None: no restart was requested."""
     cluster: "ClusterFacts | None" = None
-    """None: the server was not reached through a cluster."""
+    """The Kubernetes objects around it; None if it was not reached with --context."""
     sentinels: SentinelFacts | None = None
-    """None: no sentinel is known to watch over it."""
+    """Its sentinels; None if none is known."""
     changes: SettingChanges = SettingChanges()
     slots: SlotMap | Unseen | None = None
     """The slots of a Redis or Valkey Cluster; None: the server is not part of one."""
@@ -290,20 +290,19 @@ class ServerFacts(Struct, frozen=True):
     unreached: Mapping[str, str] = field(default_factory=dict)
     """The parts of its Redis Cluster that could not be reached, each with the reason."""
     may_be_cache: bool = True
-    """False: other masters of its Redis Cluster have queues, or may have."""
+    """False if other masters of its Redis Cluster have, or may have, queues."""
     writes_paused: bool = False
-    """Whether it was seen to hold back writes."""
+    """Whether writes were seen to be paused, as by CLIENT PAUSE."""
     is_watched: bool | None = None
     """Whether a sentinel is connected to it; None: not known, or no advice depends on it."""
     needs_tags: bool = False
-    """Whether it is no cluster, and was seen without a write to need hash tags all the same."""
+    """Whether it is no cluster but still needs hash tags in queue names, as Dragonfly may."""
     provider: Provider | None = None
     """The managed service that runs it; None: none is recognised."""
 
 
 LiveObject = Manifest | None | Unseen | NotVisible
-"""An object of a cluster; None: it does not exist. Not visible: the cluster does not know its kind.
-"""
+"""A Kubernetes object; None if it does not exist, `NotVisible` if its kind is unknown."""
 
 
 class PingFromPod(Struct, frozen=True):
@@ -327,13 +326,13 @@ class ClusterFacts(Struct, frozen=True):
     pod: Manifest
     claim: LiveObject
     live: Mapping[Ref, LiveObject]
-    """The same objects in the cluster."""
+    """The live counterparts of the objects in `wanted`."""
     services: Sequence[Manifest] | Unseen
     """All Services of the namespace; Prometheus finds the exporter through one of them."""
     events: Sequence[Manifest]
     """The events of the namespace; only read if the pod is not ready."""
     logs: Mapping[str, str]
-    """For each container the last lines of its latest run that ended; likewise."""
+    """The last log lines of each container's previous run; only read if the pod is not ready."""
     from_another_pod: PingFromPod | Unseen
     from_its_own_pod: PingFromPod | Unseen
     prometheuses: Sequence[Manifest] | Unseen = Unseen("Prometheus objects were not read")

@@ -65,7 +65,7 @@ def encode(value: object) -> bytes:
 
 
 def decode(content: bytes, kind: type[_T]) -> _T:
-    """Return what `encode` was given.
+    """Decode JSON that `encode` wrote, as the type `kind`.
 
     Raises:
         ValueError: It is damaged.

@@ -9,7 +9,7 @@ from msgspec import Struct
 from sturdis.errors import UsageError
 
 UNSEEN = "unseen."
-"""Before an id, it accepts only that this could not be checked, and not that it fails."""
+"""Prefix of an id that accepts a check which could not run, but not one that fails."""
 
 _ID = re.compile(r"[a-z*][a-z0-9_.*]*")
 
@@ -26,7 +26,7 @@ class Rule(Struct, frozen=True):
 
     def matches(self, ids: Iterable[str], queue: str = "", prefix: str | None = None) -> bool:
         """Return whether it accepts a finding that is known by any of `ids`."""
-        if not any(fnmatchcase(one, self.id) for one in ids):
+        if not any(fnmatchcase(finding_id, self.id) for finding_id in ids):
             return False
         if not self.queue:
             return True
@@ -36,12 +36,12 @@ class Rule(Struct, frozen=True):
 
 
 class Rules(Struct, frozen=True):
-    """All that is accepted."""
+    """All rules of `--ignore` and of the spec."""
 
     rules: Sequence[Rule] = ()
 
     def plus(self, texts: Iterable[str]) -> "Rules":
-        """Return these rules and more; errors as for `parse`."""
+        """Return these rules and those parsed from `texts`. Raises as `parse` does."""
         return Rules((*self.rules, *parse(texts).rules))
 
     def accept(self, ids: Sequence[str], queue: str = "", prefix: str | None = None) -> bool:
@@ -49,17 +49,17 @@ class Rules(Struct, frozen=True):
         return any(rule.matches(ids, queue, prefix) for rule in self.rules)
 
     def accept_unseen(self, name: str) -> bool:
-        """Return whether it is accepted that something could not be checked."""
+        """Return whether a rule accepts that the check `name` could not run."""
         return self.accept(unseen_ids(name))
 
 
 def unseen_ids(name: str) -> tuple[str, str]:
-    """Return the ids that accept that something could not be checked."""
+    """Return the ids that accept that the check `name` could not run."""
     return f"{UNSEEN}{name}", name
 
 
 def objection(text: str) -> str:
-    """Return why a text is no rule; empty: it is one."""
+    """Return why a text is not a valid rule; empty if it is valid."""
     name, colon, queue = text.partition(":")
     if not _ID.fullmatch(name):
         return "it does not begin with the id of a finding, such as queue.paused"

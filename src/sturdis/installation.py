@@ -12,8 +12,8 @@ from sturdis.invocation import COMMAND
 
 def command() -> str:
     """Return what the user types to start Sturdis."""
-    if given := os.environ.get(COMMAND):
-        return given
+    if launcher_command := os.environ.get(COMMAND):
+        return launcher_command
     if runner := _runner(sys.prefix):
         return shell_command(*runner, _source(), "sturdis")
     return "sturdis"
@@ -40,14 +40,16 @@ def origin() -> dict[str, Any]:
     from importlib import metadata
 
     try:
-        found = json.loads(metadata.distribution("sturdis").read_text("direct_url.json") or "{}")
+        direct_url = json.loads(
+            metadata.distribution("sturdis").read_text("direct_url.json") or "{}"
+        )
     except (metadata.PackageNotFoundError, ValueError):
         return {}
-    return found if isinstance(found, dict) else {}
+    return direct_url if isinstance(direct_url, dict) else {}
 
 
 def _runner(prefix: str) -> tuple[str, ...]:
-    """Return the words before the package for a tool that runs it from a cache; empty: none."""
+    """Return the `uvx` or `pipx run` prefix if Sturdis runs from their cache; else empty."""
     folder = Path(prefix).parent
     if re.fullmatch(r"(archive|environments)-v\d+", folder.name):
         return ("uvx", "--from")
@@ -57,9 +59,9 @@ def _runner(prefix: str) -> tuple[str, ...]:
 
 
 def _source() -> str:
-    """Return what an installer takes to install this Sturdis again."""
-    found = origin()
-    if vcs := found.get("vcs_info"):
+    """Return the package specifier (name, URL or VCS URL) that reinstalls this Sturdis."""
+    direct_url = origin()
+    if vcs := direct_url.get("vcs_info"):
         revision = vcs.get("requested_revision")
-        return f"{vcs['vcs']}+{found['url']}" + (f"@{revision}" if revision else "")
-    return str(found.get("url", "sturdis"))
+        return f"{vcs['vcs']}+{direct_url['url']}" + (f"@{revision}" if revision else "")
+    return str(direct_url.get("url", "sturdis"))

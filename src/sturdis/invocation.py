@@ -5,10 +5,10 @@ file or a container says plain "sturdis".
 """
 
 COMMAND = "STURDIS_COMMAND"
-"""Variable with what starts Sturdis. The npm package's launcher and our containers set it."""
+"""Variable with the command that starts Sturdis; the npm launcher and containers set it."""
 
 POD_NAMESPACE = "STURDIS_POD_NAMESPACE"
-"""Variable of the pod of `watch`, in which no restore can run: the deployment's namespace."""
+"""Variable with the deployment's namespace, set only in the pod of `watch`."""
 
 PLAIN_NAME = "sturdis"
 

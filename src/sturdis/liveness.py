@@ -4,15 +4,17 @@ from msgspec import Struct
 
 DAY_SECONDS = 86400.0
 START_SECONDS = 60.0
-"""Shortest start budget."""
+"""Minimum time that a server is given to start."""
 
 LOAD_BYTES_PER_SECOND = 50_000_000
 """How fast a server loads an append-only file: 52 to 68 MB/s for BullMQ's;
 docs/decisions/supervision.md#probes."""
 
 START_MARGIN = 8
-"""How many times longer than loading maxmemory a start may take: files can be larger, and a pod
-reads them first, which takes busybox as long as the server."""
+"""Safety factor on the time to load `maxmemory` bytes.
+
+Files can be larger than that, and a pod checks them first, which takes as long as loading.
+"""
 
 STOP_SECONDS = 30.0
 """Time from SIGTERM to SIGKILL: Kubernetes' default, and longer than shutdown-timeout."""
@@ -46,20 +48,22 @@ class Limits(Struct, frozen=True):
 
 
 LAG_DELAY = 2
-"""Seconds by which a server may refuse writes later than its `min-replicas-max-lag` says: it counts
-whole seconds, and once a second."""
+"""Seconds by which a server may exceed `min-replicas-max-lag` before it refuses writes.
+
+It counts whole seconds, and checks once a second.
+"""
 
 
 def most_lag(max_loss: float) -> int:
-    """Return the silence of an archiver in seconds after which writes are refused.
+    """Return the `min-replicas-max-lag` in seconds that bounds the loss to `max_loss` seconds.
 
-    It gets about half of the time: an archiver that is only slow must not stop the server.
+    It is about half of the bound, so that a merely slow archiver does not stop the server.
     """
     return max(1, int(max_loss - LAG_DELAY) // 2)
 
 
 def most_behind(max_loss: float) -> float:
-    """Return how many seconds an archive may be behind before its archiver falls silent."""
+    """Return the upload lag in seconds at which the archiver stops acknowledging writes."""
     return max_loss - most_lag(max_loss) - LAG_DELAY
 
 
@@ -70,7 +74,7 @@ def start_budget(maxmemory: int) -> float:
 
 
 SPARE_PROBES = 3
-"""Probes without a reply that a server may have beyond those which a long script explains."""
+"""Missed probes that are tolerated beyond those which the longest script explains."""
 
 
 def silent_probes(longest_script: int) -> int:
@@ -94,7 +98,7 @@ def next_wait(last: float | None) -> float:
 
 
 def steady_after(wait: float | None) -> float:
-    """Return the seconds of serving after which earlier failures are forgotten."""
+    """Return how long a server must serve, in seconds, before its restart backoff is reset."""
     return max(2 * (wait or 0.0), FIRST_WAIT)
 
 

@@ -81,7 +81,7 @@ def class_of(claim: Manifest | None) -> str:
 
 
 def selects(service: Manifest, pod: Manifest) -> bool:
-    """Return whether a Service leads to a pod, if that is ready."""
+    """Return whether the selector of a Service matches the labels of a pod."""
     selector = service["spec"].get("selector") or {}
     labels = pod["metadata"].get("labels") or {}
     return bool(selector) and selector.items() <= labels.items()
@@ -145,7 +145,7 @@ ABSENT = Absence.ABSENT
 
 Pairs = Iterable[tuple[str, Any, Any]]
 PairItems = Callable[[Sequence[Any], Sequence[Any]], Pairs | None]
-"""Returns which items of two lists correspond; None: the lists are compared as a whole."""
+"""Matches the items of two lists, or returns None to compare the lists as a whole."""
 
 
 def differences(
@@ -187,7 +187,7 @@ NAMING = ("name", "alert", "containerPort", "port", "mountPath", "ip", "key")
 NAMELESS = Item()
 
 
-def _pair_alike(before: Sequence[Any], after: Sequence[Any]) -> Pairs | None:
+def _pair_by_identity(before: Sequence[Any], after: Sequence[Any]) -> Pairs | None:
     """Pair objects by a field that identifies them, else by position; None for other lists."""
     if not all(isinstance(item, Mapping) for item in (*before, *after)):
         return None
@@ -207,7 +207,7 @@ _PLAIN = re.compile(r"[A-Za-z0-9_]+")
 
 
 def field_name(path: FieldPath) -> str:
-    """Return a path for people: `spec.ports[redis].port`, `data[redis.conf]`."""
+    """Return a path as messages show it: `spec.ports[redis].port`, `data[redis.conf]`."""
     steps = (
         f".{step}" if _PLAIN.fullmatch(step) and not isinstance(step, Item) else f"[{step}]"
         for step in path
@@ -223,7 +223,7 @@ def patch(old: Any, new: Any) -> list[Operation]:
 
     Lists of the same length are compared item by item; others are replaced.
     """
-    return [_operation(*found) for found in differences(old, new, _pair_equal_lengths)]
+    return [_operation(*difference) for difference in differences(old, new, _pair_equal_lengths)]
 
 
 def _pair_equal_lengths(before: Sequence[Any], after: Sequence[Any]) -> Pairs | None:
@@ -263,19 +263,19 @@ def drift(wanted: Any, live: Any, path: FieldPath = ()) -> Iterator[Drift]:
     except in lists and in mappings such as selectors. Empty values count as missing, as for the API
     server.
     """
-    for place, actual, expected in differences(live, wanted, _pair_alike, path):
-        if (actual or expected) and not (expected is ABSENT and _may_be_filled_in(place)):
-            yield _drift(field_name(place), expected, actual)
+    for field_path, actual, expected in differences(live, wanted, _pair_by_identity, path):
+        if (actual or expected) and not (expected is ABSENT and _may_be_filled_in(field_path)):
+            yield _drift(field_name(field_path), expected, actual)
 
 
-def _may_be_filled_in(place: FieldPath) -> bool:
+def _may_be_filled_in(path: FieldPath) -> bool:
     """Return whether others may add a field; `CLOSED` does not apply to items such as a volume."""
-    *_, parent, key = ("", *place)
+    *_, parent, key = ("", *path)
     return not isinstance(key, Item) and (isinstance(parent, Item) or parent not in CLOSED)
 
 
 def _drift(path: str, wanted: Any, live: Any) -> Drift:
-    """Return the drift with short values: of long texts the first line that the other lacks."""
+    """Return the drift with shortened values; of multi-line text, the first differing line."""
     if isinstance(wanted, str) and isinstance(live, str) and "\n" in wanted:
         wanted, live = _first_line(wanted, live), _first_line(live, wanted)
     elif wanted is ABSENT and isinstance(live, Mapping):
@@ -286,8 +286,10 @@ def _drift(path: str, wanted: Any, live: Any) -> Drift:
 def _first_line(text: str, other: str) -> str | Absence:
     """Return the first line that `other` lacks, preferably one that is not a comment."""
     known = set(other.splitlines())
-    own = [line.strip() for line in text.splitlines() if line not in known]
-    return next((line for line in own if not line.startswith("#")), next(iter(own), ABSENT))
+    new_lines = [line.strip() for line in text.splitlines() if line not in known]
+    return next(
+        (line for line in new_lines if not line.startswith("#")), next(iter(new_lines), ABSENT)
+    )
 
 
 SERVERS_OWN = (
@@ -315,7 +317,7 @@ HARMLESS = frozenset({
     "image", "imagePullPolicy", "name", "mountPath", "subPath", "protocol", "cpu", "memory",
     "restartPolicy", "dnsPolicy", "claimName", "terminationMessagePolicy",
 })  # fmt: skip
-"""Keys of a pod whose texts are shown even if others wrote them; numbers and flags always are."""
+"""Pod fields that hold no secrets, so their values are shown even in foreign objects."""
 
 DIGEST = re.compile(r"[0-9a-f]{40,}")
 
@@ -327,7 +329,7 @@ class Change(Struct, frozen=True):
     """A field that would change."""
 
     path: str
-    """For people: `spec.template.spec.containers[redis].image`."""
+    """The field, as in `spec.template.spec.containers[redis].image`."""
     before: str
     after: str
     lines: tuple[str, ...] = ()
@@ -352,51 +354,53 @@ def readable_differences(
         after: The object after the change.
         foreign: Whether others wrote the present object, so that its free texts are not shown.
     """
-    found = differences(_managed(before), _managed(after), _pair_alike)
+    changes = differences(
+        _without_server_fields(before), _without_server_fields(after), _pair_by_identity
+    )
     return tuple(
         _change(field_name(path), old, new, foreign=foreign)
-        for path, old, new in found
-        if not (_is_nothing(old) and _is_nothing(new))
+        for path, old, new in changes
+        if not (_is_unset(old) and _is_unset(new))
     )
 
 
-def _is_nothing(value: Any) -> bool:
+def _is_unset(value: Any) -> bool:
     return value is None or value is ABSENT
 
 
-def _managed(manifest: Manifest) -> Manifest:
+def _without_server_fields(manifest: Manifest) -> Manifest:
     meta = {key: value for key, value in manifest["metadata"].items() if key not in SERVERS_OWN}
-    notes = {
+    annotations = {
         key: value for key, value in (meta.get("annotations") or {}).items() if key != LAST_APPLIED
     }
     meta = {key: value for key, value in meta.items() if key != "annotations"}
     rest = {key: value for key, value in manifest.items() if key not in {"metadata", "status"}}
-    return {"metadata": meta | ({"annotations": notes} if notes else {}), **rest}
+    return {"metadata": meta | ({"annotations": annotations} if annotations else {}), **rest}
 
 
 def _change(path: str, before: Any, after: Any, *, foreign: bool) -> Change:
-    veiled = foreign and path.startswith(WRITTEN)
+    is_masked = foreign and path.startswith(WRITTEN)
     key = path.rpartition(".")[2]
     if isinstance(before, str) and isinstance(after, str) and "\n" in before + after:
-        lines = _of_texts("" if veiled else before, after)
-        gone = (f"- {OF_OTHERS}",) if veiled and before else ()
-        return Change(path, "a text", "another", (*gone, *lines))
+        lines = _diff_lines("" if is_masked else before, after)
+        masked_line = (f"- {OF_OTHERS}",) if is_masked and before else ()
+        return Change(path, "a text", "another", (*masked_line, *lines))
     harmless = HARMLESS if path.startswith("spec.template") else frozenset()
-    shown = _veiled(before, key, harmless) if veiled else before
-    old = OF_OTHERS if veiled and isinstance(before, str) and shown != before else None
+    shown = _masked(before, key, harmless) if is_masked else before
+    old = OF_OTHERS if is_masked and isinstance(before, str) and shown != before else None
     return Change(path, old or _readable(shown, path), _readable(after, path))
 
 
-def _veiled(value: Any, key: str, harmless: Collection[str]) -> Any:
-    """Return a value with all texts hidden except harmless ones."""
+def _masked(value: Any, key: str, harmless: Collection[str]) -> Any:
+    """Return a value with every string masked, except those under `harmless` keys."""
     if isinstance(value, Mapping):
-        return {inner: _veiled(item, inner, harmless) for inner, item in value.items()}
+        return {inner: _masked(item, inner, harmless) for inner, item in value.items()}
     if _is_list(value):
-        return [_veiled(item, key, harmless) for item in value]
+        return [_masked(item, key, harmless) for item in value]
     return value if key in harmless or not isinstance(value, str) else "…"
 
 
-def _of_texts(before: str, after: str) -> Iterator[str]:
+def _diff_lines(before: str, after: str) -> Iterator[str]:
     import difflib
 
     compared = difflib.unified_diff(before.splitlines(), after.splitlines(), n=0, lineterm="")
@@ -406,19 +410,18 @@ def _of_texts(before: str, after: str) -> Iterator[str]:
             yield shortened(f"{line[0]} {text}", 160)
 
 
-def _readable(value: Any, path: str, most: int = 120) -> str:
-    if _is_nothing(value):
+def _readable(value: Any, path: str, max_length: int = 120) -> str:
+    if _is_unset(value):
         return ABSENT.value
     if isinstance(value, str) and DIGEST.fullmatch(value):
         return f"{value[:12]}…"
     text = _one_line(value)
     context = f"{path} {text}" if path.endswith(".value") else text  # the path names the variable
     is_suspicious = path.startswith(WRITTEN) and SECRET_KIND.search(context)
-    return HIDDEN if is_suspicious else shortened(text, most)
+    return HIDDEN if is_suspicious else shortened(text, max_length)
 
 
 def _one_line(value: Any) -> str:
-    """Return a value in one line."""
     if isinstance(value, str):
         return value if value and value == value.strip() and "\n" not in value else repr(value)
     if isinstance(value, bool):

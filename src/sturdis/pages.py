@@ -1,4 +1,4 @@
-"""The look and the chart code of HTML pages: no script, nothing fetched, and well-formed XML."""
+"""Styles and charts for HTML pages, which are self-contained, script-free and valid XML."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from html import escape
@@ -28,7 +28,7 @@ svg { width: 100%; } svg text { fill: var(--dim); font: 11px system-ui, sans-ser
 """
 
 Step = tuple[float, float, float | None]
-"""The left and right end of a value in a chart, and its height; None: the value is unknown."""
+"""One step of a chart: left x, right x and y. The y is None where the value is unknown."""
 
 
 def document(title: str, style: str, body: Iterable[str], head: str = "") -> str:
@@ -44,7 +44,7 @@ def document(title: str, style: str, body: Iterable[str], head: str = "") -> str
 
 
 def text(value: str) -> str:
-    """Return text that neither a browser nor a parser takes for markup."""
+    """Escape text for HTML and XML, including control characters."""
     shown = visible(value).replace("\ufffe", "\ufffd").replace("\uffff", "\ufffd")
     return escape(shown.encode(errors="backslashreplace").decode())
 
@@ -56,7 +56,7 @@ def facts(rows: Iterable[tuple[str, str]]) -> str:
 
 
 def scaled(share: float, start: float, end: float) -> float:
-    """Return the coordinate at a share of an axis, and never one beyond its ends."""
+    """Return the coordinate at the fraction `share` of an axis, clamped to its ends."""
     return round(start + (end - start) * min(max(share, 0), 1), 2)
 
 
@@ -74,7 +74,7 @@ def curve(kind: str, steps: Sequence[Step], floor: float | None = None) -> Itera
 
 
 def band(kind: str, left: float, right: float, top: float, height: float, *, title: str) -> str:
-    """Return a rectangle that is at least one unit wide, and shows its title under the pointer."""
+    """Return an SVG rectangle, at least one unit wide, with `title` as its tooltip."""
     return (
         f'<rect class="{kind}" x="{left}" y="{top}" width="{max(round(right - left, 2), 1)}" '
         f'height="{height}"><title>{text(title)}</title></rect>'

@@ -1,4 +1,4 @@
-"""What must come before a step of advice that could cost jobs: docs/decisions/program.md#advice.
+"""Adds a backup to advice that could lose jobs: docs/decisions/program.md#advice.
 
 A step that changes a plan or persistence, or restarts or recreates a server, is written with
 `may_empty`, unless the data is known to survive it. Advice is composed of many such parts, so
@@ -31,7 +31,7 @@ _RESTARTS_CLIENTS = re.compile(
 
 
 def may_empty(step: str) -> str:
-    """Return a step after which the server may come back without its data."""
+    """Mark a step of advice as one after which the server may be empty."""
     return f"{step} {MAY_EMPTY}"
 
 
@@ -53,7 +53,7 @@ def saving_first(do: str, commands: Commands) -> str:
 
 
 def restoring_first(do: str) -> str:
-    """Return advice for a server that has lost jobs: a restore precedes any restart of clients."""
+    """Prepend "restore first" to advice that restarts the application after a loss of jobs."""
     if BEFORE_A_RESTART in do or not _RESTARTS_CLIENTS.search(do.replace(BRING_BACK, "")):
         return do
     return f"{RESTORE_FIRST}\n{do}"
@@ -68,5 +68,5 @@ def _without_precautions(lines: list[str]) -> list[str]:
 
 
 def _for_all_databases(commands: Commands) -> Commands:
-    """A server is emptied as a whole, but an export covers only the database that is named."""
+    """Drop the database from the target: all databases are at risk, so all must be exported."""
     return replace(commands, address=commands.address and address.covering(commands.address))

@@ -13,7 +13,7 @@ from sturdis.address import Address
 from sturdis.precautions import MAY_EMPTY, may_empty
 
 VARIABLE = "STURDIS_PROVIDER"
-"""Variable with the key of a provider that neither the host name nor INFO gives away."""
+"""Variable that names the provider where neither the host name nor INFO reveals it."""
 
 
 @dataclass(frozen=True)
@@ -27,16 +27,15 @@ class Provider:
     no_eviction: str
     """How to stop evictions."""
     persistence: Literal["file", "replicas", "built in"]
-    """What keeps jobs when a node fails: an append-only file that can be turned on, only replicas,
-    or something that is always on."""
+    """What keeps jobs when a node fails: an optional AOF, only replicas, or built-in storage."""
     durability: str
     """How to turn that on; if it is built in, what it is."""
     hosts: str = ""
-    """Pattern of its host names; empty: they are not its own."""
+    """Regular expression of its host names; empty if they do not identify it."""
     mark: tuple[str, str] | None = None
-    """A field of INFO, and a text in it."""
+    """A field of INFO and a substring of its value, which identify the provider."""
     refuses: tuple[str, ...] = ()
-    """Refused commands, as far as Sturdis would send or advise them."""
+    """Those commands that it refuses and that Sturdis would otherwise send or advise."""
     bills_commands: bool = False
     """Whether each command costs money or quota, on some plans at least."""
     is_container: bool = False
@@ -46,7 +45,7 @@ class Provider:
 
     @property
     def more_durable(self) -> str:
-        """The advice to turn persistence on. None promises that the data survives that."""
+        """The advice to turn persistence on. No provider promises that the data survives it."""
         return may_empty(self.durability)
 
     @property
@@ -217,28 +216,43 @@ PROVIDERS = (
         durability="add a standby node to the cluster, which needs a plan with 2 GB or more",
     ),
 )
-"""The first row that fits counts."""
+"""The known providers. The first that matches a server is used."""
 
-BY_KEY: Mapping[str, Provider] = {one.key: one for one in PROVIDERS}
+BY_KEY: Mapping[str, Provider] = {provider.key: provider for provider in PROVIDERS}
 
 
 def of_host(host: str) -> Provider | None:
     """Return the provider that a host name belongs to; nothing is resolved."""
     name = host.lower().removesuffix(".")
-    return next((one for one in PROVIDERS if one.hosts and re.fullmatch(one.hosts, name)), None)
+    return next(
+        (
+            provider
+            for provider in PROVIDERS
+            if provider.hosts and re.fullmatch(provider.hosts, name)
+        ),
+        None,
+    )
 
 
 def of(address: Address, info: Mapping[str, str] = MappingProxyType({})) -> Provider | None:
-    """Return the provider of a server; None: none is recognised.
+    """Return a server's provider, by its address or its INFO; None if none is recognised.
 
-    The address of a server that was reached knows what its INFO said.
+    After a connection, the address already carries the provider that INFO revealed.
     """
-    certified = address.tls.server_name if address.tls else None
-    if found := BY_KEY.get(address.provider) or of_host(address.host) or of_host(certified or ""):
-        return found
-    for one in PROVIDERS:
-        if one.mark and one.mark[0] in info and one.mark[1] in info[one.mark[0]]:
-            return one
+    certificate_name = address.tls.server_name if address.tls else None
+    if (
+        known := BY_KEY.get(address.provider)
+        or of_host(address.host)
+        or of_host(certificate_name or "")
+    ):
+        return known
+    for provider in PROVIDERS:
+        if (
+            provider.mark
+            and provider.mark[0] in info
+            and provider.mark[1] in info[provider.mark[0]]
+        ):
+            return provider
     return None
 
 
@@ -253,7 +267,7 @@ BILLED_SHARE = 10
 
 
 def sample_size(address: Address, usual: int) -> int:
-    """Return how many keys or jobs to sample of a server, where `usual` is right for most."""
+    """Return the number of keys or jobs to sample: `usual`, or fewer if commands are billed."""
     return max(1, usual // BILLED_SHARE) if bills_commands(address) else usual
 
 

@@ -111,5 +111,5 @@ def _mask_url(rest: str, *, keep_users: bool = False, is_redis: bool = True) -> 
 def _mask_schemeless(text: str) -> str:
     if "@" not in text:
         return text
-    text = _SCHEMELESS_LOGIN.sub(lambda found: f"{found[1] or found[2]}{MASK}@", text)
+    text = _SCHEMELESS_LOGIN.sub(lambda match: f"{match[1] or match[2]}{MASK}@", text)
     return _SCHEMELESS_WORD.sub(f"{MASK}@", text)

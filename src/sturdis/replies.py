@@ -22,7 +22,7 @@ class ErrorReply(Struct, frozen=True):
 
     @property
     def wants_key(self) -> bool:
-        """Whether a script was refused since it declares no key, as by ElastiCache Serverless."""
+        """Whether a script was refused for declaring no key, as ElastiCache Serverless does."""
         return "without any input keys" in self.text
 
 
@@ -178,10 +178,10 @@ def key_count(fields: Mapping[str, str]) -> int | None:
 
 
 def fields_expire(fields: Mapping[str, str]) -> bool:
-    """Return whether INFO says that single fields of hashes have an expiry."""
+    """Return whether INFO shows hash fields with their own expiry (HEXPIRE)."""
     databases = (parts(text) for name, text in fields.items() if name[:2] == "db")
     names = ("subexpiry", "keys_with_volatile_items")  # of Redis, of Valkey
-    return any(number(one, name) for one in databases for name in names)
+    return any(number(database, name) for database in databases for name in names)
 
 
 def errors(fields: Mapping[str, str], word: str) -> int:
@@ -195,6 +195,6 @@ def calls(fields: Mapping[str, str], *commands: str, counter: str = "calls") -> 
 
 
 def archivers(info: Mapping[str, str]) -> list[Mapping[str, str]]:
-    """Return what INFO replication says of each archiver: a replica that serves at no port."""
-    found = (parts(value) for name, value in info.items() if name.startswith("slave"))
-    return [one for one in found if one.get("port") == "0"]
+    """Return the INFO fields of each archiver, which connects as a replica with port 0."""
+    replicas = (parts(value) for name, value in info.items() if name.startswith("slave"))
+    return [replica for replica in replicas if replica.get("port") == "0"]

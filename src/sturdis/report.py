@@ -35,21 +35,21 @@ COUNTED = {
     Verdict.WARN: "with a warning",
     Verdict.NOT_APPLICABLE: "n/a",
 }
-"""Verdicts other than a pass, in words behind a number."""
+"""How the summary names each verdict other than a pass, as in "2 failed"."""
 
 
 def exit_status(verdicts: Iterable[Verdict]) -> int:
     """Return 1 if a check failed, else 3 if one is unknown, else 0."""
-    found = frozenset(verdicts)
-    if Verdict.FAIL in found:
+    distinct = frozenset(verdicts)
+    if Verdict.FAIL in distinct:
         return errors.CHECK_FAILED
-    return errors.UNDETERMINED if Verdict.UNKNOWN in found else errors.OK
+    return errors.UNDETERMINED if Verdict.UNKNOWN in distinct else errors.OK
 
 
 def tally(verdicts: Iterable[Verdict]) -> str:
     """Return the number of each verdict: `8 pass, 1 fail`."""
-    found = Counter(verdicts)
-    return ", ".join(f"{found[verdict]} {verdict.value}" for verdict in Verdict if found[verdict])
+    counts = Counter(verdicts)
+    return ", ".join(f"{counts[verdict]} {verdict.value}" for verdict in Verdict if counts[verdict])
 
 
 class Severity(Enum):
@@ -79,7 +79,7 @@ class Finding(Struct, frozen=True):
     do: str
     """What to type next; empty: nothing."""
     problem: str = ""
-    """What is wrong if the promise is not kept."""
+    """The headline to show if the check does not pass."""
     queue: str = ""
     """The name of the queue that it is about; empty: no single one."""
     prefix: str | None = None
@@ -104,13 +104,13 @@ def accept(finding: Finding, rules: Rules) -> Finding:
     if finding.verdict in (Verdict.PASS, Verdict.NOT_APPLICABLE):
         return finding
     parts = tuple(accept(part, rules) for part in finding.parts)
-    left = [part for part in parts if not part.accepted]
-    if rules.accept(finding.ids, finding.queue, finding.prefix) or (parts and not left):
+    open_parts = [part for part in parts if not part.accepted]
+    if rules.accept(finding.ids, finding.queue, finding.prefix) or (parts and not open_parts):
         return replace(finding, parts=parts, accepted=True)
-    if len(left) == len(parts):
+    if len(open_parts) == len(parts):
         return finding
-    seen = units.joined((part.seen for part in left), PARTS_SHOWN)
-    return replace(finding, parts=parts, seen=seen, do=left[0].do)
+    seen = units.joined((part.seen for part in open_parts), PARTS_SHOWN)
+    return replace(finding, parts=parts, seen=seen, do=open_parts[0].do)
 
 
 class Report(Struct, frozen=True):
@@ -129,10 +129,10 @@ class Report(Struct, frozen=True):
     def accepted(self) -> list[Finding]:
         """The accepted findings; of a check that is accepted only for some queues, those parts."""
         return [
-            one
+            part
             for finding in self.findings
-            for one in ((finding,) if finding.accepted else finding.parts)
-            if one.accepted
+            for part in ((finding,) if finding.accepted else finding.parts)
+            if part.accepted
         ]
 
     @property
@@ -143,9 +143,9 @@ class Report(Struct, frozen=True):
     @property
     def counts(self) -> str:
         """A summary: `27 checks passed, 1 failed, 1 n/a`."""
-        found = Counter(finding.verdict for finding in self.findings if not finding.accepted)
-        passed = found[Verdict.PASS]
-        others = [f"{found[verdict]} {COUNTED[verdict]}" for verdict in COUNTED if found[verdict]]
+        counts = Counter(finding.verdict for finding in self.findings if not finding.accepted)
+        passed = counts[Verdict.PASS]
+        others = [f"{counts[verdict]} {COUNTED[verdict]}" for verdict in COUNTED if counts[verdict]]
         if accepted := len(self.accepted):
             others.append(f"{accepted} accepted")
         return ", ".join((f"{passed} check{'' if passed == 1 else 's'} passed", *others))

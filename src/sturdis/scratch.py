@@ -1,4 +1,4 @@
-"""A server of its own for as long as a block lasts: on a folder and a socket in it, no port."""
+"""Runs a temporary server on a data directory, reachable only through a Unix socket."""
 
 import contextlib
 import os
@@ -19,14 +19,14 @@ from sturdis.redis.client import Link
 SOCKET = "s"
 
 LONGEST = 90
-"""Bytes of a folder's path that leave room for a socket: its own may have about 100."""
+"""Longest directory path, in bytes, that can hold the socket; its path is limited to about 100."""
 
 SHORT = "/tmp"  # noqa: S108  a private folder is created in it
 
 LOG = "log"
 INTERVAL = 0.01
 LONGEST_INTERVAL = 0.05
-"""Seconds between two looks whether it has loaded."""
+"""Longest pause, in seconds, between two checks whether the server has loaded its data."""
 
 LOG_BYTES = 1 << 16
 
@@ -36,12 +36,14 @@ NO_DEFAULT_USER = (
     "--user", "default", "off", "resetkeys", "resetchannels", "-@all",
     "--user", USER, "on", "nopass", "~*", "&*", "+@all",
 )  # fmt: skip
-"""Settings with the strictest users that a real server can have. Files that load with these load
-with any: docs/decisions/persistence.md#transactions-at-a-restart."""
+"""Arguments that disable the default user, the strictest ACL that a real server can have.
+
+Files that load with these load with any: docs/decisions/persistence.md#transactions-at-a-restart.
+"""
 
 
 class EndedError(Exception):
-    """The server ended instead of serving; what it said last."""
+    """The server exited instead of serving. The message is the end of its log."""
 
 
 class Serving(NamedTuple):
@@ -49,7 +51,7 @@ class Serving(NamedTuple):
 
     link: Link
     address: Address
-    """Where others on this machine reach it."""
+    """The address of its Unix socket."""
 
 
 @contextlib.contextmanager
@@ -71,16 +73,16 @@ def serving(
         EndedError: It ended instead, or while it was asked.
         OSError: The log or the socket cannot be made, or the program not started.
     """
-    own = ("--dir", str(folder), "--port", "0", "--daemonize", "no")
+    arguments = ("--dir", str(folder), "--port", "0", "--daemonize", "no")
     with _socket(folder) as socket, (folder / LOG).open("wb") as file:
-        command = [program, *own, "--unixsocket", str(socket), *settings]
+        command = [program, *arguments, "--unixsocket", str(socket), *settings]
         process = local_process.start(command, folder, file, ())
         try:
             meanwhile()
-            address = _at(socket, settings)
+            address = _address(socket, settings)
             with _connected(process, folder, address) as link:
                 yield Serving(link, address)
-        except TargetError as error:  # it may load what it later ends on
+        except TargetError as error:  # It may load its data, and crash later.
             raise EndedError(last_words(folder).strip() or error.why) from error
         finally:
             process.kill()
@@ -89,18 +91,18 @@ def serving(
 
 @contextlib.contextmanager
 def _socket(folder: Path) -> Iterator[Path]:
-    """Yield a place for a socket: in the folder, or a private one if that has too long a path."""
+    """Yield a socket path: in `folder`, or in a private directory if that path is too long."""
     short = folder if len(os.fsencode(folder)) <= LONGEST else None
-    place = short or Path(tempfile.mkdtemp(prefix="sturdis-", dir=SHORT))
+    directory = short or Path(tempfile.mkdtemp(prefix="sturdis-", dir=SHORT))
     try:
-        yield place / SOCKET
+        yield directory / SOCKET
     finally:
-        (place / SOCKET).unlink(missing_ok=True)
+        (directory / SOCKET).unlink(missing_ok=True)
         if short is None:
-            place.rmdir()
+            directory.rmdir()
 
 
-def _at(socket: Path, settings: Sequence[str]) -> Address:
+def _address(socket: Path, settings: Sequence[str]) -> Address:
     if ("--user", USER) in pairwise(settings):  # the socket's folder is private; any password fits
         return Address("", path=str(socket), username=USER, password=USER)
     return Address("", path=str(socket))
@@ -134,7 +136,7 @@ def _link(address: Address) -> Link | None:
 
 
 def last_words(folder: Path) -> str:
-    """Return the end of the log of the server on a folder."""
+    """Return the end of the log of the temporary server that ran in `folder`."""
     log = folder / LOG
     with log.open("rb") as file:
         file.seek(max(0, log.stat().st_size - LOG_BYTES))

@@ -12,8 +12,7 @@ from sturdis.errors import DataError, ServerError
 from sturdis.invocation import sturdis
 
 HEAD_BYTES = 4096
-"""Bytes of an RDB that say whether it is empty, when it was created, and how many keys it has; its
-first fields take about 100."""
+"""Bytes to read of an RDB for its creation time and key count; its header takes about 100."""
 
 _MAGIC = re.compile(rb"(REDIS|VALKEY)([0-9]{3,4})")
 _MAGIC_BYTES = 9
@@ -41,13 +40,13 @@ def format_of(head: bytes) -> Format | None:
 
 def is_empty(head: bytes) -> bool:
     """Return whether an RDB that begins with `head` contains no key and no function."""
-    at = _behind_fields(head)
+    at = _skip_aux_fields(head)
     return at is not None and head[at : at + 1] == bytes((_END,))
 
 
 def count_keys(head: bytes) -> int | None:
     """Return how many keys an RDB has in its first database; None: `head` does not say."""
-    at = _behind_fields(head)
+    at = _skip_aux_fields(head)
     following = b"" if at is None else head[at : at + 1]
     if at is None or following != bytes((_DATABASE,)):
         return 0 if following == bytes((_END,)) else None
@@ -55,16 +54,16 @@ def count_keys(head: bytes) -> int | None:
     return _length(head, at + 1)[0] if head[at : at + 1] == bytes((_SIZES,)) else None
 
 
-def _behind_fields(head: bytes) -> int | None:
+def _skip_aux_fields(head: bytes) -> int | None:
     at: int | None = _MAGIC_BYTES if format_of(head) else None
     while at is not None and head[at : at + 1] == bytes((_FIELD,)):
-        name_end = _behind_string(head, at + 1)
-        at = None if name_end is None else _behind_string(head, name_end)
+        name_end = _skip_string(head, at + 1)
+        at = None if name_end is None else _skip_string(head, name_end)
     return at
 
 
 def _length(head: bytes, at: int) -> tuple[int, int]:
-    """Return the length that begins at `at`, and where it ends."""
+    """Decode the RDB length at offset `at`; return it and the offset after it."""
     kind, first = divmod(head[at], 0x40) if at < len(head) else (0, 0)
     size = {0: 0, 1: 1}.get(kind, 8 if first else 4)
     rest = int.from_bytes(head[at + 1 : at + 1 + size], "big")
@@ -75,15 +74,15 @@ def created(head: bytes) -> int | None:
     """Return when an RDB was created, in seconds since 1970; None: `head` does not say."""
     at: int | None = _MAGIC_BYTES if format_of(head) else None
     while at is not None and head[at : at + 1] == bytes((_FIELD,)):
-        name_end = _behind_string(head, at + 1)
-        at = None if name_end is None else _behind_string(head, name_end)
+        name_end = _skip_string(head, at + 1)
+        at = None if name_end is None else _skip_string(head, name_end)
         if at is not None and name_end is not None and head[:name_end].endswith(b"\x05ctime"):
             return int.from_bytes(head[name_end + 1 : at], "little")
     return None
 
 
-def _behind_string(head: bytes, at: int) -> int | None:
-    """Pass over a string shorter than 64 bytes or a number; fields have no others."""
+def _skip_string(head: bytes, at: int) -> int | None:
+    """Return the offset after an integer or a string under 64 bytes, as AUX fields hold."""
     first = head[at] if at < len(head) else 0x80
     if first in _NUMBER_BYTES:
         return at + 1 + _NUMBER_BYTES[first]
@@ -94,7 +93,7 @@ LOADING_FAILED = (
     "reading the append only file|RDB (?:checksum|reading|preamble)|rdb file reading failure"
     "|loading DB"
 )
-"""Pattern of what the servers of the matrix log before they end because of damaged data."""
+"""Pattern of the log lines with which the tested servers exit on damaged data."""
 
 
 def ends_whole(tail: bytes) -> bool:
@@ -162,13 +161,13 @@ class Release(Struct, frozen=True):
 
 
 class Server(Release, frozen=True):
-    """A server program: what it is, and where."""
+    """A server binary: its release and its path."""
 
     path: str
 
     @property
     def release(self) -> Release:
-        """What it is, wherever it is."""
+        """The product and version, without the path."""
         return Release(self.product, self.version)
 
 
@@ -184,7 +183,7 @@ class OfferOrigin(Enum):
 
 
 class Offer(Struct, frozen=True):
-    """A server that could run."""
+    """A candidate server binary, and how it was found."""
 
     origin: OfferOrigin
     server: Server
@@ -220,7 +219,7 @@ SILENT_EVENTS: Version = (1, 40, 1)
 
 
 def other_product(info: Mapping[str, str]) -> str:
-    """Return a server that calls itself Redis, such as `dragonfly df-v1.40.1`; empty: it is one."""
+    """Return the product if it only imitates Redis, as `dragonfly df-v1.40.1`; else empty."""
     return next((f"{name} {info[field]}" for field, name in OTHERS.items() if field in info), "")
 
 
@@ -251,7 +250,7 @@ def parse_release(text: str) -> Release | None:
 
 
 def dotted(version: Version) -> str:
-    """Return a version as people write it: 7.0.15."""
+    """Return a version as text, such as 7.0.15."""
     return ".".join(map(str, version))
 
 
@@ -265,7 +264,7 @@ def choose(offers: Iterable[Offer]) -> Offer:
         ServerError: `server.too_old` for a server that the user named; `server.missing`: none is
             suitable.
     """
-    passed_over = []
+    rejected = []
     for offer in offers:
         server = offer.server
         if offer.origin is not OfferOrigin.ON_PATH:
@@ -279,13 +278,13 @@ def choose(offers: Iterable[Offer]) -> Offer:
             return offer
         if server.tested and not server.too_old:
             return offer
-        passed_over.append(
+        rejected.append(
             f"{server} at {server.path} is {'too old' if server.too_old else 'untested'}"
         )
     raise ServerError(
         "server.missing",
         "no suitable server was found",
-        why="; ".join(passed_over) or "none on PATH, and no embedded one for this machine",
+        why="; ".join(rejected) or "none on PATH, and no embedded one for this machine",
         do="install redis-server (Debian: apt install redis-server; Alpine: apk add redis; "
         "macOS: brew install redis), or choose one with --server PATH",
     )
@@ -315,7 +314,7 @@ def refuse_unreadable(server: Release, record: ServerRecord | None) -> None:
 
 
 def can_follow(follower: Release, leader: Release, *, relaxed: bool = False) -> bool:
-    """Return whether a server can load what another one sends it as its replica.
+    """Return whether `follower` can replicate from `leader`.
 
     Redis sends its newest format, Valkey one that Redis 7.2 reads, whatever it writes to its own
     files: docs/decisions/migrate.md#replication.
@@ -347,7 +346,7 @@ def accepts_dump(target: Release, source: Release) -> bool:
 
 
 def reads(server: Release, base: Format) -> bool:
-    """Return whether `server` can read a base of this format.
+    """Return whether `server` can read an RDB, such as the base of an AOF, in this format.
 
     A release that is newer than all of `NEWEST_RDB` may try.
     """
@@ -392,7 +391,7 @@ class ServerMove(Struct, frozen=True):
 
     verdict: MoveVerdict
     why: str = ""
-    """One line; empty: no remark."""
+    """The reason or a caveat, in one line; may be empty."""
     one_way: bool = False
     """Whether the old server could not read what the new one writes."""
 
@@ -400,7 +399,7 @@ class ServerMove(Struct, frozen=True):
 def server_of(image: str) -> Server | None:
     """Return the server in an image by its name and tag; None: they do not say."""
     name, _, tag = image.partition("@")[0].rpartition("/")[2].partition(":")
-    product = next((argument for argument in get_args(Product) if argument == name), None)
+    product = next((candidate for candidate in get_args(Product) if candidate == name), None)
     match = _TAG.fullmatch(tag)
     if product is None or match is None:
         return None
@@ -448,7 +447,7 @@ class Defect(Struct, frozen=True):
     costs_jobs: bool
     """Whether BullMQ can lose acknowledged jobs by it."""
     guarded: bool = False
-    """Whether Sturdis' guard before each start prevents it."""
+    """Whether Sturdis prevents it by checking the append-only file before each start."""
 
 
 _TORN = "an append-only file torn inside MULTI loses later writes at the second restart"
@@ -497,7 +496,7 @@ class Vulnerability(Struct, frozen=True):
 
     product: Product
     name: str
-    """Of the CVE, or of the project's tracker where it has none."""
+    """Its CVE id, or else its number in the project's tracker."""
     fixed: Mapping[tuple[int, int], int | None]
     """Release line to its first patch without it; None: the line never got the fix."""
     source: str
@@ -559,11 +558,11 @@ def vulnerabilities(release: Release) -> tuple[Vulnerability, ...]:
     """Return the known vulnerabilities of a release; for a line that is not `known`, none."""
     line, patch = release.version[:2], release.version[2]
     return tuple(
-        item
-        for item in VULNERABILITIES
-        if item.product == release.product
-        and line in item.fixed
-        and ((fixed := item.fixed[line]) is None or patch < fixed)
+        vulnerability
+        for vulnerability in VULNERABILITIES
+        if vulnerability.product == release.product
+        and line in vulnerability.fixed
+        and ((fixed := vulnerability.fixed[line]) is None or patch < fixed)
     )
 
 

@@ -8,7 +8,7 @@ from msgspec import Struct
 SLOTS = 16_384
 
 FIELDS = 7
-"""Blanks in a line of CLUSTER NODES before the slots."""
+"""Minimum number of spaces in a valid line of CLUSTER NODES."""
 
 
 def slot_of(key: str) -> int:
@@ -31,7 +31,7 @@ class Node(Struct, frozen=True):
     """HOST:PORT."""
     flags: frozenset[str]
     master: str
-    """The id of its master; `-`: it is one."""
+    """The id of its master, or `-` if it is a master."""
     slots: Sequence[range]
     hostname: str = ""
     """Its `cluster-announce-hostname`, if it has one."""
@@ -43,18 +43,18 @@ class Node(Struct, frozen=True):
 
     @property
     def is_failed(self) -> bool:
-        """Whether the cluster holds it for dead."""
+        """Whether the cluster has marked it as failed."""
         return "fail" in self.flags
 
 
 class SlotMap(Struct, frozen=True):
-    """What a node of a cluster knows of all."""
+    """One node's view of the cluster, from CLUSTER NODES."""
 
     nodes: Sequence[Node]
 
     @property
     def served(self) -> int:
-        """How many slots a node serves that is not dead."""
+        """The number of slots on masters that have not failed."""
         return sum(len(part) for node in self.masters if not node.is_failed for part in node.slots)
 
     @property
@@ -91,7 +91,8 @@ def parse(text: str) -> SlotMap:
 
 def _node(line: str) -> Node:
     node, address, flags, master, _ping, _pong, _epoch, _link, *parts = line.split(" ")
-    slots = [_range(part) for part in parts if not part.startswith("[")]  # [: it is moving
+    # A bracket marks a slot that is being migrated.
+    slots = [_range(part) for part in parts if not part.startswith("[")]
     host = address.partition("@")[0]
     _ports, hostname, *_more = *address.split(","), ""
     return Node(node, host, frozenset(flags.split(",")), master, tuple(slots), hostname)

@@ -74,20 +74,20 @@ def lock(descriptor: int, *, shared: bool = False) -> None:
 
 
 def hold_interrupts(*, held: bool) -> None:
-    """Hold Ctrl-C back, or let it through again. Windows cannot hold it."""
+    """Block or unblock SIGINT. On Windows this does nothing."""
     if IS_POSIX:
         signal.pthread_sigmask(signal.SIG_BLOCK if held else signal.SIG_UNBLOCK, {signal.SIGINT})
 
 
 def wait(event: "threading.Event", seconds: float) -> bool:
-    """Wait as `Event.wait` does, but let signal handlers run, which on Windows it does not."""
+    """Wait like `Event.wait`, but let signal handlers run on Windows too."""
     while not IS_POSIX and seconds > _WAIT_STEP and not event.wait(_WAIT_STEP):
         seconds -= _WAIT_STEP
     return event.wait(seconds)
 
 
 def repeat_lost_interrupt(unraisable: "sys.UnraisableHookArgs") -> None:
-    """Interrupt again if Ctrl-C has hit a finalizer, out of which Python lets no exception.
+    """Raise Ctrl-C again if it hit a finalizer, where Python discards exceptions.
 
     This is a `sys.unraisablehook`.
     """
@@ -153,13 +153,13 @@ def listen_at(path: str) -> "tuple[socket.socket, str]":
 
 
 def port_of(path: str) -> int | None:
-    """Return the port on loopback that a path of `listen_at` stands for; None: it is a path."""
+    """Return the TCP port in a path that `listen_at` made on Windows; None for a real path."""
     host, _colon, port = path.partition(":")
     return int(port) if not IS_POSIX and host == LOOPBACK and port.isdecimal() else None
 
 
 def connect_to(path: str, timeout: float | None) -> "socket.socket":
-    """Connect to a Unix socket, or to what `listen_at` has put in its place.
+    """Connect to a Unix socket, or on Windows to the TCP port that replaces it.
 
     Raises:
         OSError: It cannot be reached.

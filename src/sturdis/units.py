@@ -1,4 +1,4 @@
-"""Quantities of bytes as Kubernetes writes them, durations, and text for people."""
+"""Parses and formats byte quantities, durations and text for messages."""
 
 import re
 from collections.abc import Iterable, Sequence
@@ -83,10 +83,10 @@ def printable(text: str) -> str:
 
 
 def joined(texts: Iterable[str], most: int) -> str:
-    """Return the first `most` texts between semicolons, and the number of the others."""
-    found = tuple(texts)
-    more = len(found) - most
-    return "; ".join((*found[:most], *((f"and {more} more",) if more > 0 else ())))
+    """Join the first `most` texts with semicolons, and add "and N more" for the rest."""
+    items = tuple(texts)
+    more = len(items) - most
+    return "; ".join((*items[:most], *((f"and {more} more",) if more > 0 else ())))
 
 
 def counted(number: int, noun: str) -> str:
@@ -95,7 +95,7 @@ def counted(number: int, noun: str) -> str:
 
 
 def listed(names: Sequence[str], most: int) -> str:
-    """Return the first `most` names between commas, and the number of the others."""
+    """Join the first `most` names with commas, and add "and N more" for the rest."""
     more = f" and {len(names) - most} more" if len(names) > most else ""
     return ", ".join(names[:most]) + more
 
@@ -103,12 +103,12 @@ def listed(names: Sequence[str], most: int) -> str:
 _HIDDEN = re.compile(
     "[^\n\t\x20-\x7e\xa0-\U0010ffff]|[\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]"
 )
-"""Control characters except line ends and tabs, and those that change the order of others."""
+"""Control characters except newline and tab, and Unicode's bidirectional controls."""
 
 
 def visible(text: str) -> str:
-    """Return text with escapes for what would control a terminal, or be hidden."""
-    return _HIDDEN.sub(lambda found: ascii(found[0])[1:-1], text)
+    """Escape the characters that would control a terminal, or be invisible."""
+    return _HIDDEN.sub(lambda match: ascii(match[0])[1:-1], text)
 
 
 def canonical_bytes(count: int) -> str:
@@ -129,7 +129,7 @@ def _scaled(count: int, step: int, suffixes: tuple[str, ...]) -> str:
 
 
 def human_bytes(count: int) -> str:
-    """Return `count` bytes for people: 614.4Mi, 1Gi, 12B."""
+    """Return a rounded size: 614.4Mi, 1Gi, 12B."""
     number, unit = float(count), "B"
     for following in ("Ki", "Mi", "Gi", "Ti", "Pi"):
         if number < 1024:  # noqa: PLR2004  the binary step
@@ -139,7 +139,7 @@ def human_bytes(count: int) -> str:
 
 
 def lasting(seconds: float) -> str:
-    """Return a duration for people: 42 s, 7 min, 3.5 h, 12 days."""
+    """Return a rounded duration: 42 s, 7 min, 3.5 h, 12 days."""
     minute, hour, day = 60, 3600, 86_400
     if seconds < 2 * minute:
         return f"{max(0, seconds):.0f} s"
