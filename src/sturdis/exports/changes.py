@@ -47,31 +47,31 @@ KEYS_A_STEP = 5_000
 
 
 class Sighting(Struct, frozen=True):
-    """A queue as one export has found it."""
+    """A queue's state and change indicators, as read during one export."""
 
     state: QueueState
     pulse: Pulse
     major: int
-    """The major release of its BullMQ, as in the file."""
+    """The queue's BullMQ major version, as written to the export file."""
 
 
 class Baseline:
-    """The last export of a process, from which the next one copies what has not changed.
+    """The last export of this process, from which the next one copies unchanged jobs.
 
     Args:
-        full_every_ms: The interval of the exports that read every job; 0: all do.
+        full_every_ms: The interval between full exports; 0 makes every export a full one.
     """
 
     def __init__(self, full_every_ms: int) -> None:
         self.full_every_ms = full_every_ms
         self.file: BinaryIO | None = None
-        """Open, but without a name. None: every job must be read."""
+        """The export file, open but unlinked; None if the next export must be a full one."""
         self.queues: Mapping[Queue, Sighting] = {}
         self._run_ids: Sequence[str] = ()
         self._full_ms, self._full_at = 0, 0.0
 
     def begin(self, time_ms: int, run_ids: Sequence[str]) -> int | None:
-        """Begin an export, and return when the last full one began; None: this is one."""
+        """Start an export. Return the last full export's start time; None if this one is full."""
         is_due = 1000 * (time.monotonic() - self._full_at) >= self.full_every_ms
         if self.file is not None and not is_due and run_ids == self._run_ids:
             return self._full_ms
@@ -93,12 +93,12 @@ class Baseline:
 
 
 class Changes(Struct, frozen=True):
-    """The queues now and at the previous export, by their names on the connections."""
+    """The queues now and at the previous export, keyed by their names on the server."""
 
     now: Mapping[Queue, Sighting]
     before: Mapping[Queue, Sighting]
     idle: Collection[Queue]
-    """Those of which nothing needs to be read."""
+    """The queues that have not changed, and are copied without reading their jobs."""
 
 
 def write(
@@ -108,7 +108,7 @@ def write(
     file: ExportFile,
     checkpoint: Callable[[], None],
 ) -> tuple[Tally, set[Queue]]:
-    """Write all queues; return what was written, and the queues that were copied unread.
+    """Write all queues. Return the counts written, and the queues copied without a read.
 
     Raises:
         OutputError: `output.file`.
@@ -116,21 +116,25 @@ def write(
     """
     tally, copied = Tally(), set[Queue]()
     states = {
-        queue: one.state
-        for queue, one in changes.before.items()
-        if queue in changes.now and one.pulse.is_continued_by(changes.now[queue].pulse)
+        queue: sighting.state
+        for queue, sighting in changes.before.items()
+        if queue in changes.now and sighting.pulse.is_continued_by(changes.now[queue].pulse)
     }
-    majors = {queue: one.major for queue, one in changes.now.items()}
-    with spill(earlier.SCHEMA) as known:
+    majors = {queue: sighting.major for queue, sighting in changes.now.items()}
+    with spill(earlier.SCHEMA) as earlier_database:
         try:
-            old = EarlierExport(known, previous, states)
+            previous_export = EarlierExport(earlier_database, previous, states)
         except BadLineError:  # a key that only looks like a job; copying would drop its line
-            old, states = EarlierExport(known, previous, {}), {}
-        for link, db, some in export_run.by_location(masters, majors):
+            previous_export, states = EarlierExport(earlier_database, previous, {}), {}
+        for link, db, local_majors in export_run.by_location(masters, majors):
             with queues.selected(link, db), spill(export_index.SCHEMA) as database:
-                index = Index(database, some)
-                exporter = _ChangeExporter(link, some, index, file, tally, progress=checkpoint)
-                copied |= exporter.run(changes, old, states.keys() & some.keys())
+                index = Index(database, local_majors)
+                exporter = _ChangeExporter(
+                    link, local_majors, index, file, tally, progress=checkpoint
+                )
+                copied |= exporter.run(
+                    changes, previous_export, states.keys() & local_majors.keys()
+                )
     return tally, copied
 
 
@@ -139,12 +143,12 @@ class _ChangeExporter(JobExporter):
 
     _earlier: EarlierExport
     _known: set[Queue]
-    """The queues that the previous export has."""
+    """The queues that can be copied from the previous export."""
     _idle: set[Queue]
     _db: int
 
     def run(self, changes: Changes, old: EarlierExport, known: set[Queue]) -> set[Queue]:
-        """Write the queues, and return those of which nothing was read."""
+        """Write the queues, and return the idle ones, which were copied without a read."""
         self._earlier, self._known = old, known
         self._idle = {queue for queue in known if queue in changes.idle}
         self._db = changes.now[next(iter(self.majors))].state.db
@@ -174,7 +178,7 @@ class _ChangeExporter(JobExporter):
 
     def _deduplication_keys(self, queue: Queue) -> dict[bytes, int]:
         keys = self._earlier.offsets(queue, "key")
-        return {suffix: at for suffix, at in keys.items() if suffix.startswith(b"de:")}
+        return {suffix: offset for suffix, offset in keys.items() if suffix.startswith(b"de:")}
 
     def record_jobs(self, queue: Queue, ids: Sequence[bytes]) -> None:
         """Record jobs whose keys exist; a state may also name one that was deleted."""
@@ -183,7 +187,7 @@ class _ChangeExporter(JobExporter):
             self._earlier.see_keys(queue, ids)
 
     def record_ambiguous(self, queue: Queue, suffixes: Sequence[bytes]) -> None:
-        """Ask only about the keys that the previous export does not explain."""
+        """Classify ambiguous keys from the previous export, and ask the server about the rest."""
         if queue not in self._known:
             super().record_ambiguous(queue, suffixes)
             return
@@ -195,7 +199,7 @@ class _ChangeExporter(JobExporter):
                 self.index.add_names(queue, Role.DEDUPLICATION.value, [suffix])
             elif not self._earlier.has_part(queue, suffix):
                 unexplained.append(suffix)
-        # A first log line or a first child leaves no event.
+        # A job's first log line or first child creates a key but no event.
         parts = filter(None, map(layout.as_job_key, unexplained))
         self._mark_changed(queue, [part.owner for part in parts])
         super().record_ambiguous(queue, unexplained)
@@ -204,7 +208,7 @@ class _ChangeExporter(JobExporter):
         self._earlier.mark_changed(self._db, [queue.key(job) for job in ids])
 
     def _compare(self, queue: Queue, before: QueueState, now: Sighting) -> None:
-        """Find the jobs of a queue that have an event, or are not where they were."""
+        """Mark the jobs of a queue that have a new event, or a new state or score."""
 
         def record(state: str, ranked: Ranked) -> None:
             pairs = [*ranked]
@@ -215,30 +219,30 @@ class _ChangeExporter(JobExporter):
         if not (self.walk_lists(queue, record) and has_all_events):
             self._earlier.mark_all_changed(queue)
             return
-        for state in (one for one in SCORED if now.state.counts.get(one)):
+        for state in (name for name in SCORED if now.state.counts.get(name)):
             for page in lists.places(self.link, queue, state, lists.PAGE):
                 self._earlier.see(queue, state, [(job, float(page[job])) for job in page])
         self._compare_deduplication(queue)
 
     def _read_events(self, queue: Queue, before: QueueState, last: str) -> bool:
-        """Mark the jobs that have events; return whether the stream has all since the export."""
+        """Mark jobs with new events as changed. Return False if any events were trimmed."""
         ends = (before.before.last_event, before.progress.last_event)
         if not events.holds(self.link, queue, *ends):
             return False
         for event in events.read(self.link, queue, before.before.last_event, last):
             if event.job is not None:
                 self._mark_changed(queue, [event.job])
-        return events.holds(self.link, queue, *ends)  # it is trimmed while it is read
+        return events.holds(self.link, queue, *ends)  # it may have been trimmed meanwhile
 
     def _compare_deduplication(self, queue: Queue) -> None:
         """Mark the jobs that have lost their deduplication key, which leaves no event."""
         keys = [*self._deduplication_keys(queue).items()]
         for start in range(0, len(keys), lists.PAGE):
-            some = keys[start : start + lists.PAGE]
-            (reply,) = ask(self.link, [("MGET", *(queue.key(suffix) for suffix, _at in some))])
-            owners = reply if isinstance(reply, tuple) else (None,) * len(some)
-            for (_suffix, at), owner in zip(some, owners, strict=True):
-                if owner != (job := to_bytes(self._earlier.line(at, KeyLine).values[0])):
+            page = keys[start : start + lists.PAGE]
+            (reply,) = ask(self.link, [("MGET", *(queue.key(suffix) for suffix, _offset in page))])
+            owners = reply if isinstance(reply, tuple) else (None,) * len(page)
+            for (_suffix, offset), owner in zip(page, owners, strict=True):
+                if owner != (job := to_bytes(self._earlier.line(offset, KeyLine).values[0])):
                     self._mark_changed(queue, [job])
 
     def rank_lists(self, queue: Queue) -> None:
@@ -250,28 +254,28 @@ class _ChangeExporter(JobExporter):
         """Yield the jobs in the order of `ids`, and read only those that may have changed."""
         is_known = queue in self._known
         offsets = [self._earlier.unchanged_at(queue, job) if is_known else None for job in ids]
-        wanted = [job for job, at in zip(ids, offsets, strict=True) if at is None]
-        read = chain.from_iterable(self._read_again(queue, wanted))
-        upcoming = next(read, None)
-        portion: list[ReadJob] = []
+        changed_ids = [job for job, offset in zip(ids, offsets, strict=True) if offset is None]
+        fresh_jobs = chain.from_iterable(self._read_again(queue, changed_ids))
+        upcoming = next(fresh_jobs, None)
+        batch: list[ReadJob] = []
         size = 0
-        for job, at in zip(ids, offsets, strict=True):
-            if at is not None:
-                portion.append(_as_read(self._earlier.line(at, JobLine)))
+        for job, offset in zip(ids, offsets, strict=True):
+            if offset is not None:
+                batch.append(_as_read(self._earlier.line(offset, JobLine)))
             elif upcoming is not None and upcoming.id == job:
-                portion.append(upcoming)
-                upcoming = next(read, None)
-            else:  # it is gone
+                batch.append(upcoming)
+                upcoming = next(fresh_jobs, None)
+            else:  # the job was deleted meanwhile
                 continue
-            size += sum(map(len, portion[-1].fields.values()))
-            if size >= READ_BYTES or len(portion) >= BATCH:
-                yield portion
-                portion, size = [], 0
-        if portion:
-            yield portion
+            size += sum(map(len, batch[-1].fields.values()))
+            if size >= READ_BYTES or len(batch) >= BATCH:
+                yield batch
+                batch, size = [], 0
+        if batch:
+            yield batch
 
     def _read_again(self, queue: Queue, ids: Sequence[bytes]) -> Iterator[list[ReadJob]]:
-        if ids:  # as for the child of a flow that was added during the export
+        if ids:  # e.g. a flow's child that was added during the export
             self._idle.discard(queue)
         self._mark_changed(queue, ids)
         for jobs in super().read_jobs(queue, ids):
@@ -281,8 +285,8 @@ class _ChangeExporter(JobExporter):
 
     def _copy_references(self, queue: Queue) -> None:
         for kind in ("scheduler", "key", "queue"):
-            for at in self._earlier.offsets(queue, kind).values():
-                self._copy(self._earlier.line(at, QueuePart))
+            for offset in self._earlier.offsets(queue, kind).values():
+                self._copy(self._earlier.line(offset, QueuePart))
 
     def _copy(self, line: QueuePart) -> None:
         self.file.write([replace(line, file=self.file.name)])
@@ -294,10 +298,10 @@ class _ChangeExporter(JobExporter):
             return names
         is_scheduler = role is Role.SCHEDULER
         due = export_run.due_times(self.link, queue, names) if is_scheduler else {}
-        left = []
+        uncopied = []
         for name in names:
-            at = self._earlier.offset(queue, "scheduler" if is_scheduler else "key", name)
-            line = None if at is None else self._earlier.line(at, QueuePart)
+            offset = self._earlier.offset(queue, "scheduler" if is_scheduler else "key", name)
+            line = None if offset is None else self._earlier.line(offset, QueuePart)
             jobs: list[bytes] = []
             if isinstance(line, SchedulerLine) and line.next == str(due.get(name)):
                 jobs = [*layout.next_job_ids(name, due[name])]
@@ -308,8 +312,8 @@ class _ChangeExporter(JobExporter):
             if line and any(self._earlier.unchanged_at(queue, job) is not None for job in jobs):
                 self._copy(line)
             else:
-                left.append(name)
-        return left
+                uncopied.append(name)
+        return uncopied
 
 
 def _as_read(line: JobLine) -> ReadJob:

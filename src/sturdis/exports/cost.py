@@ -10,22 +10,22 @@ from sturdis.jobs.waiting import BLOCK_MS
 DAY_MS = 86_400_000
 
 OF_EACH_MASTER = 12
-"""Commands that connect, check the server and search it for new queues."""
+"""Commands per master and export: connect, check the server, scan for new queues."""
 
 OF_IDLE_QUEUE, OF_BUSY_QUEUE = 6, 70
-"""Commands for a queue without a change, and for one with any, apart from its jobs."""
+"""Commands per export for an unchanged queue, and for a changed one without its jobs."""
 
 OF_CHANGED_JOB = 3
 
 OF_NEW_JOB = 1
-"""For the journal, unless the job has ended by the time that it is read."""
+"""Commands that the journal sends per new job, unless the job finishes before it is read."""
 
 OF_READ, OF_LOOK, OF_COUNT = 3, 3, 6
-"""Commands for a read of events, a look at a busy master, and a count of a queue."""
+"""Commands per read of the event streams, per poll of a busy master, and per queue count."""
 
 
 class Cost(Struct, frozen=True):
-    """About how many commands the exports of a day send."""
+    """The estimated number of commands per day."""
 
     idle: int
     """If no job changes."""
@@ -34,18 +34,20 @@ class Cost(Struct, frozen=True):
 
 
 def of_a_day(full: Record) -> Cost:
-    """Return the cost of a day, from an export that has read every job."""
+    """Estimate the commands per day from the record of a full export."""
     exports = DAY_MS / max(1, full.next_ms - full.time_ms)
-    fulls = min(exports, DAY_MS / full.full_every_ms) if full.full_every_ms else exports
-    blind = [one for one in full.queues if not one.progress.last_event]  # these are always read
-    always = OF_EACH_MASTER * full.masters + OF_BUSY_QUEUE * len(blind)
-    always += OF_CHANGED_JOB * sum(one.jobs for one in blind)
+    full_exports = min(exports, DAY_MS / full.full_every_ms) if full.full_every_ms else exports
+    eventless = [state for state in full.queues if not state.progress.last_event]  # always read
+    fixed = OF_EACH_MASTER * full.masters + OF_BUSY_QUEUE * len(eventless)
+    fixed += OF_CHANGED_JOB * sum(state.jobs for state in eventless)
 
     journal = _of_journal(full)
 
     def total(of_queue: int, of_jobs: float, of_journal: int) -> int:
-        each = min(full.commands, always + of_queue * (len(full.queues) - len(blind)) + of_jobs)
-        return int(float(f"{fulls * full.commands + (exports - fulls) * each + of_journal:.2g}"))
+        incremental = fixed + of_queue * (len(full.queues) - len(eventless)) + of_jobs
+        per_export = min(full.commands, incremental)
+        commands = full_exports * full.commands + (exports - full_exports) * per_export + of_journal
+        return int(float(f"{commands:.2g}"))  # two significant digits
 
     # Keys and ids are listed some thousands at a time.
     return Cost(
@@ -58,7 +60,7 @@ def _of_journal(record: Record) -> Cost:
     if not record.is_journaled:
         return Cost(0, 0)
     pace, day = BILLED if record.journal_ms > USUAL.window_ms else USUAL, DAY_MS / 1000
-    looks = record.masters * day / pace.look_seconds
+    polls = record.masters * day / pace.look_seconds
     counts = len(record.queues) * day / max(COUNT_SECONDS, pace.look_seconds)
-    busy = OF_READ * record.masters * day / pace.read_seconds + OF_LOOK * looks + OF_COUNT * counts
-    return Cost(round(looks + record.masters * DAY_MS / BLOCK_MS), round(busy))
+    busy = OF_READ * record.masters * day / pace.read_seconds + OF_LOOK * polls + OF_COUNT * counts
+    return Cost(round(polls + record.masters * DAY_MS / BLOCK_MS), round(busy))

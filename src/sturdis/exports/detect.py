@@ -1,4 +1,4 @@
-"""Tells a store of exports from an archive of every write. It is cheap to import."""
+"""Detects whether a store holds exports or a replication archive. Cheap to import."""
 
 from collections.abc import Sequence
 from typing import TYPE_CHECKING

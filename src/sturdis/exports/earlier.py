@@ -1,4 +1,4 @@
-"""The lines of the previous export, and which of them still describe the server."""
+"""An SQLite index of the previous export, which tracks the jobs that have changed since."""
 
 import sqlite3
 from collections.abc import Iterable, Iterator, Mapping
@@ -30,8 +30,10 @@ CREATE TABLE parts (db, key, PRIMARY KEY (db, key)) WITHOUT ROWID;
 CREATE TABLE others (queue, kind, name, at, PRIMARY KEY (queue, kind, name)) WITHOUT ROWID;
 CREATE INDEX jobs_of_queue ON jobs (queue, at);
 """
-"""`at` is the offset of a line. Jobs are known by their keys, since that is how flows name them.
-`parts` has the hashes of schedulers and the further keys of jobs, which are known to be no jobs."""
+"""`at` is a line's byte offset in the file. Jobs are indexed by key, because flows refer to keys.
+
+`parts` lists keys that are known not to be jobs: scheduler hashes, job logs and the like.
+"""
 
 _UNCHANGED = """
 SELECT at FROM jobs WHERE db = ?1 AND key = ?2 AND has_key AND is_in_place AND NOT has_changed
@@ -46,12 +48,12 @@ _Line = TypeVar("_Line", bound=QueuePart)
 
 
 class EarlierExport:
-    """An index of an export file. A job counts as changed until it is seen in its old place.
+    """An index of an export file. A job counts as changed until it is seen in its old state.
 
     Args:
-        database: Has `SCHEMA`.
-        file: The export.
-        states: The queues whose lines may be used again, by their names on the connections.
+        database: An SQLite database with `SCHEMA`.
+        file: The export file.
+        states: The queues whose lines may be reused, keyed by their names on the server.
 
     Raises:
         BadLineError: The file has a line that cannot be decoded.
@@ -62,20 +64,20 @@ class EarlierExport:
     ) -> None:
         self._database, self._run, self._file = database, database.execute, file
         self._numbers = {queue: number for number, queue in enumerate(states)}
-        self._dbs = {queue: one.db for queue, one in states.items()}
-        names = {(one.prefix, one.queue, one.db): queue for queue, one in states.items()}
-        at = file.seek(0)
+        self._dbs = {queue: state.db for queue, state in states.items()}
+        names = {(state.prefix, state.queue, state.db): queue for queue, state in states.items()}
+        offset = file.seek(0)
         for content in file if names else ():
             line = export_format.decode(content, "the previous export")
             if isinstance(line, QueuePart) and (
                 queue := names.get((line.prefix, line.queue, line.db or 0))
             ):
-                self._add(queue, line, at)
-            at += len(content)
+                self._add(queue, line, offset)
+            offset += len(content)
 
-    def _add(self, queue: Queue, line: QueuePart, at: int) -> None:
+    def _add(self, queue: Queue, line: QueuePart, offset: int) -> None:
         if isinstance(line, JobLine):
-            self._add_job(queue, line, at)
+            self._add_job(queue, line, offset)
             return
         name = b""
         if isinstance(line, SchedulerLine):
@@ -83,16 +85,16 @@ class EarlierExport:
             self._add_part(queue, layout.SCHEDULED + name)
         elif isinstance(line, KeyLine):
             name = to_bytes(line.key)
-        row = (self._numbers[queue], line.kind, name, at)
+        row = (self._numbers[queue], line.kind, name, offset)
         self._run("INSERT OR IGNORE INTO others VALUES (?, ?, ?, ?)", row)
 
-    def _add_job(self, queue: Queue, job: JobLine, at: int) -> None:
+    def _add_job(self, queue: Queue, job: JobLine, offset: int) -> None:
         name = to_bytes(job.id)
         db, key = self._key(queue, name)
         score = float(job.place) if job.state in SCORED else None
         # A running job updates its data and writes its log without an event.
         flags = (job.state == ORPHANED, job.state == "active")
-        row = (db, key, self._numbers[queue], name, at, job.state, score, *flags)
+        row = (db, key, self._numbers[queue], name, offset, job.state, score, *flags)
         self._run("INSERT OR REPLACE INTO jobs VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, 0)", row)
         for part, suffix in MORE.items():
             if getattr(job, part):
@@ -100,7 +102,7 @@ class EarlierExport:
         for child in job.dependencies:
             row_of_child = (db, key, to_bytes(child))
             self._run("INSERT OR REPLACE INTO children VALUES (?, ?, ?, 1)", row_of_child)
-        if parent := job.fields.get("parentKey"):  # also if it has ended: it can be retried
+        if parent := job.fields.get("parentKey"):  # even a finished child: it can be retried
             self._run(
                 "INSERT OR IGNORE INTO children VALUES (?, ?, ?, 0)", (db, to_bytes(parent), key)
             )
@@ -117,12 +119,12 @@ class EarlierExport:
         return self._run(query, self._key(queue, job)).fetchone() is not None
 
     def has_part(self, queue: Queue, suffix: bytes) -> bool:
-        """Return whether a key was the hash of a scheduler, or belonged to a job."""
+        """Return whether a key was a scheduler's hash or a job's extra key, such as its log."""
         query = "SELECT 1 FROM parts WHERE db = ? AND key = ?"
         return self._run(query, self._key(queue, suffix)).fetchone() is not None
 
     def jobs(self, queue: Queue) -> Iterator[tuple[bytes, str]]:
-        """Yield the ids and states of a queue's jobs; those of a list are in their order."""
+        """Yield the ids and states of a queue's jobs, in file order."""
         query = "SELECT id, state FROM jobs WHERE queue = ? ORDER BY at"
         return self._run(query, (self._numbers[queue],))
 
@@ -154,18 +156,18 @@ class EarlierExport:
         self._run("UPDATE jobs SET has_changed = 1 WHERE queue = ?", (self._numbers[queue],))
 
     def unchanged_at(self, queue: Queue, job: bytes) -> int | None:
-        """Return the offset of a job's line; None: it or one of its children may have changed."""
+        """Return a job's offset in the file; None if it or a child may have changed."""
         row = self._run(_UNCHANGED, self._key(queue, job)).fetchone()
         return int(row[0]) if row else None
 
     def offset(self, queue: Queue, kind: str, name: bytes) -> int | None:
-        """Return the offset of the line of a scheduler or key; None: there is none."""
+        """Return the offset of a scheduler's or key's line; None if the export lacks it."""
         query = "SELECT at FROM others WHERE queue = ? AND kind = ? AND name = ?"
         row = self._run(query, (self._numbers[queue], kind, name)).fetchone()
         return int(row[0]) if row else None
 
     def offsets(self, queue: Queue, kind: str) -> dict[bytes, int]:
-        """Return the offsets of a queue's lines of a kind other than jobs, by name."""
+        """Return the offsets of a queue's "scheduler", "key" or "queue" lines, by name."""
         query = "SELECT name, at FROM others WHERE queue = ? AND kind = ?"
         return dict(self._run(query, (self._numbers[queue], kind)))
 

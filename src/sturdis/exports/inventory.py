@@ -30,10 +30,10 @@ from sturdis.redis.masters import Masters
 from sturdis.restore.run import temporary_folder
 
 NOTED_MS = 86_400_000
-"""For how long `status` tells of a gap or an eviction."""
+"""How long `status` keeps reporting a gap in the journal or an eviction."""
 
 GRACE_MS = 15_000
-"""By how much an export may be later than the one before it suggests."""
+"""How long after its expected time an export counts as overdue."""
 
 
 class Stored(Struct, frozen=True):
@@ -41,11 +41,11 @@ class Stored(Struct, frozen=True):
 
     time_ms: int
     size: int
-    """Compressed."""
+    """Compressed size in bytes."""
     record: Record | None
     problems: tuple[str, ...]
     unknown: str = ""
-    """Why it was not read; it is then neither whole nor damaged."""
+    """Why it could not be read, such as a missing key. Its integrity is then unknown."""
 
 
 class Status(Struct, frozen=True):
@@ -55,24 +55,24 @@ class Status(Struct, frozen=True):
     proof: Proof | None
     problems: tuple[str, ...]
     held: tuple[Loss, ...] = ()
-    """Losses whose exports are kept beyond the retention; the major ones are problems too."""
+    """Losses whose exports outlive the retention period. Major ones are also in `problems`."""
     advice: Advice | None = None
     notes: tuple[str, ...] = ()
-    """The recent gaps and evictions, and so what the backup may lack."""
+    """Recent journal gaps and evictions, for which the backup may lack jobs."""
     lacking: Loss | None = None
-    """What another server than the exported one lacks; it may have replaced that."""
+    """Backed-up jobs missing from a different server, which may be a replacement."""
 
 
 def list_exports(store: Store, last: int = 0, *, verify: bool = False) -> Iterator[Stored]:
-    """Yield the `last` exports, or all, the oldest first; with `verify`, each is read in full."""
+    """Yield the `last` exports (0: all), oldest first. `verify` reads each in full."""
     listing = storage.listing(store)
     times = listing.times[-last:]
 
     def describe(time_ms: int) -> Stored:
         name = records.object_name(time_ms, DATA)
         if period := encryption.locked(store, name):
-            unknown = key_periods.lacking(period)
-            return Stored(time_ms, listing.sizes.get(name, 0), None, (unknown,), unknown)
+            reason = key_periods.lacking(period)
+            return Stored(time_ms, listing.sizes.get(name, 0), None, (reason,), reason)
         return _describe(store, listing, time_ms, verify=verify)
 
     if verify:
@@ -87,7 +87,7 @@ def list_exports(store: Store, last: int = 0, *, verify: bool = False) -> Iterat
 
 
 def _damaged_since_exports(store: Store, listing: Listing) -> Iterator[Stored]:
-    """Yield the accidents and the segments of the journal that cannot be read."""
+    """Yield the accident files and journal segments that are damaged."""
     for time_ms in listing.accidents:
         try:
             deque(storage.read(store, storage.read_record(store, time_ms, of_accident=True)), 0)
@@ -111,20 +111,20 @@ def _describe(store: Store, listing: Listing, time_ms: int, *, verify: bool = Fa
         if error.code != "archive.damaged":
             raise
         problems.append(f"{error.what}: {error.why}")
-    mark = records.object_name(time_ms, DAMAGED)
+    damage_marker = records.object_name(time_ms, DAMAGED)
     with suppress(ArchiveError):  # the store may be read-only
         if verify and problems:
-            store.create(mark, b"")
-        elif verify and mark in listing.sizes:
-            store.remove(mark)
-        elif mark in listing.sizes and not problems:
+            store.create(damage_marker, b"")
+        elif verify and damage_marker in listing.sizes:
+            store.remove(damage_marker)
+        elif damage_marker in listing.sizes and not problems:
             problems.append(f"{name} was found damaged")
     return Stored(time_ms, listing.sizes.get(name, 0), record, tuple(problems))
 
 
 @contextmanager
 def recording_damage(store: Store) -> Iterator[None]:
-    """Record the damage that ends a restore, so that `status` fails until the next export."""
+    """Mark an export that a restore finds damaged, so `status` fails until the next one."""
     try:
         yield
     except ArchiveError as error:
@@ -136,9 +136,9 @@ def recording_damage(store: Store) -> Iterator[None]:
 
 
 def status(store: Store, server: Reached | None = None, *, is_routine: bool = False) -> Status:
-    """Return whether the newest export is in the store, is recent, and is of `server`.
+    """Check that the newest export is stored, is recent, and was taken from `server`.
 
-    Unless the check `is_routine`, the jobs of that export and its journal are looked for there.
+    Unless `is_routine` is set, also check that the server still has the backed-up jobs.
 
     Raises:
         ArchiveError: `archive.store`.
@@ -152,7 +152,7 @@ def status(store: Store, server: Reached | None = None, *, is_routine: bool = Fa
     if record is None:
         return Status(None, proof, tuple(problems))
     problems += _delays(record, listing)
-    found, missed = retention.recorded(record, listing), [*record.missed]
+    recorded, missed = retention.recorded(record, listing), [*record.missed]
     lacking = None
     if server is not None:
         with (
@@ -165,25 +165,25 @@ def status(store: Store, server: Reached | None = None, *, is_routine: bool = Fa
                 recent = Findings() if is_routine else _since(store, record, masters, problems)
                 checked = losses.with_returns(store, listing, record, masters)
                 known = replace(record, losses=recent.settle(checked, checked))
-                found = retention.recorded(known, listing, recent.losses)
+                recorded = retention.recorded(known, listing, recent.losses)
                 missed += recent.missed
             else:
                 problems.append(f"the exports are of {record.sources[0]}, not of this server")
-                lacks = (
-                    () if is_routine else _since(store, record, masters, [], is_source=False).losses
-                )
-                lacking = next((loss for loss in lacks if not loss.is_made_up), None)
-    held = retention.undecided(found, listing)
+                if not is_routine:
+                    absent = _since(store, record, masters, [], is_source=False).losses
+                    lacking = next((loss for loss in absent if not loss.is_made_up), None)
+    held = retention.undecided(recorded, listing)
     exporter = lease.read(store) or lease.ArchiverRecord()
-    how = Advice(str(store), exporter.target or "TARGET")
-    how = Advice.of(str(store), server) if server else how
-    problems += [describe_loss(one, store, how.target, how.options) for one in held if one.is_major]
+    target = exporter.target or "TARGET"
+    hints = Advice.of(str(store), server) if server else Advice(str(store), target)
+    major = [loss for loss in held if loss.is_major]
+    problems += [describe_loss(loss, store, hints.target, hints.options) for loss in major]
     if exporter.proofs and (unproven := exporter.proofs.problem(proof, clock.now_ms())):
-        problems.append(f"{unproven}; `{how.archive('prove')}` tries it now")
+        problems.append(f"{unproven}; `{hints.archive('prove')}` tries it now")
     if proof is not None and proof.differences:
         problems.append(f"the last test restore failed: {proof.differences[0]}")
     notes = [str(gap) for gap in missed if gap.until_ms > clock.now_ms() - NOTED_MS]
-    return Status(record, proof, tuple(problems), held, how, tuple(notes), lacking)
+    return Status(record, proof, tuple(problems), held, hints, tuple(notes), lacking)
 
 
 def _delays(newest: Record, listing: Listing) -> Iterator[str]:
@@ -198,7 +198,7 @@ def _delays(newest: Record, listing: Listing) -> Iterator[str]:
 def _since(
     store: Store, newest: Record, masters: Masters, problems: list[str], *, is_source: bool = True
 ) -> Findings:
-    """Return the losses that no export has recorded yet; if that is unknown, add a problem."""
+    """Return the losses since the newest export. If it is damaged, append to `problems`."""
     try:
         with temporary_folder("status") as folder:
             scratch = FolderStore(str(folder))
@@ -211,14 +211,14 @@ def _since(
 
 
 def _journal_end(listing: Listing) -> int:
-    """Return when the last segment of the journal was stored; 0: there is none."""
+    """Return when the last journal segment was stored; 0 if there is none."""
     return max(
         (journal.time_of(name) or 0 for name in journal.since(listing.sizes, 0)[-1:]), default=0
     )
 
 
 def drop_journal(store: Store, before_ms: int, checkpoint: Callable[[], None]) -> None:
-    """Remove the segments before an export. What they told is in that export, or in an accident.
+    """Delete the journal segments before an export, which makes them redundant.
 
     Raises:
         ArchiveError: `archive.store`.
@@ -243,32 +243,32 @@ def describe_loss(
 
 
 def advice(loss: Loss, store: Store, target: str, options: Sequence[str] = ()) -> str:
-    """Return those commands alone."""
+    """Return the commands that restore a loss into `target`, or accept it."""
     only = loss.queues if loss.is_partly_accepted or not loss.is_major else ()
     target = lost_jobs.target_for(target, loss.queues)
     return lost_jobs.advice(str(store), shown_time(loss.export_ms), target, only, options)
 
 
 def accept(store: Store, queues: Sequence[str] = (), point: str | None = None) -> Sequence[Loss]:
-    """Give up the losses that the newest export knows of; `queues` and `point` narrow that.
+    """Accept recorded losses as intended, optionally only in `queues` or at `point`.
 
     Raises:
         UsageError: `usage`: a queue has lost no jobs.
     """
     listing, accepted = storage.listing(store), []
     newest = next(storage.newest_first(store, listing.times), None)
-    found = [*retention.recorded(newest, listing)] if newest else []
-    lost_jobs.require_point(point, [shown_time(loss.export_ms) for loss in found])
-    found = [loss for loss in found if point in (None, shown_time(loss.export_ms))]
-    missing = [(loss, retention.missing(loss, listing)) for loss in found]
-    chosen = lost_jobs.chosen((queue for _loss, some in missing for queue in some), queues)
-    for loss, left in missing:
-        some = [queue for queue in left if queue in chosen or not queues]
-        for ending in map(records.acceptance, some) if queues else (ACCEPTED,):
+    recorded = [*retention.recorded(newest, listing)] if newest else []
+    lost_jobs.require_point(point, [shown_time(loss.export_ms) for loss in recorded])
+    recorded = [loss for loss in recorded if point in (None, shown_time(loss.export_ms))]
+    missing = [(loss, retention.missing(loss, listing)) for loss in recorded]
+    chosen = lost_jobs.chosen((queue for _loss, names in missing for queue in names), queues)
+    for loss, missing_queues in missing:
+        selected = [queue for queue in missing_queues if queue in chosen or not queues]
+        for suffix in map(records.acceptance, selected) if queues else (ACCEPTED,):
             with suppress(ExistsError):
-                store.create(records.object_name(loss.export_ms, ending), b"")
-        if some:
-            accepted.append(retention.narrowed(loss, some, listing))
+                store.create(records.object_name(loss.export_ms, suffix), b"")
+        if selected:
+            accepted.append(retention.narrowed(loss, selected, listing))
     return accepted
 
 
@@ -279,29 +279,31 @@ def prune(
     *,
     dry_run: bool = False,
 ) -> tuple[Expired, tuple[Loss, ...]]:
-    """Remove the exports before the one that was the newest at `since_ms`.
+    """Delete the exports that no restore to `since_ms` or later needs.
 
-    Return them, and the losses for which an earlier one stays. Nothing is removed unless the oldest
-    export that remains is intact, and nothing whose key was not given.
+    Return the deleted objects, and the losses that keep an older export. Nothing is deleted unless
+    the oldest remaining export is intact, nor anything whose encryption key was not given.
 
     Raises:
         ArchiveError: `archive.damaged`; `archive.store`.
     """
     listing = storage.listing(store)
-    unread = unreadable(store, retention.expired(listing, since_ms, ()))
+    undecryptable = unreadable(store, retention.expired(listing, since_ms, ()))
     listing = storage.openable(store, listing)
-    earlier = [one for one in listing.times if one <= since_ms]
+    earlier = [time_ms for time_ms in listing.times if time_ms <= since_ms]
     if not earlier:
-        return Expired(since_ms, (), 0, kept=unread), ()
-    kept = retention.held(storage.read_record(store, listing.times[-1]), listing)
-    held = tuple(one for one in kept if one.export_ms < earlier[-1])
-    names = retention.expired(listing, since_ms, [one.export_ms for one in held])
-    segments_of_kept = journal.since(listing.sizes, earlier[-1])
-    names += tuple(sorted({*journal.since(listing.sizes, 0)}.difference(segments_of_kept)))
-    found = Expired(since_ms, names, sum(listing.sizes[name] for name in names), kept=unread)
+        return Expired(since_ms, (), 0, kept=undecryptable), ()
+    open_losses = retention.held(storage.read_record(store, listing.times[-1]), listing)
+    pinning = tuple(loss for loss in open_losses if loss.export_ms < earlier[-1])
+    names = retention.expired(listing, since_ms, [loss.export_ms for loss in pinning])
+    needed_segments = journal.since(listing.sizes, earlier[-1])
+    names += tuple(sorted({*journal.since(listing.sizes, 0)}.difference(needed_segments)))
+    expired = Expired(
+        since_ms, names, sum(listing.sizes[name] for name in names), kept=undecryptable
+    )
     if names and not dry_run:
         deque(storage.read(store, storage.read_record(store, earlier[-1])), maxlen=0)
-        agree(found)
+        agree(expired)
         for name in names:
             store.remove(name)
-    return found, held
+    return expired, pinning

@@ -1,4 +1,4 @@
-"""Reads the queues of the live server with plain read commands, on all masters or not at all."""
+"""Reads the live server's queues with plain commands. Fails unless every master answers."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -27,21 +27,21 @@ _MARKS = MARKS.decode()
 _FLUSHES = ("cmdstat_flushall", "cmdstat_flushdb")
 
 _COUNTED = {**{state.part: state.count for state in STATES}, "repeat": "ZCARD", _MARKS: "HLEN"}
-"""The keys whose sizes show what leaves no event, such as a drain, and their commands."""
+"""Keys whose sizes reveal eventless changes such as a drain, with the command for each size."""
 
 
 class Pulse(Struct, frozen=True):
-    """What a few commands show of a queue. While it stays the same, no job has moved."""
+    """A cheap fingerprint of a queue. While it is unchanged, no job has moved."""
 
     last_event: str
     counters: Reply
-    """Of ids, and of priorities: `changePriority` shows in nothing else."""
+    """The id and priority counters. Only the latter reveals `changePriority`."""
     settings: Mapping[str, str]
     sizes: Mapping[str, int]
-    """Of those keys of `_COUNTED` that exist."""
+    """The sizes of the non-empty keys in `_COUNTED`."""
 
     def is_continued_by(self, later: "Pulse") -> bool:
-        """Return whether events can tell what has changed since. A restore writes jobs without."""
+        """Return whether events cover all changes since. A restore writes jobs without events."""
         return bool(self.last_event) and self.sizes.get(_MARKS) == later.sizes.get(_MARKS)
 
     def is_idle_until(self, later: "Pulse") -> bool:
@@ -50,7 +50,7 @@ class Pulse(Struct, frozen=True):
 
 
 def pulse(link: Link, queue: Queue, earlier: Pulse | None = None) -> Pulse:
-    """Return the pulse of a queue, whose database is selected; `earlier` only saves commands."""
+    """Read a queue's fingerprint from the selected database. `earlier` saves commands."""
     filled = [*(earlier.sizes if earlier else _COUNTED)]
     empty = [part for part in _COUNTED if part not in filled]
     commands: list[Command] = [
@@ -64,8 +64,8 @@ def pulse(link: Link, queue: Queue, earlier: Pulse | None = None) -> Pulse:
     last, counters, meta, *sizes = ask(link, commands)
     if empty and sizes.pop() != 0:
         sizes += ask(link, [(_COUNTED[part], queue.key(part)) for part in empty])
-    found = {part: count(size) for part, size in zip((*filled, *empty), sizes, strict=False)}
-    existing = {part: size for part, size in found.items() if size}
+    size_by_part = {part: count(size) for part, size in zip((*filled, *empty), sizes, strict=False)}
+    existing = {part: size for part, size in size_by_part.items() if size}
     return Pulse("".join(event.id for event in parse(last)), counters, to_fields(meta), existing)
 
 
@@ -98,22 +98,22 @@ def survey(masters: Masters) -> dict[Queue, QueueState]:
 
 def states_of(masters: Masters, snapshots: Sequence[QueueSnapshot]) -> dict[Queue, QueueState]:
     """Return the states of queues that were just found."""
-    found: dict[Queue, QueueState] = {}
-    for one in snapshots:
-        with queues.selected(link := masters.link_of(one.queue), one.queue.db):
-            found[one.queue] = _state(link, one, masters.name_of(one.queue))
-    return found
+    by_queue: dict[Queue, QueueState] = {}
+    for snapshot in snapshots:
+        with queues.selected(link := masters.link_of(snapshot.queue), snapshot.queue.db):
+            by_queue[snapshot.queue] = _state(link, snapshot, masters.name_of(snapshot.queue))
+    return by_queue
 
 
 def states(link: Link, names: Sequence[Queue], master: str = "") -> dict[Queue, QueueState]:
-    """Return the states of those queues that exist; their database is selected."""
-    return {one.queue: _state(link, one, master) for one in queues.look(link, names)}
+    """Return the states of the named queues that exist in the selected database."""
+    return {snapshot.queue: _state(link, snapshot, master) for snapshot in queues.look(link, names)}
 
 
-def _state(link: Link, found: QueueSnapshot, master: str) -> QueueState:
-    queue, now = found.queue, progress(link, found.queue)
+def _state(link: Link, snapshot: QueueSnapshot, master: str) -> QueueState:
+    queue, now = snapshot.queue, progress(link, snapshot.queue)
     db = link.db if queue.db is None else queue.db
-    return QueueState(queue.prefix, queue.name, db, master, found.counts, now, now)
+    return QueueState(queue.prefix, queue.name, db, master, snapshot.counts, now, now)
 
 
 def require_complete(gaps: Sequence[str]) -> None:
@@ -140,12 +140,12 @@ def progress(link: Link, queue: Queue) -> Progress:
 
 
 def run_ids(masters: Masters) -> tuple[str, ...]:
-    """Return the run ids of the masters that tell theirs."""
+    """Return the `run_id` of each master that reports one."""
     return tuple(fields["run_id"] for fields in _infos(masters, "server") if "run_id" in fields)
 
 
 def counters(masters: Masters) -> Counters:
-    """Return what shows a restart, a flush or an eviction."""
+    """Read the INFO counters that reveal a restart, a flush or an eviction."""
     stats, commands = _infos(masters, "stats"), _infos(masters, "commandstats")
     evictions = flushes = None
     if all("evicted_keys" in fields for fields in stats):
@@ -162,24 +162,27 @@ def _infos(masters: Masters, section: str) -> list[Mapping[str, str]]:
 
 
 def moving(masters: Masters, names: Sequence[Queue]) -> Iterator[str]:
-    """Yield why a scan of the masters may miss keys: a queue's slot is moving, or has moved."""
+    """Yield a message for each queue whose slot is migrating, so a scan may miss its keys."""
     if not masters.is_cluster:
         return
-    for master, link, some in masters.with_queues(names):
+    for master, link, local_queues in masters.with_queues(names):
         (reply,) = ask(link, [("CLUSTER", "NODES")])
         nodes, listed = text(reply), slots.parse(text(reply))
-        for queue in (one for one in some if slots.tag_of(one.base)):
+        for queue in (name for name in local_queues if slots.tag_of(name.base)):
             key = queue.key("meta")
             if f"[{slots.slot_of(key)}-" in nodes or not listed.is_here(key):
                 yield f"{queue} is moving from {master} to another master"
 
 
 def sources(server: Reached, masters: Masters) -> tuple[str, ...]:
-    """Return the names of a server; it keeps at least one through a failover or resharding."""
-    addresses = (one.address.without_login() for one in (masters.entry, *masters.links.values()))
-    names = [one.partition("://")[2] for one in map(str, addresses)]
+    """Return the server's addresses. At least one survives a failover or resharding."""
+    addresses = (link.address.without_login() for link in (masters.entry, *masters.links.values()))
+    names = [address.partition("://")[2] for address in map(str, addresses)]
     if server.sentinels:
         group = server.sentinels
-        names = [f"{group.master_name} of {at.host}:{at.port}" for at in group.addresses]
+        names = [
+            f"{group.master_name} of {sentinel.host}:{sentinel.port}"
+            for sentinel in group.addresses
+        ]
     scope = f" (database {masters.entry.db})" if masters.entry.is_of_db else ""
     return tuple(f"{name}{scope}" for name in dict.fromkeys(names))

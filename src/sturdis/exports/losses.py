@@ -1,4 +1,4 @@
-"""Asks the live server whether the jobs of a recorded loss are back."""
+"""Checks on the live server whether the jobs of a recorded loss have been restored."""
 
 from collections.abc import Callable, Iterator, Sequence
 
@@ -28,7 +28,7 @@ def with_returns(
     masters: Masters,
     checkpoint: Callable[[], None] = lambda: None,
 ) -> tuple[Loss, ...]:
-    """Return the unaccepted losses up to an export, each with the queues that are back by now.
+    """Return an export's unaccepted losses, each with the queues restored by now.
 
     Raises:
         ArchiveError: `archive.store`.
@@ -37,8 +37,8 @@ def with_returns(
     checked = []
     for loss in retention.recorded(newest, listing):
         states = [*_live_states(masters, retention.missing(loss, listing), loss)]
-        back = _queues_back(store, loss, masters, states, checkpoint) if states else []
-        updated = replace(loss, back=(*loss.back, *back))
+        restored = _restored_queues(store, loss, masters, states, checkpoint) if states else []
+        updated = replace(loss, back=(*loss.back, *restored))
         checked.append(replace(updated, is_made_up=not retention.missing(updated, listing)))
     return tuple(checked)
 
@@ -57,20 +57,20 @@ def _on_server(masters: Masters, state: QueueState) -> tuple[Link, Queue]:
     return masters.link_of(queue), queue
 
 
-def _queues_back(
+def _restored_queues(
     store: Store,
     loss: Loss,
     masters: Masters,
     states: Sequence[QueueState],
     checkpoint: Callable[[], None],
 ) -> list[Queue]:
-    """Return those of some live queues that have their jobs of the export before a loss."""
+    """Return the queues among `states` that have all their jobs of a loss again."""
     try:
         record = storage.record_of(store, loss)
-        exported = {one.name: one for one in record.queues}
+        exported = {state.name: state for state in record.queues}
         checks = {
-            (one.prefix, one.queue, one.db): _Check(masters, one, exported[one.name])
-            for one in states
+            (state.prefix, state.queue, state.db): _Check(masters, state, exported[state.name])
+            for state in states
         }
         pending = set(checks)
         for line, _content in storage.lines(store, record, checkpoint):
@@ -88,11 +88,11 @@ def _queues_back(
 
 
 class _Check:
-    """Whether a live queue has what an export has of it. It stops at the first job that is missing.
+    """Checks whether a live queue has the jobs of an export. Stops at the first missing job.
 
-    An unfinished job is back if the queue has it, has run it, or was given it by a restore.
-    Finished jobs leave no trace when they are trimmed, so they count only in a queue that had no
-    others, and one of them is enough.
+    An unfinished job counts as restored if the queue has it, has run it, or has a restore's mark
+    for it. Finished jobs leave no trace when they are trimmed, so they count only if the export has
+    no unfinished jobs, and then one is enough.
     """
 
     def __init__(self, masters: Masters, now: QueueState, exported: QueueState) -> None:
@@ -105,55 +105,61 @@ class _Check:
         self._had_finished = self._is_any_back = self.lacks_one = False
 
     def add(self, line: QueuePart) -> None:
-        if isinstance(line, SchedulerLine) or (  # which stands for the jobs that it has added
+        if isinstance(line, SchedulerLine) or (  # a scheduler stands in for its jobs
             isinstance(line, JobLine)
             and line.doubt not in ("removed", "reused")
             and not losses.scheduler_of(to_bytes(line.id))
         ):
             self._batch.append(line)
         if len(self._batch) >= AT_ONCE:
-            self._ask()
+            self._check_batch()
 
     def finish(self) -> bool:
-        """Return whether the queue is back."""
+        """Check the last batch, and return whether the queue is fully restored."""
         if self._batch:
-            self._ask()
+            self._check_batch()
         return not self.lacks_one and (self._is_any_back or not self._had_finished)
 
-    def _ask(self) -> None:
+    def _check_batch(self) -> None:
         batch, self._batch, link, queue = self._batch, [], self._link, self._queue
-        jobs = [one for one in batch if isinstance(one, JobLine)]
+        jobs = [line for line in batch if isinstance(line, JobLine)]
         finished = [job for job in jobs if job.state in (*FINISHED, ORPHANED)]
         unfinished = [job for job in jobs if job.state not in (*FINISHED, ORPHANED)]
-        schedulers = [to_bytes(one.id) for one in batch if isinstance(one, SchedulerLine)]
+        schedulers = [to_bytes(line.id) for line in batch if isinstance(line, SchedulerLine)]
         with queues.selected(link, queue.db):
-            scores = ask(link, [("ZSCORE", queue.key("repeat"), one) for one in schedulers])
-            self.lacks_one |= None in scores or bool(self._lacking(unfinished))
+            scores = ask(link, [("ZSCORE", queue.key("repeat"), name) for name in schedulers])
+            self.lacks_one |= None in scores or bool(self._missing_jobs(unfinished))
             self._had_finished |= bool(finished)
             self._is_any_back |= bool(unfinished)
             if not self._is_any_back:
-                self._is_any_back = len(self._lacking(finished)) < len(finished)
+                self._is_any_back = len(self._missing_jobs(finished)) < len(finished)
 
-    def _lacking(self, lines: Sequence[JobLine]) -> list[tuple[bytes, bytes]]:
+    def _missing_jobs(self, lines: Sequence[JobLine]) -> list[tuple[bytes, bytes]]:
         if not lines:
             return []
         restored = self._read_history(lines[0].file)
-        jobs = [(to_bytes(one.id), to_bytes(one.fields["timestamp"])) for one in lines]
+        jobs = [(to_bytes(line.id), to_bytes(line.fields["timestamp"])) for line in lines]
         marked = {job: (job[0], int(job[1]) if job[1].isdigit() else 0) for job in jobs}
         jobs = [job for job in jobs if marked[job] not in restored and job[0] not in self._ran]
         staged = [job for job in jobs if marked[job] in self._marks.staged]
         for new_id in (False, True):
             keys = (self._queue.key(b"-".join(job) if new_id else job[0]) for job in jobs)
-            found = ask(self._link, [("HGET", key, "timestamp") for key in keys])
-            jobs = [job for job, timestamp in zip(jobs, found, strict=True) if timestamp != job[1]]
+            timestamps = ask(self._link, [("HGET", key, "timestamp") for key in keys])
+            jobs = [
+                job for job, timestamp in zip(jobs, timestamps, strict=True) if timestamp != job[1]
+            ]
         return staged or jobs
 
     def _read_history(self, file: str) -> set[tuple[bytes, int]]:
         """Read once which jobs were restored from the export, and which have run since it."""
         if self._restored is None:
             # An obliterate leaves the marks, so those of other files may be from before the loss.
-            own = b"@" + to_bytes(file)
-            fields = (one for one in self._fields() if one[0].endswith(own) or b"@" not in one[0])
+            file_suffix = b"@" + to_bytes(file)
+            fields = (
+                mark
+                for mark in self._fields()
+                if mark[0].endswith(file_suffix) or b"@" not in mark[0]
+            )
             self._restored = set(self._marks.read(fields))
             if since := self._exported.before.last_event:
                 now, entry = self._live.progress, event_order(since)

@@ -21,7 +21,7 @@ from sturdis.redis.client import Link
 from sturdis.restore.run import temporary_folder
 
 ANY_RELEASE = 5
-"""For queues that do not name their BullMQ: the release affects only the order of jobs."""
+"""The BullMQ version assumed for queues that record none. It affects only the order of jobs."""
 
 
 def prove(
@@ -44,11 +44,11 @@ def prove(
                 raise
             differences = [f"{error.what}: {error.why}"]
         else:
-            databases = 1 + max((one.db for one in record.queues), default=0)
+            databases = 1 + max((state.db for state in record.queues), default=0)
             with _scratch_server(program, folder, databases) as link:
                 differences = [*_differences(link, path, record, checkpoint)]
-    at = shown_time(record.time_ms)
-    proof = Proof(clock.now_ms(), at, 0, record.jobs, len(record.queues), tuple(differences))
+    point = shown_time(record.time_ms)
+    proof = Proof(clock.now_ms(), point, 0, record.jobs, len(record.queues), tuple(differences))
     segments.store_proof(store, proof)
     return proof
 
@@ -81,13 +81,13 @@ def _differences(link: Link, path: Path, record: Record, checkpoint: Checkpoint)
     yield from (f"line {number}: {cause}" for number, cause in saved.causes.items())
     release = 0 if all(saved.releases.values()) else ANY_RELEASE
     restore.restore(link, path, saved, lambda _jobs: checkpoint(), release=release)
-    for one in record.queues:
-        with queues.selected(link, one.db):
-            queue = Queue(one.prefix, one.queue)
+    for state in record.queues:
+        with queues.selected(link, state.db):
+            queue = Queue(state.prefix, state.queue)
             if not link.call("EXISTS", queue.key("0:0")):  # in Bull it may be a job
                 link.call("LREM", queue.key("wait"), 0, "0:0")  # the marker that wakes BullMQ 4
-            found = queues.look(link, [queue])
+            snapshots = queues.look(link, [queue])
         # Only totals can be compared: a job that was active returns as waiting.
-        restored = sum(found[0].counts.values()) if found else 0
-        if restored != (exported := one.jobs - one.counts.get(ORPHANED, 0)):
-            yield f"{one.name}: {restored:,} of {exported:,} jobs were restored"
+        restored = sum(snapshots[0].counts.values()) if snapshots else 0
+        if restored != (exported := state.jobs - state.counts.get(ORPHANED, 0)):
+            yield f"{state.name}: {restored:,} of {exported:,} jobs were restored"

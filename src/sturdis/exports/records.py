@@ -1,4 +1,4 @@
-"""The objects in a store of exports, and the record that completes each; docs/archive-format.md."""
+"""Object names and JSON records in a store of exports. See docs/archive-format.md."""
 
 import re
 from collections.abc import Iterable, Mapping
@@ -17,13 +17,13 @@ VERSION = formats.FIRST
 FOLDER = "exports/"
 
 DATA, RECORD, ACCEPTED = ".jsonl.zst", ".json", ".accepted"
-"""Name endings: an export file, its record, and the note that a loss after it was intended."""
+"""Name suffixes: an export file, its record, and the marker of an accepted loss."""
 
 GONE = ".gone"
-"""Comes before `DATA` and `RECORD` in the names of the jobs that an accident took."""
+"""Inserted before `DATA` and `RECORD` in the names of an accident's objects."""
 
 DAMAGED = ".damaged"
-"""Name ending of an empty object: whoever read the export found it damaged."""
+"""Name suffix of the empty object that marks an export as damaged."""
 
 _NAME = re.compile(
     rf"{FOLDER}(\d{{8}}T\d{{6}}\.\d{{3}})Z"
@@ -32,16 +32,16 @@ _NAME = re.compile(
 
 
 class Progress(Struct, frozen=True):
-    """The counters of a queue, which only go back if it is deleted."""
+    """A queue's id counter and event stream bounds. They decrease only if data is lost."""
 
     last_id: int = 0
     first_event: str = ""
-    """Empty: it has no events."""
+    """The id of the oldest event; empty if the stream is empty."""
     last_event: str = ""
     events_added: int | None = None
-    """Entries that its events stream ever had; None: the server does not say."""
+    """The stream's `entries-added`; None if the server does not report it."""
     is_untrimmed: bool = False
-    """Whether the stream is known to have all of them."""
+    """Whether the stream is known never to have been trimmed."""
 
 
 class QueueState(Struct, frozen=True):
@@ -54,13 +54,13 @@ class QueueState(Struct, frozen=True):
     """HOST:PORT in a Redis Cluster, else empty."""
     counts: Mapping[str, int]
     progress: Progress
-    """After it was read."""
+    """The counters after the queue's jobs were read."""
     before: Progress
-    """Before it was read: whatever happened to its jobs later follows this last event."""
+    """The counters before the jobs were read. The journal continues from this last event."""
 
     @property
     def name(self) -> Queue:
-        """Its name, as the lines of an export file are read."""
+        """The queue's name as in an export file, where database 0 is None."""
         return Queue(self.prefix, self.queue, self.db or None)
 
     @property
@@ -73,7 +73,7 @@ class Loss(Struct, frozen=True):
     """Jobs that the server no longer has."""
 
     export_ms: int
-    """Names the accident's record; for a loss that an earlier release found, the export before."""
+    """The time in the accident's object names. Earlier releases: the export before the loss."""
     queues: tuple[Queue, ...]
     jobs: int
     is_major: bool
@@ -81,28 +81,28 @@ class Loss(Struct, frozen=True):
     is_made_up: bool = False
     """Whether nothing is left to restore. Earlier releases went by the number of jobs."""
     counts: tuple[int, ...] = ()
-    """The jobs of each queue; earlier releases did not record them."""
+    """The number of lost jobs in each of `queues`; empty in records of earlier releases."""
     back: tuple[Queue, ...] = ()
-    """The queues whose jobs are back."""
+    """The queues whose jobs have been restored."""
     is_finished: bool = False
     """Whether all the jobs were completed."""
     is_partly_accepted: bool = False
-    """Whether other queues of the same loss were given up."""
+    """Whether the loss was accepted for some other queues."""
     kind: str = ""
-    """The likely accident, such as `flush` or `drain`; empty: not known."""
+    """The likely accident, such as `flush` or `drain`; empty if unknown."""
     noticed_ms: int = 0
-    """When it was noticed; 0: not recorded. It happened between `export_ms` and then."""
+    """When it was noticed; 0 if not recorded. It happened between `export_ms` and then."""
 
     def __str__(self) -> str:
-        names = units.listed([one.short for one in self.queues], 5)
-        what = "has lost" if self.is_major else "has lost, or was told to delete,"
+        names = units.listed([queue.short for queue in self.queues], 5)
+        verb = "has lost" if self.is_major else "has lost, or was told to delete,"
         jobs = f"{self.jobs:,} job{'s' * (self.jobs != 1)}"
         if not self.noticed_ms:
             when = layout.shown_time(self.export_ms)
-            return f"the server {what} {names}, with {jobs} in the export of {when}"
-        how = f", probably by {_ACCIDENTS[self.kind]}" if self.kind in _ACCIDENTS else ""
+            return f"the server {verb} {names}, with {jobs} in the export of {when}"
+        cause = f", probably by {_ACCIDENTS[self.kind]}" if self.kind in _ACCIDENTS else ""
         when = layout.shown_time(self.noticed_ms)
-        return f"the server {what} {jobs} of {names}{how}, noticed at {when}"
+        return f"the server {verb} {jobs} of {names}{cause}, noticed at {when}"
 
 
 _ACCIDENTS = {
@@ -115,18 +115,18 @@ class Accident(Struct, frozen=True, kw_only=True):
     """Describes jobs that left the server without having completed."""
 
     kind: str
-    """As in `ledger.verdicts`."""
+    """A `ledger.verdicts.Kind`, such as "flush" or "drain"."""
     base_ms: int
-    """The last export before it."""
+    """The time of the last export before the accident."""
     noticed_ms: int
     unsaved: int = 0
-    """Further jobs that it took before they were read."""
+    """The number of lost jobs whose data had not been read yet."""
     ran: tuple[int, ...] = ()
     """For each queue of the record, the exported jobs that had completed before it."""
 
 
 class MissedEvents(Struct, frozen=True):
-    """A time of which the journal lacks a queue's events, or in which keys were evicted."""
+    """A period in which the journal missed a queue's events, or keys were evicted."""
 
     since_ms: int
     until_ms: int
@@ -143,8 +143,8 @@ class MissedEvents(Struct, frozen=True):
             keys = units.counted(self.keys, "key")
             return f"the server evicted {keys} {when}; a job without its key runs without data"
         if self.cause == "set back":
-            what = f"{self.queue.short} went back to an earlier state {when}"
-            return f"{what}: the server runs its jobs again, even those that had finished since"
+            event = f"{self.queue.short} went back to an earlier state {when}"
+            return f"{event}: the server runs its jobs again, even those that had finished since"
         why = {
             "trimmed": "events were trimmed before they were read",
             "unsubscribed": "nobody listened to its events",
@@ -155,7 +155,7 @@ class MissedEvents(Struct, frozen=True):
 
 
 class Counters(Struct, frozen=True):
-    """What the masters say about themselves; None: they do not."""
+    """INFO counters of all masters. A count is None if the server does not report it."""
 
     run_ids: tuple[str, ...] = ()
     flushes: int | None = None
@@ -180,52 +180,52 @@ class Record(Struct, frozen=True, kw_only=True):
 
     format: int = VERSION
     time_ms: int
-    """When it began; jobs that were added later may be missing."""
+    """When the export began. Jobs that were added later may be missing."""
     took_ms: int
     every_ms: int
-    """The interval that was asked for."""
+    """The configured interval between exports."""
     sources: tuple[str, ...]
-    """The names of the server, without a login: of a Redis Cluster, all masters."""
+    """The server's addresses without credentials; all masters for a Redis Cluster."""
     masters: int
     size: int
-    """Of the file, uncompressed."""
+    """The file's uncompressed size in bytes."""
     sha256: str
     queues: tuple[QueueState, ...]
     losses: tuple[Loss, ...] = ()
-    """All that were noticed up to this export, the oldest first."""
+    """All losses noticed up to this export, oldest first."""
     run_ids: tuple[str, ...] = ()
-    """Of the masters, as far as they tell; one changes with each restart."""
+    """The `run_id` of each master that reports one. It changes with each restart."""
     full_ms: int | None = None
-    """When the last export began that read every job; None: this one did."""
+    """When the last full export began; None if this is a full export."""
     full_every_ms: int = 0
-    """The interval of those; 0: every export reads every job."""
+    """The interval between full exports; 0 if every export is a full one."""
     commands: int = 0
-    """About how many it sent to the server; earlier releases did not record it."""
+    """About how many commands the export sent; 0 in records of earlier releases."""
     flushes: int | None = None
     evictions: int | None = None
     """As in `Counters`."""
     journal_ms: int = 0
-    """Longest time for which a new job is not in the journal; 0: no journal follows it."""
+    """The longest delay until the journal has a new job; 0 if there is no journal."""
     compared_since_ms: int | None = None
-    """From which export on the accidents are stored; None: an earlier release wrote this one."""
+    """The time of the export from which accidents are stored; None in earlier releases."""
     missed: tuple[MissedEvents, ...] = ()
-    """The latest ones up to this export."""
+    """The most recent journal gaps and evictions."""
     accident: Accident | None = None
 
     @property
     def counters(self) -> Counters:
-        """Those of its server."""
+        """The server's INFO counters at this export."""
         return Counters(self.run_ids, self.flushes, self.evictions)
 
     @property
     def is_journaled(self) -> bool:
-        """Whether its archiver has followed the events."""
+        """Whether a journal follows this export."""
         return self.journal_ms > 0
 
     @property
     def jobs(self) -> int:
         """The jobs of all queues."""
-        return sum(one.jobs for one in self.queues)
+        return sum(state.jobs for state in self.queues)
 
     @property
     def next_ms(self) -> int:
@@ -243,14 +243,14 @@ class Listing(Struct, frozen=True):
 
     sizes: Mapping[str, int]
     times: tuple[int, ...]
-    """Of the exports that have a record, the oldest first."""
+    """The times of the complete exports, oldest first."""
 
     @classmethod
     def of(cls, objects: Iterable[tuple[str, int]]) -> "Listing":
         """Return the listing of names and sizes."""
         sizes = dict(objects)
         times = (time_of(name) for name in sizes if name.endswith(f"Z{RECORD}"))
-        return cls(sizes, tuple(sorted(one for one in times if one is not None)))
+        return cls(sizes, tuple(sorted(time_ms for time_ms in times if time_ms is not None)))
 
     @property
     def accidents(self) -> list[int]:
@@ -259,11 +259,11 @@ class Listing(Struct, frozen=True):
         return sorted(time_ms for time_ms in times if time_ms is not None)
 
     def holds(self, loss: Loss) -> bool:
-        """Return whether the record with the jobs of a loss is there."""
+        """Return whether the store has the record for a loss's jobs."""
         return self.has(loss.export_ms, GONE + RECORD if loss.noticed_ms else RECORD)
 
     def has(self, time_ms: int, ending: str) -> bool:
-        """Return whether an object of an export is there."""
+        """Return whether the store has the object with this time and name suffix."""
         return object_name(time_ms, ending) in self.sizes
 
 
@@ -273,18 +273,18 @@ def object_name(time_ms: int, ending: str) -> str:
 
 
 def acceptance(queue: Queue) -> str:
-    """Return the ending of the note that the loss of one queue was intended."""
+    """Return the name suffix of the marker that accepts a loss for one queue."""
     return f"{ACCEPTED}-{losses.digest(queue.base, queue.db)}"
 
 
 def time_of(name: str) -> int | None:
-    """Return the time of the export that an object belongs to; None: it belongs to none."""
+    """Return the time in the name of an export's object; None for any other name."""
     match = _NAME.fullmatch(name)
     return parse_time(match[1]) if match else None
 
 
 def parse_time(text: str) -> int | None:
-    """Return the time in a name, given without its `Z`; None: it is no valid date."""
+    """Parse the time in an object name, without its `Z`. Return None if it is invalid."""
     try:
         moment = datetime.strptime(text, "%Y%m%dT%H%M%S.%f").replace(tzinfo=UTC)
     except ValueError:

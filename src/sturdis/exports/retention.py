@@ -1,4 +1,4 @@
-"""Says which losses still hold their jobs in the store, and which objects may be pruned."""
+"""Decides which losses keep their jobs in the store, and which objects may be pruned."""
 
 from collections.abc import Collection, Iterator, Sequence
 
@@ -20,7 +20,7 @@ from sturdis.exports.records import (
 )
 
 MINOR_LOSSES = 50
-"""How many are remembered: some applications delete queues all day."""
+"""How many minor losses are remembered. Some applications delete queues all day."""
 
 
 def was_deleted(before: Progress, after: Progress) -> bool:
@@ -35,7 +35,7 @@ def was_deleted(before: Progress, after: Progress) -> bool:
 
 
 def recorded(record: Record, listing: Listing, later: Sequence[Loss] = ()) -> tuple[Loss, ...]:
-    """Return the unaccepted losses up to an export whose jobs are still stored, and later ones."""
+    """Return a record's unaccepted losses whose jobs are still stored, plus `later` ones."""
     losses = [
         replace(loss, is_made_up=not missing(loss, listing))
         for loss in (*filter(listing.holds, record.losses), *later)
@@ -46,41 +46,43 @@ def recorded(record: Record, listing: Listing, later: Sequence[Loss] = ()) -> tu
 
 
 def missing(loss: Loss, listing: Listing) -> tuple[Queue, ...]:
-    """Return the queues of a loss whose jobs are neither back nor given up."""
-    back = set(loss.back)
+    """Return the queues of a loss that are neither restored nor accepted."""
+    restored = set(loss.back)
     return tuple(
-        one
-        for one in loss.queues
-        if one not in back and not listing.has(loss.export_ms, acceptance(one))
+        queue
+        for queue in loss.queues
+        if queue not in restored and not listing.has(loss.export_ms, acceptance(queue))
     )
 
 
 def undecided(found: Sequence[Loss], listing: Listing) -> tuple[Loss, ...]:
     """Return the losses whose exports are never pruned, each with only its missing queues."""
     return tuple(
-        narrowed(one, queues, listing)
-        for one in found
-        if (queues := missing(one, listing)) and (one.is_major or not one.is_finished)
+        narrowed(loss, queues, listing)
+        for loss in found
+        if (queues := missing(loss, listing)) and (loss.is_major or not loss.is_finished)
     )
 
 
 def narrowed(loss: Loss, queues: Collection[Queue], listing: Listing) -> Loss:
-    """Return the part of a loss that is in some of its queues."""
+    """Return a copy of a loss that covers only these queues."""
     wanted = set(queues)
     counts = tuple(
-        jobs for one, jobs in zip(loss.queues, loss.counts, strict=False) if one in wanted
+        jobs for queue, jobs in zip(loss.queues, loss.counts, strict=False) if queue in wanted
     )
     return replace(
         loss,
-        queues=tuple(one for one in loss.queues if one in wanted),
+        queues=tuple(queue for queue in loss.queues if queue in wanted),
         jobs=sum(counts) or loss.jobs,
         counts=counts,
-        is_partly_accepted=any(listing.has(loss.export_ms, acceptance(one)) for one in loss.queues),
+        is_partly_accepted=any(
+            listing.has(loss.export_ms, acceptance(queue)) for queue in loss.queues
+        ),
     )
 
 
 def held(record: Record, listing: Listing) -> tuple[Loss, ...]:
-    """Return the losses up to an export whose jobs are neither back nor given up."""
+    """Return a record's losses that are neither restored nor accepted."""
     return undecided(recorded(record, listing), listing)
 
 
@@ -92,17 +94,21 @@ def expired(listing: Listing, since_ms: int, kept: Sequence[int]) -> tuple[str, 
         since_ms: The last export before this time stays too, and so the newest always does.
         kept: The times of further exports that stay.
     """
-    first = max((one for one in listing.times if one <= since_ms), default=None)
+    first = max((time_ms for time_ms in listing.times if time_ms <= since_ms), default=None)
     if first is None:
         return ()
     names = sorted(_before(listing, first, kept), key=lambda name: not name.endswith(RECORD))
     proofs = sorted(name for name in listing.sizes if name.startswith(layout.PROOFS))
-    return (*names, *(one for one in proofs[:-1] if one < layout.PROOFS + layout.compact(first)))
+    return (*names, *(name for name in proofs[:-1] if name < layout.PROOFS + layout.compact(first)))
 
 
-def _before(listing: Listing, first: int, kept: Sequence[int]) -> Iterator[str]:
+def _before(listing: Listing, first_needed_ms: int, pinned_times: Sequence[int]) -> Iterator[str]:
     for name in listing.sizes:
-        if (time_ms := time_of(name)) is not None and time_ms < first and time_ms not in kept:
+        if (
+            (time_ms := time_of(name)) is not None
+            and time_ms < first_needed_ms
+            and time_ms not in pinned_times
+        ):
             yield name
 
 

@@ -33,39 +33,41 @@ EVERY = 60.0
 """Default seconds between two exports where the events cannot be followed."""
 
 JOURNALED_EVERY, JOURNALED_EVERY_IF_BILLED = 600.0, 3600.0
-"""The same with a journal, and where each command is billed."""
+"""Default seconds between exports with a journal, and on providers that bill per command."""
 
 PROMPT_EXPORTS = 6
-"""Exports within `EVERY` that begin as soon as the journal asks; further ones wait for it.
-Those after a restore do not count."""
+"""The most exports that the journal can trigger within `EVERY` seconds.
+
+Further ones are delayed. Exports after a restore do not count.
+"""
 
 POLL_SECONDS = 0.1
 
 FULL_EVERY, FULL_EVERY_IF_BILLED = 3600.0, 6 * 3600.0
-"""Default seconds between two exports that read every job, and where each command is billed."""
+"""Default seconds between full exports, and the same on providers that bill per command."""
 
 RETRY_EXPORT_SECONDS = 10.0
 
 FATAL = ("archive.key", "archive.foreign", "format.newer")
-"""Errors that no retry ends."""
+"""Error codes that retrying cannot fix."""
 
 
 class Exported(Struct, frozen=True):
-    """An export is stored."""
+    """Notice that an export was stored."""
 
     record: Record
     is_first: bool
-    """Of this run."""
+    """Whether it is the first export of this process."""
 
 
 class Lost(Struct, frozen=True):
-    """The server has lost jobs since the export before."""
+    """Notice that the server has lost jobs since the previous export."""
 
     what: str
 
 
 class Missed(Struct, frozen=True):
-    """The journal lacks events, or the server has evicted keys."""
+    """Notice that the journal missed events, or that the server evicted keys."""
 
     what: str
 
@@ -74,7 +76,7 @@ Notice = Exported | Lost | Missed | notices.Notice
 
 
 class _StoppedError(Exception):
-    """Ends an export or a proof early."""
+    """Cancels an export or a test restore."""
 
 
 class Exporter:
@@ -108,9 +110,9 @@ class Exporter:
         is_incremental = full_every > (every or EVERY)
         self._baseline = Baseline(round(1000 * full_every) if is_incremental else 0)
         self._journal = Recorder(server, store, notify, BILLED if is_billed else USUAL)
-        self._begun: deque[float] = deque(maxlen=1 if is_billed else PROMPT_EXPORTS)
+        self._start_times: deque[float] = deque(maxlen=1 if is_billed else PROMPT_EXPORTS)
         """When the last exports began."""
-        self._told_refusal = ""
+        self._reported_refusal = ""
         self._server, self._store, self._notify = server, store, notify
         self._chosen_every, self._adopt, self._policy = every, adopt, maintenance
         self._stop = Event()
@@ -119,7 +121,7 @@ class Exporter:
         self._failing_since: float | None = None
         self._maintenance_due = -math.inf
         self._lease = Lease(store, warn=notify)
-        """Only tells `status` of the proofs: two exporters do not disturb each other."""
+        """Used only to publish test restores to `status`. Two exporters do not conflict."""
 
     @property
     def _every(self) -> float:
@@ -142,13 +144,13 @@ class Exporter:
         while not stop.is_set():
             began = time.monotonic()
             if not self._journal.restore_seen.is_set():
-                self._begun.append(began)
+                self._start_times.append(began)
             try:
                 self._journal.restore_seen.clear()
                 self._journal.export_wanted.clear()
                 record = self._export()
                 self._maintain(record)
-                self._rest(began, record.took_ms / 1000)
+                self._wait_until_due(began, record.took_ms / 1000)
             except _StoppedError:
                 return
             except SturdisError as error:
@@ -160,18 +162,22 @@ class Exporter:
                 self._notify(notices.Interrupted(error.what, error.why))
                 stop.wait(max(min(self._every, RETRY_EXPORT_SECONDS), time.monotonic() - began))
 
-    def _rest(self, began: float, took: float) -> None:
+    def _wait_until_due(self, began: float, took: float) -> None:
         """Wait until the next export is due, or the journal asks for one."""
         earliest = began + 2 * took  # the server rests for as long as it was read
-        prompt = self._begun[0] + EVERY if len(self._begun) == self._begun.maxlen else earliest
+        next_allowed = (
+            self._start_times[0] + EVERY
+            if len(self._start_times) == self._start_times.maxlen
+            else earliest
+        )
         while True:
             due = began + self._every
             if self._journal.restore_seen.is_set():
                 due = earliest
             elif self._journal.export_wanted.is_set():
-                due = min(due, prompt)
-            left = max(due, earliest) - time.monotonic()
-            if left <= 0 or self._stop.wait(min(left, POLL_SECONDS)):
+                due = min(due, next_allowed)
+            remaining = max(due, earliest) - time.monotonic()
+            if remaining <= 0 or self._stop.wait(min(remaining, POLL_SECONDS)):
                 return
 
     def samples(self) -> list[Sample]:
@@ -182,16 +188,16 @@ class Exporter:
             and self._failing_since is None
             and self._journal.is_healthy
             and not inventory.is_overdue(newest, clock.now_ms())
-            and not any(one.is_major and not one.is_made_up for one in newest.losses)
+            and not any(loss.is_major and not loss.is_made_up for loss in newest.losses)
             and not (proof and proof.differences)
             and not ((proofs := self._lease.proofs) and proofs.failure)
         )
-        found = [ARCHIVE_HEALTHY(int(is_healthy))]
+        samples = [ARCHIVE_HEALTHY(int(is_healthy))]
         if newest is not None:
-            found.append(ARCHIVE_STORED(max(newest.time_ms, self._journal.stored_ms) / 1000))
+            samples.append(ARCHIVE_STORED(max(newest.time_ms, self._journal.stored_ms) / 1000))
         if proof is not None and not proof.differences:
-            found.append(ARCHIVE_PROVEN(proof.time_ms / 1000))
-        return found
+            samples.append(ARCHIVE_PROVEN(proof.time_ms / 1000))
+        return samples
 
     def _checkpoint(self) -> None:
         if self._stop.is_set():
@@ -229,14 +235,14 @@ class Exporter:
         for missed in record.missed:
             if missed not in before.missed if before else missed.until_ms >= record.time_ms:
                 self._notify(Missed(str(missed)))
-        if (refusal := self._journal.refusal) and refusal != self._told_refusal:
+        if (refusal := self._journal.refusal) and refusal != self._reported_refusal:
             every = units.lasting(self._every)
             effect = f"so jobs can be lost until the next export, every {every}"
             self._notify(Missed(f"the queues' events cannot be followed, {effect}: {refusal}"))
-        self._told_refusal = refusal
+        self._reported_refusal = refusal
 
     def _maintain(self, record: Record) -> None:
-        """Prove the export if that is due, and prune only after a proof has passed."""
+        """Run a test restore if one is due, and prune only after it has passed."""
         policy = self._policy
         interval = policy.every or min(DAY_SECONDS, policy.keep or DAY_SECONDS) if policy else 0
         self._lease.claim()
@@ -263,6 +269,6 @@ class Exporter:
 
     def _prune(self, keep: float | None) -> None:
         if keep is not None:
-            found, _held = inventory.prune(self._store, clock.now_ms() - round(1000 * keep))
-            if found.objects:
-                self._notify(notices.Removed(len(found.objects), found.size, found.since_ms))
+            expired, _losses = inventory.prune(self._store, clock.now_ms() - round(1000 * keep))
+            if expired.objects:
+                self._notify(notices.Removed(len(expired.objects), expired.size, expired.since_ms))

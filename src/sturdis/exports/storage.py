@@ -32,33 +32,35 @@ from sturdis.jobs import export_format
 from sturdis.jobs.export_format import BadLineError, QueuePart
 
 _LEFTOVERS = (layout.MARKER, layout.ARCHIVER, stores.PROBE)
-"""All that `archive run` has stored when the server refuses it a replica."""
+"""Objects that `archive run` leaves behind when the server refuses replication."""
 
 
 def require_usable(store: Store) -> Listing:
-    """Return the objects of a store that holds exports, or nothing.
+    """List a store that is empty or holds exports, and refuse any other.
 
     Raises:
         ArchiveError: `archive.foreign`: it holds something else.
         FormatError: `format.newer`.
     """
-    found = Listing.of(store.objects())
-    if EXPORTS_MARKER in found.sizes:
-        return _readable(store, found)
-    ours = (f"{stores.PROBE}-", *((FOLDER, layout.PROOFS) if found.times else ()))
-    if others := [one for one in found.sizes if not (one in _LEFTOVERS or one.startswith(ours))]:
-        is_archive = layout.MARKER in found.sizes
+    objects = Listing.of(store.objects())
+    if EXPORTS_MARKER in objects.sizes:
+        return _readable(store, objects)
+    own_prefixes = (f"{stores.PROBE}-", *((FOLDER, layout.PROOFS) if objects.times else ()))
+    if foreign := [
+        name for name in objects.sizes if not (name in _LEFTOVERS or name.startswith(own_prefixes))
+    ]:
+        is_archive = layout.MARKER in objects.sizes
         raise ArchiveError(
             "archive.foreign",
             f"{store} holds {'an archive of every write' if is_archive else 'something else'}",
-            why=f"found {units.listed(others, 3)}, and no {EXPORTS_MARKER}",
+            why=f"found {units.listed(foreign, 3)}, and no {EXPORTS_MARKER}",
             do="name an empty folder or prefix for the exports",
         )
-    return found
+    return objects
 
 
 def mark(store: Store) -> None:
-    """Make a store one of exports."""
+    """Write the marker that identifies a store of exports."""
     with suppress(ExistsError):
         store.create(EXPORTS_MARKER, msgspec.json.encode({"format": VERSION}))
 
@@ -73,19 +75,21 @@ def listing(store: Store) -> Listing:
 
 
 def openable(store: Store, found: Listing) -> Listing:
-    """Return the objects that the given keys open.
+    """Return the listing without the objects that the given keys cannot decrypt.
 
     Raises:
         ArchiveError: `archive.key`: the current key is not among them.
     """
     encryption.require_current_key(store)
-    return Listing.of(one for one in found.sizes.items() if not encryption.locked(store, one[0]))
+    return Listing.of(
+        entry for entry in found.sizes.items() if not encryption.locked(store, entry[0])
+    )
 
 
 def listing_for(store: Store, record: Record) -> Listing | None:
-    """Return the objects that the export after `record` depends on; None: some are gone.
+    """Return a partial listing for the export after `record`; None if objects are missing.
 
-    Sizes are left out, and only losses that raise the alarm are looked up: readers list the store.
+    This avoids listing a large store. Sizes are 0, and only open major losses are looked up.
     """
     names = [EXPORTS_MARKER, object_name(record.time_ms, RECORD)]
     if not all(stores.exists(store, name) for name in names):
@@ -99,12 +103,12 @@ def listing_for(store: Store, record: Record) -> Listing | None:
     return _readable(store, Listing.of((name, 0) for name in names))
 
 
-def _readable(store: Store, found: Listing) -> Listing:
+def _readable(store: Store, objects: Listing) -> Listing:
     marker = b"".join(store.read(EXPORTS_MARKER))
     formats.require_readable(str(store), marker, key_periods.known_format(marker))
     if formats.version_of(marker) == key_periods.ENCRYPTED:
         encryption.require_key(store, EXPORTS_MARKER, marker)
-    return found
+    return objects
 
 
 def upload(store: Store, time_ms: int, chunks: Iterable[bytes]) -> tuple[int, str]:
@@ -116,7 +120,7 @@ def upload(store: Store, time_ms: int, chunks: Iterable[bytes]) -> tuple[int, st
 
 
 def upload_accident(store: Store, time_ms: int, chunks: Iterable[bytes]) -> tuple[int, str]:
-    """Do the same for the jobs that an accident took."""
+    """Store the jobs that an accident took, and return the file's size and hash."""
     stream = segments.SnapshotUpload(chunks)
     store.upload(object_name(time_ms, GONE + DATA), stream)
     return stream.size, stream.sha256
@@ -167,7 +171,7 @@ def newest_first(store: Store, times: Iterable[int]) -> Iterator[Record]:
 
 
 def read(store: Store, record: Record) -> Iterator[bytes]:
-    """Yield an export file, and raise at its end if it is not what was stored.
+    """Yield an export file's decompressed chunks, and verify its hash at the end.
 
     Raises:
         ArchiveError: `archive.damaged`.
@@ -183,23 +187,23 @@ def read(store: Store, record: Record) -> Iterator[bytes]:
 def lines(
     store: Store, record: Record, checkpoint: Callable[[], None] = lambda: None
 ) -> Iterator[tuple[QueuePart, bytes]]:
-    """Yield the lines about queues in a stored file, each also as it is encoded.
+    """Yield the job, scheduler, key and queue lines of a stored file, decoded and raw.
 
     A line that cannot be restored is left out. Errors as for `read`; `checkpoint` raises to cancel.
     """
-    start: list[bytes] = []
+    pending: list[bytes] = []
     for chunk in read(store, record):
         checkpoint()
-        *whole, rest = chunk.split(b"\n")
-        for end in whole:
-            content, start = b"".join((*start, end)), []
+        *line_ends, rest = chunk.split(b"\n")
+        for end in line_ends:
+            content, pending = b"".join((*pending, end)), []
             try:
                 line = export_format.decode(content, "the export")
             except BadLineError:
                 continue
             if isinstance(line, QueuePart):
                 yield line, content
-        start.append(rest)
+        pending.append(rest)
 
 
 def write_file(path: Path, chunks: Iterable[bytes]) -> None:

@@ -36,7 +36,7 @@ ATTEMPTS = 3
 """An export starts again if a queue is deleted while it is read."""
 
 MAX_ACCIDENTS = 10
-"""Of one export. Each takes a millisecond after its time, so the next export begins later."""
+"""The most accidents per export. Each uses one millisecond after its time as a name."""
 
 MISSED_KEPT = 20
 
@@ -80,33 +80,33 @@ def take(
             began = _begin(store, listing, previous, journal)
             full_ms = base.begin(began, counters.run_ids)
             known = _with_returns(store, listing, previous, link, checkpoint) if previous else ()
-            found, commands = _export(link, server.name, path, base, checkpoint)
-            states = {sighting.state.name: sighting.state for sighting in found.values()}
+            sightings, commands = _export(link, server.name, path, base, checkpoint)
+            states = {sighting.state.name: sighting.state for sighting in sightings.values()}
             later = Later(began, max(began, clock.now_ms()), states, counters, previous_ms)
-            new = _compare(store, previous, later, path, link, journal=journal, check=checkpoint)
+            lost = _compare(store, previous, later, path, link, journal=journal, check=checkpoint)
         size, sha256 = storage.upload(store, began, _chunks(path, checkpoint))
-        base.keep(path, found)
+        base.keep(path, sightings)
     record = Record(
         time_ms=began, took_ms=max(0, clock.now_ms() - began), every_ms=every_ms, sources=sources,
         masters=count, size=size, sha256=sha256, queues=tuple(states.values()), losses=known,
         full_ms=full_ms, full_every_ms=base.full_every_ms, commands=commands + link.sent,
         journal_ms=journal.window_ms if journal else 0, **asdict(counters),
     )  # fmt: skip
-    storage.complete(store, record := _with_history(record, previous, new, listing))
+    storage.complete(store, record := _with_history(record, previous, lost, listing))
     return record
 
 
 def _with_history(
-    record: Record, previous: Record | None, new: Findings, listing: Listing
+    record: Record, previous: Record | None, findings: Findings, listing: Listing
 ) -> Record:
-    """Return a record with what the one before has passed on, and what has happened since."""
+    """Add the previous record's losses and gaps to a record, and the new findings."""
     if previous is None:
         return replace(record, compared_since_ms=record.time_ms)
-    record = replace(record, losses=new.settle(previous.losses, record.losses))
+    record = replace(record, losses=findings.settle(previous.losses, record.losses))
     return replace(
         record,
-        losses=retention.recorded(record, listing, new.losses),
-        missed=(*previous.missed, *new.missed)[-MISSED_KEPT:],
+        losses=retention.recorded(record, listing, findings.losses),
+        missed=(*previous.missed, *findings.missed)[-MISSED_KEPT:],
         compared_since_ms=previous.compared_since_ms or previous.time_ms,
     )
 
@@ -114,7 +114,7 @@ def _with_history(
 def _begin(
     store: Store, listing: Listing, previous: Record | None, journal: Recorder | None
 ) -> int:
-    """Return the time of a new export; all that the journal stores from then on belongs to it."""
+    """Choose a new export's time. Journal segments after that time belong to it."""
     # After a step of the clock, the newest name must still be the newest export.
     after_ms = max(clock.now_ms(), max(listing.times, default=0) + MAX_ACCIDENTS)
     if EXPORTS_MARKER not in listing.sizes:
@@ -169,7 +169,7 @@ def _last_export(store: Store, known: Record | None) -> tuple[Listing, Record | 
 def _with_returns(
     store: Store, listing: Listing, previous: Record, link: Link, checkpoint: Checkpoint
 ) -> tuple[Loss, ...]:
-    """Return the losses of the last record with the queues that are back by now.
+    """Return the previous record's losses, each with the queues restored by now.
 
     This comes before the next export, so that lost jobs are released only once that has them.
     """
@@ -196,20 +196,24 @@ def _export(
         path.unlink(missing_ok=True)
         with Masters(link) as masters:
             _require_current(link)
-            found = _find_changes(masters, baseline)
-            live.require_complete([*live.moving(masters, [*found.now])])
+            surveyed = _find_changes(masters, baseline)
+            live.require_complete([*live.moving(masters, [*surveyed.now])])
             try:
                 with ExportFile(path, Source(name, link.db)) as file:
-                    tally, copied = _write(masters, found, baseline, file, checkpoint)
+                    tally, copied = _write(masters, surveyed, baseline, file, checkpoint)
                     file.finish()
             except OutputError as error:
                 raise storage.no_room(error.why) from error
-            live.require_complete([*live.moving(masters, [*found.now])])
-            after = _exported(masters, found.now, tally, copied)
-            deleted = {*found.now} - {*after}
+            live.require_complete([*live.moving(masters, [*surveyed.now])])
+            after = _exported(masters, surveyed.now, tally, copied)
+            deleted = {*surveyed.now} - {*after}
             if deleted and not attempts_left:  # some applications delete queues all the time
                 deleted &= {*live.survey(masters)}
-            commands += sum(one.sent for one in masters.links.values() if one is not link)
+            commands += sum(
+                master_link.sent
+                for master_link in masters.links.values()
+                if master_link is not link
+            )
         if not deleted:
             return after, commands
     raise TargetError(
@@ -221,7 +225,7 @@ def _export(
 
 
 def _find_changes(masters: Masters, baseline: Baseline) -> Changes:
-    """Find all queues, and look closely at those that have changed since the baseline."""
+    """Find all queues, and read the state of those that changed since the baseline."""
     live.require_complete([*masters.failures.values()])
 
     def pulse(queue: Queue, earlier: Pulse | None = None) -> Pulse:
@@ -229,32 +233,39 @@ def _find_changes(masters: Masters, baseline: Baseline) -> Changes:
             return live.pulse(link, queue, earlier)
 
     before = baseline.queues
-    pulses = {queue: pulse(queue, one.pulse) for queue, one in before.items()}
+    pulses = {queue: pulse(queue, sighting.pulse) for queue, sighting in before.items()}
     now = {
-        queue: replace(one, state=replace(one.state, before=one.state.progress))
-        for queue, one in before.items()
-        if one.pulse.is_idle_until(pulses[queue]) and one.state.master == masters.name_of(queue)
+        queue: replace(sighting, state=replace(sighting.state, before=sighting.state.progress))
+        for queue, sighting in before.items()
+        if sighting.pulse.is_idle_until(pulses[queue])
+        and sighting.state.master == masters.name_of(queue)
     }
     idle = {*now}
-    found, coverage = (
+    snapshots, coverage = (
         discovery.find_again(masters, before, idle) if before else discovery.find(masters)
     )
     live.require_complete(coverage.gaps)
-    states = live.states_of(masters, found)
-    for one in found:
-        beat = pulses.get(one.queue) or pulse(one.queue)
-        now[one.queue] = Sighting(states[one.queue], beat, export_run.major_of(one))
+    states = live.states_of(masters, snapshots)
+    for snapshot in snapshots:
+        fingerprint = pulses.get(snapshot.queue) or pulse(snapshot.queue)
+        now[snapshot.queue] = Sighting(
+            states[snapshot.queue], fingerprint, export_run.major_of(snapshot)
+        )
     in_order = sorted(now, key=lambda queue: (queue.db or 0, queue.prefix, queue.name))
     return Changes({queue: now[queue] for queue in in_order}, before, idle)
 
 
 def _write(
-    masters: Masters, found: Changes, baseline: Baseline, file: ExportFile, checkpoint: Checkpoint
+    masters: Masters,
+    surveyed: Changes,
+    baseline: Baseline,
+    file: ExportFile,
+    checkpoint: Checkpoint,
 ) -> tuple[Tally, Collection[Queue]]:
-    """Write the queues; return what was written, and the queues that were copied unread."""
+    """Write the queues. Return the counts written, and the queues copied without a read."""
     if baseline.file is not None:
-        return changes.write(masters, found, baseline.file, file, checkpoint)
-    majors = {queue: one.major for queue, one in found.now.items()}
+        return changes.write(masters, surveyed, baseline.file, file, checkpoint)
+    majors = {queue: sighting.major for queue, sighting in surveyed.now.items()}
     return export_run.write_queues(masters, majors, file, lambda _jobs: checkpoint()), ()
 
 
@@ -273,16 +284,16 @@ def _exported(
     counts: dict[Queue, dict[str, int]] = {}
     for (queue, state), number in tally.jobs.items():
         counts.setdefault(queue, {})[state] = number
-    found = {}
-    for queue, one in before.items():
-        now = one.state.progress
+    sightings = {}
+    for queue, sighting in before.items():
+        now = sighting.state.progress
         if queue not in copied:
             with queues.selected(link := masters.link_of(queue), queue.db):
                 now = live.progress(link, queue)
-        if not retention.was_deleted(one.state.progress, now):
-            exported = replace(one.state, counts=counts.get(queue, {}), progress=now)
-            found[queue] = replace(one, state=exported)
-    return found
+        if not retention.was_deleted(sighting.state.progress, now):
+            exported = replace(sighting.state, counts=counts.get(queue, {}), progress=now)
+            sightings[queue] = replace(sighting, state=exported)
+    return sightings
 
 
 def _chunks(path: Path, checkpoint: Checkpoint) -> Iterator[bytes]:

@@ -1,1 +1,1 @@
-"""The journal: what the queues' events say happened to each job between two exports."""
+"""The journal: a log of job changes between two exports, built from BullMQ's events."""

@@ -1,4 +1,4 @@
-"""Turns events into the changes of the journal, and reads each new job with one command."""
+"""Turns BullMQ events into journal changes, and reads each new job with one command."""
 
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -15,11 +15,11 @@ from sturdis.redis.client import Link, ask
 from sturdis.replies import count, strings
 
 FIRST_PORTION = 16
-"""Jobs that are read together until their size is known. Asking for it would double the cost."""
+"""Jobs in the first batch, before their size is known. Asking for sizes would double the cost."""
 
 
 def fold(events: Iterable[Event], *, is_bull: bool = False) -> list[Change]:
-    """Return one change for each job. A job that is added under a used id gets its own."""
+    """Merge events into one change per job. A new job that reuses an id gets its own change."""
     changes: list[Change] = []
     by_id: dict[bytes, Change] = {}
     for event in events:
@@ -37,7 +37,7 @@ def fold(events: Iterable[Event], *, is_bull: bool = False) -> list[Change]:
             changes.append(change)
         change.event = event.id
         if event.kind == "removed" and change.state == "completed":
-            continue  # that it has run matters more
+            continue  # record that it ran, not that it was removed
         change.state = event.kind if event.kind in MOVES else "waiting"
         change.detail = to_text(event.detail)
     return changes
@@ -49,13 +49,13 @@ def cleaned(events: Iterable[Event]) -> int:
 
 
 def last_pause(events: Iterable[Event]) -> bool | None:
-    """Return whether a queue is paused after some events; None: they do not say."""
+    """Return whether the events leave the queue paused; None if none pauses or resumes it."""
     kinds = [event.kind for event in events if event.kind in ("paused", "resumed")]
     return kinds[-1] == "paused" if kinds else None
 
 
 def with_delayed_ids(link: Link, queue: Queue, events: Sequence[Event]) -> list[Event]:
-    """Return the events of Bull with the ids of delayed jobs; it publishes only their time."""
+    """Add job ids to Bull's `delayed` events, which carry only the due time."""
     by_time = {event.detail: event for event in events if event.job is None}
     times = [int(due) for due in by_time if due.isdigit()]
     key = queue.key("delayed")
@@ -63,7 +63,7 @@ def with_delayed_ids(link: Link, queue: Queue, events: Sequence[Event]) -> list[
         ("ZRANGEBYSCORE", key, due * DELAY_UNIT, f"({(due + 1) * DELAY_UNIT}") for due in times
     ]
     named = [event for event in events if event.job is not None]
-    # They come last: a job that is delayed now is so after all its other events.
+    # Append them last: a job that is delayed now became so after all its other events.
     for due, reply in zip(times, ask(link, ranges), strict=True):
         fields = by_time[b"%d" % due].fields
         named += [Event(events[-1].id, "delayed", job, fields) for job in strings(reply)]
@@ -73,20 +73,20 @@ def with_delayed_ids(link: Link, queue: Queue, events: Sequence[Event]) -> list[
 def with_contents(
     link: Link, queue: Queue, changes: Sequence[Change]
 ) -> Iterator[Sequence[Change]]:
-    """Yield the changes in portions of about a megabyte, with the jobs that a restore would need.
+    """Yield the changes in batches of about 1 MB, with the job data that a restore needs.
 
     Raises:
         RefusedError: The user may not read them.
     """
-    start, wanted = 0, FIRST_PORTION
+    start, batch_size = 0, FIRST_PORTION
     while start < len(changes):
         end, unread = start, list[Change]()
-        while end < len(changes) and len(unread) < wanted:
+        while end < len(changes) and len(unread) < batch_size:
             if _needs_content(changes[end]):
                 unread.append(changes[end])
             end += 1
         if size := _read(link, queue, unread):
-            wanted = max(1, min(reader.BATCH, reader.READ_BYTES * len(unread) // size))
+            batch_size = max(1, min(reader.BATCH, reader.READ_BYTES * len(unread) // size))
         yield changes[start:end]
         start = end
 
@@ -98,7 +98,7 @@ def _needs_content(change: Change) -> bool:
 
 
 def _read(link: Link, queue: Queue, changes: Sequence[Change]) -> int:
-    """Give the changes their jobs, and return about how many bytes those have."""
+    """Read each job's hash and extra keys into its change. Return the approximate bytes."""
     parents = {change.id for change in changes if change.state == "waiting-children"}
     ids = dict.fromkeys(change.id for change in changes)
     jobs = reader.read_new(link, queue, [*map(to_bytes, ids)], {*map(to_bytes, parents)})
@@ -111,7 +111,7 @@ def _read(link: Link, queue: Queue, changes: Sequence[Change]) -> int:
 
 
 def schedulers_of(link: Link, queue: Queue, changes: Sequence[Change]) -> list[Scheduler]:
-    """Return the schedulers that have added jobs; their hashes change with each run."""
+    """Read the schedulers that added these jobs. Their hashes change with each run."""
     names = set()
     for change in changes:
         if change.fields and change.id.startswith("repeat:"):
@@ -125,7 +125,7 @@ def schedulers_of(link: Link, queue: Queue, changes: Sequence[Change]) -> list[S
 
 
 def _scheduler_name(job: str, fields: Mapping[str, str]) -> bytes:
-    """Return a job's member of `repeat`. The ids of older repeatables hold only a digest of it."""
+    """Return a job's member in the `repeat` set. Legacy repeatable ids hold only a digest."""
     name = fields.get("rjk")
     with suppress(ValueError, TypeError, KeyError):
         name = name or json.loads(fields["opts"])["repeat"]["key"]

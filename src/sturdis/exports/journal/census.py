@@ -1,7 +1,7 @@
-"""Looks for what leaves no event: a new queue, a drain, an eviction, the end of a restore.
+"""Polls for changes that emit no event: a new queue, a drain, an eviction, a restore.
 
-It only says when an export is worth taking; that export finds out what happened. While no event
-comes and the number of keys stays the same, a look costs one command for each master.
+It only decides when to take an early export, which then finds out what happened. While there are no
+events and the key count is constant, a poll costs one command per master.
 """
 
 import time
@@ -28,41 +28,41 @@ KEYS_OF_STATES = 3
 """Keys of a busy queue that come and go with its jobs, such as `wait` and `active`."""
 
 MAX_OTHER_NAMES = 50_000
-"""Names that are remembered not to be queues, such as `cart:42` of the key `cart:42:id`."""
+"""Limit of the cache of names that are not queues, such as `cart:42` of key `cart:42:id`."""
 
 _UNFINISHED = tuple(state for state in STATES if state.name not in FINISHED)
 
 
 @dataclass
 class Tally:
-    """The fewest unfinished jobs that a queue must have, by its last count and its events."""
+    """A lower bound on a queue's unfinished jobs, from its last count and the events since."""
 
     at_least: int = 0
     counted: int | None = None
-    """A count that is judged after the next read, since jobs may have ended just before it."""
+    """The latest count. It is checked after the next read, as jobs may have just ended."""
     has_events: bool = False
     is_stale: bool = True
     """Whether anything on the server has changed since the count."""
     ended_since_count: int = 0
     growth: int | None = None
-    """Jobs that were added less those that ended, since the last look; None: no event came."""
+    """Jobs added minus jobs ended since the last poll; None if there were no events."""
     counted_at: float = float("-inf")
     sizes: Mapping[str, int] | None = None
-    """Of the states at the last count."""
+    """The size of each state's key at the last count."""
 
     def note(self, changes: Collection[Change], *, has_new_ids: bool) -> None:
-        """Take in a read. Bull does not say which jobs are new, so its bound is weaker."""
+        """Update the bound from changes. Bull does not flag new jobs, so its bound is weaker."""
         ended = sum(change.state in ENDS for change in changes)
         added = sum(bool(change.added) for change in changes)
         if not has_new_ids:
             added = sum(_is_just_added(change) for change in changes)
         self.has_events, self.growth = True, (self.growth or 0) + added - ended
         self.ended_since_count += ended
-        # A job of the read that follows a count may be in that count, or not.
+        # Jobs added in the first read after a count may already be part of that count.
         self.at_least += (added if self.counted is None else 0) - ended
 
     def settle(self) -> bool:
-        """Return whether the last count lacked jobs; all events before it must have been noted."""
+        """Return whether the last count was below the bound. Call after noting all events."""
         if self.counted is None:
             return False
         is_short = self.counted < self.at_least
@@ -78,15 +78,15 @@ def _is_just_added(change: Change) -> bool:
 
 
 class Census:
-    """The state of the looks at one server."""
+    """Polls the key counts and queue sizes of one server, and scans it for new queues."""
 
     def __init__(self) -> None:
         self.tallies: dict[Queue, Tally] = {}
         self._keys: dict[tuple[str, int], int] | None = None
         self._cursors: dict[tuple[str, int], bytes] = {}
-        """Of the unfinished searches for new queues, by master and database."""
+        """SCAN cursors of the unfinished searches for new queues, by master and database."""
         self._search_again: set[tuple[str, int]] = set()
-        self._other_names: set[Queue] = set()
+        self._non_queues: set[Queue] = set()
         self._marks: dict[Queue, int] = {}
         self._has_shrunk = False
 
@@ -112,7 +112,7 @@ class Census:
         return keys != before
 
     def _fewest_keys(self, before: Mapping[tuple[str, int], int]) -> int:
-        """Return about how many keys must be left after the events since the last look."""
+        """Estimate the minimum key count that the events since the last poll explain."""
         total = sum(before.values())
         for tally in self.tallies.values():
             if tally.growth is not None:
@@ -121,10 +121,10 @@ class Census:
         return total
 
     def new_queues(self, masters: Masters, known: Collection[Queue]) -> Iterator[QueueSnapshot]:
-        """Advance the search of each database by one step, and yield the queues that are new."""
-        for place in self._search_again - self._cursors.keys():
-            self._search_again.discard(place)
-            self._cursors[place] = b"0"
+        """Run one SCAN step on each database, and yield the new queues that it finds."""
+        for location in self._search_again - self._cursors.keys():
+            self._search_again.discard(location)
+            self._cursors[location] = b"0"
         for (name, db), cursor in [*self._cursors.items()]:
             del self._cursors[name, db]
             if (link := masters.links.get(name)) is None:
@@ -136,10 +136,12 @@ class Census:
                     case [(bytes(next_cursor), keys)]:
                         if next_cursor != b"0":
                             self._cursors[name, db] = next_cursor
-                        names = (bullmq.named_by(k, own_db, any_bytes=True) for k in strings(keys))
-                        unknown = {*filter(None, names)}.difference(known, self._other_names)
-                        here = [queue for queue in unknown if masters.is_on(name, queue)]
-                        snapshots = self._look(link, here[: queues.LOOKED_AT])
+                        names = (
+                            bullmq.named_by(key, own_db, any_bytes=True) for key in strings(keys)
+                        )
+                        unknown = {*filter(None, names)}.difference(known, self._non_queues)
+                        on_master = [queue for queue in unknown if masters.is_on(name, queue)]
+                        snapshots = self._look(link, on_master[: queues.LOOKED_AT])
                     case _:
                         snapshots = []
             yield from snapshots
@@ -149,8 +151,8 @@ class Census:
             snapshots = queues.look(link, names)
         except RefusedError:  # another program's keys; the next export decides
             snapshots = []
-        if len(self._other_names) < MAX_OTHER_NAMES:
-            self._other_names |= {*names} - {snapshot.queue for snapshot in snapshots}
+        if len(self._non_queues) < MAX_OTHER_NAMES:
+            self._non_queues |= {*names} - {snapshot.queue for snapshot in snapshots}
         return snapshots
 
     def count(self, masters: Masters) -> None:
@@ -183,5 +185,5 @@ class Census:
         return has_grown
 
     def forget_other_names(self) -> None:
-        """Look again at the names that were no queues."""
-        self._other_names.clear()
+        """Clear the cache of names that were not queues, so that they are checked again."""
+        self._non_queues.clear()

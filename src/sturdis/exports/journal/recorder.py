@@ -36,27 +36,29 @@ from sturdis.replies import ErrorReply, count
 
 
 class Pace(Struct, frozen=True):
-    """How often the server is asked."""
+    """How often the recorder queries the server."""
 
     read_seconds: float
-    """The pause after a read that had events. An accident can take the events of that time."""
+    """The pause after a read that returned events. An accident can destroy the unread ones."""
     look_seconds: float
-    """The time between two looks of the census."""
+    """The interval between polls for changes that emit no event."""
 
     @property
     def window_ms(self) -> int:
-        """About the longest time for which a new job is not stored."""
+        """The approximate longest delay until a new job is stored."""
         return 1000 * math.ceil(self.read_seconds + SEGMENT_SECONDS)
 
 
 USUAL, BILLED = Pace(0.15, 3.0), Pace(15.0, 60.0)
 
 BLIND_SECONDS = 2.0
-"""Unread time from which the jobs that an accident took may have run before it."""
+"""If events went unread for this long, jobs lost in an accident may have run before it."""
 
 RESTART_SECONDS = 60.0
-"""An outage up to this long that ends with a new process is taken for its restart or failover.
-Nothing ran in it."""
+"""The longest outage that counts as a restart or failover, if the run id has changed.
+
+No jobs are assumed to have run during it.
+"""
 
 RECONNECT_SECONDS, MAX_RECONNECT_SECONDS = 0.1, 5.0
 
@@ -66,13 +68,13 @@ STOP_SECONDS = 1.0
 
 
 class Recorder:
-    """Writes the journal from a thread of its own. It only reads the server.
+    """Writes the journal from its own thread. It never writes to the server.
 
     Args:
         server: As for `Exporter`.
         store: The destination.
         notify: Called with each notice, from other threads.
-        pace: How often it asks.
+        pace: How often to query the server.
     """
 
     def __init__(
@@ -81,10 +83,10 @@ class Recorder:
         self._server, self._store, self._notify, self.pace = server, store, notify, pace
         self.export_wanted = Event()
         self.restore_seen = Event()
-        """An export must record that jobs are back, before another accident takes their marks."""
+        """Asks for an export after a restore, before another accident can erase its marks."""
         self.uploader: Uploader | None = None
         self.refusal = ""
-        """Why the events of some queues or all cannot be followed; empty: they can."""
+        """Why the server refuses to show some or all queues' events; empty if it does not."""
         self._follower, self._waiter, self._census = Follower(), Waiter(), Census()
         self._thread = Thread(target=self._run, name="journal", daemon=True)
         self._changed, self._is_stopped = Condition(), False
@@ -92,7 +94,7 @@ class Recorder:
         self._synced: frozenset[Queue] | None = None
         self._exported: Record | None = None
         """The last export, until its queues are followed."""
-        self._held: frozenset[Queue] = frozenset()
+        self._suspect_queues: frozenset[Queue] = frozenset()
         """The queues that have lost jobs, or may have since the last export."""
         self._last_ids: dict[Queue, int] = {}
         self._has_searched = False
@@ -100,11 +102,11 @@ class Recorder:
         self._is_new_process = False
         """Whether the server has restarted or failed over since the last read."""
         self._current_at = float("-inf")
-        """Up to when all events have been read."""
+        """The monotonic time up to which all events have been read."""
         self._failing_since: float | None = None
 
     def start(self, previous: Record | None, after_ms: int) -> Uploader:
-        """Continue the journal where it ended after an export, unless that is under way.
+        """Start recording where the journal of `previous` ended. Does nothing if running.
 
         Raises:
             ArchiveError: `archive.store`.
@@ -127,7 +129,7 @@ class Recorder:
                 self._follower.follow(self._on_server(name), cursor)
 
     def sync(self) -> frozenset[Queue] | None:
-        """Store all events up to now, and return the queues that are followed; None: it failed."""
+        """Store all events up to now. Return the followed queues, or None on failure."""
         with self._changed:
             self._syncs_requested += 1
             ticket = self._syncs_requested
@@ -141,14 +143,16 @@ class Recorder:
         return synced if is_stored else None
 
     def note_export(self, record: Record, held: Collection[Queue]) -> None:
-        """Follow the queues of an export too, and watch for restores into those with a loss."""
+        """Follow an export's queues too, and watch the `held` queues for restores."""
         self._exported = record
         names = frozenset(map(self._on_server, filter(self._is_in_scope, held)))
-        self._held = self._held | names if self.export_wanted.is_set() else names
+        self._suspect_queues = (
+            self._suspect_queues | names if self.export_wanted.is_set() else names
+        )
 
     @property
     def window_ms(self) -> int:
-        """That of its pace; 0: it does not cover all queues."""
+        """The longest delay until a new job is stored; 0 if some queues are not followed."""
         return 0 if self.refusal else self.pace.window_ms
 
     @property
@@ -158,12 +162,12 @@ class Recorder:
 
     @property
     def stored_ms(self) -> int:
-        """When the last segment was stored; 0: none yet."""
+        """When the last segment was stored; 0 if none has been."""
         return self.uploader.stored_ms if self.uploader else 0
 
     @property
     def is_healthy(self) -> bool:
-        """Whether it reads and stores, or may not read at all."""
+        """Whether events are being read and stored. A refusal to show them counts as healthy."""
         is_reading = self._failing_since is None or bool(self.refusal)
         is_storing = self.uploader is not None and not self.uploader.is_failing
         return is_reading and is_storing and self._thread.is_alive()
@@ -208,43 +212,43 @@ class Recorder:
 
     def _fail(self, error: SturdisError | RefusedError) -> None:
         now = time.monotonic()
-        if isinstance(error, RefusedError) and _is_lasting(error):
+        if isinstance(error, RefusedError) and _is_permanent(error):
             self.refusal = str(error)
         elif self._failing_since is None:
             why = f"{error.what}: {error.why}" if isinstance(error, SturdisError) else str(error)
             self._notify(notices.Interrupted("the queues' events are not being read", why))
         self._failing_since = self._failing_since or now
-        self._answer(self._syncs_requested, None)
+        self._finish_sync(self._syncs_requested, None)
         pause = min(MAX_RECONNECT_SECONDS, RECONNECT_SECONDS + (now - self._failing_since) / 10)
         self._pause(segments.HEARTBEAT_SECONDS if self.refusal else pause)
         self._server = replace(self._server, address=failover.current_address(self._server))
 
     def _follow(self, masters: Masters) -> None:
-        self._greet(masters)
-        looked_at, had_events, is_read_due = float("-inf"), False, True
+        self._on_connect(masters)
+        polled_at, had_events, is_read_due = float("-inf"), False, True
         while True:
             is_last, ticket = self._is_stopped, self._syncs_requested
             is_syncing = ticket > self._syncs_answered
             if is_syncing:
                 self._follower.verify()
-            if time.monotonic() - looked_at >= self.pace.look_seconds and not is_last:
-                is_read_due |= self._look(masters, had_events=had_events)
-                looked_at, had_events = time.monotonic(), False
+            if time.monotonic() - polled_at >= self.pace.look_seconds and not is_last:
+                is_read_due |= self._poll(masters, had_events=had_events)
+                polled_at, had_events = time.monotonic(), False
             has_events = (is_read_due or is_syncing) and self._read(masters)
             had_events |= has_events
             if is_syncing:
                 followed = self._follower.queues - self._follower.refused.keys()
-                self._answer(ticket, frozenset(map(self._in_store, followed)))
+                self._finish_sync(ticket, frozenset(map(self._in_store, followed)))
             if is_last:
                 return
             if has_events:
                 self._pause(self.pace.read_seconds)
             else:
-                is_read_due = self._wait(masters, looked_at + self.pace.look_seconds)
+                is_read_due = self._wait(masters, polled_at + self.pace.look_seconds)
             is_read_due |= has_events
 
-    def _greet(self, masters: Masters) -> None:
-        """Begin with a connection: whatever happened without one must show as a gap."""
+    def _on_connect(self, masters: Masters) -> None:
+        """Start on a new connection. Anything missed while disconnected must show as a gap."""
         running = run_ids(masters)
         self._is_new_process = bool(self._run_ids) and running != self._run_ids
         if self._is_new_process and time.monotonic() - self._current_at < RESTART_SECONDS:
@@ -274,13 +278,13 @@ class Recorder:
                 lambda: self._is_stopped or self._syncs_requested > self._syncs_answered, seconds
             )
 
-    def _answer(self, ticket: int, synced: frozenset[Queue] | None) -> None:
+    def _finish_sync(self, ticket: int, synced: frozenset[Queue] | None) -> None:
         with self._changed:
             self._syncs_answered, self._synced = ticket, synced
             self._changed.notify_all()
 
     def _read(self, masters: Masters) -> bool:
-        """Record all events up to now, or the next ten seconds' worth; return whether any came."""
+        """Record pending events for at most ten seconds. Return whether there were any."""
         has_events, deadline = False, time.monotonic() + 10
         while True:
             began, cursors = time.monotonic(), dict(self._follower.cursors)
@@ -294,12 +298,14 @@ class Recorder:
             if began > deadline:
                 return True
         self._note_recovery()
-        short = [queue for queue, tally in self._census.tallies.items() if tally.settle()]
-        if short:
+        shrunk = [queue for queue, tally in self._census.tallies.items() if tally.settle()]
+        if shrunk:
             self.export_wanted.set()
         broken = (batch.queue for batch in batches if batch.gap in ("reset", "rollback"))
-        self._held = self._held.union(short, broken)
-        if self._census.was_restored(masters, self._held & {batch.queue for batch in batches}):
+        self._suspect_queues = self._suspect_queues.union(shrunk, broken)
+        if self._census.was_restored(
+            masters, self._suspect_queues & {batch.queue for batch in batches}
+        ):
             self.restore_seen.set()
         return has_events
 
@@ -334,7 +340,7 @@ class Recorder:
     def _record(
         self, masters: Masters | None, batch: Batch, block: Block, *, is_blind: bool
     ) -> None:
-        """Record a batch. If the server fails, its events still count, without the new jobs."""
+        """Record a batch. If the server fails, keep the events without the new jobs' data."""
         queue, is_bull = batch.queue, batch.queue not in self._follower.cursors
         changes, stored = capture.fold(batch.events, is_bull=is_bull), 0
         try:
@@ -345,15 +351,15 @@ class Recorder:
                     if self._has_counter_fallen(link, queue):
                         block.gap, block.is_blind = "reset", block.is_blind or is_blind
                         self.export_wanted.set()
-                    named = capture.with_delayed_ids(link, queue, batch.events)
-                    changes = capture.fold(named, is_bull=True)
-                for portion in capture.with_contents(link, queue, changes):
-                    block.schedulers = capture.schedulers_of(link, queue, portion)
-                    if stored + len(portion) == len(changes):
+                    identified = capture.with_delayed_ids(link, queue, batch.events)
+                    changes = capture.fold(identified, is_bull=True)
+                for chunk in capture.with_contents(link, queue, changes):
+                    block.schedulers = capture.schedulers_of(link, queue, chunk)
+                    if stored + len(chunk) == len(changes):
                         break
-                    block.changes, stored = portion, stored + len(portion)
+                    block.changes, stored = chunk, stored + len(chunk)
                     self._writer.add(block)
-                    _drop_contents(portion)
+                    _drop_contents(chunk)
                     block = self._block(queue, block.after)
         finally:
             block.changes, block.cursor = changes[stored:], batch.cursor
@@ -362,7 +368,7 @@ class Recorder:
             tally.note(changes, has_new_ids=not is_bull)
 
     def _has_counter_fallen(self, link: Link, queue: Queue) -> bool:
-        """Return whether a queue of Bull was deleted or set back, so that ids are used again."""
+        """Return whether a Bull queue's id counter fell, as after a deletion or rollback."""
         before = self._last_ids.get(queue, 0)
         self._last_ids[queue] = count(ask(link, [("GET", queue.key("id"))])[0])
         return self._last_ids[queue] < before
@@ -372,8 +378,8 @@ class Recorder:
         major = None if queue in self._follower.cursors else BULL
         return Block(queue.prefix, queue.name, db, clock.now_ms(), cursor, cursor, major=major)
 
-    def _look(self, masters: Masters, *, had_events: bool) -> bool:
-        """Look for what leaves no event, and return whether a read must follow."""
+    def _poll(self, masters: Masters, *, had_events: bool) -> bool:
+        """Poll for changes that emit no event. Return whether the events must be read next."""
         census = self._census
         if self._server.kind == "sentinel" and _is_replica(masters):
             raise RefusedError("the server is no longer the master")
@@ -390,7 +396,7 @@ class Recorder:
         if has_changed:
             self._follow_first_jobs(masters)
             self._follower.verify()
-            if census.was_restored(masters, self._held):
+            if census.was_restored(masters, self._suspect_queues):
                 self.restore_seen.set()
         if clock.now_ms() - self._writer.stored_ms >= 1000 * segments.HEARTBEAT_SECONDS:
             for queue in self._follower.refused:
@@ -399,7 +405,7 @@ class Recorder:
         return has_changed or any(tally.counted is not None for tally in census.tallies.values())
 
     def _follow_first_jobs(self, masters: Masters) -> None:
-        """Until its first job, a queue with only a worker of BullMQ looks like one of Bull."""
+        """Recheck empty queues: until its first job, a BullMQ queue looks like a Bull queue."""
         for queue in [queue for queue, last_id in self._last_ids.items() if not last_id]:
             with queues.selected(link := masters.link_of(queue), queue.db):
                 has_job = ask(link, [("EXISTS", queue.key("id"))]) == [1]
@@ -414,7 +420,7 @@ class Recorder:
         for queue, state in exported.items():
             if state.before.last_event and queue not in self._follower.cursors:
                 self._follower.follow(queue, state.before.last_event)
-        # Some applications make and delete queues all day.
+        # Forget deleted queues: some applications create and delete queues all day.
         for queue, cursor in [*self._follower.cursors.items()]:
             tally = self._census.tallies.get(queue)
             if not cursor and queue not in exported and tally and not tally.has_events:
@@ -452,7 +458,7 @@ def _drop_contents(changes: Sequence[Change]) -> None:
         change.fields = change.parts = None
 
 
-def _is_lasting(error: RefusedError) -> bool:
+def _is_permanent(error: RefusedError) -> bool:
     return ErrorReply(str(error)).withheld
 
 

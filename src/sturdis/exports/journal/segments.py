@@ -25,10 +25,10 @@ VERSION = formats.FIRST
 FOLDER = "journal/"
 
 HEARTBEAT_SECONDS = 30.0
-"""Longest time between two segments while the server answers, so that silence means trouble."""
+"""Longest interval between segments while the server is up, so silence means a failure."""
 
 OVERDUE_MS = 100_000
-"""Longer than a heartbeat and a look of the census where commands are billed."""
+"""The age at which the journal is overdue: more than a heartbeat plus the slowest poll."""
 
 _NAME = re.compile(rf"{FOLDER}(\d{{8}}T\d{{6}}\.\d{{3}})Z-\w+\.jsonl\.zst")
 
@@ -38,9 +38,9 @@ class Header(Struct):
 
     format: int = VERSION
     previous: str = ""
-    """The name of the segment before it; empty: it is the first of its archiver."""
+    """The name of the previous segment; empty in the first segment of an archiver's run."""
     is_last: bool = False
-    """Whether its archiver has stopped."""
+    """Whether the archiver stopped after this segment."""
 
 
 class Scheduler(Struct):
@@ -56,43 +56,43 @@ class Change(Struct, omit_defaults=True, gc=False):
 
     id: str
     event: str
-    """The id of the last of them."""
+    """The id of the last event."""
     state: str
-    """The kind of the last of them: one of `events.MOVES`."""
+    """The kind of the last event: one of `events.MOVES`."""
     added: str = ""
-    """The id of the event that added the job, if it is among them. In Bull, that may have."""
+    """The id of the event that added the job, if included. In Bull it may be a retry."""
     detail: str = ""
     fields: dict[str, str] | None = None
-    """The job's hash; None: it was not read, or was already gone."""
+    """The job's hash; None if it was not read or was already deleted."""
     parts: dict[str, list[str]] | None = None
-    """Its other keys, by the names in an export."""
+    """The job's extra keys, such as its logs, by their field names in an export."""
 
 
 class Block(Struct, omit_defaults=True, gc=False):
-    """A further line of a segment: the next changes of one queue."""
+    """A segment line after the header: the next changes of one queue."""
 
     prefix: str
     queue: str
     db: int
     time_ms: int
-    """When they were read."""
+    """When the events were read."""
     after: str = ""
     cursor: str = ""
-    """The events that it covers follow `after`, and end at `cursor`. Bull has neither."""
+    """The block covers event ids after `after`, up to `cursor`. Both are empty for Bull."""
     gap: str = ""
-    """As in `follow.Batch`."""
+    """Why events are missing before this block, as in `follow.Batch`; empty if none are."""
     is_blind: bool = False
-    """Whether jobs may have run unseen in the gap, for longer than between two reads."""
+    """Whether the gap is longer than a read interval, so jobs may have run unseen in it."""
     cleaned: int = 0
     """Jobs that `Queue.clean` has removed; its event does not say which."""
     changes: Sequence[Change] = ()
     schedulers: Sequence[Scheduler] = ()
     major: int | None = None
-    """As in an export. Each block of Bull has it."""
+    """The BullMQ major version, as in an export. Set in every block of a Bull queue."""
     settings: dict[str, str] | None = None
-    """With `major`, in the first block of a queue that no export has."""
+    """The queue's `meta` hash. Set with `major` in the first block of an unexported queue."""
     is_paused: bool | None = None
-    """None: the queue was neither paused nor resumed."""
+    """Whether the events leave the queue paused; None if none paused or resumed it."""
 
     @property
     def name(self) -> Queue:
@@ -106,7 +106,7 @@ class Segment(Struct, frozen=True):
     name: str
     time_ms: int
     header: Header | None
-    """None: it is damaged or gone, or its key was not given."""
+    """None if the segment is damaged or missing, or its encryption key was not given."""
     blocks: Sequence[Block] = ()
 
 
@@ -116,24 +116,24 @@ def name_of(time_ms: int, writer: str) -> str:
 
 
 def time_of(name: str) -> int | None:
-    """Return when a segment was stored; None: the object is no segment."""
+    """Return the time in a segment's name; None if the name is not a segment's."""
     match = _NAME.fullmatch(name)
     return parse_time(match[1]) if match else None
 
 
 def since(names: Iterable[str], time_ms: int) -> list[str]:
-    """Return the segments among some objects that were stored at a time or later, in order."""
+    """Return the segment names in `names` from `time_ms` on, in order."""
     first = FOLDER + layout.compact(time_ms)
     return sorted(name for name in names if name >= first and _NAME.fullmatch(name))
 
 
 def stored_since(store: Store, time_ms: int) -> list[str]:
-    """Do the same for all segments of a store."""
+    """List the store's segment names from `time_ms` on, in order."""
     return since((name for name, _size in store.objects(FOLDER)), time_ms)
 
 
 def is_overdue(last_ms: int) -> bool:
-    """Return whether a running archiver would have stored a segment since one of that time."""
+    """Return whether a running archiver would have stored a segment since `last_ms`."""
     return clock.now_ms() > last_ms + OVERDUE_MS
 
 
@@ -148,7 +148,7 @@ def write(store: Store, name: str, header: Header, lines: Sequence[bytes]) -> No
 
 
 def read(store: Store, names: Sequence[str]) -> Iterator[Segment]:
-    """Yield segments in order. A few are downloaded ahead, since a bucket is far away.
+    """Yield segments in order, prefetching a few to hide the store's latency.
 
     Raises:
         FormatError: `format.newer`.

@@ -13,10 +13,10 @@ from sturdis.exports.journal.segments import Block, Header
 from sturdis.local import clock
 
 SEGMENT_SECONDS = 0.7
-"""Shortest time between two segments. With the pause between two reads, it stays below a second."""
+"""Minimum interval between segments. With the read pause, the delay stays below a second."""
 
 MAX_BUFFER_BYTES = 8 << 20
-"""Beyond this, the events wait on the server. As much again may be uploading."""
+"""When the buffer is this full, reading pauses. As much again may be uploading."""
 
 RETRY_SECONDS = 2.0
 
@@ -24,12 +24,12 @@ CLOSE_SECONDS = 3.0
 
 
 class Uploader:
-    """The writing end of a journal.
+    """Buffers journal blocks and uploads them as segments.
 
     Args:
         store: The destination.
-        notify: Is told when the store fails, and when it works again.
-        after_ms: The time of the newest object. Later names follow it, whatever the clock says.
+        notify: Called when the store fails, and when it recovers.
+        after_ms: The newest object's time. New names sort after it, even if the clock steps back.
     """
 
     def __init__(
@@ -41,7 +41,7 @@ class Uploader:
         self._lines: list[bytes] = []
         self._size = 0
         self._requested = self._stored = 0
-        """Calls of `add` and `flush`, and how many of them are in the store."""
+        """The number of `add` and `flush` calls, and how many of those have been stored."""
         self._is_urgent = self._is_closing = False
         self.stored_ms = 0
         """When the last segment was stored."""
@@ -56,7 +56,7 @@ class Uploader:
             return self._last_ms
 
     def add(self, block: Block) -> None:
-        """Have a block stored. This waits while the buffer is full."""
+        """Queue a block for upload. Blocks while the buffer is full."""
         line = segments.encode(block)
         with self._changed:
             self._changed.wait_for(lambda: self._size < MAX_BUFFER_BYTES or self._is_closing)
@@ -75,7 +75,7 @@ class Uploader:
             return self._stored >= ticket
 
     def close(self) -> None:
-        """Store what is left, unless the store does not answer."""
+        """Upload the remaining blocks and stop. Waits at most `CLOSE_SECONDS`."""
         with self._changed:
             self._is_closing = True
             self._changed.notify_all()

@@ -1,4 +1,4 @@
-"""Compares an export and its journal with a later state of the server, and files the accidents.
+"""Compares an export and its journal with the server's later state, and stores lost jobs.
 
 Every function raises `ArchiveError` if the store fails or the export is damaged, and
 `RefusedError` if the server refuses a read.
@@ -35,15 +35,15 @@ from sturdis.redis import events
 from sturdis.redis.masters import Masters
 
 ARCHIVER_SECONDS = 8.0
-"""Longest wait for a running archiver to store what the server shows already."""
+"""Longest wait for a running archiver's journal to catch up with the server."""
 
 POLL_SECONDS = 0.25
 
 BULL_LAG_SECONDS = 1.5
-"""How much later than a job's end the segment may be stored that tells of it."""
+"""The longest expected delay between the end of a Bull job and the segment that records it."""
 
 MAX_DAMAGED = 3
-"""Earlier exports that are tried in place of a damaged one."""
+"""How many older exports are tried when the newest is damaged."""
 
 Checkpoint = Callable[[], None]
 
@@ -51,20 +51,20 @@ Checkpoint = Callable[[], None]
 def since_intact_export(
     store: Store, newest: Record, compare: Callable[[Record], Findings]
 ) -> Findings:
-    """Compare the newest export; if it is damaged, the one before, whose journal is still there."""
+    """Run `compare` on the newest export, falling back to older ones if it is damaged."""
     try:
         return compare(newest)
     except ArchiveError as error:
         if error.code != "archive.damaged":
             raise
-        with suppress(ArchiveError):  # so that `status` tells; the store may be read-only
+        with suppress(ArchiveError):  # the marker is for `status`; the store may be read-only
             store.create(object_name(newest.time_ms, DAMAGED), b"")
         earlier = [time_ms for time_ms in storage.listing(store).times if time_ms < newest.time_ms]
         for record in islice(storage.newest_first(store, earlier), MAX_DAMAGED):
             try:
                 return compare(record)
-            except ArchiveError as other:
-                if other.code != "archive.damaged":
+            except ArchiveError as older_error:
+                if older_error.code != "archive.damaged":
                     raise
         raise
 
@@ -119,9 +119,9 @@ def until_export(
 def until_now(
     store: Store, newest: Record, masters: Masters, *, into: Store, is_source: bool
 ) -> Findings:
-    """Store the accidents since the newest export, as the server shows them now.
+    """Store the accidents between the newest export and the server's current state.
 
-    `is_source` says whether it is the server that is backed up, whose archiver may be waited for.
+    `is_source` means that this is the backed-up server, so its archiver is given time to catch up.
     """
 
     def compare(base: Record) -> Findings:
@@ -137,7 +137,7 @@ def until_now(
 def _see_now(
     store: Store, book: Book, masters: Masters, *, is_source: bool
 ) -> tuple[Mapping[Queue, QueueState], Collection[Queue]]:
-    """Fill a book up to now; return the live queues, and those that a journal has followed."""
+    """Bring a book up to date. Return the live queues, and those that the journal covers."""
     book.load(storage.lines(store, book.base))
     _replay_new(store, book)
     states, last_ms = _states(book, masters), segments.time_of(max(book.segments, default=""))
@@ -155,12 +155,12 @@ def _see_now(
             evidence.see_server(book, account, link, queue)
     seen_at, stored = time.monotonic(), len(book.segments)
 
-    def knows_ends_of_bull() -> bool:
+    def has_bull_caught_up() -> bool:
         is_later = len(book.segments) > stored and time.monotonic() > seen_at + BULL_LAG_SECONDS
         is_current = is_later and book.lag_ms < 1000 * BULL_LAG_SECONDS
         return is_current or not _lacks_bull_jobs(book)
 
-    if is_running and _await_journal(store, book, knows_ends_of_bull, only_bull=True):
+    if is_running and _await_journal(store, book, has_bull_caught_up, only_bull=True):
         return states, book.accounts.keys()
     for account in book.accounts.values():
         if account.is_bull:
@@ -169,7 +169,7 @@ def _see_now(
 
 
 def _replay_new(store: Store, book: Book, *, only_bull: bool = False) -> None:
-    """Apply the segments that are new; after the server was read, only to what needs them."""
+    """Replay new segments; with `only_bull`, only their blocks for Bull queues."""
     names = segments.stored_since(store, book.base.time_ms)
     for segment in segments.read(store, [name for name in names if name not in book.segments]):
         if only_bull:
@@ -223,7 +223,7 @@ def _states(book: Book, masters: Masters) -> dict[Queue, QueueState]:
 
 
 def _has_caught_up(book: Book, masters: Masters, states: Mapping[Queue, QueueState]) -> bool:
-    """Return whether the journal has the events of some states, and knows of each gap."""
+    """Return whether the journal has reached these queue states, and has recorded every gap."""
     for name, account in book.accounts.items():
         if name not in states and account.exported is None:  # the journal has just found it
             continue

@@ -1,6 +1,6 @@
-"""The jobs of an export and those added since, each with the last state that its events show.
+"""An SQLite table of the jobs in an export and those added since, with their latest states.
 
-They are kept on disk, so that memory does not grow with the queues.
+It is on disk, so that memory does not grow with the queues.
 """
 
 import sqlite3
@@ -42,9 +42,14 @@ CREATE INDEX ids ON jobs (queue, id);
 CREATE INDEX schedulers ON jobs (queue, scheduler) WHERE scheduler IS NOT NULL;
 CREATE TABLE others (queue, kind, name, line, PRIMARY KEY (queue, kind, name));
 """
-"""`step` orders changes and gaps. A job `is_early` if it was there before the evidence was taken,
-and `is_displaced` once another job has its id. `mark` says what a restore has done with it. One
-that `is_stray` has events, but was neither exported nor added: a restore may have written it."""
+"""The columns of `jobs` that need explaining:
+
+- `step`: a counter that orders changes and gaps.
+- `is_early`: the job existed before the server or the later export was read.
+- `is_displaced`: another job has taken its id.
+- `mark`: what a restore did with it, "restored" or "replaced".
+- `is_stray`: it has events but was neither exported nor added, so a restore may have written it.
+"""
 
 SUPERSEDED = "superseded"
 """The state of a scheduler's delayed job that an upsert has replaced, which leaves no event."""
@@ -61,11 +66,11 @@ _FIRST_WITH_PRIORITIZED = 4
 
 
 class NotUnchangedError(Exception):
-    """A queue that looks as it was exported has had events: a rollback may have undone them."""
+    """A queue that seemed unchanged has journal events, which a rollback may have undone."""
 
 
-class _Held(NamedTuple):
-    """The job that has an id, as `_CURRENT` selects it."""
+class _IdOwner(NamedTuple):
+    """The job that currently owns an id, as `_CURRENT` selects it."""
 
     serial: int
     timestamp: bytes | None
@@ -77,12 +82,12 @@ class _Held(NamedTuple):
 
 @dataclass
 class Account:
-    """What the book knows of a queue as a whole."""
+    """Per-queue state of the book: settings, event cursor, gaps and counters."""
 
     number: int
     name: Queue
     exported: QueueState | None = None
-    """None: it is newer than the export."""
+    """The queue's state in the export; None if it was created later."""
     major: int = 0
     settings: Mapping[str, str] = field(default_factory=dict)
     is_paused: bool = False
@@ -94,43 +99,44 @@ class Account:
     passed: int = 0
     """Jobs that were added and ended between two reads, and so have no row."""
     late_ms: int = 0
-    """When a new job was last found without content, later than the journal promises; 0: never."""
+    """When a new job was last read too late to save its data; 0 if never."""
     is_unchanged: bool = False
-    """Whether it is known to be as it was exported, so that its jobs are left out."""
+    """Whether the queue is unchanged since the export. Its jobs are then not loaded."""
     adopted: set[int] = field(default_factory=set)
-    """The earlier losses whose restored jobs are in the book."""
+    """The `export_ms` of earlier losses whose restored jobs were added to the book."""
     present_schedulers: set[bytes] = field(default_factory=set)
 
     @property
     def is_bull(self) -> bool:
-        """Whether its events, if any are known, were published and not stored."""
+        """Whether this is a Bull queue, whose events come by Pub/Sub instead of a stream."""
         return self.major == BULL and not self.cursor
 
     def note_settings(self, block: Block) -> None:
-        """Take in what a block says of the queue as a whole."""
+        """Apply a block's BullMQ version, queue settings and pause state."""
         if block.major is not None:
             self.major = block.major
         if block.settings is not None:
             self.settings, self.is_paused = block.settings, "paused" in block.settings
-        is_news = self.is_bull or order(block.cursor) > order(self.cursor)
-        was_hit = any(gap.took_jobs for gap in self.gaps)  # the pause before it is restored
-        if block.is_paused is not None and is_news and not was_hit:
+        is_newer = self.is_bull or order(block.cursor) > order(self.cursor)
+        # keep the pause state from before it
+        had_accident = any(gap.took_jobs for gap in self.gaps)
+        if block.is_paused is not None and is_newer and not had_accident:
             self.is_paused = block.is_paused
 
 
 class Book:
-    """The jobs since an export.
+    """The jobs of an export, updated by replaying the journal.
 
     Args:
-        database: Has `SCHEMA`.
-        base: The export.
+        database: An SQLite database with `SCHEMA`.
+        base: The export's record.
     """
 
     def __init__(self, database: sqlite3.Connection, base: Record) -> None:
         self._run, self._run_many, self.base = database.execute, database.executemany, base
         self.accounts: dict[Queue, Account] = {}
         self.file = f"{base.time_ms:x}"
-        """The name by which a server knows the jobs that were restored from this book."""
+        """The file id that a restore writes into its marks for jobs from this book."""
         self.step = 0
         self.segments: set[str] = set()
         self.has_ended = False
@@ -142,7 +148,7 @@ class Book:
             name for loss in base.losses for name in loss.queues if name not in loss.back
         }
         self.lag_ms = 0
-        """How long the oldest change of Bull in the last segment had waited to be stored."""
+        """How long the oldest Bull change in the last segment waited to be stored."""
 
     @property
     def changed(self) -> dict[Queue, Account]:
@@ -152,13 +158,13 @@ class Book:
         }
 
     def account(self, name: Queue) -> Account:
-        """Return the account of a queue, which is opened if need be."""
+        """Return a queue's account, creating it if needed."""
         if name not in self.accounts:
             self.accounts[name] = Account(len(self.accounts), name)
         return self.accounts[name]
 
     def load(self, lines: Iterable[tuple[QueuePart, bytes]], *, is_exported: bool = True) -> None:
-        """Enter the lines of the export, each also as it is encoded."""
+        """Load the lines of an export, each given as a pair of decoded and raw line."""
         for line, content in lines:
             account, self.file = self.account(queue_of(line)), line.file
             if account.is_unchanged:
@@ -228,10 +234,10 @@ class Book:
             self._change(account, change, is_early=is_early)
         account.late_ms = _late_ms(block, self.base.journal_ms) or account.late_ms
         for scheduler in block.schedulers:
-            values = self._common(account) | asdict(scheduler)
+            values = self._line_fields(account) | asdict(scheduler)
             self._put_other(account, SchedulerLine(kind="scheduler", **values))
 
-    def _common(self, account: Account) -> dict[str, Any]:
+    def _line_fields(self, account: Account) -> dict[str, Any]:
         name = account.name
         place = {"prefix": name.prefix, "queue": name.name, "db": name.db or 0}
         return {"format": WHOLE_FORMAT, **place, "file": self.file, "reason": WHOLE}
@@ -243,14 +249,14 @@ class Book:
         if not change.added:
             row = self._reclaimed(account, job, change) or row or self._restored_under(account, job)
         if row is not None:
-            held = _Held._make(row)
-            if order(change.event) <= order(held.event):
+            owner = _IdOwner._make(row)
+            if order(change.event) <= order(owner.event):
                 return
-            is_restored = held.state == "completed" and self._may_be_restored(account, change)
-            if not (is_restored or _is_new_job(account, change, held)):
-                self._move(account, held.serial, change, held.timestamp)
+            is_restored = owner.state == "completed" and self._may_be_restored(account, change)
+            if not (is_restored or _is_new_job(account, change, owner)):
+                self._move(account, owner.serial, change, owner.timestamp)
                 return
-            self._run("UPDATE jobs SET is_displaced = 1 WHERE serial = ?", (held.serial,))
+            self._run("UPDATE jobs SET is_displaced = 1 WHERE serial = ?", (owner.serial,))
         if self._may_be_restored(account, change):
             self._insert(account, change, is_early=is_early)
             self._run("UPDATE jobs SET is_stray = 1 WHERE serial = last_insert_rowid()")
@@ -260,7 +266,7 @@ class Book:
             self._insert(account, change, is_early=is_early)
 
     def _may_be_restored(self, account: Account, change: Change) -> bool:
-        """Return whether only a restore can explain a change of a job that the book lacks."""
+        """Return whether a change to an unknown job can only come from a restore."""
         if change.added or change.state == "removed" or account.name not in self._with_open_loss:
             return False
         if change.id.rpartition("-")[2].isdecimal() and not change.id.isdecimal():
@@ -271,7 +277,7 @@ class Book:
         return is_later and not any(gap.is_blind for gap in account.gaps)
 
     def _reclaimed(self, account: Account, job: bytes, change: Change) -> Any:
-        """Return the row of a lost job that a restore has put back under its own id.
+        """Return the row of a lost job that was restored under its original id, or None.
 
         A newer job had that id, and has completed since. So further events are the lost job's.
         """
@@ -292,7 +298,7 @@ class Book:
         return self._run(_CURRENT, (account.number, job)).fetchone()
 
     def _restored_under(self, account: Account, job: bytes) -> Any:
-        """Return the row of the job that a restore has given this id, `ID-TIMESTAMP`."""
+        """Return the row of a job that a restore renamed to this `ID-TIMESTAMP`, or None."""
         former, _dash, timestamp = job.rpartition(b"-")
         if not (former and timestamp.isdigit()):
             return None
@@ -323,13 +329,13 @@ class Book:
         return max((gap.step for gap in account.gaps if gap.took_jobs), default=-1)
 
     def _content(self, account: Account, change: Change) -> tuple[bytes | None, bytes | None, bool]:
-        """Return timestamp and line of a job that was read, and whether it awaits children."""
+        """Return a job's timestamp, export line, and whether it waits for children."""
         if not change.fields:
             return None, None, False
         parts: dict[str, Any] = change.parts or {}
         line = JobLine(
             state="waiting", id=change.id, fields=change.fields, place="", major=account.major,
-            **self._common(account), **parts,
+            **self._line_fields(account), **parts,
         )  # fmt: skip
         timestamp = to_bytes(change.fields["timestamp"])
         return timestamp, export_format.encode(line), bool(line.dependencies)
@@ -352,7 +358,7 @@ class Book:
     def see(
         self, account: Account, job: bytes, timestamp: bytes, *, is_placed: bool = True
     ) -> None:
-        """Record a job that is there; without a place, only its hash is."""
+        """Mark a job as present. `is_placed` is False if its hash is in no state's list or set."""
         if scheduler := scheduler_of(job):
             account.present_schedulers.add(scheduler)
         saved = saved_id(job, int(timestamp)) if timestamp.isdigit() else job
@@ -388,7 +394,7 @@ class Book:
         return int(self.select(account, "count(*)", condition).fetchone()[0])
 
     def has_unsaved(self, account: Account) -> bool:
-        """Return whether an unfinished job is gone whose content was never read."""
+        """Return whether an unfinished job was lost before its data could be read."""
         is_gone = f"is_early AND presence = '' AND NOT is_removed AND state NOT IN {OVER}"
         return bool(self.select(account, "1", f"{is_gone} AND line IS NULL LIMIT 1").fetchone())
 
@@ -417,11 +423,11 @@ class Book:
             settings["paused"] = "1"
         yield QueueLine(
             kind="queue", major=account.major, settings=settings, is_paused=account.is_paused,
-            last_id=account.last_id, **self._common(account),
+            last_id=account.last_id, **self._line_fields(account),
         )  # fmt: skip
 
     def job(self, account: Account, serial: int) -> JobLine | None:
-        """Return a job as it last was; None: its content was never read."""
+        """Return a job in its last known state; None if its data was never read."""
         columns = "line, state, detail, event, step"
         content, state, detail, event, step = self.select(
             account, columns, "serial = ?", serial
@@ -435,18 +441,20 @@ class Book:
 
     def _results(self, account: Account, parent: JobLine) -> Iterator[tuple[str, str]]:
         """Yield the awaited children that have completed, with their return values."""
-        for other in self.accounts.values() if parent.dependencies else ():
-            base = other.name.key("")
-            for child in parent.dependencies if other.name.db == account.name.db else ():
+        for child_account in self.accounts.values() if parent.dependencies else ():
+            base = child_account.name.key("")
+            for child in parent.dependencies if child_account.name.db == account.name.db else ():
                 if child.startswith(base):
                     job = to_bytes(child.removeprefix(base))
-                    ran = "id = ? AND state = 'completed' AND step"
-                    for (value,) in self.select(other, "detail", ran, job).fetchall():
+                    has_completed = "id = ? AND state = 'completed' AND step"
+                    for (value,) in self.select(
+                        child_account, "detail", has_completed, job
+                    ).fetchall():
                         yield child, to_text(value)
 
 
 def _late_ms(block: Block, window_ms: int) -> int:
-    """Return the time of a block if it lacks a job that was added over a window before; else 0."""
+    """Return the block's time if it read a new job too late to get its data, else 0."""
     for change in block.changes:
         is_unread = change.added and not change.fields and change.state not in ENDS
         if is_unread and block.time_ms - order(change.added)[0] > window_ms:
@@ -454,16 +462,16 @@ def _late_ms(block: Block, window_ms: int) -> int:
     return 0
 
 
-def _is_new_job(account: Account, change: Change, held: _Held) -> bool:
-    """Return whether a change is that of another job than the one that has had its id so far."""
+def _is_new_job(account: Account, change: Change, owner: _IdOwner) -> bool:
+    """Return whether a change belongs to a new job that reuses the id of `owner`."""
     if not change.added:
         return False
-    if change.fields and held.timestamp:
-        return to_bytes(change.fields["timestamp"]) != held.timestamp
-    if account.is_bull:  # which also publishes a promoted or retried job as added
-        return any(gap.took_jobs and gap.step > held.step for gap in account.gaps)
-    last = held.event
-    if held.is_exported and account.exported:  # it may have been added while the export ran
+    if change.fields and owner.timestamp:
+        return to_bytes(change.fields["timestamp"]) != owner.timestamp
+    if account.is_bull:  # Bull also publishes promoted and retried jobs as added
+        return any(gap.took_jobs and gap.step > owner.step for gap in account.gaps)
+    last = owner.event
+    if owner.is_exported and account.exported:  # it may have been added while the export ran
         last = max(last, account.exported.progress.last_event, key=order)
     return order(change.added) > order(last)
 

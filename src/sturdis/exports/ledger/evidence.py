@@ -1,4 +1,4 @@
-"""Completes a book from the server: the events that the journal lacks, and the jobs that are there.
+"""Updates a book from the server: the events after the journal, and the jobs that exist.
 
 Only plain read commands are used. Every function raises `RefusedError` if one is refused.
 """
@@ -30,11 +30,11 @@ AT_ONCE = 500
 _OPEN = f"is_early AND NOT is_removed AND state NOT IN {OVER}"
 
 _WALKS = 2
-"""Walks over a queue's states that must miss a job before it counts as being in none."""
+"""How many scans of a queue's states must miss a job before it counts as orphaned."""
 
 
 def catch_up(book: Book, account: Account, link: Link, queue: Queue, now: Progress) -> None:
-    """Apply the events up to a later state of a queue, as far as the server still has them."""
+    """Apply the server's events up to `now`, and record a gap if some are missing."""
     cursor = account.cursor
     if cursor and cursor == now.last_event:
         return
@@ -61,7 +61,7 @@ def catch_up(book: Book, account: Account, link: Link, queue: Queue, now: Progre
 
 
 def _gap(account: Account, link: Link, queue: Queue, now: Progress) -> str:
-    """Return why the server lacks the last event that was applied; `now` may be long ago."""
+    """Classify the gap after the last applied event. `now` may be an old reading."""
     if not now.first_event:
         return "trimmed" if now.events_added else "reset"
     if order(now.first_event) > order(account.cursor):
@@ -72,7 +72,10 @@ def _gap(account: Account, link: Link, queue: Queue, now: Progress) -> str:
 
 
 def note_counters(book: Book, account: Account, now: Progress | None, *, is_followed: bool) -> None:
-    """Record a deletion that the events did not show: Bull has none, and a gap can hide one."""
+    """Detect a deletion or rollback from the id counter, where events cannot show it.
+
+    Bull has no event stream, and in BullMQ a gap can hide the deletion.
+    """
     survivor = book.select(account, "1", "presence != '' AND is_exported AND mark = '' LIMIT 1")
     kind = "rollback" if survivor.fetchone() else "reset"
     if any(gap.took_jobs for gap in account.gaps):
@@ -90,7 +93,7 @@ def note_counters(book: Book, account: Account, now: Progress | None, *, is_foll
 
 
 def see_export(book: Book, lines: Iterable[QueuePart], names: Mapping[Queue, Account]) -> None:
-    """Mark the jobs of some queues that a later export has."""
+    """Mark the jobs in a later export's lines as present, for the queues in `names`."""
     for line in lines:
         if isinstance(line, JobLine) and (account := names.get(queue_of(line))):
             job, timestamp = to_bytes(line.id), to_bytes(line.fields["timestamp"])
@@ -101,12 +104,12 @@ def see_server(book: Book, account: Account, link: Link, queue: Queue) -> None:
     """Mark the jobs that the server has. The book must have caught up just before."""
     is_unbroken = not account.gaps and not account.is_bull
     is_gone = account.cleaned or any(gap.took_jobs for gap in account.gaps)
-    wanted = "is_early" if is_gone or account.gaps else _OPEN
-    counts = live.states(link, [queue]).get(queue)
+    condition = "is_early" if is_gone or account.gaps else _OPEN
+    state = live.states(link, [queue]).get(queue)
     rows = book.select(
-        account, "id, timestamp, is_displaced, serial", f"{wanted} AND presence = ''"
+        account, "id, timestamp, is_displaced, serial", f"{condition} AND presence = ''"
     )
-    has_finished = 0
+    finished = 0
     for page in _pages(rows.fetchall()):
         keys = [queue.key(job) for job, *_rest in page]
         # Where no event is missing, an id still names the same job.
@@ -119,11 +122,11 @@ def see_server(book: Book, account: Account, link: Link, queue: Queue) -> None:
             book.update(account, "presence = 'present'", f"serial IN ({serials})")
             account.present_schedulers.update(scheduler_of(row[0]) for row in page)
         else:
-            has_finished += _see_hashes(book, account, link, queue, [row[:2] for row in page])
-    _follow_on(book, account, link, queue)
+            finished += _see_hashes(book, account, link, queue, [row[:2] for row in page])
+    _apply_new_events(book, account, link, queue)
     (present,) = book.select(account, "count(*)", f"{_OPEN} AND presence = 'present'").fetchone()
-    if present - has_finished > (unfinished(counts.counts) if counts else 0):
-        _see_places(book, account, link, queue)
+    if present - finished > (unfinished(state.counts) if state else 0):
+        _find_orphans(book, account, link, queue)
     _see_schedulers(account, link, queue)
 
 
@@ -134,8 +137,8 @@ def _pages(
         yield rows[start : start + AT_ONCE]
 
 
-def _follow_on(book: Book, account: Account, link: Link, queue: Queue) -> None:
-    """Apply the events of the time that the reading took. Jobs that were added in it are there."""
+def _apply_new_events(book: Book, account: Account, link: Link, queue: Queue) -> None:
+    """Apply the events that arrived during the read, and mark their jobs as present."""
     step = book.step
     catch_up(book, account, link, queue, live.progress(link, queue))
     book.update(account, "presence = 'present'", "step > ? AND NOT is_displaced", step)
@@ -157,8 +160,8 @@ def _see_hashes(
     return finished
 
 
-def _see_places(book: Book, account: Account, link: Link, queue: Queue) -> None:
-    """Find the jobs whose hashes are in no state, as after the deletion of a list."""
+def _find_orphans(book: Book, account: Account, link: Link, queue: Queue) -> None:
+    """Find orphaned jobs, whose hashes are in no state, as after the deletion of a list."""
     book.update(account, "presence = 'unplaced'", f"{_OPEN} AND presence = 'present'")
     for _walk in range(_WALKS):
         for ids in _ids_in_states(link, queue, with_finished=account.is_bull):
@@ -166,11 +169,11 @@ def _see_places(book: Book, account: Account, link: Link, queue: Queue) -> None:
                 saved = job.rpartition(b"-")[0] if account.gaps else job
                 condition = "id IN (?, ?) AND presence = 'unplaced'"
                 book.update(account, "presence = 'present'", condition, job, saved)
-    _follow_on(book, account, link, queue)
+    _apply_new_events(book, account, link, queue)
 
 
 def _ids_in_states(link: Link, queue: Queue, *, with_finished: bool) -> Iterator[Iterable[bytes]]:
-    for state in reversed(STATES):  # `active` and the finished ones last, where jobs move to
+    for state in reversed(STATES):  # follow the direction in which jobs move
         key = queue.key(state.part.encode())
         if state.count == "LLEN":
             yield from ListWalk(link, queue.key(state.part))
@@ -185,15 +188,17 @@ def _see_schedulers(account: Account, link: Link, queue: Queue) -> None:
 
 
 def see_marks(book: Book, account: Account, link: Link, queue: Queue) -> None:
-    """Record which jobs of the book a restore has put back, or has left to a later twin."""
+    """Read the restore marks: which jobs were restored, or skipped for a newer duplicate."""
     key = queue.key(MARKS)
     if not count(ask(link, [("HLEN", key)])[0]):
         return
     words = [to_bytes(word) for word in next(reader.read_keys(link, "hash", [key]))]
-    own = b"@" + to_bytes(book.file)
+    file_suffix = b"@" + to_bytes(book.file)
     pairs = zip(words[::2], words[1::2], strict=True)
     # An obliterate leaves the marks, so those of other files may be from before the loss.
-    fields = {name: value for name, value in pairs if name.endswith(own) or b"@" not in name}
+    fields = {
+        name: value for name, value in pairs if name.endswith(file_suffix) or b"@" not in name
+    }
     marks = dict.fromkeys(Marks().read(fields.items()), "restored")
     for name, value in fields.items():
         if value == b"replaced" and (job := marked_job(name)):

@@ -33,21 +33,21 @@ from sturdis.redis.masters import Masters
 
 
 class Findings(Struct, frozen=True):
-    """What has happened since an export."""
+    """The accidents, losses and journal gaps found since an export."""
 
     accidents: Sequence[Record] = ()
     losses: Sequence[Loss] = ()
-    """Those of the accidents that took jobs which somebody may want back."""
+    """The accidents that took jobs which the user may want restored."""
     missed: Sequence[MissedEvents] = ()
     adopted: Collection[tuple[int, Queue]] = ()
-    """Earlier losses, by queue, that were undone, and whose remaining jobs are now in `losses`."""
+    """(`export_ms`, queue) of restored losses whose jobs were lost again, now in `losses`."""
     hit: Collection[Queue] = ()
-    """The queues that were deleted or set back."""
+    """The queues that were deleted or rolled back."""
 
     def settle(self, recorded: Sequence[Loss], checked: Sequence[Loss]) -> tuple[Loss, ...]:
-        """Return earlier losses with the queues that are back, by these findings or a check.
+        """Return the `checked` losses with an updated list of the queues that are restored.
 
-        A check does not count for a queue that may have been hit after it.
+        The check is ignored for queues in `hit`, which may have lost the jobs again since.
         """
         before = {loss.export_ms: loss.back for loss in recorded}
         settled = []
@@ -63,17 +63,17 @@ class Later(Struct, frozen=True):
 
     time_ms: int
     end_ms: int
-    """It was read between these two times."""
+    """The state was read between `time_ms` and `end_ms`."""
     queues: Mapping[Queue, QueueState]
     counters: Counters
     previous_ms: int
-    """The time of the export before it. Accidents are named by that and the next milliseconds."""
+    """The previous export's time. Accidents are named by it, one millisecond apart."""
 
 
 def conclude(
     book: Book, later: Later, masters: Masters, into: Store, followed: Collection[Queue]
 ) -> Findings:
-    """Store the accidents of a book whose present jobs are marked; arguments as in `accidents`."""
+    """Store the accidents of a book whose present jobs are marked. See `until_export`."""
     for name, account in book.changed.items():
         with live.on_server(masters, name) as (link, queue):
             evidence.see_marks(book, account, link, queue)
@@ -106,21 +106,25 @@ def conclude(
 
 
 def _context(book: Book, account: Account, later: Later) -> Context:
-    def place(name: Queue) -> tuple[int | None, str]:
+    def location(name: Queue) -> tuple[int | None, str]:
         state = later.queues.get(name) or book.accounts[name].exported
         return name.db, state.master if state else ""
 
     neighbours = [
-        other
-        for other in book.accounts.values()
-        if place(other.name) == place(account.name) and other.exported and other.exported.jobs
+        neighbour
+        for neighbour in book.accounts.values()
+        if location(neighbour.name) == location(account.name)
+        and neighbour.exported
+        and neighbour.exported.jobs
     ]
     before, after = book.base.counters, later.counters
     has_restarted = bool(before.run_ids and after.run_ids) and before.run_ids != after.run_ids
     reset = verdicts.kind_of_reset(
         has_restarted=has_restarted,
         flushes=after.flushes_since(before),
-        took_database=all(any(gap.kind == "reset" for gap in other.gaps) for other in neighbours),
+        took_database=all(
+            any(gap.kind == "reset" for gap in neighbour.gaps) for neighbour in neighbours
+        ),
     )
     now = later.queues.get(account.name)
     has_evictions = bool(after.evictions_since(before))
@@ -136,7 +140,7 @@ def _store(
     *,
     time_ms: int,
 ) -> Record:
-    """Store the jobs of an accident under a time."""
+    """Store an accident's jobs and record, named by `time_ms`."""
     kind, states = accident.kind, list[QueueState]()
     if kind in ("flush", "restart", "obliterate"):  # queues without jobs lose their settings
         for name, account in book.accounts.items():
@@ -202,23 +206,23 @@ def _lines(
 
 
 def _loss(record: Record, shares: Mapping[Queue, Share]) -> Loss | None:
-    """Return what status reports of an accident; None: nothing that anybody could miss."""
+    """Return the loss that `status` reports for an accident; None if no wanted job was lost."""
     accident = record.accident
     if accident is None or accident.kind not in (*LOSSES, ""):
         return None
     counts = {name: share.lost for name, share in shares.items() if share.lost}
     if not counts:
         return None
-    back = tuple(name for name in counts if shares[name].restored == counts[name])
+    restored = tuple(name for name in counts if shares[name].restored == counts[name])
     return Loss(
         export_ms=record.time_ms, queues=tuple(counts), jobs=sum(counts.values()),
-        counts=tuple(counts.values()), back=back, is_made_up=len(back) == len(counts),
+        counts=tuple(counts.values()), back=restored, is_made_up=len(restored) == len(counts),
         is_major=bool(accident.kind), kind=accident.kind, noticed_ms=accident.noticed_ms,
     )  # fmt: skip
 
 
 def _missed(book: Book, later: Later) -> Iterator[MissedEvents]:
-    """Yield where the journal lacks events, and the keys that were evicted."""
+    """Yield the journal's gaps, the rollbacks and the evictions since the export."""
     since_ms = book.base.time_ms
     for name, account in book.accounts.items() if book.base.is_journaled else ():
         if blind := [gap for gap in account.gaps if gap.is_blind]:

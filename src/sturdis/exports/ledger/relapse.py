@@ -1,7 +1,7 @@
-"""Follows restored jobs into a second accident that came before any export had them.
+"""Handles jobs that were restored, and then lost again before any export had them.
 
-A restore writes no event, and the second accident takes the restore's marks. Without this, the
-first loss would seem open, and undoing it again would repeat the jobs that have run since.
+A restore emits no event, and the second accident erases the restore's marks. Without this, the
+first loss would seem open, and restoring it again would repeat the jobs that have run since.
 """
 
 from collections.abc import Iterator, Mapping
@@ -22,7 +22,7 @@ from sturdis.jobs.restore_file import queue_of
 
 
 def adopt(store: Store, book: Book, now: Mapping[Queue, QueueState]) -> None:
-    """Enter the jobs of open losses that were restored into queues which were then hit again.
+    """Add the restored jobs of open losses to the book, if their queue had another accident.
 
     This comes after all events, and before the jobs that are present are marked.
 
@@ -32,11 +32,11 @@ def adopt(store: Store, book: Book, now: Mapping[Queue, QueueState]) -> None:
     for loss in book.base.losses:
         for name in {*loss.queues}.difference(loss.back) if loss.noticed_ms else ():
             account = book.changed.get(name)
-            if account is None or not _was_hit(account, now.get(name)):
+            if account is None or not _had_accident(account, now.get(name)):
                 continue
             try:
                 if any(_is_known(book, account, line) for line in _lines(store, loss, name)):
-                    _enter(book, account, _lines(store, loss, name))
+                    _add_to_book(book, account, _lines(store, loss, name))
                     account.adopted.add(loss.export_ms)
             except ArchiveError as error:
                 if error.code == "archive.store":
@@ -44,7 +44,7 @@ def adopt(store: Store, book: Book, now: Mapping[Queue, QueueState]) -> None:
                 # Its file was accepted and pruned, or `verify` reports the damage.
 
 
-def _was_hit(account: Account, now: QueueState | None) -> bool:
+def _had_accident(account: Account, now: QueueState | None) -> bool:
     if now is None or any(gap.took_jobs for gap in account.gaps):
         return True
     exported = account.exported
@@ -52,7 +52,7 @@ def _was_hit(account: Account, now: QueueState | None) -> bool:
 
 
 def _lines(store: Store, loss: Loss, name: Queue) -> Iterator[QueuePart]:
-    """Yield what a restore of a loss has put back into a queue, without its finished jobs."""
+    """Yield the lines that a restore of this loss writes to a queue, except finished jobs."""
     for line, _content in storage.lines(store, storage.record_of(store, loss)):
         is_left_out = isinstance(line, JobLine) and (
             line.state in OVER or line.doubt not in ("", "may_have_run")
@@ -74,7 +74,7 @@ def _is_known(book: Book, account: Account, line: QueuePart) -> bool:
     return isinstance(line, JobLine) and _row_of(book, account, line) is not None
 
 
-def _enter(book: Book, account: Account, lines: Iterator[QueuePart]) -> None:
+def _add_to_book(book: Book, account: Account, lines: Iterator[QueuePart]) -> None:
     for saved in lines:
         line = replace(saved, file=book.file)
         if not isinstance(line, JobLine):

@@ -1,4 +1,4 @@
-"""Sorts the jobs of a book that are not on the server by the accident that took them."""
+"""Groups the jobs that are missing from the server by the accident that took them."""
 
 import json
 from collections import Counter, defaultdict
@@ -17,14 +17,14 @@ from sturdis.jobs.restore.conflicts import has_generated_id
 
 
 class Context(NamedTuple):
-    """What is known of the server as a whole at the end of a book."""
+    """Facts about the server that help to classify a queue's missing jobs."""
 
     now_ms: int
     reset: Kind
-    """What it is called if this queue was deleted."""
+    """The kind of accident to report if this queue was deleted."""
     has_evictions: bool
     progress: Progress | None
-    """Of this queue; None: it is gone."""
+    """The queue's current counters; None if it no longer exists."""
 
 
 @dataclass
@@ -32,13 +32,13 @@ class Share:
     """The jobs that one accident took from one queue."""
 
     doubts: dict[int, Doubt] = field(default_factory=dict)
-    """By their serial numbers in the book."""
+    """For each job's serial number in the book, the reason to doubt that it needs a restore."""
     lost: int = 0
     """Unfinished jobs that did not run, or that the accident certainly took."""
     restored: int = 0
-    """Those of `lost` that are back already."""
+    """How many of `lost` have been restored already."""
     parents: int = 0
-    """Those of `lost` that waited for children. `clean` takes them too, but does not count them."""
+    """How many of `lost` waited for children. `clean` removes such jobs without counting them."""
     unsaved: int = 0
     """Further lost jobs, whose content was never read."""
     noticed_ms: int = 0
@@ -97,7 +97,7 @@ def shares(book: Book, account: Account, context: Context) -> Mapping[Kind, Shar
 
 
 def _absent(book: Book, account: Account) -> Iterator[_Row]:
-    """Yield the jobs that are not in a state on the server, or are there only by a restore."""
+    """Yield the jobs that are in no state on the server, or only because of a restore."""
     is_restored = f"mark != '' AND state NOT IN {FINISHED}"
     is_job = f"is_early AND state NOT IN {(ORPHANED, SUPERSEDED)}"
     condition = f"{is_job} AND (presence != 'present' OR {is_restored})"
@@ -105,7 +105,7 @@ def _absent(book: Book, account: Account) -> Iterator[_Row]:
 
 
 def _cause_of_finished(row: _Row, job: JobLine, account: Account) -> Cause | None:
-    """Return how a finished job left; None: its queue's retention has dropped it."""
+    """Return why a finished job is gone; None if the queue's retention removed it."""
     if row.is_removed:
         return "removed"
     if row.presence == "unplaced":
@@ -134,7 +134,7 @@ def _add_unfinished(
         share.doubts[row.serial] = "reused"
     else:
         share.doubts[row.serial] = "may_have_run" if may_have_run else ""
-        # A scheduler's job is also replaced without an event, and then its scheduler stands for it.
+        # A scheduler's job can be replaced without an event, so its absence alone is no loss.
         if cause != "unseen" and not (row.scheduler and (has_successor or not took_queue)):
             share.lost += 1
             share.parents += job.state == "waiting-children"
@@ -193,7 +193,7 @@ def _by_kind(
 
 
 def _has_fewer_events(account: Account, now: Progress | None, gone: int) -> bool:
-    """Return whether more exported jobs are gone in a gap than events were ever written since."""
+    """Return whether more jobs vanished in a gap than there were events since the export."""
     before = account.exported.before.events_added if account.exported else None
     if not account.gaps or now is None or now.events_added is None or before is None:
         return False

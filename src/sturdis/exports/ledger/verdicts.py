@@ -8,7 +8,7 @@ from msgspec import Struct
 Kind = Literal[
     "flush", "restart", "obliterate", "rollback", "drain", "eviction", "del", "clean", "remove", ""
 ]  # fmt: skip
-"""Empty: jobs are gone, but may have run or been removed on purpose."""
+"""The kind of accident. Empty if the jobs may have run or been removed on purpose."""
 
 LOSSES: tuple[Kind, ...] = (
     "flush", "restart", "obliterate", "rollback", "drain", "eviction"
@@ -16,27 +16,36 @@ LOSSES: tuple[Kind, ...] = (
 """The kinds whose unfinished jobs are lost. After `del` their hashes are still on the server."""
 
 Cause = Literal["reset", "rollback", "unplaced", "silent", "cleaned", "removed", "unseen"]
-"""How one job left: with its stream, as a hash in no state, without any event although none is
-missing, perhaps with a `cleaned` event, with a `removed` event, or while events were missed."""
+"""How one job disappeared:
+
+- `reset`, `rollback`: the queue was deleted or rolled back, with its event stream.
+- `unplaced`: its hash exists but is in no state.
+- `silent`: without an event, although no events are missing.
+- `cleaned`: possibly by `Queue.clean`, whose event names no jobs.
+- `removed`: with a `removed` event.
+- `unseen`: during a gap in the events.
+"""
 
 MIN_DRAINED = 10
-"""Jobs that must have left together, with none before them staying, to count as a drain where
-single removals would not show."""
+"""The fewest jobs that count as a drain where single removals would leave no event.
+
+They must vanish together, and no older job may remain.
+"""
 
 
 class Gap(NamedTuple):
     """A point at which events of a queue are missing."""
 
     kind: str
-    """As in `follow.Batch`."""
+    """"trimmed", "reset", "rollback" or "unsubscribed", as in `follow.Batch`."""
     step: int
     time_ms: int
     is_blind: bool
-    """Whether jobs may have run in it."""
+    """Whether jobs may have run unseen during the gap."""
 
     @property
     def took_jobs(self) -> bool:
-        """Whether the queue itself was deleted or set back."""
+        """Whether the queue was deleted or rolled back."""
         return self.kind in ("reset", "rollback")
 
 
@@ -44,7 +53,7 @@ class Absence(NamedTuple):
     """An unfinished job that is not in any state of its queue."""
 
     step: int
-    """That of its last change."""
+    """The book's step at the job's last change."""
     is_due: bool
     """Whether a worker could have taken it by now."""
     has_hash: bool = False
@@ -57,7 +66,7 @@ def accident_after(step: int, gaps: Sequence[Gap]) -> Gap | None:
 
 
 def judge(job: Absence, gaps: Sequence[Gap]) -> tuple[Cause, bool]:
-    """Return how an unfinished job left, and whether it may have run before."""
+    """Return how an unfinished job disappeared, and whether it may have run first."""
     if job.is_removed:
         return "removed", False
     if job.has_hash:
@@ -73,7 +82,7 @@ def judge(job: Absence, gaps: Sequence[Gap]) -> tuple[Cause, bool]:
 
 
 class Silence(Struct, frozen=True, kw_only=True):
-    """What a queue shows of the unfinished jobs that left it without an event, and did not run."""
+    """Evidence about a queue's unfinished jobs that vanished without an event or a run."""
 
     jobs: int
     has_older_survivor: bool
@@ -82,10 +91,10 @@ class Silence(Struct, frozen=True, kw_only=True):
     """Whether `job.remove()` would not have shown: in Bull, or in a gap."""
     cleaned: int = 0
     finished_gone: int = 0
-    """Finished jobs that are gone too, which `cleaned` may be the number of."""
+    """Finished jobs that are gone too. They may account for `cleaned`."""
     has_evictions: bool = False
     outnumber_events: bool = False
-    """Whether more jobs are gone than the stream has had events, so that some left without one."""
+    """Whether more jobs are gone than there were events, so some vanished without one."""
 
 
 def explain(silence: Silence) -> Kind:
@@ -103,7 +112,7 @@ def explain(silence: Silence) -> Kind:
 
 
 def kind_of_reset(*, has_restarted: bool, flushes: int | None, took_database: bool) -> Kind:
-    """Return why a queue is gone with its events; `flushes` is None if they are not counted."""
+    """Classify a queue's deletion. `flushes` is None if the server does not count them."""
     if has_restarted and took_database:
         return "restart"
     if flushes is None:
