@@ -1,4 +1,4 @@
-"""The one command that `doctor` and `watch` name for lost jobs."""
+"""The restore command that `doctor` and `watch` suggest for lost jobs."""
 
 from sturdis.archive.advice import Advice
 from sturdis.commands import PLAIN
@@ -6,9 +6,9 @@ from sturdis.invocation import pod_namespace
 
 
 def list_losses(advice: Advice) -> str:
-    """Return the restore that lists the losses and asks which to undo; empty for a deployment.
+    """Return the `restore` command that lists the losses and asks which to undo.
 
-    There `restore --context` without queues replaces all data, so advice names each undo in full.
+    It is empty in Kubernetes, where `restore --context` without queues would replace all data.
     """
     if not advice.target or pod_namespace():
         return ""

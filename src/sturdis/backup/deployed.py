@@ -17,7 +17,7 @@ from sturdis.manifests import POD, Manifest, Ref
 from sturdis.render import archive, task_pod
 
 SECONDS = 90.0
-"""Longest run of `archive status`, which may wait a minute for a write."""
+"""Timeout for `archive status`, which may wait a minute for a write."""
 
 
 class _Failure(Struct):
@@ -49,7 +49,7 @@ def status(cluster: Cluster, archiver: Manifest) -> Status | Unseen:
 
 
 def parse_status(content: bytes, advice: Advice) -> Status | Unseen:
-    """Return what `archive status --json` has printed; `advice` composes the commands."""
+    """Parse the output of `archive status --json`. `advice` builds suggested commands."""
     try:
         answer = msgspec.json.decode(content, type=_Answer)
     except msgspec.MsgspecError:

@@ -95,7 +95,7 @@ class ExportsBackup:
         return Ranges(exports=storage.listing(self.store).times)
 
     def verify(self, tell: Callable[[int, int], None]) -> Iterator[Point]:
-        """See `Backup.verify`. An export is one object, so there is no progress to tell."""
+        """See `Backup.verify`. An export is a single object, so no progress is reported."""
         return map(_point, inventory.list_exports(self.store, verify=True))
 
     def deletions(self, since_ms: int, seconds: float) -> Deletions:
@@ -168,7 +168,7 @@ def describe_proof(proof: Proof) -> str:
 
 
 def content(record: Record) -> str:
-    """Return how many jobs and queues an export has."""
+    """Describe an export's size, such as "120 jobs in 3 queues"."""
     masters = f" on {record.masters} masters" if record.masters > 1 else ""
     queues = f"{len(record.queues):,} queue{'s' * (len(record.queues) != 1)}"
     return f"{record.jobs:,} jobs in {queues}{masters}"
@@ -190,7 +190,7 @@ def limits(record: Record) -> Iterator[str]:
 
 
 def record_values(record: Record) -> dict[str, object]:
-    """Return an export for JSON."""
+    """Return the JSON fields of an export."""
     return {
         "time_ms": record.time_ms,
         "took_ms": record.took_ms,
@@ -201,7 +201,7 @@ def record_values(record: Record) -> dict[str, object]:
         "masters": record.masters,
         "jobs": record.jobs,
         "queues": [
-            {"prefix": one.prefix, "queue": one.queue, "db": one.db, "counts": one.counts}
-            for one in record.queues
+            {"prefix": state.prefix, "queue": state.queue, "db": state.db, "counts": state.counts}
+            for state in record.queues
         ],
     }

@@ -1,7 +1,7 @@
-"""What every kind of backup can do, and the results that all kinds share.
+"""The operations that every kind of backup supports, and their result types.
 
-The kinds have different evidence of a loss, and keep it to themselves. Each result carries
-`values`, its released JSON fields, which differ between the kinds.
+Each kind detects losses in its own way. A result's `values` are its released JSON fields, which
+differ between the kinds.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -33,21 +33,21 @@ class Loss(Struct, frozen=True, kw_only=True):
     point: str
     """The `--to` that undoes it, together with `--only`."""
     kind: str
-    """Its likely cause, such as `flush` or `drain`; empty: unknown."""
+    """The likely cause, such as `flush` or `drain`; empty if unknown."""
     queues: tuple[Queue, ...]
     jobs: int | None
-    """None: they were not counted."""
+    """The number of lost jobs; None if they were not counted."""
     is_certain: bool
-    """False: the jobs may have run, or been deleted on purpose. That fails no check."""
+    """False if the jobs may have run or been deleted on purpose. No check fails then."""
     is_of_all_queues: bool
-    """False: its undo must name `queues`, or it would bring back what was given up."""
+    """False if the restore must name `queues`, so as not to bring back an accepted loss."""
     description: str
     advice: str
     """The commands that undo it or accept it."""
 
     @property
     def named_queues(self) -> tuple[Queue, ...]:
-        """The queues that its undo names; empty: it takes `--all-queues`."""
+        """The queues that the restore command names; empty if it uses `--all-queues`."""
         return () if self.is_of_all_queues else self.queues
 
 
@@ -58,14 +58,14 @@ class Status(Struct, frozen=True, kw_only=True):
     """Labelled lines on what is stored, and how far that is behind the server."""
     proof: Proof | None
     problems: Sequence[str]
-    """All that fails the check, the certain losses included."""
+    """Every reason why the check fails, including the certain losses."""
     losses: Sequence[Loss]
     """The oldest first."""
     notes: Sequence[str]
     advice: Advice
     values: Values
     suspected: Loss | None = None
-    """A restart after the end of the backup, of which it cannot know what was lost."""
+    """A possible loss that the backup cannot confirm, such as a restart after its end."""
 
     @property
     def faults(self) -> list[str]:
@@ -81,20 +81,20 @@ class Point(Struct, frozen=True, kw_only=True):
     values: Values
     problems: Sequence[str] = ()
     damage: Sequence[str] = ()
-    """What reading it in full has found."""
+    """The damage found by reading it in full."""
     is_damaged: bool = False
     advice: str = ""
     unknown: str = ""
-    """Says that it was not read, and why; it is then neither whole nor damaged."""
+    """A message on why it could not be read. Its integrity is then unknown."""
 
 
 class Ranges(Struct, frozen=True):
     """The times that can be restored, the oldest first."""
 
     chains: Sequence[ArchivedChain] = ()
-    """Ranges without a gap."""
+    """The unbroken ranges of the replication stream."""
     exports: Sequence[int] = ()
-    """Single points, in ms."""
+    """The times of the exports, in Unix milliseconds."""
 
 
 class Deletions(Struct, frozen=True):
@@ -102,30 +102,30 @@ class Deletions(Struct, frozen=True):
 
     events: Sequence[Event] = ()
     is_complete: bool = True
-    """False: the search ran out of time."""
+    """False if the search ran out of time."""
     range_end: str = ""
-    """The last position of the range that was current when the searched time began."""
+    """The last position of the chain that was current at the start of the searched period."""
 
 
 class Proven(Struct, frozen=True):
     """The result of a test restore."""
 
     differences: Sequence[str]
-    """Empty: it has passed."""
+    """How the restored data differs from the expected; empty if the test passed."""
     description: str
-    """What was proven, or else the headline of the differences."""
+    """A summary of what was restored, or the headline for `differences`."""
     values: Values
 
 
 class Accepted(Struct, frozen=True):
-    """The losses that were given up."""
+    """The losses that were accepted as intended."""
 
     lines: Sequence[str]
     values: Values
 
 
 class Pruned(Struct, frozen=True):
-    """What was removed, or would be."""
+    """The objects that pruning removed, or would remove in a dry run."""
 
     expired: Expired
     warnings: Sequence[str]
@@ -150,22 +150,23 @@ class Backup(Protocol):
         *,
         is_routine: bool = False,
     ) -> Status:
-        """Compare it with `server`, or check only the store; `advice` composes the commands.
+        """Compare the backup with `server`, or check only the store without one.
 
-        A check that `is_routine` is repeated, and leaves it to the archiver to find new losses.
+        `advice` builds suggested commands. `is_routine` marks a periodic check, which leaves the
+        search for new losses to the archiver.
         """
 
     def points(self, last: int = 0) -> tuple[int, Iterator[Point]]:
-        """Return how many points are left out, and the `last` ones or all, the oldest first."""
+        """Return the number of older points skipped, and the `last` (0: all), oldest first."""
 
     def ranges(self) -> Ranges:
         """Return the times that can be restored."""
 
     def verify(self, tell: Callable[[int, int], None]) -> Iterator[Point]:
-        """Read each point in full; `tell` gets the parts of it that were read, and their total."""
+        """Read each restore point in full. `tell` gets the parts read so far and their total."""
 
     def deletions(self, since_ms: int, seconds: float) -> Deletions:
-        """Search for `seconds` at most; a backup that does not see commands finds none."""
+        """Find bulk deletions since `since_ms`, for at most `seconds`. Exports show none."""
 
     def prove(self, target: TargetRequest, program: str | None, tell: Tell) -> Proven:
         """Restore the latest point into a scratch server, compare, and store the result."""
@@ -174,7 +175,7 @@ class Backup(Protocol):
         """Remove what no point of the last `days` needs; `agree` raises to cancel."""
 
     def accept(self, queues: Sequence[str] = (), point: str | None = None) -> Accepted:
-        """Give up the losses; `queues` and `point` narrow that."""
+        """Accept losses as intended, optionally only in `queues` or at `point`."""
 
     def recording_damage(self) -> AbstractContextManager[None]:
-        """Record the damage that ends a restore in the block, so that `status` fails."""
+        """Record any damage that a restore in the block runs into, so that `status` fails."""

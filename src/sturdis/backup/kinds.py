@@ -9,7 +9,7 @@ from sturdis.backup.interface import Backup
 
 
 def open_backup(address: str, key_files: Sequence[str] = ()) -> Backup:
-    """Return the backup at an address; an empty store counts as one of the stream.
+    """Open the backup at an address. An empty store counts as a replication archive.
 
     Raises:
         UsageError: `usage.store`.

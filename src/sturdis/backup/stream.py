@@ -49,7 +49,7 @@ class StreamBackup:
 
     store: Store
     address: str
-    """As it was typed."""
+    """The store's address as the user typed it."""
     kind: ClassVar[Kind] = "stream"
 
     def status(
@@ -161,7 +161,7 @@ def _summary(status: run.Status, advice: Advice, *, has_server: bool) -> Iterato
 
 
 def as_loss(shrinkage: Shrinkage, advice: Advice) -> Loss:
-    """Return a loss that the archive has found, in the form that all kinds share."""
+    """Convert a loss found in the replication archive to the common `Loss` type."""
     return Loss(
         time_ms=shrinkage.time_ms,
         point=shrinkage.position,

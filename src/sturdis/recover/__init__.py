@@ -1,1 +1,1 @@
-"""The sources of lost jobs. Each only yields what was lost; `jobs` decides, and restores it."""
+"""Finds lost jobs in a backup, and writes them to an export file that `jobs` restores."""

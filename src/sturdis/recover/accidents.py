@@ -16,18 +16,19 @@ from sturdis.restore.plan import AtOffset, BeforeAccident, BeforeFlush, Gap, Lat
 
 
 class Restart(Event):
-    """The end of a chain, after which the server came back with less. It acts like a flush."""
+    """A pseudo-event for a restart that lost data, at a chain's end. It acts like a flush."""
 
     @classmethod
     def after(cls, store: Store, chain: Chain) -> "Restart":
         """Return the restart at the end of a chain that has a snapshot."""
-        found = segments.end_of(store, chain)
-        assert found is not None  # noqa: S101
-        (last, end), time_ms = found, segments.end_place(store, chain).time_ms  # as its gap has it
+        chain_end = segments.end_of(store, chain)
+        assert chain_end is not None  # noqa: S101
+        # the time at which the gap begins
+        (last, end), time_ms = chain_end, segments.end_place(store, chain).time_ms
         return cls("flushall", None, b"", last.history, end.offset, time_ms, end=end.offset)
 
     def values(self) -> dict[str, object]:
-        """Return it for JSON."""
+        """Return the JSON fields of the event."""
         return super().values() | {"accident": "restart", "jobs": None}
 
     def __str__(self) -> str:
@@ -42,10 +43,10 @@ def is_one_accident(first: Event, other: Event) -> bool:
 
 
 class Chooser:
-    """Finds the accidents that can have hit some queues.
+    """Searches the archive for the accidents that may have affected some queues.
 
     Args:
-        address: The store.
+        address: The store's address.
         scope: The queues.
         server: The program for the scratch server.
         tell: Called with the progress.
@@ -53,12 +54,12 @@ class Chooser:
 
     def __init__(self, address: str, scope: Scope, server: str | None, tell: Tell) -> None:
         self._store, self._scope, self._tell = open_store(address), scope, tell
-        self._whole, _rest = encryption.searchable(self._store, segments.chains(self._store))
+        self._restorable, _rest = encryption.searchable(self._store, segments.chains(self._store))
         self._flush_check = run.flush_check(address, server, tell, scope.queues)
         self._damaged: list[Gap] = []
 
     def choose(self, wanted: Latest | BeforeFlush | BeforeAccident) -> tuple[Event, list[Event]]:
-        """Return the accident that is meant, and the earlier flushes and restarts that fit too.
+        """Return the accident that `wanted` means, and earlier matching flushes and restarts.
 
         Raises:
             SturdisError: As for `points.resolve`.
@@ -66,43 +67,53 @@ class Chooser:
         restarts = [] if isinstance(wanted, BeforeAccident) else [*self._empty_restarts()]
         is_flush = isinstance(wanted, BeforeFlush)
         if is_flush or (isinstance(wanted, Latest) and not self._scope.queues):
-            found = sorted((*restarts, *self._search(BeforeFlush())), key=lambda one: one.time_ms)
-            if found:
-                index, passed = flushes.choose(found, self._deleted_jobs, self._empty_flushes)
-                if is_flush or self._deleted_jobs(found[index]):
-                    return found[index], [one.event for one in passed if one.deleted_jobs is None]
+            matches = sorted(
+                (*restarts, *self._search(BeforeFlush())), key=lambda event: event.time_ms
+            )
+            if matches:
+                index, skipped = flushes.choose(matches, self._deleted_jobs, self._empty_flushes)
+                if is_flush or self._deleted_jobs(matches[index]):
+                    return matches[index], [
+                        flush.event for flush in skipped if flush.deleted_jobs is None
+                    ]
         sought = BeforeAccident() if isinstance(wanted, Latest) else wanted
-        found = [] if is_flush else self._distinct([*restarts, *self._search(sought)])
-        if len(found) > 1:
-            choices = [points.Resolved(AtOffset(one.offset, one.history), one) for one in found]
+        matches = [] if is_flush else self._distinct([*restarts, *self._search(sought)])
+        if len(matches) > 1:
+            choices = [
+                points.Resolved(AtOffset(event.offset, event.history), event) for event in matches
+            ]
             raise points.AmbiguousError(choices, " --only")
-        if not found and isinstance(wanted, Latest) and self._whole[1:]:
-            found = [Restart.after(self._store, self._whole[-2])]  # key counts miss a small loss
-        if not found:
-            gaps = (*points.gaps_between(self._store, self._whole), *self._damaged)
+        if not matches and isinstance(wanted, Latest) and self._restorable[1:]:
+            matches = [
+                Restart.after(self._store, self._restorable[-2])
+            ]  # key counts miss a small loss
+        if not matches:
+            gaps = (*points.gaps_between(self._store, self._restorable), *self._damaged)
             newest_first = sorted(gaps, key=lambda gap: -gap.since_ms)
             raise points.none_fits(sought, self._scope.queues, newest_first)
-        return found[0], []
+        return matches[0], []
 
     def _search(self, wanted: BeforeFlush | BeforeAccident) -> list[Event]:
         queues = self._scope.queues
-        found, self._damaged = points.search(self._store, self._whole, wanted, queues, self._tell)
-        return [event for _chain, event in found if self._scope.covers(event.db, event.base)]
+        matches, self._damaged = points.search(
+            self._store, self._restorable, wanted, queues, self._tell
+        )
+        return [event for _chain, event in matches if self._scope.covers(event.db, event.base)]
 
     @staticmethod
     def _distinct(events: Sequence[Event]) -> list[Event]:
-        found: list[Event] = []
-        for event in sorted(events, key=lambda one: one.time_ms):
-            if not (found and is_one_accident(found[-1], event)):
-                found.append(event)
-        return found
+        distinct: list[Event] = []
+        for event in sorted(events, key=lambda event: event.time_ms):
+            if not (distinct and is_one_accident(distinct[-1], event)):
+                distinct.append(event)
+        return distinct
 
     def _empty_restarts(self) -> Iterator[Event]:
-        for before in shrinkage.restarts_with_less(self._store, self._whole):
+        for before in shrinkage.restarts_with_less(self._store, self._restorable):
             yield Restart.after(self._store, before)
 
     def _deleted_jobs(self, event: Event) -> bool:
         return isinstance(event, Restart) or self._flush_check(event)
 
     def _empty_flushes(self) -> Iterator[flushes.Identity]:
-        return points.empty_flushes(self._store, self._whole, self._tell)
+        return points.empty_flushes(self._store, self._restorable, self._tell)

@@ -25,16 +25,16 @@ from sturdis.redis.masters import Masters
 from sturdis.restore import plan
 
 DRAINING = ("drain", "clean")
-"""Accidents that leave the queue and its events. `del` may, and the others reset its counters."""
+"""Accidents that leave the queue's counters and events intact, unlike a flush."""
 
 SEARCHED_EXPORTS, SEARCHED_BYTES = 120, 64 << 20
-"""Without a time, how much is searched for accidents that are not recorded as losses."""
+"""Limits of the search for unrecorded accidents when the user gives no time."""
 
 SHOWN = 5
-"""Accidents that an error lists."""
+"""The most accidents that an error lists."""
 
 _DELETION = "deletion"
-"""The kind of a loss that an earlier release found: it saw that a queue was gone, not how."""
+"""The kind for losses recorded by an earlier release, which did not identify the cause."""
 
 _FITTING = {
     "flush": (("flush", "restart", _DELETION), ("obliterate",)),
@@ -43,17 +43,17 @@ _FITTING = {
     "clean": (("clean",), ("",)),
     "del": (("del", "eviction"), ("drain", "obliterate", _DELETION, "")),
 }
-"""For each `before:`, the kinds that it means, and those that it may have been taken for."""
+"""For each `before:KIND`, the matching accident kinds, then those it may be recorded as."""
 
 
 class Candidate(Struct, frozen=True):
     """An accident that has hit some of the chosen queues."""
 
     time_ms: int
-    """Names it, as `Loss.export_ms` does."""
+    """The time that identifies the accident, like `Loss.export_ms`."""
     unfinished: int = 0
     finished: int = 0
-    """The jobs that it took from those queues."""
+    """How many unfinished and finished jobs it took from those queues."""
     is_deletion: bool = False
     """Whether it is recorded as a loss."""
     is_major: bool = False
@@ -72,7 +72,7 @@ class Candidate(Struct, frozen=True):
 
     @property
     def what(self) -> str:
-        """What happened."""
+        """The accident's kind and number of jobs, for messages."""
         jobs = units.counted(self.unfinished + self.finished, "job")
         return f"{self.kind or 'unexplained'}: brings back {jobs}"
 
@@ -81,7 +81,7 @@ class Candidate(Struct, frozen=True):
 
 
 class Choice(Struct, frozen=True):
-    """What to restore from, the newest first, and the accidents that are not undone."""
+    """The files to restore from, newest first, and the accidents that are not undone."""
 
     parts: Sequence[Part]
     others: Sequence[OtherAccident] = ()
@@ -108,21 +108,22 @@ class Chooser:
         """The time before which exports of earlier releases were not compared."""
 
     def choose(self, wanted: plan.Wanted, *, only: bool = False) -> Choice:
-        """Return each accident after a time, or the one that fits."""
+        """Choose all accidents after a time, or the one that `latest` or `before:` means."""
         if isinstance(wanted, plan.AtOffset) and not wanted.history:
             wanted = plan.number_as_point(wanted.offset, is_held=False, times_ms=range(0))
         if isinstance(wanted, plan.AtOffset | plan.UpTo):
             why = "they are not taken by replication"
-            raise _not_held(self._store, "exports have no positions", why)
+            raise _not_in_store(self._store, "exports have no positions", why)
         if isinstance(wanted, plan.AtTime):
             return replace(self._after(wanted.time_ms, only=only), since_ms=wanted.time_ms)
         kind = wanted.kind if isinstance(wanted, plan.BeforeAccident) else "flush"
-        return self._one("" if isinstance(wanted, plan.Latest) else kind)
+        return self._single("" if isinstance(wanted, plan.Latest) else kind)
 
     def last_before(self, time_ms: int) -> int | None:
-        """Return when the last export began that was complete at a time; None: there is none."""
+        """Return the start time of the last export complete at `time_ms`; None if none was."""
         for begun in reversed([begun for begun in self.listing.times if begun <= time_ms]):
-            # One that was still running may lack what was deleted then, unless it is named exactly.
+            # An export that was still running may lack the deleted jobs. Use it only if it is
+            # named.
             for record in storage.newest_first(self._store, [begun]):
                 if begun == time_ms or begun + record.took_ms <= time_ms:
                     return begun
@@ -130,21 +131,23 @@ class Chooser:
 
     def _after(self, time_ms: int, *, only: bool) -> Choice:
         base_ms = self.last_before(time_ms)
-        everything = self._candidates(base_ms or 0)
+        candidates = self._candidates(base_ms or 0)
         named = [
             accident
-            for accident in everything
+            for accident in candidates
             if accident.time_ms == time_ms and accident.is_deletion
         ]
         is_point = bool(named) or time_ms in self.listing.times
         later = [
             candidate
-            for candidate in everything
+            for candidate in candidates
             if (candidate.time_ms >= time_ms if is_point else candidate.noticed_ms > time_ms)
         ]
         if base_ms is None and not later:
             why = f"the oldest began at {shown_time(self.listing.times[0])}"
-            raise _not_held(self._store, f"no export was complete at {shown_time(time_ms)}", why)
+            raise _not_in_store(
+                self._store, f"no export was complete at {shown_time(time_ms)}", why
+            )
         later = [
             accident for accident in later if not accident.is_accepted or accident in named
         ] or later
@@ -159,27 +162,31 @@ class Chooser:
             for accident in later
             if not accident.is_certain and accident.base_ms <= first.base_ms
         ]
-        left = [
+        not_undone = [
             accident for accident in self._candidates(None, is_searching=False) if accident.is_open
         ]
-        left += [accident for accident in certain if accident.is_open or accident.kind == "clean"]
+        not_undone += [
+            accident for accident in certain if accident.is_open or accident.kind == "clean"
+        ]
         by_time = {
-            accident.time_ms: accident for accident in left if accident.time_ms != first.time_ms
+            accident.time_ms: accident
+            for accident in not_undone
+            if accident.time_ms != first.time_ms
         }
         others = [by_time[time_ms] for time_ms in sorted(by_time)]
         return _choice(
             [first, *(accident for accident in doubtful if accident is not first)], named, others
         )
 
-    def _one(self, kind: str) -> Choice:
-        everything = self._candidates(None, is_searching=kind in (*DRAINING, "del"))
-        fitting = _fitting(everything, kind)
+    def _single(self, kind: str) -> Choice:
+        candidates = self._candidates(None, is_searching=kind in (*DRAINING, "del"))
+        fitting = _fitting(candidates, kind)
         if not any(accident.is_open for accident in fitting) and kind not in (*DRAINING, "del"):
-            everything = self._candidates(None)
-            fitting = _fitting(everything, kind)
+            candidates = self._candidates(None)
+            fitting = _fitting(candidates, kind)
         if not fitting:
             what = f"no {kind or 'accident'} was found, so nothing was restored"
-            raise _not_held(self._store, what, self._searched())
+            raise _not_in_store(self._store, what, self._searched())
         unsettled = [
             accident for accident in fitting if accident.is_open or accident.kind == "clean"
         ]
@@ -191,14 +198,14 @@ class Chooser:
             chosen = (unsettled or fitting)[-1]
         doubtful = [
             accident
-            for accident in everything
+            for accident in candidates
             if not accident.is_certain
             and accident.base_ms == chosen.base_ms
             and accident is not chosen
         ]
         others = [
             accident
-            for accident in everything
+            for accident in candidates
             if accident.is_open and accident.is_certain and accident is not chosen
         ]
         return _choice([chosen, *doubtful], [chosen] if self._names or kind else [], others)
@@ -231,7 +238,7 @@ class Chooser:
             )
 
     def _candidates(self, since_ms: int | None, *, is_searching: bool = True) -> list[Candidate]:
-        """Return the accidents from an export on, or the recent ones, the oldest first."""
+        """Return the accidents since `since_ms`, or the recent ones if None, oldest first."""
         newest = self._newest
         settled = self._recent.settle(newest.losses, newest.losses)
         losses = {loss.export_ms: loss for loss in settled if self.listing.holds(loss)}
@@ -269,11 +276,11 @@ class Chooser:
         return self._candidate(part, loss, accident.kind, accident.base_ms, accident.noticed_ms)
 
     def _of_earlier_release(self, loss: Loss) -> Candidate:
-        """Return a deletion of queues, for which that release has kept the export before."""
+        """Build a candidate from an earlier release's loss, which kept the preceding export."""
         record, hit = storage.read_record(self._store, loss.export_ms), set(loss.queues)
         places = {(state.db, state.master) for state in record.queues if state.name in hit}
         for state in record.queues if loss.is_major else ():
-            # A flush did not show in a queue without jobs, or in a refilled one of Bull.
+            # That release could not detect a flush in an empty queue, or in a refilled Bull queue.
             if (state.db, state.master) in places and not (
                 state.jobs and state.progress.last_event
             ):
@@ -288,11 +295,11 @@ class Chooser:
         self, part: Part, loss: Loss | None, kind: str, base_ms: int, noticed_ms: int
     ) -> Candidate:
         time_ms, names = part.record.time_ms, {state.name for state in part.queues}
-        given_up = {name for name in names if self.listing.has(time_ms, acceptance(name))}
-        is_accepted = self.listing.has(time_ms, ACCEPTED) or given_up == names
+        accepted = {name for name in names if self.listing.has(time_ms, acceptance(name))}
+        is_accepted = self.listing.has(time_ms, ACCEPTED) or accepted == names
         if not is_accepted:
             part = replace(
-                part, queues=[state for state in part.queues if state.name not in given_up]
+                part, queues=[state for state in part.queues if state.name not in accepted]
             )
         is_loss = loss is not None and not names.isdisjoint(loss.queues)
         missing = retention.missing(loss, self.listing) if loss and not is_accepted else ()
@@ -306,7 +313,7 @@ class Chooser:
         )  # fmt: skip
 
     def _between_earlier_exports(self, since_ms: int | None, known: set[int]) -> list[Candidate]:
-        """Compare the exports of earlier releases, which stored no accidents, the newest first."""
+        """Find accidents by comparing exports of earlier releases, which stored none."""
         until_ms = self._newest.compared_since_ms or self._newest.time_ms
         times = [
             time_ms for time_ms in self.listing.times if (since_ms or 0) <= time_ms <= until_ms
@@ -341,7 +348,7 @@ class Chooser:
 
 
 def _fitting(candidates: Sequence[Candidate], kind: str) -> list[Candidate]:
-    """Return the accidents that best fit a `before:`, or else the gravest ones."""
+    """Return the accidents that best match a `before:` kind; with no kind, the worst ones."""
     unaccepted = [candidate for candidate in candidates if not candidate.is_accepted]
     for pool in (unaccepted, candidates):
         if kind:
@@ -375,35 +382,38 @@ def _choice(
         for candidate in sorted(chosen, key=lambda candidate: -candidate.time_ms)
         if candidate.part
     ]
-    left = [
+    not_undone = [
         OtherAccident(accident.noticed_ms, accident.what, shown_time(accident.time_ms))
         for accident in others
     ]
-    return Choice(parts, left)
+    return Choice(parts, not_undone)
 
 
 def matching(record: Record, link: Link, names: Sequence[Queue]) -> list[QueueState]:
-    """Return the exported queues of these names, or all; of several, the target's database's."""
+    """Return the exported queues with these names, or all if there are no names.
+
+    If the target's address selects a database, queues of that database are preferred.
+    """
     groups: list[Sequence[QueueState]] = [
         [state for state in record.queues if state.name.base == name.base] for name in names
     ]
-    found: list[QueueState] = []
-    for same in groups or [record.queues]:
-        own = [state for state in same if state.db == link.db]
-        found += own if own and (link.is_of_db or link.db) else same
-    return found
+    matches: list[QueueState] = []
+    for group in groups or [record.queues]:
+        in_target_db = [state for state in group if state.db == link.db]
+        matches += in_target_db if in_target_db and (link.is_of_db or link.db) else group
+    return matches
 
 
 def require_listing(store: Store) -> Listing:
-    """Return the objects of a store that has an export; else raise `archive.moment`."""
+    """List the store, and raise `archive.moment` if it has no export."""
     listing = storage.listing(store)
     if not listing.times:
-        raise _not_held(store, "no export is stored yet", "none has been completed")
+        raise _not_in_store(store, "no export is stored yet", "none has been completed")
     return listing
 
 
 def stored_queues(store: Store) -> Iterator[set[Queue]]:
-    """Yield the queues of each export, the newest first; also those of its journal and losses."""
+    """Yield the queue names in each export and its losses, newest first, and in the journal."""
     listing = storage.openable(store, require_listing(store))
     for number, record in enumerate(storage.newest_first(store, listing.times)):
         names = {state.name for state in record.queues}
@@ -415,8 +425,8 @@ def stored_queues(store: Store) -> Iterator[set[Queue]]:
             yield {block.name for segment in journal for block in segment.blocks}
 
 
-def _several_fit(found: Sequence[Candidate]) -> ArchiveError:
-    newest_first = sorted(found, key=lambda accident: -accident.time_ms)
+def _several_fit(candidates: Sequence[Candidate]) -> ArchiveError:
+    newest_first = sorted(candidates, key=lambda accident: -accident.time_ms)
     points = [*dict.fromkeys(shown_time(accident.time_ms) for accident in newest_first)]
     options = "".join(f"\n--to {point} --only" for point in points[:SHOWN])
     return ArchiveError(
@@ -427,7 +437,7 @@ def _several_fit(found: Sequence[Candidate]) -> ArchiveError:
     )
 
 
-def _not_held(store: Store, what: str, why: str) -> ArchiveError:
+def _not_in_store(store: Store, what: str, why: str) -> ArchiveError:
     listing = PLAIN.sturdis("archive", "list", str(store))
     do = f"name a time with --to; `{listing}` shows the exports"
     return ArchiveError("archive.moment", what, why=why, do=do)

@@ -36,12 +36,12 @@ class LastEvent(Struct, frozen=True):
     """The last change of a job's state."""
 
     kind: str = ""
-    """Empty: the stream shows none."""
+    """The event's kind; empty if the stream has no event for the job."""
     detail: str = ""
     """The return value, or the reason of the failure."""
     time_ms: int = 0
     is_reused: bool = False
-    """Whether another job was added under its id afterwards; that one's events are ignored."""
+    """Whether a new job has taken its id since. The new job's events are ignored."""
 
 
 class Evidence(Struct, frozen=True):
@@ -54,7 +54,7 @@ class Evidence(Struct, frozen=True):
 
 
 def interpret(job: JobLine, last: LastEvent, seen: Evidence) -> tuple[rules.Knowledge, JobLine]:
-    """Return what the events say about an exported job that is gone, and the job as it last was."""
+    """Explain a missing job from its last event. Also return the job in its last state."""
     had_ended = job.state in FINISHED or job.state == ORPHANED
     has_ended = had_ended or last.kind == "failed"
     explained: rules.Fate | None = None
@@ -78,14 +78,14 @@ def interpret(job: JobLine, last: LastEvent, seen: Evidence) -> tuple[rules.Know
 
 
 class Events:
-    """The events of one queue since an export. They are read at construction.
+    """The events of one queue since an export, read when the object is created.
 
     Args:
         link: The connection to the queue's master, with its database selected.
         queue: The queue on the live server.
         exported: Its state in the export.
-        database: Has `SCHEMA`.
-        number: Tells it from other queues in the database.
+        database: An SQLite database with `SCHEMA`.
+        number: The queue's unique number in that database.
     """
 
     def __init__(

@@ -1,7 +1,7 @@
-"""Exports as a source: writes the jobs that may return into an export file.
+"""Finds the lost jobs in a store of exports, and writes those to restore to an export file.
 
-They come from the file of an accident, or from an export if an earlier release found the loss. The
-live server says which are back already; docs/backup-reference.md#exports.
+They come from an accident's file, or from an export if an earlier release found the loss. Jobs that
+the live server has again are left out. See docs/backup-reference.md#exports.
 """
 
 import sqlite3
@@ -45,25 +45,25 @@ from sturdis.redis.masters import Masters
 from sturdis.restore.run import temporary_folder
 
 SCHEMA = "CREATE TABLE verdicts (at INTEGER PRIMARY KEY, verdict TEXT);"
-"""What a restore would do with the job at an offset of the file, unless it would put it back."""
+"""The verdict on each job that is not simply restored, by the job's offset in the file."""
 
 
 class Part(Struct, frozen=True):
-    """Some queues of an accident, or of an export."""
+    """A stored accident or export, and the queues to restore from it."""
 
     record: Record
     queues: Sequence[QueueState]
     following: Record | None = None
-    """For an export, the next one: the jobs that it has were not lost before it."""
+    """For an export, the next one. Jobs that it still has were not lost between the two."""
     store: Store | None = None
-    """Has the file, if the backup does not yet."""
+    """The temporary store with the file, if the backup has not recorded the accident yet."""
     is_named: bool = False
-    """Whether the user has asked for it, so that jobs return which may have left otherwise."""
+    """Whether the user named it. Then jobs that vanished unexplained are restored too."""
     undone: frozenset[Queue] = frozenset()
-    """Queues that have got these jobs back before."""
+    """The queues into which these jobs were restored before."""
 
     def restores(self, policy: rules.Policy) -> set[Queue]:
-        """Return the queues that get something back from it; of the others, jobs are counted."""
+        """Return the queues to restore from this part. Other queues' jobs are only counted."""
         kind = self.record.accident.kind if self.record.accident else "export"
         is_doubtful = kind == "remove" or not (kind or self.is_named)
         return (
@@ -96,14 +96,14 @@ class SeenJobs:
 
 
 def destination(link: Link, queue: Queue) -> Queue:
-    """Return where an exported queue goes: into its database, or the one that the target names."""
+    """Return the queue to restore into: in its own database, unless the target names one."""
     return Queue(queue.prefix, queue.name) if link.is_of_db or link.db else queue
 
 
 def find(
     store: Store, parts: Sequence[Part], link: Link, path: Path, options: Options
 ) -> list[Outcome]:
-    """Write the jobs that the server lacks and has not seen run into a new file; it only reads.
+    """Write the jobs that the server lacks and has not run to a new file. Only reads.
 
     The newest part comes first, and decides about a job that several have.
 
@@ -116,8 +116,8 @@ def find(
     outcomes: dict[Queue, Outcome] = {}
     with temporary_folder("undo") as folder, Masters(link) as masters, spill(SeenJobs.SCHEMA) as db:
         newer, written = SeenJobs(db), list[Path]()
-        for at, part in enumerate(parts):
-            output, is_needed = folder / f"{at}.jsonl", bool(part.restores(options.policy))
+        for number, part in enumerate(parts):
+            output, is_needed = folder / f"{number}.jsonl", bool(part.restores(options.policy))
             if part.following:
                 _remember(newer, _fetch(store, part.following, folder))
             try:
@@ -127,14 +127,16 @@ def find(
                     raise
                 continue  # `verify` reports it, and the jobs of the other exports must return
             with spill(SCHEMA + events.SCHEMA) as database:
-                one = _Comparison(masters, database, part, options, newer=newer, outcomes=outcomes)
-                one.write(source, output)
+                comparison = _Comparison(
+                    masters, database, part, options, newer=newer, outcomes=outcomes
+                )
+                comparison.write(source, output)
             if is_needed:
                 written.append(output)
             if part is not parts[-1] and is_needed:
-                _remember(newer, source, {one.name for one in part.queues})
-        # Each export keeps its name, by which a server knows its jobs. Older jobs run first.
-        storage.write_file(path, (chunk for one in reversed(written) for chunk in _chunks(one)))
+                _remember(newer, source, {state.name for state in part.queues})
+        # Each file keeps its id, which the server's restore marks refer to. Older jobs go first.
+        storage.write_file(path, (chunk for file in reversed(written) for chunk in _chunks(file)))
     return [*outcomes.values()]
 
 
@@ -148,7 +150,7 @@ def _fetch(store: Store, record: Record, folder: Path) -> Path:
 def _remember(seen: SeenJobs, path: Path, names: set[Queue] | None = None) -> None:
     for _offset, line in restore_file.lines(path):
         if isinstance(line, JobLine) and line.state == ORPHANED:
-            continue  # what an accident has left of it: only an older export has its state
+            continue  # orphaned by an accident: only an older export has its state
         if isinstance(line, JobLine | SchedulerLine) and (names is None or queue_of(line) in names):
             seen.add(line)
 
@@ -174,16 +176,16 @@ class _Comparison:
     ) -> None:
         self._masters, self._database, self._part = masters, database, part
         self._options, self._newer, self._outcomes = options, newer, outcomes
-        self._chosen = {one.name: one for one in part.queues}
+        self._exported_queues = {state.name: state for state in part.queues}
         self._restored = part.restores(options.policy)
-        for name in self._chosen:
+        for name in self._exported_queues:
             outcomes.setdefault(name, Outcome(destination(masters.entry, name)))
         self._events: dict[Queue, Events] = {}
         self._schedulers: dict[tuple[Queue, str], SchedulerLine] = {}
         self._next_jobs: dict[tuple[Queue, str], bool] = {}
         """Whether the next job of a scheduler is needed to make it fire again."""
         self._left_out: dict[Queue, tuple[str | None, str]] = {}
-        """The last job of a list that does not return to it, and the job that was ahead of it."""
+        """Per queue, the last listed job that is not restored, and the job ahead of it."""
         self._by_priority: set[Queue] = set()
         """Queues whose waiting jobs have priorities, as in BullMQ 3."""
         self._file = ""
@@ -194,13 +196,13 @@ class _Comparison:
         self._read_events()
         self._compare_schedulers()
         with ExportFile(path, Source(), self._file, OTHER_TMPDIR) as file:
-            file.write(filter(None, (self._kept(*pair) for pair in self._lines(source))))
+            file.write(filter(None, (self._line_to_restore(*pair) for pair in self._lines(source))))
             file.finish()
 
     def _compare(self, source: Path) -> None:
-        """Note which jobs the server has, or has got back before."""
+        """Record which jobs the server has, and which were restored before."""
         targets = {}
-        for name in self._chosen:
+        for name in self._exported_queues:
             queue = self._outcomes[name].queue
             targets[name] = Destination(self._masters.link_of(queue), queue, 0, again=False)
         rows = (row for row in survey.verdicts(source, targets) if row[1] != "back")
@@ -217,15 +219,15 @@ class _Comparison:
                 self._by_priority.add(queue_of(line))
 
     def _read_events(self) -> None:
-        for number, (name, exported) in enumerate(self._chosen.items()):
+        for number, (name, exported) in enumerate(self._exported_queues.items()):
             outcome = self._outcomes[name]
             with queues.selected(link := self._masters.link_of(outcome.queue), outcome.queue.db):
-                found = Events(link, outcome.queue, exported, self._database, number)
-            self._events[name] = found
+                queue_events = Events(link, outcome.queue, exported, self._database, number)
+            self._events[name] = queue_events
             if name not in self._restored:
                 continue
-            outcome.was_deleted = found.was_deleted
-            outcome.has_all_events = found.evidence.is_complete
+            outcome.was_deleted = queue_events.was_deleted
+            outcome.has_all_events = queue_events.evidence.is_complete
             if accident := self._part.record.accident:
                 outcome.was_deleted = accident.kind in ("flush", "restart", "obliterate")
                 outcome.has_all_events = accident.kind in ("drain", "clean", "remove") and bool(
@@ -241,7 +243,7 @@ class _Comparison:
                 outcome.jobs |= Counter(ran=ran.get(name, 0))
 
     def _compare_schedulers(self) -> None:
-        """Keep the schedulers that an accident took, and the next jobs that they need."""
+        """Select the schedulers to restore, and the next jobs that they need."""
         for (name, scheduler), line in [*self._schedulers.items()]:
             outcome, member, due = self._outcomes[name], to_bytes(scheduler), int(float(line.next))
             with queues.selected(link := self._masters.link_of(outcome.queue), outcome.queue.db):
@@ -258,7 +260,7 @@ class _Comparison:
             for job in layout.next_job_ids(member, due):
                 self._next_jobs[name, to_text(job)] = is_needed
 
-    def _kept(self, offset: int, line: QueuePart) -> QueuePart | None:
+    def _line_to_restore(self, offset: int, line: QueuePart) -> QueuePart | None:
         name = queue_of(line)
         if isinstance(line, JobLine):
             return self._job(name, offset, line)
@@ -284,7 +286,7 @@ class _Comparison:
         if is_in_newer and not known.explained:
             known = rules.Knowledge("later")
         elif name in self._part.undone and verdict == "back" and not self._options.again:
-            known = rules.Knowledge("restored_before")  # a later accident has taken the marks
+            known = rules.Knowledge("restored_before")  # a later accident erased the marks
         fate = rules.fate_of(known, self._options.policy)
         self._outcomes[name].count(job.id, fate)
         if fate in rules.RESTORED:
@@ -303,22 +305,24 @@ class _Comparison:
     def _knowledge(
         self, name: Queue, job: JobLine, verdict: str
     ) -> tuple[rules.Knowledge, JobLine]:
-        """Return what the server shows of a job, and the job as it last was."""
-        found = self._events[name]
-        last, is_needed = found.last(job.id), self._next_jobs.get((name, job.id))
+        """Return what the server shows about a job, and the job in its last known state."""
+        queue_events = self._events[name]
+        last, is_needed = queue_events.last(job.id), self._next_jobs.get((name, job.id))
         if verdict == "present":
             return rules.Knowledge("present"), job
         if is_needed is False:
             return rules.Knowledge("removed" if last.kind == "removed" else "ran"), job
         # The queue's own retention leaves no hash behind.
-        seen = (
-            replace(found.evidence, was_cleaned=True) if verdict == "unplaced" else found.evidence
+        evidence = (
+            replace(queue_events.evidence, was_cleaned=True)
+            if verdict == "unplaced"
+            else queue_events.evidence
         )
         job = rules.with_results(job, dict(self._results(name, job)))
         if self._part.record.accident:
             known, as_seen = self._judge_lost(job, last, verdict)
         else:
-            known, as_seen = events.interpret(job, last, seen)
+            known, as_seen = events.interpret(job, last, evidence)
         if is_needed:
             known, as_seen = (
                 replace(known, drives_scheduler=True, is_added_again=False),
@@ -327,13 +331,13 @@ class _Comparison:
         if verdict == "duplicate":
             known = replace(known, is_added_again=True)
         if verdict == "before":
-            known = self._after_restore(found, job, known)
+            known = self._after_restore(queue_events, job, known)
         return known, as_seen
 
     def _judge_lost(
         self, job: JobLine, last: events.LastEvent, verdict: str
     ) -> tuple[rules.Knowledge, JobLine]:
-        """Return what is known about a job of an accident, and the job as it last was."""
+        """Return what is known about a job in an accident's file, and the job's last state."""
         doubt, job = job.doubt, replace(job, doubt="")
         if verdict != "before":  # it has been gone since, so events of its id are another job's
             last = events.LastEvent(is_reused=last.is_reused)
@@ -347,13 +351,13 @@ class _Comparison:
         return known, job
 
     def _after_restore(
-        self, found: Events, job: JobLine, known: rules.Knowledge
+        self, queue_events: Events, job: JobLine, known: rules.Knowledge
     ) -> rules.Knowledge:
         """Return what is known about a job that was restored before, and is gone again."""
-        if found.last(Conflict.of(job).new_id).kind in FINISHED:
+        if queue_events.last(Conflict.of(job).new_id).kind in FINISHED:
             return rules.Knowledge("ran")
         # Under a reused id the events are another job's, and this one may be there as `new_id`.
-        if found.covers_restores and not found.last(job.id).is_reused:
+        if queue_events.covers_restores and not queue_events.last(job.id).is_reused:
             return known
         if self._options.again:
             return replace(known, may_have_run=True)
@@ -361,12 +365,18 @@ class _Comparison:
 
     def _results(self, name: Queue, parent: JobLine) -> Iterator[tuple[str, str]]:
         """Yield the awaited children that have completed since, with their return values."""
-        for queue, found in self._events.items() if parent.dependencies else ():
+        for queue, queue_events in self._events.items() if parent.dependencies else ():
             base = queue.key("")
             for child in parent.dependencies if queue.db == name.db else ():
-                last = found.last(child.removeprefix(base)) if child.startswith(base) else None
+                last = (
+                    queue_events.last(child.removeprefix(base)) if child.startswith(base) else None
+                )
                 if last and last.kind == "completed":
                     yield child, last.detail
 
     def _lines(self, source: Path) -> Iterator[tuple[int, QueuePart]]:
-        return (pair for pair in restore_file.lines(source) if queue_of(pair[1]) in self._chosen)
+        return (
+            pair
+            for pair in restore_file.lines(source)
+            if queue_of(pair[1]) in self._exported_queues
+        )

@@ -49,20 +49,22 @@ class ExportsSource:
     def look_up(self, typed: Sequence[str], program: str | None, tell: Tell) -> list[Queue]:
         """See `Source.look_up`."""
         exported = choice.require_listing(self.store).times
-        rest = encryption.unopened(self.store, exported)
-        with encryption.searching(rest):
+        unopened = encryption.unopened(self.store, exported)
+        with encryption.searching(unopened):
             stored = choice.stored_queues(self.store)
-            return names.look_up(typed, stored, rest.until_ms if rest else exported[0])
+            return names.look_up(typed, stored, unopened.until_ms if unopened else exported[0])
 
     def find(self, request: Request, link: Link | None, path: Path, tell: Tell) -> Found:
         """See `Source.find`."""
         if link is None:
             raise ValueError("exports are compared with a live server")
         store = self.store
-        rest = left_out(encryption.unopened(store, storage.listing(store).times), request.wanted)
+        unopened = left_out(
+            encryption.unopened(store, storage.listing(store).times), request.wanted
+        )
         with temporary_folder("accidents") as folder:
             chooser = choice.Chooser(store, link, request.queues, FolderStore(str(folder)))
-            with encryption.searching(rest):
+            with encryption.searching(unopened):
                 chosen = chooser.choose(request.wanted, only=request.only)
             outcomes = exports.find(store, chosen.parts, link, path, request.options)
         records = [part.record for part in chosen.parts if part.restores(request.options.policy)]
@@ -78,7 +80,7 @@ class ExportsSource:
             accidents=[record.accident for record in records if record.accident],
             exported_queues={state.name for part in chosen.parts for state in part.queues},
             is_journaled=chooser.is_journaled,
-            unopened=rest,
+            unopened=unopened,
         )
 
     def require_coverage(
@@ -89,8 +91,8 @@ class ExportsSource:
     def heading(self, found: Found) -> Iterator[str]:
         """See `Source.heading`."""
         for accident in found.accidents[:SHOWN]:
-            what = accident.kind or "jobs left unseen"
-            yield f"undoes   {what}, noticed at {times.shown(accident.noticed_ms)}"
+            kind = accident.kind or "jobs left unseen"
+            yield f"undoes   {kind}, noticed at {times.shown(accident.noticed_ms)}"
         if len(found.accidents) > SHOWN:
             yield f"undoes   {len(found.accidents) - SHOWN:,} more; --json lists all"
         if unsaved := sum(accident.unsaved for accident in found.accidents):
@@ -118,10 +120,10 @@ class ExportsSource:
     def values(self, found: Found) -> dict[str, object]:
         """See `Source.values`."""
         since_export = [
-            queue_values(one.queue)
-            | {"jobs": dict(one.jobs), "removed_schedulers": one.removed_schedulers}
-            | {"has_all_events": one.has_all_events, "paused": bool(one.pause_as)}
-            for one in found.outcomes
+            queue_values(outcome.queue)
+            | {"jobs": dict(outcome.jobs), "removed_schedulers": outcome.removed_schedulers}
+            | {"has_all_events": outcome.has_all_events, "paused": bool(outcome.pause_as)}
+            for outcome in found.outcomes
         ]
         return {
             "export_ms": max(found.exports, default=found.end_ms),
@@ -129,8 +131,12 @@ class ExportsSource:
             "exports_ms": found.exports,
             "since_export": since_export,
             "accidents": [
-                {"accident": one.kind or None, "time_ms": one.noticed_ms, "unsaved": one.unsaved}
-                for one in found.accidents
+                {
+                    "accident": accident.kind or None,
+                    "time_ms": accident.noticed_ms,
+                    "unsaved": accident.unsaved,
+                }
+                for accident in found.accidents
             ],
             "unseen": [],
         }

@@ -50,7 +50,7 @@ class StreamSource:
 
     store: Store
     address: str
-    """As it was typed."""
+    """The store's address as the user typed it."""
     needs_server: ClassVar[bool] = False
     extent: ClassVar[str] = "in the time that the archive covers"
     unused_options: ClassVar[dict[str, str]] = {
@@ -76,13 +76,13 @@ class StreamSource:
 
     def look_up(self, typed: Sequence[str], program: str | None, tell: Tell) -> list[Queue]:
         """See `Source.look_up`."""
-        whole, rest = encryption.searchable(self.store, segments.chains(self.store))
-        if not whole:
+        restorable, unopened = encryption.searchable(self.store, segments.chains(self.store))
+        if not restorable:
             raise no_snapshot()
-        start_ms = min(chain.snapshots[0].time_ms for chain in whole)
+        start_ms = min(chain.snapshots[0].time_ms for chain in restorable)
         stored = stream.stored_queues(self.address, [*map(named, typed)], program, tell)
-        with encryption.searching(rest):
-            return names.look_up(typed, stored, rest.until_ms if rest else start_ms)
+        with encryption.searching(unopened):
+            return names.look_up(typed, stored, unopened.until_ms if unopened else start_ms)
 
     def find(self, request: Request, link: Link | None, path: Path, tell: Tell) -> Found:
         """See `Source.find`."""
@@ -90,41 +90,43 @@ class StreamSource:
         queues = [
             queue if db is None else Queue(queue.prefix, queue.name, db) for queue in request.queues
         ]
-        store, unseen = self.store, None if request.is_current else link
+        store, unarchived_server = self.store, None if request.is_current else link
         chains = segments.chains(store)
-        whole, rest = encryption.searchable(store, chains)
+        restorable, unopened = encryption.searchable(store, chains)
 
         def undo(since: AtTime | AtOffset, *, only: bool) -> Found:
             path.unlink(missing_ok=True)
             policy, server = request.options.policy, request.server
-            asked = stream.UndoRequest(request.store, since, queues, policy, server, only, db)
-            return stream.find(asked, path, tell, unseen)
+            undo_request = stream.UndoRequest(
+                request.store, since, queues, policy, server, only, db
+            )
+            return stream.find(undo_request, path, tell, unarchived_server)
 
-        found, earlier, wanted = None, list[Event](), request.wanted
+        result, earlier, wanted = None, list[Event](), request.wanted
         if not isinstance(wanted, Latest | BeforeFlush | BeforeAccident):
             since = points.resolve(store, chains, wanted).point
             assert isinstance(since, AtTime | AtOffset)  # noqa: S101  nothing else can be typed
-            if rest and isinstance(since, AtTime):
-                opened = AtTime(max(since.time_ms, whole[0].snapshots[0].time_ms))
-                found = replace(undo(opened, only=request.only), since_ms=since.time_ms)
+            if unopened and isinstance(since, AtTime):
+                opened = AtTime(max(since.time_ms, restorable[0].snapshots[0].time_ms))
+                result = replace(undo(opened, only=request.only), since_ms=since.time_ms)
             else:
-                found = undo(since, only=request.only)
+                result = undo(since, only=request.only)
         else:
-            if unseen and whole and not isinstance(wanted, BeforeAccident):
+            if unarchived_server and restorable and not isinstance(wanted, BeforeAccident):
                 # The archiver may have gone down with the server, and missed the accident.
-                end = accidents.Restart.after(store, whole[-1])
-                found = undo(AtOffset(end.offset, end.history), only=True)
-            if not (found and found.events):
+                end = accidents.Restart.after(store, restorable[-1])
+                result = undo(AtOffset(end.offset, end.history), only=True)
+            if not (result and result.events):
                 chooser = accidents.Chooser(request.store, Scope(queues, db), request.server, tell)
-                with encryption.searching(rest):
+                with encryption.searching(unopened):
                     accident, earlier = chooser.choose(wanted)
-                found = undo(AtOffset(accident.offset, accident.history), only=True)
+                result = undo(AtOffset(accident.offset, accident.history), only=True)
         if link and request.options.pause:
             with Masters(link) as masters:
-                for outcome in found.outcomes:
+                for outcome in result.outcomes:
                     pauses.plan(masters, outcome, request.options)
-        others = [*map(OtherAccident.of, earlier), *found.others]
-        return replace(found, others=others, unopened=left_out(rest, wanted))
+        others = [*map(OtherAccident.of, earlier), *result.others]
+        return replace(result, others=others, unopened=left_out(unopened, wanted))
 
     def require_coverage(
         self, request: Request, found: Found, what: str, *, has_server: bool
@@ -179,7 +181,7 @@ class StreamSource:
 
 
 def wait_for_archiver(store: Store, link: Link, warn: Callable[[str], None]) -> bool:
-    """Wait until the archive has all that the server wrote; else warn, and return False."""
+    """Wait until the archive has all of the server's writes. If not, warn and return False."""
     status = status_of(store, link)
     if status.behind != 0:
         warn(

@@ -32,8 +32,11 @@ from sturdis.jobs.export_format import (
 from sturdis.jobs.rules import names_its_work
 
 Fate = Literal["lost", "removed", "back", "added again", "later", "vanished"]
-"""As in `rules.Fate`; `back` also if its scheduler has moved on. `added again`: the application has
-added a job with the same custom id, or with the deduplication id of one that had not finished."""
+"""As in `rules.Fate`, with two differences.
+
+`back` also covers a job whose scheduler has moved on. `added again` means that the application
+added a job with the same custom id, or with the deduplication id of an unfinished lost job.
+"""
 
 Words = Sequence[bytes]
 
@@ -41,7 +44,7 @@ _STATES = {b"wait": "waiting", b"paused": "waiting", b"active": "active"} | {
     name.encode(): name for name in SCORED
 }
 _MERGE = b"sturdis:merge:"
-"""Prefix of the copy in which a restore merges jobs with the wait list."""
+"""Prefix of the temporary list in which a restore merges its jobs with the wait list."""
 _BULL = 2
 """The `major` of Bull in an export."""
 _HASH_WRITES = (b"HSET", b"HMSET")
@@ -56,14 +59,14 @@ class Job(Struct, gc=False):
     source: int | None = None
     """The caller's reference to its exported line; None if it was added later."""
     state: str = ""
-    """Empty while no list or sorted set names it."""
+    """Its last known state; empty while it is in no list or sorted set."""
     score: bytes = b""
     rank: float = 0
-    """The order of waiting jobs, lowest first; for others, the order of their creation."""
+    """For waiting jobs, the position in line, lowest first. For others, the creation order."""
     writes: tuple[Words, ...] = ()
-    """Each with the job's part, such as `logs`, in place of the key."""
+    """Commands since the export. The key is replaced by its suffix, such as `logs`."""
     undoes: "Loss | None" = None
-    """The loss that ends once this job is in a state again."""
+    """The loss that is undone once this job is in a state again."""
     deduplication_id: bytes = b""
 
 
@@ -78,9 +81,9 @@ class Loss(Struct, gc=False):
     has_hash: bool
     """Whether only its state was deleted, and its hash is still on the server."""
     new_id: bytes = b""
-    """The id under which it is back, if that is another."""
+    """The id under which it was restored, if that differs from the original."""
     is_of_gap: bool = False
-    """Whether it went in a gap of the archive, which began at `time_ms`."""
+    """Whether it was lost during a gap in the archive, which began at `time_ms`."""
 
 
 class Scheduler(Struct):
@@ -100,7 +103,7 @@ class History:
     def __init__(self, *, undo_removals: bool = False) -> None:
         self._undo_removals = undo_removals
         self.keeps_content = True
-        """May be switched off after the last deletion, to save memory."""
+        """Whether to record writes to jobs. Off after the last deletion, to save memory."""
         self.jobs: dict[bytes, Job] = {}
         self.losses: list[Loss] = []
         self._open: dict[bytes, list[Loss]] = {}
@@ -111,7 +114,7 @@ class History:
         self.removed_schedulers: set[bytes] = set()
         self._settings: dict[str, str] = {}
         self._was_paused = False
-        """Before the latest pause, which may be the first step of an obliterate."""
+        """Whether the queue was paused before the latest pause: an obliterate pauses first."""
         self.lost_settings: dict[str, str] = {}
         self._keys: list[int] = []
         self.lost_keys: list[int] = []
@@ -120,7 +123,7 @@ class History:
         """The ids in each `_MERGE` list, from its head to its tail."""
         self._unwritable: set[bytes] = set()
         self.lost_unwritable: set[bytes] = set()
-        """Jobs of Bull that are named like keys of BullMQ. Only their ids are known."""
+        """The ids of lost Bull jobs that collide with BullMQ's key names. Their data is unknown."""
         self.has_paused_list = False
         self._counter = self.last_id = self.major = 0
         self._first = self._last = 0
@@ -128,10 +131,10 @@ class History:
     @property
     def has_lost(self) -> bool:
         """Whether a job or scheduler is lost, and has not come back so far."""
-        return bool(self.lost_schedulers) or any(one.fate == "lost" for one in self.losses)
+        return bool(self.lost_schedulers) or any(loss.fate == "lost" for loss in self.losses)
 
     def begin(self, lines: Iterable[tuple[int, QueuePart]]) -> None:
-        """Continue from an export, given with a reference to each line; also after a gap."""
+        """Reset the state to an export's lines, each given with a reference. Keeps the losses."""
         known = self.jobs
         self.jobs, self._schedulers, self._settings, self._keys = {}, {}, {}, []
         self._counter = 0
@@ -175,32 +178,38 @@ class History:
         gone = [job for job in gone if job.id not in done]
         went_back |= any(job.id.isdigit() and job.id in self.jobs for job in gone)
         fate: Fate = "lost" if went_back or self._undo_removals else "vanished"
-        ended = {name: one for name, one in schedulers.items() if name not in self._schedulers}
+        ended = {
+            name: scheduler
+            for name, scheduler in schedulers.items()
+            if name not in self._schedulers
+        }
         for job in self._without_rescheduled(gone, schedulers):
             self._lose(
                 job, Loss(job, fate, time_ms, was_locked=True, has_hash=False, is_of_gap=True)
             )
         if fate == "lost":
-            self.lost_schedulers |= {name: one for name, one in ended.items() if one.next}
+            self.lost_schedulers |= {
+                name: scheduler for name, scheduler in ended.items() if scheduler.next
+            }
         else:
             self.removed_schedulers.update(ended)
         unset = {name: settings[name] for name in settings.keys() - self._settings.keys()}
         if went_back:
             self.lost_settings |= unset
             self.lost_keys += keys
-        if gone:  # again, to find those that are back or were added again
+        if gone:  # load again, to match the new losses with jobs that are back
             self.begin(lines())
         return fate == "lost" and bool(gone or ended or (went_back and unset))
 
     def keep_unwritable(self, ids: Collection[bytes], *, is_loss: bool) -> bool:
-        """Continue with these jobs that no export has, and return whether others were lost."""
+        """Set the ids of jobs that no export can hold. Return whether earlier ones were lost."""
         lost = self._unwritable.difference(ids) if is_loss else set()
         self._unwritable = set(ids)
         self.lost_unwritable |= lost
         return bool(lost)
 
     def _without_rescheduled(self, gone: list[Job], before: dict[bytes, Scheduler]) -> list[Job]:
-        """Leave out the jobs of schedulers that are still there: those have their own next job."""
+        """Drop the next jobs of schedulers that still exist, and so have a new next job."""
         rescheduled: set[bytes] = set()
         for name in before.keys() & self._schedulers.keys():
             rescheduled.update(layout.next_job_ids(name, int(float(before[name].next or 0))))
@@ -221,7 +230,7 @@ class History:
             job.rank = known.rank  # keeps its place among the lost jobs
 
     def write(self, writes: Sequence[Write]) -> None:
-        """Apply a unit of normal processing, as `Detector.by_queue` gives it."""
+        """Apply one command or transaction of normal processing, from `Detector.by_queue`."""
         for _db, name, words in writes:
             if name in DELETES:
                 for suffix in words[1:]:
@@ -235,7 +244,7 @@ class History:
     def delete(
         self, kind: Kind, writes: Sequence[Write], time_ms: int, *, is_undone: bool = True
     ) -> None:
-        """Apply a unit that deletes jobs or keys of the queue, or flushes its database."""
+        """Apply a command or transaction that deletes jobs or keys, or flushes the database."""
         fate: Fate = "lost" if kind != "remove" or self._undo_removals else "removed"
         fate = fate if is_undone else "later"
         deleted = [suffix for _db, name, words in writes if name in DELETES for suffix in words[1:]]
@@ -256,7 +265,12 @@ class History:
             self.jobs[job.id] = Job(
                 job.id, job.timestamp, undoes=loss, deduplication_id=job.deduplication_id
             )
-        ended = [m for _db, n, w in writes if n == b"ZREM" and w[1] == b"repeat" for m in w[2:]]
+        ended = [
+            member
+            for _db, name, words in writes
+            if name == b"ZREM" and words[1] == b"repeat"
+            for member in words[2:]
+        ]
         for name in [*self._schedulers] if b"repeat" in keys else ended:
             self._lose_scheduler(name, fate)
         if not keys.isdisjoint((b"meta", b"meta-paused")):
@@ -272,7 +286,10 @@ class History:
         BullMQ 5 and 6 spare their hashes, but then trim the list by count, from its newest end.
         """
         oldest = min((job.rank for job in drained if job.state == "waiting"), default=math.inf)
-        ids = (b"repeat:%b:%d" % (name, float(one.next)) for name, one in self._schedulers.items())
+        ids = (
+            b"repeat:%b:%d" % (name, float(scheduler.next))
+            for name, scheduler in self._schedulers.items()
+        )
         spared = filter(None, map(self.jobs.get, ids))
         return [job for job in spared if job.state == "waiting" and job.rank > oldest]
 
@@ -388,14 +405,18 @@ class History:
             self._replace_duplicates(job)
         if job:
             job.writes += ((name, part, *words[2:]),) if self.keeps_content else ()
-        elif suffix.startswith(layout.SCHEDULED) and (one := self._schedulers.get(suffix[7:])):
-            update_hash(one.fields, name, words)
+        elif suffix.startswith(layout.SCHEDULED) and (
+            scheduler := self._schedulers.get(suffix[7:])
+        ):
+            update_hash(scheduler.fields, name, words)
 
     def _create(self, name: bytes, timestamp: bytes) -> Job:
         self._last += 1
         job = self.jobs[name] = Job(name, timestamp, rank=self._last)
         saved_id = name.removesuffix(b"-" + timestamp)  # as `--new-ids` names it
-        for loss in (one for known in {name, saved_id} for one in self._open.get(known, ())):
+        for loss in (
+            open_loss for job_id in {name, saved_id} for open_loss in self._open.get(job_id, ())
+        ):
             if loss.fate == "back":
                 continue
             if loss.job.timestamp == timestamp:
@@ -405,7 +426,7 @@ class History:
         return job
 
     def _replace_duplicates(self, job: Job, before_ms: float = math.inf) -> None:
-        """Give up the lost jobs that would have kept a new job from being added."""
+        """Mark lost jobs as added again if a new job has their deduplication id."""
         for loss in () if job.undoes else self._deduplicated.get(job.deduplication_id, ()):
             if loss.fate == "lost" and loss.time_ms <= before_ms:
                 loss.fate = "added again"
@@ -428,7 +449,7 @@ class History:
         self.removed_schedulers.discard(name)
 
     def _supersede(self, name: bytes, scheduler: Scheduler, fate: Fate) -> None:
-        """Give up a scheduler's lost next job, which would run beside its successor."""
+        """Drop a scheduler's lost next job, which would run in addition to its successor."""
         for job in layout.next_job_ids(name, int(float(scheduler.next))) if self._open else ():
             for loss in self._open.get(job, ()):
                 if loss.fate == "lost":
@@ -445,7 +466,7 @@ def _is_same(job: Job, other: Job | None) -> bool:
 def scored_members(words: Words) -> Iterable[tuple[bytes, bytes]]:
     """Return the members of a ZADD with their scores, whatever flags precede them."""
     flags = (b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR")
-    start = next(at for at in range(2, len(words)) if words[at].upper() not in flags)
+    start = next(index for index in range(2, len(words)) if words[index].upper() not in flags)
     return zip(words[start + 1 :: 2], words[start::2], strict=True)
 
 

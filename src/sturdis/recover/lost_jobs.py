@@ -24,16 +24,16 @@ from sturdis.recover.history import History, Job, Loss, Words, scored_members, u
 from sturdis.recover.outcomes import Outcome
 
 Load = Callable[[int], QueuePart]
-"""Returns the exported line of a reference that `History.begin` was given."""
+"""Returns the exported line for a reference that was passed to `History.begin`."""
 
 
 class LostJobs:
-    """Applies the rules to the losses of a queue."""
+    """Decides which of a queue's lost jobs are restored, and builds their export lines."""
 
     def __init__(self, queue: Queue, history: History, policy: Policy) -> None:
         self.queue, self.history, self._policy = queue, history, policy
         wanted = ("lost", "added again") if policy.new_ids else ("lost",)
-        self._newest = {one.job.id: one for one in history.losses if one.fate in wanted}
+        self._newest = {loss.job.id: loss for loss in history.losses if loss.fate in wanted}
         self._next_jobs = {
             job
             for name, scheduler in history.lost_schedulers.items()
@@ -54,11 +54,11 @@ class LostJobs:
 
     @property
     def is_empty(self) -> bool:
-        """Whether nothing of the queue returns."""
+        """Whether there is nothing to restore for this queue."""
         return not (self.restored or self.history.lost_schedulers or self.history.lost_settings)
 
     def fate_of(self, loss: Loss) -> rules.Fate:
-        """Return what becomes of a job."""
+        """Decide whether a lost job is restored, and if not, why."""
         job = loss.job
         if loss.fate != "lost" and loss.fate != "added again":  # noqa: PLR1714  narrows the type
             return rules.fate_of(rules.Knowledge(explained=loss.fate), self._policy)
@@ -71,7 +71,7 @@ class LostJobs:
         return rules.fate_of(known, self._policy)
 
     def is_interrupted(self, loss: Loss) -> bool:
-        """Return whether a job returns as failed."""
+        """Return whether a job was active when it was lost, and is restored as failed."""
         return loss.job.state == "active" and self.fate_of(loss) == "interrupted"
 
     def lines(self, load: Load, file: str) -> Iterator[QueuePart]:
@@ -86,8 +86,12 @@ class LostJobs:
             line = _with_writes(saved if isinstance(saved, JobLine) else empty, loss.job)
             line = replace(line, id=self._id(loss), major=history.major, **common)
             yield self._placed(line, loss, ahead)
-        for name, one in history.lost_schedulers.items():
-            values = {"id": to_text(name), "next": to_text(one.next), "fields": one.fields}
+        for name, scheduler in history.lost_schedulers.items():
+            values = {
+                "id": to_text(name),
+                "next": to_text(scheduler.next),
+                "fields": scheduler.fields,
+            }
             yield SchedulerLine(kind="scheduler", **(common | values))
         for key in map(load, history.lost_keys):
             if isinstance(key, KeyLine):
@@ -106,7 +110,7 @@ class LostJobs:
         return to_text(job.id if self._newest[job.id] is loss else job.id + b"-" + job.timestamp)
 
     def _jobs_ahead(self) -> dict[int, str]:
-        """Return the id of the job ahead of each that returns as waiting, by `id()` of its loss."""
+        """Map `id(loss)` of each job restored as waiting to the id of the job ahead of it."""
         listed = [
             (loss.job.state == "waiting", loss.job.rank, self._id(loss), id(loss))
             for loss in self.restored
@@ -126,7 +130,7 @@ class LostJobs:
 
 
 def _file_order(loss: Loss) -> tuple[bool, float]:
-    """An export has children first, but a flow is added parent first."""
+    """Sort key that puts children before parents, although a flow is added parent first."""
     job = loss.job
     is_parent = job.state == "waiting-children"
     return is_parent, -job.rank if is_parent and job.source is None else job.rank
@@ -177,6 +181,8 @@ def _update_collection(members: dict[str, str], words: Words) -> None:
         case b"SADD":
             members.update(dict.fromkeys(map(to_text, words[2:]), ""))
         case b"ZADD":
-            members.update((to_text(one), to_text(score)) for one, score in scored_members(words))
+            members.update(
+                (to_text(member), to_text(score)) for member, score in scored_members(words)
+            )
         case name:
             update_hash(members, b"HDEL" if name in (b"SREM", b"ZREM") else name, words)

@@ -1,8 +1,8 @@
 """`archive missing`: jobs that an archive has, and that its server has lost.
 
-After a power cut a server has what its disk had, and the archive what was written until then. Both
-are in the archive: the end of one chain, and the snapshot that the next begins with. Of the
-accidents in the stream, those count that `archive status` reports.
+After a power cut, the server has only what reached its disk, while the archive may have more. Both
+states are in the archive: the end of one chain, and the next chain's first snapshot. Deletions in
+the stream count too, if `archive status` reports them.
 """
 
 from collections.abc import Iterator, Sequence
@@ -33,7 +33,7 @@ from sturdis.restore.run import temporary_folder
 AT_ONCE = 1000
 
 RAN = {"completed": "yes", "failed": "yes", "active": "perhaps"}
-"""Whether a job has run, by its last state in the archive; else: no."""
+"""Whether a job has run, by its last state in the archive. Other states mean "no"."""
 
 
 class Gap(Struct, frozen=True):
@@ -42,7 +42,7 @@ class Gap(Struct, frozen=True):
     since_ms: int
     """The last restore point before it."""
     until_ms: int
-    """When the server was back, or was followed again; for a deletion, the same as `since_ms`."""
+    """When archiving resumed. For a deletion, the same as `since_ms`."""
     cause: str = "restart"
 
 
@@ -54,7 +54,7 @@ class MissingRequest(Struct, frozen=True):
     since_ms: int
     """Gaps that ended earlier are left out."""
     server: str | None = None
-    """The program that loads the archive; None: an installed one that reads the snapshots."""
+    """The scratch server's program; None picks an installed one that reads the snapshots."""
     policy: Policy = Policy()
 
 
@@ -65,21 +65,21 @@ class Group(Struct, frozen=True):
     queue: Queue
     state: str
     ran: str
-    """yes; no; perhaps: a worker had them; unknown: the server may have gone on in the gap."""
+    """"yes", "no", "perhaps" (they were active) or "unknown" (they may have run in the gap)."""
 
 
 class Report(Struct, frozen=True):
-    """What is missing."""
+    """The jobs and schedulers that the server has lost."""
 
     ids: dict[Group, list[str]]
-    """A job whose id another has on the live server is named by the id that it returns under."""
+    """Job ids by group. If a live job has taken an id, the new id for a restore is given."""
     schedulers: dict[Queue, list[str]]
     found: Found | None = None
-    """None: the archive has no gap and no loss."""
+    """The details of the search; None if the archive has no gap and no loss."""
     saved: int | None = None
-    """The jobs in the file; None: none was written."""
+    """The number of jobs in the export file; None if no file was written."""
     losses: Sequence[Shrinkage] = ()
-    """All that fail `archive status`, however old, and whether or not `ids` has their jobs."""
+    """All losses that fail `archive status`, including those older than the search."""
 
 
 def search(request: MissingRequest, live: Link | None, path: Path | None, tell: Tell) -> Report:
@@ -87,8 +87,8 @@ def search(request: MissingRequest, live: Link | None, path: Path | None, tell: 
 
     Args:
         request: Where to look.
-        live: The server as it is now. If it is given, what is back is left out.
-        path: A new file for what may return, which is not written if nothing may.
+        live: The live server. If it is given, jobs that it has again are left out.
+        path: A new export file for the restorable jobs. It is not written if there are none.
         tell: Called with the progress.
 
     Raises:
@@ -111,20 +111,20 @@ def search(request: MissingRequest, live: Link | None, path: Path | None, tell: 
     since = AtTime(min(starts_ms))
     undo = stream.UndoRequest(request.store, since, (), request.policy, request.server)
     with temporary_folder("missing") as folder:
-        following = stream.Search(undo, folder, tell)
-        lost, saved = following.follow(positions={loss.position for loss in deletions}), None
-        if path and not all(one.is_empty for one in lost):
-            following.write(lost, path, "name another file with --export FILE")
-            saved = sum(len(one.restored) for one in lost)
-    found = following.found(lost)
-    schedulers = {one.queue: names for one in lost if (names := _lost_schedulers(live, one))}
-    return Report(_by_group(live, lost, found), schedulers, found, saved, losses)
+        replay = stream.Search(undo, folder, tell)
+        lost, saved = replay.follow(positions={loss.position for loss in deletions}), None
+        if path and not all(jobs.is_empty for jobs in lost):
+            replay.write(lost, path, "name another file with --export FILE")
+            saved = sum(len(jobs.restored) for jobs in lost)
+    result = replay.found(lost)
+    schedulers = {jobs.queue: names for jobs in lost if (names := _lost_schedulers(live, jobs))}
+    return Report(_by_group(live, lost, result), schedulers, result, saved, losses)
 
 
-def _by_group(live: Link | None, lost: Sequence[LostJobs], found: Found) -> dict[Group, list[str]]:
+def _by_group(live: Link | None, lost: Sequence[LostJobs], result: Found) -> dict[Group, list[str]]:
     """Return the ids of the missing jobs, the oldest loss first."""
-    gaps = {gap.since_ms: Gap(gap.since_ms, gap.until_ms) for gap in found.gaps}
-    deletions = [event for event in found.events if not isinstance(event, Restart)]
+    gaps = {gap.since_ms: Gap(gap.since_ms, gap.until_ms) for gap in result.gaps}
+    deletions = [event for event in result.events if not isinstance(event, Restart)]
     ids: dict[Group, list[str]] = {}
     for jobs in lost:
         for loss, name in _still_missing(live, jobs):
@@ -156,15 +156,19 @@ def _still_missing(live: Link | None, lost: LostJobs) -> Iterator[tuple[Loss, st
 
 
 def _lacking(live: Link, queue: Queue, losses: Sequence[Loss]) -> Iterator[tuple[Loss, str]]:
-    names = [(one.job.id, one.job.id + b"-" + one.job.timestamp) for one in losses]
-    asked = [("HGET", queue.key(name), "timestamp") for both in names for name in both]
+    names = [(loss.job.id, loss.job.id + b"-" + loss.job.timestamp) for loss in losses]
+    commands = [("HGET", queue.key(name), "timestamp") for ids in names for name in ids]
     with queues.selected(live, queue.db):
-        replies = iter(ask(live, asked))
-    for loss, (own, new), at_own, at_new in zip(losses, names, replies, replies, strict=True):
-        if at_own is None and at_new is None:
-            yield loss, to_text(own)
-        elif loss.job.timestamp not in (at_own, at_new) and not names_its_work(to_text(own)):
-            yield loss, to_text(new)
+        replies = iter(ask(live, commands))
+    for loss, (old_id, new_id), old_timestamp, new_timestamp in zip(
+        losses, names, replies, replies, strict=True
+    ):
+        if old_timestamp is None and new_timestamp is None:
+            yield loss, to_text(old_id)
+        elif loss.job.timestamp not in (old_timestamp, new_timestamp) and not names_its_work(
+            to_text(old_id)
+        ):
+            yield loss, to_text(new_id)
 
 
 def _lost_schedulers(live: Link | None, lost: LostJobs) -> list[str]:

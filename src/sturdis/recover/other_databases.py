@@ -19,14 +19,14 @@ class LeftOut(Struct, frozen=True):
 
     queues: Sequence[Queue]
     command: str
-    """The restore that brings it back."""
+    """The `restore` command for these queues."""
 
     def __str__(self) -> str:
         names = [str(Queue(queue.prefix, queue.name, queue.db or 0)) for queue in self.queues]
         return f"the lost jobs of {units.listed(names, SHOWN)}"
 
     def values(self) -> dict[str, object]:
-        """Return it for JSON."""
+        """Return the JSON fields."""
         return {"queues": [*map(queue_values, self.queues)], "command": self.command}
 
 

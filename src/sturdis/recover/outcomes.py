@@ -1,4 +1,4 @@
-"""What every source takes and returns: the user's choices, and the fates of each queue's jobs."""
+"""The input and output of every `Source`: the user's choices, and each queue's outcome."""
 
 from collections import Counter
 from collections.abc import Collection, Sequence
@@ -13,7 +13,7 @@ from sturdis.jobs.rules import Fate, Policy
 from sturdis.restore.plan import AtOffset, AtTime, Gap, Wanted
 
 SHOWN = 8
-"""Events or ids that a plan names; JSON has all."""
+"""The most events or ids that a plan prints. JSON output has all."""
 
 NAMED: tuple[Fate, ...] = ("interrupted", "removed", "restored_before", "reused", "vanished")
 """The fates that the user can overrule; the ids of their jobs are kept."""
@@ -23,12 +23,12 @@ class Scope(Struct, frozen=True):
     """The queues to recover."""
 
     queues: Sequence[Queue] = ()
-    """Empty: all. A `db` of None means every database that has a queue of that name."""
+    """Empty selects all queues. A `db` of None matches the name in every database."""
     db: int | None = None
-    """The only database whose queues count."""
+    """Limits the recovery to one database; None means all."""
 
     def covers(self, db: int | None, base: bytes) -> bool:
-        """Return whether a deletion can have hit one of them; None and no base mean any."""
+        """Return whether a deletion is in scope. A `db` of None or an empty `base` means any."""
         if None not in (db, self.db) and db != self.db:
             return False
         return not self.queues or any(
@@ -42,26 +42,26 @@ class Options(Struct, frozen=True):
 
     policy: Policy = Policy()
     pause: bool | None = None
-    """None: only queues with jobs that may have run."""
+    """Whether to pause the restored queues; None pauses those whose jobs may have run."""
     release: int = 0
-    """Of BullMQ; 0: as the queue says, or the source."""
+    """The BullMQ major version; 0 takes it from the live queue or the backup."""
     again: bool = False
-    """Also restore jobs that were restored before, where the events cannot tell if they ran."""
+    """Also restore jobs that were restored before, where no event shows whether they ran."""
 
 
 class Request(Struct, frozen=True):
-    """What is to be recovered."""
+    """The queues, restore point and options of a recovery."""
 
     store: str
     queues: Sequence[Queue]
-    """As `Source.look_up` returns them; empty: all."""
+    """The queues from `Source.look_up`; empty selects all."""
     wanted: Wanted
     """A time or position undoes every accident after it; the other forms name one accident."""
     options: Options = Options()
     only: bool = False
     """Whether only the first accident after a time or position is undone."""
     server: str | None = None
-    """The program for the scratch server; None: an installed one that reads the snapshot."""
+    """The scratch server's program; None picks an installed one that reads the snapshot."""
     is_current: bool = True
     """Whether an archive of the stream has all that the live server has written."""
 
@@ -70,13 +70,13 @@ class Outcome(Struct):
     """What becomes of the jobs of one queue."""
 
     queue: Queue
-    """On the live server."""
+    """The destination queue on the live server."""
     pause_as: int = 0
-    """The release of BullMQ in whose way it is to be paused; 0: it is not to be paused."""
+    """The BullMQ major version whose pause format to use; 0 if the queue is not paused."""
     jobs: Counter[str] = field(default_factory=Counter)
-    """By `rules.Fate`."""
+    """The number of jobs for each `rules.Fate`."""
     has_repeats: bool = False
-    """Whether jobs return that were restored before."""
+    """Whether any job is being restored for a second time."""
     examples: dict[str, list[str]] = field(default_factory=dict)
     """The ids of the jobs, for each fate of `NAMED` and for those that may have run."""
     removed_schedulers: list[str] = field(default_factory=list)
@@ -85,12 +85,12 @@ class Outcome(Struct):
     has_all_events: bool = False
     """Whether its events reach back to the export."""
     major: int = 0
-    """The release of its BullMQ according to the source; 0: not known."""
+    """The BullMQ major version according to the backup; 0 if unknown."""
     deduplicated: int = 0
-    """Returning jobs with a deduplication id, whose successors an export cannot see once done."""
+    """How many restored jobs have a deduplication id. A finished duplicate would go unseen."""
 
     unwritable: list[str] = field(default_factory=list)
-    """The ids of lost jobs of Bull that are named like keys of BullMQ, and so cannot return."""
+    """The ids of lost Bull jobs that collide with BullMQ's key names, and cannot be restored."""
 
     def count(self, job: str, fate: Fate) -> None:
         """Record the fate of a job."""
@@ -109,12 +109,12 @@ class OtherAccident(Struct, frozen=True):
 
     @classmethod
     def of(cls, event: Event) -> "OtherAccident":
-        """Return an accident of the stream."""
+        """Convert an accident found in the replication stream."""
         return cls(event.time_ms, str(event), event.position)
 
 
 class Found(Struct, frozen=True, kw_only=True):
-    """Describes the file that a source has written."""
+    """The result of a search for lost jobs, which describes the export file written."""
 
     outcomes: Sequence[Outcome] = ()
     others: Sequence[OtherAccident] = ()
@@ -128,18 +128,18 @@ class Found(Struct, frozen=True, kw_only=True):
     gaps: Sequence[Gap] = ()
     """From the stream: the intervals after the point in which nothing was archived."""
     exports: Sequence[int] = ()
-    """From exports: the times of those that the jobs are taken from, the newest first."""
+    """From exports: the times of the exports that supply the jobs, newest first."""
     accidents: Sequence[Accident] = ()
-    """From exports: those that are undone."""
+    """From exports: the accidents that are undone."""
     exported_queues: Collection[Queue] = ()
     """From exports: the queues that were read, each with the database that it was in."""
     is_journaled: bool = False
     unopened: Unopened | None = None
-    """The part of the store that was not searched, for want of its key."""
+    """The part of the store that was not searched, because its encryption key is missing."""
 
 
 def left_out(rest: Unopened | None, wanted: Wanted) -> Unopened | None:
-    """Return the part of the store that cannot be opened, if it matters for a point."""
+    """Return the undecryptable part of the store; None if `wanted` does not depend on it."""
     is_later = rest and isinstance(wanted, AtTime) and wanted.time_ms >= rest.until_ms
     return None if is_later or isinstance(wanted, AtOffset) else rest
 

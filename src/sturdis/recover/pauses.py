@@ -13,8 +13,10 @@ from sturdis.redis.masters import Masters
 PAUSE_REASON = f"{pausing.BY_RESTORE}a backup; some jobs may have run already"
 
 PAUSE_WITH_LIST = pausing.KEEPS_WAITING - 1
-"""For an unknown release. BullMQ 6 resumes jobs from the list `paused` too, while earlier ones
-would overwrite jobs in `wait`."""
+"""The version to pause as when the real one is unknown: it uses the `paused` list.
+
+BullMQ 6 also resumes jobs from that list, while earlier versions would overwrite jobs in `wait`.
+"""
 
 
 def plan(
@@ -29,18 +31,20 @@ def plan(
         return
     queue = outcome.queue
     with queues.selected(link := masters.link_of(queue), queue.db):
-        found = queues.look(link, [queue])
-        live = releases.release_for_pausing(link, queue) if found and found[0].major else 0
-    known = options.release or live or outcome.major
-    if not known and has_priorities:
+        snapshots = queues.look(link, [queue])
+        live_major = (
+            releases.release_for_pausing(link, queue) if snapshots and snapshots[0].major else 0
+        )
+    major = options.release or live_major or outcome.major
+    if not major and has_priorities:
         raise releases.unknown_release(queue, "each keeps the order of priorities elsewhere")
-    outcome.pause_as = known or PAUSE_WITH_LIST
+    outcome.pause_as = major or PAUSE_WITH_LIST
 
 
 def pause(link: Link, outcomes: Sequence[Outcome]) -> None:
     """Pause the queues that need it, even if they are gone; errors as for `pausing.pause`."""
     note = Pause(log.who(), PAUSE_REASON, log.now())
     with Masters(link) as masters:
-        for one in (one for one in outcomes if one.pause_as):
-            with queues.selected(master := masters.link_of(one.queue), one.queue.db):
-                pausing.pause(master, one.queue, one.pause_as, note)
+        for outcome in (outcome for outcome in outcomes if outcome.pause_as):
+            with queues.selected(master := masters.link_of(outcome.queue), outcome.queue.db):
+                pausing.pause(master, outcome.queue, outcome.pause_as, note)

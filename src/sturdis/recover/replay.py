@@ -1,4 +1,4 @@
-"""Feeds the archived stream to the history of each queue, starting from a scratch server."""
+"""Replays the archived stream into each queue's `History`, starting from a scratch server."""
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
@@ -41,9 +41,9 @@ class Replay:
     """The histories of some queues. A queue's `db` is None in database 0.
 
     Args:
-        scope: The queues. All are those that a scratch server has, and those of accidents.
+        scope: The queues. Without names: all on the scratch server, and all in accidents.
         scratch: Runs the scratch server.
-        folder: Takes temporary files.
+        folder: The directory for temporary files.
         undo_removals: As for `History`.
     """
 
@@ -56,12 +56,12 @@ class Replay:
         self._detector = Detector(self._bases)
         self._exports = 0
         self._unwritable: dict[int | None, set[bytes]] = {}
-        """The jobs that each export has left out, by its number."""
+        """The job ids that each export could not hold, by the export's file number."""
         self._reading: BinaryIO | None = None
         self.histories: dict[Queue, History] = {}
 
     def follow(self, found: Iterable[Segment], start: int, undone: Sequence[Event]) -> None:
-        """Apply one chain from an offset on. Only the deletions of `undone` lose jobs."""
+        """Replay a chain's segments from an offset. Only deletions in `undone` count as losses."""
         self._add_bases(event.base for event in undone if event.base)
         last = max((event.end for event in undone), default=0)
         accidents = [event for event in undone if event.kind != "remove"]
@@ -69,7 +69,10 @@ class Replay:
         needs_export = True
         for unit in (unit for segment in found for unit in units(segment) if unit.offset >= start):
             writes = self._detector.by_queue(unit)
-            deletions = {(one.db, one.base): one for one in self._detector.deletions(unit)}
+            deletions = {
+                (deletion.db, deletion.base): deletion
+                for deletion in self._detector.deletions(unit)
+            }
             if any(name in _REPLACING for _db, name, _words in unit.writes):
                 known = {queue.db or 0 for queue in self.histories}  # not a staging database
                 needs_export |= any(db in known for db, _base in writes)
@@ -80,15 +83,17 @@ class Replay:
             if finds_more or (needs_export and (writes or deletions)):
                 self._begin(AtOffset(unit.offset, unit.history), finds_more=finds_more)
                 needs_export = False
-            for (db, base), own in writes.items():
+            for (db, base), queue_writes in writes.items():
                 if history := self._history(db, base):
                     history.keeps_content = unit.offset <= last
                     if deletion := deletions.get((db, base)):
                         is_undone = _is_part(deletion, unit, accidents)
-                        history.delete(deletion.kind, own, unit.time_ms, is_undone=is_undone)
+                        history.delete(
+                            deletion.kind, queue_writes, unit.time_ms, is_undone=is_undone
+                        )
                     else:
-                        history.write(own)
-            for flush in (one for one in deletions.values() if not one.base):
+                        history.write(queue_writes)
+            for flush in (deletion for deletion in deletions.values() if not deletion.base):
                 for queue, history in self.histories.items():
                     if flush.db in (None, queue.db or 0):
                         is_undone = unit.offset in flushes
@@ -99,9 +104,9 @@ class Replay:
     ) -> bool:
         """Compare the end of a chain with what follows, and return whether anything was lost.
 
-        `start` is that of the next chain, or the live server if the archive has not seen it since.
-        `hit` are queues that are known to have lost jobs there, as in a drain, which has no event.
-        Only one scratch server runs at a time, since each takes as much memory as the live one.
+        `start` is the start of the next chain, or the live server if there is no later chain. `hit`
+        are queues known to have lost jobs in the gap, as in a drain, which has no event. Only one
+        scratch server runs at a time, since each takes as much memory as the live one.
         """
         with self._scratch(end) as link:
             before = {}
@@ -111,12 +116,14 @@ class Replay:
         if not before:
             return False
         with self._scratch(start) if isinstance(start, AtOffset) else nullcontext(start) as link:
-            went_back = {queue: _went_back(link, queue, one) for queue, one in before.items()}
+            went_back = {
+                queue: _went_back(link, queue, progress) for queue, progress in before.items()
+            }
             went_back |= {queue: True for queue in before if queue in hit}
             doubtful = [queue for queue in before if went_back[queue] is not False]
             done = {queue: _done_since(link, queue, before[queue]) for queue in doubtful}
-            there = set(self._queues(link, finds_more=False))
-            after = {queue: self._export(link, queue) for queue in doubtful if queue in there}
+            existing = set(self._queues(link, finds_more=False))
+            after = {queue: self._export(link, queue) for queue in doubtful if queue in existing}
         if not doubtful:
             return False
         has_lost = False
@@ -126,8 +133,8 @@ class Replay:
                 lines = partial(self._lines, after.get(queue))
                 is_older = bool(went_back[queue])
                 has_lost |= history.resume(lines, time_ms, done[queue], went_back=is_older)
-                kept = self._unwritable.get(after.get(queue), set())
-                has_lost |= history.keep_unwritable(kept, is_loss=is_older)
+                unwritable = self._unwritable.get(after.get(queue), set())
+                has_lost |= history.keep_unwritable(unwritable, is_loss=is_older)
         return has_lost
 
     def load(self, reference: int) -> QueuePart:
@@ -162,24 +169,24 @@ class Replay:
         """Return the followed queues that a server has."""
         if finds_more:
             self._add_bases(queue.base_bytes for queue in every_queue(link))
-        found: list[Queue] = []
+        existing: list[Queue] = []
         for db in _databases(link):
             names = filter(
                 None, (at_base(base, db or None, any_bytes=True) for base in sorted(self._bases))
             )
             with queues.selected(link, db):
-                some = [queue for queue in names if self._scope.covers(db, queue.base_bytes)]
-                found += (one.queue for one in queues.look(link, some))
-        return found
+                in_scope = [queue for queue in names if self._scope.covers(db, queue.base_bytes)]
+                existing += (snapshot.queue for snapshot in queues.look(link, in_scope))
+        return existing
 
     def _begin(self, position: AtOffset, *, finds_more: bool) -> None:
         """Start every history anew from the data at a position."""
         with self._scratch(position) as link:
-            there = self._queues(link, finds_more=finds_more)
-            for queue in self.histories.keys() - there:
+            existing = self._queues(link, finds_more=finds_more)
+            for queue in self.histories.keys() - existing:
                 self.histories[queue].begin(())
                 self.histories[queue].keep_unwritable((), is_loss=False)
-            for queue in there:
+            for queue in existing:
                 self._load(link, queue)
 
     def _load(self, link: Link, queue: Queue) -> History:
@@ -187,7 +194,7 @@ class Replay:
         number = self._export(link, queue)
         history.begin(self._lines(number))
         history.keep_unwritable(self._unwritable[number], is_loss=False)
-        # The restore says so if it needs a release that cannot be told.
+        # If the restore needs the BullMQ version and it is unknown, the restore reports that.
         with queues.selected(link, queue.db), suppress(UsageError):
             history.major = releases.release_of(link, queue) or history.major
         return history
@@ -212,30 +219,31 @@ class Replay:
 def every_queue(link: Link) -> list[Queue]:
     """Return the queues of a scratch server."""
     with Masters(link, one_node=True) as masters:
-        found, _coverage = discovery.find(masters)
-    return [one.queue for one in found]
+        snapshots, _coverage = discovery.find(masters)
+    return [snapshot.queue for snapshot in snapshots]
 
 
 def _databases(link: Link) -> list[int]:
     """Return the databases with keys, without those that `restore --replace` has staged."""
     staging = staging_databases(link)
-    found = (link.db if db is None else db for db in queues.databases(link))
-    return [db for db in found if db not in staging]
+    with_keys = (link.db if db is None else db for db in queues.databases(link))
+    return [db for db in with_keys if db not in staging]
 
 
 def _is_part(deletion: Deletion, unit: Unit, accidents: Sequence[Event]) -> bool:
-    """Return whether a deletion belongs to one of the accidents; a removal needs none."""
+    """Return whether a deletion is part of one of the accidents. A removal always counts."""
     return deletion.kind == "remove" or any(
-        (one.db, one.base) == (deletion.db, deletion.base) and one.offset <= unit.offset <= one.end
-        for one in accidents
+        (accident.db, accident.base) == (deletion.db, deletion.base)
+        and accident.offset <= unit.offset <= accident.end
+        for accident in accidents
     )
 
 
 def _went_back(link: Link, queue: Queue, before: Progress) -> bool | None:
-    """Return whether a queue is in an earlier state than it was before; None: unknown.
+    """Return whether a queue was rolled back or deleted since `before`; None if unknown.
 
-    BullMQ keeps the last events of a queue. If the last one is still there, the queue went on from
-    there, and its jobs were finished or removed meanwhile.
+    If the stream still has the last event of `before`, the queue continued from there, and its
+    missing jobs were finished or removed in the meantime.
     """
     last = before.last_event
     with queues.selected(link, queue.db or 0):
@@ -247,7 +255,7 @@ def _went_back(link: Link, queue: Queue, before: Progress) -> bool | None:
 
 
 def _done_since(link: Link, queue: Queue, before: Progress) -> set[bytes]:
-    """Return the jobs that a queue with older data still had, and has finished or removed since."""
+    """Return the ids of the jobs that finished or were removed since `before`."""
     last, done, added = before.last_event, set[bytes](), set[bytes]()
     with queues.selected(link, queue.db or 0):
         now = live.progress(link, queue)

@@ -1,4 +1,4 @@
-"""`restore --queue` and `--all-queues`: has the store's source write what was lost into a file."""
+"""`restore --queue` and `--all-queues`: the interface that finds a backup's lost jobs."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -28,7 +28,7 @@ class Source(Protocol):
 
     @property
     def extent(self) -> str:
-        """Completes "nothing was deleted from this queue"."""
+        """The period searched, as the end of the sentence "nothing was deleted from this queue"."""
 
     @property
     def unused_options(self) -> Mapping[str, str]:
@@ -37,13 +37,13 @@ class Source(Protocol):
     def prepare(
         self, request: Request, moment: str, server: Reached | None, warn: Callable[[str], None]
     ) -> Request:
-        """Wait for the latest writes, check the typed `moment`, and return what is meant."""
+        """Wait for the latest writes, validate the `--to` text, and return the final request."""
 
     def look_up(self, typed: Sequence[str], program: str | None, tell: Tell) -> list[Queue]:
-        """Return the store's queues of these names; errors also as for `names.look_up`."""
+        """Resolve typed names to the store's queues. Also raises as `names.look_up` does."""
 
     def find(self, request: Request, link: Link | None, path: Path, tell: Tell) -> Found:
-        """Write what may return into a new export file; `AmbiguousError`: several accidents fit."""
+        """Write the restorable jobs to a new file. Raise `AmbiguousError` on several matches."""
 
     def require_coverage(
         self, request: Request, found: Found, what: str, *, has_server: bool

@@ -1,4 +1,4 @@
-"""The stream as a source: writes what accidents and restarts took from queues into an export.
+"""Finds the jobs that accidents and restarts took in the replication archive, and exports them.
 
 It needs the archive and a scratch server, but not the live one: docs/restore.md.
 """
@@ -48,14 +48,14 @@ class UndoRequest:
     store: str
     since: AtTime | AtOffset
     queues: Sequence[Queue]
-    """Empty: all. A `db` of None means every database that has a queue of that name."""
+    """Empty selects all queues. A `db` of None matches the name in every database."""
     policy: Policy = field(default_factory=Policy)
     server: str | None = None
-    """The program for the scratch server; None: an installed one that reads the snapshot."""
+    """The scratch server's program; None picks an installed one that reads the snapshot."""
     only: bool = False
     """Whether only the first accident after the point is undone."""
     db: int | None = None
-    """The only database whose queues count."""
+    """Limits the recovery to one database; None means all."""
 
 
 class _Span(Struct, frozen=True):
@@ -69,18 +69,23 @@ class _Span(Struct, frozen=True):
         """Yield its segments, each checked against the one before."""
         stored = self.chain.segments
         passed = sum(
-            one.place.offset <= self.offset or one.place.time_ms <= self.time_ms for one in stored
+            entry.place.offset <= self.offset or entry.place.time_ms <= self.time_ms
+            for entry in stored
         )
         objects = stored[max(0, passed - 1) :]
-        found = segments.read_segments(store, self.chain, objects)
+        unchecked = segments.read_segments(store, self.chain, objects)
         previous = None
-        for one in points.with_progress(found, sum(each.count for each in objects), tell, doing):
+        for segment in points.with_progress(
+            unchecked, sum(entry.count for entry in objects), tell, doing
+        ):
             if previous:
                 link = layout.Link(previous.head.end, previous.sha256)
-                layout.require_successor(self.chain.name, one.head, previous.head.number + 1, link)
-            if one.head.end > self.offset and one.head.time_ms > self.time_ms:
-                yield one
-            previous = one
+                layout.require_successor(
+                    self.chain.name, segment.head, previous.head.number + 1, link
+                )
+            if segment.head.end > self.offset and segment.head.time_ms > self.time_ms:
+                yield segment
+            previous = segment
 
 
 class Search:
@@ -106,7 +111,7 @@ class Search:
         self.replay = Replay(self._scope, scratch, folder, undo_removals=request.policy.removed)
         self.gaps = points.gaps_between(self._store, [span.chain for span in self._spans])
         self._undone: list[Event] = []
-        self._left: list[Event] = []
+        self._not_undone: list[Event] = []
 
     def follow(
         self, live: Link | None = None, *, positions: Collection[str] | None = None
@@ -125,7 +130,7 @@ class Search:
             else:
                 candidates = self._events(span) if positions else ()
                 events = self._choose(event for event in candidates if event.position in positions)
-            if any(one.has_lost for one in self.replay.histories.values()):
+            if any(history.has_lost for history in self.replay.histories.values()):
                 followed = span  # from its start: lost jobs may have come back
             elif events:
                 followed = _Span(span.chain, min(event.offset for event in events))
@@ -138,32 +143,35 @@ class Search:
         return [LostJobs(*pair, self._request.policy) for pair in self.replay.histories.items()]
 
     def write(self, lost: Sequence[LostJobs], path: Path, advice: str = OTHER_TMPDIR) -> None:
-        """Write the jobs that return into a new file; raise `output.file` with `advice`."""
+        """Write the jobs to restore to a new file. On failure, `advice` says what to do."""
         earlier = (
             Conflict(queue, to_text(loss.job.id), to_text(loss.new_id), loss.job.state)
             for queue, history in self.replay.histories.items()
             for loss in history.losses
             if loss.new_id and loss.fate == "back"
         )
-        renames, name = Renames({one.key: one for one in earlier}), _file_name(self._undone)
+        renames, name = (
+            Renames({conflict.key: conflict for conflict in earlier}),
+            _file_name(self._undone),
+        )
         with closing(self.replay), ExportFile(path, Source(), name, advice) as file:
-            for one in (one for one in lost if not one.is_empty):
-                file.write(_relinked(line, renames) for line in one.lines(self.replay.load, name))
+            for jobs in (jobs for jobs in lost if not jobs.is_empty):
+                file.write(_relinked(line, renames) for line in jobs.lines(self.replay.load, name))
             file.finish()
 
     def found(self, lost: Sequence[LostJobs]) -> Found:
-        """Describe the losses."""
+        """Summarize the search and its losses."""
         since = self._request.since
         return Found(
             outcomes=[
-                one.outcome
-                for one in lost
-                if not one.is_empty
-                or one.outcome.jobs
-                or one.outcome.removed_schedulers
-                or one.outcome.unwritable
+                jobs.outcome
+                for jobs in lost
+                if not jobs.is_empty
+                or jobs.outcome.jobs
+                or jobs.outcome.removed_schedulers
+                or jobs.outcome.unwritable
             ],
-            others=[*map(OtherAccident.of, self._left)],
+            others=[*map(OtherAccident.of, self._not_undone)],
             since_ms=since.time_ms if isinstance(since, AtTime) else None,
             start_ms=min(chain.snapshots[0].time_ms for chain in self._chains if chain.snapshots),
             end_ms=segments.end_place(self._store, self._spans[-1].chain).time_ms,
@@ -194,9 +202,9 @@ class Search:
     def _events(self, span: _Span) -> Iterator[Event]:
         read = span.read(self._store, self._tell, "searching the archive")
         bases = [queue.base_bytes for queue in self._request.queues]
-        traces = (one for one in scan(read, Detector(bases)) if one.offset >= span.offset)
-        found = grouped(Index(self._store).counted(span.chain, traces, ("del",)))
-        return (event for event in found if self._scope.covers(event.db, event.base))
+        traces = (trace for trace in scan(read, Detector(bases)) if trace.offset >= span.offset)
+        events = grouped(Index(self._store).counted(span.chain, traces, ("del",)))
+        return (event for event in events if self._scope.covers(event.db, event.base))
 
     def _choose(self, events: Iterator[Event]) -> list[Event]:
         """Return the events that are undone."""
@@ -204,7 +212,7 @@ class Search:
         for event in events:
             first = self._first() if self._request.only and event.kind != "remove" else None
             is_undone = first is None or is_one_accident(first, event)
-            (self._undone if is_undone else self._left).append(event)
+            (self._undone if is_undone else self._not_undone).append(event)
         return self._undone[start:]
 
     def _first(self) -> Event | None:
@@ -212,7 +220,7 @@ class Search:
 
 
 def find(request: UndoRequest, path: Path, tell: Tell, live: Link | None = None) -> Found:
-    """Write what was deleted after a point, as it was then, into a new file; as `Search`."""
+    """Write the jobs deleted after a point to a new export file. Raises as `Search` does."""
     with run.temporary_folder("undo") as folder:
         search = Search(request, folder, tell)
         lost = search.follow(live)
@@ -228,25 +236,28 @@ def stored_queues(
     The stream comes first, since it needs no scratch server; it suffices if it has all `expected`.
     """
     store, scratch = open_store(address), local_scratch(address, server, tell)
-    whole, _rest = encryption.searchable(store, segments.chains(store))
-    if not whole:
+    restorable, _unopened = encryption.searchable(store, segments.chains(store))
+    if not restorable:
         raise plan.no_snapshot()
     bases: set[bytes] = set()
 
     def written() -> set[Queue]:
         return {*filter(None, map(at_base, bases))}
 
-    for chain in reversed(whole):
-        read, total = segments.read_intact(store, chain), sum(one.count for one in chain.segments)
+    for chain in reversed(restorable):
+        read, total = (
+            segments.read_intact(store, chain),
+            sum(entry.count for entry in chain.segments),
+        )
         for segment in points.with_progress(read, total, tell, "looking for the queue"):
             ends = (match.start() for match in _QUEUE_KEY.finditer(segment.body))
             bases.update(segment.body[segment.body.rfind(b"\n", 0, end) + 1 : end] for end in ends)
             if all(queue.base_bytes in bases for queue in expected):
                 yield written()
-    for chain in reversed(whole):
+    for chain in reversed(restorable):
         with scratch(_start_of(store, chain)) as link:
-            found = {*every_queue(link)}
-        yield written() | found
+            at_start = {*every_queue(link)}
+        yield written() | at_start
 
 
 def local_scratch(store: str, server: str | None, tell: Tell) -> Scratch:
@@ -267,19 +278,19 @@ def _start_of(store: Store, chain: Chain) -> AtOffset:
 
 
 def _spans(store: Store, chains: Sequence[Chain], since: AtTime | AtOffset) -> list[_Span]:
-    whole = [chain for chain in chains if chain.snapshots]
+    restorable = [chain for chain in chains if chain.snapshots]
     if isinstance(since, AtOffset):
         first = _Span(points.choose(store, chains, since).chain, offset=since.offset)
-    elif whole:
-        begun = [chain for chain in whole if chain.snapshots[0].time_ms <= since.time_ms]
-        first = _Span(begun[-1] if begun else whole[0], time_ms=since.time_ms)
+    elif restorable:
+        begun = [chain for chain in restorable if chain.snapshots[0].time_ms <= since.time_ms]
+        first = _Span(begun[-1] if begun else restorable[0], time_ms=since.time_ms)
     else:
         raise plan.no_snapshot()
-    return [first, *(_Span(chain) for chain in whole if chain.name > first.chain.name)]
+    return [first, *(_Span(chain) for chain in restorable if chain.name > first.chain.name)]
 
 
 def _file_name(events: Sequence[Event]) -> str:
-    """Return a name that every run for the same accident shares, so the server knows its jobs."""
+    """Return a file id that is stable for an accident, so that restore marks match on reruns."""
     last = ([event for event in events if event.kind != "remove"] or events)[-1:]
     position = "".join(layout.position(event.history, event.end) for event in last)
     return hashlib.sha256(position.encode()).hexdigest()[:12]

@@ -1,1 +1,1 @@
-"""Brings back a moment from an archive; see run.py."""
+"""Point-in-time restore from an archive. Start reading in run.py."""

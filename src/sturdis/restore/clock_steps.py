@@ -1,4 +1,4 @@
-"""Finds the point that a time means if the archiver's clock was ever set back.
+"""Maps a time to a restore point when the archiver's clock was set back at some time.
 
 The times in the archive are then not those of the writes: docs/decisions/archive.md#clocks.
 """
@@ -39,21 +39,24 @@ def correct(store: Store, chains: Sequence[Chain], wanted: AtTime) -> tuple[AtTi
         ArchiveError: `archive.store`.
     """
     time_ms, now_ms = wanted.time_ms, clock.now_ms()
-    whole = encryption.openable(store, [chain for chain in chains if chain.snapshots])
+    restorable = encryption.openable(store, [chain for chain in chains if chain.snapshots])
     steps = stamps.steps(store)
-    before, after = _around(store, whole, time_ms)
+    before, after = _around(store, restorable, time_ms)
     for step in reversed(steps):
         # The times catch up with the clock well within twice the step.
         is_within = step.clock_ms <= time_ms <= 2 * step.time_ms - step.clock_ms
-        if is_within and (later := _by_clock(store, whole, step, time_ms)):
-            told = (
+        if is_within and (later := _by_clock(store, restorable, step, time_ms)):
+            warning = (
                 f"the archiver's clock was set back from {shown_time(step.time_ms)} to "
                 f"{shown_time(step.clock_ms)}, so it read {shown_time(time_ms)} twice"
             )
             if before is not None and before.stamp.time_ms > step.clock_ms:
-                return wanted, f"{told}; this is the first time, and {later.option} is the second"
-            other = f", and {before.option} is the first" if before else ""
-            return later.at, f"{told}; this is the second time{other}"
+                return (
+                    wanted,
+                    f"{warning}; this is the first time, and {later.option} is the second",
+                )
+            alternative = f", and {before.option} is the first" if before else ""
+            return later.at, f"{warning}; this is the second time{alternative}"
     known_ms = next((step.clock_ms for step in steps if step.clock_ms > time_ms), now_ms)
     if after is not None and time_ms <= known_ms < after.stamp.time_ms - TOLERANCE_MS:
         return wanted, (
@@ -66,35 +69,37 @@ def correct(store: Store, chains: Sequence[Chain], wanted: AtTime) -> tuple[AtTi
 
 
 def _around(
-    store: Store, whole: Sequence[Chain], time_ms: int
+    store: Store, restorable: Sequence[Chain], time_ms: int
 ) -> tuple[_Point | None, _Point | None]:
     """Return the last point up to a time of the archive, and the first one after it."""
     before = None
-    for point in _points(store, whole, time_ms):
+    for point in _points(store, restorable, time_ms):
         if point.stamp.time_ms > time_ms:
             return before, point
         before = point
     return before, None
 
 
-def _by_clock(store: Store, whole: Sequence[Chain], step: Stamp, time_ms: int) -> _Point | None:
-    """Return the last point after a step at which the clock had not passed a time.
+def _by_clock(
+    store: Store, restorable: Sequence[Chain], step: Stamp, time_ms: int
+) -> _Point | None:
+    """Return the last point after a clock step at which the clock read `time_ms` or less.
 
-    None: there is none, or the times of the archive were right again by then.
+    Return None if there is none, or if the archive's times matched the clock again by then.
     """
-    later = (one for one in _points(store, whole, step.time_ms) if one.stamp >= step)
-    found = None
-    for found in takewhile(lambda one: one.stamp.clock_ms <= time_ms, later):
-        if not found.stamp.is_ahead:
+    later = (point for point in _points(store, restorable, step.time_ms) if point.stamp >= step)
+    last = None
+    for last in takewhile(lambda point: point.stamp.clock_ms <= time_ms, later):
+        if not last.stamp.is_ahead:
             return None
-    return found
+    return last
 
 
-def _points(store: Store, whole: Sequence[Chain], since_ms: int) -> Iterator[_Point]:
+def _points(store: Store, restorable: Sequence[Chain], since_ms: int) -> Iterator[_Point]:
     """Yield the intact points in order, beginning at or shortly before a time of the archive."""
-    begun = sum(chain.snapshots[0].time_ms <= since_ms for chain in whole)
-    for chain in whole[max(0, begun - 1) :]:
-        start = max(0, sum(one.place.time_ms <= since_ms for one in chain.segments) - 2)
+    begun = sum(chain.snapshots[0].time_ms <= since_ms for chain in restorable)
+    for chain in restorable[max(0, begun - 1) :]:
+        start = max(0, sum(entry.place.time_ms <= since_ms for entry in chain.segments) - 2)
         last_ms = chain.snapshots[0].time_ms
         if not start:
             try:
@@ -109,6 +114,6 @@ def _points(store: Store, whole: Sequence[Chain], since_ms: int) -> Iterator[_Po
                 yield _point(segment.head, segment.head.end)
 
 
-def _point(found: SegmentHead | SnapshotRecord, offset: int) -> _Point:
-    clock_ms = found.time_ms if found.clock_ms is UNSET else found.clock_ms
-    return _Point(Stamp(found.time_ms, clock_ms), AtOffset(offset, found.history))
+def _point(header: SegmentHead | SnapshotRecord, offset: int) -> _Point:
+    clock_ms = header.time_ms if header.clock_ms is UNSET else header.clock_ms
+    return _Point(Stamp(header.time_ms, clock_ms), AtOffset(offset, header.history))

@@ -39,23 +39,26 @@ LOADED = Manifest(
         ManifestEntry(INCREMENT, 2, FileKind.INCREMENT),
     )
 )
-"""The manifest during the download: the server waits at the gate for the incremental file."""
+"""The manifest during the download. The server blocks on `GATE` until the AOF is complete."""
 
 FASTEST = 300_000_000
-"""Bytes per second at which a server loads a snapshot: 250 MB for jobs of 1 kB, more for larger
-ones. A server that overtakes the download is restarted, so a wrong guess only costs time."""
+"""The assumed top speed, in bytes per second, at which a server loads a snapshot.
+
+Jobs of 1 kB load at 250 MB/s, larger ones faster. A server that overtakes the download is
+restarted, so a wrong guess only costs time.
+"""
 
 HEAD_START = 1 << 25
 """Bytes to download before the server starts, since neither rate is steady."""
 
 FEED_BYTES = 1 << 14
-"""Bytes that the parser gets at once: it moves the rest of its buffer after each kilobyte."""
+"""Bytes fed to hiredis at once. It moves the rest of its buffer after each kilobyte parsed."""
 
 Tell = Callable[[CopyProgress], None]
 
 
 class Fetched(Struct, frozen=True):
-    """How far a download has come."""
+    """The restore point that a download has reached."""
 
     record: SnapshotRecord
     """The record of its snapshot."""
@@ -114,7 +117,7 @@ class Fetching:
         return self._translator is not None
 
     def finish_snapshot(self) -> Path:
-        """Fetch the rest of the snapshot, and return its file."""
+        """Download the rest of the snapshot, and return its path."""
         for _done in self._snapshot:
             pass
         return self._parts / os.fsdecode(BASE)
@@ -135,7 +138,7 @@ class Fetching:
                     self._tell(CopyProgress("translating the snapshot", done, len(data)))
 
     def finish(self) -> Fetched:
-        """Fetch the rest."""
+        """Download the rest of the snapshot, and the stream up to the restore point."""
         self.finish_snapshot()
         translator, total = self._translator, sum(part.count for part in self._selection.segments)
         with (self._parts / os.fsdecode(INCREMENT)).open("wb") as increment:
@@ -164,32 +167,32 @@ class Fetching:
 
 @contextlib.contextmanager
 def recording_damage(store: Store) -> Iterator[None]:
-    """Record the damage that ends a restore, so that `status` fails until it is replaced."""
+    """Record any damage that a restore runs into, so `status` fails until it is replaced."""
     try:
         yield
     except ArchiveError as error:
         is_damage = error.code == "archive.damaged" or isinstance(error, plan.AfterDamageError)
         is_known = damage.RECORDED in error.do or damage.NOT_RECORDED in error.do
-        if is_damage and not is_known and (found := damage.recheck_after(store, error)):
-            error.do = f"{error.do}\n{found.advice}"
+        if is_damage and not is_known and (recheck := damage.recheck_after(store, error)):
+            error.do = f"{error.do}\n{recheck.advice}"
         raise
 
 
 def without_transactions(body: bytes) -> bytes:
-    """Return whole units of the stream without their MULTI and EXEC.
+    """Strip MULTI and EXEC from a part of the stream that holds only complete commands.
 
     A server that loads a transaction skips what its user `default` may not run:
     docs/decisions/persistence.md#transactions-at-a-restart.
     """
     if resp.MULTI not in body:
         return body
-    reader, kept = hiredis.Reader(), []
-    for at in range(0, len(body), FEED_BYTES):  # parsed, since a job's data may look like MULTI
-        reader.feed(body[at : at + FEED_BYTES])
+    reader, commands = hiredis.Reader(), []
+    for start in range(0, len(body), FEED_BYTES):  # parsed, since a job's data may look like MULTI
+        reader.feed(body[start : start + FEED_BYTES])
         while words := reader.gets():
             if len(words) > 1 or words[0].upper() not in (b"MULTI", b"EXEC"):
-                kept.append(hiredis.pack_command(tuple(words)))
-    return b"".join(kept)
+                commands.append(hiredis.pack_command(tuple(words)))
+    return b"".join(commands)
 
 
 def is_ahead(done: int, size: int, seconds: float) -> bool:
@@ -210,21 +213,21 @@ def gate(path: Path) -> Iterator[Callable[[], None]]:
     The file is a pipe, which has no size: a server takes it for an empty increment.
     """
     os.mkfifo(path, 0o600)
-    with contextlib.ExitStack() as held:
+    with contextlib.ExitStack() as descriptors:
 
-        def let_pass() -> None:
-            # with a reader of our own, as a writer would wait for a server that may have ended
+        def release() -> None:
+            # Open a reader first: a writer alone would block if the server has exited.
             for flags in (os.O_RDONLY | os.O_NONBLOCK, os.O_WRONLY):
-                held.callback(os.close, os.open(path, flags | os.O_CLOEXEC))
+                descriptors.callback(os.close, os.open(path, flags | os.O_CLOEXEC))
 
-        yield let_pass
+        yield release
     path.unlink(missing_ok=True)  # an AOF rewrite removes it
 
 
 def follow(
     store: Store, selection: Selection, record: SnapshotRecord
 ) -> Iterator[tuple[bytes, Fetched]]:
-    """Yield the stream from the snapshot to the restore point, each part with its end.
+    """Yield the stream from the snapshot to the restore point, with each part's position.
 
     The first part is empty, and ends at the snapshot.
 
@@ -252,8 +255,8 @@ def rest(store: Store, selection: Selection) -> tuple[Segment, bytes]:
         ArchiveError: `archive.damaged`; `archive.store`.
     """
     until = selection.until_offset or 0
-    found = segments.read_segments(store, selection.chain, selection.segments[-1:])
-    (last,) = deque((segment for segment in found if segment.head.start < until), maxlen=1)
+    last_object = segments.read_segments(store, selection.chain, selection.segments[-1:])
+    (last,) = deque((segment for segment in last_object if segment.head.start < until), maxlen=1)
     return last, last.body[last.prefix + until - last.head.start :]
 
 

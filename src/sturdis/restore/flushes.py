@@ -19,7 +19,7 @@ class Passed(Struct, frozen=True):
 
     event: Event
     deleted_jobs: bool | None
-    """None: that was not looked at."""
+    """Whether it deleted jobs; None if that was not checked."""
 
 
 def choose(
@@ -27,26 +27,28 @@ def choose(
     deleted_jobs: Callable[[Event], bool],
     known_empty: Callable[[], Iterable[Identity]],
 ) -> tuple[int, list[Passed]]:
-    """Return the index of the last flush that deleted jobs, or else of the last, and the others.
+    """Return the index of the last flush that deleted jobs, and the flushes passed over.
+
+    If none deleted jobs, the last flush is chosen.
 
     Args:
         flushes: Oldest first.
-        deleted_jobs: Looks at the data before a flush, which costs a restore.
-        known_empty: Returns flushes that need no such look, which costs a reading of the stream.
+        deleted_jobs: Checks the data before a flush, which costs a restore.
+        known_empty: Returns the flushes known to have deleted no jobs, by reading the stream.
     """
     last = len(flushes) - 1
     empty = cache(lambda: frozenset(known_empty()))
 
-    def counts(index: int) -> bool:
-        one = flushes[index]
-        is_empty = index < last and (one.history, one.offset, one.db) in empty()
-        return not is_empty and deleted_jobs(one)
+    def has_deleted_jobs(index: int) -> bool:
+        flush = flushes[index]
+        is_empty = index < last and (flush.history, flush.offset, flush.db) in empty()
+        return not is_empty and deleted_jobs(flush)
 
-    found = next(filter(counts, reversed(range(len(flushes)))), None) if last else last
-    chosen = last if found is None else found
+    match = next(filter(has_deleted_jobs, reversed(range(len(flushes)))), None) if last else last
+    chosen = last if match is None else match
     return chosen, [
-        Passed(one, False if found is None or index > found else None)
-        for index, one in enumerate(flushes)
+        Passed(flush, False if match is None or index > match else None)
+        for index, flush in enumerate(flushes)
         if index != chosen
     ]
 

@@ -47,11 +47,11 @@ def heal(
             why=f"a server on it was archived at {store}, and nothing is there now",
             do="mount its disk or put it back, and try again; another --archive begins anew",
         )
-    whole = [chain.name for chain in segments.begin_archive(store) if chain.snapshots]
-    if not whole:
+    restorable = [chain.name for chain in segments.begin_archive(store) if chain.snapshots]
+    if not restorable:
         return None
-    own = KnownArchive(str(store), whole[-1])
-    if known != own:
+    latest = KnownArchive(str(store), restorable[-1])
+    if known != latest:
         raise _not_ours(folder, address, was_here=known is not None and known.store == str(store))
     try:
         restored = run.restore(RestoreRequest(address, Latest(), server), folder, tell)
@@ -59,16 +59,16 @@ def heal(
         if error.code not in damage.CODES:
             raise
         raise _damaged(folder, address, server, error) from error
-    archives.remember(folder, own)
+    archives.remember(folder, latest)
     return restored
 
 
 def heal_group(
     folder: Path, address: str, tell: Callable[[CopyProgress], None], server: str | None = None
 ) -> Restored | None:
-    """Do as `heal` for a Sentinel group in which no server has data; the first one gets it."""
+    """Run `heal` on the first server of a Sentinel group, if no server has data."""
     servers = [folder / name for name in members.SERVERS]
-    if any((one / guard.FOLDER).exists() for one in (folder, *servers)):
+    if any((path / guard.FOLDER).exists() for path in (folder, *servers)):
         return None
     with data_folder.refusing(folder):
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -76,7 +76,7 @@ def heal_group(
 
 
 def _damaged(folder: Path, address: str, server: str | None, error: ArchiveError) -> ArchiveError:
-    """Return the refusal to go back to an earlier point unasked: its jobs may have run since."""
+    """Return the error for damage. An earlier point needs consent, as its jobs may have run."""
     into = ("--into", str(folder), *(("--server", server) if server else ()))
     if isinstance(error, AfterDamageError):
         why = error.why

@@ -25,7 +25,7 @@ POLL_SECONDS = 0.2
 LIST_SECONDS = 30.0
 
 STARTING = ("ContainerCreating", "PodInitializing")
-"""The reasons for which a container waits that need no remedy."""
+"""Kubernetes waiting reasons that are normal while a container starts."""
 
 
 @dataclass(frozen=True)
@@ -36,7 +36,7 @@ class Task:
     pod: Ref
     archived: Archived
     image: str
-    """That of Sturdis."""
+    """The Sturdis image that the pod runs."""
 
     def run(
         self,
@@ -57,13 +57,13 @@ class Task:
         )  # fmt: skip
 
     def save_new_ids(self, folder: Path, stdin: int) -> None:
-        """Copy the lists of the ids that a restore gave to jobs: they would end with the pod.
+        """Download the lists of job ids that a restore reassigned, before the pod is deleted.
 
-        `stdin` is a pipe that is at its end.
+        `stdin` is a pipe that is at EOF.
 
         Raises:
             ClusterError: As for `run`, or a list cannot be read.
-            OSError: It cannot be written.
+            OSError: A list cannot be written.
         """
         listing = ["sh", "-c", f"ls {task_pod.NEW_IDS}*"]
         result = streams.run_program(
@@ -131,21 +131,28 @@ def _await_running(cluster: Cluster, ref: Ref) -> None:
             raise _not_started(cluster, ref, why)
         if time.monotonic() > end:
             conditions = (pod.get("status") or {}).get("conditions") or ()
-            said = (one["message"] for one in conditions if one.get("message"))
-            raise _not_started(cluster, ref, next(said, f"{START_SECONDS:.0f} s have passed"))
+            messages = (
+                condition["message"] for condition in conditions if condition.get("message")
+            )
+            raise _not_started(cluster, ref, next(messages, f"{START_SECONDS:.0f} s have passed"))
         Event().wait(POLL_SECONDS)
     if pod is None:
         raise _not_started(cluster, ref, "it was deleted")
 
 
 def failure(pod: Manifest) -> str:
-    """Return why a pod will not start without a remedy; empty: it still may."""
+    """Return why a pod cannot start; empty if it still may."""
     status = pod.get("status") or {}
-    for one in (*status.get("initContainerStatuses", ()), *status.get("containerStatuses", ())):
-        waiting, ended = (one["state"].get(kind) or {} for kind in ("waiting", "terminated"))
+    for container in (
+        *status.get("initContainerStatuses", ()),
+        *status.get("containerStatuses", ()),
+    ):
+        waiting, ended = (container["state"].get(kind) or {} for kind in ("waiting", "terminated"))
         if waiting.get("reason", STARTING[0]) not in STARTING or ended.get("exitCode"):
             state = waiting or ended
-            return f"{one['name']}: {state.get('reason')}: {state.get('message', '')}".strip(": \n")
+            return f"{container['name']}: {state.get('reason')}: {state.get('message', '')}".strip(
+                ": \n"
+            )
     return status.get("message", "it has ended") if _phase(pod) in ("Failed", "Succeeded") else ""
 
 

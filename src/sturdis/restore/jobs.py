@@ -13,7 +13,10 @@ WHY = "jobs that were finished after the restore point would run again"
 FORGET_MOVE = Resolution(
     0, (b"DEL", b"sturdis:migrate"), "a migration in progress belonged to the archived server"
 )
-"""`migrate` would otherwise take the restored server for one of the two, and close the other."""
+"""Deletes the key of an unfinished migration.
+
+`migrate` would otherwise take the restored server for its source or target, and close the other.
+"""
 
 
 def drop_staging(databases: Iterable[int]) -> list[Resolution]:

@@ -26,11 +26,13 @@ from sturdis.servers import Release
 from sturdis.units import printable
 
 AT_ONCE = 200
-"""Keys that one transaction removes again."""
+"""Keys deleted per transaction when a failed copy is undone."""
 
 LINGER_SECONDS = 3.0
-"""How long a server may list a connection that we have closed: proxies and port-forward pass the
-close on late."""
+"""How long a server may still list a connection that we have closed.
+
+Proxies and port-forward are slow to pass on a disconnect.
+"""
 
 
 def require_unused(link: Link, address: Address) -> None:
@@ -39,21 +41,21 @@ def require_unused(link: Link, address: Address) -> None:
     Raises:
         TargetError: `target.in_use`, `target.not_allowed`, `target.refused`.
     """
-    found = client.info(link, "keyspace")
-    if isinstance(found, Unseen):
-        raise _not_visible(address, found.reason)
-    others = _other_clients(link, address)
+    keyspace = client.info(link, "keyspace")
+    if isinstance(keyspace, Unseen):
+        raise _not_visible(address, keyspace.reason)
+    other_clients = _other_clients(link, address)
     require_no_eviction(link, address)
-    if databases := [name for name in found if name[:2] == "db"]:
+    if databases := [name for name in keyspace if name[:2] == "db"]:
         raise in_use(address, f"it has keys in {', '.join(databases)}", "an empty server")
     if count_libraries(link):
         raise in_use(address, "it has functions", "an empty server")
     end = time.monotonic() + LINGER_SECONDS
-    while others and time.monotonic() < end:
+    while other_clients and time.monotonic() < end:
         Event().wait(0.1)
-        others = _other_clients(link, address)
-    if others:
-        why = f"{others} other client{'s are' if others > 1 else ' is'} connected"
+        other_clients = _other_clients(link, address)
+    if other_clients:
+        why = f"{other_clients} other client{'s are' if other_clients > 1 else ' is'} connected"
         raise in_use(address, why, "stopped workers and producers")
 
 
@@ -90,13 +92,15 @@ def require_no_eviction(link: Link, address: Address) -> None:
 
 
 def marked_databases(link: Link) -> dict[int, bool]:
-    """Return the databases with a mark of `restore --replace`, and whether each is a spare one."""
+    """Map each database marked by `restore --replace` to whether it is a staging database."""
     marked = {}
-    for found in queues.databases(link):
-        db = link.db if found is None else found
-        _selected, old, mark = ask(link, [("SELECT", db), ("EXISTS", STAGING), ("GET", MARK)])
-        if old or mark is not None:
-            marked[db] = bool(old) or (isinstance(mark, bytes) and is_spare(db, mark))
+    for listed in queues.databases(link):
+        db = link.db if listed is None else listed
+        _selected, legacy_mark, mark = ask(
+            link, [("SELECT", db), ("EXISTS", STAGING), ("GET", MARK)]
+        )
+        if legacy_mark or mark is not None:
+            marked[db] = bool(legacy_mark) or (isinstance(mark, bytes) and is_spare(db, mark))
     ask(link, [("SELECT", link.db)])
     return marked
 
@@ -116,17 +120,17 @@ def leftovers(link: Link) -> list[Resolution]:
 
 def count_libraries(link: Link) -> int:
     """Return the number of a server's function libraries, without Sturdis' position stamp."""
-    found = link.call("FUNCTION", "LIST")
-    return len(found) - _has_stamp(link) if isinstance(found, tuple) else 0
+    libraries = link.call("FUNCTION", "LIST")
+    return len(libraries) - _has_stamp(link) if isinstance(libraries, tuple) else 0
 
 
 def _has_stamp(link: Link) -> bool:
-    found = link.call(*stamp.READ)
-    return isinstance(found, tuple) and bool(found)
+    reply = link.call(*stamp.READ)
+    return isinstance(reply, tuple) and bool(reply)
 
 
 def release_at(link: Link) -> Release | None:
-    """Return the release of a server; None: it does not say, or only calls itself Redis."""
+    """Return a server's release; None if INFO is refused or it only imitates Redis."""
     fields = client.info(link, "server")
     if isinstance(fields, Unseen) or servers.other_product(fields):
         return None
@@ -134,7 +138,7 @@ def release_at(link: Link) -> Release | None:
 
 
 def dialect_for(source: Link, target: Release | None, address: Address) -> Dialect | None:
-    """Return how keys are copied by value; None: the target accepts the source's DUMP.
+    """Return the dialect for copying keys by value; None if DUMP and RESTORE will work.
 
     Raises:
         TargetError: `target.refused`: the target cannot hold something that the source has.
@@ -154,8 +158,8 @@ def dialect_for(source: Link, target: Release | None, address: Address) -> Diale
                 kinds = map(text, ask(source, (("TYPE", key) for key in keys)))
                 for key, kind in zip(keys, kinds, strict=True):
                     if kind not in copying.FIRST and kind != "none":
-                        what = f"{printable(text(key))} has the type {kind}"
-                        raise _cannot_hold(address, f"{what}, which only DUMP can copy")
+                        problem = f"{printable(text(key))} has the type {kind}"
+                        raise _cannot_hold(address, f"{problem}, which only DUMP can copy")
     return Dialect(fields_expire, before_7=target.too_old)
 
 
@@ -217,7 +221,7 @@ class Copying:
         transfer = Transfer(self._source, self._target, self._address, log, self._dialect)
         keyspace = client.info(self._source, "keyspace")
         # An expiring hash field is reported like a change by another client.
-        can_tell = not (isinstance(keyspace, Unseen) or replies.fields_expire(keyspace))
+        can_detect = not (isinstance(keyspace, Unseen) or replies.fields_expire(keyspace))
         for db in databases:
             with signals.deferred():  # a reply that nobody reads would be taken for the next
                 transfer.select(db, db)
@@ -227,14 +231,14 @@ class Copying:
                 with signals.deferred():
                     keys = next(batches, ())
                     foreign.passing.update(transfer.copy(keys))
-                    theirs = foreign.lasting() if can_tell else 0
+                    foreign_keys = foreign.lasting() if can_detect else 0
                 is_last = not keys
-                if theirs:  # a worker would take jobs whose data is not there yet
-                    why = f"others have changed {theirs} of its keys meanwhile"
+                if foreign_keys:  # a worker would take jobs whose data is not there yet
+                    why = f"others have changed {foreign_keys} of its keys meanwhile"
                     raise in_use(self._address, why, "stopped workers and producers")
                 self._tell(CopyProgress("copying keys", log.count, total))
         with signals.deferred():
-            self._copy_functions()  # last, and all or none, so that none has to be removed
+            self._copy_functions()  # last and atomically, so that no function has to be undone
 
     def _copy_functions(self) -> None:
         if not count_libraries(self._source):
@@ -247,43 +251,43 @@ class Copying:
 
     def _load_functions(self) -> None:
         """Load the libraries from their source code: all of them, or none."""
-        found = functions.libraries(self._source)
+        libraries = functions.libraries(self._source)
         loaded: list[bytes] = []
-        for name, code in () if isinstance(found, Unseen) else found.items():
+        for name, code in () if isinstance(libraries, Unseen) else libraries.items():
             reply = self._target.call("FUNCTION", "LOAD", code)
             if isinstance(reply, ErrorReply):
-                ask(self._target, (("FUNCTION", "DELETE", own) for own in loaded))
+                ask(self._target, (("FUNCTION", "DELETE", library) for library in loaded))
             require(reply, "the functions", self._address)
             loaded.append(name)
 
     def _undo(self, foreign: ForeignChanges, log: KeyLog) -> str:
         """Remove the keys that nobody else has changed, and return the outcome as a sentence."""
-        left = log.count
+        remaining = log.count
         try:
             for db, keys in log:
                 self._target.call("SELECT", db)
-                for at in range(0, len(keys), AT_ONCE):
-                    left -= self._remove(keys[at : at + AT_ONCE], foreign)
+                for start in range(0, len(keys), AT_ONCE):
+                    remaining -= self._remove(keys[start : start + AT_ONCE], foreign)
         except TargetError:
             pass
-        if left:
-            return f"keys that stay there, since others may have changed them: {left}"
+        if remaining:
+            return f"keys that stay there, since others may have changed them: {remaining}"
         return "what was written there is removed again"
 
     def _remove(self, keys: Sequence[bytes], foreign: ForeignChanges) -> int:
         """Remove keys unless others have changed them, and return how many."""
-        own = list(keys)
-        while own:
-            self._target.call("WATCH", *own)
+        pending = list(keys)
+        while pending:
+            self._target.call("WATCH", *pending)
             changed = foreign.keys()
-            left = [] if changed is None else [key for key in own if key not in changed]
-            if left != own:
+            untouched = [] if changed is None else [key for key in pending if key not in changed]
+            if untouched != pending:
                 self._target.call("UNWATCH")
-                own = left
+                pending = untouched
                 continue
-            *_queued, removed = self._target.call_all([("MULTI",), ("UNLINK", *own), ("EXEC",)])
+            *_queued, removed = self._target.call_all([("MULTI",), ("UNLINK", *pending), ("EXEC",)])
             if isinstance(removed, ErrorReply):
                 return 0
             if removed is not None:  # else one was changed since WATCH
-                return len(own)
+                return len(pending)
         return 0

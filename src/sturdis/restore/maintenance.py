@@ -1,4 +1,4 @@
-"""One round of maintenance: prove an archive, add a snapshot, and prune.
+"""One round of maintenance: run a test restore, add a snapshot, and prune.
 
 archive/writer/maintenance.py runs this module as a child process.
 """
@@ -30,14 +30,14 @@ MEMORY_MARGIN = 1.25
 """Available memory that a scratch server needs, as a multiple of the live server's."""
 
 RECENT_SECONDS = merging.KEPT_SECONDS / 6
-"""Age up to which the proof's listing serves the snapshot too; merged segments go in time."""
+"""How long the test restore's listing may be reused. Merged segments are deleted later."""
 
 NO_SCRATCH_SERVER = ("server.missing", "data.newer_server", "target.not_allowed")
-"""Codes of errors that say that this machine or user can never make a proven snapshot."""
+"""Error codes meaning that this machine or user can never verify and store a snapshot."""
 
 
 def maintain(request: Round) -> Outcome:
-    """Run a round. Only a proof that passes is followed by a snapshot and by pruning."""
+    """Run one round. A snapshot and pruning follow only if the test restore passes."""
     outcome, store = Outcome(), open_store(request.store)
     try:
         with Link(request.server) as link:
@@ -74,8 +74,10 @@ def maintain(request: Round) -> Outcome:
 
 
 def _prune(store: Store, since_ms: int) -> Removed | None:
-    found = remove_expired(store, since_ms, lambda _plan: None)
-    return Removed(len(found.objects), found.size, found.since_ms) if found.objects else None
+    expired = remove_expired(store, since_ms, lambda _plan: None)
+    return (
+        Removed(len(expired.objects), expired.size, expired.since_ms) if expired.objects else None
+    )
 
 
 def _has_writes_since_snapshot(store: Store) -> bool:
@@ -102,16 +104,16 @@ def _require_memory(live: Link) -> None:
 
 
 def _available_memory() -> int | None:
-    """Return the available bytes, within a container's limit; None: unknown."""
-    found = []
+    """Return the available bytes, within a container's limit; None if unknown."""
+    limits = []
     with suppress(OSError, KeyError, ValueError):
         fields = replies.parse(Path("/proc/meminfo").read_text().replace("\n", "\r\n"))
-        found.append(int(fields["MemAvailable"].split()[0]) << 10)
+        limits.append(int(fields["MemAvailable"].split()[0]) << 10)
     with suppress(OSError, KeyError, ValueError):  # `max`: no limit
         group = Path("/sys/fs/cgroup")
         usage = dict(line.split() for line in (group / "memory.stat").read_text().splitlines())
-        found.append(max(0, int((group / "memory.max").read_text()) - int(usage["anon"])))
-    return min(found, default=None)
+        limits.append(max(0, int((group / "memory.max").read_text()) - int(usage["anon"])))
+    return min(limits, default=None)
 
 
 def main() -> None:

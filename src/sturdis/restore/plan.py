@@ -44,7 +44,7 @@ class AtOffset(Struct, frozen=True):
 
 
 class UpTo(Struct, frozen=True):
-    """A server's data up to an offset, which lies past its chain if nothing was written since."""
+    """A server's current offset. It can lie past the chain's end if only pings followed."""
 
     offset: int
     histories: tuple[str, str]
@@ -59,7 +59,7 @@ class BeforeAccident(Struct, frozen=True):
     """The point before an accident."""
 
     kind: str = ""
-    """One of `deletions.ACCIDENTS`; empty: any."""
+    """One of `deletions.ACCIDENTS`; empty matches any."""
 
 
 Wanted = Latest | AtTime | AtOffset | UpTo | BeforeFlush | BeforeAccident
@@ -71,7 +71,7 @@ _LEADING_ZERO = re.compile(r"0[0-9]{1,13}")
 
 
 def parse_moment(text: str, now_ms: int | None = None) -> Wanted:
-    """Return the restore point that a text names; a bare number is an offset so far.
+    """Parse the value of `--to`. A bare number is taken as an offset for now.
 
     A time without a zone is local. An age, or a time without a date, needs `now_ms`.
 
@@ -110,7 +110,7 @@ def ambiguous_number(text: str) -> UsageError:
 
 
 def number_as_point(number: int, *, is_held: bool, times_ms: range) -> AtOffset | AtTime:
-    """Return whether a bare number is an offset or a Unix time.
+    """Interpret a bare number as an offset or as a Unix time.
 
     Args:
         number: As it was typed.
@@ -153,9 +153,9 @@ class Selection(Struct, frozen=True):
     reaches_end: bool
     """Whether the archive has no later object."""
     until_ms: int | None = None
-    """Later writes are left out; None: no limit."""
+    """Writes after this time are left out; None means no limit."""
     until_offset: int | None = None
-    """The same by replication offset."""
+    """Writes after this replication offset are left out; None means no limit."""
     gaps: tuple[Gap, ...] = ()
     """Gaps after the accident that was found, newest first: they may hide another."""
 
@@ -178,40 +178,42 @@ def select(
     Raises:
         ArchiveError: `archive.moment`: it is not in the archive; the nearest points are named.
     """
-    whole = [chain for chain in chains if chain.snapshots]
-    if not whole:
+    restorable = [chain for chain in chains if chain.snapshots]
+    if not restorable:
         raise no_snapshot()
     match wanted:
         case Latest():
-            return _selection(whole[-1], whole[-1].snapshots[-1], whole[-1].segments, None)
+            return _selection(
+                restorable[-1], restorable[-1].snapshots[-1], restorable[-1].segments, None
+            )
         case AtTime(time_ms=time_ms):
-            return _at_time(whole, time_ms, end_of)
+            return _at_time(restorable, time_ms, end_of)
         case AtOffset(offset=offset):
-            chain = _chain_with_position(whole, wanted, end_of, histories_at)
-            return _at_offset(chain, offset, is_last=chain is whole[-1])
+            chain = _chain_with_position(restorable, wanted, end_of, histories_at)
+            return _at_offset(chain, offset, is_last=chain is restorable[-1])
         case UpTo(offset=offset, histories=histories):
-            for chain in reversed(whole):
+            for chain in reversed(restorable):
                 end = min(offset, end_of(chain).offset)
                 known = tuple(histories_at(chain, end))  # shortened, if only a name is intact
                 if any(history.startswith(known) for history in histories):
-                    return _at_offset(chain, end, is_last=chain is whole[-1])
+                    return _at_offset(chain, end, is_last=chain is restorable[-1])
             raise no_moment(
                 "the archive has no data of this server", "name the store of its archive"
             )
 
 
-def _at_time(whole: Sequence[Chain], time_ms: int, end_of: EndOf) -> Selection:
-    begun = [chain for chain in whole if chain.snapshots[0].time_ms <= time_ms]
+def _at_time(restorable: Sequence[Chain], time_ms: int, end_of: EndOf) -> Selection:
+    begun = [chain for chain in restorable if chain.snapshots[0].time_ms <= time_ms]
     if not begun:
-        first = shown_time(whole[0].snapshots[0].time_ms)
+        first = shown_time(restorable[0].snapshots[0].time_ms)
         raise no_moment(f"the archive begins at {first}", f"--to {first}, or later")
-    chain, is_last = begun[-1], begun[-1] is whole[-1]
+    chain, is_last = begun[-1], begun[-1] is restorable[-1]
     snapshot = [place for place in chain.snapshots if place.time_ms <= time_ms][-1]
     objects = [stored for stored in chain.segments if stored.place.time_ms < time_ms]
-    following = next((one for one in chain.segments if one.place.time_ms >= time_ms), None)
+    following = next((entry for entry in chain.segments if entry.place.time_ms >= time_ms), None)
     selection = _selection(chain, snapshot, objects, following)
     if following is None and not is_last and time_ms > (end := end_of(chain)).time_ms:
-        later = shown_time(whole[len(begun)].snapshots[0].time_ms)
+        later = shown_time(restorable[len(begun)].snapshots[0].time_ms)
         before = shown_time(end.time_ms)
         raise no_moment(
             f"nothing was archived between {before} and {later}",
@@ -221,7 +223,7 @@ def _at_time(whole: Sequence[Chain], time_ms: int, end_of: EndOf) -> Selection:
 
 
 def _chain_with_position(
-    whole: Sequence[Chain], wanted: AtOffset, end_of: EndOf, histories_at: HistoriesAt
+    restorable: Sequence[Chain], wanted: AtOffset, end_of: EndOf, histories_at: HistoriesAt
 ) -> Chain:
     """Return the newest chain that has a position.
 
@@ -229,26 +231,30 @@ def _chain_with_position(
         ArchiveError: `archive.moment`: there is none, or several histories have the offset.
     """
     offset = wanted.offset
-    having = [
+    containing = [
         chain
-        for chain in whole
+        for chain in restorable
         if chain.snapshots[0].offset <= offset
         and (offset <= chain.last.offset or offset <= end_of(chain).offset)
     ]
-    if having and (wanted.history or len(having) > 1):
-        found = {chain.name: _with_prefix(histories_at(chain, offset), wanted) for chain in having}
-        having = [chain for chain in having if found[chain.name]]
-        if having and not set.intersection(*(found[chain.name] for chain in having)):
-            named = sorted({layout.position(min(found[chain.name]), offset) for chain in having})
+    if containing and (wanted.history or len(containing) > 1):
+        histories = {
+            chain.name: _with_prefix(histories_at(chain, offset), wanted) for chain in containing
+        }
+        containing = [chain for chain in containing if histories[chain.name]]
+        if containing and not set.intersection(*(histories[chain.name] for chain in containing)):
+            named = sorted(
+                {layout.position(min(histories[chain.name]), offset) for chain in containing}
+            )
             raise no_moment(
                 f"{len(named)} histories of the server have offset {offset}: it was restarted",
                 " or ".join(f"--to {position}" for position in named),
             )
-    if having:
-        return having[-1]
+    if containing:
+        return containing[-1]
     ranges = (
         f"{layout.position(chain.history, chain.snapshots[0].offset)} to {chain.last.offset}"
-        for chain in whole[-3:]
+        for chain in restorable[-3:]
     )
     position = layout.position(wanted.history, offset) if wanted.history else f"offset {offset}"
     raise no_moment(
@@ -263,7 +269,7 @@ def _with_prefix(histories: Collection[str], wanted: AtOffset) -> set[str]:
 def _at_offset(chain: Chain, offset: int, *, is_last: bool) -> Selection:
     snapshot = [place for place in chain.snapshots if place.offset <= offset][-1]
     objects = [stored for stored in chain.segments if stored.place.offset < offset]
-    following = next((one for one in chain.segments if one.place.offset >= offset), None)
+    following = next((entry for entry in chain.segments if entry.place.offset >= offset), None)
     selection = _selection(chain, snapshot, objects, following)
     return replace(selection, reaches_end=selection.reaches_end and is_last, until_offset=offset)
 
@@ -290,7 +296,7 @@ def _missing_segment(chain: Chain, number: int, known: Place) -> ArchiveError:
 
 
 class AfterDamageError(ArchiveError):
-    """A restore point needs a damaged or missing object; `last_ms` is the last that does not."""
+    """A restore point needs a damaged or missing object. `last_ms` is the last intact point."""
 
     def __init__(self, why: str, last_ms: int) -> None:
         error = no_moment(why, f"--to {shown_time(last_ms)} is the last point before it")
@@ -341,7 +347,7 @@ def before_damage(error: ArchiveError, time_ms: int) -> ArchiveError:
 def scratch_server(
     able: Sequence[Server], archived: Release | None, target: Release | None
 ) -> Server:
-    """Return the best of the servers that read a snapshot; of equals, the first.
+    """Choose the best of the servers that can read a snapshot. Ties go to the first.
 
     It should know every command of the archived release, then have a DUMP format that the target
     accepts, then be of the archived release line.

@@ -41,7 +41,7 @@ DeletedJobs = Callable[[Event], bool]
 """Returns whether a flush deleted jobs; `run.flush_check` makes one."""
 
 SHOWN = 10
-"""Accidents that an error lists."""
+"""The most accidents that an error lists."""
 
 
 class Resolved(Struct, frozen=True):
@@ -53,26 +53,28 @@ class Resolved(Struct, frozen=True):
     gaps: tuple[Gap, ...] = ()
     """The gaps after that accident, newest first: they may hide another."""
     earlier: Shrinkage | None = None
-    """An earlier chain that holds far more, if that was looked for."""
+    """An earlier chain that holds far more keys; None if there is none, or nobody checked."""
     other_flushes: tuple[flushes.Passed, ...] = ()
     """The flushes that `before:flushall` did not choose, oldest first."""
     doubt: str = ""
-    """Why another point may be meant: the archiver's clock was wrong; or what was not searched."""
+    """A warning that another point may be meant, as after a clock step or a partial search."""
 
 
 class AmbiguousError(UsageError):
     """Several accidents fit; `choices` has them, oldest first."""
 
     def __init__(self, choices: Sequence[Resolved], option: str = "") -> None:
-        found = [one.accident for one in choices if one.accident]
+        accidents = [choice.accident for choice in choices if choice.accident]
         lines = [
-            f"--to {one.position}{option}  {times.shown(one.time_ms)}  {one}"
-            for one in found[-SHOWN:]
+            f"--to {accident.position}{option}  {times.shown(accident.time_ms)}  {accident}"
+            for accident in accidents[-SHOWN:]
         ]
-        earlier = [f"`{sturdis()} archive log --accidents` lists all"] if len(found) > SHOWN else []
+        earlier = (
+            [f"`{sturdis()} archive log --accidents` lists all"] if len(accidents) > SHOWN else []
+        )
         super().__init__(
             "usage.moment",
-            f"{len(found):,} accidents fit, so nothing was restored",
+            f"{len(accidents):,} accidents fit, so nothing was restored",
             why="\n".join(lines + earlier),
             do=f"run the command again with the --to{option} of the one to undo",
         )
@@ -88,7 +90,7 @@ def resolve(
     *,
     deleted_jobs: DeletedJobs = lambda _flush: True,
 ) -> Resolved:
-    """Return the point that is meant. With `queues`, only accidents that can have hit them count.
+    """Resolve `wanted` to a restore point. With `queues`, only their accidents count.
 
     Raises:
         AmbiguousError: Several accidents fit.
@@ -96,31 +98,31 @@ def resolve(
         ArchiveError: `archive.moment`: no accident fits; `archive.damaged`; `archive.store`.
     """
     if isinstance(wanted, BeforeFlush | BeforeAccident):
-        whole, rest = encryption.searchable(store, chains)
-        with encryption.searching(rest):
-            found = _before(store, whole, wanted, queues, tell)
-        found = [replace(one, doubt=str(rest or "")) for one in found]
+        restorable, unopened = encryption.searchable(store, chains)
+        with encryption.searching(unopened):
+            choices = _before(store, restorable, wanted, queues, tell)
+        choices = [replace(choice, doubt=str(unopened or "")) for choice in choices]
         if isinstance(wanted, BeforeAccident):
-            if len(found) > 1:
-                raise AmbiguousError(found)
-            return found[0]
+            if len(choices) > 1:
+                raise AmbiguousError(choices)
+            return choices[0]
         index, others = flushes.choose(
-            [one.accident for one in found if one.accident],
+            [choice.accident for choice in choices if choice.accident],
             deleted_jobs,
-            lambda: empty_flushes(store, whole, tell),
+            lambda: empty_flushes(store, restorable, tell),
         )
-        return replace(found[index], other_flushes=tuple(others))
-    whole = [chain for chain in chains if chain.snapshots]
-    if isinstance(wanted, AtOffset) and not wanted.history and whole:
+        return replace(choices[index], other_flushes=tuple(others))
+    restorable = [chain for chain in chains if chain.snapshots]
+    if isinstance(wanted, AtOffset) and not wanted.history and restorable:
         is_held = any(
             chain.snapshots[0].offset <= wanted.offset
             and (wanted.offset <= chain.last.offset or wanted.offset <= _end(store, chain).offset)
-            for chain in whole
+            for chain in restorable
         )
-        covered = range(whole[0].snapshots[0].time_ms, clock.now_ms() + 1)
+        covered = range(restorable[0].snapshots[0].time_ms, clock.now_ms() + 1)
         wanted = plan.number_as_point(wanted.offset, is_held=is_held, times_ms=covered)
     if isinstance(wanted, AtTime):
-        point, doubt = clock_steps.correct(store, whole, wanted)
+        point, doubt = clock_steps.correct(store, restorable, wanted)
         return Resolved(point, doubt=doubt)
     return Resolved(wanted)
 
@@ -134,7 +136,9 @@ def refuse_time_of_day(store: Store, chains: Sequence[Chain], text: str) -> None
         UsageError: `usage.moment`.
         ArchiveError: `archive.damaged`; `archive.store`.
     """
-    if times.with_colons(text) and not any(_is_boundary(store, one, int(text)) for one in chains):
+    if times.with_colons(text) and not any(
+        _is_boundary(store, chain, int(text)) for chain in chains
+    ):
         raise plan.ambiguous_number(text)
 
 
@@ -170,24 +174,24 @@ def choose(
                 raise
             return frozenset((chain.history,))  # the one that it began with
 
-    found = resolve(store, chains, wanted, deleted_jobs=deleted_jobs)
+    resolved = resolve(store, chains, wanted, deleted_jobs=deleted_jobs)
     select = partial(
-        plan.select, wanted=found.point, end_of=partial(_end, store), histories_at=histories_at
+        plan.select, wanted=resolved.point, end_of=partial(_end, store), histories_at=histories_at
     )
     try:
         selection = select(chains)
     except ArchiveError as error:
-        is_position = isinstance(found.point, AtOffset) and found.point.history
+        is_position = isinstance(resolved.point, AtOffset) and resolved.point.history
         if error.code != "archive.key" or not is_position:
             raise
-        # After a rotation, the search for a position may have met a chain that does not have it.
+        # After a key rotation, retry without the chains that cannot be decrypted.
         try:
             selection = select(encryption.openable(store, chains))
         except ArchiveError:
             raise error from None
-        if selection.chain != [one for one in chains if one.snapshots][-1]:
+        if selection.chain != [chain for chain in chains if chain.snapshots][-1]:
             selection = replace(selection, reaches_end=False)
-    return replace(selection, gaps=found.gaps)
+    return replace(selection, gaps=resolved.gaps)
 
 
 def shrinkage_before(store: Store, chains: Sequence[Chain], point: Point) -> Shrinkage | None:
@@ -220,23 +224,23 @@ def with_progress(
 
 def _before(
     store: Store,
-    whole: Sequence[Chain],
+    restorable: Sequence[Chain],
     wanted: BeforeFlush | BeforeAccident,
     queues: Collection[Queue],
     tell: Tell,
 ) -> list[Resolved]:
     """Return the point before each accident that fits, oldest first; at least one."""
-    found, damaged = search(store, whole, wanted, queues, tell)
+    matches, damaged = search(store, restorable, wanted, queues, tell)
 
-    gaps_from = cache(lambda number: gaps_between(store, whole[number:]))
+    gaps_from = cache(lambda number: gaps_between(store, restorable[number:]))
 
     def gaps_after(number: int, time_ms: int) -> tuple[Gap, ...]:
-        gaps = (*gaps_from(number), *(g for g in damaged if g.since_ms >= time_ms))
+        gaps = (*gaps_from(number), *(gap for gap in damaged if gap.since_ms >= time_ms))
         return tuple(sorted(gaps, key=lambda gap: -gap.since_ms))
 
     choices = [
         Resolved(AtOffset(event.offset, event.history), event, gaps_after(number, event.time_ms))
-        for number, event in found
+        for number, event in matches
     ]
     if not choices:
         raise none_fits(wanted, queues, gaps_after(0, 0))
@@ -260,11 +264,11 @@ def search(
     queues: Collection[Queue],
     tell: Tell,
 ) -> tuple[list[tuple[int, Event]], list[Gap]]:
-    """Return the events with the index of their chain, and the intervals that are damaged."""
+    """Return the matching accidents with their chain's index, and the damaged intervals."""
     kinds: Collection[str] = FLUSHES
     if isinstance(wanted, BeforeAccident):
         kinds = (wanted.kind,) if wanted.kind else ACCIDENTS
-    found, damaged, bases = [], [], [queue.base_bytes for queue in queues]
+    matches, damaged, bases = [], [], [queue.base_bytes for queue in queues]
     index, flushes_only = Index(store), {*kinds} <= {*FLUSHES}
     for number, chain in enumerate(whole):
         skipped: list[SegmentObject] = []
@@ -273,11 +277,11 @@ def search(
         # A flush is not counted here: that would take as long as the restore.
         events = grouped(index.counted(chain, traces, {"del"} & {*kinds}))
         fitting = (event for event in events if event.kind in kinds)
-        found += [(number, event) for event in fitting if not queues or hits(event, queues)]
+        matches += [(number, event) for event in fitting if not queues or hits(event, queues)]
         for stored in dict.fromkeys(skipped):
-            after = (one.place for one in chain.segments if one.number > stored.number)
+            after = (entry.place for entry in chain.segments if entry.number > stored.number)
             damaged.append(Gap(stored.place.time_ms, next(after, stored.place).time_ms, None))
-    return found, damaged
+    return matches, damaged
 
 
 def _read(
@@ -294,14 +298,18 @@ def empty_flushes(store: Store, whole: Sequence[Chain], tell: Tell) -> Iterator[
         skipped: list[SegmentObject] = []
         read = partial(_read, store, skipped, tell, "looking for the jobs that each flush deleted")
         traces = index.traces(chain, read, flushes_only=True)
-        offsets = [one.offset for one in traces if any(not each.base for each in one.deletions)]
+        offsets = [
+            trace.offset
+            for trace in traces
+            if any(not deletion.base for deletion in trace.deletions)
+        ]
         if not offsets:
             continue
         # Only what follows a flush can be known to be empty.
         stream = read(between(chain, offsets[0], offsets[-1] + 1))
-        found = [*flushes.of_empty_databases(unit for one in stream for unit in units(one))]
+        empty = [*flushes.of_empty_databases(unit for segment in stream for unit in units(segment))]
         if not skipped:  # what cannot be read may have added jobs
-            yield from found
+            yield from empty
 
 
 def gaps_between(store: Store, whole: Sequence[Chain]) -> list[Gap]:

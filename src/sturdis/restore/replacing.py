@@ -59,9 +59,9 @@ class Replacement(Struct, frozen=True):
     replaced_keys: int
     """How many keys the server had when the plan was made."""
     empties_first: bool
-    """Whether it is empty while the keys are copied, since old and new do not fit together."""
+    """Whether it must be emptied first, because old and new data do not fit into memory."""
     undo: str | None = None
-    """The position just before, for `--to`; None: nothing was replaced, or nothing was archived."""
+    """The `--to` position that undoes it; None if nothing was replaced or archived."""
 
 
 def replace_data(
@@ -95,8 +95,8 @@ def replace_data(
         release = live.release_at(server.link)
         if request.pause is None and server.keys():  # workers go on while the archive is loaded
             request = dataclasses.replace(request, pause=True)
-    with run.temporary_restore(request, tell, release) as (found, scratch), run.about_target():
-        restored = replace(found, place=str(address), described=reached.described)
+    with run.temporary_restore(request, tell, release) as (loaded, scratch), run.about_target():
+        restored = replace(loaded, place=str(address), described=reached.described)
         dialect = live.dialect_for(scratch.link, release, address)
         with _connected(address, store) as server:
             planned, keys = server.plan(_contents(scratch.link)), sum(server.keys().values())
@@ -107,7 +107,7 @@ def replace_data(
         with _connected(address, store) as server:
             undo = server.empty(on_undo) if planned.empties_first else None
             with server.staging(planned):
-                server.stage(planned, scratch.link, dialect, _counting(tell, found.keys))
+                server.stage(planned, scratch.link, dialect, _counting(tell, loaded.keys))
                 before = server.swap_in(planned, scratch.link)
         return replace(replacement, undo=undo or before)
 
@@ -129,24 +129,24 @@ class _LiveServer:
         self.link, self._store = link, store
         self._address = link.address
         self._token = secrets.token_hex(8).encode()
-        """Tells our staging databases from those of a concurrent restore."""
+        """Distinguishes our staging databases from those of a concurrent restore."""
 
     def keys(self) -> dict[int, int]:
         """Return the count of keys by database, without those that are being staged."""
         staged = live.staging_databases(self.link)
-        return {db: n for db, n in _contents(self.link).keys.items() if db not in staged}
+        return {db: count for db, count in _contents(self.link).keys.items() if db not in staged}
 
     def plan(self, restored: Contents) -> Swap:
         """Return how `restored` would replace its data."""
         setting = self.link.call("CONFIG", "GET", "databases")
         require(setting, "CONFIG GET databases", self._address)
         maxmemory = replies.number(_info(self.link, "memory"), "maxmemory")
-        own = replace(_contents(self.link), keys=self.keys())
+        current = replace(_contents(self.link), keys=self.keys())
         databases = int(replies.texts(setting)[-1])
-        return swap.plan(own, restored, databases, maxmemory, str(self._address))
+        return swap.plan(current, restored, databases, maxmemory, str(self._address))
 
     def require_archived(self) -> bool:
-        """Wait until the store has all that the server has now; False: it is empty, and need not.
+        """Wait until the server's data is archived. Return False if it is not, but is empty.
 
         Raises:
             ArchiveError: `archive.behind`.
@@ -157,12 +157,12 @@ class _LiveServer:
         try:
             self._await_archiver(offset)
             if status.count_archivers(self.link) > 1:  # the first to answer may be another store's
-                found_so_far = status.await_coverage(self._store, self.link, info, ARCHIVED_SECONDS)
-                if found_so_far.lacking:
-                    raise no_moment(found_so_far.lacking, "wait for its archiver")
+                coverage = status.await_coverage(self._store, self.link, info, ARCHIVED_SECONDS)
+                if coverage.lacking:
+                    raise no_moment(coverage.lacking, "wait for its archiver")
             now = run.choose(self._store, segments.chains(self._store), UpTo(offset, histories))
-            if found := damage.recorded(self._store, now.chain):
-                raise no_moment(str(found), damage.RECORDED)
+            if known_damage := damage.recorded(self._store, now.chain):
+                raise no_moment(str(known_damage), damage.RECORDED)
         except ArchiveError as error:
             if error.code not in ("archive.behind", "archive.moment"):
                 raise
@@ -172,7 +172,7 @@ class _LiveServer:
         return True
 
     def empty(self, on_undo: Callable[[str], None]) -> str:
-        """Delete all keys, and report and return the position before that."""
+        """Delete all keys. Pass the position before the flush to `on_undo`, and return it."""
         self.require_archived()
         with signals.deferred():
             # No MULTI, which a full server refuses; ASYNC, or sentinels would take it for dead.
@@ -195,8 +195,8 @@ class _LiveServer:
             yield
         finally:  # after the swap no mark is left
             with signals.ignored(), suppress(SturdisError), Link(self._address) as link:
-                link.call_all(swap.flushes(self._own(link, spares)))
-                link.call_all(swap.unmarks(self._own(link, planned.spares)))
+                link.call_all(swap.flushes(self._marked_by_us(link, spares)))
+                link.call_all(swap.unmarks(self._marked_by_us(link, planned.spares)))
 
     def stage(
         self, planned: Swap, source: Link, dialect: Dialect | None, tell: Callable[[int], None]
@@ -213,16 +213,17 @@ class _LiveServer:
                     next(pace)
 
     def swap_in(self, planned: Swap, source: Link) -> str | None:
-        """Put the staged keys in place; return the position before that, if it is archived."""
+        """Swap in the staged keys. Return the position before the swap; None if not archived."""
         is_archived = self.require_archived()
         libraries = _library_changes(_libraries(self.link), _libraries(source))
-        rest = [*swap.cleanup(planned, self.keys()), *libraries]
-        self.require_allowed(rest)
+        follow_up = [*swap.cleanup(planned, self.keys()), *libraries]
+        self.require_allowed(follow_up)
         with signals.deferred():
-            self._run(self._marks(planned.spares))  # which count once the old keys are the spare
+            # after the swap, these mark the old keys as spare
+            self._run(self._marks(planned.spares))
             position = self._exchange(planned)
             try:
-                self._run(rest)
+                self._run(follow_up)
             except TargetError as error:
                 error.why += f"; its keys are replaced already, and were the old ones at {position}"
                 raise
@@ -235,15 +236,17 @@ class _LiveServer:
         a client before it turns to the next.
         """
         spares, exchanges = list(planned.spares.values()), swap.exchanges(planned)
-        if len(self._own(self.link, spares)) != len(spares):
+        if len(self._marked_by_us(self.link, spares)) != len(spares):
             raise _spare_taken(self._address)
         reads = _mark_reads(spares)
         answers = self.link.call_all([*reads, ("INFO", "replication"), *exchanges])
         marks, (info, *results) = answers[1 : len(reads) : 2], answers[len(reads) :]
-        done = [one for one, result in zip(exchanges, results, strict=True) if result == b"OK"]
-        if done == exchanges and all(map(self._is_own, marks)):
+        done = [
+            command for command, result in zip(exchanges, results, strict=True) if result == b"OK"
+        ]
+        if done == exchanges and all(map(self._is_our_mark, marks)):
             return _position(info)
-        self._run(done)  # back
+        self._run(done)  # swap back
         for result in results:
             require(result, _REPLACEMENT, self._address)
         raise _spare_taken(self._address)
@@ -255,12 +258,12 @@ class _LiveServer:
             commands += [("SELECT", db), ("SET", swap.MARK, swap.mark(spare, self._token))]
         return commands
 
-    def _own(self, link: Link, databases: Collection[int]) -> list[int]:
-        """Return those of the databases that have our mark."""
+    def _marked_by_us(self, link: Link, databases: Collection[int]) -> list[int]:
+        """Return the databases that carry this restore's mark."""
         marks = link.call_all(_mark_reads(databases))[1::2]
-        return [db for db, mark in zip(databases, marks, strict=True) if self._is_own(mark)]
+        return [db for db, mark in zip(databases, marks, strict=True) if self._is_our_mark(mark)]
 
-    def _is_own(self, mark: Reply) -> bool:
+    def _is_our_mark(self, mark: Reply) -> bool:
         return isinstance(mark, bytes) and mark.endswith(self._token)
 
     def require_allowed(self, commands: list[Command]) -> None:
@@ -279,7 +282,7 @@ class _LiveServer:
             require(reply, _REPLACEMENT, self._address)
 
     def _pacing(self) -> Iterator[None]:
-        """Wait, when advanced, until the archiver has what was written a moment ago."""
+        """Throttle staging: each `next` waits until the archiver has the writes of a second ago."""
         offset, due = 0, 0.0
         while True:
             if time.monotonic() >= due:
@@ -308,7 +311,7 @@ class _LiveServer:
 
 
 def _mark_reads(databases: Collection[int]) -> list[Command]:
-    return [one for db in databases for one in (("SELECT", db), ("GET", swap.MARK))]
+    return [command for db in databases for command in (("SELECT", db), ("GET", swap.MARK))]
 
 
 def _position(replication: Reply) -> str:
@@ -317,11 +320,11 @@ def _position(replication: Reply) -> str:
 
 
 def _info(link: Link, section: str) -> Mapping[str, str]:
-    found = client.info(link, section)
-    if isinstance(found, Unseen):
-        require(ErrorReply(found.reason), "INFO", link.address)
+    fields = client.info(link, section)
+    if isinstance(fields, Unseen):
+        require(ErrorReply(fields.reason), "INFO", link.address)
         return {}
-    return found
+    return fields
 
 
 def _contents(link: Link) -> Contents:
@@ -343,8 +346,8 @@ def _contents(link: Link) -> Contents:
 
 
 def _libraries(link: Link) -> Mapping[bytes, bytes]:
-    found = functions.libraries(link)
-    return {} if isinstance(found, Unseen) else found
+    libraries = functions.libraries(link)
+    return {} if isinstance(libraries, Unseen) else libraries
 
 
 def _library_changes(old: Mapping[bytes, bytes], new: Mapping[bytes, bytes]) -> list[Command]:

@@ -26,8 +26,10 @@ from sturdis.restore.run import RestoreRequest, Restoring, is_release, loaded, t
 from sturdis.servers import Server
 
 KEEPS_EXPIRED = ("--replicaof", "127.0.0.1 0")
-"""A replica deletes no key that expires; nothing listens on port 0. The data is from the past, and
-a later command may extend a key's life: PERSIST, or a new expiry."""
+"""Server flags that stop keys from expiring, by making it a replica of nothing.
+
+The data is from the past, and a later command may extend a key's life with PERSIST or EXPIRE.
+"""
 
 
 class Made(Struct, frozen=True):
@@ -38,7 +40,7 @@ class Made(Struct, frozen=True):
     size: int
     """Bytes, uncompressed."""
     segments: int
-    """How many segments a restore to a later point no longer needs; 0: none was made."""
+    """How many segments a later restore can now skip; 0 if no snapshot was made."""
     offset: int = 0
     """The replication offset of that point."""
 
@@ -114,7 +116,7 @@ class Origin(Struct, frozen=True):
 def _store(
     store: Store, chain: Chain, last: Segment, origin: Origin, content: Iterable[bytes]
 ) -> int:
-    """Store the snapshot of the state after a segment, and return its size; 0: there is one.
+    """Store a snapshot for the end of a segment. Return its size; 0 if it exists already.
 
     A second upload would overwrite it, and no longer match its record.
     """

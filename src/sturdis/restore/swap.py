@@ -13,24 +13,26 @@ from sturdis.replies import Command
 from sturdis.units import human_bytes
 
 MARK = b"sturdis:restore:spare"
-"""Names a spare database. In that one it means that the keys are not in use, and no restore brings
-them back. In any other it means nothing, so SWAPDB alone puts one set of keys in use and retires
-the other."""
+"""The key that marks a staging database. Its value names that database's number.
+
+The mark counts only in the database that it names: those keys are not in use, and no restore brings
+them back. So SWAPDB alone activates one set of keys and retires the other.
+"""
 
 STAGING = b"sturdis:restore:staging"
-"""The mark of release 0.1, which archives still hold. It counts in any database."""
+"""The marker key of release 0.1, which archives still hold. It counts in any database."""
 
 MEMORY_SHARE = 0.9
-"""Of maxmemory that old and new data may fill together: clients go on writing meanwhile."""
+"""The share of maxmemory that old and new data may fill together, as clients keep writing."""
 
 
 class Contents(Struct, frozen=True):
     """How much a server holds."""
 
     keys: Mapping[int, int]
-    """Count by database, without empty ones."""
+    """Key counts by database, without empty databases."""
     memory: int
-    """Bytes that they take."""
+    """The bytes that the keys use."""
     overhead: int = 0
     """Bytes of maxmemory that are not free even without keys: buffers, and the backlog."""
 
@@ -72,7 +74,7 @@ def plan(live: Contents, restored: Contents, databases: int, maxmemory: int, nam
 
 
 def mark(spare: int, token: bytes) -> bytes:
-    """Return the value of `MARK`; the token tells one restore from a concurrent one."""
+    """Return the value of `MARK`. The token distinguishes concurrent restores."""
     return b"%d %b" % (spare, token)
 
 
@@ -91,7 +93,7 @@ def commands(swap: Swap, in_use: Collection[int]) -> list[Command]:
 
 
 def exchanges(swap: Swap) -> list[Command]:
-    """Return the commands that put the staged keys in place. Sent again, they take that back."""
+    """Return the SWAPDB commands that activate the staged keys. A second run undoes them."""
     return [("SWAPDB", db, spare) for db, spare in swap.spares.items()]
 
 
@@ -103,12 +105,16 @@ def cleanup(swap: Swap, in_use: Collection[int]) -> list[Command]:
 
 def unmarks(databases: Collection[int]) -> list[Command]:
     """Return the commands that remove the marks from some databases."""
-    return [one for db in sorted(databases) for one in (("SELECT", db), ("DEL", MARK, STAGING))]
+    return [
+        command for db in sorted(databases) for command in (("SELECT", db), ("DEL", MARK, STAGING))
+    ]
 
 
 def flushes(databases: Collection[int]) -> list[Command]:
     """Return the commands that empty some databases."""
-    return [one for db in sorted(databases) for one in (("SELECT", db), ("FLUSHDB", OWN_FLUSH))]
+    return [
+        command for db in sorted(databases) for command in (("SELECT", db), ("FLUSHDB", OWN_FLUSH))
+    ]
 
 
 def _no_room(name: str, why: str, do: str) -> TargetError:

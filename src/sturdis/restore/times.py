@@ -34,29 +34,29 @@ _WRITTEN = tuple(
     for day in (rf"{_MONTH} (?P<day>\d\d?),?", rf"(?P<day>\d\d?) {_MONTH}")
     for rest in (r"(?P<year>\d{4}),? (?P<time>.+?)(?: \(.*\))?", r"(?P<time>.+) (?P<year>\d{4})")
 )
-"""Dates with a month's name: of `date`, JavaScript's `Date`, HTTP, and the log of Redis."""
+"""Date formats with a month name: `date`, JavaScript's `Date`, HTTP, and the Redis log."""
 
 
 def with_colons(text: str) -> str:
     """Return `14:02` for `1402`; empty if a text does not read as HHMM or HMM."""
-    found = _COMPACT.fullmatch(text.strip())
-    return ":".join(found.groups()) if found else ""
+    match = _COMPACT.fullmatch(text.strip())
+    return ":".join(match.groups()) if match else ""
 
 
 def parse(text: str, now_ms: int | None) -> int:
-    """Return the Unix time in ms that a text names.
+    """Parse a time or an age, and return it in Unix milliseconds.
 
     A time of day without a date is its occurrence nearest to `now_ms`.
 
     Raises:
-        ValueError: With the reason, for people.
+        ValueError: The text cannot be parsed. The message is shown to the user.
     """
     text = _with_iso_date(" ".join(text.split()))
     if epoch := _EPOCH.fullmatch(text):
         return int(Decimal(text.replace(",", ".")) * (1000 if epoch["seconds"] else 1))
-    found = _TIME.fullmatch(text)
-    if found and (found["minute"] or found["half"]):
-        return _to_ms(_resolve(found, now_ms))
+    match = _TIME.fullmatch(text)
+    if match and (match["minute"] or match["half"]):
+        return _to_ms(_resolve(match, now_ms))
     if now_ms is not None and text.lower() == "now":
         return now_ms
     if now_ms is not None and (age := _AGE.fullmatch(text)):
@@ -71,29 +71,29 @@ def parse(text: str, now_ms: int | None) -> int:
 
 def _with_iso_date(text: str) -> str:
     for form in _WRITTEN:
-        if found := form.fullmatch(text):
-            month = _MONTHS.index(found["month"].lower()) + 1
-            return f"{found['year']}-{month:02}-{int(found['day']):02} {found['time']}"
+        if match := form.fullmatch(text):
+            month = _MONTHS.index(match["month"].lower()) + 1
+            return f"{match['year']}-{month:02}-{int(match['day']):02} {match['time']}"
     return text
 
 
-def _resolve(found: re.Match[str], now_ms: int | None) -> datetime:
-    hour, day = int(found["hour"]), (found["day"] or "").lower()
-    if found["half"]:
+def _resolve(match: re.Match[str], now_ms: int | None) -> datetime:
+    hour, day = int(match["hour"]), (match["day"] or "").lower()
+    if match["half"]:
         if hour not in range(1, 13):
             raise ValueError("with am or pm the hour is 1 to 12")
-        hour = hour % 12 + 12 * (found["half"].lower() == "pm")
-    microsecond = int((found["fraction"] or "")[:6].ljust(6, "0"))
-    clock = time(hour, int(found["minute"] or 0), int(found["second"] or 0), microsecond)
+        hour = hour % 12 + 12 * (match["half"].lower() == "pm")
+    microsecond = int((match["fraction"] or "")[:6].ljust(6, "0"))
+    clock = time(hour, int(match["minute"] or 0), int(match["second"] or 0), microsecond)
     if day[:1].isdigit():
-        return _in_zone(datetime.combine(date.fromisoformat(day), clock), found["zone"])
+        return _in_zone(datetime.combine(date.fromisoformat(day), clock), match["zone"])
     if now_ms is None:
         raise ValueError("it has no date")
-    now = datetime.fromtimestamp(now_ms / 1000, _zone(found["zone"] or ""))
+    now = datetime.fromtimestamp(now_ms / 1000, _zone(match["zone"] or ""))
     shifts = {"today": (0,), "yesterday": (-1,), "": (-1, 0, 1)}[day]
     candidates = (datetime.combine(now.date() + timedelta(days), clock) for days in shifts)
-    nearest = min(candidates, key=lambda one: abs(one - now.replace(tzinfo=None)))
-    return _in_zone(nearest, found["zone"])
+    nearest = min(candidates, key=lambda candidate: abs(candidate - now.replace(tzinfo=None)))
+    return _in_zone(nearest, match["zone"])
 
 
 def _in_zone(wall: datetime, name: str | None) -> datetime:
@@ -101,7 +101,9 @@ def _in_zone(wall: datetime, name: str | None) -> datetime:
     zone = _zone(name or "")
     readings = {wall.replace(tzinfo=zone, fold=fold).astimezone(UTC) for fold in (0, 1)}
     if name and zone is None:
-        readings = {one for one in readings if one.astimezone().tzname() == name.upper()}
+        readings = {
+            reading for reading in readings if reading.astimezone().tzname() == name.upper()
+        }
         if not readings:
             raise ValueError(f"{name} is not the local zone; write UTC, +01:00 or Europe/Berlin")
     if len(readings) > 1:

@@ -34,7 +34,7 @@ class KeyLog(AbstractContextManager["KeyLog"]):
     def __init__(self) -> None:
         self._file = tempfile.TemporaryFile()  # noqa: SIM115  closed by __exit__
         self._last_batch = (0, 0)
-        """Its position in the file, and `count` before it."""
+        """The last batch's offset in the file, and `count` before it."""
         self.count = 0
 
     def __exit__(self, *_error: object) -> None:
@@ -60,20 +60,22 @@ class KeyLog(AbstractContextManager["KeyLog"]):
             yield msgspec.msgpack.decode(self._file.read(length), type=tuple[int, list[bytes]])
 
     def among(self, db: int, keys: Sequence[bytes]) -> set[bytes]:
-        """Return those of some keys that were recorded; this reads the whole file."""
+        """Return which of these keys were recorded. This reads the whole file."""
         wanted = set(keys)
-        return {key for own, batch in self if own == db for key in wanted.intersection(batch)}
+        return {
+            key for batch_db, batch in self if batch_db == db for key in wanted.intersection(batch)
+        }
 
 
 class Transfer:
-    """Copies batches of keys, and never overwrites one.
+    """Copies batches of keys, and never overwrites a key.
 
     Args:
         source: A server whose keys change only by expiring.
         target: The running server.
-        address: That of the target, for errors.
-        log: Gets each key before it is sent, so that it can be removed after a lost reply.
-        dialect: How to copy by value; None: with DUMP and RESTORE.
+        address: The target's address, for errors.
+        log: Records each key before it is sent, so that it can be removed after a lost reply.
+        dialect: How to copy by value; None uses DUMP and RESTORE.
     """
 
     def __init__(
@@ -98,11 +100,11 @@ class Transfer:
 
     def batches(self) -> Iterator[list[bytes]]:
         """Yield the keys of the source database; SCAN repeats some if its table shrinks."""
-        for found in client.steps(self._source, at_once=LARGEST_BATCH):
-            keys, at = list(dict.fromkeys(found)), 0
-            while at < len(keys):
-                batch = keys[at : at + self._size]
-                at += len(batch)
+        for scanned in client.steps(self._source, at_once=LARGEST_BATCH):
+            keys, start = list(dict.fromkeys(scanned)), 0
+            while start < len(keys):
+                batch = keys[start : start + self._size]
+                start += len(batch)
                 yield batch
 
     def copy(self, keys: Sequence[bytes]) -> Sequence[bytes]:
@@ -116,7 +118,7 @@ class Transfer:
         deadlines = [0] * len(keys)
         if self._has_expiries:  # first, or a key that expires in between would last for ever
             asked = self._source.call_many(list(zip(repeat(b"PEXPIRETIME"), keys)))
-            deadlines = [max(0, replies.count(one)) for one in asked]
+            deadlines = [max(0, replies.count(reply)) for reply in asked]
         payloads = self._source.call_many(list(zip(repeat(b"DUMP"), keys)))
         commands = [
             (b"RESTORE", key, deadline or b"0", payload, b"ABSTTL")
@@ -137,7 +139,7 @@ class Transfer:
 
     def _require_repeats(self, answers: dict[bytes, Reply]) -> None:
         """Raise the first refusal, unless it is of a key that an earlier batch has copied."""
-        refused = {key: one for key, one in answers.items() if isinstance(one, ErrorReply)}
+        refused = {key: answer for key, answer in answers.items() if isinstance(answer, ErrorReply)}
         self._log.amend(self._db, [key for key in answers if key not in refused])
         repeated = self._log.among(self._db, list(refused))
         for key, reply in refused.items():
@@ -150,8 +152,8 @@ class Transfer:
             repeated = self._log.among(self._db, keys)
             values = [value for value in values if value.key not in repeated]
             # Unlike RESTORE, these commands would write over another client's key.
-            if theirs := self._existing([value.key for value in values]):
-                why = f"others have created {theirs} of its keys meanwhile"
+            if foreign_keys := self._existing([value.key for value in values]):
+                why = f"others have created {foreign_keys} of its keys meanwhile"
                 raise in_use(self._address, why, "stopped workers and producers")
         self._log.add(self._db, [value.key for value in values])
         try:
