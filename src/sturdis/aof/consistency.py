@@ -23,7 +23,7 @@ class FileFacts(Struct, frozen=True):
     """Size and modification time of a file."""
 
     size: int
-    """0 also for a base that holds no key."""
+    """The size in bytes; 0 also for a base file without keys."""
     modified: int
     """Modification time in nanoseconds."""
 
@@ -37,7 +37,7 @@ class _Numbered(Struct, frozen=True):
 
 
 def find_problem(manifest: Manifest, files: Mapping[bytes, FileFacts]) -> str:
-    """Return why a server that follows the manifest would lose data; empty: it would not.
+    """Return why a server that follows the manifest would lose data; empty if it would not.
 
     Args:
         manifest: The manifest to check.
@@ -73,7 +73,7 @@ class _ServerView:
         self._files = files
         self._base = manifest.base
         self._increments = manifest.increments
-        self._history = {e.name for e in manifest.entries if e.kind is FileKind.HISTORY}
+        self._history = {entry.name for entry in manifest.entries if entry.kind is FileKind.HISTORY}
 
     def last_number(self, *, is_base: bool) -> int:
         """Return the number that the server's next base or increment follows."""
@@ -110,9 +110,9 @@ class _ServerView:
 
 
 def _parse_name(name: bytes, manifest: Manifest) -> _Numbered | None:
-    """Return a file's number and kind; None: no server would read or remove it."""
-    if found := _NAME.fullmatch(name):
-        return _Numbered(name, found["kind"] == b"base", int(found["number"]))
+    """Return a file's number and kind; None if no server would read or remove it."""
+    if match := _NAME.fullmatch(name):
+        return _Numbered(name, match["kind"] == b"base", int(match["number"]))
     if name == _REDIS_6_BASE:
         return _Numbered(name, is_base=True, number=1)
     entry = next((item for item in manifest.entries if item.name == name), None)
@@ -122,8 +122,8 @@ def _parse_name(name: bytes, manifest: Manifest) -> _Numbered | None:
 
 
 def _number(entry: ManifestEntry) -> int:
-    found = _NAME.fullmatch(entry.name)
-    return int(found["number"]) if found else entry.sequence
+    match = _NAME.fullmatch(entry.name)
+    return int(match["number"]) if match else entry.sequence
 
 
 def _text(name: bytes) -> str:

@@ -41,7 +41,7 @@ class Copied(Struct, frozen=True):
     left_out: int
     """Bytes of a partial write at the end of the last file, which were not copied."""
     server: str | None
-    """The server that `up` picks for the copy; None: not installed, so `--server` is needed."""
+    """The server that `up` picks for the copy; None if it is not installed."""
 
 
 def require_rewritten(origin: AofLocation, before: Manifest, after: Manifest) -> None:

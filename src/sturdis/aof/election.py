@@ -1,4 +1,4 @@
-"""Which of several servers becomes master, and whose data may be replaced without a copy.
+"""Decides which server becomes master, and whose data may be replaced without a backup.
 
 render/scripts/election.awk does the same in pods; one table tests both.
 docs/decisions/sentinel.md#who-is-master.
@@ -19,23 +19,23 @@ State = Literal["whole", "empty", "repaired", "damaged", "unseen"]
 Place = TypeVar("Place")
 
 MAJORITY = 2
-"""Members with whole data that may decide without the third."""
+"""How many members with intact data can elect a master without the third."""
 
 
 class Holding(Struct, frozen=True):
-    """The data of one member. Only whole data is known to have all writes up to its position."""
+    """The state of one member's data. Only "whole" data has all writes up to its position."""
 
     state: State
     stamp: Stamp | None = None
-    """The last one in its files."""
+    """The last position stamp in its files; None if there is none."""
     after: int = 0
     """Bytes of writes in its increments after the stamp, or all of them if there is none."""
     is_exact: bool = True
     """False if its base may contain further writes, so that `after` is a lower bound."""
     written: int = 0
-    """Unix time of the last change of its files."""
+    """Unix time at which its files were last modified."""
     was_master: bool = False
-    """If so, the writes after its stamp may belong to no other member's history."""
+    """Whether it was master. Its writes after the stamp may then exist on no other member."""
     problem: str = ""
     """Why it is damaged or unseen."""
 
@@ -77,26 +77,36 @@ def as_damaged(holding: Holding, problem: str) -> Holding:
 
 
 def elect(holdings: Sequence[Holding], named: int | None) -> int | None:
-    """Return the member that is furthest along; None: that cannot be known.
+    """Return the index of the member that is furthest along; None if that is uncertain.
 
     Args:
         holdings: The data of each member.
         named: The last master according to the sentinels, which wins a tie.
     """
-    filled = [number for number, one in enumerate(holdings) if one.state != "empty"]
-    if not filled:
+    non_empty = [number for number, holding in enumerate(holdings) if holding.state != "empty"]
+    if not non_empty:
         return named or 0
-    others = foreign(holdings)
-    whole = [n for n in filled if holdings[n].state == "whole" and n not in others]
+    foreign_members = foreign(holdings)
+    whole = [
+        member
+        for member in non_empty
+        if holdings[member].state == "whole" and member not in foreign_members
+    ]
     if not whole:
-        return filled[0] if [holdings[number].state for number in filled] == ["repaired"] else None
+        return (
+            non_empty[0]
+            if [holdings[number].state for number in non_empty] == ["repaired"]
+            else None
+        )
     best = _furthest(holdings, whole, named)
-    doubts = others | {n for n in filled if _may_be_further(holdings[n], holdings[best])}
+    doubts = foreign_members | {
+        member for member in non_empty if _may_be_further(holdings[member], holdings[best])
+    }
     return best if not doubts or len(set(whole) - doubts) >= MAJORITY else None
 
 
 def named_master(views: Sequence[tuple[int, Place]]) -> Place | None:
-    """Return the master that the sentinels name; None: none of them names one.
+    """Return the master that the sentinels name; None if none of them names one.
 
     The latest failover counts, even if only one sentinel knows of it yet. Within an epoch most
     sentinels decide, and then the first. render/scripts/master.sh does the same in pods.
@@ -110,32 +120,38 @@ def named_master(views: Sequence[tuple[int, Place]]) -> Place | None:
 
 
 def foreign(holdings: Sequence[Holding]) -> set[int]:
-    """Return the members whose data may be another deployment's.
+    """Return the members whose data may come from another deployment.
 
-    If lineages differ, that is every member but those of the lineage which two whole ones share.
+    If lineages differ, that is every member outside the lineage that two intact members share.
     """
-    stamped = {n: one.stamp.lineage for n, one in enumerate(holdings) if one.stamp}
+    stamped = {
+        member: holding.stamp.lineage for member, holding in enumerate(holdings) if holding.stamp
+    }
     lineages = {number: lineage for number, lineage in stamped.items() if lineage}
     if len(set(lineages.values())) <= 1:
         return set()
-    whole = Counter(lineage for n, lineage in lineages.items() if holdings[n].state == "whole")
+    whole = Counter(
+        lineage for member, lineage in lineages.items() if holdings[member].state == "whole"
+    )
     return {number for number, lineage in lineages.items() if whole[lineage] < MAJORITY}
 
 
 def describe(holdings: Sequence[Holding]) -> list[str]:
     """Return a line for each member."""
-    others = foreign(holdings)
+    foreign_members = foreign(holdings)
     return [
-        f"{one}; it began in another deployment than the data of another server"
-        if number in others
-        else str(one)
-        for number, one in enumerate(holdings)
+        f"{holding}; it began in another deployment than the data of another server"
+        if number in foreign_members
+        else str(holding)
+        for number, holding in enumerate(holdings)
     ]
 
 
 def _furthest(holdings: Sequence[Holding], whole: Sequence[int], named: int | None) -> int:
     ranked = sorted(
-        whole, key=lambda n: (holdings[n].stamped, n == named, holdings[n].written), reverse=True
+        whole,
+        key=lambda member: (holdings[member].stamped, member == named, holdings[member].written),
+        reverse=True,
     )
     first = holdings[ranked[0]]
     if first.stamp is None and not first.is_exact:  # its increments begin at an unknown point
@@ -143,14 +159,14 @@ def _furthest(holdings: Sequence[Holding], whole: Sequence[int], named: int | No
     return max(ranked, key=lambda number: holdings[number].position)
 
 
-def _may_be_further(other: Holding, best: Holding) -> bool:
-    if other.state == "whole":
-        return other.stamp is None and not other.is_exact and best.stamp is not None
-    return other.stamp is None or other.position > best.position
+def _may_be_further(member: Holding, best: Holding) -> bool:
+    if member.state == "whole":
+        return member.stamp is None and not member.is_exact and best.stamp is not None
+    return member.stamp is None or member.position > best.position
 
 
 def covers(source: Stamp | None, member: Holding) -> bool:
-    """Return whether whole data with the stamp `source` is known to have all writes of `member`."""
+    """Return whether intact data stamped `source` is known to have all writes of `member`."""
     if member.state == "empty":
         return True
     if member.state != "whole" or member.stamp is None or source is None:

@@ -38,7 +38,7 @@ class StoredData(Struct, frozen=True):
     written: int
     """Unix time of the last write, or of the start of a snapshot; 0 if unknown."""
     keys: int | None = None
-    """Keys in the first database of a snapshot; None: not known."""
+    """Keys in the first database of a snapshot; None if unknown."""
     began_empty: int = 0
     """Unix time at which a server created this AOF empty; 0 if it did not, or rewrote it since."""
 
@@ -60,7 +60,7 @@ class FolderSurvey(Struct, frozen=True):
     """The folder's path, for messages."""
     names: frozenset[str]
     data: tuple[StoredData, ...]
-    """The newest first."""
+    """The snapshots and AOFs in the folder, newest first."""
     server: FolderServer | None
     hidden: tuple[int, ...]
     """PIDs of other users' servers, whose folders this user cannot see."""
@@ -69,7 +69,7 @@ class FolderSurvey(Struct, frozen=True):
 
     @property
     def newest(self) -> StoredData | None:
-        """The data that was written last; None: there is none."""
+        """The data that was written last; None if there is none."""
         return self.data[0] if self.data else None
 
     def free_copy(self, name: str) -> str:
@@ -78,7 +78,7 @@ class FolderSurvey(Struct, frozen=True):
         return f"{self.folder.rstrip('/')}/{free}"
 
     def find(self, name: str) -> StoredData | None:
-        """Return the data of that name; None: there is none."""
+        """Return the snapshot or AOF of that name; None if there is none."""
         return next((item for item in self.data if item.name == name), None)
 
 
@@ -108,15 +108,19 @@ def describe(found: FolderSurvey) -> str:
     server, snapshot = found.server, found.find(SNAPSHOT)
     if server is None:
         return ""
-    at = f" at {server.address}" if server.address else ""
-    told = f"process {server.pid} serves from it{at}"
+    where = f" at {server.address}" if server.address else ""
+    description = f"process {server.pid} serves from it{where}"
     if server.has_file:
-        return told
-    told += ", without an append-only file"
+        return description
+    description += ", without an append-only file"
     if server.keys is None or snapshot is None or snapshot.keys is None:
-        return told
-    told += f"; it has {server.keys} keys, and {SNAPSHOT} {snapshot.keys}"
-    return f"{told}, so it may have started empty" if server.keys < snapshot.keys else told
+        return description
+    description += f"; it has {server.keys} keys, and {SNAPSHOT} {snapshot.keys}"
+    return (
+        f"{description}, so it may have started empty"
+        if server.keys < snapshot.keys
+        else description
+    )
 
 
 def save_first(found: FolderSurvey) -> str:
@@ -133,7 +137,7 @@ def save_first(found: FolderSurvey) -> str:
         switch_on = commands.sturdis("doctor", "--append-only")
         return f"{switch_on}    writes all its data into the folder; stop the server only then"
     enter = f"nsenter -t {server.pid} -n " if server.is_contained else ""
-    look = f"{enter}{commands.redis('info', 'persistence')}"
+    check = f"{enter}{commands.redis('info', 'persistence')}"
     if server.has_file:
         write = f"{enter}{commands.redis('bgrewriteaof')}"
     else:  # -L: the targets of symlinks would be replaced too
@@ -141,7 +145,7 @@ def save_first(found: FolderSurvey) -> str:
         write = f"{copy} && {enter}{commands.redis('config', 'set', 'appendonly', 'yes')}"
     return (
         f"{write}    writes all its data into the folder\n"
-        f"{look}    says aof_rewrite_in_progress:0 when that is done; stop the server only then"
+        f"{check}    says aof_rewrite_in_progress:0 when that is done; stop the server only then"
     )
 
 
@@ -170,41 +174,42 @@ def refuse_other_forms(found: FolderSurvey, then: str = "") -> None:
             why=f"with appendonly yes a server does not load {SNAPSHOT}: it would start empty",
             do=do,
         )
-    others = ", ".join(sorted(found.names & {SINGLE_FILE, SNAPSHOT} - {newest.name}))
+    older = ", ".join(sorted(found.names & {SINGLE_FILE, SNAPSHOT} - {newest.name}))
     raise DataError(
         "data.single_file",
         f"{found.folder} holds an append-only file of Redis before 7.0",
         why=f"{SINGLE_FILE} is one file; since 7.0 it is several, led by a manifest"
-        + (f"; {newest.name} is newer than {others}, by their times" if others else ""),
+        + (f"; {newest.name} is newer than {older}, by their times" if older else ""),
         do=do,
     )
 
 
-def _custom_name_error(found: FolderSurvey, newest: StoredData) -> DataError:
-    folder = found.folder.rstrip("/")
-    parts, _, name = newest.name.partition("/")
-    copy = shell_command("cp", "-a", f"{folder}/{parts}", f"{folder}/{FOLDER}")
+def _custom_name_error(survey: FolderSurvey, newest: StoredData) -> DataError:
+    folder = survey.folder.rstrip("/")
+    aof_directory, _, name = newest.name.partition("/")
+    copy = shell_command("cp", "-a", f"{folder}/{aof_directory}", f"{folder}/{FOLDER}")
     if name != MANIFEST:
         renamed = shell_command("mv", f"{folder}/{FOLDER}/{name}", f"{folder}/{USUAL}")
         copy = f"{copy} && {renamed}"
     return DataError(
         "data.manifest",
-        f"{found.folder} has its append-only file under another name",
-        why=f"{newest.name} is newer than {SNAPSHOT if SNAPSHOT in found.names else SINGLE_FILE}: "
+        f"{survey.folder} has its append-only file under another name",
+        why=f"{newest.name} is newer than {SNAPSHOT if SNAPSHOT in survey.names else SINGLE_FILE}: "
         "its server has an appenddirname or appendfilename of its own",
-        do=f"{look_first(found)}\n{copy}    gives a copy of it the usual name; then run this again",
+        do=f"{look_first(survey)}\n{copy}    gives a copy of it the usual name; then run this "
+        "again",
     )
 
 
 def look_first(found: FolderSurvey) -> str:
     """Return advice for the case that a server runs on the folder but cannot be seen."""
-    others = ", or it is that of another user: process " if found.hidden else ""
-    others += ", ".join(map(str, found.hidden))
+    hidden_note = ", or it is that of another user: process " if found.hidden else ""
+    hidden_note += ", ".join(map(str, found.hidden))
     return (
         "no running server is seen on it. If there is one in a container or on another machine"
-        f"{others}, its memory may hold newer data: copy the folder, type CONFIG SET appendonly "
-        "yes there, stop it when its INFO says aof_rewrite_in_progress:0, and look again. If there "
-        "is none:"
+        f"{hidden_note}, its memory may hold newer data: copy the folder, type CONFIG SET "
+        "appendonly yes there, stop it when its INFO says aof_rewrite_in_progress:0, and look "
+        "again. If there is none:"
     )
 
 
@@ -226,9 +231,12 @@ def newer_beside(found: FolderSurvey) -> str:
     if newest is None or found.find(USUAL) is None:
         return ""
     if newest.name == USUAL:
-        others = (item.name for item in found.data if item.is_led and item.name != USUAL)
-        other = next(others, "")
-        return other and f"{other} lists other data, from a server with another appendfilename"
+        manifests = (item.name for item in found.data if item.is_led and item.name != USUAL)
+        other_manifest = next(manifests, "")
+        return (
+            other_manifest
+            and f"{other_manifest} lists other data, from a server with another appendfilename"
+        )
     return (
         f"{newest.name} is newer than {FOLDER}: it is the same if the last server on the folder "
         "kept both; if that ran with appendonly no, it holds what was written since"

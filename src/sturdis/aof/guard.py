@@ -213,32 +213,34 @@ def decide(path: str, scan: Scan, *, last: bool, torn: int = 0) -> CutTail | Non
 
 
 def _refuse_truncation(code: str, path: str, scan: Scan, why: str) -> DataError:
-    odd = f"; the first byte that does not fit is {scan.fault}" if scan.fault < scan.size else ""
-    parts, _, name = path.rpartition("/")
-    beside = f"{_data_folder_of(parts)}/{CUT_FOLDER}"
-    kept = f"{beside}/{name}.{scan.size}"
+    fault_note = (
+        f"; the first byte that does not fit is {scan.fault}" if scan.fault < scan.size else ""
+    )
+    aof_directory, _, name = path.rpartition("/")
+    cut_directory = f"{_data_folder_of(aof_directory)}/{CUT_FOLDER}"
+    backup = f"{cut_directory}/{name}.{scan.size}"
     truncate = " && ".join(
         shell_command(*words)
         for words in (
-            ("mkdir", "-p", beside),
-            ("mkdir", kept),  # fails the second time, before the copy would be overwritten
-            ("cp", path, kept),
+            ("mkdir", "-p", cut_directory),
+            ("mkdir", backup),  # fails the second time, before the copy would be overwritten
+            ("cp", path, backup),
             ("truncate", "-c", "-s", str(scan.safe_end), path),
         )
     )
     return DataError(
         code,
         f"{path} is whole up to byte {scan.safe_end}, and {units.human_bytes(scan.excess)} follow",
-        why=f"{why}{odd}",
+        why=f"{why}{fault_note}",
         do=f"{_repair(path.rpartition('/')[0])} shows what of it can be kept, and asks; or lose "
         f"what follows with `{truncate}`, which keeps a copy; then {sturdis()} up",
     )
 
 
-def _repair(parts: str) -> str:
-    """Return the command that repairs the data folder with the append-only file in `parts`."""
-    return PLAIN.sturdis("repair", _data_folder_of(parts))
+def _repair(aof_directory: str) -> str:
+    """Return the command that repairs the data directory that holds `aof_directory`."""
+    return PLAIN.sturdis("repair", _data_folder_of(aof_directory))
 
 
-def _data_folder_of(parts: str) -> str:
-    return parts.removesuffix(FOLDER).rstrip("/") or "."
+def _data_folder_of(aof_directory: str) -> str:
+    return aof_directory.removesuffix(FOLDER).rstrip("/") or "."

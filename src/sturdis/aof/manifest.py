@@ -30,7 +30,7 @@ def split_words(line: bytes) -> list[bytes]:
     Raises:
         ValueError: A quote is not closed, or text follows the closing quote.
     """
-    found = []
+    words = []
     at = _skip_blanks(line, 0)
     while at < len(line):
         word = _WORD.match(line, at)
@@ -38,9 +38,9 @@ def split_words(line: bytes) -> list[bytes]:
             raise ValueError("a quote is not closed, or not followed by a space")
         double = _ESCAPE.sub(_unescape, word["double"] or b"")
         single = (word["single"] or b"").replace(b"\\'", b"'")
-        found.append(word["plain"] + double + single)
+        words.append(word["plain"] + double + single)
         at = _skip_blanks(line, word.end())
-    return found
+    return words
 
 
 def quote_word(word: bytes) -> bytes:

@@ -95,8 +95,8 @@ def _names_pattern(names: tuple[tuple[bytes, int], ...], count: int) -> bytes:
         if words == count or count >= -words > 0:
             by_length.setdefault(len(name), []).extend((name, name.lower()))
     lengths = (
-        rb"%d\r\n(?:%b)" % (length, b"|".join(map(re.escape, sorted(some))))
-        for length, some in sorted(by_length.items())
+        rb"%d\r\n(?:%b)" % (length, b"|".join(map(re.escape, sorted(same_length))))
+        for length, same_length in sorted(by_length.items())
     )
     return rb"(?>\$(?:%b)\r\n)" % b"|".join(lengths) if by_length else b""
 
@@ -141,7 +141,7 @@ class Layout(Struct, frozen=True):
     """The RESP framing: argument counts, lengths and terminators."""
 
     def unit_at(self, offset: int) -> Span | None:
-        """Return the unit that holds the byte at `offset`; None: none does."""
+        """Return the command or transaction that holds the byte at `offset`, or None."""
         return next((unit for unit in self.units if unit.start <= offset < unit.end), None)
 
     def frame_bytes(self, start: int) -> list[int]:
@@ -175,11 +175,11 @@ def _end_of_entry(content: bytes, at: int, frame: list[Span]) -> int | None:
     """
     if annotation := ANNOTATION.match(content, at):
         return annotation.end()
-    found = list(_frame_of_command(content, at))
-    if not found or found[-1] is None:
+    spans = list(_frame_of_command(content, at))
+    if not spans or spans[-1] is None:
         return None
-    frame.extend(span for span in found if span)
-    return max(span.end for span in found if span)
+    frame.extend(span for span in spans if span)
+    return max(span.end for span in spans if span)
 
 
 def _frame_of_command(content: bytes, at: int) -> Iterator[Span | None]:

@@ -146,7 +146,7 @@ class _Scanner:
         self._buffer: list[bytes] = []
         self._wanted = 1
         self.command = 0
-        """Offset of the current command; below, its argument count, arguments left, and name."""
+        """The offset of the current command. The next three attributes describe it too."""
         self._count = 0
         self._missing = 0
         self._name: bytes | None = None
@@ -178,74 +178,76 @@ class _Scanner:
         if self._size - self._start >= self._wanted:
             self._read(b"".join(self._buffer))
 
-    def _read(self, held: bytes) -> None:
+    def _read(self, buffer: bytes) -> None:
         at = 0
         try:
             while True:
                 if self._missing:
-                    at = self._read_arguments(held, at)
-                    self._end_command(held, at)
+                    at = self._read_arguments(buffer, at)
+                    self._end_command(buffer, at)
                 else:
-                    at = self._skip_short_commands(held, at)
-                    at = self._read_header(held, at)
+                    at = self._skip_short_commands(buffer, at)
+                    at = self._read_header(buffer, at)
         except _IncompleteError as short:
-            self._buffer = [held[at:]]
+            self._buffer = [buffer[at:]]
             self._wanted = short.wanted
             self._start += at
         except _FaultError as fault:
             self._buffer = []
             self._fault = fault.at
-            self._only_nuls = not held[max(0, fault.at - self._start) :].strip(b"\0")
+            self._only_nuls = not buffer[max(0, fault.at - self._start) :].strip(b"\0")
 
-    def _skip_short_commands(self, held: bytes, at: int) -> int:
+    def _skip_short_commands(self, buffer: bytes, at: int) -> int:
         if self._size < FAST_FROM:
             return at
         if self._short is None:
             names = None if self._arities is None else tuple(self._arities.items())
             self._short = resp.short_commands(names)
-        match = self._short.match(held, at)
+        match = self._short.match(buffer, at)
         end = at if match is None else match.end()
         if end > at:
             self._advance_safe_end(end)
         return end
 
-    def _read_header(self, held: bytes, at: int) -> int:
+    def _read_header(self, buffer: bytes, at: int) -> int:
         """Consume an annotation, or the header of a command."""
-        if held[at : at + 1] == b"#":
-            end = self._match_line(resp.ANNOTATION, held, at).end()
+        if buffer[at : at + 1] == b"#":
+            end = self._match_line(resp.ANNOTATION, buffer, at).end()
             if self.in_transaction and self._annotation_at is None:
                 self._annotation_at = self._start + at
             self._advance_safe_end(end)
             return end
-        count = self._match_line(self._count_line, held, at)
+        count = self._match_line(self._count_line, buffer, at)
         self.command, self._count, self._name = self._start + at, int(count[1]), None
         self._missing = self._count
         return count.end()
 
-    def _read_arguments(self, held: bytes, at: int) -> int:
+    def _read_arguments(self, buffer: bytes, at: int) -> int:
         """Consume the complete arguments of the current command."""
         missing, length_at = self._missing, self._length_line.match
-        while missing and (length := length_at(held, at)):
+        while missing and (length := length_at(buffer, at)):
             end = length.end() + int(length[1])
-            if held[end : end + 2] != resp.CRLF and not self._is_tolerated_terminator(held, end):
+            if buffer[end : end + 2] != resp.CRLF and not self._is_tolerated_terminator(
+                buffer, end
+            ):
                 break
             if self._name is None:
-                shown = min(end, length.end() + NAME_BYTES)
-                self._name = held[length.end() : shown].upper()
+                name_end = min(end, length.end() + NAME_BYTES)
+                self._name = buffer[length.end() : name_end].upper()
             at = end + 2
             missing -= 1
         self._missing = missing
         return at
 
-    def _is_tolerated_terminator(self, held: bytes, at: int) -> bool:
+    def _is_tolerated_terminator(self, buffer: bytes, at: int) -> bool:
         """Return whether servers accept these two bytes in place of an argument's CRLF."""
-        return self._separator is not None and self._separator.match(held, at) is not None
+        return self._separator is not None and self._separator.match(buffer, at) is not None
 
-    def _end_command(self, held: bytes, at: int) -> None:
+    def _end_command(self, buffer: bytes, at: int) -> None:
         if self._missing:
-            length = self._match_line(self._length_line, held, at)
+            length = self._match_line(self._length_line, buffer, at)
             end = length.end() + int(length[1])
-            ending = held[end : end + 2]
+            ending = buffer[end : end + 2]
             if self._arities is not None and int(length[1]) > LONGEST:
                 raise _FaultError(self._start + at)
             is_short = len(ending) == 1 and self._is_tolerated_terminator(ending + b"\n", 0)
@@ -273,21 +275,21 @@ class _Scanner:
         if not self.in_transaction:
             self._safe_end = self._start + end
 
-    def _match_line(self, kind: re.Pattern[bytes], held: bytes, at: int) -> re.Match[bytes]:
-        match = kind.match(held, at)
+    def _match_line(self, kind: re.Pattern[bytes], buffer: bytes, at: int) -> re.Match[bytes]:
+        match = kind.match(buffer, at)
         if match is not None:
             return match
-        beginning = resp.BEGINNINGS[kind].match(held, at)
-        fits = at if beginning is None else beginning.end()
-        if fits == len(held):
-            raise _IncompleteError(fits - at + 1)
-        raise _FaultError(self._start + fits)
+        beginning = resp.BEGINNINGS[kind].match(buffer, at)
+        valid_end = at if beginning is None else beginning.end()
+        if valid_end == len(buffer):
+            raise _IncompleteError(valid_end - at + 1)
+        raise _FaultError(self._start + valid_end)
 
     def judge(self) -> Scan:
         """Return the result, after the whole file was fed."""
-        odd = self._find_corruption()
-        if odd is not None:
-            return Scan(self._size, self._safe_end, Tail.CORRUPT, odd)
+        corrupt_at = self._find_corruption()
+        if corrupt_at is not None:
+            return Scan(self._size, self._safe_end, Tail.CORRUPT, corrupt_at)
         if self._fault is not None:
             return Scan(self._size, self._safe_end, Tail.NULS, self._fault)
         tail = Tail.OPEN_TRANSACTION if self.in_transaction else Tail.TORN_COMMAND

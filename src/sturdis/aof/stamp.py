@@ -59,17 +59,17 @@ class Stamp(Struct, frozen=True, order=True):
 
 
 def parse(text: bytes) -> Stamp | None:
-    """Return the first stamp in `text`; None: there is none."""
-    found = _LINE.search(text)
-    if found is None:
+    """Return the first stamp in `text`; None if there is none."""
+    match = _LINE.search(text)
+    if match is None:
         return None
-    return Stamp(int(found[1]), int(found[2]), found[3].decode(), found[4].decode(), int(found[5]))
+    return Stamp(int(match[1]), int(match[2]), match[3].decode(), match[4].decode(), int(match[5]))
 
 
 def advance(last: Stamp | None, replication_id: str, now: int) -> Stamp:
     """Return the stamp that a master writes after `last`; `now` is the Unix time."""
-    own = replication_id[:HISTORY_DIGITS]
-    history = f"{last.history.partition('.')[0] if last else own}.{own}"
+    short_id = replication_id[:HISTORY_DIGITS]
+    history = f"{last.history.partition('.')[0] if last else short_id}.{short_id}"
     if last is None:
         return Stamp(now, 1, history)
     if last.history == history:

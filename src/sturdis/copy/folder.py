@@ -1,4 +1,4 @@
-"""Copying the files of an append-only file into a new data folder that `up` runs on at once."""
+"""Copies a multi-part AOF into a new data directory, on which `up` can start directly."""
 
 import contextlib
 import fcntl
@@ -23,7 +23,7 @@ from sturdis.local import files as local_files
 from sturdis.local.aof_guard import CHUNK, chunks, ends, verify_rdb
 
 UNFINISHED = ".copying"
-"""Where in the new folder a copy is written; `up` refuses a folder that has it."""
+"""The subdirectory that holds a copy in progress. `up` refuses a directory that has it."""
 
 
 class Files(Protocol):
@@ -33,7 +33,7 @@ class Files(Protocol):
         """Return a file's size in bytes."""
 
     def read(self, path: Path) -> Iterator[bytes]:
-        """Yield as many bytes as the file has now."""
+        """Yield a file's content in chunks, up to its current size."""
 
 
 class LocalFiles:
@@ -44,37 +44,37 @@ class LocalFiles:
         return path.stat().st_size
 
     def read(self, path: Path) -> Iterator[bytes]:
-        """Yield as many bytes as the file has now."""
+        """Yield a file's content in chunks, up to its current size."""
         with path.open("rb") as reader:
-            left = os.fstat(reader.fileno()).st_size
-            while left and (chunk := reader.read(min(CHUNK, left))):
-                left -= len(chunk)
+            remaining = os.fstat(reader.fileno()).st_size
+            while remaining and (chunk := reader.read(min(CHUNK, remaining))):
+                remaining -= len(chunk)
                 yield chunk
 
 
 class CopyFolder:
-    """A folder that gets its append-only file when that is whole, and not before.
+    """The destination directory. The AOF is moved into place only when it is complete.
 
-    All is written inside it, as it may be the top of a volume: there is nothing beside that.
+    Work files stay inside it, because it may be a volume's mount point.
     """
 
     def __init__(self, path: Path, again: str = "", source: Files | None = None) -> None:
         self._source = source or LocalFiles()
         self._path = path.absolute()
         self._again = again or f"{sturdis()} copy DIR"
-        """What to type, with another folder for DIR."""
+        """The command to suggest after a failure, with DIR as the placeholder for a directory."""
         self.work = self._path / UNFINISHED
         self.parts = self.work / data_folder.AOF_FOLDER
 
     @contextlib.contextmanager
     def unfinished(self) -> Iterator[None]:
-        """Make room in the folder; what is not finished when the block ends is removed.
+        """Create and lock the work directory, and remove it when the block ends.
 
-        What a copy that was killed left there is removed as well.
+        Leftovers of a copy that was killed are removed as well.
 
         Raises:
             DataError: `data.not_empty`, `data.locked` or `data.not_writable`.
-            FormatError: `format.newer`, for what the state folder has on an earlier folder here.
+            FormatError: `format.newer`: a newer Sturdis has recorded state for this path.
         """
         programs.recall(self._path)
         with self.writing():
@@ -82,14 +82,14 @@ class CopyFolder:
             if not is_new:
                 self._require_empty()
                 if rights.is_exposed(self._path):
-                    raise self._of_another()
+                    raise self._foreign_owner()
             self._path.mkdir(mode=0o700, parents=True, exist_ok=True)
             self.work.mkdir(mode=0o700, exist_ok=True)
-            # a file: network file systems lock no folder
+            # Lock a file: network file systems cannot lock a directory.
             flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW
             lock = os.open(self.work / "lock", flags, 0o600)
         try:
-            self._take(lock)
+            self._acquire(lock)
             try:
                 with self.writing():
                     self._require_empty()  # another copy may have ended before the lock was taken
@@ -100,13 +100,13 @@ class CopyFolder:
                 with signals.ignored():
                     shutil.rmtree(self.work, ignore_errors=True)
                     if is_new:
-                        with contextlib.suppress(OSError):  # it is finished
+                        with contextlib.suppress(OSError):  # not empty if the copy finished
                             self._path.rmdir()
         finally:
             os.close(lock)
 
     def manifest(self, origin: AofLocation) -> Manifest:
-        """Read the manifest that leads the server's files now.
+        """Read the source server's current manifest.
 
         Raises:
             TargetError: `target.files_elsewhere`.
@@ -123,10 +123,10 @@ class CopyFolder:
     def copy(
         self, origin: AofLocation, manifest: Manifest, tell: Callable[[CopyProgress], None]
     ) -> int:
-        """Copy what a server loads, cut the last file at its safe end, and check what was written.
+        """Copy and verify the files that a server loads, and truncate the last one safely.
 
         Returns:
-            How many bytes were cut off: a write that was under way.
+            The number of bytes truncated, from a write that was in progress.
 
         Raises:
             DataError: `data.corrupt`, `data.torn_earlier` or `data.not_writable`.
@@ -136,7 +136,7 @@ class CopyFolder:
             total = sum(map(self._source.size, sources))
             done = 0
             for path in sources:
-                for size in _written(self._source.read(path), self.parts / path.name):
+                for size in _write_file(self._source.read(path), self.parts / path.name):
                     done += size
                     tell(CopyProgress("copying", done, max(done, total)))
             checked = [
@@ -145,7 +145,7 @@ class CopyFolder:
         return sum(checked)
 
     def finish(self, origin: AofLocation, manifest: Manifest, left_out: int) -> Copied:
-        """Lead the copied files by a manifest, say which server wrote them, and name the folder.
+        """Write the manifest and the server's release, and move the copy into place.
 
         Raises:
             DataError: `data.not_writable`.
@@ -183,20 +183,20 @@ class CopyFolder:
                 return 0
             if path.suffix == ".rdb":
                 raise guard.lost_base(str(path))
-        seen = scan.scan(chunks(path))
-        if not last or seen.tail is Tail.CORRUPT:
-            guard.decide(str(path), seen, last=last)
-        os.truncate(path, seen.safe_end)
+        result = scan.scan(chunks(path))
+        if not last or result.tail is Tail.CORRUPT:
+            guard.decide(str(path), result, last=last)
+        os.truncate(path, result.safe_end)
         local_files.sync_folder(path)
-        return seen.excess
+        return result.excess
 
     def _require_empty(self) -> None:
         names = {item.name for item in self._path.iterdir()} if self._path.is_dir() else {"a file"}
-        strange = {name for name in names if not data_folder.is_of_the_system(name)}
-        if strange - {UNFINISHED}:
+        user_files = {name for name in names if not data_folder.is_of_the_system(name)}
+        if user_files - {UNFINISHED}:
             raise self._not_empty()
 
-    def _take(self, lock: int) -> None:
+    def _acquire(self, lock: int) -> None:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
@@ -215,7 +215,7 @@ class CopyFolder:
             do=f"{self._again}, with a folder that is empty or not there",
         )
 
-    def _of_another(self) -> DataError:
+    def _foreign_owner(self) -> DataError:
         return DataError(
             "data.not_writable",
             f"{self._path} belongs to another user",
@@ -233,7 +233,7 @@ class CopyFolder:
 
 
 def installed_server(folder: Path) -> str | None:
-    """Return the installed server of the release that wrote a copy; None: there is none.
+    """Return the installed server of the release that wrote a copy; None if there is none.
 
     It is never the program that the copied server names itself.
     """
@@ -243,8 +243,8 @@ def installed_server(folder: Path) -> str | None:
     return None
 
 
-def _written(content: Iterator[bytes], to: Path) -> Iterator[int]:
-    """Write a new file to the disk; yield the size of each chunk."""
+def _write_file(content: Iterator[bytes], to: Path) -> Iterator[int]:
+    """Write and fsync a new file, yielding the size of each chunk."""
     with to.open("xb") as writer:
         for chunk in content:
             writer.write(chunk)

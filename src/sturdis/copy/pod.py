@@ -9,7 +9,7 @@ from sturdis.kubernetes import streams
 from sturdis.reach.pod import Container
 
 CHUNK = 4 << 20
-"""Bytes that one exec reads: each has a time limit, so a link that goes silent ends the copy."""
+"""Bytes read per exec. Each exec has a timeout, so a stalled connection ends the copy."""
 
 CHUNK_SECONDS = 120.0
 
@@ -29,7 +29,7 @@ class PodFiles:
         return int(self._run("wc", "-c", os.fspath(path)).split()[0])
 
     def read(self, path: Path) -> Iterator[bytes]:
-        """Yield as many bytes as the file has now.
+        """Yield a file's content in chunks, up to its current size.
 
         Raises:
             ClusterError: As for `size`; fewer bytes arrived.
@@ -45,10 +45,10 @@ class PodFiles:
 
     def _run(self, *command: str) -> bytes:
         cluster, pod, name = self._container
-        ran = streams.run_program(cluster, pod, name, command, seconds=CHUNK_SECONDS)
-        if ran.status:
-            raise self._failed(ran.err.decode(errors="replace").strip())
-        return ran.out
+        result = streams.run_program(cluster, pod, name, command, seconds=CHUNK_SECONDS)
+        if result.status:
+            raise self._failed(result.err.decode(errors="replace").strip())
+        return result.out
 
     def _failed(self, why: str) -> ClusterError:
         cluster, pod, name = self._container

@@ -1,4 +1,4 @@
-"""The server that is copied: it rewrites its append-only file, and keeps what that replaces."""
+"""The source server of a copy: triggers an AOF rewrite, and keeps old files until the end."""
 
 import contextlib
 import fcntl
@@ -25,14 +25,14 @@ from sturdis.servers import Release, Server
 
 @dataclass(frozen=True)
 class CopyNote:
-    """A note that this program holds."""
+    """A locked state file that remembers the original value of `aof-disable-auto-gc`."""
 
     path: Path
     before: str
-    """What the setting was before the first copy changed it."""
+    """The setting's value before the first copy changed it."""
 
     def remove(self) -> None:
-        """Remove the note: the setting is what it was."""
+        """Delete the file, once the setting has been restored."""
         self.path.unlink(missing_ok=True)
 
 
@@ -43,14 +43,14 @@ class _StoredNote(msgspec.Struct, frozen=True):
 
 @contextlib.contextmanager
 def hold_note(run_id: str, setting: str, *, name: str) -> Iterator[CopyNote]:
-    """Hold the note of the server that runs as `run_id` while the block lasts.
+    """Lock the state file of a server process during the block, creating it if needed.
 
-    It stays until it is removed: what a killed copy left counts, and else `setting`.
+    If a killed copy left the file behind, its value is used instead of `setting`.
 
     Args:
-        run_id: Which run of which server; one that is started again has forgotten the setting.
-        setting: What the setting is now.
-        name: Of the server, for people.
+        run_id: The server's `run_id`. A restart resets the setting, and changes this id.
+        setting: The current value of `aof-disable-auto-gc`.
+        name: The server's name, for messages.
 
     Raises:
         DataError: `data.locked` or `data.not_writable`.
@@ -61,7 +61,7 @@ def hold_note(run_id: str, setting: str, *, name: str) -> Iterator[CopyNote]:
     except OSError as error:
         raise _not_writable(Path(error.filename), error) from error
     try:
-        opened = _opened(path)
+        descriptor = _opened(path)
     except BlockingIOError as error:
         raise DataError(
             "data.locked",
@@ -72,40 +72,41 @@ def hold_note(run_id: str, setting: str, *, name: str) -> Iterator[CopyNote]:
     except OSError as error:
         raise _not_writable(path, error) from error
     try:
-        yield CopyNote(path, _read_or_written(opened, path, setting))
+        yield CopyNote(path, _read_or_store(descriptor, path, setting))
     finally:
-        os.close(opened)
+        os.close(descriptor)
 
 
 def _opened(path: Path) -> int:
-    """Open and lock the file `path`; one that its holder removed meanwhile is made anew.
+    """Open and lock a file. Retry if its previous holder deleted it in between.
 
     Raises:
-        OSError: It cannot be written; BlockingIOError: another holds it.
+        BlockingIOError: Another process holds the lock.
+        OSError: The file cannot be written.
     """
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     while True:
-        opened = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
-            fcntl.flock(opened, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:
-            os.close(opened)
+            os.close(descriptor)
             raise
-        if os.fstat(opened).st_nlink:
-            return opened
-        os.close(opened)
+        if os.fstat(descriptor).st_nlink:
+            return descriptor
+        os.close(descriptor)
 
 
-def _read_or_written(opened: int, path: Path, setting: str) -> str:
-    left = os.pread(opened, files.LONGEST_SMALL, 0)
-    if left in (b"yes", b"no"):  # earlier releases stored the bare setting
-        return left.decode()
-    formats.require_readable(str(path), left)
+def _read_or_store(descriptor: int, path: Path, setting: str) -> str:
+    content = os.pread(descriptor, files.LONGEST_SMALL, 0)
+    if content in (b"yes", b"no"):  # earlier releases stored the bare setting
+        return content.decode()
+    formats.require_readable(str(path), content)
     with contextlib.suppress(msgspec.DecodeError):
-        return msgspec.json.decode(left, type=_StoredNote).before
+        return msgspec.json.decode(content, type=_StoredNote).before
     try:
-        os.ftruncate(opened, 0)
-        os.pwrite(opened, msgspec.json.encode(_StoredNote(setting)), 0)
+        os.ftruncate(descriptor, 0)
+        os.pwrite(descriptor, msgspec.json.encode(_StoredNote(setting)), 0)
     except OSError as error:
         path.unlink()
         raise _not_writable(path, error) from error
@@ -126,11 +127,11 @@ SETTINGS = ("appendonly", "dir", "appenddirname", "appendfilename", KEEP)
 
 
 class CopySource:
-    """A server at an address that keeps an append-only file.
+    """The server to copy. It must have the AOF enabled.
 
     Args:
-        address: Where it answers.
-        commands: Commands that reach it again.
+        address: The server's address.
+        commands: Builds suggested commands for this server.
     """
 
     def __init__(self, address: Address, commands: Commands = PLAIN) -> None:
@@ -138,11 +139,11 @@ class CopySource:
         self._commands = commands
 
     def origin(self) -> AofLocation:
-        """Return where the server says that its files are, and what it is.
+        """Ask the server for the location of its AOF, and for its release.
 
         Raises:
             TargetError: `target.no_aof`, `target.not_allowed`; it cannot be reached.
-            AccessError: It does not let us in.
+            AccessError: The server refuses the login.
             ServerError: `server.too_old`.
         """
         with Link(self._address, life_seconds=LINK_SECONDS) as link:
@@ -165,34 +166,33 @@ class CopySource:
 
     @contextlib.contextmanager
     def keeping_history(self) -> Iterator[None]:
-        """Have the server keep the files that a rewrite replaces while the block lasts.
+        """Set `aof-disable-auto-gc` during the block, so that a rewrite deletes no file.
 
-        The setting is put back whatever ends the block, short of SIGKILL. Then a note is left; the
-        next copy from the same run of the server finds there what the setting was before. A server
-        that is started again has forgotten it by itself.
+        The setting is restored however the block ends, except by SIGKILL. In that case the next
+        copy finds the original value in a state file. A restart of the server also resets it.
 
         Raises:
             TargetError: `target.not_allowed`; it cannot be reached.
-            DataError: `data.locked`: another copy is under way; `data.not_writable`: no note.
+            DataError: `data.locked`: another copy is running; `data.not_writable`: the state file.
         """
         with Link(self._address, life_seconds=LINK_SECONDS) as link:
             run_id = self._info(link, "server").get("run_id", "")
-            if not re.fullmatch("[0-9a-f]{40}", run_id):  # it names a file here
+            if not re.fullmatch("[0-9a-f]{40}", run_id):  # it becomes a file name
                 raise not_heard(self._address, f"INFO gives {run_id!r} as its run_id")
             setting = self._setting(link, KEEP)
         with hold_note(run_id, setting, name=str(self._address)) as note:
             try:
-                self._keep("yes")
+                self._set_keep("yes")
                 yield
             finally:
-                with signals.ignored():  # a second Ctrl-C does not keep it from being put back
-                    self._put_back(note)
+                with signals.ignored():  # a second Ctrl-C must not interrupt this
+                    self._restore_setting(note)
 
     def rewrite(self, tell: Callable[[CopyProgress], None]) -> None:
-        """Have the server rewrite its file from now on, and wait until it has.
+        """Start a new AOF rewrite, and wait until it has finished.
 
-        A rewrite that is under way already is awaited first: writes that are acknowledged and not
-        yet in the file when it began are in the files after the next one.
+        A running rewrite is awaited first: only a new one is sure to include every write that has
+        been acknowledged.
 
         Raises:
             TargetError: `target.rewrite_failed`; it cannot be reached any more.
@@ -222,25 +222,25 @@ class CopySource:
             )
         return release
 
-    def _put_back(self, note: CopyNote) -> None:
+    def _restore_setting(self, note: CopyNote) -> None:
         try:
-            self._keep(note.before)
+            self._set_keep(note.before)
         except TargetError as error:
             if error.code != "target.unreachable":
                 raise
-            # it has ended, and has forgotten the setting
+            # The server has stopped, which resets the setting.
         note.remove()
 
-    def _keep(self, value: str) -> None:
+    def _set_keep(self, value: str) -> None:
         with Link(self._address, life_seconds=LINK_SECONDS) as link:
             self._allowed(link.call("CONFIG", "SET", KEEP, value))
 
     def _setting(self, link: Link, name: str) -> str:
         reply = self._allowed(link.call("CONFIG", "GET", name))
-        return _words(reply[1]) if isinstance(reply, tuple) and reply else ""
+        return _as_text(reply[1]) if isinstance(reply, tuple) and reply else ""
 
     def _info(self, link: Link, section: str) -> dict[str, str]:
-        return replies.parse(_words(self._allowed(link.call("INFO", section))))
+        return replies.parse(_as_text(self._allowed(link.call("INFO", section))))
 
     def _allowed(self, reply: Reply) -> Reply:
         return client.allowed(
@@ -260,11 +260,13 @@ class CopySource:
 
 
 def _step(info: dict[str, str]) -> CopyProgress:
-    done, total = (int(info.get(f"current_save_keys_{x}", 0)) for x in ("processed", "total"))
+    done, total = (
+        int(info.get(f"current_save_keys_{suffix}", 0)) for suffix in ("processed", "total")
+    )
     return CopyProgress("rewriting", done, total)
 
 
-def _words(reply: Reply) -> str:
+def _as_text(reply: Reply) -> str:
     if isinstance(reply, ErrorReply):
         return reply.text
     return reply.decode(errors="surrogateescape") if isinstance(reply, bytes) else str(reply)

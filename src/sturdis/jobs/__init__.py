@@ -1,1 +1,1 @@
-"""What every verb does with jobs: finding, reading, saving, pausing and restoring them."""
+"""Job operations shared by all commands: finding, reading, saving, pausing and restoring."""

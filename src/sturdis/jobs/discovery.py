@@ -24,27 +24,27 @@ def find(
         UsageError: `usage`: a named queue does not exist.
         RefusedError: The user may not list or read keys.
     """
-    found: list[QueueSnapshot] = []
+    snapshots: list[QueueSnapshot] = []
     if names:
         for queue in dict.fromkeys(names):
             with queues.selected(link := masters.link_of(queue), queue.db):
-                found.append(existing(link, queue))
-        return found, WHOLE
+                snapshots.append(existing(link, queue))
+        return snapshots, WHOLE
     searched = search.search_names(
         masters, sample=search.SAMPLE, own_db_only=masters.entry.is_of_db, progress=progress,
         any_bytes=True,
     )  # fmt: skip
     for db, possible in searched.databases.items():
-        for _name, link, some in masters.with_queues(possible.names):
+        for _name, link, local_names in masters.with_queues(possible.names):
             with queues.selected(link, db):
-                found += _look(link, some, possible.guessed)
-    return found, search.updated(searched.coverage, masters)
+                snapshots += _read_queues(link, local_names, possible.guessed)
+    return snapshots, search.updated(searched.coverage, masters)
 
 
 def find_again(
     masters: Masters, known: Collection[Queue], skipped: Container[Queue]
 ) -> tuple[list[QueueSnapshot], Coverage]:
-    """Do as `find` for all queues but `skipped`, with few commands.
+    """Find all queues except `skipped`, with fewer commands than `find`.
 
     The queues that an earlier search has found stand in for a sample of the keys.
     """
@@ -52,38 +52,42 @@ def find_again(
         masters, own_db_only=masters.entry.is_of_db, any_bytes=True,
         least_step=search.MOST_KEYS_A_STEP,
     )  # fmt: skip
-    found: list[QueueSnapshot] = []
+    snapshots: list[QueueSnapshot] = []
     for db, possible in searched.databases.items():
-        names = dict.fromkeys((*(one for one in known if one.db == db), *possible.names))
-        for _name, link, some in masters.with_queues(one for one in names if one not in skipped):
+        names = dict.fromkeys((*(queue for queue in known if queue.db == db), *possible.names))
+        for _name, link, local_names in masters.with_queues(
+            queue for queue in names if queue not in skipped
+        ):
             with queues.selected(link, db):
-                found += _look(link, some, possible.guessed.difference(known))
-    return found, search.updated(searched.coverage, masters)
+                snapshots += _read_queues(link, local_names, possible.guessed.difference(known))
+    return snapshots, search.updated(searched.coverage, masters)
 
 
-def _look(link: Link, names: Sequence[Queue], guessed: Container[Queue]) -> list[QueueSnapshot]:
-    """Return the queues among some names. A mere guess that this user may not read is none."""
+def _read_queues(
+    link: Link, names: Sequence[Queue], guessed: Container[Queue]
+) -> list[QueueSnapshot]:
+    """Read the queues among these names, skipping guessed names that the ACL forbids."""
     try:
         return queues.look(link, names)
     except RefusedError as error:
         if not ErrorReply(str(error)).forbidden:
             raise
-    found = queues.look(link, [name for name in names if name not in guessed])
+    snapshots = queues.look(link, [name for name in names if name not in guessed])
     asked = [name for name in names if name in guessed]
     replies = link.call_all([("EXISTS", name.key("id")) for name in asked])
     pairs = zip(asked, replies, strict=True)
-    return found + queues.look(link, [name for name, reply in pairs if isinstance(reply, int)])
+    return snapshots + queues.look(link, [name for name, reply in pairs if isinstance(reply, int)])
 
 
 def existing(link: Link, queue: Queue) -> QueueSnapshot:
-    """Return a queue as it is now.
+    """Read a snapshot of a queue that must exist.
 
     Raises:
         UsageError: `usage`: there is no such queue.
         RefusedError: The user may not read it.
     """
-    found = queues.look(link, [queue])
-    if not found:
+    snapshots = queues.look(link, [queue])
+    if not snapshots:
         raise UsageError(
             "usage",
             f"there is no queue {queue}",
@@ -91,13 +95,13 @@ def existing(link: Link, queue: Queue) -> QueueSnapshot:
             do=f"{_suggestion(link, queue)}`{sturdis()} queues` with the same options lists all; "
             "name the prefix if it is not bull: PREFIX:QUEUE",
         )
-    return found[0]
+    return snapshots[0]
 
 
 def _suggestion(link: Link, queue: Queue) -> str:
     try:
-        others = search.search_briefly(link).queues
+        snapshots = search.search_briefly(link).queues
     except RefusedError:
         return ""
-    nearest = suggest.nearest(queue, (one.queue for one in others))
+    nearest = suggest.nearest(queue, (snapshot.queue for snapshot in snapshots))
     return f"{suggest.question(nearest)} " if nearest else ""

@@ -1,4 +1,4 @@
-"""Writes export files. A whole export gets its name only once it has its last line."""
+"""Writes export files. A file gets its final name only once it is complete."""
 
 import errno
 import os
@@ -20,7 +20,7 @@ _WRITTEN_AT_ONCE = 1 << 16
 
 
 class LineFile(FileIO):
-    """A new file, readable by its user alone. Nothing stays buffered between calls."""
+    """A new, unbuffered file that only its owner can read."""
 
     def __init__(self, path: Path) -> None:
         super().__init__(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb")
@@ -47,17 +47,17 @@ def reported(path: Path, effect: str, advice: str) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        what, why = f"{path} cannot be written, so {effect}", error.strerror or str(error)
-        raise OutputError("output.file", what, why=why, do=advice) from error
+        headline, why = f"{path} cannot be written, so {effect}", error.strerror or str(error)
+        raise OutputError("output.file", headline, why=why, do=advice) from error
 
 
 class ExportFile(AbstractContextManager["ExportFile"]):
-    """A new file, readable by its user alone. Without `finish`, nothing is left of it.
+    """A new export file that only its owner can read. It is deleted unless `finish` is called.
 
     Args:
-        path: The file.
-        source: Where its jobs were read.
-        name: By which a server knows its jobs; empty: a random one.
+        path: The file's final path.
+        source: The server that its jobs are read from.
+        name: The file id, which a restore records on the server. Random if empty.
         advice: What the user can do if it cannot be written.
 
     Raises:

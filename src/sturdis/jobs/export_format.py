@@ -16,11 +16,13 @@ from sturdis.bullmq.text import to_bytes as to_bytes  # noqa: PLC0414  part of t
 from sturdis.bullmq.text import to_text as to_text  # noqa: PLC0414  part of the format
 
 WHOLE_FORMAT = 2
-"""Version of the lines that a reader of version 1 would restore wrongly. They lack the field
-`release`, so Sturdis 109b777, which ignores versions, refuses them too."""
+"""The format version of lines that a reader of version 1 would restore wrongly.
+
+They lack the field `release`, so Sturdis 109b777, which ignores versions, refuses them too.
+"""
 
 WHOLE = "export"
-"""The reason in the files of `queues export`."""
+"""The `reason` of the lines that `queues export` writes."""
 
 STAYS_IN_QUEUE = ("promote", "retry")
 """Reasons for an export after which the jobs are still in their queue, and will run."""
@@ -29,13 +31,13 @@ ORPHANED = "orphaned"
 """The state of a job that no list or sorted set of its queue names."""
 
 FIX = "fix"
-"""The kind of a `FixLine`. A `KeptLine` with the state `fix ACTION` names fixes not made."""
+"""The `kind` of a `FixLine`. A `KeptLine` with state `fix ACTION` lists unapplied fixes."""
 
 _DETAILS = {
     "collect": 0, "drop": 0, "fail": 0, "forget": 0, "move": 2, "release": 0, "relist": 0,
     "requeue": 0, "restart": 1, "single": 0, "unlist": 0, "unschedule": 0,
 }  # fmt: skip
-"""The actions that can be undone, and the fewest details of each."""
+"""The repair actions that can be undone, with the minimum number of `details` for each."""
 
 LISTED = tuple(state.name for state in STATES if state.count == "LLEN")
 SCORED = tuple(state.name for state in STATES if state.count == "ZCARD")
@@ -56,7 +58,7 @@ class Source(Struct, frozen=True):
 
     server: str = ""
     db: Natural | None = None
-    """The database of lines without their own; None: not known."""
+    """The database of lines that name none; None if unknown."""
 
 
 class Header(Struct, kw_only=True):
@@ -65,7 +67,7 @@ class Header(Struct, kw_only=True):
     format: int = WHOLE_FORMAT
     kind: str = "header"
     file: str
-    """A random name that all lines of the export share."""
+    """A random file id that all lines of the export share."""
     reason: str = WHOLE
     source: Source
     started: str
@@ -81,7 +83,7 @@ class End(Struct, kw_only=True):
     lines: Natural
     """Lines between the header and this one."""
     gaps: Sequence[str] = ()
-    """What the export does not cover, for people."""
+    """Messages about what the export does not cover."""
 
 
 class QueuePart(Struct, kw_only=True, omit_defaults=True, gc=False):
@@ -101,7 +103,7 @@ class QueueLine(QueuePart, kw_only=True):
     """The settings and counters of a queue."""
 
     major: Natural
-    """The major release of its BullMQ; 0: not known, 2: Bull."""
+    """The queue's BullMQ major version; 0 if unknown, 2 for Bull."""
     settings: Mapping[str, str]
     """The hash `meta`."""
     is_paused: bool
@@ -121,15 +123,15 @@ class KeyLine(QueuePart, kw_only=True):
     """A key of metrics or deduplication."""
 
     key: str
-    """Its suffix."""
+    """The key's name after `PREFIX:QUEUE:`."""
     values: Sequence[str]
-    """A string, the entries of a list, or names and values in turn."""
+    """The content: one string, a list's entries, or a hash's alternating fields and values."""
     expires: Natural | None = None
     """Unix time in ms."""
 
 
 class JobLine(QueuePart, kw_only=True):
-    """A job. The sequences are as in `jobs.Job.more`."""
+    """A job. The sequences hold the contents of its extra keys, flattened as Redis replies."""
 
     state: str
     id: str
@@ -148,11 +150,11 @@ class JobLine(QueuePart, kw_only=True):
     expiries: Sequence[str] = ()
     """The suffixes of its keys that expire, each followed by a Unix time in ms."""
     doubt: Doubt = ""
-    """In the file of an accident: why it may not be wanted back."""
+    """In an accident's file, the reason to doubt that the job should be restored."""
 
 
 class KeptLine(QueuePart, kw_only=True):
-    """Jobs that were saved, but then not changed."""
+    """Jobs that were saved for undo, but that the command then did not change."""
 
     state: str
     kept: Sequence[str]
@@ -164,7 +166,7 @@ class SavedKey(Struct, frozen=True, omit_defaults=True):
     suffix: str
     type: Literal["hash", "list", "set", "stream", "string", "zset"]
     values: Sequence[str]
-    """As in `KeyLine`; of a sorted set, members and scores in turn."""
+    """The content, as in `KeyLine`. A sorted set has alternating members and scores."""
     expires: Natural | None = None
     """Unix time in ms."""
 
@@ -174,14 +176,14 @@ class FixLine(QueuePart, kw_only=True):
 
     action: str
     id: str
-    """Of a job, scheduler or deduplication key."""
+    """The id of the job, scheduler or deduplication key that was changed."""
     stamp: str
     at: Natural
     """When the repair began, Unix time in ms."""
     major: Natural = 0
     details: Sequence[str] = ()
     entries: Sequence[tuple[str, str]] = ()
-    """The keys of states that had the id, each with its score; empty in a list."""
+    """The state keys that held the id, each with its score, which is empty for a list."""
     keys: Sequence[SavedKey] = ()
 
 
@@ -218,7 +220,7 @@ def encode(line: object) -> bytes:
 
 
 def decode(content: bytes, name: str) -> Line:
-    """Return a valid line of the file `name`.
+    """Decode and validate one line. `name` identifies the file in errors.
 
     Raises:
         BadLineError: It is damaged.
@@ -255,7 +257,7 @@ def _decode(content: bytes, kind: type[_L]) -> _L:
 
 
 def _defect(line: Line) -> str:
-    """Return why a line cannot be written to a server; empty: it can."""
+    """Return why a line cannot be written to a server; empty if it can."""
     match line:
         case JobLine():
             return _job_defect(line) or _parts_defect(line)

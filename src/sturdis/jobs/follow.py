@@ -1,4 +1,4 @@
-"""Follows the events of many queues, and says where some were missed. It only reads.
+"""Follows the events of many queues, and reports where some were missed. It only reads.
 
 A read takes two commands however many queues there are; in a Redis Cluster, two for each slot.
 """
@@ -37,15 +37,15 @@ class Batch(Struct, frozen=True):
     queue: Queue
     events: Sequence[Event]
     gap: Gap = ""
-    """Why events before these may be missing; empty: none is."""
+    """Why events before these may be missing; empty if none are."""
     cursor: str = ""
-    """From which a stream is followed next."""
+    """The event id after which the next read continues."""
     has_more: bool = False
     """Whether the next read is likely to return more at once."""
 
 
 class Follower(AbstractContextManager["Follower"]):
-    """Keeps a position in the events of each queue. It outlives the connections that it is given.
+    """Keeps a cursor in the events of each queue, across reconnections.
 
     For Bull it holds a subscription on each master, which the server ends if nobody reads it for
     long. Its methods raise `TargetError` if the server does not answer, and `RefusedError`. A read
@@ -58,10 +58,10 @@ class Follower(AbstractContextManager["Follower"]):
     def __init__(self, *, by_slot: bool = False) -> None:
         self._by_slot = by_slot
         self.cursors: dict[Queue, str] = {}
-        """The last event of each stream that was read; empty: the stream had none."""
+        """The id of the last event read from each stream; empty if the stream had none."""
         self._unverified: set[Queue] = set()
         self._published: dict[Queue, str | None] = {}
-        """The queues of Bull, each with the address of its subscription; None: it has none."""
+        """The Bull queues, each with the address of its Pub/Sub connection, or None."""
         self.refused: dict[Queue, str] = {}
         """Why the user may not subscribe to a queue of Bull. The others are followed anyway."""
         self._interrupted: set[Queue] = set()
@@ -73,11 +73,11 @@ class Follower(AbstractContextManager["Follower"]):
 
     @property
     def queues(self) -> set[Queue]:
-        """All that are followed."""
+        """All followed queues, of BullMQ and of Bull."""
         return {*self.cursors, *self._published}
 
     def follow(self, queue: Queue, cursor: str = "") -> None:
-        """Follow a queue of BullMQ after an event, or from its first."""
+        """Follow a BullMQ queue after the event `cursor`, or from its first event."""
         self._published.pop(queue, None)
         self.cursors[queue] = cursor
         self._unverified.add(queue)
@@ -221,8 +221,8 @@ def _xread(link: Link, cursors: dict[Queue, str], limit: int) -> dict[Queue, Rep
             raise RefusedError(f"XREAD is refused: {reply.text}")
         # One key is another program's, or a job with the id `events`: it must not hide the others.
         streams = [key for key in keys if link.call("TYPE", key) == b"stream"]
-        rest = {keys[key]: cursors[keys[key]] for key in streams}
-        return _xread(link, rest, limit) if rest else {}
+        stream_cursors = {keys[key]: cursors[keys[key]] for key in streams}
+        return _xread(link, stream_cursors, limit) if stream_cursors else {}
     entries = {}
     for stream in reply if isinstance(reply, tuple) else ():
         match stream:
@@ -237,7 +237,7 @@ class _Subscription:
     def __init__(self, link: Link) -> None:
         self.link = link
         self._queues: dict[bytes, list[Queue]] = defaultdict(list)
-        """By pattern. Queues of one name in several databases share their channels."""
+        """The queues by channel pattern. Same-named queues in several databases share one."""
         self._early: list[Reply] = []
         self._last_id = (0, 0)
 
@@ -253,7 +253,7 @@ class _Subscription:
         self._queues[pattern].append(queue)
 
     def receive(self) -> Iterator[tuple[Queue, Event]]:
-        """Yield all that was published until now."""
+        """Yield the events published so far, each with its queue."""
         messages, self._early = self._early, []
         self.link.send(("PING",))  # its reply follows all earlier messages
         while isinstance(reply := self.link.receive(), tuple) and reply[0] == b"pmessage":

@@ -12,33 +12,33 @@ from sturdis.redis.client import Link, ask
 from sturdis.replies import Reply, strings
 
 BY_NAME = {state.name: state for state in STATES}
-"""States of jobs by the names that people use."""
+"""Job states by their user-facing names."""
 
 PAGE = 2_000
 OVERLAP = 100
 """Entries that are read again, to find the end of the previous page after the list has shifted."""
 
 WATCHED = 200
-"""Entries that each page of a `ListWatch` advances by."""
+"""Entries by which each page of a `ListWatch` advances."""
 
 MOST_SEARCHES = 10
-"""How often the previous page is searched for from the head, before the walk gives up."""
+"""How often a walk may search from the head for its lost position before it gives up."""
 
 MOST_WALKS = 5
-"""Walks that `places` begins, before it gives up."""
+"""How many walks `places` tries before it gives up."""
 
 WINDOW = 4_000
 """Most entries that a `ListCursor` reads at once."""
 
 SMALLEST_WINDOW = 500
-"""Fewest, where nearly every entry is wanted."""
+"""The fewest entries that a `ListCursor` reads at once, when nearly all are wanted."""
 
 WINDOW_OVERLAP = 32
 """Entries that are read again, to see that none was skipped."""
 
 
 def places(link: Link, queue: Queue, state: str, at_once: int) -> Iterator[Mapping[bytes, bytes]]:
-    """Yield all jobs that stay in a state meanwhile with their places, some of them twice.
+    """Yield pages that map a state's job ids to their places. An id may appear twice.
 
     A place is a score, or in a list the id of the job ahead.
 
@@ -46,9 +46,9 @@ def places(link: Link, queue: Queue, state: str, at_once: int) -> Iterator[Mappi
         RefusedError: The user may not read the state.
         TargetError: `target.refused`: a list changes too fast to be read to its end.
     """
-    one = BY_NAME[state]
-    key = queue.key(one.part)
-    if one.count == "ZCARD":
+    spec = BY_NAME[state]
+    key = queue.key(spec.part)
+    if spec.count == "ZCARD":
         cursor = b"0"
         while True:
             (step,) = ask(link, [("ZSCAN", key, cursor, "COUNT", at_once)])
@@ -59,8 +59,8 @@ def places(link: Link, queue: Queue, state: str, at_once: int) -> Iterator[Mappi
     for _walk in range(MOST_WALKS):
         walk = ListWalk(link, key)
         pairs = pairwise(_ids(link, queue, walk))
-        while some := dict(islice(pairs, at_once)):
-            yield some
+        while page := dict(islice(pairs, at_once)):
+            yield page
         if walk.is_complete:
             return
     raise TargetError(
@@ -72,7 +72,7 @@ def places(link: Link, queue: Queue, state: str, at_once: int) -> Iterator[Mappi
 
 
 def without_markers(link: Link, queue: Queue, entries: Sequence[bytes]) -> list[bytes]:
-    """Return the entries of a list that are jobs: what looks like a marker must have a hash.
+    """Drop BullMQ's marker entries from a list. A look-alike with a job hash is kept.
 
     Raises:
         RefusedError: The user may not read the jobs.
@@ -86,7 +86,7 @@ def without_markers(link: Link, queue: Queue, entries: Sequence[bytes]) -> list[
 
 
 def _ids(link: Link, queue: Queue, walk: "ListWalk") -> Iterator[bytes]:
-    """Yield the jobs of a list, and then the place of the one at its tail."""
+    """Yield a list's job ids, then an empty id as the place of the job at the tail."""
     for page in walk:
         yield from without_markers(link, queue, page)
     if walk.is_complete:
@@ -94,13 +94,13 @@ def _ids(link: Link, queue: Queue, walk: "ListWalk") -> Iterator[bytes]:
 
 
 def scores(reply: Reply) -> dict[bytes, bytes]:
-    """Return the jobs in a reply with scores."""
+    """Parse a WITHSCORES reply into a map from job id to score."""
     entries = strings(reply)
     return dict(zip(entries[::2], entries[1::2], strict=True))
 
 
 def finished_on(score: bytes) -> bytes:
-    """Return a score in `failed` as a `finishedOn`, which a child restored as failed lacks."""
+    """Format a score in `failed` as `finishedOn`, which a child restored as failed lacks."""
     return b"%.0f" % float(score)
 
 
@@ -108,7 +108,7 @@ class _Page(NamedTuple):
     start: int
     entries: Sequence[bytes]
     known: int
-    """How many of them lie up to the last one that the previous page had."""
+    """The number of leading entries that the previous page already covered."""
 
 
 class ListWalk:
@@ -126,13 +126,14 @@ class ListWalk:
         size, start, searches = self._page + OVERLAP, 0, 0
         previous: set[bytes] = set()
         while True:
-            # Where the previous page should end; then where it ends if jobs before it have left.
-            found = self._find(previous, start) or self._find(previous, start - self._page)
-            if not found and searches < MOST_SEARCHES:
-                found, searches = self._search(previous), searches + 1
-            if not found:
+            # Try where the previous page should end, then one page earlier, in case jobs were
+            # removed.
+            page = self._find(previous, start) or self._find(previous, start - self._page)
+            if not page and searches < MOST_SEARCHES:
+                page, searches = self._search(previous), searches + 1
+            if not page:
                 return
-            start, entries, known = found
+            start, entries, known = page
             self.is_complete = len(entries) < size
             yield entries[known:]
             if self.is_complete:
@@ -161,7 +162,7 @@ class ListWalk:
 
 
 class ListCursor:
-    """A position in a list, counted from the tail, where the next job is.
+    """A position in a list, counted from the tail, where workers take the next job.
 
     Each job that a worker takes moves all others towards the tail, so the cursor may be further
     than it knows. A window therefore counts only if it begins with an entry that was passed before.
@@ -182,31 +183,31 @@ class ListCursor:
         Raises:
             RefusedError: The user may not read the list.
         """
-        back = WINDOW_OVERLAP
+        overlap = WINDOW_OVERLAP
         while True:
-            start = max(0, self._offset - back)
-            size = min(WINDOW, self._size + back)
+            start = max(0, self._offset - overlap)
+            size = min(WINDOW, self._size + overlap)
             (reply,) = ask(self._link, [("LRANGE", self._key, -start - size, -start - 1)])
             window = [*reversed(strings(reply))]
             if not start or (window and window[0] in reversed(self._passed)):
                 break
-            self._offset, back = start, min(2 * back, WINDOW // 2)
-        found = [*islice((at for at, entry in enumerate(window) if entry in wanted), most)]
-        self.is_at_end = len(window) < size and len(found) < most
+            self._offset, overlap = start, min(2 * overlap, WINDOW // 2)
+        matches = [*islice((index for index, entry in enumerate(window) if entry in wanted), most)]
+        self.is_at_end = len(window) < size and len(matches) < most
         self._start = start
-        self._window = window[: found[-1] + 1] if len(found) == most else window
+        self._window = window[: matches[-1] + 1] if len(matches) == most else window
         self._size = max(SMALLEST_WINDOW, len(self._window) * 5 // 4)
-        return {window[at]: start + at for at in found}
+        return {window[index]: start + index for index in matches}
 
     def advance(self, removed: Container[bytes]) -> None:
         """Move past the window that was read last, of which some entries were removed."""
-        left = [entry for entry in self._window if entry not in removed]
-        self._passed.extend(left)
-        self._offset = self._start + len(left)
+        remaining = [entry for entry in self._window if entry not in removed]
+        self._passed.extend(remaining)
+        self._offset = self._start + len(remaining)
 
 
 class ListWatch:
-    """Notices which of some ids are or have been in lists, without reading them whole each time.
+    """Tracks which wanted ids appear in some lists, without rereading the lists in full.
 
     Jobs enter a list only at its ends, so each end is read up to an entry that it had before.
     """

@@ -1,4 +1,4 @@
-"""Pauses and resumes queues, with who did it and why."""
+"""Pauses and resumes queues, and records who paused them and why."""
 
 from collections.abc import Iterator
 
@@ -13,7 +13,7 @@ from sturdis.redis.client import Link
 from sturdis.replies import ErrorReply
 
 BY_RESTORE = "restored from "
-"""The beginning of the reason in the note of every pause by a restore."""
+"""The prefix of the pause reason that a restore records."""
 
 KEEPS_WAITING = 6
 """First major release of BullMQ that leaves the jobs of a paused queue in `wait`."""
@@ -39,13 +39,13 @@ def resume(link: Link, queue: Queue, release: int) -> bool:
 
 
 def is_paused_by_restore(queue: QueueSnapshot) -> bool:
-    """Return whether the present pause of a queue is one that a restore began."""
+    """Return whether a queue's current pause was set by a restore."""
     note = pause_of(queue.pause_note)
     return note is not None and note.why.startswith(BY_RESTORE)
 
 
 def commands(queue: QueueSnapshot, note: Pause) -> Iterator[tuple[bytes, ...]]:
-    """Yield what `pause` sends, for a server without clients whose replies nobody reads.
+    """Yield the commands of `pause`, for a restored server that is fed without replies.
 
     An unknown release is paused as by BullMQ 5: BullMQ 6 resumes jobs from the list `paused` too,
     while earlier ones would overwrite jobs in `wait`.
@@ -55,7 +55,7 @@ def commands(queue: QueueSnapshot, note: Pause) -> Iterator[tuple[bytes, ...]]:
     script = b"pcall(function()\n" + scripts.SCRIPTS["pause"] + b"\nend)"
     base = queue.queue.base_bytes + b":"
     resuming = (b"EVAL", script, b"0", base, b"%d" % release, PAUSE_FIELD.encode())
-    if queue.counts.get("paused"):  # stranded jobs, which this joins with the waiting ones
+    if queue.counts.get("paused"):  # resume first, to merge stranded jobs into the wait list
         yield resuming
     yield (*resuming, _encoded(note), b"restore")
 

@@ -1,4 +1,4 @@
-"""Reads jobs with all that is kept of them, and their state, by plain read commands.
+"""Reads jobs with all their keys and their state, using plain read commands.
 
 Scripts and MULTI would be simpler, but a read-only user may run neither, and a full server refuses
 MULTI. So the state is read before and after each job, and a job that moved is read again.
@@ -27,8 +27,10 @@ LONG = (b"data", b"failedReason", b"opts", b"progress", b"returnvalue", b"stackt
 """Fields that can be long, since they hold what the application wrote."""
 
 READ_BYTES = 1 << 20
-"""Most that is read of `LONG` at once, unless one job has more: other clients wait for it, and the
-server keeps replies in memory, which may be full."""
+"""The most bytes of `LONG` fields read at once, unless a single job has more.
+
+Other clients wait for the read, and the reply takes server memory, which may be full.
+"""
 
 PAGE = 500
 """Entries of a log or of a parent's children that one command reads."""
@@ -38,28 +40,31 @@ PAGES_AT_ONCE = 25
 ATTEMPTS = 4
 
 MORE = {name: b":" + name.encode() for name in layout.JOB_PARTS}
-"""Other keys of a job: its logs, and those of a parent in a flow."""
+"""The suffixes of a job's extra keys: its logs, and a flow parent's child records."""
 
 DEDUPLICATION = "deduplication"
-"""Name of what is kept of the key by which further jobs are recognised as the same: its name; the
-Unix time in milliseconds at which it ends, -1 for none; the fields of the job that is to follow."""
+"""The name of the job part that holds its deduplication key.
+
+The values are the deduplication id, the expiry in Unix ms (-1 for none), and then the fields of the
+job that is stored to run next.
+"""
 
 _SCANS = {"hash": "HSCAN", "set": "SSCAN", "zset": "ZSCAN"}
 
 
 class Job(Struct, frozen=True):
-    """A job with all that Redis keeps of it. Strings are bytes, since they may not be text."""
+    """A job with all its Redis keys. Strings are bytes, since they may not be text."""
 
     id: bytes
     fields: Mapping[bytes, bytes]
     more: Mapping[str, Sequence[bytes]] = {}
-    """What its other keys hold, by the names in `MORE`."""
+    """The contents of its extra keys, by the names in `MORE`."""
     place: bytes = b""
     """Where it is in its state: its score, or in a list the id of the job ahead of it."""
 
     @property
     def is_genuine(self) -> bool:
-        """Whether it is one: a state may name the queue's settings, or another program's key."""
+        """Whether this really is a job: a state may name `meta`, or another program's key."""
         return b"timestamp" in self.fields and self.id != b"meta"
 
 
@@ -69,16 +74,16 @@ class ReadJob(Struct, gc=False):
     id: bytes
     fields: dict[str, str]
     parts: dict[str, Any]
-    """Its other keys, by the names of `JobLine`."""
+    """The contents of its extra keys, by the field names of `JobLine`."""
     state: str = ""
-    """The sorted set that has it; empty: it is in a list, or in no state."""
+    """The sorted set that holds it; empty if it is in a list, or in no state."""
     score: str = ""
     has_moved: bool = False
     """Whether it was seen to change its state, so that it is no orphan."""
 
 
 def read(link: Link, queue: Queue, places: Mapping[bytes, bytes]) -> Iterator[list[Job]]:
-    """Yield the jobs that exist with all that is kept of them, some at a time.
+    """Yield the jobs that exist, with their extra keys, in batches.
 
     Args:
         link: The connection.
@@ -88,9 +93,9 @@ def read(link: Link, queue: Queue, places: Mapping[bytes, bytes]) -> Iterator[li
     Raises:
         RefusedError: The user may not read them.
     """
-    for some in _portions(link, queue, [*places]):
-        found = [*_whole(link, queue, some).values()]
-        _add_expiries(link, queue, found)
+    for batch in _size_batches(link, queue, [*places]):
+        jobs = [*_read_contents(link, queue, batch).values()]
+        _add_expiries(link, queue, jobs)
         yield [
             Job(
                 job.id,
@@ -98,7 +103,7 @@ def read(link: Link, queue: Queue, places: Mapping[bytes, bytes]) -> Iterator[li
                 {name: tuple(map(to_bytes, values)) for name, values in job.parts.items()},
                 places[job.id],
             )
-            for job in found
+            for job in jobs
         ]
 
 
@@ -127,7 +132,7 @@ def read_new(
 def read_fields(
     link: Link, queue: Queue, ids: Sequence[bytes], names: Sequence[bytes] = ()
 ) -> Iterator[list[Job]]:
-    """Yield the jobs that exist without their other keys, some at a time.
+    """Yield the jobs that exist, without their extra keys, in batches.
 
     Args:
         link: The connection.
@@ -138,15 +143,15 @@ def read_fields(
     Raises:
         RefusedError: The user may not read them.
     """
-    for some in _portions(link, queue, ids, names):
+    for batch in _size_batches(link, queue, ids, names):
         verb = "HMGET" if names else "HGETALL"
-        replies = ask(link, ((verb, queue.key(job), *names) for job in some))
-        found = (_fields(reply, names) for reply in replies)
-        yield [Job(job, fields) for job, fields in zip(some, found, strict=True) if fields]
+        replies = ask(link, ((verb, queue.key(job), *names) for job in batch))
+        hashes = (_fields(reply, names) for reply in replies)
+        yield [Job(job, fields) for job, fields in zip(batch, hashes, strict=True) if fields]
 
 
 def _fields(reply: Reply, names: Sequence[bytes]) -> dict[bytes, bytes]:
-    """Return the fields in a reply to HMGET, or without names to HGETALL; none: it is no hash."""
+    """Parse a reply to HMGET, or to HGETALL if `names` is empty. A non-hash gives {}."""
     values = reply if isinstance(reply, tuple) else ()
     pairs = (
         zip(names, values, strict=False) if names else zip(values[::2], values[1::2], strict=True)
@@ -155,44 +160,44 @@ def _fields(reply: Reply, names: Sequence[bytes]) -> dict[bytes, bytes]:
 
 
 def read_jobs(link: Link, queue: Queue, ids: Sequence[bytes]) -> Iterator[list[ReadJob]]:
-    """Yield the jobs that exist with their states, in the order of `ids`, some at a time.
+    """Yield the jobs that exist with their states, in the order of `ids`, in batches.
 
     Raises:
         RefusedError: The user may not read them.
     """
-    for some in _portions(link, queue, ids):
-        found, unsettled = _read(link, queue, some)
+    for batch in _size_batches(link, queue, ids):
+        jobs, unsettled = _read(link, queue, batch)
         for _attempt in range(ATTEMPTS):
             if not unsettled:
                 break
-            moved = {job for job in unsettled if found[job].has_moved}
-            again, still = _read(link, queue, unsettled)
+            moved = {job for job in unsettled if jobs[job].has_moved}
+            reread, still_unsettled = _read(link, queue, unsettled)
             for job in unsettled:
-                if job in again:
-                    found[job] = again[job]
-                    found[job].has_moved |= job in moved
+                if job in reread:
+                    jobs[job] = reread[job]
+                    jobs[job].has_moved |= job in moved
                 else:
-                    del found[job]
-            unsettled = still
+                    del jobs[job]
+            unsettled = still_unsettled
         for job in unsettled:
-            _derive_state(found[job])
-        yield [*found.values()]
+            _derive_state(jobs[job])
+        yield [*jobs.values()]
 
 
-def _portions(
+def _size_batches(
     link: Link, queue: Queue, ids: Sequence[bytes], names: Sequence[bytes] = ()
 ) -> Iterator[list[bytes]]:
-    """Yield the ids in portions of `READ_BYTES`, by the lengths of the fields that are read."""
-    portion: list[bytes] = []
+    """Split ids into batches whose fields add up to about `READ_BYTES`."""
+    batch: list[bytes] = []
     total = 0
     for job, size in zip(ids, _sizes(link, queue, ids, names), strict=True):
-        if portion and total + size > READ_BYTES:
-            yield portion
-            portion, total = [], 0
-        portion.append(job)
+        if batch and total + size > READ_BYTES:
+            yield batch
+            batch, total = [], 0
+        batch.append(job)
         total += size
-    if portion:
-        yield portion
+    if batch:
+        yield batch
 
 
 def _sizes(link: Link, queue: Queue, ids: Sequence[bytes], names: Sequence[bytes]) -> Iterable[int]:
@@ -203,24 +208,24 @@ def _sizes(link: Link, queue: Queue, ids: Sequence[bytes], names: Sequence[bytes
             return map(count, ask(link, usage))
     long = [name for name in LONG if name in (names or LONG)]
     lengths = ask_each(link, ([("HSTRLEN", queue.key(job), name) for name in long] for job in ids))
-    return (sum(map(count, one)) for one in lengths)
+    return (sum(map(count, job_lengths)) for job_lengths in lengths)
 
 
-def _whole(link: Link, queue: Queue, ids: Sequence[bytes]) -> dict[bytes, ReadJob]:
+def _read_contents(link: Link, queue: Queue, ids: Sequence[bytes]) -> dict[bytes, ReadJob]:
     """Return the jobs that exist with their other keys, but without their states."""
     base = queue.key(b"")
     keys = [base + job for job in ids]
     any_part: Command = ("EXISTS", *[key + suffix for key in keys for suffix in MORE.values()])
     *hashes, has_parts = ask(link, [*[(b"HGETALL", key) for key in keys], any_part])
-    found = {
+    jobs = {
         job: ReadJob(job, fields, {})
         for job, fields in zip(ids, map(to_fields, hashes), strict=True)
         if "timestamp" in fields and job != b"meta"
     }
     if has_parts != 0:  # most jobs have none
-        _add_parts(link, base, [*found.values()])
-    _add_deduplication(link, base, [job for job in found.values() if "deid" in job.fields])
-    return found
+        _add_parts(link, base, [*jobs.values()])
+    _add_deduplication(link, base, [job for job in jobs.values() if "deid" in job.fields])
+    return jobs
 
 
 def _read(
@@ -229,23 +234,23 @@ def _read(
     """Return the jobs that exist, and the ids of those whose state does not fit their fields."""
     states: list[Command] = [("ZMSCORE", queue.key(state), *ids) for state in SCORED]
     replies = ask(link, states)
-    found = _whole(link, queue, ids)
+    jobs = _read_contents(link, queue, ids)
     for state, before, after in zip(SCORED, replies, ask(link, states), strict=True):
         if isinstance(before, tuple) and isinstance(after, tuple) and (any(before) or any(after)):
             for name, first, second in zip(ids, before, after, strict=True):
-                if (first or second) and (job := found.get(name)):
+                if (first or second) and (job := jobs.get(name)):
                     job.has_moved |= first != second
                     if isinstance(second, bytes):
                         job.state, job.score = state, second.decode()
-    return found, [
+    return jobs, [
         job.id
-        for job in found.values()
+        for job in jobs.values()
         if job.has_moved or ("finishedOn" in job.fields) != (job.state in FINISHED)
     ]
 
 
 def _derive_state(job: ReadJob) -> None:
-    """Give a job that never stood still the state that its fields imply."""
+    """Infer the state of a job that kept moving from its `finishedOn` and `returnvalue`."""
     if not job.has_moved:
         return
     if (finished := job.fields.get("finishedOn", "")).isdecimal():
@@ -255,7 +260,7 @@ def _derive_state(job: ReadJob) -> None:
 
 
 def to_fields(reply: Reply) -> dict[str, str]:
-    """Return a reply to HGETALL as text; empty: the key is no hash."""
+    """Decode a reply to HGETALL; empty if the key is not a hash."""
     if not isinstance(reply, tuple):
         return {}
     try:
@@ -270,10 +275,12 @@ def _add_parts(link: Link, base: bytes, jobs: Sequence[ReadJob]) -> None:
     """Add logs and children. `dependencies` is read first, so no child is missed as it ends."""
     for (name, kind), suffix in zip(layout.JOB_PARTS.items(), MORE.values(), strict=True):
         kinds = ask(link, [("TYPE", base + job.id + suffix) for job in jobs])
-        owners = [job for job, one in zip(jobs, kinds, strict=True) if one == kind.encode()]
+        owners = [
+            job for job, key_type in zip(jobs, kinds, strict=True) if key_type == kind.encode()
+        ]
         contents = read_keys(link, kind, [base + job.id + suffix for job in owners])
         for job, values in zip(owners, contents, strict=True):
-            # A hash with options is a job whose id ends like a part.
+            # A hash with `opts` is another job, whose id happens to end in this suffix.
             if values and not (kind == "hash" and "opts" in values[::2]):
                 job.parts[name] = values
     for job in jobs:
@@ -288,13 +295,13 @@ def _add_deduplication(link: Link, base: bytes, jobs: Sequence[ReadJob]) -> None
     replies = iter(
         ask(link, ((verb, base + part + name) for name in names for verb, part in reads))
     )
-    for job, owner, left, following in zip(jobs, replies, replies, replies, strict=True):
-        if owner == job.id and left != -2:  # noqa: PLR2004  PTTL: the key has just expired
-            ends = str(expiry(left) or -1)
+    for job, owner, ttl, next_job in zip(jobs, replies, replies, replies, strict=True):
+        if owner == job.id and ttl != -2:  # noqa: PLR2004  PTTL: the key has just expired
+            expires = str(expiry(ttl) or -1)
             job.parts[DEDUPLICATION] = [
                 job.fields["deid"],
-                ends,
-                *map(to_text, strings(following)),
+                expires,
+                *map(to_text, strings(next_job)),
             ]
 
 
@@ -306,21 +313,23 @@ def _add_expiries(link: Link, queue: Queue, jobs: Sequence[ReadJob]) -> None:
         for suffix in (b"", *(MORE[name] for name in job.parts if name in MORE))
     ]
     replies = ask(link, [("PTTL", queue.key(job.id + suffix)) for job, suffix in keys])
-    for (job, suffix), left in zip(keys, replies, strict=True):
-        if ends := expiry(left):
-            job.parts.setdefault("expiries", []).extend((to_text(suffix), str(ends)))
+    for (job, suffix), ttl in zip(keys, replies, strict=True):
+        if expires := expiry(ttl):
+            job.parts.setdefault("expiries", []).extend((to_text(suffix), str(expires)))
 
 
 def expiry(left: Reply) -> int | None:
-    """Return the Unix time in ms for a reply to PTTL; None: the key does not expire."""
+    """Convert a reply to PTTL to Unix ms; None if the key does not expire."""
     return time.time_ns() // 1_000_000 + left if isinstance(left, int) and left >= 0 else None
 
 
 def read_keys(link: Link, kind: RedisType, keys: Sequence[bytes]) -> Iterator[list[str]]:
     """Yield the content of each list, set, hash or sorted set, which is read in pages."""
     for start in range(0, len(keys), PAGES_AT_ONCE):
-        some = keys[start : start + PAGES_AT_ONCE]
-        for key, first in zip(some, ask(link, [_page(kind, key, 0) for key in some]), strict=True):
+        batch = keys[start : start + PAGES_AT_ONCE]
+        for key, first in zip(
+            batch, ask(link, [_page(kind, key, 0) for key in batch]), strict=True
+        ):
             values = [*map(to_text, chain.from_iterable(_pages(link, kind, key, first)))]
             if kind == "set":  # SSCAN and its like may repeat entries
                 values = [*dict.fromkeys(values)]

@@ -1,4 +1,4 @@
-"""Finds out which release of BullMQ works on a queue, since each changes jobs in its own way."""
+"""Detects a queue's BullMQ major version, since each version stores jobs differently."""
 
 from itertools import chain
 
@@ -10,49 +10,50 @@ from sturdis.redis.client import Link, ask
 from sturdis.replies import strings
 
 NEWEST = 6
-"""The newest major release of BullMQ whose way of changing jobs is known."""
+"""The newest BullMQ major version whose data layout is supported."""
 
 BULL = 2
-"""Stands for Bull 3 among them, which BullMQ 3 resembles most."""
+"""The version number that stands for Bull 3, which is closest to BullMQ 3."""
 
 
 def release_of(link: Link, queue: Queue, asked: int | None = None) -> int:
-    """Return the major release of BullMQ that works on a queue, or `BULL`; 0: not known.
+    """Return a queue's BullMQ major version, or `BULL`; 0 if unknown.
 
-    The queue tells which one last opened it, and its keys which ones have worked on it. Of 5 and 6
-    the result is 6 where both can work with what that writes. `asked` is what the user says.
+    The queue's `meta` names the version that last opened it, and its keys show which versions have
+    worked on it. If it may be 5 or 6, the result is 6 where both can use what 6 writes. `asked` is
+    the user's override.
 
     Raises:
-        UsageError: `usage`: there is no such queue, or its jobs are changed in another way.
+        UsageError: `usage`: there is no such queue, or its version is not supported.
         RefusedError: The user may not read it.
     """
-    found, possible = _releases(link, queue)
-    return asked or dialects.for_jobs(possible, is_paused=found.is_paused)
+    snapshot, possible = _releases(link, queue)
+    return asked or dialects.for_jobs(possible, is_paused=snapshot.is_paused)
 
 
 def release_for_pausing(link: Link, queue: Queue, asked: int | None = None) -> int:
-    """Return the release as `release_of` does, but 0 unless it is certain how that pauses."""
-    _found, possible = _releases(link, queue)
+    """Return the version like `release_of`, but 0 unless its pause format is certain."""
+    _snapshot, possible = _releases(link, queue)
     return asked or dialects.for_pausing(possible)
 
 
 def _releases(link: Link, queue: Queue) -> tuple[QueueSnapshot, tuple[int, ...]]:
     """Return a queue with the major releases whose scripts may be working on it."""
-    found = existing(link, queue)
-    if found.major > NEWEST:
+    snapshot = existing(link, queue)
+    if snapshot.major > NEWEST:
         raise UsageError(
             "usage",
-            f"{queue} is a queue of BullMQ {found.release}, whose jobs Sturdis does not change",
+            f"{queue} is a queue of BullMQ {snapshot.release}, whose jobs Sturdis does not change",
             why=f"this is known for Bull 3 and BullMQ 3 to {NEWEST}",
             do="call the method of the same name in your application",
         )
-    if found.is_of_bull:
-        return found, (BULL,)
-    return found, dialects.possible_releases(found.release, _traces(link, found))
+    if snapshot.is_of_bull:
+        return snapshot, (BULL,)
+    return snapshot, dialects.possible_releases(snapshot.release, _traces(link, snapshot))
 
 
-def _traces(link: Link, found: QueueSnapshot) -> dialects.Traces:
-    key = found.queue.key
+def _traces(link: Link, snapshot: QueueSnapshot) -> dialects.Traces:
+    key = snapshot.queue.key
     marker, priority, counter, *newest = ask(
         link,
         [
@@ -62,20 +63,20 @@ def _traces(link: Link, found: QueueSnapshot) -> dialects.Traces:
     )
     ids = chain(*map(strings, newest))
     attempts = ask(link, (("HMGET", key(job), "atm", "attemptsMade") for job in ids))
-    counted = [one for one in attempts if isinstance(one, tuple)]
+    counted = [reply for reply in attempts if isinstance(reply, tuple)]
     return dialects.Traces(
         has_marker=marker == b"zset",
         has_priority=priority == b"zset",
         has_priority_counter=counter == b"string",
         has_short_fields=any(short for short, _long in counted),
         has_long_fields=any(long and not short for short, long in counted),
-        has_paused_list=bool(found.counts.get("paused")),
-        waits_while_paused=found.is_paused and bool(found.counts.get("waiting")),
+        has_paused_list=bool(snapshot.counts.get("paused")),
+        waits_while_paused=snapshot.is_paused and bool(snapshot.counts.get("waiting")),
     )
 
 
 def unknown_release(queue: Queue, why: str) -> UsageError:
-    """Return the error that it matters which release works on a queue, and is not known."""
+    """Return the error for a queue whose BullMQ version is needed but unknown."""
     return UsageError(
         "usage",
         f"it is not known which release of BullMQ works on {queue}",

@@ -1,4 +1,4 @@
-"""Reads an export file: what it has, which lines are bad, and whether it is whole."""
+"""Reads an export file: its contents, its bad lines, and whether it is complete."""
 
 from collections import Counter
 from collections.abc import Iterator
@@ -36,7 +36,7 @@ _L = TypeVar("_L")
 CHUNK = 1 << 20
 
 CAUSES_KEPT = 100
-"""Bad lines whose causes are kept."""
+"""The most bad lines whose causes are recorded."""
 
 PRIORITY_UNIT = 1 << 32
 """Scores in `prioritized` are the priority times this, plus the counter `pc`."""
@@ -51,29 +51,29 @@ class KeptJobs(Struct, frozen=True):
 
 
 class Saved(Struct):
-    """What a file has. A queue's `db` is None for database 0, or if the file does not say."""
+    """A summary of an export file. A queue's `db` is None for database 0, or if not recorded."""
 
     jobs: Counter[tuple[Queue, str]] = field(default_factory=Counter)
-    """How many are to be put back, by queue and state."""
+    """The number of jobs to restore, by queue and state."""
     kept: set[tuple[Queue, bytes]] = field(default_factory=set)
-    """Jobs that were not removed: a worker may have had them since."""
+    """Jobs that were saved but not removed, so a worker may have run them since."""
     releases: dict[Queue, int] = field(default_factory=dict)
-    """The major releases of BullMQ, for every queue; 0: not known."""
+    """Each queue's BullMQ major version; 0 if unknown."""
     in_turn: set[Queue] = field(default_factory=set)
     """Queues with waiting jobs that have a priority: BullMQ 3 keeps their order elsewhere."""
     damaged: list[int] = field(default_factory=list)
     """Numbers of lines that cannot be read."""
     is_cut: bool = False
-    """Whether the last line lacks its end, as where the disk was full."""
+    """Whether the last line is truncated, as after a full disk."""
     causes: dict[int, str] = field(default_factory=dict)
-    """Why the first of those lines cannot be read."""
+    """Why a line cannot be read, by line number, for the first `CAUSES_KEPT` bad lines."""
     gaps: list[str] = field(default_factory=list)
-    """Why a file of `queues export` is not whole, for people."""
+    """Messages on why a file of `queues export` is incomplete."""
     servers: set[str] = field(default_factory=set)
     databases: set[int] = field(default_factory=set)
-    """Of the source; empty: the file does not say, as those of Sturdis 109b777."""
+    """The source databases; empty if not recorded, as in files of Sturdis 109b777."""
     reasons: set[str] = field(default_factory=set)
-    """The tasks that wrote it."""
+    """The `reason` values of its lines: the commands that wrote it."""
     started: str = ""
     """When `queues export` began."""
     settings: dict[Queue, QueueLine] = field(default_factory=dict)
@@ -81,17 +81,17 @@ class Saved(Struct):
     last_ids: Counter[Queue] = field(default_factory=Counter)
     """The highest id that a queue's counter has handed out."""
     last_priorities: Counter[Queue] = field(default_factory=Counter)
-    """The same for the counter that orders jobs of one priority."""
+    """The highest value of a queue's `pc` counter, which orders jobs of equal priority."""
     fixes: int = 0
     """Changes by `queues repair`, other than deleted jobs."""
     unmade: set[tuple[Queue, str, str]] = field(default_factory=set)
     """The action and id of fixes that were saved, but then not made."""
     kept_at: dict[tuple[Queue, bytes], int] = field(default_factory=dict)
-    """For `kept`, the offset of the line that says so. A job may be saved again, and removed."""
+    """For each job in `kept`, the offset of its `KeptLine`. It may be saved again later."""
 
 
 def database_of(line: QueuePart) -> int | None:
-    """Return the source database of a line; None: the file does not say."""
+    """Return the source database of a line; None if the file does not record it."""
     if line.reason == WHOLE:
         return line.db
     if line.source is None or line.source.db is None:
@@ -106,13 +106,13 @@ def queue_of(line: QueuePart) -> Queue:
 
 
 def priority_of(job: JobLine) -> int:
-    """Return a job's priority; 0: none."""
+    """Return a job's priority; 0 if it has none."""
     value = job.fields.get("priority", "")
     return int(value[:9]) if value.isascii() and value.isdigit() else 0
 
 
 def read(path: Path) -> Saved:
-    """Return what a file has.
+    """Read and validate a file, and return its summary.
 
     Raises:
         UsageError: `usage`: the file cannot be read, or has nothing to restore.
@@ -288,6 +288,6 @@ def _raw_lines(file: BinaryIO) -> Iterator[tuple[int, bytes | BadLineError]]:
         offset += size
 
 
-def _unusable(what: str, why: str) -> UsageError:
+def _unusable(headline: str, why: str) -> UsageError:
     do = f"name a file that `{sturdis()} queues export`, `clean`, `remove` or `repair` wrote"
-    return UsageError("usage", what, why=why, do=do)
+    return UsageError("usage", headline, why=why, do=do)

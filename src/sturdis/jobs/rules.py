@@ -1,4 +1,4 @@
-"""Decides whether a lost job may return, and how. Every source of lost jobs uses these rules."""
+"""Decides whether and how a lost job is restored. Every kind of backup uses these rules."""
 
 from collections.abc import Mapping
 from typing import Literal
@@ -13,22 +13,22 @@ INTERRUPTED = "deleted while a worker was running it; its outcome is unknown"
 """The `failedReason` of a job that is restored as failed, so that it does not run twice."""
 
 Fate = Literal[
-    "lost",  # returns as it was
-    "unknown",  # returns, although it may have run
-    "interrupted",  # returns as failed, since a worker was running it
+    "lost",  # restored as it was
+    "unknown",  # restored, although it may have run
+    "interrupted",  # restored as failed, since a worker was running it
     "present",  # is on the server
-    "back",  # was restored since, and is there or has run
+    "back",  # was restored since, and is present or has run
     "ran",
     "expired",  # had finished, and was dropped by the queue's own retention
-    "restored_before",  # and may have run since
-    "removed",  # by the application
-    "vanished",  # in a gap of the archive or between two exports, where it may have run
+    "restored_before",  # was restored before, and may have run since
+    "removed",  # was removed by the application
+    "vanished",  # disappeared while nothing was recorded, and may have run
     "later",  # was deleted by another accident than the one that is undone
     "reused",  # the application has added the same work again
 ]
 
 RESTORED = ("lost", "unknown", "interrupted")
-"""The fates of the jobs that return."""
+"""The fates of the jobs that are restored."""
 
 
 class Policy(Struct, frozen=True):
@@ -43,10 +43,10 @@ class Policy(Struct, frozen=True):
 
 
 class Knowledge(Struct, frozen=True, gc=False):
-    """What a source knows about a job that it had."""
+    """What a backup knows about a job that is missing from the server."""
 
     explained: Fate | None = None
-    """What became of it, if that was not the accident."""
+    """The job's fate, if something other than the accident explains its absence."""
     is_added_again: bool = False
     """Whether a later job has had its custom id, or its deduplication id."""
     was_running: bool = False
@@ -56,7 +56,7 @@ class Knowledge(Struct, frozen=True, gc=False):
 
 
 def fate_of(known: Knowledge, policy: Policy) -> Fate:
-    """Return what becomes of a job."""
+    """Decide whether a job is restored, and if not, why."""
     explained = known.explained
     if explained in ("removed", "vanished") and policy.removed:
         explained = None
@@ -81,7 +81,7 @@ def names_its_work(job: str) -> bool:
 
 
 def returning(job: JobLine, fate: Fate, time_ms: int) -> JobLine:
-    """Return the line that restores a job which was lost at a time."""
+    """Return the line that restores a job lost at `time_ms`, adjusted for its fate."""
     if fate == "interrupted":
         job = as_failed(job, INTERRUPTED, time_ms)
     # A deduplication key without an expiry is released when its job finishes.
@@ -91,7 +91,7 @@ def returning(job: JobLine, fate: Fate, time_ms: int) -> JobLine:
 
 
 def as_failed(job: JobLine, reason: str, time_ms: int) -> JobLine:
-    """Return a job as one that failed at a time."""
+    """Return a copy of a job that failed at `time_ms` with this reason."""
     fields = {**job.fields, "failedReason": reason}
     if "parentKey" not in fields:  # a parent would act on the failure of a finished child
         fields["finishedOn"] = str(time_ms)

@@ -1,4 +1,4 @@
-"""Runs the scripts that change queues, and says why the server refuses one and what helps."""
+"""Runs the Lua scripts that change queues, and turns their error replies into advice."""
 
 import hashlib
 import pkgutil
@@ -63,14 +63,14 @@ REMEDIES = {
 
 
 def run(link: Link, name: Name, queue: Queue, release: int, *arguments: str | bytes | int) -> Reply:
-    """Return the reply to a script, which may be an error.
+    """Run a script and return its reply, which may be an error.
 
     Args:
         link: The connection, with the queue's database selected.
         name: The script.
         queue: The queue.
-        release: The major release of the queue's BullMQ; 0: not known, 2: Bull 3.
-        arguments: What it takes behind these.
+        release: The queue's BullMQ major version; 0 if unknown, 2 for Bull 3.
+        arguments: The script's own arguments.
     """
     script = SCRIPTS[name]
     # In a cluster, declared keys lead the script to the queue's master. The second never exists, so
@@ -79,10 +79,10 @@ def run(link: Link, name: Name, queue: Queue, release: int, *arguments: str | by
     keys = (queue.key("meta"), queue.key("sturdis:spare")) if tag_of(queue.base) else ()
     if isinstance(link, ClusterLink) and not keys:
         raise _without_hash_tag(queue)
-    rest = (queue.key(""), release, *arguments)
-    reply = _evaluate(link, script, len(keys), *keys, *rest)
+    script_arguments = (queue.key(""), release, *arguments)
+    reply = _evaluate(link, script, len(keys), *keys, *script_arguments)
     if isinstance(reply, ErrorReply) and reply.wants_key:
-        reply = _evaluate(link, script, 1, queue.key("meta"), *rest)
+        reply = _evaluate(link, script, 1, queue.key("meta"), *script_arguments)
     return reply
 
 
@@ -106,8 +106,8 @@ def run_cases(
             return [outcome == 1 for outcome in outcomes]
         case (_outcomes, error):
             reply = error
-    what = f"repair {queue}" if name == "repair" else f"undo the repair of {queue}"
-    raise refused(link, what, queue, reply)
+    action = f"repair {queue}" if name == "repair" else f"undo the repair of {queue}"
+    raise refused(link, action, queue, reply)
 
 
 def _without_hash_tag(queue: Queue) -> TargetError:
@@ -120,7 +120,7 @@ def _without_hash_tag(queue: Queue) -> TargetError:
 
 
 def refused(link: Link, what: str, queue: Queue, error: Reply) -> TargetError:
-    """Return the error that the server refused what was asked: `pause bull:mails`."""
+    """Return the error for a refused script. `what` is the action, such as `pause bull:mails`."""
     why = text(error)
     return TargetError(
         "target.not_allowed",
@@ -132,10 +132,10 @@ def refused(link: Link, what: str, queue: Queue, error: Reply) -> TargetError:
 
 @contextmanager
 def allowed(link: Link, what: str) -> Iterator[None]:
-    """Say what helps where the server refuses a command in the block.
+    """Turn a `RefusedError` in the block into a `TargetError` with advice.
 
     Raises:
-        TargetError: `target.not_allowed`, of `what`: `the server refuses to show its queues`.
+        TargetError: `target.not_allowed`, with `what` as its headline.
     """
     try:
         yield
@@ -146,12 +146,12 @@ def allowed(link: Link, what: str) -> Iterator[None]:
 
 
 def remedy(error: str, user: str, keys: str = "") -> str:
-    """Return what helps against an error reply.
+    """Return advice for an error reply.
 
     Args:
-        error: The reply.
-        user: Who asked.
-        keys: The keys in question, as ACL SETUSER takes them behind a command.
+        error: The reply's text.
+        user: The ACL user that sent the command.
+        keys: An ACL key pattern to mention, with a leading space.
     """
     if ErrorReply(error).forbidden:
         _before, _lacks, rights = error.partition(" lacks ")
@@ -166,7 +166,7 @@ def remedy(error: str, user: str, keys: str = "") -> str:
             f"administrator allow it: ACL SETUSER {user} {rights}"
         )
     words = {*re.findall(r"[A-Z]+", error.replace("Out of memory", "OOM"))}  # of Dragonfly
-    found = (remedy for word, remedy in REMEDIES.items() if word in words)
+    remedies = (remedy for word, remedy in REMEDIES.items() if word in words)
     return next(
-        found, f"`{sturdis()} doctor` with the same target says whether the server is healthy"
+        remedies, f"`{sturdis()} doctor` with the same target says whether the server is healthy"
     )

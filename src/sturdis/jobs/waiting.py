@@ -15,7 +15,7 @@ BLOCK_MS = 60_000
 """How long one XREAD waits. Proxies and NAT end connections that are silent for much longer."""
 
 MAX_CONNECTIONS = 16
-"""In a Redis Cluster, each slot needs its own. With more, the queues are polled."""
+"""The most blocking connections. A Redis Cluster needs one per slot; beyond this, poll."""
 
 POLL_SECONDS = 0.25
 
@@ -97,7 +97,7 @@ class Waiter(AbstractContextManager["Waiter"]):
             self._alarm.recv(1024)
         return ready
 
-    def _close_except(self, kept: set[tuple[str, frozenset[Queue]]]) -> None:
+    def _close_except(self, keep: set[tuple[str, frozenset[Queue]]]) -> None:
         for links in (self._blocked, self._idle):
-            for key in links.keys() - kept:
+            for key in links.keys() - keep:
                 links.pop(key).close()

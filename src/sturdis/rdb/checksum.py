@@ -17,7 +17,7 @@ from sturdis.rdb import layouts, newer, records
 from sturdis.rdb.records import CHECKSUM_BYTES, Data, Record, RecordError, UnknownTypeError
 
 _COMMANDS = re.compile(rb"\*2\r\n\$6\r\nSELECT\r\n")
-"""The beginning of commands behind an RDB: Redis selects a database before the first."""
+"""The start of AOF commands after an RDB: Redis writes SELECT before the first."""
 
 _MISMATCH = "the checksum does not match"
 _NO_CHECKSUM = bytes((records.EOF, *bytes(CHECKSUM_BYTES)))
@@ -36,10 +36,10 @@ class Verdict:
     """Whether an RDB is intact."""
 
     format: servers.Format | None
-    """As it was written, if the checksum proves the header wrong; None: it is no RDB."""
+    """The format, corrected if the checksum proves the header wrong; None if it is no RDB."""
     checksum: Checksum
     end: int
-    """Offset behind the checksum, where commands may follow; the file's size if there is none."""
+    """The offset after the checksum, where commands may follow; else the file's size."""
     problem: str = ""
     """What is wrong, in one line."""
     unchecked: str = ""
@@ -71,7 +71,7 @@ def residue(data: Data, end: int) -> int:
 
 
 def fits(data: Data) -> bool:
-    """Return whether an RDB without commands has the right checksum or none, as servers do."""
+    """Return whether an RDB's checksum is correct or absent, as a server would check it."""
     format_ = servers.format_of(data[: records.HEADER_BYTES])
     if not layouts.has_checksum(format_) or layouts.is_newer(format_):
         return True
@@ -104,7 +104,7 @@ def is_stored(data: Data) -> bool:
 
 
 def _end_without_checksum(data: Data) -> int | None:
-    """Return where an RDB ends that was written with `rdbchecksum no`; None: it was not."""
+    """Return the end of an RDB written with `rdbchecksum no`; None for any other."""
     ends = possible_ends(data)
     return next((end for end in ends if data[end - len(_NO_CHECKSUM) : end] == _NO_CHECKSUM), None)
 
@@ -147,13 +147,13 @@ def _wrong_header(data: Data, format_: servers.Format) -> Verdict | None:
 
 
 def _hidden(data: Data, end: int, format_: servers.Format) -> str:
-    """Return what is wrong if an RDB ends before `end`, by its records; empty: nothing."""
+    """Return the problem if an RDB's records end before `end`; empty if they do not."""
     try:
-        found = _read_to_end(data).end
+        records_end = _read_to_end(data).end
     except RecordError as error:
         is_unknown = isinstance(error, UnknownTypeError) or layouts.is_newer(format_)
         return "" if is_unknown else str(error)
-    return "" if found == end else f"byte {found}: commands follow the end of the RDB"
+    return "" if records_end == end else f"byte {records_end}: commands follow the end of the RDB"
 
 
 def hides_commands(data: Data, verdict: Verdict) -> bool:
@@ -186,11 +186,11 @@ def _verify_records(data: Data, format_: servers.Format) -> Verdict:
 
 
 def find_newer(data: Data, verdict: Verdict) -> str:
-    """Return which part of an intact RDB a newer server wrote; empty: none. 10 s for 1 GB."""
+    """Describe what a newer server wrote in an intact RDB, or return "". 10 s for 1 GB."""
     if not verdict.intact:
         return ""
-    if found := newer.by_format(verdict.format):
-        return found
+    if reason := newer.by_format(verdict.format):
+        return reason
     try:
         _read_to_end(data)
     except UnknownTypeError as error:

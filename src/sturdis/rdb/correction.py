@@ -58,12 +58,12 @@ def correct(data: mmap.mmap) -> Correction | None:
         None if nothing was changed: no such damage, or more than one, explains the checksum, or the
         records would still not be readable.
     """
-    found = [
+    candidates = [
         (end, *damage) for end in checksum.possible_ends(data) for damage in explain(data, end)
     ]
-    if len(found) != 1:
+    if len(candidates) != 1:
         return None
-    end, offset, error = found[0]
+    end, offset, error = candidates[0]
     damaged = data[offset : offset + len(error)]
     restored = bytes(map(xor, damaged, error))
     data[offset : offset + len(error)] = restored

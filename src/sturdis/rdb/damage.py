@@ -11,35 +11,35 @@ from sturdis.rdb import values
 from sturdis.rdb.records import Data, Record, RecordError
 
 SECTOR = 512
-"""Disks lose and replace multiples of so many bytes, aligned to it in the file, too."""
+"""Disks lose or overwrite whole sectors of this many bytes, aligned within the file."""
 
 _PLAUSIBLE = 16
-"""Bytes of random data that may pass for text before one does not."""
+"""How many bytes of random data may pass for text by chance."""
 
 _ZEROED = 8
-"""Zeros in a row that no intact record begins with, nor random data."""
+"""The length of a zero run with which neither an intact record nor random data begins."""
 
 _TEXT = 2
-"""Bytes that make a string text. Compressed data may begin with one such byte."""
+"""The leading text bytes that mark a string as text. Compressed data may begin with one."""
 
 _JSON = (b"{", b"[", b'"')
-"""What makes one byte of text enough: jobs are JSON."""
+"""First bytes that mark a string as text on their own, because job data is JSON."""
 
 _JOB = frozenset({b"data", b"opts", b"timestamp"})
-"""Fields of a job, whose others are text, too."""
+"""The fields that identify a job's hash, all of whose values are text."""
 
 
 def holds_zeros(data: Data, record: Record) -> bool:
-    """Return whether a record holds sectors of zeros that begin and end where those of the file do.
+    """Return whether a record contains zeroed sectors, aligned with the file's sectors.
 
     Servers compress strings: no value has 512 zeros in a row, unless `rdbcompression` is off. Then
     bitmaps have many, but anywhere.
     """
     at = record.start
     while at < record.end and (start := data.find(bytes(SECTOR), at, record.end)) >= 0:
-        found = _NOT_ZERO.search(data, start, record.end)
-        at = found.start() if found else record.end
-        if -start % SECTOR <= _ZEROED and (found is None or at % SECTOR <= _ZEROED):
+        non_zero = _NOT_ZERO.search(data, start, record.end)
+        at = non_zero.start() if non_zero else record.end
+        if -start % SECTOR <= _ZEROED and (non_zero is None or at % SECTOR <= _ZEROED):
             return True
     return False
 
@@ -78,7 +78,7 @@ def may_reach_into(data: Data, record: Record, error: RecordError) -> bool:
     sector = fault - fault % SECTOR
     has_key = error.key is not None or _ends_in_key(data, fault)
     if record.end > sector and (not has_key or fault - sector < _PLAUSIBLE):
-        return True  # what is wrong begins before the fault, and thus with its sector
+        return True  # the damage starts before the fault, so at its sector's start
     if record.key is None:
         return False
     texts = (record.key, *values.elements(data, record))
@@ -96,7 +96,7 @@ def _ends_in_key(data: Data, start: int) -> bool:
 
 
 _CONTROL = re.compile(rb"[\x00-\x08\x0b\x0c\x0e-\x1a\x1c-\x1f]")
-"""Without the escape character: logs of jobs are often coloured."""
+"""Control characters, except ESC: job logs are often coloured."""
 
 
 def first_binary(text: bytes) -> int | None:

@@ -17,7 +17,7 @@ class Run:
 
     database: int
     certain: bool
-    """Whether the keys surely belong to that database; else it is the likeliest."""
+    """Whether the keys surely belong to that database. Otherwise it is the best guess."""
     start: int
     end: int
     keys: int
@@ -38,7 +38,7 @@ def keys(data: Data, run: Run) -> Iterator[Record]:
 def without(
     data: Data, runs: Iterable[Run], starts: Collection[int]
 ) -> tuple[list[Run], list[Run]]:
-    """Return runs without the records that begin at certain offsets, and those records."""
+    """Split the records at these offsets out of some runs. Return (the rest, those records)."""
     if not starts:
         return list(runs), []
     kept: list[Run] = []

@@ -29,7 +29,7 @@ _MODULE_LETTERS = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz012345678
 
 
 class Value(NamedTuple):
-    """A value in the shared format, and what that format has no place for."""
+    """A value in the Redis 7.2 format, plus the details that this format cannot hold."""
 
     kind: int
     content: bytes
@@ -51,7 +51,7 @@ def shared_format(format_: Format) -> Format:
 
 
 def value_of(reader: Reader, record: Record) -> Value | NewerType | None:
-    """Return the value of a key in the shared format; None: it is in that format already.
+    """Convert a key's value to the Redis 7.2 format; None if it needs no conversion.
 
     Raises:
         ValueError: It is damaged; also `IndexError`.
@@ -75,7 +75,7 @@ def has_metadata(data: Data, record: Record) -> bool:
 
 
 def with_value(data: Data, record: Record, value: Value | None) -> bytes:
-    """Return the record of a key without metadata; `value` is None if that stays as it is."""
+    """Return a key's record without module metadata. A `value` of None keeps the old one."""
     key = record.key or b""
     kind, content = value[:2] if value else (record.kind, data[record.value : record.end])
     usage = data[record.start : _after_usage(data, record.start)]
@@ -98,7 +98,7 @@ def module_name(data: Data, at: int) -> str:
 
 
 def module_holds_data(data: Data, record: Record) -> bool:
-    """Return whether the record of a module that belongs to no key has more than counters.
+    """Return whether a module's auxiliary record holds more than counters.
 
     The image redis:8 loads modules that may write such a record although nobody uses them. Whatever
     a user creates, such as a search index, has a name.

@@ -79,5 +79,5 @@ def _count_duplicates(data: Data, runs: Sequence[Run]) -> Counter[int]:
     duplicates: Counter[int] = Counter()
     for hashes in partitions:
         if len(set(hashes)) < len(hashes):
-            duplicates.update({key: n for key, n in Counter(hashes).items() if n > 1})
+            duplicates.update({key: count for key, count in Counter(hashes).items() if count > 1})
     return duplicates

@@ -17,7 +17,7 @@ ARRAY, GCRA = 28, 33
 STREAMS = {15: 1, 19: 2, 21: 3, 26: 4, 27: 5}
 """Types of streams, with the version of their layout."""
 HASHES_WITH_TTLS = frozenset((22, 23, 24, 25))
-"""Types of hashes whose fields may expire, and the key with the last of them."""
+"""The RDB types of hashes whose fields may expire."""
 PACKED_TEMPLATE_HASH, PACKED_TEMPLATE_REFERENCE, TEMPLATE_HASH, TEMPLATE_REFERENCE = 29, 30, 31, 32
 """Hashes of Redis 8.10 that share their field names; a reference names its template by an id."""
 
@@ -57,7 +57,7 @@ def has_checksum(format_: Format | None) -> bool:
 
 
 def redis_has(format_: Format | None, kind: int) -> bool:
-    """Return whether a file may hold a type or opcode of Redis; None: its header is lost."""
+    """Return whether a format has a Redis type or opcode. A lost header (None) allows all."""
     return format_ is None or (format_.magic == "REDIS" and format_.version >= REDIS_SINCE[kind])
 
 
@@ -121,7 +121,7 @@ def _skip_text_scores(data: Data, at: int, strings: list[int]) -> int:
 
 
 _NOT_FINITE = 253
-"""From here on, the length of a score stands for infinity or no number, and nothing follows."""
+"""Score lengths from this value on mean NaN or infinity, and no bytes follow."""
 
 
 def skip_module(data: Data, at: int, _strings: list[int]) -> int:

@@ -1,4 +1,4 @@
-"""Telling what a newer server wrote from damage: docs/decisions/repair.md#formats.
+"""Distinguishes a newer server's data from damage: docs/decisions/repair.md#formats.
 
 The lines returned here are the reason after "written by a newer server".
 """
@@ -17,11 +17,11 @@ _FIRST_OPCODE = 0xE0
 _KEY_BYTES = range(1, 200)
 
 _TEXT_RUN = 256
-"""If so many bytes from a type on are text, they are part of a misplaced value."""
+"""If this many bytes from a supposed type byte are text, they belong to a value."""
 
 
 def by_format(format_: Format | None) -> str:
-    """Return one line saying that a format is newer than all known ones; empty: it is not."""
+    """Return a message if a format is newer than all known ones; otherwise ""."""
     if format_ is None or not layouts.is_newer(format_):
         return ""
     newest = Format(format_.magic, layouts.NEWEST[format_.magic])
@@ -29,7 +29,7 @@ def by_format(format_: Format | None) -> str:
 
 
 def by_records(data: Data, unknown: Sequence[UnknownTypeError], *, has_checksum: bool) -> str:
-    """Describe the first unknown type that looks like a record; empty: all look like damage.
+    """Describe the first unknown type that looks like a record; "" if all look like damage.
 
     Random bytes begin with an unknown type, too, but hardly ever go on with a key. An opcode or an
     encoded key is weaker evidence: it counts if it recurs, or if no checksum shows any damage.

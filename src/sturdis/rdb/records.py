@@ -34,7 +34,7 @@ SLOT_INFO, FUNCTION, MODULE_AUX, AUX, RESIZEDB, SELECTDB, EOF = 244, 245, 247, 2
 _IDLE, _FREQUENCY, _EXPIRY_MS, _EXPIRY_SECONDS = 248, 249, 252, 253
 
 _PREFIXES = {_IDLE: 0, _FREQUENCY: 1, _EXPIRY_MS: 8, _EXPIRY_SECONDS: 4}
-"""Opcodes that belong to the next key, with the size of what follows; 0: a length."""
+"""Opcodes that precede a key, with their argument's size in bytes; 0 means a length."""
 
 _STRINGS = {FUNCTION: 1, AUX: 2}
 _NUMBERS = {SELECTDB: 1, RESIZEDB: 2, SLOT_INFO: 3}
@@ -54,9 +54,9 @@ class RecordError(ValueError):
         self.start = start
         self.why = why
         self.key = key
-        """None where the damage is before or in it."""
+        """The record's key; None if the damage is in or before it."""
         self.end = end
-        """Where the next record stands if only the value is damaged; None: not known."""
+        """The offset of the next record if only the value is damaged; None if unknown."""
 
 
 class UnknownTypeError(RecordError):
@@ -93,7 +93,7 @@ class Record(NamedTuple):
     numbers: tuple[int, ...] = ()
     """The arguments of an opcode."""
     suspect: bool = False
-    """Whether its text may be damaged: `scan` tells, `read` does not."""
+    """Whether its text may be damaged. Set by `scan`, never by `read`."""
     fields: Fields = ()
     """The field names of a hash template, or of a hash that uses one."""
 
@@ -189,17 +189,17 @@ class Reader:
     @cached_property
     def _templates(self) -> dict[int, Fields]:
         """The hash templates by id, as far as they are readable; they precede the first key."""
-        found: dict[int, Fields] = {}
+        by_id: dict[int, Fields] = {}
         at = HEADER_BYTES
         try:
             while (kind := self.data[at]) != EOF:
                 record = self._opcode(at, kind, at + 1)
                 if kind == layouts.HASH_TEMPLATE:
-                    found[record.numbers[0]] = record.fields
+                    by_id[record.numbers[0]] = record.fields
                 at = record.end
         except (IndexError, ValueError):  # the first key, or damage
             pass
-        return found
+        return by_id
 
 
 def read(data: Data, start: int) -> Record:

@@ -33,19 +33,19 @@ class Salvage:
     """What a damaged RDB still holds."""
 
     format: servers.Format
-    """The file's own; if that is unreadable or has no checksum, the oldest for the kept types."""
+    """The file's format, or the oldest that fits if its header is lost or has no checksum."""
     runs: tuple[Run, ...]
     losses: tuple[Loss, ...]
     announced: Counter[int]
-    """Keys by database that the server wrote; without databases whose number of keys is damaged."""
+    """The key counts from RESIZEDB, by database. Damaged counts are left out."""
     head: tuple[Span, ...]
     """Records before the first database: facts about the file, functions, hash templates."""
     tail: tuple[Span, ...]
-    """Data of modules behind the last database."""
+    """Module data after the last database."""
     end: int
-    """Offset behind the RDB, where commands may follow."""
+    """The offset after the RDB, where commands may follow."""
     newer: str = ""
-    """Which part of it a newer server wrote; empty: none. Else the losses may be healthy data."""
+    """Describes what a newer server wrote, if anything. The losses may then be healthy data."""
 
     @property
     def kept(self) -> Counter[int]:
@@ -68,16 +68,18 @@ def salvage(data: Data) -> Salvage:
         *(_loss(data, run, "its keys occur twice in the file") for run in duplicates),
         *(_loss(data, run, "its text contains binary data") for run in suspects),
     ]
-    own = servers.format_of(data[: records.HEADER_BYTES])
+    file_format = servers.format_of(data[: records.HEADER_BYTES])
     return Salvage(
-        format=own if own and layouts.has_checksum(own) else _oldest_format(parts.kinds),
+        format=file_format
+        if file_format and layouts.has_checksum(file_format)
+        else _oldest_format(parts.kinds),
         runs=tuple(runs),
         losses=tuple(sorted(losses, key=lambda loss: loss.start)),
         announced=parts.announced(),
         head=tuple(parts.head),
         tail=tuple(parts.tail),
         end=parts.end,
-        newer=newer.by_format(own)
+        newer=newer.by_format(file_format)
         or newer.by_records(data, parts.unknown, has_checksum=checksum.is_stored(data)),
     )
 
@@ -92,11 +94,11 @@ def _loss(data: Data, run: Run, why: str) -> Loss:
 
 
 _MOST_SUSPECTS = 10_000
-"""From here on suspect records are not counted: they are what the application stores."""
+"""Beyond this many suspect records, binary data is taken as normal for the application."""
 
 
 _RARE = 3
-"""Suspect records that count as damaged however few keys there are."""
+"""Up to this many suspect records count as damage, however few keys there are."""
 
 
 _OUTSIDE_DATABASES = frozenset(

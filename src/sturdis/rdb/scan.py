@@ -61,7 +61,7 @@ def scan(data: Data) -> Iterator[Record | Gap]:
 
 
 _SEARCHED = 100
-"""Suspect records that are searched for others. If there are more, they are what is stored."""
+"""The most suspect records searched for swallowed records. More are taken as normal data."""
 
 
 def _require_no_records(reader: Reader, suspect: Record) -> None:
@@ -70,10 +70,12 @@ def _require_no_records(reader: Reader, suspect: Record) -> None:
 
 
 def _holds_records(reader: Reader, record: Record) -> bool:
-    """Return whether other records stand in a key or value, made part of it by a damaged length."""
+    """Return whether a damaged length has made a key or value swallow other records."""
     if record.kind == records.REDIS_HASH_WITH_TTLS:  # each field without a TTL looks like a string
         return False
-    starts = (one.start() for one in _BEGINNING.finditer(reader.data, record.start + 1, record.end))
+    starts = (
+        match.start() for match in _BEGINNING.finditer(reader.data, record.start + 1, record.end)
+    )
     return any(
         _records_follow(reader, start)
         # the last field of a hash can look like a string, and has real records behind it
@@ -177,7 +179,7 @@ _TORN_EXPIRY = b"\x01\x00\x00"
 """The end of an expiry whose beginning is damaged. Its key would never expire."""
 
 _FIELDS_LIKE_KEYS = 2
-"""So many fields at the end of a damaged hash can look like strings, up to the next record."""
+"""How many trailing fields of a damaged hash can be mistaken for string records."""
 
 _IN_A_ROW = 5
 """Keys that must be readable in a row before reading resumes."""
@@ -192,23 +194,23 @@ def _resume(reader: Reader, at: int) -> int:
             resumed = doubtful[-1].end if doubtful else start
             passed = (*doubtful, reader.read(resumed))
             still_follow = not doubtful or _records_follow(reader, resumed)
-            if still_follow and not any(_holds_records(reader, one) for one in passed):
+            if still_follow and not any(_holds_records(reader, record) for record in passed):
                 return resumed
     size = len(reader.data)
     return next((end for end in checksum.possible_ends(reader.data) if at <= end < size), size)
 
 
 def _doubtful(reader: Reader, start: int) -> list[Record]:
-    """Return the first records behind damage that may be made of its bytes."""
-    found = []
+    """Return the first records after damage that may be artefacts of its bytes."""
+    doubtful = []
     if _may_be_torn(reader, start):
-        found.append(reader.read(start))
-        start = found[-1].end
+        doubtful.append(reader.read(start))
+        start = doubtful[-1].end
     for _field in range(_FIELDS_LIKE_KEYS):
         if reader.data[start] == records.STRING:
-            found.append(reader.read(start))
-            start = found[-1].end
-    return [*found, reader.read(start)] if _lacks_expiry(reader.data, start) else found
+            doubtful.append(reader.read(start))
+            start = doubtful[-1].end
+    return [*doubtful, reader.read(start)] if _lacks_expiry(reader.data, start) else doubtful
 
 
 def _may_be_torn(reader: Reader, at: int) -> bool:
@@ -226,17 +228,17 @@ def _records_follow(reader: Reader, at: int) -> bool:
     """Return whether several keys are readable from an offset on, or all up to the end."""
     if _lacks_expiry(reader.data, at):
         return False
-    found = 0
+    readable_keys = 0
     try:
-        while found < _IN_A_ROW:
+        while readable_keys < _IN_A_ROW:
             record = _read_valid(reader, at)
             at = record.end
             if record.kind == records.EOF:
                 return True
             if record.key is not None:
-                if found == 0 and damage.first_binary(record.key) is not None:
+                if readable_keys == 0 and damage.first_binary(record.key) is not None:
                     return False
-                found += 1
+                readable_keys += 1
     except RecordError:
         return False
     return True

@@ -31,7 +31,7 @@ _UNIQUE = {
 """Types in which every element, or every second one, must be unique."""
 
 _COMPARED = 1 << 20
-"""Elements of one value that are compared with one another, which takes 100 MB."""
+"""The most elements of one value that are checked for duplicates. That takes 100 MB."""
 
 
 def elements(data: Data, record: Record) -> Iterator[bytes]:
@@ -91,9 +91,9 @@ def validate(data: Data, record: Record) -> list[bytes]:
         RecordError: It would not.
     """
     try:
-        found = elements(data, record)
-        compared = list(islice(found, _COMPARED))
-        for _element in found:
+        all_elements = elements(data, record)
+        compared = list(islice(all_elements, _COMPARED))
+        for _element in all_elements:
             pass
     except (IndexError, ValueError) as error:
         raise RecordError(record.start, str(error), record.key) from None

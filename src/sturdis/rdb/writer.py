@@ -28,7 +28,7 @@ def plain_record(kind: str, key: bytes, items: Sequence[bytes]) -> bytes:
 
 
 def plain_value(kind: str, items: Sequence[bytes]) -> bytes:
-    """Return the part of such a record that follows the key."""
+    """Return the value part of a `plain_record`, which follows the key."""
     count = len(items) // 2 if kind in ("zset", "hash") else len(items)
     # A score is text after one byte of length, like any string below 64 bytes.
     strings = b"".join(encode_length(len(item)) + item for item in items)

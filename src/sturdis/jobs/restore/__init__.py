@@ -1,1 +1,1 @@
-"""The one plan and restore of jobs. Its input is an export file, whatever the source."""
+"""Plans and restores jobs from an export file, whichever command or backup wrote it."""

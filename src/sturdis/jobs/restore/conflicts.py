@@ -1,4 +1,4 @@
-"""Decides what becomes of saved jobs whose ids other jobs have by now, and of their flows."""
+"""Handles saved jobs whose ids have been taken by other jobs, and the flows they are in."""
 
 import json
 from collections.abc import Iterable, Mapping
@@ -16,12 +16,12 @@ JobKey = tuple[int | None, str]
 
 
 class Conflict(Struct, frozen=True):
-    """A saved job whose id another job has."""
+    """A saved job whose id has been taken by another job."""
 
     queue: Queue
     id: str
     new_id: str
-    """Its id with `--new-ids`: always the same, so that a repeated restore recognises it."""
+    """Its replacement id, `ID-TIMESTAMP`. It is stable, so a repeated restore recognises it."""
     state: str
 
     @classmethod
@@ -42,7 +42,7 @@ def key_of(job: JobLine) -> JobKey:
 
 
 def has_generated_id(job: JobLine) -> bool:
-    """Return whether a job's id came from the queue's counter, so that it names nothing."""
+    """Return whether a job's id came from the queue's counter, rather than from `jobId`."""
     if not (job.id.isascii() and job.id.isdigit()):
         return False
     try:
@@ -56,7 +56,7 @@ def flow_members(conflicts: Iterable[Conflict], jobs: Iterable[JobLine]) -> set[
 
     A parent would take the result of the job that has its child's id now.
     """
-    needed = {one.key for one in conflicts if one.state != "completed"}
+    needed = {conflict.key for conflict in conflicts if conflict.state != "completed"}
     if not needed:
         return set()
     parents: dict[JobKey, JobKey] = {}
@@ -109,12 +109,12 @@ class Renames(Struct, frozen=True):
         return replace(line, values=[self._id(queue_of(line), line.values[0])])
 
     def _id(self, queue: Queue, job: str) -> str:
-        found = self.conflicts.get((queue.db, queue.key(job)))
-        return found.new_id if found else job
+        conflict = self.conflicts.get((queue.db, queue.key(job)))
+        return conflict.new_id if conflict else job
 
     def _key(self, queue: Queue, key: str) -> str:
-        found = self.conflicts.get((queue.db, key))
-        return found.queue.key(found.new_id) if found else key
+        conflict = self.conflicts.get((queue.db, key))
+        return conflict.queue.key(conflict.new_id) if conflict else key
 
 
 def _with_id(parent: str, new_id: str) -> str:

@@ -51,13 +51,13 @@ class SavedJob(Struct, frozen=True):
     id: bytes
     place: bytes
     keys: dict[bytes, list[bytes]]
-    """The strings of each of its keys, by the end of the key's name, or `DEDUPLICATION`."""
+    """The flattened content of each of its keys, by key suffix, or under `DEDUPLICATION`."""
     file: bytes
-    """The name of the file, of `Export`."""
+    """The id of the export file that it comes from."""
 
     @classmethod
     def of(cls, line: JobLine) -> "SavedJob":
-        """Return the job of a line."""
+        """Convert a line of an export file."""
         keys = {b"": _flat(line.fields.items())}
         for name, end in (MORE | _NOT_KEYS).items():
             if values := getattr(line, name):
@@ -69,36 +69,36 @@ class SavedJob(Struct, frozen=True):
 
     @property
     def fields(self) -> dict[bytes, bytes]:
-        """The job itself."""
+        """The fields of the job's hash."""
         flat = self.keys[b""]
         return dict(zip(flat[::2], flat[1::2], strict=True))
 
     @property
     def priority(self) -> int:
-        """Its priority; 0: none."""
+        """Its priority; 0 if it has none."""
         value = self.fields.get(b"priority", b"0")
         return int(value) if value.isdigit() else 0
 
     @property
     def mark(self) -> bytes:
-        """By which a server knows it again if it would run once it is back; empty: it would not."""
+        """`ID@TIMESTAMP`, by which the server remembers its restore; empty for a finished job."""
         return b"" if self.state in FINISHED else self.id + b"@" + self.fields[b"timestamp"]
 
 
 class Entry(Struct, frozen=True):
-    """A job on its way to the server."""
+    """A job prepared for the restore scripts."""
 
     line: JobLine
-    """With its new id and links, if it gets any."""
+    """The job's line, with any new ids for itself, its parent and its children."""
     saved_id: str
     stamp: str = ""
-    """What its hash said when that was found in no state; empty: it was not."""
+    """For an orphaned hash, its timestamps when it was inspected; otherwise empty."""
     has_not_run: bool = False
-    """Whether it is known to be undone, although the server has no record of its removal."""
+    """Whether it is known not to have run, although the server did not record its removal."""
 
     @property
     def mark(self) -> bytes:
-        """As `SavedJob.mark`. Each whole export has its own: a job may be lost more than once."""
+        """Like `SavedJob.mark`. A full export adds its file id: a job can be lost twice."""
         line = self.line
         if line.state in FINISHED or line.state == ORPHANED:
             return b""
@@ -115,14 +115,19 @@ class Entry(Struct, frozen=True):
         """Return the arguments that jobs.lua writes."""
         job = SavedJob.of(self.line)
         part = "wait" if job.state in LISTED else "" if job.state == ORPHANED else job.state
-        found: list[bytes | int | str] = [part, job.place, priority_of(self.line), len(job.keys)]
-        for end, values in job.keys.items():
-            found += [end, len(values), *values]
-        return found
+        arguments: list[bytes | int | str] = [
+            part,
+            job.place,
+            priority_of(self.line),
+            len(job.keys),
+        ]
+        for suffix, values in job.keys.items():
+            arguments += [suffix, len(values), *values]
+        return arguments
 
 
 def size_of(job: JobLine) -> int:
-    """Return about how many bytes of a batch a job takes; each further entry costs a command."""
+    """Estimate a job's share of a batch in bytes. Each child link costs an extra command."""
     entries = len(job.dependencies) + len(job.unsuccessful)
     return sum(map(len, chain(job.fields.values(), job.logs, job.processed))) + 2_000 * entries
 
@@ -145,11 +150,11 @@ class Destination(Struct, frozen=True):
     """A queue on the server. Every method raises TargetError if the server refuses."""
 
     link: Link
-    """To its master."""
+    """The connection to the queue's master."""
     queue: Queue
     release: int
     again: bool
-    """Whether to restore also what the server remembers."""
+    """Whether to restore even jobs that the server remembers as restored before."""
     new_ids: bool = False
     """Whether to restore also jobs whose deduplication ids other jobs have."""
     is_plan: bool = False
@@ -161,7 +166,7 @@ class Destination(Struct, frozen=True):
             reply = scripts.run(self.link, name, self.queue, self.release, *arguments)
         if isinstance(reply, ErrorReply):
             error = scripts.refused(self.link, f"put back jobs of {self.queue}", self.queue, reply)
-            if "OOM" in error.why:  # cleaning might delete what has just come back
+            if "OOM" in error.why:  # the usual advice, to clean, might delete restored jobs
                 error.do = "raise maxmemory, then run this again: it goes on where it ended"
             raise error
         return reply
@@ -173,15 +178,16 @@ class Destination(Struct, frozen=True):
     def check(self, entries: Sequence[Entry]) -> Sequence[str]:
         """Return what `write` would do with each job, or `staged`."""
         arguments = chain(*((*entry.identity(), b"", b"-1") for entry in entries))
-        verdicts = (one.partition(" ")[0] for one in self._run_jobs("check", arguments)[1:])
+        verdicts = (reply.partition(" ")[0] for reply in self._run_jobs("check", arguments)[1:])
         return [_COARSE.get(verdict, verdict) for verdict in verdicts]
 
     def inspect(self, entries: Sequence[Entry]) -> Sequence[str]:
-        """Return verdicts as `check` does, and these finer ones.
+        """Return verdicts like `check`, plus these more detailed ones.
 
-        `duplicate`: another job has its deduplication id. `renamed`: it is there as ID-TIMESTAMP.
-        `unmarked`: the server knows its file, but not that it was removed. `unscored STAMP LOCKED
-        COMPLETED`: it is there, but in no sorted set.
+        - `duplicate`: another job has its deduplication id.
+        - `renamed`: it exists as ID-TIMESTAMP.
+        - `unmarked`: the server knows its file, but has no record of its removal.
+        - `unscored STAMP LOCKED COMPLETED`: its hash exists, but it is in no sorted set.
         """
         return self._run_jobs("check", chain(*map(self._identity, entries)))[1:]
 
@@ -205,7 +211,7 @@ class Destination(Struct, frozen=True):
         return self._settings("settings", last_id, last_priority, line) == 1
 
     def lacks(self, last_id: int, last_priority: int, line: QueueLine | None) -> str:
-        """Return what `write_settings` would restore: a `pause`, only `settings`, or nothing."""
+        """Return what `write_settings` would restore: "pause", "settings", or "" for nothing."""
         return text(self._settings("plan settings", last_id, last_priority, line))
 
     def _settings(self, action: str, last_id: int, priority: int, line: QueueLine | None) -> Reply:
@@ -236,18 +242,20 @@ class Destination(Struct, frozen=True):
         """Add the keys that the queue lacks, unless they have expired; return how many."""
         arguments: list[str | bytes | int] = []
         for line in lines:
-            left = -1 if line.expires is None else max(0, line.expires - _now_ms())
+            ttl_ms = -1 if line.expires is None else max(0, line.expires - _now_ms())
             suffix = to_bytes(line.key)
-            if left:
-                arguments += [suffix, layout.classify(suffix).type or "", left]
+            if ttl_ms:
+                arguments += [suffix, layout.classify(suffix).type or "", ttl_ms]
                 arguments += [len(line.values), *map(to_bytes, line.values)]
         return count(self.run("restore_queue", self._action("keys"), *arguments))
 
     def mend(self, action: Literal["unlist", "link"], jobs: Sequence[Sequence[bytes]]) -> list[str]:
         """Run remnants.lua with the values of each job, and return the verdicts."""
         verdicts: list[str] = []
-        while left := jobs[len(verdicts) :]:
-            verdicts += texts(self.run("restore_remnants", self._action(action), *chain(*left)))
+        while remaining := jobs[len(verdicts) :]:
+            verdicts += texts(
+                self.run("restore_remnants", self._action(action), *chain(*remaining))
+            )
         return verdicts
 
     def _action(self, name: str) -> str:

@@ -1,7 +1,7 @@
-"""Tells whether a saved job that is gone was deleted, or was taken by a worker.
+"""Determines whether a missing saved job was deleted, or was taken by a worker.
 
-A script that fails halfway has deleted jobs without a record of it, and earlier releases then wrote
-into the file that those jobs were unchanged.
+A script that fails halfway deletes jobs without recording it. Earlier releases then wrote into the
+file that those jobs were unchanged.
 """
 
 from sturdis.bullmq.events import MOVES
@@ -24,7 +24,7 @@ _STATES = {
 
 
 class Witness:
-    """What a queue shows of jobs that are gone. It reads the events stream once."""
+    """Evidence about a queue's missing jobs. It reads the event stream once."""
 
     def __init__(self, to: Destination) -> None:
         self._to = to
@@ -36,15 +36,15 @@ class Witness:
             }
 
     def was_deleted(self, job: JobLine) -> bool | None:
-        """Return whether a job was deleted in its saved state; None: nothing shows it."""
-        if job.id.startswith("repeat:"):  # it stayed for its scheduler, which has replaced it
+        """Return whether a job was deleted in its saved state; None if there is no evidence."""
+        if job.id.startswith("repeat:"):  # its scheduler has replaced it
             return False
         link, queue, name = self._to.link, self._to.queue, to_bytes(job.id)
         with queues.selected(link, queue.db):
             state = queue.key(job.state if job.state in SCORED else "delayed")
             marked = ("HGET", queue.key(history.KEY), Entry(job, job.id).mark)
             progress, score = ask(link, [marked, ("ZSCORE", state, name)])
-        if progress == b"removed" or score is not None:  # a worker leaves no id behind
+        if progress == b"removed" or score is not None:  # a worker would have removed the id
             return True
         # Streams are trimmed at their beginning, so a job that has any event has its last one.
         last = self._last_events.get(name)

@@ -22,20 +22,20 @@ _LISTED = f"state IN {LISTED}"
 
 
 class Restored(Struct):
-    """How many jobs a file's restore has come across."""
+    """The result of restoring a file."""
 
     back: int = 0
-    """Put back into their places."""
+    """The number of jobs restored."""
     in_use: int = 0
-    """Left out, since their ids are in use: by themselves, by others, or in their flows."""
+    """Jobs left out because they exist already, or conflict, or are in a conflict's flow."""
     before: int = 0
-    """Left out, since they may be done: they were put back before, or never removed."""
+    """Jobs left out because they may have run: restored before, or never removed."""
     conflicts: list[Conflict] = field(default_factory=list)
-    """Those of `in_use` whose ids other jobs have."""
+    """The jobs of `in_use` whose ids other jobs have taken."""
     in_flows: int = 0
-    """Those of `in_use` that are in a flow with one of the conflicts."""
+    """How many of `in_use` are in a flow with a conflicting job."""
     renamed: list[Conflict] = field(default_factory=list)
-    """Those of `back` that have a new id."""
+    """The restored jobs that got a new id."""
     schedulers: int = 0
     not_paused: list[Queue] = field(default_factory=list)
     """Queues that were paused in the export, and have been resumed since."""
@@ -44,13 +44,13 @@ class Restored(Struct):
     undone: int = 0
     """Fixes of `queues repair` that were undone."""
     duplicates: list[Conflict] = field(default_factory=list)
-    """Those of `in_use` whose deduplication ids other jobs have."""
+    """The jobs of `in_use` whose deduplication ids other jobs have taken."""
     uncertain: list[Conflict] = field(default_factory=list)
-    """As in `Plan`."""
+    """Jobs that the file calls unchanged, but that are gone for an unknown reason."""
     parents_gone_on: list[str] = field(default_factory=list)
-    """As in `Plan`."""
+    """The keys of parents that have run or are gone, and do not wait for restored children."""
     not_undone: list[str] = field(default_factory=list)
-    """For people, the fixes that could not be undone."""
+    """Messages about the fixes that could not be undone."""
     failed_children: list[plan.FailedChild] = field(default_factory=list)
 
     @classmethod
@@ -76,7 +76,7 @@ def restore(
     *,
     batch: int = BATCH,
 ) -> Restored:
-    """Restore a file; what the server has stays as it is.
+    """Restore a file without overwriting anything that the server has.
 
     A waiting job is again behind the one that was ahead of it; if that is done by now, it is next.
     The server remembers which jobs are back that have not run, so that each is put back once.
@@ -93,10 +93,11 @@ def restore(
         TargetError: `target.not_allowed`: the server refused it.
     """
     not_paused = []
-    for queue, to in targets.items():  # first, so that producers take no id that is to come back
+    # first, so that producers cannot take a restored job's id
+    for queue, destination in targets.items():
         counters = saved.last_ids[queue], saved.last_priorities[queue]
-        if to.write_settings(*counters, saved.settings.get(queue)):
-            not_paused.append(to.queue)
+        if destination.write_settings(*counters, saved.settings.get(queue)):
+            not_paused.append(destination.queue)
     with surveyed(path, saved, targets, wait_list.SCHEMA) as survey:
         run = _Run(survey, plan.decide(survey, options), done, batch)
         run.result.not_paused = not_paused
@@ -123,8 +124,8 @@ class _Run:
         survey, result = self._survey, self.result
         self._unlist()
         self._write(f"{RETURNING} AND {_FINISHED} ORDER BY offset")
-        for to, schedulers in plan.lines_of(survey, SchedulerLine):
-            result.schedulers += to.write_schedulers(schedulers)
+        for destination, schedulers in plan.lines_of(survey, SchedulerLine):
+            result.schedulers += destination.write_schedulers(schedulers)
         unfinished = f"{RETURNING} AND NOT {_FINISHED}"
         result.parents_gone_on = plan.link_children(survey)
         result.failed_children = plan.failed_children(survey, result.parents_gone_on)
@@ -133,54 +134,64 @@ class _Run:
         self._write(
             f"{unfinished} AND NOT is_parent AND NOT {_LISTED} ORDER BY queue, state DESC, score"
         )
-        # The server notes that these need not return, in case they are gone at the next restore.
+        # Mark these as settled, so that a later restore does not bring them back once they are
+        # gone.
         settled = "verdict = 'duplicate' OR (verdict = 'present' AND is_parent AND NOT is_doubted)"
-        for to, some in self._batches(settled):
-            to.write("note", some)
-        for to, keys in plan.free_keys(survey, self._planned):
-            to.write_keys(keys)
+        for destination, batch in self._batches(settled):
+            destination.write("note", batch)
+        for destination, keys in plan.free_keys(survey, self._planned):
+            destination.write_keys(keys)
         parents = survey.offsets(f"is_parent AND ({RETURNING} OR verdict = 'present')")
-        result.stuck_parents = sum(self._is_stuck(survey.entry(at).line) for at in parents)
+        result.stuck_parents = sum(self._is_stuck(survey.entry(offset).line) for offset in parents)
 
     def _unlist(self) -> None:
         """Remove the ids that a deletion left in lists, the nearest to the tail first."""
-        for number, to in enumerate(self._targets.values()):
+        for number, destination in enumerate(self._targets.values()):
             dangling = "queue = ? AND verdict = 'back' AND list IS NOT NULL ORDER BY position DESC"
             rows = self._survey.rows("id, CAST(list AS BLOB)", dangling, number)
-            while some := [*islice(rows, self._batch)]:
-                to.mend("unlist", some)
+            while batch := [*islice(rows, self._batch)]:
+                destination.mend("unlist", batch)
 
     def _write_lists(self, condition: str) -> None:
         survey = self._survey
-        for number, (queue, to) in enumerate(self._targets.items()):
+        for number, (queue, destination) in enumerate(self._targets.items()):
             offsets = survey.offsets(f"queue = ? AND {condition}", number)
-            while some := [(at, survey.entry(at)) for at in islice(offsets, self._batch)]:
-                self.result.in_use += len(some) - wait_list.record(survey.database, number, some)
-            has_priorities = queue in survey.saved.in_turn and to.release in (releases.BULL, 3)
-            lists = wait_list.WaitList(survey.database, to, survey.entry, self._tell, self._batch)
+            while batch := [
+                (offset, survey.entry(offset)) for offset in islice(offsets, self._batch)
+            ]:
+                self.result.in_use += len(batch) - wait_list.record(survey.database, number, batch)
+            has_priorities = queue in survey.saved.in_turn and destination.release in (
+                releases.BULL,
+                3,
+            )
+            lists = wait_list.WaitList(
+                survey.database, destination, survey.entry, self._tell, self._batch
+            )
             lists.restore(number, may_merge=not has_priorities)
 
     def _is_stuck(self, parent: JobLine) -> bool:
-        to = self._targets[queue_of(parent)]
-        awaited = to.queue.key(to_bytes(f"{parent.id}:dependencies"))
+        destination = self._targets[queue_of(parent)]
+        awaited = destination.queue.key(to_bytes(f"{parent.id}:dependencies"))
         children = iter(map(to_bytes, parent.dependencies))
-        with queues.selected(to.link, to.queue.db):
-            while some := [*islice(children, 5 * BATCH)]:
-                exists = to.link.call_all([("EXISTS", child) for child in some])
-                gone = [child for child, found in zip(some, exists, strict=True) if found == 0]
-                if gone and 1 in to.link.call_all([("SISMEMBER", awaited, one) for one in gone]):
+        with queues.selected(destination.link, destination.queue.db):
+            while batch := [*islice(children, 5 * BATCH)]:
+                exists = destination.link.call_all([("EXISTS", child) for child in batch])
+                gone = [child for child, count in zip(batch, exists, strict=True) if count == 0]
+                if gone and 1 in destination.link.call_all(
+                    [("SISMEMBER", awaited, child) for child in gone]
+                ):
                     return True
         return False
 
     def _batches(self, condition: str) -> Iterator[tuple[Destination, list[Entry]]]:
         entries = map(self._survey.entry, self._survey.offsets(condition))
-        for queue, same in groupby(entries, key=lambda entry: queue_of(entry.line)):
-            for some in batches(same, self._batch):
-                yield self._targets[queue], some
+        for queue, group in groupby(entries, key=lambda entry: queue_of(entry.line)):
+            for batch in batches(group, self._batch):
+                yield self._targets[queue], batch
 
     def _write(self, condition: str) -> None:
-        for to, some in self._batches(condition):
-            self._tell(some, to.write("search", some))
+        for destination, batch in self._batches(condition):
+            self._tell(batch, destination.write("search", batch))
 
     def _tell(self, entries: Sequence[Entry], verdicts: Sequence[str]) -> None:
         for entry, verdict in zip(entries, verdicts, strict=True):

@@ -37,10 +37,16 @@ from sturdis.redis.client import ask
 Verdict = Literal[
     "back", "staged", "unplaced", "present", "before", "conflict", "duplicate", "kept", "uncertain"
 ]  # fmt: skip
-"""A job that is `back` is gone and returns. One that is `staged` or `unplaced` has its keys, and
-returns into its state. `before`: it may have run since. `conflict`, `duplicate`: another job has
-its id, or its deduplication id. `kept`: it was saved, but not removed. `uncertain`: the file says
-so, but it is gone and nothing shows why."""
+"""The verdict on a saved job.
+
+- `back`: it is missing, and will be restored.
+- `staged`, `unplaced`: its keys exist, and it will be put back into its state.
+- `present`: the server has it.
+- `before`: it may have run since it was saved.
+- `conflict`, `duplicate`: another job has its id, or its deduplication id.
+- `kept`: it was saved, but not removed.
+- `uncertain`: the file says `kept`, but it is gone for an unknown reason.
+"""
 
 RETURNING = "verdict IN ('back', 'staged', 'unplaced')"
 
@@ -51,8 +57,12 @@ CREATE TABLE jobs (
 );
 CREATE INDEX ids ON jobs (queue, id);
 """
-"""`is_doubted`: the file or the server says that the job may never have been removed. `details` is
-what jobs.lua tells of an unscored job. `list` has the job's id at `position` from its head."""
+"""The columns that need explaining.
+
+- `is_doubted`: the file or the server says that the job may never have been removed.
+- `details`: the rest of the `unscored` verdict from jobs.lua.
+- `list`, `position`: the list that holds the job's id, and the index from its head.
+"""
 
 _LISTS = ("active", "wait", "paused", "active")
 """A stalled job goes from `active` to `wait`, and Bull moves a job to `active` before it changes
@@ -98,7 +108,7 @@ class Survey:
         self.database, self._file = database, file
         self.path, self.saved, self.targets = path, saved, targets
         self.queues = [*targets]
-        """By their numbers in the table."""
+        """The queues, indexed by their numbers in the table."""
         self._others = array("q")
         """The offsets of the lines that are not jobs."""
         self.renames = Renames()
@@ -124,7 +134,10 @@ class Survey:
 
     def other_lines(self) -> Iterator[QueuePart]:
         """Yield the lines about the chosen queues that are not jobs."""
-        return (restore_file.line_at(self._file, at, self.path, QueuePart) for at in self._others)
+        return (
+            restore_file.line_at(self._file, offset, self.path, QueuePart)
+            for offset in self._others
+        )
 
     def entry(self, offset: int) -> Entry:
         """Return a job as it is to be written."""
@@ -138,14 +151,14 @@ class Survey:
         return Entry(job, saved.id, stamp, has_not_run=bool(is_doubted))
 
     def take(self) -> None:
-        """Fill the table. Lists are read last: a job that was in one before is seen, or has run."""
+        """Fill the table. Lists are read last, so a listed job is either seen or has run."""
         numbers = {queue: number for number, queue in enumerate(self.queues)}
-        for queue, same in groupby(self._jobs(), key=lambda pair: queue_of(pair[1])):
-            self._inspect(numbers[queue], same)
-        for number, to in enumerate(self.targets.values()):
+        for queue, group in groupby(self._jobs(), key=lambda pair: queue_of(pair[1])):
+            self._inspect(numbers[queue], group)
+        for number, destination in enumerate(self.targets.values()):
             if any(self.rows("1", "queue = ? LIMIT 1", number)):
-                self._find_unplaced(number, are_lists_whole=self._walk_lists(number, to))
-                self._resolve_doubts(number, to)
+                self._find_unplaced(number, are_lists_whole=self._walk_lists(number, destination))
+                self._resolve_doubts(number, destination)
         self._resolve_repeats()
 
     def _jobs(self) -> Iterator[tuple[int, JobLine]]:
@@ -159,22 +172,26 @@ class Survey:
 
     def _inspect(self, number: int, jobs: Iterable[tuple[int, JobLine]]) -> None:
         queue, offsets = self.queues[number], list[int]()
-        to = self.targets[queue]
+        destination = self.targets[queue]
 
         def entries() -> Iterator[Entry]:
             for offset, job in jobs:
                 offsets.append(offset)
                 yield Entry(job, job.id)
 
-        for some in batches(entries(), 2 * BATCH):
-            replies = [*to.inspect(some)]
-            if moved := [at for at, reply in enumerate(replies) if reply == "renamed"]:
-                for at in moved:
-                    job = some[at].line
-                    some[at] = Entry(replace(job, id=Conflict.of(job).new_id), job.id)
-                for at, reply in zip(moved, to.inspect([some[at] for at in moved]), strict=True):
-                    replies[at] = reply
-            rows = [self._row(number, *one) for one in zip(offsets, some, replies, strict=True)]
+        for batch in batches(entries(), 2 * BATCH):
+            replies = [*destination.inspect(batch)]
+            if renamed := [index for index, reply in enumerate(replies) if reply == "renamed"]:
+                for index in renamed:
+                    job = batch[index].line
+                    batch[index] = Entry(replace(job, id=Conflict.of(job).new_id), job.id)
+                for index, reply in zip(
+                    renamed, destination.inspect([batch[index] for index in renamed]), strict=True
+                ):
+                    replies[index] = reply
+            rows = [
+                self._row(number, *values) for values in zip(offsets, batch, replies, strict=True)
+            ]
             self.database.executemany(f"INSERT INTO jobs VALUES ({'?, ' * 12}NULL, NULL)", rows)  # noqa: S608
             offsets.clear()
 
@@ -198,18 +215,20 @@ class Survey:
             job.id != entry.saved_id, details,
         )  # fmt: skip
 
-    def _walk_lists(self, number: int, to: Destination) -> bool:
+    def _walk_lists(self, number: int, destination: Destination) -> bool:
         """Note which list has each id; return whether none can have been missed."""
-        paused = [("EXISTS", to.queue.key("paused"))]  # pausing renames `wait`, until BullMQ 6
-        with queues.selected(to.link, to.queue.db):
-            before, is_complete = ask(to.link, paused), True
+        paused = [
+            ("EXISTS", destination.queue.key("paused"))
+        ]  # pausing renames `wait`, until BullMQ 6
+        with queues.selected(destination.link, destination.queue.db):
+            before, is_complete = ask(destination.link, paused), True
             for name in _LISTS:
-                walk = ListWalk(to.link, to.queue.key(name))
+                walk = ListWalk(destination.link, destination.queue.key(name))
                 ids = enumerate(job for page in walk for job in page)
                 rows = ((name, position, number, job) for position, job in ids)
                 self.update("list = ?, position = ?", "queue = ? AND id = ?", rows)
                 is_complete &= walk.is_complete
-            return is_complete and before == ask(to.link, paused)
+            return is_complete and before == ask(destination.link, paused)
 
     def _find_unplaced(self, number: int, *, are_lists_whole: bool) -> None:
         unscored = f"queue = {number} AND verdict = 'unscored'"
@@ -224,13 +243,13 @@ class Survey:
         # After an interrupted restore, `queues repair` may have put staged jobs into a list.
         self.update("verdict = 'present'", f"queue = {number} AND verdict = 'staged' AND list > ''")
 
-    def _resolve_doubts(self, number: int, to: Destination) -> None:
+    def _resolve_doubts(self, number: int, destination: Destination) -> None:
         """Decide about the jobs that are gone, although they were not recorded as removed."""
         gone = "queue = ? AND is_doubted AND verdict IN ('back', 'unmarked')"
         doubted = [*self.rows("offset, verdict, list", gone, number)]
-        if not doubted or to.again:
+        if not doubted or destination.again:
             return
-        witness = evidence.Witness(to)
+        witness = evidence.Witness(destination)
         for offset, verdict, listed in doubted:
             job = self.job(offset)
             is_kept = offset < self.saved.kept_at.get((self.queues[number], to_bytes(job.id)), 0)
@@ -244,7 +263,7 @@ class Survey:
             self.update("verdict = ?", "offset = ?", [(decided, offset)])
 
     def _resolve_repeats(self) -> None:
-        """In joined files, the same job returns once, and another with its id is a conflict."""
+        """In concatenated files, restore a job once. Another job with its id is a conflict."""
         earlier = (
             "SELECT 1 FROM jobs AS other WHERE other.queue = jobs.queue AND other.id = jobs.id"
             " AND other.offset < jobs.offset"
@@ -253,14 +272,14 @@ class Survey:
         later = f"{earlier.replace('<', '>')} AND NOT other.is_doubted"
         self.update("verdict = 'kept'", f"is_doubted AND EXISTS ({later})")
         wanted = "verdict IN ('back', 'staged', 'unplaced', 'conflict')"
-        same = f"{earlier} AND other.timestamp = jobs.timestamp AND other.{wanted}"
-        self.update("verdict = 'present'", f"{wanted} AND EXISTS ({same})")
-        other = f"{earlier} AND other.verdict = 'back'"
-        self.update("verdict = 'conflict'", f"verdict = 'back' AND EXISTS ({other})")
+        same_job = f"{earlier} AND other.timestamp = jobs.timestamp AND other.{wanted}"
+        self.update("verdict = 'present'", f"{wanted} AND EXISTS ({same_job})")
+        other_job = f"{earlier} AND other.verdict = 'back'"
+        self.update("verdict = 'conflict'", f"verdict = 'back' AND EXISTS ({other_job})")
 
 
 def _in_live_state(job: JobLine, details: str) -> JobLine | None:
-    """Return a job whose hash is in no state, in the state that suits the hash; None: leave it."""
+    """Infer the state of an orphaned job from its hash. Return None to leave it alone."""
     stamp, is_locked, is_completed = details.split()
     started, finished, _placed = stamp.split("/")
     has_run_since = started != job.fields.get("processedOn", "")

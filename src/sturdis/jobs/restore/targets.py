@@ -1,4 +1,4 @@
-"""Decides where the queues of a file go, and by which release of BullMQ they are written."""
+"""Chooses the destination and the BullMQ version for each queue of a file."""
 
 from msgspec import Struct
 
@@ -18,7 +18,7 @@ class Options(Struct, frozen=True):
     again: bool = False
     """Restore also the jobs that may have run since they were saved."""
     release: int = 0
-    """The major release of BullMQ; 0: as the queue says, or the file."""
+    """The BullMQ major version; 0 takes it from the live queue or the file."""
     new_ids: bool = False
     """Restore also the jobs whose custom ids or deduplication ids other jobs have."""
     source_db: int | None = None
@@ -26,7 +26,7 @@ class Options(Struct, frozen=True):
 
 
 def destinations(link: Link, saved: Saved, source_db: int | None = None) -> dict[Queue, Queue]:
-    """Return where the saved queues go: into their databases, or the one that the target names.
+    """Map each saved queue to its destination: its own database, unless the target names one.
 
     With `source_db`, the queues of all other databases are left out.
 
@@ -62,21 +62,25 @@ def targets(masters: Masters, saved: Saved, options: Options) -> dict[Queue, Des
         TargetError: `target.not_allowed`: the server refused it.
         FormatError: `format.newer`, of a queue's record of removed jobs.
     """
-    found = {}
+    by_source = {}
     for source, queue in destinations(masters.entry, saved, options.source_db).items():
         link = masters.link_of(queue)
         with queues.selected(link, queue.db):
             history.require_readable(link, queue)
             major = _release(link, queue, source, saved, options.release)
-        found[source] = Destination(link, queue, major, options.again, options.new_ids)
-        found[source].wait_list()
-    return found
+        by_source[source] = Destination(link, queue, major, options.again, options.new_ids)
+        by_source[source].wait_list()
+    return by_source
 
 
 def _release(link: Link, queue: Queue, source: Queue, saved: Saved, asked: int) -> int:
-    """Return the release that works on a queue now, or did if the queue is gone or began anew."""
-    found = queues.look(link, [queue])
-    known = releases.release_of(link, queue) if found and found[0].major else saved.releases[source]
+    """Return the live queue's BullMQ version, or the saved one if the queue shows none."""
+    snapshots = queues.look(link, [queue])
+    known = (
+        releases.release_of(link, queue)
+        if snapshots and snapshots[0].major
+        else saved.releases[source]
+    )
     release = asked or known
     if release > releases.NEWEST:
         raise UsageError(
@@ -93,8 +97,8 @@ def _release(link: Link, queue: Queue, source: Queue, saved: Saved, asked: int) 
         )
     was_paused = source in saved.settings and saved.settings[source].is_paused
     if was_paused and (saved.jobs[source, "paused"] or saved.jobs[source, "waiting"]):
-        return 5 if saved.jobs[source, "paused"] else 6  # by where its pause had left the jobs
-    if (found and found[0].is_paused) or (was_paused and saved.jobs[source, "active"]):
+        return 5 if saved.jobs[source, "paused"] else 6  # BullMQ 6 leaves paused jobs in `wait`
+    if (snapshots and snapshots[0].is_paused) or (was_paused and saved.jobs[source, "active"]):
         why = "some would lose what is put back in a paused queue when it is resumed"
         raise releases.unknown_release(queue, why)
     return 0

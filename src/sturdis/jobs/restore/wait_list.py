@@ -1,7 +1,7 @@
 """Puts saved jobs back into their places in a wait list, in time linear in its length.
 
-Each job names the one that was ahead of it. Jobs that name one another form a run, and the id that
-its first job names is the run's anchor. If the list no longer has the anchor, the run is next.
+Each job names the job that was ahead of it. Consecutive saved jobs form a run, and the id ahead of
+its first job is the run's anchor. If the anchor has left the list, the run goes to the front.
 """
 
 import secrets
@@ -22,9 +22,11 @@ CREATE TABLE runs (offset INTEGER PRIMARY KEY, id, mark, anchor, run, step, posi
 CREATE INDEX anchors ON runs (anchor, run, step);
 CREATE TABLE copied (at INTEGER PRIMARY KEY, id);
 """
-"""`runs` has the jobs of the current queue. `position` is the anchor's, counted from the head, and
-`token` names the merge that has taken the job. `copied` has the entries of the live list that are
-in the copy of a merge, by their places in it."""
+"""`runs` holds the current queue's jobs, and `copied` the live entries in a merge's copy.
+
+`position` is the anchor's index from the head, `token` names the merge that took the job, and `at`
+is an entry's index in the copy.
+"""
 
 _RESOLVE = """
 WITH RECURSIVE chain (offset, id, mark, anchor, run, step) AS (
@@ -43,7 +45,7 @@ _RUNS_LAST_FIRST = "ORDER BY run DESC, step DESC"
 _LAST_FIRST = "ORDER BY position IS NULL, position, run DESC, step DESC"
 
 COMPARISONS = 100_000
-"""Entries that one run of the script may search twice: about 3 ms. More work is done by a merge."""
+"""The most list entries that one script call may search, about 3 ms. Beyond it, merge."""
 
 MERGES = 3
 """Attempts at a merge, before each job is inserted by a search."""
@@ -51,14 +53,14 @@ MERGES = 3
 STAGED_AT_ONCE, ENTRIES_AT_ONCE = 120, 1_500
 
 COMPARED_AT_ONCE = 400
-"""Entries at the tail of the list that one step of a merge finds to be taken by workers."""
+"""Entries at the list's tail that one merge step checks for having been taken by workers."""
 
 Tell = Callable[[Sequence[Entry], Sequence[str]], None]
-"""Is given each batch with its verdicts."""
+"""A progress callback that receives each batch with its verdicts."""
 
 
 def record(database: sqlite3.Connection, queue: int, jobs: Iterable[tuple[int, Entry]]) -> int:
-    """Record jobs for `WaitList.restore` with their offsets; return how many were not known yet."""
+    """Record jobs and their offsets for `WaitList.restore`. Return how many were new."""
     rows = [
         (queue, to_bytes(entry.line.id), to_bytes(entry.line.place), entry.mark, offset)
         for offset, entry in jobs
@@ -67,14 +69,14 @@ def record(database: sqlite3.Connection, queue: int, jobs: Iterable[tuple[int, E
 
 
 class WaitList:
-    """Restores the recorded jobs of one queue. After each step the list is whole and in order.
+    """Restores the recorded jobs of one queue. After each step the list is valid and in order.
 
     Args:
-        database: With `SCHEMA`.
-        to: The queue.
+        database: An SQLite database with `SCHEMA`.
+        to: The destination queue.
         load: Returns the job at an offset of the file.
-        tell: Is given each batch once it is in the list.
-        batch: Most jobs in one step.
+        tell: Called with each batch once it is in the list.
+        batch: The most jobs in one step.
     """
 
     def __init__(
@@ -160,7 +162,7 @@ class _Merge:
     def __init__(self, database: sqlite3.Connection, to: Destination) -> None:
         self._database, self._to, self._token = database, to, secrets.token_hex(6)
         self._head = self._end = 0
-        """The places of the copy's ends; the head becomes negative when entries are prepended."""
+        """The indexes of the copy's ends. The head goes negative as entries are prepended."""
         self._live = self._tombstones = 0
         """How many of its entries are in the list, and how many are to be deleted."""
 
@@ -224,16 +226,19 @@ class _Merge:
         for _step in range(100 + self._live // COMPARED_AT_ONCE):
             (first,) = execute("SELECT id FROM copied ORDER BY at LIMIT 1").fetchone() or (b"",)
             tail = execute(last, (COMPARED_AT_ONCE,)).fetchall()
-            pairs = [value for job, at in reversed(tail) for value in (job, at - self._head)]
+            pairs = [value for job, index in reversed(tail) for value in (job, index - self._head)]
             match self._step("replace", self._tombstones, self._live, first, *pairs):
                 case (b"more", int(taken), pushed):
-                    gone = [(at,) for _job, at in tail[:taken]]
+                    gone = [(index,) for _job, index in tail[:taken]]
                     self._database.executemany("DELETE FROM copied WHERE at = ?", gone)
                     self._live -= taken
                     self._tombstones += taken
-                    new = [(self._head - n, job) for n, job in enumerate(strings(pushed), start=1)]
-                    self._head -= len(new)
-                    self._note(new)
+                    pushed_entries = [
+                        (self._head - distance, job)
+                        for distance, job in enumerate(strings(pushed), start=1)
+                    ]
+                    self._head -= len(pushed_entries)
+                    self._note(pushed_entries)
                 case reply:
                     return reply == (b"done",)
         return False
