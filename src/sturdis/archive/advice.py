@@ -15,9 +15,9 @@ class Advice(Struct, frozen=True):
 
     store: str
     target: str = "TARGET"
-    """Empty: a deployment, which `options` name."""
+    """The server's address; empty for a Kubernetes deployment, which `options` identify."""
     options: tuple[str, ...] = ()
-    """Those with which the server was reached, such as `--password-file`."""
+    """The connection options for the server, such as `--password-file`."""
 
     @classmethod
     def of(cls, store: str, server: "Reached") -> "Advice":
@@ -26,7 +26,7 @@ class Advice(Struct, frozen=True):
 
     @classmethod
     def with_commands(cls, store: str, commands: Commands, name: str) -> "Advice":
-        """Return the commands for the target of `commands`; `name` serves if they have none."""
+        """Take target and options from `commands`. `name` is the fallback for the address."""
         target = "" if commands.context else commands.address or name
         return cls(store, target, commands.archive_options())
 

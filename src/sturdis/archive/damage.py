@@ -1,7 +1,7 @@
 """Records in the store that the end of a chain cannot be restored.
 
-No listing shows a corrupted object, so whoever reads one tells the others: `status` fails, and the
-archiver starts a new chain.
+A listing cannot show corruption, so the process that finds it leaves a damage record. Then `status`
+fails, and the archiver starts a new chain.
 """
 
 from collections import deque
@@ -36,7 +36,7 @@ class Damage(Struct, frozen=True):
 
     chain: str
     snapshot: int
-    """The number of that snapshot; a later one does not need the damaged object."""
+    """The number of the snapshot that the restore starts from. A later one avoids the damage."""
     what: str
     why: str
     format: int = formats.FIRST
@@ -53,12 +53,12 @@ class Finding(Struct, frozen=True):
 
     @property
     def advice(self) -> str:
-        """How the latest point becomes restorable again."""
+        """Advice on how to make the latest point restorable again."""
         return RECORDED if self.is_recorded else NOT_RECORDED
 
 
 def is_marked(store: Store, chain: str) -> bool:
-    """Return whether a chain has a record, even an outdated one, in one small request.
+    """Return whether a chain has a damage record, even an outdated one. One small request.
 
     Raises:
         ArchiveError: `archive.store`.
@@ -79,53 +79,57 @@ def recorded(store: Store, chain: Chain) -> Damage | None:
     try:
         content = b"".join(store.read(name))
         formats.require_readable(name, content)
-        found = msgspec.json.decode(content, type=Damage)
+        record = msgspec.json.decode(content, type=Damage)
     except (msgspec.MsgspecError, UnicodeError):
         return Damage(chain.name, newest, f"{chain.name} is damaged", f"{name} says so")
     except ArchiveError as error:
         if error.code != "archive.damaged":
             raise
         return None  # removed meanwhile
-    return found if found.snapshot >= newest else None
+    return record if record.snapshot >= newest else None
 
 
 def recheck(store: Store, name: str = "") -> Finding | None:
-    """Read what the end of a chain needs, and record the damage or remove an earlier record.
+    """Verify a chain from its last snapshot on, and write or remove its damage record.
 
-    It lists the store anew: what a slow reader has missed may only have been merged or pruned.
+    The store is listed again, since a missing object may only have been merged or pruned.
 
     Args:
         store: The archive's store; it may be read-only.
-        name: The chain; empty: the newest that has a snapshot.
+        name: The chain; empty selects the newest that has a snapshot.
 
     Raises:
         ArchiveError: `archive.none`, `archive.foreign`; `archive.store`.
     """
-    chains = [one for one in segments.chains(store) if one.snapshots and name in ("", one.name)]
+    chains = [
+        chain for chain in segments.chains(store) if chain.snapshots and name in ("", chain.name)
+    ]
     if not chains:
         return None
-    found = _read_to_end(store, chains[-1])
-    if found is None:
+    damage = _read_to_end(store, chains[-1])
+    if damage is None:
         with suppress(ArchiveError):
             if is_marked(store, chains[-1].name):
                 store.remove(_name(chains[-1].name))
         return None
     try:
-        if recorded(store, chains[-1]) != found:
-            store.upload(_name(found.chain), (msgspec.json.encode(found),))
+        if recorded(store, chains[-1]) != damage:
+            store.upload(_name(damage.chain), (msgspec.json.encode(damage),))
     except ArchiveError:
-        return Finding(found, is_recorded=False)
-    return Finding(found, is_recorded=True)
+        return Finding(damage, is_recorded=False)
+    return Finding(damage, is_recorded=True)
 
 
 def recheck_after(store: Store, error: SturdisError) -> Finding | None:
-    """Recheck the newest chain if an error may mean damage; None also if the store is away.
+    """Recheck the newest chain if an error may mean damage. Return None if none is confirmed.
 
     An earlier chain that the error names is rechecked too, so that `archive list` shows its damage.
     """
     if error.code in CODES:
         with suppress(ArchiveError):
-            for chain in [one for one in segments.chains(store) if one.snapshots][:-1]:
+            for chain in [candidate for candidate in segments.chains(store) if candidate.snapshots][
+                :-1
+            ]:
                 if chain.name in error.what + error.why:
                     recheck(store, chain.name)
             return recheck(store)

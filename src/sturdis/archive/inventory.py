@@ -32,7 +32,7 @@ class ArchivedChain(Struct, frozen=True):
     size: int
     """Bytes of its segments, as stored."""
     problems: tuple[str, ...] = ()
-    """Why its last point cannot be restored; empty: no reason is listed or recorded."""
+    """Why its last point cannot be restored; empty if no problem is known."""
 
 
 def list_chains(address: str) -> tuple[ArchivedChain, ...]:
@@ -64,16 +64,16 @@ def describe(store: Store, chain: Chain) -> ArchivedChain:
     record = None
     try:
         record = segments.read_record(store, chain, first)
-        if found := segments.end_of(store, chain):
-            head, link = found
+        if chain_end := segments.end_of(store, chain):
+            head, link = chain_end
             end_ms, offset, history = head.time_ms, link.offset, head.history
     except ArchiveError as error:
         if error.code not in UNREADABLE:
             raise
         problems.append(f"{error.what}: {error.why}")
-    known = None if encryption.locked(store, chain.name) else damage.recorded(store, chain)
-    if known and str(known) not in problems:
-        problems.append(str(known))
+    recorded = None if encryption.locked(store, chain.name) else damage.recorded(store, chain)
+    if recorded and str(recorded) not in problems:
+        problems.append(str(recorded))
     return ArchivedChain(
         chain.name, first.time_ms, end_ms, (begin, layout.position(history, offset)), history,
         record.server if record else "", record.keys if record else 0, count, size,
@@ -92,7 +92,7 @@ class Verified(Struct, frozen=True):
     advice: str = ""
     """How to get a restorable latest point again; empty unless this chain's damage prevents it."""
     unknown: str = ""
-    """Why it was not read; it is then neither whole nor damaged."""
+    """Why it could not be read, such as a missing key. Its integrity is then unknown."""
 
 
 def verify(address: str, tell: Callable[[int, int], None]) -> Iterator[Verified]:
@@ -134,7 +134,7 @@ class _ChainVerifier:
         self._store = store
         self._chain = chain
         self._links: dict[int, ChainEnd] = {}
-        """By segment number, the end that a snapshot's record says it continues."""
+        """For each segment that follows a snapshot, the offset and hash that it must continue."""
         self._before: ChainEnd | None = None
         """The end of the previous segment; None after damage."""
         self.size = 0

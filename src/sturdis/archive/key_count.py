@@ -17,10 +17,10 @@ from sturdis.redis import client
 from sturdis.redis.client import Link
 
 WAIT_SECONDS = 0.05
-"""Longest that a segment waits for a fresh count; then it gets the previous one."""
+"""How long a segment waits for a fresh key count before it uses the previous one."""
 
 LEAST_LOST = 10
-"""Missing keys that count although some are left: locks and the like expire in any restart."""
+"""The smallest partial loss of keys that counts. Locks and the like expire in any restart."""
 
 TAIL_OBJECTS = 3
 """Objects at the end of a chain that are searched for a key count; the end marker has none."""
@@ -46,7 +46,7 @@ def keys_at_end(store: Store, chain: Chain) -> tuple[int, bool]:
 
 
 class KeyCount:
-    """Asks the process `run_id` for INFO on a connection of its own, at most once in `seconds`."""
+    """Polls the key count of the process `run_id` on its own connection, every `seconds`."""
 
     def __init__(self, address: Address, run_id: str | None, seconds: float) -> None:
         self._address, self._run_id, self._seconds = address, run_id, seconds
@@ -60,7 +60,7 @@ class KeyCount:
         """Return the latest count; UNSET if the server has not given one."""
         if time.monotonic() >= self._next and (self._request is None or self._request.done()):
             self._next = time.monotonic() + self._seconds
-            self._request = self._thread.submit(self._ask)
+            self._request = self._thread.submit(self._poll)
             futures.wait([self._request], WAIT_SECONDS)
         return self._keys
 
@@ -69,7 +69,7 @@ class KeyCount:
         self._thread.submit(self._disconnect)
         self._thread.shutdown(wait=False)
 
-    def _ask(self) -> None:
+    def _poll(self) -> None:
         was_open = self._link is not None
         try:
             self._link = self._link or Link(self._address)
@@ -77,7 +77,7 @@ class KeyCount:
         except SturdisError:
             self._disconnect()
             if was_open:  # the server may have closed it as idle
-                self._ask()
+                self._poll()
             return
         # After a restart, or while it loads, the server does not count the keys of this chain.
         if isinstance(info, Unseen) or info.get("run_id") != self._run_id:

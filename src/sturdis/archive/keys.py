@@ -74,8 +74,10 @@ def in_advice(paths: Sequence[str], public_keys: Sequence[str] = ()) -> Iterator
     before = [*commands.key_options]
     files = (("--key-file", path) for path in paths)
     # The variable may have been set for this command alone.
-    others = (("--recipient", one) for one in (*public_keys, *(recipients() if paths else ())))
-    commands.key_options[:] = dict.fromkeys((*before, *files, *others))
+    recipient_options = (
+        ("--recipient", key) for key in (*public_keys, *(recipients() if paths else ()))
+    )
+    commands.key_options[:] = dict.fromkeys((*before, *files, *recipient_options))
     try:
         yield
     finally:
@@ -104,7 +106,7 @@ def recipients(environ: Mapping[str, str] = os.environ) -> tuple[str, ...]:
 
 
 def load(environ: Mapping[str, str]) -> Keys | None:
-    """Return the keys that an environment names; None: it names none.
+    """Load the keys that an environment names; None if it names none.
 
     Raises:
         UsageError: `usage.key`.
@@ -113,8 +115,8 @@ def load(environ: Mapping[str, str]) -> Keys | None:
     texts = {f"the key file {path}": _read(path) for path in key_files(environ)}
     if environ.get(KEY_VARIABLE):
         texts[KEY_VARIABLE] = environ[KEY_VARIABLE]
-    others = recipients(environ)
-    if (texts or others) and importlib.util.find_spec("pyrage") is None:
+    public_keys = recipients(environ)
+    if (texts or public_keys) and importlib.util.find_spec("pyrage") is None:
         raise MachineError(
             "machine.unsupported",
             "encrypted archives need the package pyrage",
@@ -126,11 +128,11 @@ def load(environ: Mapping[str, str]) -> Keys | None:
         secrets: dict[str, str] = {}
         for source, text in texts.items():
             secrets |= _secrets(source, text)
-        return Keys(secrets, frozenset(map(_recipient, others)))
+        return Keys(secrets, frozenset(map(_recipient, public_keys)))
     for name in (KEY_FILE_VARIABLE, KEY_VARIABLE):
         if name in environ:  # a secret that did not arrive must not mean a backup in the clear
             raise _empty(name)
-    if others:
+    if public_keys:
         why = "the archiver reads its own archive, to resume and to prove it"
         raise UsageError("usage.key", "a recipient needs a key too", why=why, do="add --key-file")
     return None
@@ -151,26 +153,26 @@ def _read(path: str) -> str:
 
 
 def _secrets(source: str, text: str) -> dict[str, str]:
-    """Return the keys in a file of `age-keygen`. No error repeats a line, which may be a secret."""
+    """Parse a file of `age-keygen`. Errors never quote a line, which may be a secret."""
     import pyrage
 
     if text.lstrip().startswith(("age-encryption.org/", "-----BEGIN AGE")):
         why = "it is encrypted itself"
         raise _unusable(source, why, f'export {KEY_VARIABLE}="$(age -d FILE)"')
-    found = {}
+    by_public_key = {}
     for number, line in enumerate(map(str.strip, text.splitlines()), start=1):
         if line.startswith("#"):
             continue
         try:
             for word in line.split():  # a variable of a .env file has only one line
-                found[str(pyrage.x25519.Identity.from_str(word).to_public())] = word
+                by_public_key[str(pyrage.x25519.Identity.from_str(word).to_public())] = word
         except (pyrage.IdentityError, UnicodeError):
             kind = "a public key" if line.startswith("age1") else "something else"
             why = f"line {number} is {kind}, and not a secret key (AGE-SECRET-KEY-1…)"
             raise _unusable(source, why) from None
-    if not found:
+    if not by_public_key:
         raise _unusable(source, "it holds no key")
-    return found
+    return by_public_key
 
 
 def _recipient(text: str) -> str:

@@ -18,7 +18,7 @@ MARKER = "sturdis-archive.json"
 """Name of the object that identifies an archive and its format."""
 
 EXPORTS_MARKER = "sturdis-exports.json"
-"""The same for a store of `archive run --exports`, which has no snapshots or segments."""
+"""Name of the object that identifies a store of `archive run --exports`."""
 
 SEGMENT, SNAPSHOT, RECORD = ".aof.zst", ".rdb.zst", ".json.zst"
 """Name suffixes of a stream segment, a snapshot, and the record that completes a snapshot."""
@@ -30,25 +30,25 @@ BEGUN = "begun"
 """Name of a chain's first object. With no snapshot after it, some writes are not archived."""
 
 ACCEPTED = "accepted"
-"""Name of an empty object: that its chain began with far fewer keys needs no more attention.
+"""Name of an empty object that accepts the drop in key count before its chain.
 
-With a dash and a digest after it, it says the same of jobs that only its chain has.
+With a dash and a digest appended, it accepts the loss of jobs that only its chain has.
 """
 
 REVIEW = "lost-jobs.json.zst"
-"""Name of the object that lists the lost jobs, and says how far the archive was read for them."""
+"""Name of the object that lists the lost jobs, and how far the archive was searched."""
 
 DAMAGED = "damaged.json"
 """Name of the object that says why the end of its chain cannot be restored."""
 
 ARCHIVER = "archiver.json.zst"
-"""Name of the object that says which archiver writes to the store, and what it has promised."""
+"""Name of the lease object: which archiver writes to the store, and on which schedule."""
 
 CLOCK_STEPS = "clock/"
-"""Key prefix of the empty objects that say when the archiver's clock was set back."""
+"""Key prefix of the empty objects that record when the archiver's clock was set back."""
 
 ACCIDENTS = "accidents/"
-"""Key prefix of the index of accidents, which only saves reading the stream."""
+"""Key prefix of the accident index, a cache that avoids rereading the stream."""
 
 HEAD = b"#STURDIS "
 """Prefix of a segment's header line, which servers skip as an AOF annotation."""
@@ -62,7 +62,7 @@ class Marker(Struct, frozen=True):
 
     format: int = VERSION
     server: str | UnsetType = UNSET
-    """The only server that may be archived there; unset: any."""
+    """The only server that may be archived there; unset allows any."""
 
 
 class SegmentHead(Struct, frozen=True):
@@ -108,10 +108,12 @@ class SnapshotRecord(Struct, frozen=True):
     size: int
     """Bytes, uncompressed."""
     sha256: str
-    """Of the uncompressed snapshot."""
+    """The SHA-256 of the uncompressed snapshot."""
     chained: str
-    """The `previous` of the next segment: the hash of the preceding segment, or the snapshot's own
-    if it starts the chain."""
+    """The hash that the next segment has as `previous`.
+
+    It is the hash of the preceding segment, or the snapshot's own if it starts the chain.
+    """
     db: int = 0
     """The database that is selected there."""
     address: str = ""
@@ -121,7 +123,7 @@ class SnapshotRecord(Struct, frozen=True):
 
     @property
     def link(self) -> "ChainEnd":
-        """The end that the next segment continues."""
+        """The offset and hash that the next segment must continue."""
         return ChainEnd(self.offset, self.chained)
 
 
@@ -130,21 +132,21 @@ class Proof(Struct, frozen=True):
 
     time_ms: int
     position: str
-    """The position at which both were counted."""
+    """The replication position at which the live and the restored server were compared."""
     keys: int
     """Keys without an expiry."""
     jobs: int
     """Jobs in the queues that were counted."""
     queues: int
     differences: tuple[str, ...]
-    """Empty: the archive holds what the server had."""
+    """How the restored data differs from the live server's; empty if the test passed."""
     damaged_chain: str = ""
     """The chain whose damage ended the restore, if that is why it failed."""
     lacks_server: bool = False
     """Whether it failed because no server could load the archive, so that nothing was compared."""
 
     def fails(self, chain: str) -> bool:
-        """Return whether it speaks against a chain; the damage of another one does not."""
+        """Return whether this result fails a chain. Damage in another chain does not."""
         return bool(self.differences) and self.damaged_chain in ("", chain)
 
     @property
@@ -184,7 +186,7 @@ def index_name(chain: str, offset: int) -> str:
 
 
 def parse_index(name: str) -> tuple[str, int] | None:
-    """Return chain and offset in the name of a part of the index; None: it is another object."""
+    """Return the chain and offset in an index object's name; None for any other name."""
     return (match[1], int(match[2])) if (match := _INDEX.fullmatch(name)) else None
 
 
@@ -278,7 +280,7 @@ class Chain(Struct, frozen=True):
 
     @property
     def last(self) -> Place:
-        """The last place in any name: of a snapshot, or of the start of a segment."""
+        """The latest position in an object name: a snapshot, or the start of a segment."""
         return max((*self.snapshots, *(stored.place for stored in self.segments)))
 
     def missing(self) -> tuple[int, ...]:
@@ -316,11 +318,11 @@ def chains(objects: Iterable[tuple[str, int]]) -> tuple[Chain, ...]:
     Args:
         objects: Name and size of each, in any order. Other objects are ignored.
     """
-    found: dict[str, list[Part]] = {}
+    by_chain: dict[str, list[Part]] = {}
     for name, size in objects:
         if part := parse(name, size):
-            found.setdefault(part.chain, []).append(part)
-    return tuple(_chain(name, found[name]) for name in sorted(found))
+            by_chain.setdefault(part.chain, []).append(part)
+    return tuple(_chain(name, by_chain[name]) for name in sorted(by_chain))
 
 
 def _chain(name: str, parts: Iterable[Part]) -> Chain:
@@ -335,7 +337,7 @@ def _chain(name: str, parts: Iterable[Part]) -> Chain:
     snapshots = sorted(stored.place for stored in kinds[SNAPSHOT] if stored.place in records)
     following = snapshots[0].number if snapshots else 0
     segments: list[SegmentObject] = []
-    for stored in sorted(kinds[SEGMENT], key=lambda one: (one.number, -one.count)):
+    for stored in sorted(kinds[SEGMENT], key=lambda entry: (entry.number, -entry.count)):
         if stored.behind > following:
             segments.append(stored)
             following = stored.behind
@@ -404,20 +406,20 @@ def require_successor(name: str, head: SegmentHead, number: int, before: "ChainE
         ArchiveError: `archive.damaged`.
     """
     wrong = [
-        f"its {what} is {found}, not {wanted}"
-        for what, found, wanted in (
+        f"its {field} is {actual}, not {expected}"
+        for field, actual, expected in (
             ("number", head.number, number),
             ("offset", head.start, before.offset),
             ("predecessor", head.previous, before.sha256),
         )
-        if found != wanted
+        if actual != expected
     ]
     if wrong:
         raise damaged(name, wrong[0])
 
 
 class Unopened(Struct, frozen=True):
-    """The start of an archive, up to its last chain or export whose key was not given."""
+    """The early part of an archive that cannot be decrypted with the given keys."""
 
     until_ms: int
     why: str
@@ -434,7 +436,7 @@ class ChainEnd(Struct, frozen=True):
 
 
 Link = ChainEnd
-"""Its name in earlier releases."""
+"""The name of `ChainEnd` in earlier releases."""
 
 
 def damaged(name: str, why: str) -> ArchiveError:

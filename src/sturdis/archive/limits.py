@@ -14,10 +14,10 @@ from sturdis.local import binaries
 from sturdis.servers import Release
 
 OLDEST_TRANSLATING = (9, 1, 0)
-"""The Valkey whose commands `translation` writes: the embedded one."""
+"""The oldest Valkey that understands the output of `translation`: the embedded one."""
 
 READ_BYTES, READ_OBJECTS = 16 << 20, 200
-"""Up to this size and number of objects, `status` reads an archive that no proof has loaded yet."""
+"""Up to this size and object count, `status` itself checks an archive never test-restored."""
 
 SHOWN_KEYS = 20
 
@@ -28,13 +28,13 @@ _Release = TypeVar("_Release", bound=Release)
 
 
 def translating_server(candidates: Sequence[_Release]) -> _Release | None:
-    """Return the first server that loads a translated archive; None: there is none."""
+    """Return the first server that can load a translated archive; None if there is none."""
     valkeys = (server for server in candidates if server.product == "valkey")
     return next((server for server in valkeys if server.version >= OLDEST_TRANSLATING), None)
 
 
 def how_to_get(archived: str) -> str:
-    """Return how to install and name a server that holds whatever a release can."""
+    """Return advice on installing a server that can restore the archived release in full."""
     release = servers.parse_release(archived)
     if release is None:
         return "add --server PATH, with the release that was archived"
@@ -93,7 +93,7 @@ def restore_problems(store: Store, chains: Sequence[Chain], proof: Proof | None)
 
 
 def _read_left_out(store: Store, chain: Chain, record: SnapshotRecord) -> tuple[str, ...]:
-    """Translate the latest point of a chain, and return what is left out; none if it is large."""
+    """Return what translating a chain's latest point would drop. Large chains are skipped."""
     from sturdis.archive.translation import Translator
 
     place, translator = chain.snapshots[-1], Translator()

@@ -37,7 +37,7 @@ def log(address: str, wanted: Callable[[StreamCommand], bool]) -> Iterator[Logge
     store = open_store(address)
     for chain in _openable(store, segments.chains(store)):
         for segment in segments.read_segments(store, chain, chain.segments):
-            yield from (one for _offset, one in _logged(segment) if wanted(one.command))
+            yield from (logged for _offset, logged in _logged(segment) if wanted(logged.command))
 
 
 def _openable(store: Store, chains: Sequence[Chain]) -> Iterator[Chain]:
@@ -60,12 +60,12 @@ def _logged(segment: Segment) -> Iterator[tuple[int, Logged]]:
 def find_events(
     found: Iterable[Segment], kinds: Collection[str], bases: Collection[bytes] = (), start: int = 0
 ) -> Iterator[Event]:
-    """Yield the events of some kinds in one chain; flushes, and those of `bases` or of all queues.
+    """Yield a chain's events of these kinds: flushes, and those of `bases` or all queues.
 
-    Units before the offset `start` are ignored. The jobs of deleted states are not counted.
+    Writes before the offset `start` are ignored. The jobs of deleted states are not counted.
     """
     traces = accident_index.scan(found, Detector(bases), flushes_only={*kinds} <= {*FLUSHES})
-    events = deletions.grouped(one for one in traces if one.offset >= start)
+    events = deletions.grouped(trace for trace in traces if trace.offset >= start)
     return (event for event in events if event.kind in kinds)
 
 
@@ -80,25 +80,25 @@ def accidents(address: str) -> Iterator[Event]:
     chains, index = segments.chains(store), Index(store)
     for chain in _openable(store, chains):
         yield from _accidents_of(
-            index, chain, lambda some: segments.read_segments(store, some, some.segments)
+            index, chain, lambda part: segments.read_segments(store, part, part.segments)
         )
 
 
 def summarised(address: str, wanted: Callable[[StreamCommand], bool]) -> Iterator[Logged | Event]:
-    """Yield the same as `log`, but each accident in place of its commands.
+    """Yield commands like `log`, but replace each accident's commands by one event.
 
-    A second reader runs ahead, since only its end tells what an accident was.
+    A second reader runs ahead, since an accident's kind is known only at its end.
     """
     store = open_store(address)
     chains, index = segments.chains(store), Index(store)
     for chain in _openable(store, chains):
-        ahead = _accidents_of(index, chain, lambda some: segments.read_intact(store, some))
+        ahead = _accidents_of(index, chain, lambda part: segments.read_intact(store, part))
         event, detector = next(ahead, None), Detector()
         for segment in segments.read_segments(store, chain, chain.segments):
             hidden = {
                 unit.offset
                 for unit in units(segment)
-                if any(one.kind != "remove" for one in detector.deletions(unit))
+                if any(deletion.kind != "remove" for deletion in detector.deletions(unit))
             }
             for offset, logged in _logged(segment):
                 while event and event.offset <= offset:

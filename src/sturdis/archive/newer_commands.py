@@ -1,4 +1,4 @@
-"""What Redis 7.4 and later replicate, in the commands of the embedded server.
+"""Translates commands that Redis 7.4 and later replicate, for the embedded server.
 
 A server replicates a command only if it changed something. So a condition such as IFNE held, and
 can be left out: docs/decisions/servers.md#newer-archives.
@@ -21,7 +21,7 @@ SHARED = frozenset(
     XREADGROUP XSETID XTRIM ZADD ZDIFFSTORE ZINCRBY ZINTERSTORE ZMPOP ZPOPMAX ZPOPMIN ZRANGESTORE
     ZREM ZREMRANGEBYLEX ZREMRANGEBYRANK ZREMRANGEBYSCORE ZUNIONSTORE""".split()
 )
-"""Commands of a stream that the embedded server has, if not with every option."""
+"""Replicated commands that the embedded server knows, though not always with every option."""
 
 _TYPES = {
     **dict.fromkeys((b"ARDEL", b"ARDELRANGE", b"ARINSERT", b"ARMSET", b"ARRING"), "array"),
@@ -97,7 +97,7 @@ for index = 6, #ARGV do
   end
 end
 """
-"""Does what depends on the consumer groups of a stream, which only the server knows.
+"""Emulates the stream commands whose effect depends on the consumer groups' state.
 
 Its arguments are `MAXLEN|MINID policy threshold`, or `command policy group deliveries FORCE id...`.
 """
@@ -120,7 +120,7 @@ _SHARED_BIT_OPERATIONS = (b"AND", b"OR", b"XOR", b"NOT")
 
 
 def translate(name: bytes, words: Words) -> Sequence[Words]:
-    """Return the commands that have the effect of one; `name` is its first word in capitals.
+    """Return equivalent commands for the embedded server. `name` is the upper-case name.
 
     Raises:
         ValueError: There are none; also `IndexError`.
@@ -133,7 +133,7 @@ def translate(name: bytes, words: Words) -> Sequence[Words]:
 
 
 def newer_type(name: bytes, words: Words) -> tuple[str, Words]:
-    """Return the newer type that a command writes, and its keys; none: it is another command."""
+    """Return the unsupported type that a command writes and its keys, or ("", ())."""
     if name in SHARED or not (kind := _TYPES.get(name) or _TYPES.get(name.partition(b".")[0])):
         return "", ()
     return kind, words[1::3] if name in _KEY_IN_EVERY_THIRD_WORD else words[1:2]
@@ -167,8 +167,8 @@ def _fields_last(words: Words) -> Sequence[Words]:
     options = [*words[2:start], *words[end:]]
     if name != b"HSETEX":
         options.sort(key=lambda word: not word.isdigit())  # the time comes first
-    kept = (word for word in options if word.upper() not in (b"FNX", b"FXX"))
-    return ((name, words[1], *kept, *words[start:end]),)
+    supported = (word for word in options if word.upper() not in (b"FNX", b"FXX"))
+    return ((name, words[1], *supported, *words[start:end]),)
 
 
 def _stream_options(words: Words) -> tuple[dict[bytes, bytes], int]:

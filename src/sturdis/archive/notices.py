@@ -6,7 +6,7 @@ from sturdis.archive.layout import Proof
 
 
 class Position(Struct, frozen=True):
-    """The end of what is stored."""
+    """The end of the stored stream, where the next segment continues."""
 
     chain: str
     history: str
@@ -82,7 +82,7 @@ class ServerRestored(Struct, frozen=True):
     """A server that had lost its data was restored."""
 
     keys: int
-    """In database 0."""
+    """The number of keys in database 0."""
     time_ms: int
     """The restore point."""
     paused: bool
@@ -163,7 +163,7 @@ class Encrypted(Struct, frozen=True):
     recipients: tuple[str, ...]
     """Public keys."""
     dropped: tuple[str, ...]
-    """Those of its predecessor that open nothing from now on."""
+    """The previous archiver's recipients, which cannot decrypt anything stored from now on."""
 
 
 Notice = (

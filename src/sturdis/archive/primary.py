@@ -59,7 +59,7 @@ class FullResync(Struct, frozen=True):
 
 
 Anew = FullResync
-"""Its name in earlier releases."""
+"""The name of `FullResync` in earlier releases."""
 
 
 def count_keys(info: Mapping[str, str]) -> int:
@@ -70,9 +70,9 @@ def count_keys(info: Mapping[str, str]) -> int:
 
 def stream_db(rdb_head: bytes) -> int:
     """Return the database that is selected after a snapshot: a replica sends no SELECT there."""
-    found = _STREAM_DB.search(rdb_head)
+    match = _STREAM_DB.search(rdb_head)
     return (
-        max(0, int.from_bytes(b"".join(found.groups(b"")), "little", signed=True)) if found else 0
+        max(0, int.from_bytes(b"".join(match.groups(b"")), "little", signed=True)) if match else 0
     )
 
 
@@ -121,7 +121,7 @@ class Primary(AbstractContextManager["Primary"]):
     def histories(self) -> tuple[str, ...]:
         """The replication ID, and the previous one if the server was promoted."""
         ids = (self.info.get(name, "") for name in ("master_replid", "master_replid2"))
-        return tuple(one for one in ids if one.strip("0"))
+        return tuple(history for history in ids if history.strip("0"))
 
     @property
     def keys(self) -> int:
@@ -136,11 +136,11 @@ class Primary(AbstractContextManager["Primary"]):
             TargetError: `target.lost`, or `target.refused`: it is not ready.
         """
         if servers.is_dragonfly(self.info):  # first: it may pose as a Redis Cluster
-            what, why = (
+            headline, why = (
                 f"{self._address} is a Dragonfly",
                 "it has no PSYNC, so it cannot be followed",
             )
-            raise ArchiveError("archive.refused", what, why=why, do=USE_EXPORTS)
+            raise ArchiveError("archive.refused", headline, why=why, do=USE_EXPORTS)
         if self.info.get("cluster_enabled") == "1":
             raise ArchiveError(
                 "archive.refused",
@@ -156,10 +156,10 @@ class Primary(AbstractContextManager["Primary"]):
         wanted = offset if offset < 0 else offset + 1
         reply = self._ask(b"PSYNC", history.encode(), b"%d" % wanted)
         match reply.split():
-            case [b"+FULLRESYNC", found, at]:
-                return FullResync(found.decode(), int(at))
-            case [b"+CONTINUE", *found]:
-                return Continued(found[0].decode() if found else history)
+            case [b"+FULLRESYNC", new_history, start]:
+                return FullResync(new_history.decode(), int(start))
+            case [b"+CONTINUE", *new_history]:
+                return Continued(new_history[0].decode() if new_history else history)
         if reply.startswith((b"-NOMASTERLINK", b"-LOADING", b"-MASTERDOWN")):
             raise TargetError(
                 "target.refused",
@@ -203,20 +203,20 @@ class Primary(AbstractContextManager["Primary"]):
             return
         if not head.startswith(b"$"):
             raise self._lost(head.decode(errors="replace"))
-        left = int(head[1:])
-        while left:
+        remaining = int(head[1:])
+        while remaining:
             chunk = self._receive_more()
-            self._unread = chunk[left:]
-            yield chunk[:left]
-            left -= len(chunk[:left])
+            self._unread = chunk[remaining:]
+            yield chunk[:remaining]
+            remaining -= len(chunk[:remaining])
 
     def _read_until(self, mark: bytes) -> Iterator[bytes]:
-        held = b""
-        while (at := held.find(mark)) < 0:
-            yield held[:-MARK]
-            held = held[-MARK:] + self._receive_more()
-        yield held[:at]
-        self._unread = held[at + MARK :]
+        buffer = b""
+        while (at := buffer.find(mark)) < 0:
+            yield buffer[:-MARK]
+            buffer = buffer[-MARK:] + self._receive_more()
+        yield buffer[:at]
+        self._unread = buffer[at + MARK :]
 
     def receive(self, seconds: float) -> bytes:
         """Return the bytes that arrive within `seconds`, if any.
@@ -225,8 +225,8 @@ class Primary(AbstractContextManager["Primary"]):
             TargetError: `target.lost`.
         """
         if self._unread:
-            some, self._unread = self._unread, b""
-            return some
+            unread, self._unread = self._unread, b""
+            return unread
         self._socket.settimeout(seconds)
         try:
             received = self._socket.recv(CHUNK)
@@ -286,10 +286,10 @@ class Primary(AbstractContextManager["Primary"]):
 
     def _read_line(self) -> bytes:
         """Return the next line, skipping the empty ones that keep the link alive."""
-        held = b""
-        while not (held := held.lstrip(b"\r\n")) or b"\n" not in held:
-            held += self._receive_more()
-        line, _newline, self._unread = held.partition(b"\n")
+        buffer = b""
+        while not (buffer := buffer.lstrip(b"\r\n")) or b"\n" not in buffer:
+            buffer += self._receive_more()
+        line, _newline, self._unread = buffer.partition(b"\n")
         return line.rstrip(b"\r")
 
     def _receive_more(self) -> bytes:

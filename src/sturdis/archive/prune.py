@@ -33,9 +33,9 @@ class Expired(Struct, frozen=True):
     objects: tuple[str, ...]
     size: int
     held_by: Shrinkage | None = None
-    """The reason why more stays than was asked for; of several, the earliest."""
+    """The earliest open loss that keeps older objects from being pruned, if any."""
     kept: tuple[Kept, ...] = ()
-    """What stays because it cannot be read, or is of another server."""
+    """Expired objects that stay because they cannot be read, or are of another server."""
 
 
 def prune(
@@ -60,7 +60,7 @@ def prune(
 def remove_expired(
     store: Store, since: int, agree: Callable[[Expired], None], *, dry_run: bool = False
 ) -> Expired:
-    """Remove what only restore points before `since`, in ms since 1970, need.
+    """Remove the objects that only restore points before `since` (Unix ms) need.
 
     Chains that cannot be read or are of a server at another address stay, and so does the last
     point before each shrinkage. Nothing is removed if the oldest snapshot that remains is damaged.
@@ -68,14 +68,15 @@ def remove_expired(
     Raises:
         ArchiveError: `archive.none`, `archive.foreign`, `archive.damaged`; `archive.store`.
     """
-    # One new listing, so that nothing is removed that was not reviewed, or by an outdated view.
+    # Use one fresh listing throughout, so that only reviewed objects are removed.
     objects = store.objects()
     chains, sizes = segments.chains(store, objects), dict(objects)
-    seen = shrinkage.reviewed(store, sizes)
-    held = [one for one in shrinkage.listed(store, chains, seen) if one.time_ms <= since]
-    held_by = next(iter(held), None)
+    reviewed = shrinkage.reviewed(store, sizes)
+    all_losses = shrinkage.listed(store, chains, reviewed)
+    open_losses = [loss for loss in all_losses if loss.time_ms <= since]
+    held_by = next(iter(open_losses), None)
     # Just before, since a snapshot with the time of a flush comes after it.
-    since = min((since, *(one.time_ms - 1 for one in held if not one.unknown)))
+    since = min((since, *(loss.time_ms - 1 for loss in open_losses if not loss.unknown)))
     encryption.require_current_key(store)
     kept = unreadable(store, retention.expired(tuple(sizes), chains, since))
     chains = tuple(encryption.openable(store, chains))  # the snapshot that remains must be checked
@@ -85,33 +86,35 @@ def remove_expired(
     chain, snapshot = oldest
     record = segments.read_record(store, chain, snapshot)
     expired = retention.expired(tuple(sizes), chains, since)
-    for one in chains:
-        if one.snapshots and (address := _address(store, one)) != record.address:
+    for candidate in chains:
+        if candidate.snapshots and (address := _address(store, candidate)) != record.address:
             why = f"is of another server, {address}" if address else "cannot be read"
-            if some := tuple(name for name in expired if name.startswith(f"{one.name}/")):
-                kept += (Kept(f"{one.name} {why}", some),)
-    staying = {name for one in kept for name in one.objects}
-    others = tuple(f"{one.held_chain}/" for one in held if one.unknown)
-    names = tuple(name for name in expired if not (name in staying or name.startswith(others)))
-    found = Expired(since, names, sum(map(sizes.__getitem__, names)), held_by, kept)
+            if foreign := tuple(name for name in expired if name.startswith(f"{candidate.name}/")):
+                kept += (Kept(f"{candidate.name} {why}", foreign),)
+    staying = {name for group in kept for name in group.objects}
+    uncertain = tuple(f"{loss.held_chain}/" for loss in open_losses if loss.unknown)
+    names = tuple(name for name in expired if not (name in staying or name.startswith(uncertain)))
+    plan = Expired(since, names, sum(map(sizes.__getitem__, names)), held_by, kept)
     if names and not dry_run:
         for _chunk in segments.read_snapshot(store, chain, snapshot, record):
             pass  # checks its hash
-        agree(found)
-        if seen.losses or seen.explained or layout.REVIEW in sizes:
-            review.save(store, seen)  # what it has compared may be about to go
+        agree(plan)
+        if reviewed.losses or reviewed.explained or layout.REVIEW in sizes:
+            review.save(store, reviewed)  # the chains that it compared may be about to be removed
         for name in names:
             store.remove(name)
-    return found
+    return plan
 
 
 def unreadable(store: Store, names: Iterable[str]) -> tuple[Kept, ...]:
-    """Return the objects whose key was not given, by that key."""
-    found: dict[str, list[str]] = {}
+    """Group the objects that cannot be decrypted by the key that they need."""
+    by_reason: dict[str, list[str]] = {}
     for name in names:
         if period := encryption.locked(store, name):
-            found.setdefault(key_periods.lacking(period), []).append(name)
-    return tuple(Kept(f"they cannot be read, as {why}", (*some,)) for why, some in found.items())
+            by_reason.setdefault(key_periods.lacking(period), []).append(name)
+    return tuple(
+        Kept(f"they cannot be read, as {why}", (*group,)) for why, group in by_reason.items()
+    )
 
 
 def _address(store: Store, chain: Chain) -> str | None:

@@ -8,7 +8,9 @@ from sturdis.archive.layout import BEGUN, RECORD, Chain, Place
 
 def oldest_snapshot_to_keep(chains: Sequence[Chain], until_ms: int) -> tuple[Chain, Place] | None:
     """Return the snapshot that a restore to `until_ms` starts from; None if all are later."""
-    begun = [one for one in chains if one.snapshots and one.snapshots[0].time_ms <= until_ms]
+    begun = [
+        chain for chain in chains if chain.snapshots and chain.snapshots[0].time_ms <= until_ms
+    ]
     if not begun:
         return None
     first = begun[-1]  # earlier ones end before it begins
@@ -16,7 +18,7 @@ def oldest_snapshot_to_keep(chains: Sequence[Chain], until_ms: int) -> tuple[Cha
 
 
 needed = oldest_snapshot_to_keep
-"""Its name in earlier releases."""
+"""The name of `oldest_snapshot_to_keep` in earlier releases."""
 
 
 def expired(names: Sequence[str], chains: Sequence[Chain], until_ms: int) -> tuple[str, ...]:
@@ -29,9 +31,9 @@ def expired(names: Sequence[str], chains: Sequence[Chain], until_ms: int) -> tup
         chains: Their chains, the oldest first.
         until_ms: The earliest restore point that is kept, in ms since 1970.
     """
-    if (found := oldest_snapshot_to_keep(chains, until_ms)) is None:
+    if (oldest := oldest_snapshot_to_keep(chains, until_ms)) is None:
         return ()
-    first, snapshot = found
+    first, snapshot = oldest
     proofs = [name for name in names if name.startswith(layout.PROOFS)]
     end = f"{layout.PROOFS}{layout.compact(until_ms)}"
     removed = [name for name in proofs[:-1] if name < end]

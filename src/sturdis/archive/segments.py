@@ -47,7 +47,7 @@ def packed_segment(head: SegmentHead, body: bytes) -> tuple[bytes, str]:
 
 
 def compress_segment(head: SegmentHead, body: Iterable[bytes]) -> tuple[bytes, str]:
-    """Do the same for a body in parts, without copying it."""
+    """Like `packed_segment`, for a body in chunks, without joining them first."""
     stream = SnapshotUpload(itertools.chain((head.line(),), body))
     return b"".join(stream), stream.sha256
 
@@ -72,7 +72,7 @@ def store_proof(store: Store, proof: Proof) -> None:
 
 
 def last_proof(store: Store) -> Proof | None:
-    """Return the last proof; None: there is none yet.
+    """Return the result of the last test restore; None if there is none yet.
 
     Raises:
         ArchiveError: `archive.damaged`; `archive.store`.
@@ -93,7 +93,7 @@ def _compress(content: bytes) -> bytes:
 
 def packed_together(contents: Iterable[bytes]) -> bytes:
     """Return compressed segments as one compressed object."""
-    chunks = (chunk for one in contents for chunk in decompress("a segment", (one,)))
+    chunks = (chunk for content in contents for chunk in decompress("a segment", (content,)))
     return b"".join(SnapshotUpload(chunks))
 
 
@@ -147,7 +147,7 @@ def _download(
     try:
         for stored in objects:
             ahead.append((stored, pool.submit(list, store.read(chain.segment(stored)))))
-            while len(ahead) >= AT_ONCE or sum(one.size for one, _ in ahead) > AHEAD_BYTES:
+            while len(ahead) >= AT_ONCE or sum(pending.size for pending, _ in ahead) > AHEAD_BYTES:
                 first, content = ahead.popleft()
                 yield first, content.result()
         for stored, content in ahead:
@@ -188,34 +188,36 @@ def read_intact(
     Raises:
         ArchiveError: `archive.store`.
     """
-    left, number = chain.segments, 0
-    while left:
+    remaining, number = chain.segments, 0
+    while remaining:
         try:
-            for segment in read_segments(store, chain, left):
+            for segment in read_segments(store, chain, remaining):
                 number = segment.head.number + 1
                 yield segment
         except ArchiveError as error:
             if error.code != "archive.damaged":
                 raise
-            unread = tuple(stored for stored in left if stored.behind > number) or left[-1:]
+            unread = (
+                tuple(stored for stored in remaining if stored.behind > number) or remaining[-1:]
+            )
             skipped(unread[0])
-            left = unread[1:]
+            remaining = unread[1:]
         else:
             return
 
 
 def _parse_verified(name: str, stored: SegmentObject, content: list[bytes]) -> Iterator[Segment]:
     """Yield segments only after the checksum at the end of their object has matched."""
-    held, size = [], 0
+    buffered, size = [], 0
     segments = _parse_object(name, stored, content)
     for segment in segments:
-        held.append(segment)
+        buffered.append(segment)
         size += len(segment.body)
-        if size > SMALL_OBJECT and len(held) < stored.count:
+        if size > SMALL_OBJECT and len(buffered) < stored.count:
             deque(decompress(name, content), maxlen=0)
             break
-    while held:
-        yield held.pop(0)
+    while buffered:
+        yield buffered.pop(0)
     yield from segments
 
 
@@ -236,8 +238,8 @@ def read_chained(
     """
     for stored, content in _download(store, chain, objects):
         name = chain.segment(stored)
-        found = _parse_verified(name, stored, content)
-        for segment in itertools.islice(found, max(0, number - stored.number), None):
+        verified = _parse_verified(name, stored, content)
+        for segment in itertools.islice(verified, max(0, number - stored.number), None):
             layout.require_successor(name, segment.head, number, before)
             yield segment
             before = ChainEnd(segment.head.end, segment.sha256)
@@ -267,11 +269,11 @@ def read_snapshot(
     Raises:
         ArchiveError: `archive.damaged`; `archive.store`.
     """
-    name, seen = chain.snapshot(place), hashlib.sha256()
+    name, digest = chain.snapshot(place), hashlib.sha256()
     for chunk in decompress(name, store.read(name)):
-        seen.update(chunk)
+        digest.update(chunk)
         yield chunk
-    if seen.hexdigest() != record.sha256:
+    if digest.hexdigest() != record.sha256:
         raise layout.damaged(name, "its hash does not match its record")
 
 
@@ -332,14 +334,14 @@ def chains(store: Store, objects: Sequence[tuple[str, int]] | None = None) -> tu
     """
     objects = store.objects() if objects is None else objects
     _refuse_exports(store, objects)
-    found = layout.chains(objects)
+    parsed = layout.chains(objects)
     if any(name == layout.MARKER for name, _size in objects):
         try:
             require_readable(store)
         except ArchiveError as error:
-            if error.code != "archive.damaged" or not found:
+            if error.code != "archive.damaged" or not parsed:
                 raise
-    elif not found:
+    elif not parsed:
         raise ArchiveError(
             "archive.none",
             f"there is no archive at {store}",
@@ -347,7 +349,7 @@ def chains(store: Store, objects: Sequence[tuple[str, int]] | None = None) -> tu
             + (f", but {len(objects)} others" if objects else ""),
             do=f"{PLAIN.sturdis('archive', 'run', 'TARGET', str(store))}    starts one",
         )
-    return found
+    return parsed
 
 
 def _refuse_exports(store: Store, objects: Sequence[tuple[str, int]]) -> None:
@@ -418,14 +420,14 @@ def require_whole(store: Store, name: str) -> None:
 
 
 def first_missing(objects: Sequence[tuple[str, int]], name: str, number: int = 0) -> str:
-    """Return what a restore of a chain would miss, also of the segments before `number`."""
-    if not any(found == layout.MARKER for found, _size in objects):
+    """Name the first missing object of a chain, or "". Segments before `number` must exist."""
+    if not any(object_name == layout.MARKER for object_name, _size in objects):
         return layout.MARKER
-    own = layout.chains(one for one in objects if one[0].startswith(name))
-    if not own or not own[0].snapshots:
+    matching = layout.chains(entry for entry in objects if entry[0].startswith(name))
+    if not matching or not matching[0].snapshots:
         return f"the snapshot of {name}"
-    chain = own[0]
-    following = max((chain.snapshots[-1].number, *(one.behind for one in chain.segments[-1:])))
+    chain = matching[0]
+    following = max((chain.snapshots[-1].number, *(last.behind for last in chain.segments[-1:])))
     missing = chain.missing() or range(following, number)
     return f"segment {missing[0]} of {name}" if missing else ""
 

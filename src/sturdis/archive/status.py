@@ -51,25 +51,25 @@ class Status(Struct, frozen=True):
     chain: ArchivedChain | None
     """The newest chain."""
     behind: int | None
-    """Bytes that the server wrote and that are not stored; None: unknown."""
+    """Bytes that the server wrote and that are not stored; None if unknown."""
     proof: Proof | None
     """The last test restore."""
     problems: tuple[str, ...]
-    """Empty: the listing shows no gap, and the server, if one was named, has no later write."""
+    """Why the check fails; empty if the archive has no gap and has the server's last write."""
     losses: tuple[Shrinkage, ...] = ()
-    """What only the archive holds. Those that are certain are among the problems too."""
+    """Data that only the archive still holds. Certain losses are also in `problems`."""
     notes: tuple[str, ...] = ()
-    """What is worth knowing, but does not keep a restore from being right."""
+    """Remarks that do not fail the check."""
     advice: Advice | None = None
 
 
 class Coverage(Struct, frozen=True):
-    """How far a store has the writes that a server had made at some moment."""
+    """How much of a server's replication stream a store had at some moment."""
 
     chains: tuple[Chain, ...]
     newest: ArchivedChain | None
     acknowledged: int | None = None
-    """The highest offset that an archiver of any store has acknowledged; None: there is none."""
+    """The highest offset acknowledged by an archiver of any store; None without an archiver."""
     lacking: str = ""
     """Why the store may lack writes although an archiver has acknowledged them."""
 
@@ -98,7 +98,7 @@ def status(address: str, target: TargetRequest | None) -> Status:
 def status_of(
     store: Store, link: Link | None, name: str = "TARGET", *, advice: Advice | None = None
 ) -> Status:
-    """Do the same for an open store and connection; `advice`, or else `name`, names the server.
+    """Run `status` on an open store and connection. `advice` or `name` names the server.
 
     Raises:
         SturdisError: As for `status`.
@@ -107,24 +107,24 @@ def status_of(
     archiver = lease.read(store)
     behind, problems = None, list[str]()
     if link is not None and isinstance(info, Mapping):
-        found = await_coverage(store, link, info, patience(archiver))
-        behind, problems = _compare(info, found, patience(archiver))
+        coverage = await_coverage(store, link, info, patience(archiver))
+        behind, problems = _compare(info, coverage, patience(archiver))
     else:
-        found = _coverage(store)
+        coverage = _coverage(store)
     if isinstance(info, Unseen):
         problems.append(f"whether it is up to date is not known: {info.reason}")
     if advice is None:
-        advice = Advice(str(store), _archived(store, found.chains) if name == "TARGET" else name)
-    losses = shrinkage.listed(store, found.chains, shrinkage.reviewed(store))
-    for loss in (one for one in losses if not one.unknown):
+        advice = Advice(str(store), _archived(store, coverage.chains) if name == "TARGET" else name)
+    losses = shrinkage.listed(store, coverage.chains, shrinkage.reviewed(store))
+    for loss in (candidate for candidate in losses if not candidate.unknown):
         problems.append(f"{loss}: {loss.advice(advice.store, advice.target, advice.options)}")
     proof, unproven = proof_problems(store, archiver, advice)
-    problems = [*_chain_problems(store, found, advice), *problems, *unproven]
-    problems += limits.restore_problems(store, found.chains, proof)
+    problems = [*_chain_problems(store, coverage, advice), *problems, *unproven]
+    problems += limits.restore_problems(store, coverage.chains, proof)
     keep_ms = archiver.proofs.keep_ms if archiver and archiver.proofs else 0
     kept_since_ms = clock.now_ms() - keep_ms if keep_ms else None
-    notes = (*shrinkage.notes(losses, advice.store, kept_since_ms), *_clock_notes(found.newest))
-    return Status(found.newest, behind, proof, tuple(problems), tuple(losses), notes, advice)
+    notes = (*shrinkage.notes(losses, advice.store, kept_since_ms), *_clock_notes(coverage.newest))
+    return Status(coverage.newest, behind, proof, tuple(problems), tuple(losses), notes, advice)
 
 
 def _archived(store: Store, chains: Sequence[Chain]) -> str:
@@ -136,13 +136,13 @@ def _archived(store: Store, chains: Sequence[Chain]) -> str:
     return "TARGET"
 
 
-def _chain_problems(store: Store, found: Coverage, advice: Advice) -> list[str]:
-    if found.newest is None:
+def _chain_problems(store: Store, coverage: Coverage, advice: Advice) -> list[str]:
+    if coverage.newest is None:
         return ["nothing is stored yet"]
-    problems = list(found.newest.problems)
-    if problems and damage.recorded(store, found.chains[-1]):
+    problems = list(coverage.newest.problems)
+    if problems and damage.recorded(store, coverage.chains[-1]):
         problems[-1] += "; a running archiver now takes a new snapshot"
-        if found.acknowledged is None:
+        if coverage.acknowledged is None:
             problems[-1] += f"; if none runs, start `{advice.archive('run')}`"
     return problems
 
@@ -162,13 +162,14 @@ def proof_problems(
         if error.code != "archive.damaged":
             raise
         problems.append(f"the result of the last proof cannot be read: {error.what}")
-    if proof is not None and proof.differences and not proof.damaged_chain:  # that has its record
-        what = "the last restore was not what the server had"
-        what = "the last proof could not run" if proof.lacks_server else what
-        problems.append(f"{what}: {proof.differences[0]}")
+    # damage is reported by its own record
+    if proof is not None and proof.differences and not proof.damaged_chain:
+        headline = "the last restore was not what the server had"
+        headline = "the last proof could not run" if proof.lacks_server else headline
+        problems.append(f"{headline}: {proof.differences[0]}")
     if archiver is not None and archiver.proofs is not None:
         problems += filter(None, [archiver.proofs.problem(proof, clock.now_ms())])
-    return proof, [f"{one}; `{advice.archive('prove')}` tries it now" for one in problems]
+    return proof, [f"{problem}; `{advice.archive('prove')}` tries it now" for problem in problems]
 
 
 def _clock_notes(newest: ArchivedChain | None) -> tuple[str, ...]:
@@ -207,16 +208,16 @@ def await_coverage(store: Store, link: Link, info: Mapping[str, str], seconds: f
         done = sum(offset >= end for offset in offsets)
         is_last = not offsets or time.monotonic() > deadline or checked == done == len(offsets)
         if done > checked or is_last:
-            found, checked = _coverage(store, max(offsets, default=None)), done
-            if not done or found.newest is None or not is_of_server(found.newest, info):
+            coverage, checked = _coverage(store, max(offsets, default=None)), done
+            if not done or coverage.newest is None or not is_of_server(coverage.newest, info):
                 if is_last or done == len(offsets):
-                    return found
+                    return coverage
                 continue
-            lacking = missing_tail(link.address, info, found.newest)
+            lacking = missing_tail(link.address, info, coverage.newest)
             if is_last or not lacking:
-                return replace(found, lacking=lacking)
+                return replace(coverage, lacking=lacking)
         else:
-            checked = done  # one may have gone
+            checked = done  # an archiver may have disconnected
             clock.sleep(LOOK_SECONDS)
 
 
@@ -230,13 +231,15 @@ def _acknowledged(link: Link, *, everywhere: bool = False) -> list[int]:
     info = client.info(link, "replication")
     if isinstance(info, Unseen):
         return []
-    found = replicas.archivers(info, link.address, everywhere=everywhere)
-    return [replies.number(one, "offset") for one in found]
+    archivers = replicas.archivers(info, link.address, everywhere=everywhere)
+    return [replies.number(archiver, "offset") for archiver in archivers]
 
 
 def stored_offset(info: Mapping[str, str]) -> int | None:
-    """Return the archiver's acknowledged offset in INFO replication; None: no archiver."""
-    return max((replies.number(one, "offset") for one in replies.archivers(info)), default=None)
+    """Return the archiver's acknowledged offset in INFO replication; None if none follows."""
+    return max(
+        (replies.number(archiver, "offset") for archiver in replies.archivers(info)), default=None
+    )
 
 
 def await_stored(link: Link, offset: int, seconds: float) -> int | None:
@@ -253,11 +256,11 @@ def await_stored(link: Link, offset: int, seconds: float) -> int | None:
 
 
 def _compare(
-    info: Mapping[str, str], found: Coverage, seconds: float
+    info: Mapping[str, str], coverage: Coverage, seconds: float
 ) -> tuple[int | None, list[str]]:
     """Return the lag in bytes, if it is known, and the problems."""
     end = replies.number(info, "master_repl_offset")
-    newest, acknowledged, problems = found.newest, found.acknowledged, []
+    newest, acknowledged, problems = coverage.newest, coverage.acknowledged, []
     if cause := lost_master(info):
         problems.append(f"{cause}: the master's writes are not stored")
     if newest is not None and not is_of_server(newest, info):
@@ -268,8 +271,8 @@ def _compare(
         return None, problems
     if acknowledged < end:
         return end - acknowledged, [f"a write is not stored after {seconds:.0f} s"]
-    if found.lacking:
-        return end - _end_offset(newest), [found.lacking]
+    if coverage.lacking:
+        return end - _end_offset(newest), [coverage.lacking]
     return 0, []
 
 
@@ -310,12 +313,12 @@ def _end_offset(chain: ArchivedChain) -> int:
 
 
 def _has_writes(server: Address, info: Mapping[str, str], start: int, end: int) -> bool | None:
-    """Return whether the stream changes data between two offsets; None: it cannot be read."""
+    """Return whether the backlog has writes between two offsets; None if it is unreadable."""
     # With a wide margin, since a PSYNC that misses the backlog makes the server fork.
     room = min(replies.number(info, "repl_backlog_size") // 2, 4 * NOISE_BYTES)
     if end - start > room or start + 1 < replies.number(info, "repl_backlog_first_byte_offset"):
         return None
-    if not replies.archivers(info):  # the master is not meant to see one: ask its replica
+    if not replies.archivers(info):  # an archiver must not connect to this master: ask its replica
         server = next(iter(replicas.in_sync(info, server)), server)
     with suppress(SturdisError, StreamError), Primary(server, Event()) as source:
         first = replies.number(source.info, "repl_backlog_first_byte_offset")
@@ -326,9 +329,9 @@ def _has_writes(server: Address, info: Mapping[str, str], start: int, end: int) 
         if not isinstance(source.follow(history, start), Continued):
             return None
         pending = Pending(start, 0)
-        while left := end - start - len(pending):
+        while remaining := end - start - len(pending):
             if not (received := source.receive(STORED_WITHIN)):
                 return None
-            pending.feed(received[:left])
+            pending.feed(received[:remaining])
         return pending.has_data
     return None

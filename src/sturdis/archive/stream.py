@@ -6,7 +6,7 @@ from sturdis.aof import resp
 from sturdis.archive.stream_commands import NOISE, StreamCommand, StreamError, commands, last_flush
 
 NOISE_BYTES = 256 << 10
-"""Bytes of commands that change no data, such as PING and PUBLISH, that make a segment anyway."""
+"""A segment is cut after this many bytes, even if they are only PING, PUBLISH and the like."""
 
 __all__ = [
     "NOISE",

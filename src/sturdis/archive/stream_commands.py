@@ -45,7 +45,7 @@ class StreamCommand(Struct, frozen=True):
     """A command of a segment."""
 
     start: int
-    """Where the unit that it is part of begins, in bytes of the segment."""
+    """The byte offset in the segment of this command, or of the MULTI before it."""
     db: int
     words: tuple[bytes, ...]
 
@@ -61,15 +61,15 @@ class StreamCommand(Struct, frozen=True):
     def names_job(self, job: bytes, queue: bytes = b"") -> bool:
         """Return whether a key, a member or an event refers to a job; values never match."""
         owner = rb"(.*:)?%b" % re.escape(queue) if queue else rb".*:.*"
-        own = re.compile(rb"%b:%b(:(%b))?" % (owner, re.escape(job), _JOB_PARTS), re.DOTALL)
+        job_key = re.compile(rb"%b:%b(:(%b))?" % (owner, re.escape(job), _JOB_PARTS), re.DOTALL)
         name, words = self.name, self.words
-        if any(map(own.fullmatch, keys_of(name, words))):
+        if any(map(job_key.fullmatch, keys_of(name, words))):
             return True
         if name == b"XADD":
             return (b"jobId", job) in zip(words[-2::-2], words[::-2], strict=False)
         if name not in _MEMBERS or words[1].endswith((b":logs", b":data", b":marker")):
             return False
-        return any(word == job or own.fullmatch(word) for word in members_of(name, words))
+        return any(word == job or job_key.fullmatch(word) for word in members_of(name, words))
 
 
 def keys_of(name: bytes, words: Sequence[bytes]) -> Sequence[bytes]:
@@ -162,8 +162,10 @@ def has_flush(body: bytes) -> bool:
 
 
 def last_flush(body: bytes) -> int | None:
-    """Return where the unit of the last FLUSHALL or FLUSHDB begins; None: there is none."""
+    """Return the offset of the last flush or its transaction; None if there is no flush."""
     if not has_flush(body):
         return None
-    flushes = [one.start for one in commands(body) if one.name in (b"FLUSHALL", b"FLUSHDB")]
+    flushes = [
+        command.start for command in commands(body) if command.name in (b"FLUSHALL", b"FLUSHDB")
+    ]
     return flushes[-1] if flushes else None

@@ -18,14 +18,14 @@ from sturdis.rdb.records import Reader, Record
 from sturdis.units import printable
 
 Key = tuple[int, bytes]
-"""A database and a name."""
+"""A database number and a key name."""
 
 _CHUNK = 1 << 20
 _FEED_BYTES = 1 << 13
 """hiredis moves its whole buffer as it consumes it, so it is fed in small pieces."""
 
 _WITHOUT_EFFECT = (NOISE | {b"MULTI", b"EXEC"}) - {b"SELECT"}
-"""The stream is stored in whole transactions, and no client sees a server that is loading."""
+"""Commands to drop. MULTI and EXEC are needless, as no client sees a loading server."""
 
 _KEEP_FIRST_WORD = frozenset(
     (
@@ -44,7 +44,7 @@ class Translator:
         self._newer_keys: dict[Key, str] = {}
         """Keys that are left out, with their types."""
         self._untranslated: dict[str, None] = {}
-        """What else is left out. Later commands may have spread its effect to any key."""
+        """Other data that is left out. Later commands may have spread its effect to any key."""
         self._idempotent: set[Key] = set()
         self._has_script = False
         self._field_expiries = bytearray()
@@ -104,7 +104,7 @@ class Translator:
         yield reader.data[copied : record.start + 1]
 
     def _opcode(self, reader: Reader, record: Record) -> bytes | None:
-        """Return what replaces a record that is no key; None: it stays."""
+        """Return the replacement for an opcode's record; None to keep it unchanged."""
         if record.kind == records.SELECTDB:
             self._db = record.numbers[0]
         elif record.kind == records.MODULE_AUX and downgrade.module_holds_data(reader.data, record):
@@ -114,7 +114,7 @@ class Translator:
         return b"" if is_dropped else None
 
     def _key(self, reader: Reader, record: Record, name: bytes) -> bytes | None:
-        """Return what replaces the record of a key; None: it stays."""
+        """Return the replacement for a key's record; None to keep it unchanged."""
         value = downgrade.value_of(reader, record)
         if isinstance(value, NewerType):
             self._newer_keys[self._db, name] = value.name
@@ -128,7 +128,7 @@ class Translator:
         return downgrade.with_value(reader.data, record, value)
 
     def _complete(self, name: bytes, value: Value) -> list[Words]:
-        """Return the commands that complete a rewritten value, and note what they cannot."""
+        """Return the commands that set a value's field expiries, and note dropped IDMP state."""
         if value.had_producers:
             self._idempotent.add((self._db, name))
         return [

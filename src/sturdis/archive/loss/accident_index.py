@@ -37,12 +37,12 @@ class Part(Struct, kw_only=True):
     end: int
     traces: list[Trace] = []
     bases: list[tuple[bytes, int]] = []
-    """The queues with another prefix than `bull`, each with the offset from which it was known."""
+    """Queues whose prefix is not `bull`, each with the offset at which it was first seen."""
     prefixes: list[bytes] = []
-    """How the deleted keys began that were of no queue known by then; or `ANY_PREFIX`."""
+    """The prefixes of deleted keys that belonged to no known queue, or `ANY_PREFIX`."""
 
     def start_for(self, bases: Collection[bytes]) -> int:
-        """Return the offset from which it has all deletions in these queues."""
+        """Return the offset from which this part covers all deletions in these queues."""
         since = dict(self.bases)
         doubtful = (
             base
@@ -64,7 +64,7 @@ def save(store: Store, chain: str, part: Part) -> None:
 
 
 def load(store: Store, name: str) -> Part | None:
-    """Return a part; None: it is damaged, or of a newer format.
+    """Load a part of the index; None if it is damaged or of a newer format.
 
     Raises:
         ArchiveError: `archive.store`; `archive.key`.
@@ -82,27 +82,27 @@ def load(store: Store, name: str) -> Part | None:
 
 def names(store: Store) -> dict[str, list[str]]:
     """Return the objects of the index by chain, in the order of their offsets."""
-    found: dict[str, list[str]] = {}
+    by_chain: dict[str, list[str]] = {}
     for name, _size in store.objects(layout.ACCIDENTS):
         if parsed := layout.parse_index(name):
-            found.setdefault(parsed[0], []).append(name)
-    return found
+            by_chain.setdefault(parsed[0], []).append(name)
+    return by_chain
 
 
 def between(chain: Chain, start: int, end: int | None = None) -> Chain:
     """Return a chain with only the objects that hold the stream from one offset up to another."""
     stored = chain.segments
-    first = max(0, sum(one.place.offset <= start for one in stored) - 1)
-    kept = (one for one in stored[first:] if end is None or one.place.offset < end)
-    return replace(chain, segments=tuple(kept))
+    first = max(0, sum(entry.place.offset <= start for entry in stored) - 1)
+    covering = (entry for entry in stored[first:] if end is None or entry.place.offset < end)
+    return replace(chain, segments=tuple(covering))
 
 
 def scan(
     found: Iterable[Segment], detector: Detector, *, flushes_only: bool = False
 ) -> Iterator[Trace]:
-    """Yield the traces in segments; those that cannot have one are not parsed."""
-    may_have_one = has_flush if flushes_only else detector.may_have_trace
-    stream = (unit for one in found if may_have_one(one.body) for unit in units(one))
+    """Yield the deletions and pauses in segments, skipping segments that cannot have any."""
+    may_have_trace = has_flush if flushes_only else detector.may_have_trace
+    stream = (unit for segment in found if may_have_trace(segment.body) for unit in units(segment))
     return deletions.traces(stream, detector)
 
 
@@ -130,8 +130,12 @@ class Index:
             unindexed = (
                 segment for segment in read(between(chain, start, stop)) if segment.head.end > start
             )
-            found = scan(unindexed, detector, flushes_only=flushes_only)
-            return (one for one in found if start <= one.offset and (not stop or one.offset < stop))
+            in_segments = scan(unindexed, detector, flushes_only=flushes_only)
+            return (
+                trace
+                for trace in in_segments
+                if start <= trace.offset and (not stop or trace.offset < stop)
+            )
 
         for part in self._parts(chain):
             start = max(at, part.start_for(() if flushes_only else bases))
@@ -139,7 +143,9 @@ class Index:
             if start < stop:
                 yield from scanned(at, start) if at < start else ()
                 detector.learn(base for base, _since in part.bases)
-                yield from (one.of(bases) for one in part.traces if start <= one.offset < stop)
+                yield from (
+                    trace.of(bases) for trace in part.traces if start <= trace.offset < stop
+                )
                 at = stop
         yield from scanned(at, None)
 
@@ -155,35 +161,35 @@ class Index:
     def counted(
         self, chain: Chain, traces: Iterable[Trace], kinds: Collection[str]
     ) -> Iterator[Trace]:
-        """Yield traces with the jobs of their deleted states and databases.
+        """Yield traces with the number of jobs in their deleted states and databases.
 
-        What the archiver has not counted is counted now if it is of `kinds`, which takes a replay.
+        If the archiver has not counted a deletion of `kinds`, it is counted now by a replay.
         """
         known: dict[tuple[object, ...], Deletion] | None = None
         counter = Counter(self._store, chain)
         try:
             for trace in traces:
-                found = []
-                for one in trace.deletions:
-                    if one.listed is None and known is None:
+                counted = []
+                for deletion in trace.deletions:
+                    if deletion.listed is None and known is None:
                         known = {
-                            (other.offset, each.db, each.base): each
+                            (indexed.offset, entry.db, entry.base): entry
                             for part in self._parts(chain)
-                            for other in part.traces
-                            for each in other.deletions
+                            for indexed in part.traces
+                            for entry in indexed.deletions
                         }
-                    best = one
-                    if one.listed is None and known:
-                        best = known.get((trace.offset, one.db, one.base), one)
-                    is_wanted = best.listed is None and one.kind in kinds
-                    found.append(counter.count(trace.offset, one) if is_wanted else best)
-                yield replace(trace, deletions=tuple(found))
+                    best = deletion
+                    if deletion.listed is None and known:
+                        best = known.get((trace.offset, deletion.db, deletion.base), deletion)
+                    is_wanted = best.listed is None and deletion.kind in kinds
+                    counted.append(counter.count(trace.offset, deletion) if is_wanted else best)
+                yield replace(trace, deletions=tuple(counted))
         finally:
             counter.close()
 
 
 class Counter:
-    """Counts the jobs that a deletion took along, from the data just before it.
+    """Counts the jobs in a deleted list or database, by replaying the chain up to it.
 
     Args:
         store: The archive's store.
@@ -213,7 +219,7 @@ class Counter:
         try:
             with suppress(ValueError, IndexError, sqlite3.Error):
                 place = snapshot_before(self._chain, offset)
-                if any(one and one.place != place for one in (self._states, self._census)):
+                if any(replay and replay.place != place for replay in (self._states, self._census)):
                     self.close()
                 count = self._in_states if deletion.base else self._in_databases
                 return replace(deletion, listed=count(offset, deletion))

@@ -30,7 +30,7 @@ CREATE TABLE parts (db INTEGER, key BLOB, value BLOB, stream BLOB, PRIMARY KEY (
 CREATE TABLE marks (db INTEGER, key BLOB, mark BLOB, value BLOB);
 CREATE INDEX marks_of_queue ON marks (db, key);
 """
-"""`parts` has the keys that show a queue: `meta`, `id` with its value, `events` with its end."""
+"""`parts` has the keys that identify a queue: `meta`, `id` (with value), `events` (last id)."""
 
 _SET_STATE = "UPDATE jobs SET is_finished = ? WHERE db = ? AND key = ?"
 
@@ -41,7 +41,7 @@ _LONGEST_NUMBER = 18
 
 
 class Job(NamedTuple):
-    """What tells a job from others, and whether it can have left its queue."""
+    """A job's identity, and the facts that show whether it may have run."""
 
     id: bytes
     timestamp: int
@@ -58,7 +58,7 @@ def _number(text: bytes | None) -> int:
 
 
 def timestamp_of(fields: Mapping[bytes, bytes]) -> int | None:
-    """Return the timestamp in the fields of a job's hash; None: they are not those of a job."""
+    """Return the timestamp in a job hash's fields; None if the hash is not a job."""
     return _number(fields[b"timestamp"]) if b"timestamp" in fields and b"opts" in fields else None
 
 
@@ -98,7 +98,7 @@ class Census:
             self._set_part(db, name, b"%d-%d" % key.stream_state()[0], key.as_file())
 
     def apply(self, write: Write) -> None:
-        """Do what a command of the stream does to queues and jobs."""
+        """Apply a replicated command to the queues and jobs."""
         db, name, words = write
         key = words[1] if len(words) > 1 else b""
         if name == b"SET" and key in (_SPARE, _STAGING):
@@ -153,9 +153,9 @@ class Census:
         for table in _TABLES:
             self._run(f"DELETE FROM {table} WHERE ?1 IS NULL OR db = ?1", (db,))  # noqa: S608
 
-    def _swap(self, one: int, other: int) -> None:
+    def _swap(self, first: int, second: int) -> None:
         for table in _TABLES:
-            for old, new in ((one, -1), (other, one), (-1, other)):
+            for old, new in ((first, -1), (second, first), (-1, second)):
                 self._run(f"UPDATE {table} SET db = ? WHERE db = ?", (new, old))  # noqa: S608
 
     def _part(self, db: int, key: bytes) -> bytes | None:
@@ -163,16 +163,21 @@ class Census:
         return row[0] if row else None
 
     def queues(self) -> list[Queue]:
-        """Return the queues that have jobs; of database 0, `db` is None."""
+        """Return the queues that have jobs. Their `db` is None in database 0."""
         possible: dict[int, set[Queue]] = {}
         for db, key in self._run("SELECT db, key FROM parts"):
             queue = at_base(key.rpartition(b":")[0], db or None)
             # `cart:42:id` is no queue, and there may be millions of those.
             if queue and next(self._rows_below(queue), None):
                 possible.setdefault(db, set()).add(queue)
-        self._owners = {db: Owners(some) for db, some in possible.items()}
-        found = (one for some in possible.values() for one in some if next(self.jobs(one), None))
-        return sorted(found, key=str)
+        self._owners = {db: Owners(candidates) for db, candidates in possible.items()}
+        with_jobs = (
+            candidate
+            for candidates in possible.values()
+            for candidate in candidates
+            if next(self.jobs(candidate), None)
+        )
+        return sorted(with_jobs, key=str)
 
     def _rows_below(self, queue: Queue) -> Iterator[tuple[bytes, int, int, bool, bool]]:
         query = (
@@ -183,7 +188,7 @@ class Census:
         return self._run(query, (queue.db or 0, base + b":", base + b";"))
 
     def jobs(self, queue: Queue) -> Iterator[Job]:
-        """Yield the jobs of a queue, without those of queues within it that `queues` has found."""
+        """Yield a queue's jobs, excluding those of nested queues that `queues` has found."""
         owners, start = self._owners.get(queue.db or 0), len(queue.key(b""))
         for key, *values in self._rows_below(queue):
             owner = owners.locate(key) if owners and b":" in key[start:] else None
@@ -208,12 +213,12 @@ class Census:
         return self._run(query, (queue.db or 0, queue.key(MARKS))).fetchone() is not None
 
     def count_keys(self) -> int:
-        """Return how many keys are those of jobs, or show a queue."""
+        """Return the number of job hashes plus `meta`, `id` and `events` keys."""
         query = "SELECT (SELECT count(*) FROM jobs) + (SELECT count(*) FROM parts)"
         return int(self._run(query).fetchone()[0])
 
     def exists(self, queue: Queue) -> bool:
-        """Return whether any key shows a queue."""
+        """Return whether a queue has a `meta`, `id` or `events` key."""
         parts = (self._part(queue.db or 0, queue.base_bytes + part) for part in _PARTS)
         return any(part is not None for part in parts)
 
@@ -227,7 +232,7 @@ class Census:
         return tuple(map(_number, last.split(b"-"))) if last else ()
 
     def events_since(self, queue: Queue, since: EventId) -> Events:
-        """Return what a queue's events show, if they are as the snapshot had them."""
+        """Summarize a queue's events after `since`, from the stream as the snapshot had it."""
         query = "SELECT stream FROM parts WHERE db = ? AND key = ?"
         row = self._run(query, (queue.db or 0, queue.key(b"events"))).fetchone()
         if row is None or row[0] is None:
@@ -239,7 +244,7 @@ class Census:
         return losses.events_since(since, stream.entries(since), is_untrimmed=is_untrimmed)
 
     def credit(self, lost: LostQueue) -> None:
-        """Take the jobs that are here, or were restored here, off those that are missing."""
+        """Remove from `lost` the jobs that are present here, or marked as restored."""
         queue = lost.queue
         if lost.last_event and self.events_since(queue, lost.last_event).has_entry:
             lost.clear()  # the whole queue is back as it was, whatever has run since
@@ -257,31 +262,35 @@ def _entry_id(words: Sequence[bytes]) -> bytes:
 
 
 def compare(queue: Queue, before: Census, after: Census, time_ms: int) -> Comparison:
-    """Compare a queue before a gap with the same at its end, `time_ms`."""
+    """Compare a queue before and after a gap that ends at `time_ms`."""
     since = before.last_event(queue)
-    found = Comparison(
+    comparison = Comparison(
         exists=after.exists(queue),
         counter_fell=after.counter(queue) < before.counter(queue),
         events=after.events_since(queue, since) if since else None,
         had_only_finished=not before.has_unfinished(queue),
     )
-    if found.went_on and found.events:
-        found.was_drained = next(_drained(queue, before, after, found.events), None) is not None
-        return found
+    if comparison.went_on and comparison.events:
+        comparison.was_drained = (
+            next(_drained(queue, before, after, comparison.events), None) is not None
+        )
+        return comparison
     for job in before.jobs(queue):
         now = after.job(queue, job.id)
         if now is not None and now.timestamp == job.timestamp:
-            found.survivors += 1
+            comparison.survivors += 1
             continue
-        found.gone += 1
-        found.lacks_job_not_due |= job.due_ms > max(time_ms, job.timestamp) and not job.is_finished
+        comparison.gone += 1
+        comparison.lacks_job_not_due |= (
+            job.due_ms > max(time_ms, job.timestamp) and not job.is_finished
+        )
         if now is not None and job.id.isdigit() and not (job.is_named or now.is_named):
-            found.has_reused_id = True
-    return found
+            comparison.has_reused_id = True
+    return comparison
 
 
 def _drained(queue: Queue, before: Census, after: Census, events: Events) -> Iterator[Job]:
-    """Yield the jobs that have left a queue in a gap, and have none of its complete events."""
+    """Yield the jobs that left a queue in a gap, although its complete events show no end."""
     for job in () if events.was_cleaned else before.jobs(queue):
         # A scheduler replaces its next job without an event.
         if job.is_finished or job.id in events.ran or losses.scheduler_of(job.id):
@@ -294,7 +303,7 @@ def _drained(queue: Queue, before: Census, after: Census, events: Events) -> Ite
 def lost_jobs(
     queue: Queue, before: Census, after: Census | None = None, seen: Comparison | None = None
 ) -> LostQueue:
-    """Return the jobs of a queue that are gone without having ended; no `after` has none."""
+    """Return a queue's unfinished jobs that `after` lacks; all of them if it is None."""
     if after and seen and seen.events and seen.was_drained:
         drained = LostQueue(queue, has_older_marks=before.has_marks(queue))
         for job in _drained(queue, before, after, seen.events):

@@ -42,7 +42,7 @@ _TELLTALES = frozenset(
 """Key suffixes by which a queue with an unusual prefix is recognised."""
 
 _PREFIXES = 1000
-"""The most that a detector remembers: a cache may have any number."""
+"""The most unknown key prefixes that a detector remembers. A cache may have any number."""
 
 _STATE_KEYS = frozenset(state.part.encode() for state in STATES)
 _UNFINISHED_KEYS = frozenset(state.part.encode() for state in STATES if state.name not in FINISHED)
@@ -64,11 +64,11 @@ _TELLTALE = re.compile(rb":(?:%b)\r\n" % b"|".join(sorted(_TELLTALES)))
 
 
 class Deletion(Struct, frozen=True):
-    """What one unit deleted from one queue, or from a whole database."""
+    """What one command or transaction deleted from one queue, or from a whole database."""
 
     kind: Kind
     db: int | None
-    """None: all databases."""
+    """The database; None for FLUSHALL."""
     base: bytes = b""
     """`prefix:name`; empty for a flush."""
     jobs: int = 0
@@ -77,7 +77,7 @@ class Deletion(Struct, frozen=True):
     states: tuple[bytes, ...] = ()
     """The suffixes of the lists and sorted sets of jobs that were deleted by hand."""
     listed: int | None = 0
-    """The jobs in those, or in what a flush deleted; None: the stream alone does not say."""
+    """The jobs in `states` or in the flushed databases; None if they were not counted."""
     is_harmless: bool = False
     """Whether the writes show that it took only finished jobs, or that Sturdis has saved them."""
 
@@ -92,21 +92,23 @@ class Deletion(Struct, frozen=True):
 
 
 class Trace(Struct, frozen=True):
-    """A unit that may be part of an accident, without its commands."""
+    """The deletions and pauses of one command or transaction that may be part of an accident."""
 
     history: str
     offset: int
     time_ms: int
     deletions: tuple[Deletion, ...] = ()
     pauses: tuple[tuple[int, bytes, bool], ...] = ()
-    """As `Detector.pauses` yields them."""
+    """(database, `prefix:name`, is_pause) for each queue that it pauses or resumes."""
 
     def of(self, bases: Collection[bytes]) -> "Trace":
-        """Return its flushes, and what it did to these queues; none means all."""
+        """Return a copy with only the flushes and the changes to `bases`; empty means all."""
         if not bases:
             return self
-        deletions = tuple(one for one in self.deletions if not one.base or one.base in bases)
-        pauses = tuple(one for one in self.pauses if one[1] in bases)
+        deletions = tuple(
+            deletion for deletion in self.deletions if not deletion.base or deletion.base in bases
+        )
+        pauses = tuple(pause for pause in self.pauses if pause[1] in bases)
         return Trace(self.history, self.offset, self.time_ms, deletions, pauses)
 
 
@@ -132,7 +134,7 @@ class Event(Struct):
         return layout.position(self.history, self.offset)
 
     def values(self) -> dict[str, object]:
-        """Return it for JSON."""
+        """Return the JSON fields of the event."""
         queue = at_base(self.base)
         names = {"prefix": queue and queue.prefix, "queue": queue and queue.name, "db": self.db}
         where = {"time_ms": self.time_ms, "position": self.position}
@@ -148,12 +150,12 @@ class Event(Struct):
         jobs = f": {least}{self.jobs:,} job{'s' * (self.jobs > 1)}" if self.jobs else ""
         if not self.base:
             return ("FLUSHALL" if self.db is None else f"FLUSHDB of database {self.db}") + jobs
-        what = "DEL on keys" if self.kind == "del" else self.kind
-        return f"{what} of {at_base(self.base, self.db or None)}{jobs}"
+        action = "DEL on keys" if self.kind == "del" else self.kind
+        return f"{action} of {at_base(self.base, self.db or None)}{jobs}"
 
 
 def is_usual(base: bytes) -> bool:
-    """Return whether a queue has the default prefix, by which each of its keys is recognised."""
+    """Return whether a queue has the default prefix `bull`, so its keys are easy to spot."""
     return base.startswith(b"bull:") and base.count(b":") == 1
 
 
@@ -171,7 +173,7 @@ class Detector:
 
     @property
     def bases(self) -> set[bytes]:
-        """The queues that it was given, or those with an unusual prefix that it has learnt."""
+        """The queues given to the detector, or the custom-prefix queues that it has found."""
         return self._bases
 
     def learn(self, bases: Iterable[bytes]) -> None:
@@ -180,19 +182,19 @@ class Detector:
             self._bases.update(base for base in bases if not is_usual(base))
 
     def take_other_prefixes(self) -> set[bytes]:
-        """Return and forget how the deleted keys began that may be of a queue it does not know."""
+        """Return and clear the prefixes of deleted keys that may belong to an unknown queue."""
         taken, self._other_prefixes = self._other_prefixes, set()
         return taken
 
     def may_have_trace(self, body: bytes) -> bool:
-        """Return False if a segment has neither a trace nor a queue to learn."""
+        """Return False if a segment can be skipped: it has no deletion, pause or new queue."""
         if has_flush(body):
             return True
         if not self._is_learning and not any(base + b":" in body for base in self._bases):
             return False
-        if _PAUSE.search(body) or any(_outside_processing(body, one) for one in _DELETING):
+        if _PAUSE.search(body) or any(_outside_processing(body, pattern) for pattern in _DELETING):
             return True
-        ends = (found.start() for found in _TELLTALE.finditer(body)) if self._is_learning else ()
+        ends = (match.start() for match in _TELLTALE.finditer(body)) if self._is_learning else ()
         named = {body[body.rfind(b"\n", 0, end) + 1 : end] for end in ends}
         return any(map(self._is_new, named))
 
@@ -212,25 +214,25 @@ class Detector:
 
     def by_queue(self, unit: Unit) -> dict[tuple[int, bytes], list[Write]]:
         """Return a unit's writes by database and queue, with suffixes in place of their keys."""
-        found: dict[tuple[int, bytes], list[Write]] = {}
+        by_queue: dict[tuple[int, bytes], list[Write]] = {}
         for db, name, words in unit.writes:
             keys = keys_of(name, words)
-            own: dict[bytes, list[bytes]] = {}
+            by_base: dict[bytes, list[bytes]] = {}
             for base, suffix in filter(None, map(self.locate, keys)):
-                own.setdefault(base, []).append(suffix)
-            for base, suffixes in own.items():
+                by_base.setdefault(base, []).append(suffix)
+            for base, suffixes in by_base.items():
                 relative = [name, *suffixes, *words[1 + len(keys) :]]
-                found.setdefault((db, base), []).append((db, name, relative))
-        return found
+                by_queue.setdefault((db, base), []).append((db, name, relative))
+        return by_queue
 
     def deletions(self, unit: Unit) -> list[Deletion]:
         """Return what a unit deleted, except in the normal processing of jobs."""
-        found, deletes = [], False
+        deletions, deletes = [], False
         for db, name, words in unit.writes:
             if name == b"FLUSHALL":
-                found.append(Deletion("flushall", None, listed=None))
+                deletions.append(Deletion("flushall", None, listed=None))
             elif name == b"FLUSHDB" and OWN_FLUSH not in words:
-                found.append(Deletion("flushdb", db, listed=None))
+                deletions.append(Deletion("flushdb", db, listed=None))
             elif name in (b"SWAPDB", b"FLUSHDB"):  # `restore --replace`, which drops the old data
                 return []
             elif len(words) > 1:
@@ -242,8 +244,10 @@ class Detector:
             for (db, base), writes in self.by_queue(unit).items():
                 effects = _Effects.of(writes)
                 if deletion := effects.deletion(db, base):
-                    found.append(replace(deletion, is_harmless=effects.is_harmless(deletion.kind)))
-        return found
+                    deletions.append(
+                        replace(deletion, is_harmless=effects.is_harmless(deletion.kind))
+                    )
+        return deletions
 
     def _learn(self, keys: Sequence[bytes]) -> None:
         for key in keys:
@@ -273,10 +277,10 @@ class Detector:
 def _outside_processing(body: bytes, pattern: re.Pattern[bytes]) -> bool:
     """Return whether a pattern occurs anywhere but in transactions that add or finish a job."""
     end = 0
-    while found := pattern.search(body, end):
-        start = body.rfind(_MULTI, end, found.start())
+    while match := pattern.search(body, end):
+        start = body.rfind(_MULTI, end, match.start())
         closing = _EXEC.search(body, start) if start >= 0 else None
-        if closing is None or closing.start() < found.start():
+        if closing is None or closing.start() < match.start():
             return True
         if not _SIGN_OF_PROCESSING.search(body, start, end := closing.end()):
             return True
@@ -315,25 +319,25 @@ class _Effects(Struct):
 
     @classmethod
     def of(cls, writes: Iterable[Write]) -> "_Effects":
-        found = cls()
+        effects = cls()
         for _db, name, words in writes:
-            found.keys.add(words[1])
+            effects.keys.add(words[1])
             if name in DELETES:
-                found.deletes.append(words[1:])
+                effects.deletes.append(words[1:])
             elif name == b"XADD":
-                found.events.add(_event_of(words))
+                effects.events.add(_event_of(words))
             elif name == b"ZREM" and words[1] == b"repeat":
-                found.schedulers += len(words) - 2
+                effects.schedulers += len(words) - 2
             elif name in _STATE_REMOVALS and classify(words[1]).role is Role.STATE:
-                found.removals.add(name)
-        return found
+                effects.removals.add(name)
+        return effects
 
     def deletion(self, db: int, base: bytes) -> Deletion | None:
-        suffixes = [suffix for some in self.deletes for suffix in some]
+        suffixes = [suffix for keys in self.deletes for suffix in keys]
         jobs = sum(map(_is_job, suffixes))
         if self._ends_obliterate(jobs):
             return Deletion("obliterate", db, base, jobs)
-        if any(some[:3] == [b"wait", b"paused", b"meta-paused"] for some in self.deletes):
+        if any(keys[:3] == [b"wait", b"paused", b"meta-paused"] for keys in self.deletes):
             return Deletion("drain", db, base)  # Bull's `empty`; the jobs follow in a second unit
         if self.schedulers == 1 and jobs <= 1:
             return Deletion("remove", db, base, jobs)
@@ -341,7 +345,7 @@ class _Effects(Struct):
             return Deletion("clean" if b"cleaned" in self.events else "remove", db, base, jobs)
         if self.schedulers or (jobs and self.removals):
             return Deletion(self._silent_kind(jobs), db, base, jobs, may_be_batch=True)
-        states = tuple(one for one in dict.fromkeys(suffixes) if one in _STATE_KEYS)
+        states = tuple(suffix for suffix in dict.fromkeys(suffixes) if suffix in _STATE_KEYS)
         by_hand = Deletion("del", db, base, jobs, states=states, listed=None if states else 0)
         return by_hand if jobs or any(map(_is_vital, suffixes)) else None
 
@@ -352,13 +356,13 @@ class _Effects(Struct):
         return kind != "del" and self.keys.isdisjoint(_UNFINISHED_KEYS)
 
     def _ends_obliterate(self, jobs: int) -> bool:
-        if any(some[:2] == [b"events", b"delay"] for some in self.deletes):
+        if any(keys[:2] == [b"events", b"delay"] for keys in self.deletes):
             return True
         return [b"meta-paused"] in self.deletes and bool(jobs or [b"id"] in self.deletes)  # Bull
 
     def _silent_kind(self, jobs: int) -> Kind:
         """Return the call that removed jobs from their states without an event."""
-        is_bullmq = any(some[2:3] == [some[0] + b":dependencies"] for some in self.deletes)
+        is_bullmq = any(keys[2:3] == [keys[0] + b":dependencies"] for keys in self.deletes)
         if is_bullmq or self.schedulers or b"LTRIM" in self.removals:
             return "drain"
         return "clean" if jobs > 1 or b"LSET" in self.removals else "remove"

@@ -44,7 +44,7 @@ class Expiries:
             self._set(db, name, expiry_ms)
 
     def apply(self, write: Write) -> None:
-        """Do what a command of the stream does to expiries."""
+        """Apply a replicated command to the expiries."""
         db, name, words = write
         if name in DELETES or name in (b"PERSIST", b"RENAME"):
             for key in words[1:]:

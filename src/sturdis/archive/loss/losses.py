@@ -21,7 +21,7 @@ MARKS = b"sturdis:removed"
 """Suffix of the hash in which a restore marks each job that it has put back."""
 
 EventId = tuple[int, ...]
-"""The id of an entry of a stream, as it sorts; empty: there is none."""
+"""A stream entry's id as a sortable tuple; empty if there is none."""
 
 Cause = Literal["restart", "flushall", "flushdb", "obliterate", "drain", "del"]
 
@@ -34,14 +34,15 @@ Verdict = Literal["lost", "intact", "unknown"]
 class Marks(Struct, omit_defaults=True):
     """Follows the hash `MARKS`, in which a job goes from `staged` to `merging TOKEN` or `restored`.
 
-    A staged job has its hash, but is in no list yet. A field TOKEN restores all that are merging.
+    A staged job has its hash, but is in no list yet. A field named TOKEN marks all jobs of that
+    merge as restored.
     """
 
     staged: set[tuple[bytes, int]] = set()
     merging: dict[bytes, set[tuple[bytes, int]]] = {}
 
     def read(self, fields: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, int]]:
-        """Take in fields and values, and yield id and timestamp of the jobs that they restore."""
+        """Process fields of the hash, and yield the id and timestamp of each restored job."""
         tokens = []
         for mark, value in fields:
             if (job := marked_job(mark)) is None:
@@ -68,14 +69,14 @@ class LostQueue(Struct, omit_defaults=True):
     by_timestamp: dict[int, int] = {}
     """How many jobs with each timestamp are missing; jobs that are added in bulk share one."""
     counted: set[tuple[bytes, int]] = set()
-    """Id and timestamp of the jobs that share one with missing jobs, and are not missing."""
+    """Id and timestamp of the present jobs that share a timestamp with missing ones."""
     schedulers: set[bytes] = set()
-    """The schedulers of lost jobs. Any job that one adds again stands for the lost ones."""
+    """The schedulers of lost jobs. A scheduler's loss ends when it adds any job again."""
     marks: Marks = field(default_factory=Marks)
     by_id: dict[bytes, int] = {}
-    """In place of `by_timestamp` if the queue has kept other jobs: the timestamp of each lost."""
+    """Lost jobs' timestamps by id. Replaces `by_timestamp` if the queue kept other jobs."""
     has_older_marks: bool = False
-    """Whether the hash `MARKS` has outlived the loss, and so may tell of an earlier restore."""
+    """Whether the hash `MARKS` survived the loss, so its marks may be of an earlier restore."""
 
     @property
     def jobs(self) -> int:
@@ -90,14 +91,14 @@ class LostQueue(Struct, omit_defaults=True):
             self.by_timestamp[timestamp] = self.by_timestamp.get(timestamp, 0) + 1
 
     def add_by_id(self, job: bytes, timestamp: int) -> None:
-        """Count a job as lost, whatever becomes of others with its timestamp."""
+        """Count a job as lost by its id, independently of others with the same timestamp."""
         if scheduler := scheduler_of(job):
             self.schedulers.add(scheduler)
         else:
             self.by_id[saved_id(job, timestamp)] = timestamp
 
     def see(self, job: bytes, timestamp: int) -> None:
-        """Take note of a job that the server has."""
+        """Record that the server has a job, so that it is no longer missing."""
         if scheduler := scheduler_of(job):
             self.schedulers.discard(scheduler)
             return
@@ -114,22 +115,22 @@ class LostQueue(Struct, omit_defaults=True):
             del self.by_timestamp[timestamp]
 
     def see_marks(self, fields: Iterable[tuple[bytes, bytes]]) -> None:
-        """Take note of fields and values of the hash `MARKS`; before `see` for the same jobs."""
+        """Process fields of the hash `MARKS`. Call it before `see` for the same jobs."""
         for job in self.marks.read(fields):
             self.see(*job)
 
     def clear(self) -> None:
-        """Take all jobs for back."""
+        """Mark all lost jobs as restored."""
         self.by_timestamp, self.by_id, self.schedulers = {}, {}, set()
 
 
 def saved_id(job: bytes, timestamp: int) -> bytes:
-    """Return the id that a job was lost under; if it is taken, a restore appends the timestamp."""
+    """Return a job's original id, without the `-TIMESTAMP` that a restore may append."""
     return job.removesuffix(b"-%d" % timestamp)
 
 
 def scheduler_of(job: bytes) -> bytes:
-    """Return what the ids of all jobs of a scheduler begin with; empty for any other job."""
+    """Return the `repeat:NAME` prefix of a scheduler's job id; empty for any other job."""
     return job.rpartition(b":")[0] if job.startswith(SCHEDULED) else b""
 
 
@@ -160,7 +161,7 @@ class Loss(Struct):
     """The highest key count since."""
     queues: list[LostQueue] = []
     unknown: str = ""
-    """Why it is not known whether jobs were lost; empty: they were."""
+    """Why it is uncertain whether jobs were lost; empty if they certainly were."""
     is_partly_accepted: bool = False
 
     @property
@@ -170,7 +171,7 @@ class Loss(Struct):
 
 
 class Events(Struct, frozen=True):
-    """What the events stream of a queue shows of the time since one of its entries."""
+    """A summary of a queue's event stream after a reference entry."""
 
     has_entry: bool = False
     is_complete: bool = True
@@ -184,7 +185,7 @@ class Events(Struct, frozen=True):
 def events_since(
     since: EventId, entries: Iterable[tuple[EventId, Mapping[bytes, bytes]]], *, is_untrimmed: bool
 ) -> Events:
-    """Return what entries show; they begin with the first of the stream, or at most at `since`."""
+    """Summarize the entries after `since`. They start at or before it, or at the first."""
     has_entry, is_complete, was_cleaned = False, is_untrimmed, False
     added: set[bytes] = set()
     ran: set[bytes] = set()
@@ -202,27 +203,27 @@ def events_since(
 
 
 class Comparison(Struct, kw_only=True):
-    """A queue after a gap in the archive, beside the same queue before it."""
+    """A comparison of one queue before and after a gap in the archive."""
 
     exists: bool
     counter_fell: bool
     events: Events | None
-    """None: it had no events, as in Bull."""
+    """Its events since the gap began; None if it had no event stream, as in Bull."""
     survivors: int = 0
-    """Jobs that it has on both sides."""
+    """The number of jobs that it has both before and after the gap."""
     gone: int = 0
     has_reused_id: bool = False
-    """Whether its counter has given the id of a job that is gone to another."""
+    """Whether the id counter has reassigned a missing job's id to a new job."""
     lacks_job_not_due: bool = False
     """Whether a job is gone that was delayed until after the gap."""
     had_only_finished: bool = False
     """Whether all its jobs before the gap were completed or failed."""
     was_drained: bool = False
-    """Whether its events have no gap, and a job is gone that none of them ends."""
+    """Whether its events are complete, and a job is gone without a final event."""
 
     @property
     def went_on(self) -> bool:
-        """Whether its events have no gap."""
+        """Whether its event stream continues from before the gap."""
         return self.events is not None and self.events.has_entry
 
     @property
@@ -240,17 +241,27 @@ def judge(queues: Mapping[Queue, Comparison], *, is_same_history: bool) -> dict[
         queues: All queues that the server had before the gap.
         is_same_history: Whether the server has kept its replication ID, and so has not restarted.
     """
-    has_old_data = is_same_history or any(one.survivors or one.went_on for one in queues.values())
+    has_old_data = is_same_history or any(
+        comparison.survivors or comparison.went_on for comparison in queues.values()
+    )
     # On a server that has kept its data, that is how a temporary queue ends: it is obliterated.
-    done = {queue for queue, one in queues.items() if one.had_only_finished and has_old_data}
-    went_back = any(one.went_back for queue, one in queues.items() if queue not in done)
+    done = {
+        queue
+        for queue, comparison in queues.items()
+        if comparison.had_only_finished and has_old_data
+    }
+    went_back = any(
+        comparison.went_back for queue, comparison in queues.items() if queue not in done
+    )
     verdicts: dict[Queue, Verdict] = {}
-    for queue, one in queues.items():
-        if one.was_drained:
+    for queue, comparison in queues.items():
+        if comparison.was_drained:
             verdicts[queue] = "lost"
-        elif one.went_on or not one.gone or queue in done:
+        elif comparison.went_on or not comparison.gone or queue in done:
             verdicts[queue] = "intact"
-        elif one.went_back or (not has_old_data and (went_back or one.lacks_job_not_due)):
+        elif comparison.went_back or (
+            not has_old_data and (went_back or comparison.lacks_job_not_due)
+        ):
             verdicts[queue] = "lost"
         else:
             verdicts[queue] = "intact" if has_old_data and not went_back else "unknown"
@@ -265,21 +276,21 @@ def chosen(lost: Iterable[Queue], names: Sequence[str]) -> set[Queue]:
     Raises:
         UsageError: `usage`: one is not among them.
     """
-    queues, found = list(dict.fromkeys(lost)), set[Queue]()
+    queues, selected = list(dict.fromkeys(lost)), set[Queue]()
     for name in names if queues else ():
         base = named(name).base
-        some = [one for one in queues if one.base == base]
-        some = some or [one for one in queues if one.name == name]
-        if not some:
-            others = units.listed([one.short for one in queues], 8)
+        matches = [queue for queue in queues if queue.base == base]
+        matches = matches or [queue for queue in queues if queue.name == name]
+        if not matches:
+            listed = units.listed([queue.short for queue in queues], 8)
             raise UsageError(
                 "usage",
                 f"no lost jobs of {name} are kept, so nothing was accepted",
-                why=f"those of {others} are",
+                why=f"those of {listed} are",
                 do=f"name one of the queues that `{sturdis()} archive status` shows",
             )
-        found.update(some)
-    return found
+        selected.update(matches)
+    return selected
 
 
 def require_point(point: str | None, points: Sequence[str]) -> None:
@@ -298,7 +309,7 @@ def require_point(point: str | None, points: Sequence[str]) -> None:
 
 
 def target_for(target: str, lost: Iterable[Queue]) -> str:
-    """Return a target that covers the lost queues, which have their database; none: unknown."""
+    """Return a target address that covers the databases of the lost queues."""
     return address.covering(target, {queue.db or 0 for queue in lost})
 
 
@@ -328,7 +339,7 @@ def restore_command(
 
 
 def _queue_options(queues: Sequence[Queue]) -> list[str]:
-    bases = dict.fromkeys(one.base for one in queues)
+    bases = dict.fromkeys(queue.base for queue in queues)
     return [word for base in bases for word in ("--queue", base)]
 
 

@@ -1,4 +1,4 @@
-"""Follows a chain from a snapshot on without a server, to tell what it held at a point."""
+"""Replays a chain from a snapshot into a model, to learn its data without a server."""
 
 from collections.abc import Callable, Iterator
 from itertools import chain as joined
@@ -13,13 +13,13 @@ from sturdis.archive.stream_commands import Unit, Write, units
 
 
 class Model(Protocol):
-    """A part of a server's data."""
+    """A partial model of a server's data, built from a snapshot and the stream."""
 
     def load(self, db: int, name: bytes, key: Key) -> None:
         """Add a key of a snapshot."""
 
     def apply(self, write: Write) -> None:
-        """Do what a command of the stream does."""
+        """Apply a replicated command."""
 
 
 _Model = TypeVar("_Model", bound=Model)
@@ -27,7 +27,7 @@ _Model = TypeVar("_Model", bound=Model)
 
 def snapshot_before(chain: Chain, offset: int) -> Place:
     """Return the last snapshot up to an offset; raise `IndexError` if there is none."""
-    return [one for one in chain.snapshots if one.offset <= offset][-1]
+    return [place for place in chain.snapshots if place.offset <= offset][-1]
 
 
 class Replay(Generic[_Model]):
@@ -65,10 +65,10 @@ class Replay(Generic[_Model]):
         for db, key in snapshot_keys.keys(segments.read_snapshot(store, chain, place, record)):
             self._checkpoint()
             self.model.load(db, key.name, key)
-        later = [one for one in chain.segments if one.behind > place.number]
+        later = [entry for entry in chain.segments if entry.behind > place.number]
         return self._units_of(segments.read_chained(store, chain, later, place.number, record.link))
 
-    def _units_of(self, found: Iterator[Segment]) -> Iterator[Unit]:
-        for segment in found:
+    def _units_of(self, stream: Iterator[Segment]) -> Iterator[Unit]:
+        for segment in stream:
             self._checkpoint()
             yield from units(segment)

@@ -1,7 +1,7 @@
-"""Reads an archive for jobs that its server lost in a restart or a deletion, and for their return.
+"""Searches an archive for jobs that were lost in a restart or a deletion, and later restored.
 
-All of it follows from the snapshots and the stream, whichever release stored them. The object
-`layout.REVIEW` only saves reading them again: docs/decisions/archive.md#lost-jobs.
+The result follows from the snapshots and the stream alone, whichever release stored them. The
+object `layout.REVIEW` is only a cache: docs/decisions/archive.md#lost-jobs.
 """
 
 import re
@@ -35,25 +35,28 @@ _FLUSHES: Mapping[bytes, Cause] = {b"FLUSHALL": "flushall", b"FLUSHDB": "flushdb
 _SWAP = re.compile(rb"\r\nSWAPDB\r\n", re.IGNORECASE)
 
 WITH_DELETIONS = 2
-"""The format while a loss has a cause of `OF_ONE_QUEUE`. A release that reads only the first would
-take that for damage, forget the loss, and prune its jobs."""
+"""The format version of a review that has a loss with a cause in `OF_ONE_QUEUE`.
+
+A release that knows only version 1 would otherwise take it for damage, forget the loss, and prune
+its jobs.
+"""
 
 NO_EVIDENCE = "nothing shows whether they have run meanwhile"
 
 
 class Review(Struct):
-    """The content of `layout.REVIEW`."""
+    """The open losses and the search position, as stored in `layout.REVIEW`."""
 
     format: int = formats.FIRST
     chain: str = ""
     offset: int = 0
     """Everything up to this point was read."""
     losses: list[Loss] = []
-    """Those that are neither made up for nor accepted, the oldest first."""
+    """The losses that are neither restored nor accepted, oldest first."""
     explained: list[str] = []
-    """Chains whose key count says nothing: most keys before them were jobs, or have expired."""
+    """Chains whose drop in key count is explained: most keys were jobs, or have expired."""
     bases: set[bytes] = set()
-    """The queues of `chain` with another prefix than `bull`, as far as its stream has shown."""
+    """The queues of `chain` found so far whose prefix is not `bull`."""
 
 
 class Quiet(Struct, frozen=True):
@@ -63,7 +66,7 @@ class Quiet(Struct, frozen=True):
     start: int = 0
     end: int = 0
     bases: frozenset[bytes] = frozenset()
-    """As in `Review`."""
+    """The custom-prefix queues found in it, as in `Review.bases`."""
 
 
 class _UnreadableError(Exception):
@@ -92,7 +95,7 @@ def load(store: Store, sizes: Mapping[str, int]) -> Review:
 
 
 def save(store: Store, review: Review) -> None:
-    """Store a review. One that is overwritten by an older one is only read again.
+    """Store a review. If an older one overwrites it, the difference is just read again.
 
     Raises:
         ArchiveError: `archive.store`.
@@ -120,14 +123,14 @@ def update(
     Args:
         store: The archive's store.
         review: Changed in place; after an error it can be updated again.
-        sizes: The objects of the store.
-        quiet: Need not be read while no job is missing.
+        sizes: The store's listing, as sizes by name.
+        quiet: A range without deletions, which is skipped while no job is missing.
         checkpoint: Called between two steps; raises to cancel.
 
     Raises:
         ArchiveError: `archive.store`.
     """
-    chains = [one for one in layout.chains(sizes.items()) if one.snapshots]
+    chains = [chain for chain in layout.chains(sizes.items()) if chain.snapshots]
     for before, chain in zip([None, *chains], chains, strict=False):
         if chain.name < review.chain:
             continue
@@ -147,28 +150,35 @@ def update(
             except ArchiveError as error:
                 if error.code != "archive.key":  # `status` says which points lack their key
                     raise
-    starts = {one.name: one.snapshots[0].offset for one in chains}
+    starts = {chain.name: chain.snapshots[0].offset for chain in chains}
     review.explained = [name for name in review.explained if name in starts]
-    kept = [one for one in review.losses if starts.get(one.chain, one.offset + 1) <= one.offset]
-    review.losses = [one for one in kept if _is_open(one, sizes)]
+    unpruned = [
+        loss for loss in review.losses if starts.get(loss.chain, loss.offset + 1) <= loss.offset
+    ]
+    review.losses = [loss for loss in unpruned if _is_open(loss, sizes)]
 
 
 def _is_open(loss: Loss, sizes: Mapping[str, int]) -> bool:
-    """Take the accepted queues off a loss, and return whether anything is left to decide."""
+    """Remove the accepted queues from a loss, and return whether it is still open."""
     if acceptance(loss.chain, loss.position) in sizes:
         return False
-    # Earlier releases wrote this for the user, but also by themselves once any keys had made up for
-    # the lost ones. Only without such keys is it known to be a decision.
+    # Earlier releases wrote this marker when the user accepted, but also by themselves once the key
+    # count recovered. So it counts as the user's decision only if the count has not recovered.
     has_note = loss.cause == "restart" and sizes.get(f"{loss.next_chain}/{layout.ACCEPTED}") == 0
     if has_note and is_far_less(loss.most_keys, loss.keys_before):
         return False
-    missing = [one for one in loss.queues if one.jobs]
-    left = [one for one in missing if acceptance(loss.chain, loss.position, one.queue) not in sizes]
-    if loss.queues and not left:
+    missing = [lost for lost in loss.queues if lost.jobs]
+    unaccepted = [
+        lost for lost in missing if acceptance(loss.chain, loss.position, lost.queue) not in sizes
+    ]
+    if loss.queues and not unaccepted:
         return False
-    for queue in left:
+    for queue in unaccepted:
         queue.counted = {job for job in queue.counted if job[1] in queue.by_timestamp}
-    loss.queues, loss.is_partly_accepted = left, loss.is_partly_accepted or len(left) < len(missing)
+    loss.queues, loss.is_partly_accepted = (
+        unaccepted,
+        loss.is_partly_accepted or len(unaccepted) < len(missing),
+    )
     return True
 
 
@@ -222,7 +232,10 @@ class _Reader:
         return [queue for loss in self._review.losses for queue in loss.queues]
 
     def _add(self, loss: Loss) -> None:
-        known = [(one.chain, one.position, one.unknown) for one in self._review.losses]
+        known = [
+            (other_loss.chain, other_loss.position, other_loss.unknown)
+            for other_loss in self._review.losses
+        ]
         if (loss.queues or loss.unknown) and (loss.chain, loss.position, loss.unknown) not in known:
             self._review.losses.append(loss)
 
@@ -248,9 +261,9 @@ class _Reader:
 
     def _describe(self, loss: Loss, before: Chain) -> None:
         store, chain = self._store, self._chain
-        if found := segments.end_of(store, before):
-            loss.position = layout.position(found[0].history, found[1].offset)
-            loss.time_ms = found[0].time_ms
+        if chain_end := segments.end_of(store, before):
+            loss.position = layout.position(chain_end[0].history, chain_end[1].offset)
+            loss.time_ms = chain_end[0].time_ms
         loss.keys_before = keys_at_end(store, before)[0]
         loss.keys_after = segments.read_record(store, chain, chain.snapshots[0]).keys
         loss.most_keys = loss.keys_after
@@ -258,13 +271,17 @@ class _Reader:
     def _compare(self, loss: Loss, before: Census, after: Census) -> bool:
         """Add the losses of a gap; return whether most keys were jobs whose fate is known."""
         time_ms = self._chain.snapshots[0].time_ms
-        queues = [one for one in before.queues() if (one.db or 0) not in before.staging]
-        seen = {queue: census.compare(queue, before, after, time_ms) for queue in queues}
-        verdicts = losses.judge(seen, is_same_history=loss.position.startswith(self._chain.history))
+        queues = [queue for queue in before.queues() if (queue.db or 0) not in before.staging]
+        comparisons = {queue: census.compare(queue, before, after, time_ms) for queue in queues}
+        verdicts = losses.judge(
+            comparisons, is_same_history=loss.position.startswith(self._chain.history)
+        )
         for verdict, unknown in (("lost", ""), ("unknown", NO_EVIDENCE)):
-            some = (queue for queue in queues if verdicts[queue] == verdict)
-            lost = (census.lost_jobs(queue, before, after, seen[queue]) for queue in some)
-            if missing := [one for one in lost if one.jobs]:
+            matching = (queue for queue in queues if verdicts[queue] == verdict)
+            lost = (
+                census.lost_jobs(queue, before, after, comparisons[queue]) for queue in matching
+            )
+            if missing := [lost_queue for lost_queue in lost if lost_queue.jobs]:
                 self._add(replace(loss, queues=missing, unknown=unknown))
         return "unknown" not in verdicts.values() and 2 * before.count_keys() >= loss.keys_before
 
@@ -280,7 +297,7 @@ class _Reader:
     def read_stream(self) -> None:
         """Read the segments that the review has not seen."""
         review, objects = self._review, self._chain.segments
-        start = max(0, sum(one.place.offset <= review.offset for one in objects) - 1)
+        start = max(0, sum(entry.place.offset <= review.offset for entry in objects) - 1)
         unread = replace(self._chain, segments=objects[start:])
         self._detector.learn(review.bases)
         review.bases = self._detector.bases
@@ -299,7 +316,7 @@ class _Reader:
         for loss in self._review.losses:
             loss.most_keys = max(loss.most_keys, segment.head.keys or 0)
         may_restore = bool(missing) and (
-            any(one.queue.key(b"") in body for one in missing) or _SWAP.search(body) is not None
+            any(lost.queue.key(b"") in body for lost in missing) or _SWAP.search(body) is not None
         )
         if not (may_restore or self._detector.may_have_trace(body)):
             return
@@ -370,7 +387,7 @@ class _Reader:
         return has_lost
 
     def _event_of(self, unit: Unit, deletion: Deletion) -> Event:
-        """Return the call that a deletion is a step of, as a restore will find it."""
+        """Return the event, such as an obliterate, that a deletion is one step of."""
         if self._events is None:
             events: dict[tuple[int | None, bytes], list[Event]] = {}
             start = self._chain.snapshots[0].offset  # no restore reaches further back
@@ -386,7 +403,7 @@ class _Reader:
         return Event(deletion.kind, deletion.db, deletion.base, *where, end=unit.offset)
 
     def _add_step(self, loss: Loss, taken: LostQueue, end: int) -> None:
-        """Add jobs to the loss of their call, which reaches from `loss.offset` to `end`."""
+        """Merge jobs into the loss of the same event, which spans `loss.offset` to `end`."""
         for earlier in self._review.losses:
             is_of_call = earlier.chain == loss.chain and loss.offset <= earlier.offset <= end
             if not is_of_call or earlier.unknown or earlier.cause not in OF_ONE_QUEUE:
@@ -406,7 +423,7 @@ class _Reader:
 
 
 def _taken(before: Census, queue: Queue, writes: Sequence[Write]) -> LostQueue:
-    """Return the unfinished jobs whose hashes are deleted; `writes` have suffixes for keys."""
+    """Return the unfinished jobs that `writes` delete. Their keys are relative to the queue."""
     taken = LostQueue(queue, has_older_marks=before.has_marks(queue))
     if (queue.db or 0) in before.staging:
         return taken
@@ -428,8 +445,8 @@ class _Returns:
         self._owners = Owners(lost.queue for lost in missing)
 
     def see(self, unit: Unit) -> None:
-        writes = [one for one in unit.writes if one[1] in (b"HSET", b"HMSET", b"RESTORE")]
-        for write in sorted(writes, key=lambda one: not one[2][1].endswith(MARKS)):
+        writes = [write for write in unit.writes if write[1] in (b"HSET", b"HMSET", b"RESTORE")]
+        for write in sorted(writes, key=lambda write: not write[2][1].endswith(MARKS)):
             self._see(write)
 
     def _see(self, write: Write) -> None:

@@ -1,7 +1,7 @@
-"""Finds what only the archive still holds: lost jobs, or the keys of a server that lost most.
+"""Finds data that only the archive still holds: lost jobs, or the keys of an emptied server.
 
-The archive is intact and current all the same, so nothing else shows that its latest point is the
-wrong one: docs/decisions/archive.md#lost-jobs.
+The archive is still intact and current, so no other check shows that its latest point is the wrong
+one to restore: docs/decisions/archive.md#lost-jobs.
 """
 
 from collections import Counter
@@ -30,10 +30,10 @@ MOST_CHAINS = 50
 """How many of the newest chains are compared by their key counts; each takes a few requests."""
 
 MOST_HABITS = 3
-"""How many queues that were emptied again and again get a note."""
+"""The most queues for which `status` notes that they are emptied repeatedly."""
 
 MADE_UP = b"the key count has recovered"
-"""Content of `layout.ACCEPTED` if the archiver wrote it. That says nothing about lost jobs."""
+"""Content of `layout.ACCEPTED` when the archiver wrote it. It does not accept lost jobs."""
 
 _EVENTS: Mapping[Cause, str] = {
     "restart": "the server came back",
@@ -66,17 +66,17 @@ class Shrinkage(Struct, frozen=True):
     """The chain that goes on after it."""
     keys_before: int
     keys_after: int
-    """Both are 0 after a deletion, where keys are not counted."""
+    """The key counts before and after; both 0 for a deletion, where keys are not counted."""
     position: str
     """The point, as `restore --to` takes it."""
     time_ms: int
     """The time of that position."""
     cause: Cause = "restart"
     held_chain: str = ""
-    """The chain that has the jobs; empty: only keys were counted."""
+    """The chain that has the lost jobs; empty if only the key count fell."""
     queues: tuple[MissingJobs, ...] = ()
     unknown: str = ""
-    """Why it is not known whether jobs were lost. They are kept then, but raise no alarm."""
+    """Why the loss is uncertain. Its data is then kept, but raises no alarm."""
     is_partly_accepted: bool = False
 
     def __str__(self) -> str:
@@ -89,8 +89,8 @@ class Shrinkage(Struct, frozen=True):
         event = _EVENTS[self.cause]
         if not self.queues:
             return f"jobs of {when} may be missing since {event}: {self.unknown}"
-        count = sum(one.jobs for one in self.queues)
-        names = units.listed([one.name.short for one in self.queues], 5)
+        count = sum(missing.jobs for missing in self.queues)
+        names = units.listed([missing.name.short for missing in self.queues], 5)
         jobs = f"{count:,} job{'s' * (count != 1)} of {names}, which the archive holds at {when}"
         if self.unknown:
             return f"since {event}, it may lack {jobs}: {self.unknown}"
@@ -110,13 +110,13 @@ class Shrinkage(Struct, frozen=True):
         return losses.alternatives(restore, accept)
 
     def notice(self, store: str, target: str, options: Sequence[str] = ()) -> Shrunk:
-        """Return it as an archiver reports it."""
+        """Return the notice with which an archiver reports this loss."""
         why = "a restore of the latest point would lack them; nothing that holds them is pruned"
         return Shrunk(str(self), why, self.advice(store, target, options))
 
 
 def find(store: Store, chains: Sequence[Chain]) -> Shrinkage | None:
-    """Return the latest time that the server came back with less, at the start of one of `chains`.
+    """Return the latest restart within `chains` that certainly lost data, or None.
 
     Raises:
         ArchiveError: `archive.store`.
@@ -124,9 +124,13 @@ def find(store: Store, chains: Sequence[Chain]) -> Shrinkage | None:
     later = [chain.name for chain in chains if chain.snapshots][1:]
     if not later:
         return None
-    found = listed(store, chains, reviewed(store))
-    certain = [one for one in found if one.cause == "restart" and not one.unknown]
-    return next((one for one in reversed(certain) if one.chain in later), None)
+    shrinkages = listed(store, chains, reviewed(store))
+    certain = [
+        shrinkage
+        for shrinkage in shrinkages
+        if shrinkage.cause == "restart" and not shrinkage.unknown
+    ]
+    return next((shrinkage for shrinkage in reversed(certain) if shrinkage.chain in later), None)
 
 
 def restarts_with_less(store: Store, chains: Sequence[Chain]) -> list[Chain]:
@@ -135,42 +139,42 @@ def restarts_with_less(store: Store, chains: Sequence[Chain]) -> list[Chain]:
     Raises:
         ArchiveError: `archive.store`.
     """
-    whole = [chain for chain in chains if chain.snapshots]
-    lost = reviewed(store).losses if whole[1:] else []
-    names = {one.chain for one in lost if one.cause == "restart" and not one.unknown}
-    found = []
-    for before, after in pairwise(whole):
+    restorable = [chain for chain in chains if chain.snapshots]
+    lost = reviewed(store).losses if restorable[1:] else []
+    names = {loss.chain for loss in lost if loss.cause == "restart" and not loss.unknown}
+    before_loss = []
+    for before, after in pairwise(restorable):
         # Only its start counts: producers soon make up for the number of keys.
         start = Chain(after.name, after.snapshots[:1], ())
         if before.name in names or any(of_keys(store, [before, start], ())):
-            found.append(before)
-    return found
+            before_loss.append(before)
+    return before_loss
 
 
 def reviewed(store: Store, sizes: Mapping[str, int] | None = None) -> Review:
-    """Return the review of an archive up to its end; `sizes` are its objects. Nothing is written.
+    """Load the review and update it in memory. `sizes` is the store's listing, if known.
 
     Raises:
         ArchiveError: `archive.store`.
     """
     sizes = dict(store.objects()) if sizes is None else sizes
-    found = review.load(store, sizes)
-    review.update(store, found, sizes)
-    return found
+    current = review.load(store, sizes)
+    review.update(store, current, sizes)
+    return current
 
 
 def listed(store: Store, chains: Sequence[Chain], seen: Review) -> list[Shrinkage]:
-    """Return all that was neither accepted nor made up for, the oldest first.
+    """Return the losses that are neither accepted nor restored, oldest first.
 
     Raises:
         ArchiveError: `archive.store`.
     """
-    found = [*of_keys(store, chains, seen.explained), *map(of_jobs, seen.losses)]
-    return sorted(found, key=lambda one: one.time_ms)
+    shrinkages = [*of_keys(store, chains, seen.explained), *map(of_jobs, seen.losses)]
+    return sorted(shrinkages, key=lambda shrinkage: shrinkage.time_ms)
 
 
 def notes(found: Sequence[Shrinkage], store: str, kept_since_ms: int | None) -> Iterator[str]:
-    """Yield what losses do to the retention, which begins at a time, and how to accept a habit."""
+    """Yield notes on losses that extend the retention, and on queues emptied repeatedly."""
     if found and kept_since_ms is not None and found[0].time_ms < kept_since_ms:
         since = layout.shown_time(found[0].time_ms)
         yield f"more is kept than the retention asks for, until the loss of {since} is settled"
@@ -189,8 +193,8 @@ def notes(found: Sequence[Shrinkage], store: str, kept_since_ms: int | None) -> 
 def of_jobs(loss: Loss) -> Shrinkage:
     """Return the summary of a loss."""
     queues = tuple(
-        MissingJobs(one.queue.prefix, one.queue.name, one.queue.db or 0, one.jobs)
-        for one in loss.queues
+        MissingJobs(lost.queue.prefix, lost.queue.name, lost.queue.db or 0, lost.jobs)
+        for lost in loss.queues
     )
     return Shrinkage(
         loss.next_chain, loss.keys_before, loss.keys_after, loss.position, loss.time_ms, loss.cause,
@@ -225,19 +229,21 @@ def of_keys(store: Store, chains: Sequence[Chain], skipped: Collection[str]) -> 
 
 
 def accept(store: Store, found: Shrinkage, queues: Collection[Queue] = ()) -> None:
-    """Record that a shrinkage needs no more attention, or only its part in some queues.
+    """Record that a loss is accepted, as a whole or only in some queues.
 
     Raises:
         ArchiveError: `archive.store`.
     """
-    names = [review.acceptance(found.held_chain, found.position, one) for one in queues or (None,)]
+    names = [
+        review.acceptance(found.held_chain, found.position, queue) for queue in queues or (None,)
+    ]
     for name in names if found.held_chain else (_acceptance(found.chain),):
         with suppress(ExistsError):
             store.create(name, b"")
 
 
 def note_recovery(store: Store, found: Shrinkage) -> None:
-    """Record that the key count has recovered, since it may fall again in the normal course.
+    """Record that the key count has recovered, so that a later, normal drop is ignored.
 
     Raises:
         ArchiveError: `archive.store`.

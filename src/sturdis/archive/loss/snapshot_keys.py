@@ -10,7 +10,7 @@ from sturdis.rdb import layouts, packed, records, templates, values
 from sturdis.rdb.records import Reader, Record, RecordError, UnknownTypeError
 
 LARGEST_KEY = 48 << 20
-"""Bytes of one key that are held in memory; the archiver's pod has 256 MiB."""
+"""The largest key that is held in memory, in bytes. The archiver's pod has 256 MiB."""
 
 HASHES = frozenset(
     (records.HASH, layouts.ZIPMAP, 13, 16, *layouts.HASHES_WITH_TTLS, *templates.TYPES)
@@ -47,7 +47,7 @@ class Key:
         return self._data[: records.HEADER_BYTES] + self._data[record.start : record.end]
 
     def expiry_ms(self) -> int | None:
-        """Return when it expires, in ms since 1970; None: never."""
+        """Return the expiry in Unix milliseconds; None if the key does not expire."""
         start = self._record.start  # a server writes the expiry before all else
         if self._data[start] != _EXPIRY_MS:
             return None
@@ -63,11 +63,11 @@ class Key:
         if wanted is None or record.kind != records.HASH:
             elements = values.elements(data, record)
             return dict(zip(elements, elements, strict=True))
-        found = {}  # the data of a job is large, and need not be decompressed
+        fields = {}  # the data of a job is large, and need not be decompressed
         for name_at, value_at in zip(record.strings[::2], record.strings[1::2], strict=True):
             if (name := records.string(data, name_at)[0]) in wanted:
-                found[name] = records.string(data, value_at)[0]
-        return found
+                fields[name] = records.string(data, value_at)[0]
+        return fields
 
     def elements(self) -> Iterator[bytes]:
         """Yield the entries of a list."""
@@ -103,7 +103,9 @@ class Key:
         data, strings = self._data, self._record.strings
         count, _end = records.length(data, self._record.value)
         names = [records.string(data, at)[0] for at in strings[: 2 * count : 2]]
-        firsts = [(int.from_bytes(one[:8], "big"), int.from_bytes(one[8:], "big")) for one in names]
+        firsts = [
+            (int.from_bytes(name[:8], "big"), int.from_bytes(name[8:], "big")) for name in names
+        ]
         start = max(0, sum(first <= since for first in firsts) - 1)
         for node in range(start, count):
             listpack = packed.listpack(records.string(data, strings[2 * node + 1])[0])

@@ -1,4 +1,4 @@
-"""The ids in the lists and sorted sets of queues. The stream does not say how many a DEL took."""
+"""Tracks the job ids in queues' lists and sorted sets, to count the jobs that a DEL took."""
 
 from bisect import bisect, bisect_left, insort
 from collections import deque
@@ -16,7 +16,7 @@ MOST_IDS = 300_000
 
 _ENDINGS = tuple(f":{state.part}".encode() for state in STATES)
 _LISTS, _SORTED_SETS = (1, 10, 14, 18), (5, 12, 17)
-"""Their types in an RDB."""
+"""The RDB type numbers of lists and of sorted sets."""
 
 _HARMLESS = (b"PERSIST", b"PEXPIREAT")
 _ZADD_FLAGS = (b"CH", b"GT", b"INCR", b"LT", b"NX", b"XX")
@@ -75,14 +75,14 @@ _Ids = deque[bytes] | _SortedSet
 
 
 class StateKeys:
-    """Follows the keys that are named like states. One that it cannot follow becomes unknown."""
+    """Models the keys named like job states. An unsupported command makes a key unknown."""
 
     def __init__(self) -> None:
         self._keys: dict[_Name, _Ids | None] = {}
         self._added = 0
 
     def jobs(self, db: int, key: bytes) -> int | None:
-        """Return the number of jobs in a key; None: it is not known."""
+        """Return the number of jobs in a key; None if unknown."""
         ids = self._keys.get((db, key), ())
         return None if ids is None else sum(not is_marker(job) for job in ids)
 
@@ -98,14 +98,18 @@ class StateKeys:
             self._grow(len(ids))
 
     def apply(self, write: Write) -> None:
-        """Do what a command of the stream does."""
+        """Apply a replicated command."""
         db, name, words = write
         if name in (b"FLUSHALL", b"FLUSHDB"):
-            kept = (one for one in self._keys if name == b"FLUSHDB" and one[0] != db)
-            self._keys = {one: self._keys[one] for one in kept}
+            surviving = (
+                location for location in self._keys if name == b"FLUSHDB" and location[0] != db
+            )
+            self._keys = {location: self._keys[location] for location in surviving}
         elif name == b"SWAPDB":
             swapped = {int(words[1]): int(words[2]), int(words[2]): int(words[1])}
-            self._keys = {(swapped.get(at, at), key): ids for (at, key), ids in self._keys.items()}
+            self._keys = {
+                (swapped.get(key_db, key_db), key): ids for (key_db, key), ids in self._keys.items()
+            }
         elif keys := [(db, key) for key in keys_of(name, words) if key.endswith(_ENDINGS)]:
             if not self._change(db, name, words):
                 self._keys.update(dict.fromkeys(keys))
@@ -145,7 +149,7 @@ class StateKeys:
         self._added += ids
         if self._added >= MOST_IDS // 10:
             self._added = 0
-            sizes = {name: len(one) for name, one in self._keys.items() if one}
+            sizes = {name: len(members) for name, members in self._keys.items() if members}
             while sum(sizes.values()) > MOST_IDS:
                 largest = max(sizes, key=sizes.__getitem__)
                 self._keys[largest] = None
@@ -159,7 +163,7 @@ def _change_list(ids: deque[bytes], name: bytes, values: Sequence[bytes]) -> boo
         case b"RPUSH" | b"RPUSHX":
             ids.extend(values)
         case b"LPOP" | b"RPOP":
-            for _one in range(min(len(ids), int(values[0]) if values else 1)):
+            for _pop in range(min(len(ids), int(values[0]) if values else 1)):
                 ids.popleft() if name == b"LPOP" else ids.pop()
         case b"LREM":
             return _remove(ids, int(values[0]), values[1])
@@ -177,12 +181,12 @@ def _change_list(ids: deque[bytes], name: bytes, values: Sequence[bytes]) -> boo
 
 
 def _remove(ids: deque[bytes], most: int, job: bytes) -> bool:
-    """Do as LREM. Only a command that has removed something is in the stream."""
+    """Apply LREM, and return whether it removed anything, as a replicated LREM must have."""
     before = len(ids)
     if most < 0:
         ids.reverse()
     with suppress(ValueError):
-        for _one in range(abs(most) or before):
+        for _removal in range(abs(most) or before):
             ids.remove(job)
     if most < 0:
         ids.reverse()

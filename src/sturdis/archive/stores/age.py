@@ -14,11 +14,11 @@ AT_ONCE = 1 << 20
 
 
 class NoMatchingKeyError(Exception):
-    """No key opens the header: it is for other keys, or damaged."""
+    """No key decrypts the header: the object is for other keys, or is damaged."""
 
 
 class CorruptError(Exception):
-    """The stream is not what was encrypted."""
+    """The encrypted stream is damaged or was tampered with."""
 
 
 def is_public_key(text: str) -> bool:
@@ -32,13 +32,13 @@ def is_public_key(text: str) -> bool:
 
 def encrypt(chunks: Iterable[bytes], recipients: Sequence[str]) -> Iterator[bytes]:
     """Yield a stream, encrypted for public keys."""
-    to = [pyrage.x25519.Recipient.from_str(one) for one in recipients]
+    public_keys = [pyrage.x25519.Recipient.from_str(recipient) for recipient in recipients]
     batches = _batches(chunks)
     first = next(batches, b"")
     if len(first) < AT_ONCE:
-        yield pyrage.encrypt(first, to)
+        yield pyrage.encrypt(first, public_keys)
     else:
-        pipe = _Pipe(lambda file: pyrage.encrypt_io(file, file, to))
+        pipe = _Pipe(lambda file: pyrage.encrypt_io(file, file, public_keys))
         yield from pipe.convert(itertools.chain((first,), batches))
 
 
@@ -46,14 +46,14 @@ class Decryptor:
     """Decrypts with any of some secret keys."""
 
     def __init__(self, secrets: Iterable[str]) -> None:
-        self._identities = [pyrage.x25519.Identity.from_str(one) for one in secrets]
+        self._identities = [pyrage.x25519.Identity.from_str(secret) for secret in secrets]
 
     def decrypt(self, chunks: Iterable[bytes]) -> Iterator[bytes]:
         """Yield the content of a stream; each part is authenticated before it is yielded.
 
         Raises:
-            NoMatchingKeyError: See there.
-            CorruptError: See there.
+            NoMatchingKeyError: None of the keys decrypts the header.
+            CorruptError: The stream is damaged.
         """
         batches = _batches(chunks)
         first = next(batches, b"")
@@ -71,15 +71,15 @@ class Decryptor:
 
 def _batches(chunks: Iterable[bytes]) -> Iterator[bytes]:
     """Yield a stream in parts of which only the last is shorter than `AT_ONCE`."""
-    held, size = [], 0
+    pending, size = [], 0
     for chunk in chunks:
-        held.append(chunk)
+        pending.append(chunk)
         size += len(chunk)
         if size >= AT_ONCE:
-            yield b"".join(held)
-            held, size = [], 0
+            yield b"".join(pending)
+            pending, size = [], 0
     if size:
-        yield b"".join(held)
+        yield b"".join(pending)
 
 
 class _Pipe:

@@ -39,7 +39,7 @@ class Settings:
     allow_http: bool
     ca: bytes | None
     credentials: "Callable[[], S3Credential] | None" = field(repr=False)
-    """None: obstore finds them."""
+    """Supplies the credentials; None lets obstore find them itself."""
 
 
 def settings(environ: Mapping[str, str]) -> Settings:
@@ -55,7 +55,9 @@ def settings(environ: Mapping[str, str]) -> Settings:
     profile = {} if has_credentials and not name else _read_profile(environ, name)
     config = {}
     endpoint = ""
-    if variable := next((one for one in _ENDPOINT_VARIABLES if one in environ), None):
+    if variable := next(
+        (candidate for candidate in _ENDPOINT_VARIABLES if candidate in environ), None
+    ):
         check_variables(environ, variable)
         endpoint = check_endpoint(variable, environ[variable])
     if not endpoint and (endpoint := _profile_endpoint(profile)):

@@ -60,23 +60,23 @@ def settings(environ: Mapping[str, str]) -> dict[str, str]:
     check_variables(environ, CONNECTION_STRING)
     pairs = (part.partition("=") for part in environ.get(CONNECTION_STRING, "").split(";"))
     fields = {key.strip().lower(): value.strip() for key, _equals, value in pairs}
-    found = {}
+    config = {}
     for setting, (field, *variables) in _SETTINGS.items():
         check_variables(environ, *variables)
         values = (fields.get(field.lower()), *map(environ.get, variables))
         if value := next(filter(None, values), None):
-            found[setting] = value
-    if "endpoint" in found:
-        check_endpoint("AZURE_STORAGE_ENDPOINT or BlobEndpoint", found["endpoint"])
+            config[setting] = value
+    if "endpoint" in config:
+        check_endpoint("AZURE_STORAGE_ENDPOINT or BlobEndpoint", config["endpoint"])
         # The connection string of a SAS names the account only in its endpoint.
-        if named := re.match(r"https://(\w+)\.blob\.", found["endpoint"]):
-            found.setdefault("account_name", named[1])
-    if not re.fullmatch("[a-z0-9]+", account := found.get("account_name", "")):
+        if named := re.match(r"https://(\w+)\.blob\.", config["endpoint"]):
+            config.setdefault("account_name", named[1])
+    if not re.fullmatch("[a-z0-9]+", account := config.get("account_name", "")):
         raise SettingsError("the storage account is not named, in lower-case letters and digits")
-    if "endpoint" not in found and (suffix := fields.get("endpointsuffix")):
-        found["endpoint"] = check_endpoint("EndpointSuffix", f"https://{account}.blob.{suffix}")
+    if "endpoint" not in config and (suffix := fields.get("endpointsuffix")):
+        config["endpoint"] = check_endpoint("EndpointSuffix", f"https://{account}.blob.{suffix}")
     try:
-        base64.b64decode(found.get("account_key", ""), validate=True)
+        base64.b64decode(config.get("account_key", ""), validate=True)
     except ValueError:
         raise SettingsError("the account key is not complete, or not Base64") from None
-    return found
+    return config

@@ -38,8 +38,10 @@ RESUME_SILENCES = 8
 """A download that has begun is given up after this many `REQUEST_SECONDS` without a byte."""
 
 USUAL_UPLOAD, SLOWEST_UPLOAD = 1 << 20, 32 << 10
-"""Bytes per second that an upload gets time for, since obstore does not show its progress: a first
-attempt that is cheap to repeat gets the former, and any other the latter."""
+"""The upload rates in bytes per second that timeouts assume, as obstore reports no progress.
+
+A first attempt that is cheap to repeat assumes the usual rate, and any other the slowest.
+"""
 
 PART = 8 << 20
 """Part size of a multipart upload. S3 allows 10,000 parts, which makes 80 GB."""
@@ -48,7 +50,7 @@ PARTS_AT_ONCE = 2
 """Parts that are uploaded concurrently, and so held in memory."""
 
 CHUNK = 32 << 10
-"""Least bytes of a download that are passed on at once, and so kept if its connection breaks."""
+"""The smallest chunk that a download yields. A broken download resumes after the last one."""
 
 _NEVER = timedelta(days=30)
 _ERROR = re.compile(r"<Code>(\w+)</Code>")
@@ -60,7 +62,7 @@ Result = TypeVar("Result")
 
 @dataclass(frozen=True)
 class Provider:
-    """The scheme of a provider's addresses, and the words for what to check."""
+    """A provider's URL scheme, and the names of its settings for error messages."""
 
     scheme: str
     credentials: str
@@ -186,7 +188,7 @@ class BucketStore(ABC):
             return [(item["path"], item["size"]) for page in listed for item in page]
 
         with self._translated(below):
-            return sorted(one for one in self._retry(attempt) if one[0].startswith(below))
+            return sorted(entry for entry in self._retry(attempt) if entry[0].startswith(below))
 
     def remove(self, name: str) -> None:
         """See `Store.remove`."""
@@ -298,8 +300,8 @@ def is_not_implemented(error: Exception) -> bool:
 
 def _status(error: Exception) -> str:
     """Return the HTTP status of an error; empty if no reply came."""
-    found = _STATUS.search(str(error))
-    return found[1] if found else ""
+    match = _STATUS.search(str(error))
+    return match[1] if match else ""
 
 
 def _timed_out(error: Exception) -> bool:

@@ -1,4 +1,4 @@
-"""A trial of what an archive needs of a store, for one that the tests cannot try."""
+"""Checks the `Store` contract at run time, for a provider that the tests cannot reach."""
 
 import contextlib
 import secrets
@@ -9,7 +9,7 @@ from sturdis.errors import ArchiveError
 
 
 def breach(store: Store) -> str:
-    """Return what the store did wrong with two objects of the trial's own; empty: nothing.
+    """Test a store with two temporary objects. Return its first violation, or "" if none.
 
     Raises:
         ArchiveError: `archive.store`.

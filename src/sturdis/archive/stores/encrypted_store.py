@@ -33,20 +33,20 @@ class EncryptedStore:
         self._plain, self._keys = plain, keys
         self._decryptor = age.Decryptor(keys.secrets.values())
         self._periods: tuple[KeyPeriod, ...] | None = None
-        """Those of the marker; None: it was not read yet, or is lost."""
+        """The key periods in the marker; None if it was not read yet, or is lost."""
         self._is_archiver = False
         """Whether this process has chosen the recipients, which no marker changes afterwards."""
         self._dropped: frozenset[str] = frozenset()
         """Recipients in the marker that this process leaves out, since it rotates the key."""
         self._has_decrypted = False
         self._real_names: dict[str, str] = {}
-        """By the random name under which an object with a revealing name is stored."""
+        """The real names of objects that are stored under random names, by random name."""
 
     def __str__(self) -> str:
         return str(self._plain)
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._plain, name)  # what a store says of itself, such as `is_atomic`
+        return getattr(self._plain, name)  # provider attributes, such as `is_atomic`
 
     def create(self, name: str, content: bytes) -> None:
         """See `Store.create`. A new marker makes the store an encrypted one."""
@@ -59,10 +59,10 @@ class EncryptedStore:
             self._plain.create(name, content)
         elif name.startswith(stores.PROBE) or not (recipients := self._recipients()):
             self._plain.create(name, content)
-        elif not content and (found := _REVEALING.fullmatch(name)):
+        elif not content and (match := _REVEALING.fullmatch(name)):
             if not self.exists(name):
                 hidden = b"".join(age.encrypt((name.encode(),), recipients))
-                self._plain.create(found[1] + secrets.token_hex(8), hidden)
+                self._plain.create(match[1] + secrets.token_hex(8), hidden)
         else:
             try:
                 self._plain.create(name, b"".join(age.encrypt((content,), recipients)))
@@ -104,8 +104,8 @@ class EncryptedStore:
 
     def exists(self, name: str) -> bool:
         """Return whether there is an object."""
-        if found := _REVEALING.fullmatch(name):
-            return name in dict(self.objects(found[1]))
+        if match := _REVEALING.fullmatch(name):
+            return name in dict(self.objects(match[1]))
         return stores.exists(self._plain, name)
 
     def objects(self, below: str = "", *more: Any, **options: Any) -> list[tuple[str, int]]:
@@ -128,9 +128,11 @@ class EncryptedStore:
 
     def remove(self, name: str) -> None:
         """See `Store.remove`."""
-        hidden = [one for one, real in tuple(self._real_names.items()) if real == name]
-        for one in (*hidden, name):
-            self._plain.remove(one)
+        hidden = [
+            stored_name for stored_name, real in tuple(self._real_names.items()) if real == name
+        ]
+        for stored_name in (*hidden, name):
+            self._plain.remove(stored_name)
 
     def require_key(self, name: str, marker: bytes) -> None:
         """Take the periods of a marker that was just read, and refuse keys that open none.
@@ -142,7 +144,7 @@ class EncryptedStore:
         for period in periods:
             if not (period.recipients and all(map(age.is_public_key, period.recipients))):
                 raise layout.damaged(name, "it names an invalid public key")
-        if periods and not any(one.opens_with(self._keys.secrets) for one in periods):
+        if periods and not any(candidate.opens_with(self._keys.secrets) for candidate in periods):
             raise key_periods.wrong_key(f"the archive at {self}", periods[-1], self._keys.secrets)
         if not self._is_archiver:
             self._periods = periods
@@ -168,24 +170,26 @@ class EncryptedStore:
         Raises:
             ArchiveError: `archive.key`; `archive.store`.
         """
-        named = frozenset(one for period in self.periods()[-1:] for one in period.recipients)
+        named = frozenset(
+            recipient for period in self.periods()[-1:] for recipient in period.recipients
+        )
         return named - self.public_keys - self._keys.recipients
 
     def chosen_recipients(self) -> tuple[str, ...]:
-        """Choose whom an archiver with our keys encrypts for. Only a new key drops a recipient.
+        """Choose the recipients for an archiver with our keys. Only a new key drops one.
 
         Raises:
             ArchiveError: `archive.key`: it could not read what the last one wrote, or lacks one of
                 its recipients; `archive.store`.
         """
         periods = self.periods()
-        if self.public_keys - {one for period in periods for one in period.recipients}:
+        if self.public_keys - {recipient for period in periods for recipient in period.recipients}:
             self._dropped = self.not_given()
         self._recipients()
         return self._chosen(periods)
 
     def has_other_keys(self) -> bool:
-        """Return whether an archiver with our keys would encrypt for others than the last one.
+        """Return whether our recipients differ from those of the last key period.
 
         Raises:
             ArchiveError: `archive.key`; `archive.store`.
@@ -203,7 +207,7 @@ class EncryptedStore:
             periods = (*self.periods(), KeyPeriod(since_ms, self.chosen_recipients()))
             content = b"".join(self._plain.read(marker))
             self.require_key(marker, content)  # refuses one that is damaged
-            # First, since the new keys alone must open all that describes the store as a whole.
+            # Re-encrypt these first: the new keys alone must open the store-wide objects.
             for name in _summaries(self._plain.objects()):
                 self._encrypt_again(name, periods[-1])
             self._plain.upload(marker, (key_periods.in_marker(content, periods),))
@@ -216,26 +220,26 @@ class EncryptedStore:
         except ArchiveError as error:
             if error.code == "archive.store":
                 raise
-            return  # a summary is made again
+            return  # a summary can be rebuilt
         self._plain.upload(name, age.encrypt((content,), period.recipients))
 
     def _chosen(self, periods: tuple[KeyPeriod, ...]) -> tuple[str, ...]:
         return key_periods.recipients_for(self._keys, periods)
 
     def _recipients(self) -> tuple[str, ...]:
-        """Return whom to encrypt for; nobody only if a marker says that the store is plain.
+        """Return the recipients for new objects; empty only if the marker says it is plain.
 
         Raises:
             ArchiveError: `archive.key`: a current key or recipient was not given.
         """
         if not (periods := self.periods()):
-            # What was read from encrypted objects is not written in the clear on a marker's word.
+            # A marker can be forged: never write in the clear after reading encrypted objects.
             return self._chosen(()) if self._periods is None or self._has_decrypted else ()
         self.require_current_key()
         if unknown := self.not_given() - self._dropped:
             raise key_periods.not_given(str(self), unknown, self._keys)
-        own = self.public_keys.intersection(periods[-1].recipients)
-        return tuple(sorted(own | self._keys.recipients))
+        current = self.public_keys.intersection(periods[-1].recipients)
+        return tuple(sorted(current | self._keys.recipients))
 
     def require_current_key(self) -> None:
         """Refuse to write with only earlier keys."""
@@ -243,7 +247,7 @@ class EncryptedStore:
             raise key_periods.wrong_key(f"the archive at {self}", periods[-1], self._keys.secrets)
 
     def _read_marker(self) -> None:
-        name = next((one for one in MARKERS if stores.exists(self._plain, one)), None)
+        name = next((marker for marker in MARKERS if stores.exists(self._plain, marker)), None)
         if name is None:
             return
         content = b"".join(self._plain.read(name))
@@ -260,5 +264,7 @@ def _summaries(objects: Iterable[tuple[str, int]]) -> list[str]:
         name for name, size in objects if size and not name.startswith((*MARKERS, stores.PROBE))
     ]
     proofs = [name for name in names if name.startswith(layout.PROOFS)]
-    others = (one for one in names if not key_periods.has_time(one) or _REVEALING.fullmatch(one))
-    return [*others, *proofs[-1:]]
+    store_wide = (
+        name for name in names if not key_periods.has_time(name) or _REVEALING.fullmatch(name)
+    )
+    return [*store_wide, *proofs[-1:]]

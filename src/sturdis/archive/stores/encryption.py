@@ -1,4 +1,4 @@
-"""What archivers and readers ask about encryption, of any store. It is cheap to import."""
+"""Encryption checks that work on any store, encrypted or plain. Cheap to import."""
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -32,12 +32,12 @@ def require_key(store: Store, name: str, marker: bytes) -> None:
     """
     if (keyed := _with_keys(store)) is not None:
         keyed.require_key(name, marker)
-    elif found := key_periods.of_marker(name, marker):
-        raise key_periods.no_key(f"the archive at {store}", found[-1])
+    elif periods := key_periods.of_marker(name, marker):
+        raise key_periods.no_key(f"the archive at {store}", periods[-1])
 
 
 def require_key_early(store: Store) -> None:
-    """Do the same before work that reads the archive only later, and reports its other faults.
+    """Run `require_key` up front, leaving the store's other errors to the later work.
 
     Raises:
         ArchiveError: `archive.key`.
@@ -70,7 +70,7 @@ def refuse_encrypted(name: str, start: bytes) -> None:
 
 
 def needs_new_chain(store: Store, chains: Sequence[Chain]) -> bool:
-    """Return whether the last chain is for other keys than ours: a chain has one set of them.
+    """Return whether our recipients differ from the last chain's, which cannot change them.
 
     Raises:
         ArchiveError: `archive.key`; `archive.store`.
@@ -102,7 +102,7 @@ def has_keys(store: Store) -> bool:
 
 
 def locked(store: Store, name: str) -> KeyPeriod | None:
-    """Return the period of an object or a chain, if none of the given keys opens that.
+    """Return the key period of an object or chain if no given key decrypts it; else None.
 
     Raises:
         ArchiveError: `archive.key`; `archive.store`.
@@ -115,13 +115,13 @@ def locked(store: Store, name: str) -> KeyPeriod | None:
 
 def openable(store: Store, chains: Sequence[Chain]) -> list[Chain]:
     """Return the chains that the given keys open; errors as for `locked`."""
-    return [one for one in chains if not locked(store, one.name)]
+    return [chain for chain in chains if not locked(store, chain.name)]
 
 
 def unopened(store: Store, times_ms: Sequence[int]) -> Unopened | None:
-    """Return what a search must leave out, of the chains or exports that began at these times.
+    """Return the early part that cannot be decrypted, given chains' or exports' start times.
 
-    Never the newest: without it, jobs that have run since would be taken for lost.
+    The newest is never left out: without it, jobs that have run since would be taken for lost.
     """
     for time_ms, after in reversed([*pairwise(times_ms)]):
         if period := locked(store, layout.compact(time_ms)):
@@ -130,15 +130,17 @@ def unopened(store: Store, times_ms: Sequence[int]) -> Unopened | None:
 
 
 def searchable(store: Store, chains: Sequence[Chain]) -> tuple[list[Chain], Unopened | None]:
-    """Return the chains with a snapshot that can be followed to the end, and what is left out."""
-    whole = [one for one in chains if one.snapshots]
-    rest = unopened(store, [one.begun_ms for one in whole])
-    return [one for one in whole if not rest or one.begun_ms >= rest.until_ms], rest
+    """Return the restorable chains after the last undecryptable one, and the part left out."""
+    restorable = [chain for chain in chains if chain.snapshots]
+    left_out = unopened(store, [chain.begun_ms for chain in restorable])
+    return [
+        chain for chain in restorable if not left_out or chain.begun_ms >= left_out.until_ms
+    ], left_out
 
 
 @contextmanager
 def searching(rest: Unopened | None) -> Iterator[None]:
-    """Keep an error from saying that the archive lacks what may be in the part that is left out."""
+    """Add to a "not in the archive" error that an undecryptable part was not searched."""
     try:
         yield
     except ArchiveError as error:
@@ -149,7 +151,7 @@ def searching(rest: Unopened | None) -> Iterator[None]:
 
 
 def announce(store: Store, tell: Callable[[Encrypted], None]) -> None:
-    """Tell whom an archiver that starts will encrypt for, if it has keys.
+    """Report the recipients that a starting archiver will encrypt for, if it has keys.
 
     Raises:
         ArchiveError: `archive.key`; `archive.store`.
@@ -157,7 +159,7 @@ def announce(store: Store, tell: Callable[[Encrypted], None]) -> None:
     if (keyed := _with_keys(store)) is not None:
         chosen = keyed.chosen_recipients()
         before = keyed.periods()[-1].recipients if keyed.periods() else ()
-        tell(Encrypted(chosen, tuple(one for one in before if one not in chosen)))
+        tell(Encrypted(chosen, tuple(recipient for recipient in before if recipient not in chosen)))
 
 
 class EarlierKeys(Struct, frozen=True):
@@ -172,19 +174,19 @@ class Coverage(Struct, frozen=True):
     """Which keys the objects of an encrypted store need, and which need none."""
 
     recipients: tuple[str, ...]
-    """Of all that is written now."""
+    """The public keys that new objects are encrypted for."""
     since_ms: int
-    """When encryption was turned on; 0: at the start."""
+    """When encryption was turned on; 0 if the store was always encrypted."""
     earlier: tuple[EarlierKeys, ...]
     plain_objects: int
     plain_until_ms: int | None = None
-    """When those leave the archiver's retention; None: it has none that is known."""
+    """When the last plain object leaves the retention period; None if that is unknown."""
     not_given: tuple[str, ...] = ()
-    """Those of `recipients` that only the marker names, and that it alone cannot vouch for."""
+    """Recipients in the marker that this process was not given. The marker can be forged."""
 
 
 def coverage(store: Store) -> Coverage | None:
-    """Return which keys a store needs, by the names of its objects; None: it is plain.
+    """Return which keys a store needs, judging by its object names; None if it is plain.
 
     Raises:
         ArchiveError: `archive.key`; `archive.store`.
@@ -196,12 +198,16 @@ def coverage(store: Store) -> Coverage | None:
     if periods[1:] or periods[0].since_ms:
         names = [name for name, size in store.objects() if size]
     # The last proof before each change was encrypted again.
-    proofs = {key_periods.period_of(n, periods): n for n in names if n.startswith(layout.PROOFS)}
-    counts = Counter(key_periods.period_of(one, periods) for one in {*names} - {*proofs.values()})
+    proofs = {
+        key_periods.period_of(name, periods): name
+        for name in names
+        if name.startswith(layout.PROOFS)
+    }
+    counts = Counter(key_periods.period_of(name, periods) for name in {*names} - {*proofs.values()})
     earlier = (
-        EarlierKeys(after.since_ms, one.recipients, one.opens_with(keyed.public_keys))
-        for one, after in pairwise(periods)
-        if counts[one] and not {*periods[-1].recipients} <= {*one.recipients}
+        EarlierKeys(after.since_ms, period.recipients, period.opens_with(keyed.public_keys))
+        for period, after in pairwise(periods)
+        if counts[period] and not {*periods[-1].recipients} <= {*period.recipients}
     )
     return Coverage(
         periods[-1].recipients,

@@ -57,7 +57,7 @@ class FolderStore:
 
     def objects(self, below: str = "") -> list[tuple[str, int]]:
         """See `Store.objects`."""
-        found: list[tuple[str, int]] = []
+        listing: list[tuple[str, int]] = []
         with self._translated(below):
             if self._root.exists():
                 next(self._root.iterdir(), None)  # walk() hides an unreadable folder
@@ -67,8 +67,8 @@ class FolderStore:
                     name = path.relative_to(self._root).as_posix()
                     if name.startswith(below) and not file.startswith(UNFINISHED):
                         with contextlib.suppress(FileNotFoundError):  # removed meanwhile
-                            found.append((name, path.stat().st_size))
-        return sorted(found)
+                            listing.append((name, path.stat().st_size))
+        return sorted(listing)
 
     def remove(self, name: str) -> None:
         """See `Store.remove`."""
@@ -86,9 +86,9 @@ class FolderStore:
         if not path.parent.is_dir():
             path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             sync_folder(path.parent.parent)
-        opened, unfinished = tempfile.mkstemp(prefix=UNFINISHED, dir=path.parent)  # mode 0600
+        descriptor, unfinished = tempfile.mkstemp(prefix=UNFINISHED, dir=path.parent)  # mode 0600
         try:
-            with os.fdopen(opened, "wb") as file:
+            with os.fdopen(descriptor, "wb") as file:
                 file.writelines(chunks)
                 file.flush()
                 os.fsync(file.fileno())

@@ -1,4 +1,4 @@
-"""Which keys open which objects: the part of a store's marker that says so, and its errors.
+"""Key periods: the entries of a store's marker that say which keys open which objects.
 
 docs/decisions/archive.md#encryption has the reasons.
 """
@@ -21,8 +21,10 @@ MAGIC = b"age-encryption.org/v1\n"
 """How an encrypted object begins."""
 
 UNREADABLE = ("archive.damaged", "archive.key")
-"""Codes with which a comparison with older objects is given up, and the work goes on without it:
-after a rotation, one key must be enough for the points of its own period."""
+"""Error codes on which a comparison with older objects is skipped instead of failing.
+
+After a key rotation, the new key alone must be enough for the points of its own period.
+"""
 
 ADD_KEY = (
     "add that key with another --key-file, or to the key file; `age-keygen -y FILE` prints whose "
@@ -36,13 +38,13 @@ class KeyPeriod(Struct, frozen=True):
     """The chains or exports from a time on, up to the next period, and who can open them."""
 
     since_ms: int
-    """0: the store was encrypted from its start."""
+    """When the period begins; 0 if the store was encrypted from its start."""
     recipients: tuple[str, ...]
     """Public keys, sorted. The secret key of any of them opens the objects."""
 
     def opens_with(self, public_keys: Collection[str]) -> bool:
         """Return whether one of these keys is among the recipients."""
-        return any(one in public_keys for one in self.recipients)
+        return any(recipient in public_keys for recipient in self.recipients)
 
 
 class _Marker(Struct):
@@ -62,7 +64,7 @@ def of_marker(name: str, content: bytes) -> tuple[KeyPeriod, ...]:
 
 
 def known_format(content: bytes) -> int:
-    """Return the newest format that a marker can have for this release: 2 must name its keys."""
+    """Return the newest marker format that this release accepts. Format 2 must list keys."""
     return ENCRYPTED if b'"encryption"' in content else layout.VERSION
 
 
@@ -78,11 +80,11 @@ def recipients_for(keys: Keys, periods: Sequence[KeyPeriod]) -> tuple[str, ...]:
     A key that the store has never seen replaces the others, which then only read. So the order of
     the keys does not matter, and `age-keygen >> key` is a rotation.
     """
-    known = {one for period in periods for one in period.recipients}
-    own = {one for one in keys.secrets if one not in known}
-    if not own:
-        own = {one for one in keys.secrets if one in periods[-1].recipients}
-    return tuple(sorted(own | keys.recipients))
+    known = {key for period in periods for key in period.recipients}
+    active = {key for key in keys.secrets if key not in known}
+    if not active:
+        active = {key for key in keys.secrets if key in periods[-1].recipients}
+    return tuple(sorted(active | keys.recipients))
 
 
 def has_time(name: str) -> bool:
@@ -91,12 +93,14 @@ def has_time(name: str) -> bool:
 
 
 def period_of(name: str, periods: Sequence[KeyPeriod]) -> KeyPeriod | None:
-    """Return the period of an object, by the first time in its name; None: it is from before all.
+    """Return an object's key period by the time in its name; None if it predates all.
 
     An object without a time is written anew when the keys change.
     """
-    found = _TIME.search(name)
-    begun = [one for one in periods if not found or layout.compact(one.since_ms) <= found[0]]
+    match = _TIME.search(name)
+    begun = [
+        period for period in periods if not match or layout.compact(period.since_ms) <= match[0]
+    ]
     return begun[-1] if begun else None
 
 
@@ -142,7 +146,7 @@ def not_given(store: str, unknown: Collection[str], keys: Keys) -> ArchiveError:
 
 def options(recipients: Collection[str]) -> str:
     """Return the options that name these recipients; they replace the variable."""
-    return " ".join(f"--recipient {one}" for one in sorted(recipients))
+    return " ".join(f"--recipient {recipient}" for recipient in sorted(recipients))
 
 
 def _either(period: KeyPeriod) -> str:

@@ -38,7 +38,7 @@ class S3Store(BucketStore):
     def __init__(self, bucket: str, prefix: str, *, silence: float = REQUEST_SECONDS) -> None:
         self._settings: aws.Settings | None = None
         self._no_credentials = ""
-        """Why the profile gave none; obstore passes the error on as a refusal."""
+        """Why the profile gave no credentials. obstore would report that as a plain refusal."""
         when = os.environ.get("AWS_REQUEST_CHECKSUM_CALCULATION", "")
         self._sends_checksum = when.lower() != "when_required"
         super().__init__(bucket, prefix, silence=silence)

@@ -41,7 +41,7 @@ WATCH_SECONDS = 10.0
 """Seconds between two checks that the chain is complete; one LIST each costs 1.3 $ a month."""
 
 TOLD_FAILURE = 2
-"""Failures in a row that are reported: a broken connection is usually back at the next attempt."""
+"""Consecutive failures before one is reported. A connection usually returns at once."""
 
 YIELD_SECONDS = 60.0
 """How long an archiver must have been failing before it lets another one take its store."""
@@ -123,8 +123,8 @@ class Archiver:
         self.keep: float | None = None
         """The retention that is applied after each proof, in seconds."""
         self.is_unproven = False
-        """Whether those proofs cannot run, or are overdue."""
-        self._told: set[tuple[str, ...]] = set()
+        """Whether the scheduled test restores cannot run, or are overdue."""
+        self._reported: set[tuple[str, ...]] = set()
         self._failures = 0
         self._failing_since: float | None = None
 
@@ -137,7 +137,7 @@ class Archiver:
         return is_following and is_intact and not self.is_unproven
 
     def promise(self, chain: str) -> None:
-        """Record in the store what `status` may expect of this archiver."""
+        """Publish this archiver's chain, schedule and retention for `status` to check."""
         self.lease.promise(chain, self.every, self.proof_seconds, self.keep)
 
     def _is_able(self) -> bool:
@@ -197,8 +197,8 @@ class Archiver:
         encryption.announce(self.store, self.tell)
         has_new_keys = encryption.needs_new_chain(self.store, chains)
         position = succession.position_at_end(self.store, chains)
-        if position is not None and (found := damage.recorded(self.store, chains[-1])):
-            self.report_delay(found.what, found.why)
+        if position is not None and (known_damage := damage.recorded(self.store, chains[-1])):
+            self.report_delay(known_damage.what, known_damage.why)
             position = None
         if position is not None and not has_new_keys:
             self.chain_watch = ChainWatch(
@@ -212,7 +212,7 @@ class Archiver:
         return None if has_new_keys else position
 
     def keep_running(self, stop: Event) -> None:
-        """Do the same as `run`, but retry transient errors at the start too.
+        """Like `run`, but also retry transient errors at the start.
 
         Raises:
             SturdisError: One of `LASTING`.
@@ -272,8 +272,11 @@ class Archiver:
 
     def report_shrinkage(self, found: Shrinkage | None) -> None:
         """Report each shrinkage once."""
-        if found and (name := (found.held_chain, found.position, found.unknown)) not in self._told:
-            self._told.add(name)
+        if (
+            found
+            and (name := (found.held_chain, found.position, found.unknown)) not in self._reported
+        ):
+            self._reported.add(name)
             server = self.recorded_as or str(self.address.without_login())
             advice = self._advice or Advice(str(self.store), server)
             self.tell(found.notice(advice.store, advice.target, advice.options))

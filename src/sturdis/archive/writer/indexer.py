@@ -20,10 +20,10 @@ from sturdis.archive.writer.loss_watch import LossWatch
 from sturdis.errors import SturdisError
 
 SAVE_BYTES, SAVE_SEGMENTS = 1 << 20, 300
-"""The stream after which the index is saved. A search reads that much from the segments."""
+"""The index is saved after this many bytes or segments. A search reads the rest itself."""
 
 LEAST_BYTES = 64 << 10
-"""Less stream than this is read as fast as an index, and is not saved at a stop."""
+"""Below this many unsaved bytes of stream, the index is not saved at a stop."""
 
 MOST_TRACES = 1000
 """Traces after which a new part begins, so that the object that is replaced stays small."""
@@ -53,7 +53,7 @@ class Indexer:
         self._store, self._losses = store, losses
         self._waiting: deque[tuple[str, bytes]] = deque()
         self._overflow: deque[tuple[str, bytes]] = deque(maxlen=1)
-        """The newest segment that found no room. It shows that there are others to catch up on."""
+        """The newest segment that did not fit into the queue. It triggers a catch-up."""
         self._stop = Event()
         self._chain, self._part, self._detector = "", Part(start=0, end=0), Detector()
         self._saved_end = self._unsaved_segments = 0
@@ -75,7 +75,7 @@ class Indexer:
 
     def add(self, chain: str, content: bytes) -> None:
         """Hand over a segment that is stored; any thread may call this."""
-        if sum(len(one) for _chain, one in self._waiting.copy()) < MOST_WAITING:
+        if sum(len(queued) for _chain, queued in self._waiting.copy()) < MOST_WAITING:
             self._overflow.clear()
             self._waiting.append((chain, content))
         else:
@@ -116,10 +116,10 @@ class Indexer:
             self._index(Segment(head, body, ""))
 
     def _open(self, chain: str, start: int) -> None:
-        """Go on with the last part of a chain, or begin at an offset."""
+        """Continue the last stored part of a chain's index, or begin a new one at an offset."""
         names = accident_index.names(self._store).get(chain, ())
         last = next(
-            filter(None, (accident_index.load(self._store, one) for one in names[::-1])), None
+            filter(None, (accident_index.load(self._store, name) for name in names[::-1])), None
         )
         self._chain, self._part = chain, last or Part(start=start, end=start)
         self._saved_end, self._counted_to, self._removing = self._part.end, 0, set()
@@ -127,8 +127,8 @@ class Indexer:
         self._detector.learn(base for base, _since in self._part.bases)
 
     def _listed(self) -> Chain:
-        found = layout.chains(self._store.objects(f"{self._chain}/"))
-        return found[0] if found else Chain(self._chain, (), ())
+        chains = layout.chains(self._store.objects(f"{self._chain}/"))
+        return chains[0] if chains else Chain(self._chain, (), ())
 
     def _catch_up(self) -> None:
         """Index what was stored before this process began, or while the thread was busy."""
@@ -149,16 +149,18 @@ class Indexer:
         if head.end <= part.end:
             return
         try:
-            found = [*accident_index.scan((segment,), self._detector)]
-        except (ValueError, IndexError):  # it is left out, so that a search reads it itself
+            traces = [*accident_index.scan((segment,), self._detector)]
+        except (ValueError, IndexError):  # leave it unindexed, so that a search reads it
             return
         self._losses.note(
             Quiet(self._chain, head.start, head.end, frozenset(self._detector.bases)),
             may_lose_jobs=any(
-                deletion.may_lose_jobs for trace in found for deletion in trace.deletions
+                deletion.may_lose_jobs for trace in traces for deletion in trace.deletions
             ),
         )
-        part.traces += (one for one in found if one.offset >= part.end and self._matters(one))
+        part.traces += (
+            trace for trace in traces if trace.offset >= part.end and self._matters(trace)
+        )
         if len(self._detector.bases) > len(part.bases):
             new = self._detector.bases - {base for base, _since in part.bases}
             part.bases = [*part.bases, *((base, head.end) for base in sorted(new))]
@@ -168,17 +170,17 @@ class Indexer:
         self._unsaved_segments += 1
 
     def _matters(self, trace: Trace) -> bool:
-        """Return False if it only removes one more job, which is no accident and ends none."""
+        """Return False for a repeated removal of single jobs, which the index can omit."""
         removed = {
-            (one.db, one.base)
-            for one in trace.deletions
-            if one.kind == "remove" and not one.may_be_batch
+            (deletion.db, deletion.base)
+            for deletion in trace.deletions
+            if deletion.kind == "remove" and not deletion.may_be_batch
         }
-        others = {(one.db, one.base) for one in trace.deletions} - removed
-        others |= {(db, base) for db, base, _is_pause in trace.pauses}
-        if not others and removed <= self._removing:
+        other_changes = {(deletion.db, deletion.base) for deletion in trace.deletions} - removed
+        other_changes |= {(db, base) for db, base, _is_pause in trace.pauses}
+        if not other_changes and removed <= self._removing:
             return False
-        self._removing -= others
+        self._removing -= other_changes
         self._removing |= removed
         return True
 
@@ -186,10 +188,10 @@ class Indexer:
         """Count the jobs of deleted states and databases now, so that no search has to."""
         traces, began = self._part.traces, time.monotonic()
         due = [
-            at
-            for at, trace in enumerate(traces)
+            index
+            for index, trace in enumerate(traces)
             if trace.offset >= self._counted_to
-            and any(one.listed is None for one in trace.deletions)
+            and any(deletion.listed is None for deletion in trace.deletions)
         ]
         if not due or began < self._count_at:
             return
@@ -197,12 +199,14 @@ class Indexer:
         self._save_after(LEAST_BYTES)  # a replay takes long
         chain = self._listed()
         with closing(Counter(self._store, chain, self._checkpoint)) as counter:
-            for at in due:
+            for index in due:
                 counted = (
-                    counter.count(traces[at].offset, one) if one.listed is None else one
-                    for one in traces[at].deletions
+                    counter.count(traces[index].offset, deletion)
+                    if deletion.listed is None
+                    else deletion
+                    for deletion in traces[index].deletions
                 )
-                traces[at] = replace(traces[at], deletions=tuple(counted))
+                traces[index] = replace(traces[index], deletions=tuple(counted))
         self._counted_to = self._part.end
         # Some applications flush a cache all day.
         took, listing = time.monotonic() - began, SECONDS_FOR_AN_OBJECT * len(chain.segments)
@@ -210,7 +214,7 @@ class Indexer:
         self._save_after(0)
 
     def _save_after(self, size: int) -> None:
-        """Save the part if that many bytes, or many segments, have been indexed since it was."""
+        """Save the index if `size` bytes, or `SAVE_SEGMENTS` segments, are unsaved."""
         unsaved = self._part.end - self._saved_end
         if self._chain and (unsaved >= size or self._unsaved_segments >= SAVE_SEGMENTS):
             accident_index.save(self._store, self._chain, self._part)

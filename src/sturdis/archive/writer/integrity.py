@@ -16,11 +16,13 @@ LONGEST_SECONDS = 600.0
 """Longest time between two listings while one is needed, however large the archive is."""
 
 SECONDS_FOR_AN_OBJECT = 0.4
-"""The pause between two routine listings, for each object. An entry of a listing has about 350
-bytes, so that they come to less than 2.5 GB a month for an archive of any size."""
+"""The pause between routine listings, per object in the store.
+
+An entry has about 350 bytes, so listings stay below 2.5 GB a month for an archive of any size.
+"""
 
 USUAL_SECONDS = 10.0
-"""The time between two checks to which that applies; more frequent checks list sooner too."""
+"""The check interval that `SECONDS_FOR_AN_OBJECT` assumes. Shorter ones list sooner too."""
 
 
 class ChainWatch:
@@ -90,11 +92,13 @@ class ChainWatch:
             objects = self._store.objects()  # a listing may overlap a prune or a merge
             if missing := segments.first_missing(objects, self.chain, number):
                 raise stores.lacking(str(self._store), missing)
-        chain = next(one for one in layout.chains(objects) if one.name == self.chain)
+        chain = next(listed for listed in layout.chains(objects) if listed.name == self.chain)
         self._snapshot = chain.snapshots[-1]
         is_marked = any(name == f"{self.chain}/{layout.DAMAGED}" for name, _size in objects)
-        if is_marked and (found := damage.recorded(self._store, chain)):
-            raise ArchiveError("archive.damaged", found.what, why=found.why, do=damage.RECORDED)
+        if is_marked and (known_damage := damage.recorded(self._store, chain)):
+            raise ArchiveError(
+                "archive.damaged", known_damage.what, why=known_damage.why, do=damage.RECORDED
+            )
         now, pace = time.monotonic(), min(1, self._seconds / USUAL_SECONDS)
         self._list_at = now + pace * SECONDS_FOR_AN_OBJECT * len(objects)
         self._may_list_at = now + min(self._seconds * (len(objects) // PAGE), LONGEST_SECONDS)

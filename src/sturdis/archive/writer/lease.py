@@ -1,7 +1,7 @@
-"""The record of the archiver of a store: who it is, and what it has promised.
+"""The lease of a store: which archiver writes there, and on which schedule.
 
-`status` reads the promises. A second archiver writes its own record, and the first one answers by
-writing its record back, so that the second ends: docs/decisions/archive.md#one-archiver.
+`status` checks the schedule. If a second archiver writes its own record, the first one objects by
+writing its record back, and the second exits: docs/decisions/archive.md#one-archiver.
 """
 
 import secrets
@@ -29,7 +29,7 @@ POLL_SECONDS = 2.0
 ANSWER_POLL_SECONDS = 0.25
 
 ANYONE = "*"
-"""The answer to a record that is encrypted for another key, so that its id is not known."""
+"""The value of `answers` when the rival's record is encrypted, so that its id is unknown."""
 
 RELEASE_SECONDS = 2.0
 """Longest wait at the end for a store that does not answer."""
@@ -43,11 +43,11 @@ class ArchiverRecord(Struct, frozen=True):
     generation: int = 0
     """One more than in the record that it replaced, so the lower one was there first."""
     answers: str = ""
-    """The id of a later archiver that is to end."""
+    """The id of a later archiver that must exit, because this one is still running."""
     is_running: bool = False
     """False once it was stopped; an archiver that is killed leaves it true."""
     chain: str = ""
-    """The chain that it writes; empty: none yet."""
+    """The chain that it writes; empty if it has none yet."""
     every_ms: int = 1000
     """The longest time for which it holds a write before it stores it."""
     proofs: Schedule | None = None
@@ -86,8 +86,8 @@ class Lease:
 
     Args:
         store: The archive's store.
-        is_able: Returns whether the archiver still does its work. If not, it lets another one.
-        warn: Is told, once, if the store has the record but does not let it be replaced.
+        is_able: Returns whether the archiver still works. If not, it yields to another.
+        warn: Called once if the store has the record but refuses to replace it.
     """
 
     def __init__(
@@ -99,7 +99,7 @@ class Lease:
         self._store, self._is_able, self._warn = store, is_able, warn
         self._has_warned = False
         self._lock = RLock()
-        self._own: ArchiverRecord | None = None
+        self._record: ArchiverRecord | None = None
         self._is_written = False
         self.is_lost = False
         """Whether another archiver has the store."""
@@ -111,8 +111,8 @@ class Lease:
 
     @property
     def proofs(self) -> Schedule | None:
-        """The schedule in the record."""
-        return self._own.proofs if self._own else None
+        """The schedule of test restores in the record."""
+        return self._record.proofs if self._record else None
 
     @contextmanager
     def running(self) -> Iterator[None]:
@@ -127,13 +127,13 @@ class Lease:
             thread.join(RELEASE_SECONDS)
 
     def claim(self) -> bool:
-        """Write the record, once; return whether that replaced one of an archiver that may run.
+        """Write the record once. Return whether it replaced that of a possibly live archiver.
 
         Raises:
             ArchiveError: `archive.store`.
         """
         with self._lock:
-            if self._own is not None:
+            if self._record is not None:
                 return False
             try:
                 before = read(self._store) or ArchiverRecord()
@@ -141,9 +141,9 @@ class Lease:
                 if error.code == "archive.store":
                     raise
                 before = ArchiverRecord()  # such as one for a key that was replaced
-            # The promises stay those of the predecessor until this archiver is admitted.
-            own = replace(before, id=secrets.token_hex(8), generation=before.generation + 1)
-            self._write(replace(own, answers="", is_running=True, chain=""))
+            # Keep the predecessor's schedule until this archiver is admitted.
+            record = replace(before, id=secrets.token_hex(8), generation=before.generation + 1)
+            self._write(replace(record, answers="", is_running=True, chain=""))
             return before.is_running and self._is_written
 
     def await_answer(self, stop: Event) -> None:
@@ -157,8 +157,8 @@ class Lease:
             self.confirm()
 
     def confirm(self) -> None:
-        """Read the record now, and then do the same as `require`."""
-        self._look()
+        """Reread the record, and raise `archive.other_writer` if the lease is lost."""
+        self._poll()
         self.require()
 
     def require(self) -> None:
@@ -176,59 +176,59 @@ class Lease:
     ) -> None:
         """Record the chain, the seconds between two segments and two proofs, and the retention."""
         with self._lock:
-            if (own := self._own) is not None:
-                proofs = schedule.continued(own.proofs, proof_seconds, clock.now_ms(), keep)
-                own = replace(own, chain=chain, every_ms=round(1000 * every), target=target)
-                self._write(replace(own, proofs=proofs))
+            if (record := self._record) is not None:
+                proofs = schedule.continued(record.proofs, proof_seconds, clock.now_ms(), keep)
+                record = replace(record, chain=chain, every_ms=round(1000 * every), target=target)
+                self._write(replace(record, proofs=proofs))
 
     def record_round(self, failure: str, seconds: float = 0.0) -> None:
-        """Record why a scheduled proof could not run, or else that it ran, and how long it took."""
+        """Record why a scheduled test restore could not run, or how long it took."""
         with self._lock, suppress(SturdisError):
-            if self._own is None or self._own.proofs is None:
+            if self._record is None or self._record.proofs is None:
                 return
             last = None
             if failure:
                 with suppress(ArchiveError):
                     last = segments.last_proof(self._store)
-            proofs = replace(self._own.proofs, took_ms=60_000 * int(seconds / 60))
-            self._write(replace(self._own, proofs=proofs.failed(failure, last)))
+            proofs = replace(self._record.proofs, took_ms=60_000 * int(seconds / 60))
+            self._write(replace(self._record, proofs=proofs.failed(failure, last)))
 
     def _watch(self, stop: Event) -> None:
         while not stop.wait(POLL_SECONDS):
-            self._look()
+            self._poll()
         with self._lock:
             with suppress(SturdisError):
-                if self._own and (found := read(self._store)) and found.id == self._own.id:
-                    self._write(replace(self._own, is_running=False))
-            self._own, self._is_written = None, False
+                if self._record and (stored := read(self._store)) and stored.id == self._record.id:
+                    self._write(replace(self._record, is_running=False))
+            self._record, self._is_written = None, False
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         with self._lock, suppress(SturdisError):
-            own = self._own
-            if own is None or self.is_lost:
+            ours = self._record
+            if ours is None or self.is_lost:
                 return
             try:
-                found = read(self._store)
+                stored = read(self._store)
             except ArchiveError as error:
                 if error.code == "archive.key" and self._is_able():
                     segments.require_readable(self._store)  # or the other has taken over already
-                    self._write(replace(own, answers=ANYONE), is_forced=True)
+                    self._write(replace(ours, answers=ANYONE), is_forced=True)
                 return
-            if found is None or found == own:  # an emptied store must stay empty
+            if stored is None or stored == ours:  # an emptied store must stay empty
                 return
-            if found.id != own.id and found.answers in (own.id, ANYONE):
+            if stored.id != ours.id and stored.answers in (ours.id, ANYONE):
                 self.is_lost = True
-            elif (found.generation, found.id) <= (own.generation, own.id):
-                self._write(own, is_forced=True)  # it was not stored, or was not seen
-            elif found.is_running and found.chain not in ("", own.chain):
+            elif (stored.generation, stored.id) <= (ours.generation, ours.id):
+                self._write(ours, is_forced=True)  # it was not stored, or was not seen
+            elif stored.is_running and stored.chain not in ("", ours.chain):
                 self.is_lost = True  # it has begun another chain while this one was away
             elif self._is_able():
-                self._write(replace(own, answers=found.id), is_forced=True)
+                self._write(replace(ours, answers=stored.id), is_forced=True)
 
     def _write(self, record: ArchiverRecord, *, is_forced: bool = False) -> None:
-        if self.is_lost or (record == self._own and self._is_written and not is_forced):
+        if self.is_lost or (record == self._record and self._is_written and not is_forced):
             return
-        self._own = record
+        self._record = record
         try:
             self._store.upload(layout.ARCHIVER, segments.SnapshotUpload((formats.encode(record),)))
             self._is_written = True

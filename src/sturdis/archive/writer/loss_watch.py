@@ -1,4 +1,4 @@
-"""Keeps the review of a running archiver up to date, in a thread of its own."""
+"""Searches a running archiver's chain for lost jobs, in a background thread."""
 
 import time
 from collections.abc import Iterator, Mapping
@@ -16,11 +16,13 @@ from sturdis.archive.stores.store import Store
 from sturdis.errors import SturdisError
 
 SAVE_SECONDS = 60.0
-"""Time between two saves of a review that has only moved on. `status` reads what follows it."""
+"""Interval for saving a review in which only the offset advanced."""
 
 SLOW_SECONDS, REST = 2.0, 3
-"""A review that took more CPU time than that is followed by a pause, that many times as long. Each
-deletion of jobs costs a replay, and some applications delete all day."""
+"""After a review that took over `SLOW_SECONDS` of CPU, pause `REST` times as long.
+
+Each deletion of jobs costs a replay, and some applications delete all day.
+"""
 
 
 class _StoppedError(Exception):
@@ -28,7 +30,7 @@ class _StoppedError(Exception):
 
 
 class LossWatch:
-    """Knows what the server of an archiver has lost. Reading a large snapshot takes a while."""
+    """Tracks the archived server's losses in the background, as reading a snapshot is slow."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -44,18 +46,18 @@ class LossWatch:
         self._compared_chain = ""
         self._by_keys: list[Shrinkage] = []
         self.found: list[Shrinkage] = []
-        """What was neither accepted nor made up for, as of the last review."""
+        """The losses that are neither accepted nor restored, as of the last review."""
         self.has_failed = False
         """Whether the last review could not be finished."""
 
     @property
     def is_well(self) -> bool:
         """Whether no loss is known, and the last review has not failed."""
-        return not self.has_failed and all(one.unknown for one in self.found)
+        return not self.has_failed and all(loss.unknown for loss in self.found)
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Let `look` work during the block."""
+        """Run the background thread for `look` during the block."""
         self._stop.clear()
         with ThreadPoolExecutor(1, "review") as self._thread:
             try:
@@ -64,7 +66,7 @@ class LossWatch:
                 self._stop.set()
 
     def note(self, stored: Quiet, *, may_lose_jobs: bool) -> None:
-        """Take note of a segment, so that it is not downloaded again unless it may lose jobs."""
+        """Record a stored segment, so that a review skips it unless it may have lost jobs."""
         if may_lose_jobs:
             stored = replace(stored, start=stored.end)
         elif (self._quiet.chain, self._quiet.end) == (stored.chain, stored.start):
@@ -79,69 +81,71 @@ class LossWatch:
         self._has_missed = is_busy or time.monotonic() < self._rests_until
         if not self._has_missed:
             self.has_failed |= self._request is not None and self._request.exception() is not None
-            self._request = self._thread.submit(self._look, sizes)
+            self._request = self._thread.submit(self._run_review, sizes)
 
     def keep_up(self) -> bool:
-        """Move on over segments that lose no jobs; return False if `look` is needed instead."""
+        """Advance past segments without deletions. Return False if `look` is needed instead."""
         if self._thread is None or self._stop.is_set():
             return True
         if self._request is not None and not self._request.done():
             return True
-        seen, quiet = self._review, self._quiet
-        is_quiet = seen and (
-            not quiet.chain or (quiet.chain == seen.chain and quiet.start <= seen.offset)
+        current, quiet = self._review, self._quiet
+        is_quiet = current and (
+            not quiet.chain or (quiet.chain == current.chain and quiet.start <= current.offset)
         )
         has_crashed = self._request is not None and self._request.exception() is not None
         # A loss ends when its jobs are written again or accepted, which only a listing shows.
-        if seen is None or not is_quiet or not self.is_well or has_crashed or self._has_missed:
+        if current is None or not is_quiet or not self.is_well or has_crashed or self._has_missed:
             return False
-        if not seen.losses:
-            self._request = self._thread.submit(self._move_on, seen, quiet)
+        if not current.losses:
+            self._request = self._thread.submit(self._move_on, current, quiet)
         return True
 
-    def _move_on(self, seen: Review, quiet: Quiet) -> None:
-        seen.offset = max(seen.offset, quiet.end)
-        seen.bases |= quiet.bases
+    def _move_on(self, current: Review, quiet: Quiet) -> None:
+        current.offset = max(current.offset, quiet.end)
+        current.bases |= quiet.bases
         with suppress(SturdisError):
-            self._save(seen, [])
+            self._save(current, [])
 
     def _checkpoint(self) -> None:
         if self._stop.is_set():
             raise _StoppedError
 
-    def _look(self, sizes: Mapping[str, int]) -> None:
+    def _run_review(self, sizes: Mapping[str, int]) -> None:
         began = time.thread_time()
         try:
-            seen = self._review = self._review or review.load(self._store, sizes)
-            review.update(self._store, seen, sizes, self._quiet, self._checkpoint)
-            by_jobs = [shrinkage.of_jobs(one) for one in seen.losses]
-            self._compare_keys(seen, sizes)
+            current = self._review = self._review or review.load(self._store, sizes)
+            review.update(self._store, current, sizes, self._quiet, self._checkpoint)
+            by_jobs = [shrinkage.of_jobs(loss) for loss in current.losses]
+            self._compare_keys(current, sizes)
         except _StoppedError:
             return
         except SturdisError:
             self.has_failed = True
             return
         with suppress(SturdisError):  # it only saves work, and is tried again
-            self._save(seen, by_jobs)
+            self._save(current, by_jobs)
         if (took := time.thread_time() - began) > SLOW_SECONDS:
             self._rests_until = time.monotonic() + REST * took
         self.found, self.has_failed = [*self._by_keys, *by_jobs], False
 
-    def _compare_keys(self, seen: Review, sizes: Mapping[str, int]) -> None:
+    def _compare_keys(self, current: Review, sizes: Mapping[str, int]) -> None:
         """Compare the key counts once for each chain, and then for as long as they differ."""
-        if self._by_keys or self._compared_chain != seen.chain:
+        if self._by_keys or self._compared_chain != current.chain:
             chains = layout.chains(sizes.items())
-            found = list(shrinkage.of_keys(self._store, chains, seen.explained))
-            for recovered in (one for one in self._by_keys if one not in found):
+            by_keys = list(shrinkage.of_keys(self._store, chains, current.explained))
+            for recovered in (shrunk for shrunk in self._by_keys if shrunk not in by_keys):
                 if any(chain.name == recovered.chain for chain in chains):
                     shrinkage.note_recovery(self._store, recovered)
-            self._by_keys, self._compared_chain = found, seen.chain
+            self._by_keys, self._compared_chain = by_keys, current.chain
 
-    def _save(self, seen: Review, by_jobs: list[Shrinkage]) -> None:
-        if not self._saved[0] and not (by_jobs or seen.explained):  # nothing took long to find
-            self._saved, self._saved_offset = (seen.chain, []), 0
+    def _save(self, current: Review, by_jobs: list[Shrinkage]) -> None:
+        if not self._saved[0] and not (by_jobs or current.explained):  # nothing took long to find
+            self._saved, self._saved_offset = (current.chain, []), 0
         is_due = time.monotonic() - self._saved_at >= SAVE_SECONDS
-        if (seen.chain, by_jobs) != self._saved or (is_due and seen.offset != self._saved_offset):
-            review.save(self._store, seen)
-            self._saved, self._saved_offset = (seen.chain, by_jobs), seen.offset
+        if (current.chain, by_jobs) != self._saved or (
+            is_due and current.offset != self._saved_offset
+        ):
+            review.save(self._store, current)
+            self._saved, self._saved_offset = (current.chain, by_jobs), current.offset
             self._saved_at = time.monotonic()

@@ -46,7 +46,7 @@ RETRY_SECONDS = 3600.0
 """Pause after a round that failed, unless the interval is shorter."""
 
 REPLAY_BYTES = 256 << 20
-"""Bytes of stream after the last snapshot that start a round early, if twice its size too."""
+"""A round starts early once the stream since the snapshot exceeds this and twice its size."""
 
 POLL_SECONDS = 0.2
 
@@ -78,7 +78,7 @@ class Round(Struct, frozen=True):
     policy: Policy
     is_proof_only: bool = False
     command: str = field(default_factory=sturdis)
-    """What starts Sturdis in the advice that the parent prints."""
+    """How Sturdis was invoked, for the commands in the child's advice."""
 
 
 class Outcome(Struct):
@@ -93,15 +93,15 @@ class Outcome(Struct):
     is_damaged: bool = False
     """Whether the proof met a damaged object; the new chain is then proven soon."""
     obstacle: str = ""
-    """Why the proof could not run, and the remedy; empty: it ran, or the cause should pass."""
+    """Why the test restore could not run, with advice; empty if it ran or may on a retry."""
     snapshot_offset: int = 0
     """The offset of the snapshot in `renewed`."""
 
     @property
     def notices(self) -> list[Notice]:
         """What to report."""
-        found = (self.proven, self.renewed, self.removed, self.failed)
-        return [notice for notice in found if notice is not None]
+        possible = (self.proven, self.renewed, self.removed, self.failed)
+        return [notice for notice in possible if notice is not None]
 
     @property
     def is_worth_a_retry(self) -> bool:
@@ -126,7 +126,7 @@ class Baseline(Struct, frozen=True):
         return offset - self.offset >= max(REPLAY_BYTES, 2 * self.size)
 
     def after(self, outcome: Outcome) -> "Baseline | None":
-        """Return the baseline after a round; None: only a listing can tell."""
+        """Return the baseline after a round; None if it must be read from the store."""
         if outcome.proven is None or outcome.renewed is None:
             return None
         made, proof = outcome.renewed, outcome.proven.proof
@@ -190,7 +190,7 @@ class Maintenance:
                 pause = self._run_if_due(self._baseline, stored)
 
     def _run_if_due(self, baseline: Baseline, stored: Position) -> float:
-        """Run a round if one is due, and return the seconds until the next look."""
+        """Run a round if one is due, and return the seconds until the next check."""
         interval, proofs = self._policy.interval, self._archiver.lease.proofs
         problem = proofs.problem(baseline.proof, clock.now_ms()) if proofs else ""
         self._archiver.is_unproven = bool(problem)

@@ -13,7 +13,7 @@ EVERY = 1.0
 
 
 class MasterWatch:
-    """Asks `find_master` in the background whether `followed` is still the master; None: never."""
+    """Polls `find_master`, if given, in the background to see if `followed` is still master."""
 
     def __init__(self, followed: Address, find_master: Callable[[], Address] | None) -> None:
         self._followed = followed

@@ -20,10 +20,10 @@ def require_bound(server: Address, max_loss: float) -> None:
         TargetError: It cannot be reached.
     """
     with Link(server) as link:
-        found = client.info(link, "replication")
+        replication = client.info(link, "replication")
         setting = replies.texts(link.call("CONFIG", "GET", "min-replicas-max-lag"))
-    info = {} if isinstance(found, Unseen) else found
-    others = replies.number(info, "connected_slaves") - len(replies.archivers(info))
+    info = {} if isinstance(replication, Unseen) else replication
+    other_replicas = replies.number(info, "connected_slaves") - len(replies.archivers(info))
     lag = liveness.most_lag(max_loss)
     settings = f"min-replicas-to-write 1 and min-replicas-max-lag {lag}"
     do = (
@@ -32,8 +32,8 @@ def require_bound(server: Address, max_loss: float) -> None:
     )
     if info.get("role") == "slave":
         why, do = "it is a replica, and its master does not see the archiver", "name the master"
-    elif others:
-        why = f"{others} other replicas follow it, and one that answers is enough"
+    elif other_replicas:
+        why = f"{other_replicas} other replicas follow it, and one that answers is enough"
         do = "leave out --max-loss"
     elif "min_slaves_good_slaves" not in info:
         why = f"it needs {settings}, and one of them is not set"
@@ -44,8 +44,8 @@ def require_bound(server: Address, max_loss: float) -> None:
         why = f"its min-replicas-max-lag is {setting[1]}, and {max_loss:g} s need {lag} at most"
     else:
         return
-    what = f"{server} would not refuse writes in time if its archive were behind"
-    raise UsageError("usage", what, why=why, do=do)
+    headline = f"{server} would not refuse writes in time if its archive were behind"
+    raise UsageError("usage", headline, why=why, do=do)
 
 
 def with_recheck(

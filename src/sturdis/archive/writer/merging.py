@@ -16,13 +16,13 @@ AT_ONCE = 60
 """Segments that become one object."""
 
 MOST_BYTES = 4 << 20
-"""Compressed bytes at which fewer segments are merged. A quarter of it is no small segment."""
+"""Merge early at this many compressed bytes. Objects over a quarter of it are not merged."""
 
 MOST_STREAM_BYTES = 32 << 20
 """The same limit for uncompressed bytes, which some readers hold in memory."""
 
 MOST_UNREMOVED = 20_000
-"""Merged segments that are remembered for removal; credentials may not allow it."""
+"""The most merged segments queued for deletion, which the credentials may not allow."""
 
 KEPT_SECONDS = 3600.0
 """How long merged segments stay: a running restore may still read them."""
@@ -67,7 +67,7 @@ class Merging:
         if waiting and waiting[-1][0].behind != stored.number:
             waiting.clear()
         waiting.append((stored, content))
-        size = sum(len(one) for _stored, one in waiting)
+        size = sum(len(packed) for _stored, packed in waiting)
         stream = stored.place.offset - waiting[0][0].place.offset
         is_large = size >= MOST_BYTES or stream >= MOST_STREAM_BYTES
         if len(waiting) >= (AT_ONCE if level else self._at_once) or is_large:
@@ -80,10 +80,10 @@ class Merging:
             return
         first, last = waiting[0][0], waiting[-1][0]
         merged = SegmentObject(first.place, last.behind - first.number)
-        content = segments.packed_together(one for _stored, one in waiting)
+        content = segments.packed_together(packed for _stored, packed in waiting)
         self._store.create(self._chain.segment(merged), content)
         until = time.monotonic() + self._kept_seconds
-        self._merged += [(until, self._chain.segment(stored)) for stored, _one in waiting]
+        self._merged += [(until, self._chain.segment(stored)) for stored, _content in waiting]
         if not level and 4 * (last.place.offset - first.place.offset) < MOST_STREAM_BYTES:
             self._add(1, merged, content)
         self._remove()

@@ -48,7 +48,7 @@ class ReplicaChoice:
         if self._only_if_counted and "min_slaves_good_slaves" not in info:
             return master
         candidates = in_sync(info, master) if info.get("role") == "master" else []
-        for candidate in sorted(candidates, key=lambda one: one != self._chosen):
+        for candidate in sorted(candidates, key=lambda replica: replica != self._chosen):
             with suppress(TargetError):  # the master lists a dead one for a while
                 if _replication(candidate).get("master_link_status") == "up":
                     self._chosen = candidate
@@ -65,11 +65,11 @@ def in_sync(info: Mapping[str, str], master: Address) -> list[Address]:
     """Return the replicas that INFO replication lists as online, with the login of `master`."""
     listed = (replies.parts(value) for name, value in info.items() if name.startswith("slave"))
     return [
-        replace(master, host=one["ip"], port=replies.number(one, "port"), path="")
-        for one in listed
-        if one.get("state") == "online"
-        and one.get("port") != "0"
-        and replies.number(one, "lag") <= MAX_LAG
+        replace(master, host=replica["ip"], port=replies.number(replica, "port"), path="")
+        for replica in listed
+        if replica.get("state") == "online"
+        and replica.get("port") != "0"
+        and replies.number(replica, "lag") <= MAX_LAG
     ]
 
 
@@ -83,17 +83,17 @@ def archivers(
         server: Its address; the replicas take the same login.
         everywhere: Whether to ask the replicas even if the server has an archiver itself.
     """
-    found = replies.archivers(info)
-    for replica in () if found and not everywhere else in_sync(info, server):
+    entries = replies.archivers(info)
+    for replica in () if entries and not everywhere else in_sync(info, server):
         with suppress(TargetError):
-            theirs = _replication(replica)
-            if theirs.get("master_replid") == info.get("master_replid"):
-                found += replies.archivers(theirs)
-    return found
+            replica_info = _replication(replica)
+            if replica_info.get("master_replid") == info.get("master_replid"):
+                entries += replies.archivers(replica_info)
+    return entries
 
 
 def named_master(sentinel: Address) -> Address:
-    """Return the master that the sentinels behind one host name name.
+    """Ask all sentinels behind one host name for the master, and return its address.
 
     Args:
         sentinel: A name that resolves to every sentinel, with the login of all members.
@@ -108,8 +108,8 @@ def named_master(sentinel: Address) -> Address:
         resolved, why = [], error.strerror or str(error)
     for host in sorted({str(entry[4][0]) for entry in resolved}):
         try:
-            at = replace(sentinel, host=host)
-            with Link(at, reply_seconds=sentinels.SENTINEL_SECONDS) as link:
+            address = replace(sentinel, host=host)
+            with Link(address, reply_seconds=sentinels.SENTINEL_SECONDS) as link:
                 masters = link.call("SENTINEL", "MASTERS")
                 if isinstance(masters, tuple) and len(masters) == 1:
                     name = sentinels.fields(masters[0])["name"]

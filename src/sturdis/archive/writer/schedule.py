@@ -1,4 +1,4 @@
-"""Decides whether the proofs that an archiver has promised are happening."""
+"""Checks whether an archiver's scheduled test restores (proofs) are actually running."""
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -11,11 +11,11 @@ from sturdis.invocation import sturdis
 GRACE_MS = 60_000
 
 TRANSIENT = ("archive.behind", "archive.store", "target.lost", "target.unreachable")
-"""Codes of errors that `status` sees for itself while they last. The proof is tried again."""
+"""Error codes that are not recorded: `status` sees them itself, and the proof is retried."""
 
 _NO_SERVER = "install the archived release of the server, or name it with the archiver's --server"
 _REMEDIES = {"data.newer_server": _NO_SERVER, "data.not_proven": _NO_SERVER}
-"""In place of advice that is written for the user of another command."""
+"""Advice that replaces an error's own, which was written for another command."""
 
 
 class Schedule(Struct, frozen=True):
@@ -25,15 +25,15 @@ class Schedule(Struct, frozen=True):
     since_ms: int
     """When proofs were first scheduled. A restart of the archiver does not move it."""
     took_ms: int = 0
-    """How long the last round took, in whole minutes."""
+    """How long the last round took, rounded down to whole minutes."""
     failure: str = ""
     failed_after_ms: int = 0
     """The time of the last proof before that failure: a later proof ends it, on any clock."""
     keep_ms: int = 0
-    """The retention that is applied after each proof; 0: nothing is pruned."""
+    """The retention that is applied after each proof; 0 disables pruning."""
 
     def failed(self, failure: str, last: Proof | None) -> "Schedule":
-        """Return it with a failure that happened after the proof `last`."""
+        """Return a copy that records a failure after the proof `last`."""
         return replace(self, failure=failure, failed_after_ms=last.time_ms if last else 0)
 
     def problem(self, last: Proof | None, now_ms: int) -> str:
@@ -54,7 +54,7 @@ class Schedule(Struct, frozen=True):
 def continued(
     before: Schedule | None, seconds: float | None, now_ms: int, keep: float | None = None
 ) -> Schedule | None:
-    """Return the schedule of an archiver that proves every `seconds`; None: it never does."""
+    """Carry a schedule over to an archiver that proves every `seconds`; None if never."""
     if seconds is None:
         return None
     every_ms, keep_ms = round(1000 * seconds), round(1000 * (keep or 0))
@@ -64,7 +64,7 @@ def continued(
 
 
 def failure_of(error: SturdisError) -> str:
-    """Return the cause and remedy of an error that keeps proofs from running; empty: it passes."""
+    """Describe an error that keeps proofs from running, with advice; "" if it is transient."""
     if error.code in TRANSIENT:
         return ""
     remedy = _REMEDIES.get(error.code, error.do)

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from sturdis.archive.writer.archiver import Archiver
 
 BUSY_BYTES = 32 << 10
-"""A segment of this size, about ten jobs, waits half as long."""
+"""A pending segment of this size, about ten jobs, is uploaded after half the usual interval."""
 
 SEGMENT_BYTES = 4 << 20
 """A segment of this size is uploaded at once; no more is read during a healthy upload."""
@@ -107,7 +107,7 @@ class Session:
         """Whether another archiver has stored the segment that this one was about to."""
         self._uploads = uploads
         self._background = background
-        """For merges and listings, which no client waits for."""
+        """The executor for merges and listings, which no client waits for."""
         self._stop = stop
         self._upload: _Upload | None = None
         self._cut_at = 0.0
@@ -121,8 +121,8 @@ class Session:
         archiver = self._archiver
         segments.require_readable(archiver.store)  # or the server might fork for nothing
         with Primary(archiver.address, self._stop) as server:
-            # A predecessor that still runs is connected to this server, or else the archive is
-            # of another one, which `succession` gives the time to answer.
+            # A predecessor that is still running is connected to this server. If it follows another
+            # server, `succession` gives it time to object.
             if archiver.lease.claim() and replies.archivers(server.info):
                 archiver.lease.await_answer(self._stop)
             archiver.lease.require()
@@ -167,7 +167,9 @@ class Session:
         successor = Successor(address, histories, archiver.known, archiver.claimed, archiver.ended)
         archiver.ended = succession.end_last(store, successor, self._stop, archiver.lease.confirm)
         self.position = None  # a chain that was ended is not resumed
-        others = frozenset(chain.name for chain in segments.chains(store) if chain.snapshots)
+        existing_chains = frozenset(
+            chain.name for chain in segments.chains(store) if chain.snapshots
+        )
         archiver.tell(SnapshotBegun(server.server, server.keys))
         stamp = archiver.stamps.next()
         archiver.stamps.record(store, stamp)
@@ -185,7 +187,7 @@ class Session:
             stamp.clock_ms if stamp.is_ahead else UNSET,
         )  # fmt: skip
         archiver.lease.confirm()
-        succession.require_alone(store, chain, others)
+        succession.require_alone(store, chain, existing_chains)
         store.create(chain.record(place), segments.packed_record(record))
         archiver.chain_watch = ChainWatch(
             store, chain, archiver.watch, archiver.losses.look, archiver.losses.keep_up
@@ -272,16 +274,16 @@ class Session:
 
     def _cut(self, pending: Pending) -> None:
         """Start the upload of all complete units that were received."""
-        at, stamp = self._end, self._archiver.stamps.next()
+        start, stamp = self._end, self._archiver.stamps.next()
         end, db, time_ms = pending.end, pending.db, stamp.time_ms
         body = (stream.select(pending.first_db), pending.take())
         head = SegmentHead(
-            at.number, at.history, at.offset, end, db, time_ms, at.previous, sum(map(len, body)),
-            self._keys.sample(), stamp.clock_ms if stamp.is_ahead else UNSET,
+            start.number, start.history, start.offset, end, db, time_ms, start.previous,
+            sum(map(len, body)), self._keys.sample(), stamp.clock_ms if stamp.is_ahead else UNSET,
         )  # fmt: skip
         content, sha256 = segments.compress_segment(head, body)
-        after = Position(at.chain, at.history, at.number + 1, end, db, time_ms, sha256)
-        name = f"{at.chain}/{SegmentObject(Place(at.number, at.offset, at.time_ms))}"
+        after = Position(start.chain, start.history, start.number + 1, end, db, time_ms, sha256)
+        name = f"{start.chain}/{SegmentObject(Place(start.number, start.offset, start.time_ms))}"
         attempt = self._uploads.submit(self._store_segment, name, content, stamp)
         self._cut_at = time.monotonic()
         since = self._pending_since or self._cut_at
@@ -330,10 +332,10 @@ class Session:
             longest = min(RETRY_SECONDS[1], self._archiver.most_behind)  # writes may be refused
             upload.pause = min(2 * upload.pause, longest)
             return
-        at = self._end
-        place = Place(at.number, at.offset, at.time_ms)
-        self._background.submit(self._archiver.merging.add, at.chain, place, upload.content)
-        self._archiver.indexer.add(at.chain, upload.content)
+        position = self._end
+        place = Place(position.number, position.offset, position.time_ms)
+        self._background.submit(self._archiver.merging.add, position.chain, place, upload.content)
+        self._archiver.indexer.add(position.chain, upload.content)
         self._archiver.stored = self.position = upload.after
         self._upload = None
         self._archiver.well(Stored(upload.after))
@@ -350,8 +352,8 @@ class Session:
         elif self._check is not None and self._check.done():
             check, self._check = self._check, None
             check.result()
-        for found in self._archiver.losses.found:
-            self._archiver.report_shrinkage(found)
+        for shrinkage in self._archiver.losses.found:
+            self._archiver.report_shrinkage(shrinkage)
 
     def _flush(self, pending: Pending) -> None:
         """Store what was received before the link ended: the server may be gone.

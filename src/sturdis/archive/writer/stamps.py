@@ -1,4 +1,4 @@
-"""The times that an archiver gives its objects, and the steps of its clock that they hide.
+"""Monotonic timestamps for an archiver's objects, and the record of backward clock steps.
 
 Times never go back, since names sort by them and pruning trusts them. After the clock was set back
 they are therefore ahead of it: docs/decisions/archive.md#clocks.
@@ -31,7 +31,7 @@ class Stamp(Struct, frozen=True, order=True):
 
     @property
     def name(self) -> str:
-        """The name of the empty object which says that the clock was set back just before."""
+        """The name of the empty object that records a backward clock step before this stamp."""
         return f"{layout.CLOCK_STEPS}{self.time_ms}-{self.clock_ms}"
 
 
@@ -67,5 +67,5 @@ def steps(store: Store) -> list[Stamp]:
     Raises:
         ArchiveError: `archive.store`.
     """
-    found = (_NAME.fullmatch(name) for name, _size in store.objects(layout.CLOCK_STEPS))
-    return sorted(Stamp(int(one[1]), int(one[2])) for one in found if one)
+    matches = (_NAME.fullmatch(name) for name, _size in store.objects(layout.CLOCK_STEPS))
+    return sorted(Stamp(int(match[1]), int(match[2])) for match in matches if match)

@@ -14,8 +14,10 @@ from sturdis.commands import PLAIN
 from sturdis.errors import ArchiveError
 
 WATCH_SECONDS = 5.0
-"""How long an archive must not grow before a server that only seems to be the same may continue
-it: a copy has the same replication ID, and `redis://redis:6379` differs in each namespace."""
+"""How long an archive must stay unchanged before a server that looks the same may continue it.
+
+A copy has the same replication ID, and `redis://redis:6379` differs in each namespace.
+"""
 
 
 class Successor(Struct, frozen=True):
@@ -42,14 +44,14 @@ def position_at_end(store: Store, chains: tuple[Chain, ...]) -> Position | None:
         return None
     chain = chains[-1]
     try:
-        found = segments.end_of(store, chain)
+        chain_end = segments.end_of(store, chain)
     except ArchiveError as error:
         if error.code == "archive.damaged":  # a new chain follows, and this one stays
             return None
         raise
-    if found is None:
+    if chain_end is None:
         return None
-    last, link = found
+    last, link = chain_end
     number = last.number + 1 if isinstance(last, SegmentHead) else chain.snapshots[-1].number
     return Position(
         chain.name, last.history, number, link.offset, last.db, last.time_ms, link.sha256
@@ -83,16 +85,20 @@ def require_alone(store: Store, chain: Chain, before: frozenset[str]) -> None:
     Raises:
         ArchiveError: `archive.other_writer`.
     """
-    others = {one.name for one in segments.chains(store) if one.snapshots} - before - {chain.name}
-    if others:
-        raise other_writer(store, f"{min(others)} was stored meanwhile")
+    rivals = (
+        {stored.name for stored in segments.chains(store) if stored.snapshots}
+        - before
+        - {chain.name}
+    )
+    if rivals:
+        raise other_writer(store, f"{min(rivals)} was stored meanwhile")
 
 
 def _require_same(
     store: Store, last: Chain, at: Position | None, server: Successor, stop: Event
 ) -> None:
     history = last.history if at is None else at.history
-    is_promoted = any(one.startswith(history) for one in server.histories)
+    is_promoted = any(server_history.startswith(history) for server_history in server.histories)
     try:
         before = segments.read_record(store, last, last.snapshots[-1]).address
     except ArchiveError as error:
