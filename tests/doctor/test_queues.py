@@ -5,6 +5,7 @@ from msgspec.structs import replace
 
 from sturdis.bullmq.problems import Kind, Problem
 from sturdis.bullmq.queues import MemoryShare, Queue
+from sturdis.bullmq.signature import signature_id
 from sturdis.commands import Commands
 from sturdis.doctor.facts import Failures, KeyCheck, Standstill
 from sturdis.doctor.history import Event, History, Job, Limits
@@ -187,7 +188,8 @@ def test_only_jobs_with_the_prevailing_error_are_to_be_retried():
     errors = ("no route", "no route", "no route", "cancelled")
     history = History([Event(5, "failed", str(job), why) for job, why in enumerate(errors)])
     failing = queue(replace(CALM, counts=CALM.counts | {"failed": 4}), history=history)
-    assert "retry bull:mails --reason 'no route'" in only(sight(queues=failing, clients=[BUSY])).do
+    advice = only(sight(queues=failing, clients=[BUSY])).do
+    assert f"retry bull:mails --signature {signature_id('no route')}" in advice
 
 
 def test_a_repeatable_of_bull_is_not_in_an_older_format():

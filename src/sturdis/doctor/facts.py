@@ -11,6 +11,7 @@ from msgspec import Struct
 from sturdis import replies
 from sturdis.bullmq.coverage import Coverage
 from sturdis.bullmq.expectations import Expectation
+from sturdis.bullmq.failures import FailedJob, FailureGroup
 from sturdis.bullmq.problems import Problem
 from sturdis.bullmq.queues import (
     FINISHED,
@@ -22,6 +23,7 @@ from sturdis.bullmq.queues import (
 )
 from sturdis.commands import Commands
 from sturdis.doctor.history import History
+from sturdis.doctor.twins import Twins
 from sturdis.facts import ServerFacts, Unseen
 from sturdis.kubernetes.troubles import DeploymentState
 from sturdis.manifests import Kind, Manifest
@@ -152,6 +154,14 @@ class Failures(Struct, frozen=True):
     """The error of the one that failed last; empty: not read."""
 
 
+class Published(Struct, frozen=True):
+    """How the jobs of a queue of Bull ended while `doctor` listened to its channels."""
+
+    seconds: float
+    completed: int
+    failures: Sequence[FailedJob]
+
+
 class QueueSamples(Struct, frozen=True):
     """The two samples of a queue."""
 
@@ -171,6 +181,12 @@ class QueueSamples(Struct, frozen=True):
     expected: Expectation = Expectation()
     is_examined: bool = True
     """False: a round of `watch` had no reason to. Both samples are then one snapshot."""
+    failed_groups: Sequence[FailureGroup] | None = None
+    """The jobs in `failed`, or the newest of them; None: there are none, or they were not read."""
+    failed_in_events: Sequence[FailedJob] = ()
+    """The failures in its whole stream, if they may not be kept."""
+    published: Published | None = None
+    twins: Twins = Twins()
 
     @property
     def queue(self) -> Queue:

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
+from sturdis.bullmq.failures import FailedJob
 from sturdis.bullmq.layout import SCHEDULED
 
 LOCK_ERRORS = ("Missing lock for job ", "Lock mismatch for job ")
@@ -25,6 +26,8 @@ class Event(Struct, frozen=True):
     """Whether a completed job's result looks like an error: `{"success": false}`."""
     name: str = ""
     """That of the job, which only `added` has."""
+    signature: str = ""
+    """The `signature_id` of a failure's whole error."""
 
 
 class Job(Struct, frozen=True):
@@ -57,6 +60,10 @@ class Job(Struct, frozen=True):
     """Whether its options allow more than one attempt."""
     worker: str = ""
     """The `name` option of the worker that fetched it last; empty: it has none."""
+    signature: str = ""
+    """The `signature_id` of its whole error."""
+    drops_failure: bool = False
+    """Whether its options remove it as soon as it has failed."""
 
     @property
     def has_lock_error(self) -> bool:
@@ -156,6 +163,24 @@ class History(Struct, frozen=True):
     def pending(self) -> Sequence[Job]:
         """The sampled jobs that have not finished."""
         return (*self.active, *self.waiting, *self.prioritized, *self.delayed)
+
+    @property
+    def failures(self) -> list[FailedJob]:
+        """The recent failures, the newest first, without jobs that were retried since."""
+        names = {event.job: event.name for event in self.of_kind("added")}
+        names |= {job.id: job.name for job in self.failed}
+        failures = {
+            job.id: FailedJob(job.id, job.finished or 0, job.error, job.name, job.signature)
+            for job in self.failed
+        }
+        for event in self.events:
+            if event.kind == "failed":
+                name = names.get(event.job, "")
+                failure = FailedJob(event.job, event.age, event.detail, name, event.signature)
+                failures[event.job] = failure
+            elif event.kind in ("waiting", "completed", "removed"):
+                failures.pop(event.job, None)
+        return sorted(failures.values(), key=lambda failure: failure.age)
 
     @property
     def runs(self) -> list[Run]:

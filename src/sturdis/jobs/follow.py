@@ -65,7 +65,7 @@ class Follower(AbstractContextManager["Follower"]):
         self.refused: dict[Queue, str] = {}
         """Why the user may not subscribe to a queue of Bull. The others are followed anyway."""
         self._interrupted: set[Queue] = set()
-        self._subscriptions: dict[str, _Subscription] = {}
+        self._subscriptions: dict[str, Subscription] = {}
 
     def __exit__(self, *_error: object) -> None:
         for address in [*self._subscriptions]:
@@ -193,7 +193,7 @@ class Follower(AbstractContextManager["Follower"]):
             self._interrupted.add(queue)
         try:
             if address not in self._subscriptions:
-                self._subscriptions[address] = _Subscription(Link(link.address))
+                self._subscriptions[address] = Subscription(Link(link.address))
             self._subscriptions[address].add(queue)
         except TargetError:
             self._unsubscribe(address)
@@ -231,7 +231,7 @@ def _xread(link: Link, cursors: dict[Queue, str], limit: int) -> dict[Queue, Rep
     return entries
 
 
-class _Subscription:
+class Subscription:
     """A connection that listens to the channels of some queues of Bull."""
 
     def __init__(self, link: Link) -> None:
@@ -242,6 +242,7 @@ class _Subscription:
         self._last_id = (0, 0)
 
     def add(self, queue: Queue) -> None:
+        """Listen to a queue too; raise `RefusedError` if the user may not."""
         pattern = re.sub(rb"([*?\[\]\\])", rb"\\\1", queue.key(b"")) + b"*"
         if queue in self._queues[pattern]:
             return

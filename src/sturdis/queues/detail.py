@@ -1,15 +1,15 @@
 """`queues show`: one queue, with its latest failures, slowest jobs, workers and schedulers."""
 
-import re
 from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec import Struct
 
+from sturdis.bullmq.failures import FailureGroup, failed_job, grouped
 from sturdis.bullmq.layout import SCHEDULED
 from sturdis.bullmq.problems import Kind
 from sturdis.bullmq.queues import Queue, QueueSnapshot
 from sturdis.bullmq.schedulers import judge
-from sturdis.jobs import discovery, lists
+from sturdis.jobs import discovery, failed, lists
 from sturdis.jobs.export_format import SCORED
 from sturdis.local import clock
 from sturdis.queues.export_jobs import LISTS
@@ -20,27 +20,14 @@ from sturdis.redis.queues import WorkerConnection
 from sturdis.replies import Reply, count, strings, text
 
 LATEST = 1_000
-"""Finished jobs of each kind that are read, the newest."""
+"""Completed jobs that are read, the newest."""
 
 SHOWN = 5
 """Groups of failures, slow jobs, workers and schedulers that are shown."""
 
 GROUP_KEYS = ("groups", "groups:max", "groups:limit", "groups:paused", "groups:active:count")
 
-_VARYING = re.compile(r"[0-9a-f]{8,}(?:-[0-9a-f]{4,})*|\d+", re.IGNORECASE)
-"""Numbers and ids, by which errors of one cause differ."""
-
-
-class Failure(Struct, frozen=True):
-    """Jobs that failed for one reason."""
-
-    reason: str
-    """That of the newest."""
-    jobs: int
-    newest: str
-    """The id of the job that failed last."""
-    seconds: float
-    """Since then."""
+Failure = FailureGroup
 
 
 class SlowJob(Struct, frozen=True):
@@ -96,7 +83,7 @@ def look(link: Link, queue: Queue) -> Detail:
     )
     return Detail(
         snapshot,
-        failures(_finished(link, queue, "failed", "failedReason"), now_ms),
+        grouped(failed.newest(link, queue, failed.MAX_JOBS, now_ms)),
         slowest(_finished(link, queue, "completed", "name", "processedOn")),
         _workers(link, queue),
         tuple(_schedulers(link, queue, strings(next_runs), now_ms)),
@@ -118,25 +105,11 @@ def _finished(link: Link, queue: Queue, state: str, *fields: str) -> Mapping[str
 
 
 def failures(jobs: Mapping[str, Sequence[Reply]], now_ms: int) -> tuple[Failure, ...]:
-    """Return failed jobs by their reasons; those that differ only in numbers are one.
-
-    Args:
-        jobs: By id, the newest first: the reason, and when it finished.
-        now_ms: Unix time in ms.
-    """
-    groups: dict[str, list[str]] = {}
-    for job, (reason, _at) in jobs.items():
-        groups.setdefault(_VARYING.sub("#", _first_line(reason)), []).append(job)
-    found = []
-    for ids in groups.values():
-        reason, at = jobs[ids[0]]
-        seconds = max(0, now_ms - count(at)) / 1000
-        found.append(Failure(_first_line(reason), len(ids), ids[0], seconds))
-    return tuple(sorted(found, key=lambda one: -one.jobs))
-
-
-def _first_line(reason: Reply) -> str:
-    return text(reason or b"").partition("\n")[0]
+    """Return the groups of failed jobs, given the error and the end of each by its id."""
+    return grouped(
+        failed_job(job, (now_ms - count(failed_ms)) / 1000, text(error or b""))
+        for job, (error, failed_ms) in jobs.items()
+    )
 
 
 def slowest(jobs: Mapping[str, Sequence[Reply]]) -> tuple[SlowJob, ...]:

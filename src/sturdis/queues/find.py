@@ -10,7 +10,9 @@ from msgspec.structs import replace
 
 from sturdis import former
 from sturdis.bullmq.queues import Queue
+from sturdis.bullmq.signature import headline, signature, signature_id
 from sturdis.jobs import discovery, lists, reader
+from sturdis.jobs.failed import error_of
 from sturdis.jobs.reader import Job
 from sturdis.queues import changes, data_filter, lookup
 from sturdis.queues.changes import Action
@@ -44,12 +46,14 @@ class Search(Struct, frozen=True):
     """Texts in the keys or values of the job's data."""
     ids: Sequence[bytes] = ()
     """The job is one of these; none: any."""
+    signature: str = ""
+    """The `signature_id` of the error."""
 
     @property
     def is_narrow(self) -> bool:
         """Whether anything is asked for but a state."""
         filters = (self.where, self.reason, self.name, self.data, self.contains, self.ids)
-        return any(filters) or self.since is not None
+        return any(filters) or bool(self.signature) or self.since is not None
 
     @property
     def parts(self) -> Sequence[str]:
@@ -77,10 +81,8 @@ class Search(Struct, frozen=True):
             UnevaluableError: That cannot be told.
         """
         get = job.fields.get
-        if self.reason:
-            reason = get(b"failedReason", b"").decode(errors="replace")
-            if self.reason.casefold() not in reason.casefold():
-                return False
+        if (self.reason or self.signature) and not self._has_error(job):
+            return False
         if self.name and get(b"name", b"") != self.name.encode(errors="surrogateescape"):
             return False
         if self.since is not None:
@@ -95,6 +97,12 @@ class Search(Struct, frozen=True):
         if not all(data_filter.contains(stored, text) for text in self.contains):
             return False
         return self.where is None or (self.where.evaluate or self.where)(job, state)
+
+    def _has_error(self, job: Job) -> bool:
+        reason = job.fields.get(b"failedReason", b"").decode(errors="replace")
+        if self.reason.casefold() not in reason.casefold():
+            return False
+        return not self.signature or self.signature == signature_id(error_of(job))
 
 
 class Unevaluated(Struct):
@@ -224,7 +232,7 @@ class Selection(Struct, frozen=True):
     places: dict[str, dict[bytes, bytes]]
     """By state and id, as `Job.place`."""
     reasons: Counter[str]
-    """How often they failed for each reason."""
+    """How many failed with each signature, by the first such error."""
 
     @property
     def count(self) -> int:
@@ -236,10 +244,11 @@ def select(found: Iterable[Found]) -> Selection:
     """Return the ids of the jobs that were found, and why they failed."""
     places: dict[str, dict[bytes, bytes]] = {}
     reasons: Counter[str] = Counter()
+    examples: dict[str, str] = {}
     for one in found:
         places.setdefault(one.state, {})[one.job.id] = one.job.place
-        if reason := one.job.fields.get(b"failedReason"):
-            reasons[reason.decode(errors="replace").partition("\n")[0]] += 1
+        if error := error_of(one.job):
+            reasons[examples.setdefault(signature(error), headline(error))] += 1
     return Selection(places, reasons)
 
 

@@ -9,13 +9,14 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 
 from sturdis.bullmq.expectations import ANY_NAME
+from sturdis.bullmq.signature import signature_id
 from sturdis.commands import Commands
 from sturdis.doctor.catalog import Trait, ids_with
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import BACKLOG_JOBS, QueueSamples
 from sturdis.doctor.judge import expected
 from sturdis.doctor.judge.advice import jobs_are, possible, queue_task
-from sturdis.doctor.judge.outcomes import DAY, FEW, HOUR, retry_advice
+from sturdis.doctor.judge.outcomes import DAY, FEW, HOUR, STALLED, retry_advice
 from sturdis.report import Severity
 from sturdis.units import counted, lasting, listed, printable
 from sturdis.watch.activity import UNNAMED, QueueActivity
@@ -479,14 +480,15 @@ def _with_crashes(findings: list[Diagnosis], case: Case) -> list[Diagnosis]:
     causes = ("a job crashes the process", "it runs out of memory", "a health check has it killed")
     do = "read the log and the exit status of a worker that has ended; more would crash too"
     if case.queue.after.counts.get("failed"):
-        do += f"\n{retry_advice(case.queue, case.commands, '--reason', 'stalled')}"
+        stalled = ("--signature", signature_id(STALLED))
+        do += f"\n{retry_advice(case.queue, case.commands, *stalled)}"
     crashing = Diagnosis(
         CRASHING,
         Severity.CRITICAL,
         "workers crash again and again",
         f"{case.queue.name}: for {lasting(case.now - lives.looping_since)}, new workers have kept "
         f"ending in the middle of jobs; {jobs_are(case.queue.after.waiting)} waiting",
-        f"Their jobs stall and run again, and fail at the second stall. {possible(causes)}",
+        f"Their jobs stall, and fail once they exceed maxStalledCount. {possible(causes)}",
         do,
         since=lives.looping_since,
     )

@@ -20,7 +20,7 @@ from sturdis.bullmq.coverage import Coverage
 from sturdis.bullmq.queues import QueueSnapshot
 from sturdis.commands import Commands
 from sturdis.doctor.diagnosis import Diagnoses, Diagnosis, accept
-from sturdis.doctor.observe.routine import Routine, with_placeholder
+from sturdis.doctor.observe.routine import Routine
 from sturdis.doctor.run import doctor
 from sturdis.errors import FormatError, OutputError, SpecError, SturdisError, UsageError
 from sturdis.facts import Unseen
@@ -295,7 +295,7 @@ class Watcher(AbstractContextManager["Watcher"]):
         missed = sight.compare(state.sight, seen, commands, has_store=bool(self._archive))
         state.sight = missed.sight
         current = [
-            with_placeholder(one)
+            one
             for one in (*seen.diagnoses.found, *missed.findings, *self._dispatcher.findings())
             if not self._is_accepted(one) and not (one.id == "keys.flushed" and has_told_flush)
         ]

@@ -4,17 +4,20 @@ from collections.abc import Iterator
 
 from msgspec import to_builtins
 
+from sturdis.bullmq.failures import FailureGroup, left_out, not_read
+from sturdis.commands import PLAIN, Commands
 from sturdis.invocation import sturdis
+from sturdis.jobs.failed import MAX_JOBS
 from sturdis.queues.detail import LATEST, SHOWN, Detail, Scheduler
 from sturdis.units import lasting, printable, shortened
 
 
-def text(found: Detail) -> str:
+def text(found: Detail, commands: Commands = PLAIN) -> str:
     """Return a queue for people."""
-    return "\n".join(_lines(found))
+    return "\n".join(_lines(found, commands))
 
 
-def _lines(found: Detail) -> Iterator[str]:
+def _lines(found: Detail, commands: Commands) -> Iterator[str]:
     one = found.snapshot
     states = ", ".join(f"{number:,} {state}" for state, number in one.counts.items() if number)
     paused = f"; paused {one.paused_by}".rstrip() if one.is_paused else ""
@@ -25,11 +28,7 @@ def _lines(found: Detail) -> Iterator[str]:
         yield f"it has groups of BullMQ Pro; `{sturdis()} queues check` counts the jobs in them"
     if one.is_limited:
         yield "a rate limit holds it back"
-    if found.failures:
-        yield f"\nreasons of the latest {sum(one.jobs for one in found.failures):,} failures"
-    for group in found.failures[:SHOWN]:
-        yield f"{group.jobs:>7,}  {printable(group.reason) or '(none given)'}"
-        yield f"         the last {lasting(group.seconds)} ago: job {printable(group.newest)}"
+    yield from _of_failures(found, commands)
     if found.slowest:
         yield f"\nslowest of the latest {LATEST:,} completed jobs"
     for job in found.slowest:
@@ -40,6 +39,28 @@ def _lines(found: Detail) -> Iterator[str]:
         yield f"\n{found.scheduled} schedulers; next"
     for scheduler in found.schedulers:
         yield f"  {_when(scheduler)}  {scheduler.label}"
+
+
+def _of_failures(found: Detail, commands: Commands) -> Iterator[str]:
+    if found.failures:
+        yield "\nfailed jobs by error, and how to retry them"
+    for group in found.failures[:SHOWN]:
+        yield f"  {group}"
+        yield f"    the last is job {printable(group.newest)}"
+        yield f"    {_retry(found, group, commands)}"
+    if others := found.failures[SHOWN:]:
+        yield f"  {left_out(others)}; --json has all"
+    if unread := _unread(found):
+        yield f"  {not_read(unread)}"
+
+
+def _retry(found: Detail, group: FailureGroup, commands: Commands) -> str:
+    queue = found.snapshot.queue
+    return commands.sturdis("queues retry", queue.base, "--signature", group.signature)
+
+
+def _unread(found: Detail) -> int:
+    return max(0, found.snapshot.counts.get("failed", 0) - MAX_JOBS)
 
 
 def _when(scheduler: Scheduler) -> str:
@@ -63,7 +84,7 @@ def _of_workers(found: Detail) -> Iterator[str]:
         yield f"  {'  '.join(filter(None, about))}, connected for {lasting(worker.age)}"
 
 
-def values(found: Detail) -> dict[str, object]:
+def values(found: Detail, commands: Commands = PLAIN) -> dict[str, object]:
     """Return a queue for JSON."""
     one = found.snapshot
     workers = found.workers
@@ -76,7 +97,11 @@ def values(found: Detail) -> dict[str, object]:
         "has_groups": found.has_groups,
         "limited": one.is_limited,
         "jobs": dict(one.counts),
-        "failures": [to_builtins(group) for group in found.failures],
+        "failures": [
+            to_builtins(group) | {"retry": _retry(found, group, commands)}
+            for group in found.failures
+        ],
+        "failures_unread": _unread(found),
         "slowest": [to_builtins(job) for job in found.slowest],
         "workers": None if workers is None else [worker._asdict() for worker in workers],
         "schedulers": [to_builtins(scheduler) for scheduler in found.schedulers],

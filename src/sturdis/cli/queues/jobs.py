@@ -72,6 +72,7 @@ class SearchOptions:
     since: float | None
     data: Sequence[str] = ()
     contains: Sequence[str] = ()
+    signature: str = ""
 
     @property
     def is_narrow(self) -> bool:
@@ -92,7 +93,7 @@ class SearchOptions:
         return Search(
             self.states or default, where, self.reason, self.name, self.since,
             data=[*map(data_filter, self.data)], contains=self.contains,
-            ids=[*dict.fromkeys(map(os.fsencode, ids))],
+            ids=[*dict.fromkeys(map(os.fsencode, ids))], signature=self.signature,
         )  # fmt: skip
 
 
@@ -141,6 +142,12 @@ def _filters(*, can_fail: bool) -> "Sequence[Callable[[Any], Any]]":
             help="Part of the error of a failed job.",
             hidden=not can_fail,
         ),
+        single_criterion(
+            "--signature",
+            metavar="ID",
+            help="One group of failed jobs, as `queues show` and `doctor` name it.",
+            hidden=not can_fail,
+        ),
         single_criterion("--name", metavar="NAME", help="The name of the job."),
         click.option(
             "--since",
@@ -167,10 +174,13 @@ def search_options(states: Sequence[str]) -> Callable[[Command], Command]:
             data: Sequence[str] = (),
             contains: Sequence[str] = (),
             failed_since: float | None = None,
+            signature: str | None = None,
             **options: Any,
         ) -> Any:
             since = failed_since if since is None else since
-            what = SearchOptions(state, where_, reason or "", name or "", since, data, contains)
+            what = SearchOptions(
+                state, where_, reason or "", name or "", since, data, contains, signature or ""
+            )
             return command(*arguments, what=what, **options)
 
         options = (
@@ -308,9 +318,11 @@ def _reason_values(reasons: Mapping[bytes, str]) -> list[dict[str, str]]:
 
 
 def _line(found: "Found") -> str:
+    from sturdis.bullmq.signature import headline
+
     get = found.job.fields.get
     about = get(b"failedReason") or get(b"data", b"")
-    shown = shortened(printable(about.decode(errors="replace").partition("\n")[0]), 45)
+    shown = shortened(printable(headline(about.decode(errors="replace"))), 45)
     name = shortened(printable(get(b"name", b"").decode(errors="replace")), 12)
     job = escaped(found.job.id.decode(errors="replace"))  # whole, since other tasks take it
     return f"{found.state:<9} {job:<10} {name:<12} {shown}"
@@ -505,6 +517,8 @@ def _plan(plan: "Plan", file: "Path | None") -> str:
         lines.append("Prioritized jobs were not searched; to include any, add --state prioritized")
     reasons = found.reasons.most_common(REASONS)
     lines += [f"{times:>9,}  {printable(reason)}" for reason, times in reasons]
+    if others := found.reasons.total() - sum(times for _reason, times in reasons):
+        lines.append(f"{others:>9,}  with other errors")
     if plan.resets_attempts and found.count:
         lines.append("They get all their attempts again.")
     if plan.stayed:

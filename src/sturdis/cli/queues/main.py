@@ -132,7 +132,7 @@ def show(
     with place.opened(output, target, "queues show", queue, reads_only=True) as (
         link,
         _name,
-        _commands,
+        commands,
     ):
         if job is not None:
             one = lookup.look(link, queues.named(queue), os.fsencode(job))
@@ -140,9 +140,9 @@ def show(
             return
         found = detail.look(link, queues.named(queue))
     if output.json:
-        output.value(queue_detail.values(found))
+        output.value(queue_detail.values(found, commands))
     else:
-        output.text(queue_detail.text(found))
+        output.text(queue_detail.text(found, commands))
 
 
 def _follow(output: Output, server: "Reached", looks: "Iterator[Table]") -> None:

@@ -55,7 +55,8 @@ def report(
 def remarks(notes: Iterable[str]) -> str:
     """Return notes as `report` prints them."""
     width = columns(sys.stdout)
-    return "\n".join(line for note in notes for line in wrapped(note, width, INDENT))
+    parts = (part for note in notes for part in note.replace("\n", f"\n{INDENT}").split("\n"))
+    return "\n".join(line for part in parts for line in wrapped(part, width, INDENT))
 
 
 def steps(title: str, commands: Iterable[str]) -> str:

@@ -12,7 +12,7 @@ from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import QueueSamples, ServerActivity
 from sturdis.doctor.history import History
 from sturdis.doctor.judge.advice import jobs_are, possible, queue_task, since
-from sturdis.doctor.judge.outcomes import HOUR, recent_failures, retry_advice
+from sturdis.doctor.judge.outcomes import HOUR, failures_of, retry_advice
 from sturdis.errors import closest
 from sturdis.facts import Unseen
 from sturdis.report import Severity
@@ -71,7 +71,7 @@ def obey(
     if accepted is not None and wait > accepted and not is_explained:
         yield _late(queue, wait, accepted, activity, commands)
     if queue.expected.tells_any_failure and ids.isdisjoint(EXPLAINS_A_FAILURE):
-        failures = recent_failures(queue.history or History())
+        failures = failures_of(queue)
         if ages := [failure.age for failure in failures if failure.age < HOUR]:
             yield any_failure(queue, len(ages), min(ages), since(activity, max(ages)), commands)
     yield from _absent(queue, activity, commands)

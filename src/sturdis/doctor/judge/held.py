@@ -78,8 +78,10 @@ def _recovery(
         return Severity.SERIOUS, why, do
     if workers or (mark is not None and activity.has_unnamed_clients):
         why = (
-            f"A worker finds them within two checks ({CHECK_SECONDS} s each) and processes them "
-            "again; a job that stalls twice fails for good."
+            f"A worker finds them within two checks ({CHECK_SECONDS} s each). It runs them "
+            "again, or fails those that exceed its maxStalledCount: at the second stall by "
+            "default, and at the first if that is 0, as in n8n. With removeOnFail they are then "
+            "gone."
         )
         show = queue_task(commands, "show", queue.queue)
         return Severity.MINOR, why, f"wait a minute; then {show}"

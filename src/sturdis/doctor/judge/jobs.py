@@ -15,6 +15,7 @@ from sturdis.doctor.judge import (
     connections,
     defects,
     expected,
+    failed,
     held,
     integrity,
     load,
@@ -74,9 +75,16 @@ def next_steps(activity: ServerActivity | Unseen, commands: Commands) -> tuple[s
 def queue_notes(activity: ServerActivity, commands: Commands) -> tuple[str, ...]:
     """Return what explains the behaviour of queues, but may be intended."""
     queues = activity.queues if isinstance(activity.queues, Sequence) else ()
-    notes = [one for _queue, one in _findings(activity, commands) if isinstance(one, str)]
+    notes: list[str] = []
+    finding_ids: dict[Queue, set[str]] = {}
+    for queue, finding in _findings(activity, commands):
+        if isinstance(finding, str):
+            notes.append(finding)
+        else:
+            finding_ids.setdefault(queue, set()).add(finding.id)
     if (more := len(notes) - NOTES_SHOWN) > 0:
         notes[NOTES_SHOWN:] = [f"{more} more notes on queues are not shown"]
+    notes += failed.notes(queues, finding_ids, commands)
     notes += workers.second_workers(queues, activity)
     unused = activity.unused_by_producers
     # Adds that the server refuses leave no job either.

@@ -49,6 +49,7 @@ def diagnose(
         shown = (f"job {printable(job)} {what}" for what, job in islice(mistakes.items(), SHOWN))
         yield f"{queue.name}: {'; '.join(shown)}"
     yield from _swallowed(queue, history)
+    yield from _added_twice(queue)
     moved = [job for job in jobs if _is_recent_lock_error(job)]
     first = max((job.started or 0 for job in moved), default=None)
     yield from _not_finished(queue, moved, since(activity, first) if activity else None)
@@ -85,6 +86,19 @@ def _swallowed(queue: QueueSamples, history: History) -> Iterator[str]:
             f"{queue.name}: {len(jobs)} of the last {len(completed)} completed jobs returned what "
             f"looks like an error ({some(set(jobs))}); a job fails and is retried only if it throws"
         )
+
+
+def _added_twice(queue: QueueSamples) -> Iterator[str]:
+    if not (sets := queue.twins.sets):
+        return
+    extra = sum(len(copies) - 1 for copies in sets)
+    example = " and ".join(printable(add.job) for add in sets[0][:2])
+    yield (
+        f"{queue.name}: jobs were added twice: {extra:,} of {queue.twins.compared:,} recent jobs "
+        f"have the name and data of one that was added just before, such as {example} "
+        f"({printable(sets[0][0].name)}). If that is not meant, several instances may run the same "
+        "timer, or a caller retries; a jobId that is made from the data prevents it"
+    )
 
 
 def _is_recent_lock_error(job: Job) -> bool:

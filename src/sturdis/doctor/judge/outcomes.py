@@ -6,6 +6,8 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from sturdis.bullmq.failures import FailedJob, FailureGroup, grouped, left_out, not_read
+from sturdis.bullmq.signature import headline
 from sturdis.commands import Commands
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import Failures, QueueSamples, ServerActivity
@@ -35,12 +37,12 @@ STALLED = "job stalled more than allowable limit"
 NO_HANDLER = "Missing process handler for job type"
 
 
-class Failure(NamedTuple):
-    """A job that failed for good."""
+GROUPS_SHOWN = 3
 
-    job: str
-    age: float
-    error: str
+MIN_PUBLISHED_FAILURES = 5
+"""Failures within the seconds of listening from which their share is more than chance."""
+
+Failure = FailedJob
 
 
 class KnownError(NamedTuple):
@@ -89,7 +91,7 @@ def diagnose(
 ) -> Iterator[Diagnosis | str]:
     """Yield diagnoses and notes on how the recent jobs of a queue ended."""
     history = queue.history or History()
-    failures = recent_failures(history)
+    failures = failures_of(queue)
     explained = [
         *_stalling(queue, history, failures, activity, commands),
         *_known(queue, failures, activity, commands),
@@ -98,22 +100,32 @@ def diagnose(
     signs = (STALLED, *(known.sign for known in KNOWN_ERRORS))
     others = [one for one in failures if not one.error.startswith(signs)]
     if not explained or 2 * len(others) > len(failures):
-        yield from _failing(queue, history, failures, activity, commands)
+        yield from _failing(queue, failures, activity, commands)
     yield from _retrying(queue, history, activity, commands)
     yield from _looping(queue, history, activity, commands)
     yield from _ignored(queue, history, activity, commands)
     yield from _dropped(queue, history)
 
 
-def recent_failures(history: History) -> list[Failure]:
-    """Return the recent failures, the newest first, without jobs that were retried since."""
-    found = {job.id: Failure(job.id, job.finished or 0, job.error) for job in history.failed}
-    for event in history.events:
-        if event.kind == "failed":
-            found[event.job] = Failure(event.job, event.age, event.detail)
-        elif event.kind in ("waiting", "completed", "removed"):
-            found.pop(event.job, None)
-    return sorted(found.values(), key=lambda one: one.age)
+def failures_of(queue: QueueSamples) -> list[Failure]:
+    """Return the recent failures from all sources, the newest first."""
+    published = queue.published.failures if queue.published else ()
+    sampled = queue.history.failures if queue.history else ()
+    by_job = {failure.job: failure for failure in (*published, *sampled, *queue.failed_in_events)}
+    return sorted(by_job.values(), key=lambda failure: failure.age)
+
+
+def kept_groups(queue: QueueSamples) -> Sequence[FailureGroup]:
+    """Return the groups of the jobs in `failed`; if that was not read, of the recent failures."""
+    if queue.failed_groups is not None:
+        return queue.failed_groups
+    return grouped(failures_of(queue)) if queue.after.counts.get("failed") else ()
+
+
+def current_signs(failures: Sequence[Failure]) -> tuple[str, ...]:
+    """Return the library's errors that have a finding of their own."""
+    signs = (STALLED, *(known.sign for known in KNOWN_ERRORS))
+    return tuple(sign for sign in signs if _current(failures, sign))
 
 
 def _current(failures: Sequence[Failure], sign: str) -> list[Failure]:
@@ -130,9 +142,52 @@ def retry_advice(queue: QueueSamples, commands: Commands, *filters: str) -> str:
             "`queues clean` if there is one, and otherwise their producer has to add them again"
         )
     retry = f"{queue_task(commands, 'retry', queue.queue, *filters)}    then processes them again"
-    if queue.history and any(job.has_custom_id for job in queue.history.failed):
-        retry += "; while they are kept as failed, an add with their jobId is ignored"
-    return retry
+    return f"{retry}; {HOLD_THEIR_IDS}" if _has_custom_ids(queue) else retry
+
+
+HOLD_THEIR_IDS = "while they are kept as failed, an add with their jobId is ignored"
+
+
+def _has_custom_ids(queue: QueueSamples) -> bool:
+    return queue.history is not None and any(job.has_custom_id for job in queue.history.failed)
+
+
+def group_lines(
+    queue: QueueSamples, groups: Sequence[FailureGroup], commands: Commands
+) -> Iterator[str]:
+    """Yield the first groups, each with the command that retries it, and what is left out."""
+    kept = {group.signature: group.jobs for group in kept_groups(queue)}
+    for group in groups[:GROUPS_SHOWN]:
+        # An error is the application's text, so it never shares a line with a command.
+        yield str(group)
+        if group.signature in kept:
+            yield queue_task(commands, "retry", queue.queue, "--signature", group.signature)
+        elif kept:
+            yield "these are not kept, so only their producer can add them again"
+    if others := groups[GROUPS_SHOWN:]:
+        yield left_out(others)
+        if kept:
+            yield f"{queue_task(commands, 'show', queue.queue)}    shows more"
+    if (unread := queue.after.counts.get("failed", 0) - sum(kept.values())) > 0:
+        yield not_read(unread)
+
+
+def _retry_groups(queue: QueueSamples, groups: Sequence[FailureGroup], commands: Commands) -> str:
+    """Return how to retry some groups. Other jobs may have been failed on purpose."""
+    if not groups:
+        return retry_advice(queue, commands)
+    if queue.failed_groups is None:  # a sample names the error, but cannot count its jobs
+        return retry_advice(queue, commands, "--signature", groups[0].signature)
+    ids = [HOLD_THEIR_IDS] if _has_custom_ids(queue) else []
+    return "\n".join(("then retry them:", *group_lines(queue, groups, commands), *ids))
+
+
+def _retry_sign(queue: QueueSamples, sign: str, commands: Commands) -> str:
+    """Return how to retry the jobs whose error begins with one of the library's."""
+    groups = [group for group in kept_groups(queue) if group.reason.startswith(sign)]
+    if groups and queue.failed_groups is not None:
+        return _retry_groups(queue, groups, commands)
+    return retry_advice(queue, commands, "--reason", sign)
 
 
 ONE_INCIDENT_SECONDS = 90
@@ -160,7 +215,7 @@ def _stalling(
     is_one_incident = max(stalls.values()) - newest < ONE_INCIDENT_SECONDS and not survived
     if not (failed or is_repeated) and (len(stalls) < FEW or is_one_incident):
         yield (
-            f"{seen}, and were fetched again, so they may run twice. If no worker was restarted "
+            f"{seen}; those that are fetched again run twice. If no worker was restarted "
             f"then, one did not renew its locks, as when a job blocks the event loop: "
             f"{LONGER_LOCKS}"
         )
@@ -179,7 +234,7 @@ def _stalling(
         "jobs fail by stalling" if failed else "jobs stall, and run again",
         seen,
         f"{STALLING} {possible(causes)}",
-        f"{do}\n{retry_advice(queue, commands, '--reason', 'stalled')}" if failed else do,
+        f"{do}\n{_retry_sign(queue, STALLED, commands)}" if failed else do,
         since=since(activity, max(stalls.values())),
         now=True,
     )
@@ -204,8 +259,8 @@ def _stall_causes(
 
 
 STALLING = (
-    "A job stalls when its lock is not renewed within lockDuration (30 s). It then runs again, "
-    "and fails at its second stall (maxStalledCount)."
+    "A job stalls when its lock is not renewed within lockDuration (30 s). It fails once it has "
+    "stalled more often than maxStalledCount allows (1 by default, 0 in n8n), and else runs again."
 )
 LONGER_LOCKS = (
     "move CPU-bound work to a sandboxed processor, or raise lockDuration above the longest time "
@@ -247,7 +302,7 @@ def _known(
                 f"{queue.name}: {len(found)} recent jobs failed, the last one "
                 f"{lasting(found[0].age)} ago: {printable(found[0].error)}",
                 known.why + detail,
-                f"{known.do}\n{retry_advice(queue, commands, '--reason', known.sign)}",
+                f"{known.do}\n{_retry_sign(queue, known.sign, commands)}",
                 since=since(activity, found[-1].age),
             )
 
@@ -268,39 +323,43 @@ def _handlers(queue: QueueSamples, failure: Failure) -> str:
     return " A handler without a name only takes jobs without one."
 
 
-def _failing(
-    queue: QueueSamples,
-    history: History,
-    failures: Sequence[Failure],
-    activity: ServerActivity,
-    commands: Commands,
-) -> Iterator[Diagnosis | str]:
-    found = queue.failures
-    if found is None and len(failures) >= FEW:  # few are kept, or none
+def failure_share(queue: QueueSamples) -> Failures | None:
+    """Return how many of the last jobs failed; None: too few did, or that is unknown."""
+    history, published = queue.history or History(), queue.published
+    if published and (failed := len(published.failures)) >= MIN_PUBLISHED_FAILURES:
+        return Failures(failed, failed + published.completed, 0)
+    share, failures = queue.failures, history.failures
+    if share is None and len(failures) >= FEW:  # few are kept, or none
         if not history.events and queue.after.counter >= RAISED_COUNTER:
-            return
+            return None
         completed = len(history.of_kind("completed"))
         finished = len(failures) + completed if history.events else queue.after.counter
-        found = Failures(len(failures), max(finished, len(failures)), failures[0].age)
-    if found and failures:  # with removeOnFail, only events know the newest
-        found = replace(found, last=max(0, min(found.last, failures[0].age)))
-    if found is None or not found.failed or found.last > FAILED_SECONDS:
+        share = Failures(len(failures), max(finished, len(failures)), failures[0].age)
+    if share and failures:  # with removeOnFail, only events know the newest
+        share = replace(share, last=max(0, min(share.last, failures[0].age)))
+    return share if share and share.failed and share.last <= FAILED_SECONDS else None
+
+
+def _failing(
+    queue: QueueSamples, failures: Sequence[Failure], activity: ServerActivity, commands: Commands
+) -> Iterator[Diagnosis]:
+    share = failure_share(queue)
+    if share is None or 100 * share.failed < FAILING_PERCENT * share.finished:
         return
-    errors = Counter(one.error for one in failures if one.error)
-    error = errors.most_common(1)[0][0] if errors else found.reason
+    recent = grouped(failures)
+    error = recent[0].reason if recent else headline(share.reason)
     seen = (
-        f"{queue.name}: {found.failed} of the last {found.finished} jobs failed for good, the last "
-        f"one {lasting(found.last)} ago" + (f": {printable(error)}" if error else "")
+        f"{queue.name}: {share.failed} of the last {share.finished} jobs failed for good, the last "
+        f"one {lasting(share.last)} ago" + (f": {printable(error)}" if error else "")
     )
-    if 100 * found.failed < FAILING_PERCENT * found.finished:
-        yield from (seen,) if found.last < HOUR else ()
-        return
-    do = f"remove the cause; {retry_advice(queue, commands)}"
-    if queue.after.counts.get("failed"):
+    if not queue.after.counts.get("failed"):
+        errors = group_lines(queue, recent, commands) if len(recent) > 1 else ()
+        do = "\n".join((f"remove the cause; {retry_advice(queue, commands)}", *errors))
+    else:
         find = queue_task(commands, "find", queue.queue, "--state", "failed")
-        # Other jobs may have been failed on purpose.
-        same = ("--reason", error.partition("\n")[0].removesuffix("…")) if error else ()
-        retry = retry_advice(queue, commands, *same)
+        # An old group may be larger than the one that fails now.
+        groups = sorted(kept_groups(queue), key=lambda group: group.seconds > share.last + HOUR)
+        retry = _retry_groups(queue, groups, commands)
         do = f"{find}    shows them with their errors; remove the cause\n{retry}"
     why = "They have used up their attempts, and are not processed again by themselves."
     began = since(activity, failures[-1].age if failures else None)

@@ -122,8 +122,8 @@ HANGS = (
 FREE_SLOTS = "If the workers' concurrency is higher, they are stuck: restart and upgrade them"
 
 RESTART = (
-    "If they hang, set timeouts in the job and restart the workers: the jobs are then processed "
-    "again, but one that stalls twice fails (maxStalledCount)"
+    "If they hang, set timeouts in the job and restart the workers: the jobs then stall, and "
+    "run again unless they exceed maxStalledCount (1 by default, 0 in n8n)"
 )
 """Advice about active jobs that do not end."""
 

@@ -14,11 +14,12 @@ from msgspec.structs import replace
 from sturdis.bullmq import events as bullmq_events
 from sturdis.bullmq.keys import is_marker
 from sturdis.bullmq.queues import DELAY_UNIT, Queue, QueueSnapshot
+from sturdis.bullmq.signature import headline, signature_id
 from sturdis.doctor.history import Event, History, Job, Limits, is_scheduled
 from sturdis.doctor.observe.routine import is_repeating
 from sturdis.jobs import lists
 from sturdis.local import clock
-from sturdis.redis.client import Link, ask_each
+from sturdis.redis.client import Link, ask, ask_each
 from sturdis.redis.events import ask_newest
 from sturdis.replies import Command, Reply, count, strings, text, texts
 from sturdis.units import shortened
@@ -31,6 +32,9 @@ AT_ONCE = 50
 
 MOST_EVENTS, FEWEST_EVENTS = 1_000, 40
 """Events that are read of a queue; a job has about four."""
+
+STREAM_EVENTS = 10_000
+"""Events that BullMQ keeps by default."""
 
 ALL_EVENTS = 20_000
 """Events that the queues of a database share."""
@@ -72,6 +76,7 @@ class _Options(Struct, rename="camel"):
     attempts: object = None
     job_id: object = None
     remove_on_complete: object = None
+    remove_on_fail: object = None
 
 
 def read(link: Link, found: Sequence[QueueSnapshot]) -> dict[Queue, History]:
@@ -89,6 +94,14 @@ def read(link: Link, found: Sequence[QueueSnapshot]) -> dict[Queue, History]:
             break
         histories.update(_read_some(link, found[start : start + AT_ONCE], events, jobs))
     return histories
+
+
+def all_events(link: Link, snapshot: QueueSnapshot, now_ms: int) -> list[Event]:
+    """Return as much of a queue's stream as is affordable, the oldest event first."""
+    size = count(link.call("MEMORY", "USAGE", snapshot.queue.key("events")))
+    limit = min(STREAM_EVENTS, _affordable(snapshot.events, size))
+    (reply,) = ask(link, [ask_newest(snapshot.queue, limit)])
+    return [_event(entry, now_ms) for entry in reversed(bullmq_events.parse(reply))]
 
 
 def server_ms(link: Link) -> int:
@@ -210,13 +223,17 @@ def _without_jobs(reply: Mapping[str, Reply], now_ms: int) -> History:
 def _event(entry: bullmq_events.Event, now_ms: int) -> Event:
     fields = entry.fields
     details = (fields.get(name) for name in (b"failedReason", b"deduplicationId", b"prev"))
+    detail, is_failure = text(next(filter(None, details), b"")), entry.kind == "failed"
+    if is_failure:
+        detail = text(fields.get(b"failedReason", b""))
     return Event(
         (now_ms - entry.time_ms) / 1000 if entry.time_ms else 0.0,
         _shared(entry.kind),
         text(entry.job or b""),
-        _shared(shortened(text(next(filter(None, details), b"")))),
+        _shared(shortened(headline(detail) if is_failure else detail)),
         returns_error=ERROR_RESULT.match(fields.get(b"returnvalue", b"")) is not None,
         name=_shared(text(fields.get(b"name", b""))),
+        signature=_shared(signature_id(detail)) if is_failure else "",
     )
 
 
@@ -262,6 +279,7 @@ def _job(job: str, replies: Sequence[Reply], now_ms: int, due: float | None) -> 
     if len(fields) < len(FIELDS) or not fields["timestamp"]:
         return None
     options, left = _options(fields["opts"]), seconds_left(expiry)
+    error = text(fields["failedReason"])
     return Job(
         job,
         _shared(text(fields["name"])),
@@ -272,7 +290,7 @@ def _job(job: str, replies: Sequence[Reply], now_ms: int, due: float | None) -> 
         delay=(options.delay or 0) / 1000,
         attempts=count(fields["atm"]) or count(fields["attemptsMade"]),
         stalls=count(fields["stc"]) or count(fields["stalledCounter"]),
-        error=_shared(shortened(text(fields["failedReason"]))),
+        error=_shared(shortened(headline(error))),
         lock=seconds_left(lock),
         expiry=None if left == math.inf else left,
         has_custom_id=options.job_id is not None and not is_scheduled(job),
@@ -280,6 +298,8 @@ def _job(job: str, replies: Sequence[Reply], now_ms: int, due: float | None) -> 
         may_retry=options.attempts not in (None, 0, 1),
         options=_shared(_option_names(fields["opts"])),
         worker=shortened(text(fields["pb"])),
+        signature=_shared(signature_id(error)) if error else "",
+        drops_failure=_removes_at_once(options.remove_on_fail),
     )
 
 
@@ -294,6 +314,12 @@ def _options(field: Reply) -> _Options:
         return json.decode(text(field), type=_Options)
     except (DecodeError, RecursionError):
         return _Options()
+
+
+def _removes_at_once(option: object) -> bool:
+    """Return whether a value of `removeOnFail` keeps no job: true, or a count of 0."""
+    kept = option.get("count") if isinstance(option, dict) else option
+    return kept is True or (kept == 0 and kept is not False)
 
 
 def _option_names(field: Reply) -> frozenset[str]:

@@ -25,6 +25,7 @@ from sturdis.doctor.facts import (
 from sturdis.doctor.observe import history as observe_history
 from sturdis.doctor.observe.history import NO_KEY as NO_KEY  # noqa: PLC0414  released here
 from sturdis.doctor.observe.history import seconds_left
+from sturdis.doctor.observe.outcomes import Listener, with_outcomes
 from sturdis.doctor.observe.routine import checks_all_keys, is_repeating
 from sturdis.errors import OutputError
 from sturdis.facts import Unseen
@@ -209,15 +210,24 @@ def watch_queues(
             with queues.selected(link, db):
                 yield from next(watch)
 
-    tuple(sample())
-    wait()
-    samples = tuple(sample())
-    for _later in range(LATER_SAMPLES):
-        if time.monotonic() > end or not any(one.may_settle for one in samples):
-            break
+    def settled() -> tuple[QueueSamples, ...]:
+        tuple(sample())
         wait()
         samples = tuple(sample())
-    return samples
+        for _later in range(LATER_SAMPLES):
+            if time.monotonic() > end or not any(one.may_settle for one in samples):
+                break
+            wait()
+            samples = tuple(sample())
+        return samples
+
+    if is_repeating():
+        return settled()
+    with Listener(link, [snapshot for found in databases for snapshot in found.queues]) as listener:
+        samples, published = settled(), listener.published()
+    return with_outcomes(
+        link, [replace(one, published=published.get(one.queue)) for one in samples]
+    )
 
 
 def _watch(link: Link, found: FoundQueues) -> Iterator[Sequence[QueueSamples]]:

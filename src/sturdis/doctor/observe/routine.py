@@ -8,8 +8,8 @@ from typing import Protocol
 from msgspec import Struct
 from msgspec.structs import replace
 
+from sturdis.bullmq.failures import FailedJob
 from sturdis.bullmq.queues import Queue, QueueSnapshot
-from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import OVERDUE_SECONDS, Client, QueueSamples, ServerActivity
 from sturdis.doctor.history import LOCK_ERRORS, History, Job
 from sturdis.doctor.judge import outcomes
@@ -111,14 +111,6 @@ def checks_all_keys() -> bool:
     return routine is not None and routine.checks_all_keys
 
 
-def with_placeholder(finding: Diagnosis) -> Diagnosis:
-    """Return a finding whose command has a placeholder where an error text was withheld."""
-    do = finding.do.replace(f"'{WITHHELD}'", "ERROR")
-    if do == finding.do:
-        return finding
-    return replace(finding, do=f"{do}; write a part of their error in place of ERROR")
-
-
 def _without_errors(queue: QueueSamples) -> QueueSamples:
     """Remove the texts before they are judged, so that no diagnosis can quote one."""
     failures, history = queue.failures, queue.history
@@ -130,7 +122,23 @@ def _without_errors(queue: QueueSamples) -> QueueSamples:
             for one in history.events
         )
         history = replace(history, events=events, **_jobs_without_errors(history))
-    return replace(queue, failures=failures, history=history)
+    groups, published = queue.failed_groups, queue.published
+    if groups is not None:
+        groups = [replace(group, reason=_of_library(group.reason)) for group in groups]
+    if published is not None:
+        published = replace(published, failures=_failures_without_errors(published.failures))
+    return replace(
+        queue,
+        failures=failures,
+        history=history,
+        failed_groups=groups,
+        failed_in_events=_failures_without_errors(queue.failed_in_events),
+        published=published,
+    )
+
+
+def _failures_without_errors(failures: Sequence[FailedJob]) -> list[FailedJob]:
+    return [failure._replace(error=_of_library(failure.error)) for failure in failures]
 
 
 def _jobs_without_errors(history: History) -> dict[str, tuple[Job, ...]]:

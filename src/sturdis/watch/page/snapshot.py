@@ -4,10 +4,8 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 
-from msgspec.structs import replace
-
 from sturdis.doctor.diagnosis import Diagnoses
-from sturdis.doctor.observe.routine import Routine, with_placeholder
+from sturdis.doctor.observe.routine import Routine
 from sturdis.errors import SturdisError
 from sturdis.spec import Spec
 from sturdis.target import ClusterRequest, TargetRequest
@@ -39,7 +37,6 @@ def examined(
     began = time.time()
     with Routine(repeats=False).round() as masters:
         found = examine()
-    found = replace(found, found=tuple(map(with_placeholder, found.found)))
     seen = Round(began, time.time(), found, masters)
     archive, history = None, None
     with suppress(SturdisError, OSError):  # the findings are of use without the rest

@@ -1,0 +1,92 @@
+"""Notes on failed jobs that no finding shows, and on queues whose outcomes cannot be seen."""
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+
+from sturdis.bullmq.failures import FailureGroup, grouped
+from sturdis.bullmq.queues import Queue
+from sturdis.commands import Commands
+from sturdis.doctor.facts import QueueSamples
+from sturdis.doctor.history import History
+from sturdis.doctor.judge import outcomes
+from sturdis.doctor.judge.advice import SHOWN, queue_task, some
+from sturdis.units import counted, lasting, listed
+
+QUEUES_SHOWN = 3
+"""Queues whose groups are shown. The others are only named."""
+
+
+def notes(
+    queues: Sequence[QueueSamples], findings: Mapping[Queue, Collection[str]], commands: Commands
+) -> Iterator[str]:
+    """Yield the notes, given the ids of each queue's findings."""
+    failing = [
+        (queue, groups)
+        for queue in queues
+        if "jobs.failing" not in findings.get(queue.queue, ()) and (groups := _unreported(queue))
+    ]
+    failing.sort(key=lambda pair: _rank(pair[1]))
+    for queue, groups in failing[:QUEUES_SHOWN]:
+        yield _note(queue, groups, commands)
+    if others := [queue for queue, _groups in failing[QUEUES_SHOWN:]]:
+        show = queue_task(commands, "show", others[0].queue)
+        names = listed([queue.name for queue in others], SHOWN)
+        yield f"jobs have also failed in {names}; to see their errors:\n{show}"
+    if hidden := [queue for queue in queues if _hides_outcomes(queue)]:
+        yield _unseen(hidden, commands)
+
+
+def _rank(groups: Sequence[FailureGroup]) -> tuple[int, int]:
+    """Return a sort key that puts the queue first in which most jobs failed today."""
+    today = sum(group.jobs for group in groups if group.seconds < outcomes.DAY)
+    return -today, -sum(group.jobs for group in groups)
+
+
+def _unreported(queue: QueueSamples) -> list[FailureGroup]:
+    """Return the groups of kept and of removed jobs, without those that have a finding."""
+    groups = outcomes.kept_groups(queue)
+    kept = {group.signature for group in groups}
+    failures = outcomes.failures_of(queue)
+    recent = (failure for failure in failures if failure.age <= outcomes.FAILED_SECONDS)
+    removed = [group for group in grouped(recent) if group.signature not in kept]
+    signs = outcomes.current_signs(failures)
+    return [group for group in (*groups, *removed) if not group.reason.startswith(signs)]
+
+
+def _note(queue: QueueSamples, groups: Sequence[FailureGroup], commands: Commands) -> str:
+    if kept := queue.after.counts.get("failed", 0):
+        head = f"{counted(kept, 'failed job')} will not run again without a retry"
+    else:
+        head = "jobs have failed and are not kept, so only their producer can add them again"
+    share = outcomes.failure_share(queue)
+    if share and share.last < outcomes.HOUR:
+        head += f"; {share.failed:,} of the last {share.finished:,} jobs failed"
+    return "\n".join((f"{queue.name}: {head}", *outcomes.group_lines(queue, groups, commands)))
+
+
+def _hides_outcomes(queue: QueueSamples) -> bool:
+    """Return whether jobs may have failed and left neither a hash nor an event."""
+    after, history = queue.after, queue.history or History()
+    if not queue.is_examined or after.events or after.counter >= outcomes.RAISED_COUNTER:
+        return False
+    has_left = all(look.counter > sum(look.counts.values()) for look in (queue.before, after))
+    jobs = (*history.pending, *history.completed)
+    keeps_failures = after.counts.get("failed") or (
+        jobs and not any(job.drops_failure for job in jobs)
+    )
+    return has_left and not keeps_failures
+
+
+def _unseen(queues: Sequence[QueueSamples], commands: Commands) -> str:
+    note = (
+        f"how the jobs of {some(queue.name for queue in queues)} ended is unknown: no failed job "
+        "is kept, as with removeOnFail, and there is no stream of events"
+    )
+    if published := [queue.published for queue in queues if queue.published]:
+        failed = sum(len(heard.failures) for heard in published)
+        completed = sum(heard.completed for heard in published)
+        note += (
+            f". In the {lasting(published[0].seconds)} that doctor listened, {completed:,} "
+            f"completed and {failed:,} failed"
+        )
+    logs = commands.sturdis("doctor", "--logs", "FILE")
+    return f"{note}. Earlier failures may be in the workers' log:\n{logs}"

@@ -1,0 +1,150 @@
+"""Reads further back than a history does: the failed jobs, and the jobs that were added twice.
+
+The cost grows with the number of jobs, so the rounds of `watch` leave all of this out.
+"""
+
+import time
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, suppress
+from itertools import chain, islice, takewhile
+
+from msgspec.structs import replace
+
+from sturdis import providers
+from sturdis.bullmq.failures import FailedJob, failed_job, grouped
+from sturdis.bullmq.queues import Queue, QueueSnapshot
+from sturdis.doctor import twins
+from sturdis.doctor.facts import Published, QueueSamples
+from sturdis.doctor.history import History
+from sturdis.doctor.judge.outcomes import STALLED
+from sturdis.doctor.observe import history as observe_history
+from sturdis.errors import AccessError, TargetError
+from sturdis.jobs import failed, reader
+from sturdis.jobs.follow import Subscription
+from sturdis.redis import queues
+from sturdis.redis.client import LINK_SECONDS, Link, RefusedError, ask
+from sturdis.replies import strings, text
+
+FAILURE_SECONDS, TWIN_SECONDS = 3.0, 1.0
+"""Time for all queues, after which no further one is read."""
+
+ALL_FAILED_JOBS, MIN_FAILED_JOBS = 20_000, 200
+"""Failed jobs that the queues share, and the fewest for one of them."""
+
+ALL_COMPARED_JOBS, MIN_COMPARED_JOBS, MAX_COMPARED_JOBS = 2_000, 20, 250
+"""Jobs of a state that the queues share in the search for twins, and the limits for one queue."""
+
+MAX_SUBSCRIPTIONS = 20
+
+PUBLISHED_STALL = "job stalled more than maxStalledCount"
+"""What Bull publishes for a job in whose hash it writes `STALLED`."""
+
+
+class Listener(AbstractContextManager["Listener"]):
+    """Listens to how the jobs of Bull end. If a job is removed at once, nothing else shows that."""
+
+    def __init__(self, link: Link, snapshots: Sequence[QueueSnapshot]) -> None:
+        self._subscription: Subscription | None = None
+        self._queues: list[Queue] = []
+        # Databases share their channels, so a name that two of them have cannot be told apart.
+        uses = Counter(snapshot.queue.base for snapshot in snapshots)
+        of_bull = [
+            snapshot
+            for snapshot in snapshots
+            if snapshot.is_of_bull and snapshot.counter and uses[snapshot.queue.base] == 1
+        ]
+        of_bull.sort(key=lambda snapshot: (snapshot.counts.get("failed", 0) > 0, -snapshot.counter))
+        if of_bull:
+            with suppress(AccessError, RefusedError, TargetError):
+                self._subscription = Subscription(Link(link.address, life_seconds=LINK_SECONDS))
+                for snapshot in of_bull[:MAX_SUBSCRIPTIONS]:
+                    self._subscription.add(snapshot.queue)
+                    self._queues.append(snapshot.queue)
+        self._began = time.monotonic()
+
+    def __exit__(self, *_error: object) -> None:
+        if self._subscription:
+            self._subscription.link.close()
+
+    def published(self) -> dict[Queue, Published]:
+        """Return the outcomes until now, for each queue that it could listen to."""
+        if not (self._subscription and self._queues):
+            return {}
+        completed: Counter[Queue] = Counter()
+        failures: dict[Queue, list[FailedJob]] = {queue: [] for queue in self._queues}
+        try:
+            for queue, event in self._subscription.receive():
+                if event.kind == "completed":
+                    completed[queue] += 1
+                elif event.kind == "failed":
+                    error = STALLED if text(event.detail) == PUBLISHED_STALL else text(event.detail)
+                    failures[queue].append(failed_job(text(event.job or b""), 0, error))
+        except TargetError:
+            return {}
+        seconds = time.monotonic() - self._began
+        return {queue: Published(seconds, completed[queue], failures[queue]) for queue in failures}
+
+
+def with_outcomes(link: Link, samples: Sequence[QueueSamples]) -> tuple[QueueSamples, ...]:
+    """Return the samples with the failures and twins of as many queues as there is time for."""
+    by_queue = {sample.queue: sample for sample in samples}
+    now_ms = observe_history.server_ms(link)
+    failing = sorted(filter(_may_have_failures, samples), key=lambda sample: -_kept(sample))
+    limit = max(MIN_FAILED_JOBS, ALL_FAILED_JOBS // max(1, sum(map(bool, map(_kept, samples)))))
+    limit = providers.sample_size(link.address, min(failed.MAX_JOBS, limit))
+    end = time.monotonic() + FAILURE_SECONDS
+    for sample in takewhile(lambda _sample: time.monotonic() < end, failing):
+        with suppress(RefusedError), queues.selected(link, sample.queue.db):
+            by_queue[sample.queue] = _with_failures(link, sample, limit, now_ms, end)
+    used = [sample for sample in by_queue.values() if sum(sample.after.counts.values()) > 1]
+    limit = max(MIN_COMPARED_JOBS, ALL_COMPARED_JOBS // max(1, len(used)))
+    limit = providers.sample_size(link.address, min(MAX_COMPARED_JOBS, limit))
+    end = time.monotonic() + TWIN_SECONDS
+    for sample in takewhile(lambda _sample: time.monotonic() < end, used):
+        with suppress(RefusedError), queues.selected(link, sample.queue.db):
+            adds = _adds(link, sample.queue, limit, end)
+            by_queue[sample.queue] = replace(sample, twins=twins.among(adds))
+    return tuple(by_queue.values())
+
+
+def _kept(sample: QueueSamples) -> int:
+    return sample.after.counts.get("failed", 0)
+
+
+def _may_have_failures(sample: QueueSamples) -> bool:
+    return bool(_kept(sample)) or _has_unread_failures(sample)
+
+
+def _has_unread_failures(sample: QueueSamples) -> bool:
+    """Return whether jobs that failed may be only in events that are older than its history."""
+    history = sample.history
+    if history is None or sample.after.events <= len(history.events):
+        return False
+    jobs = (*history.pending, *history.completed)
+    return any(job.drops_failure for job in jobs) or not (jobs or _kept(sample))
+
+
+def _with_failures(
+    link: Link, sample: QueueSamples, limit: int, now_ms: int, end: float
+) -> QueueSamples:
+    if _kept(sample):
+        jobs = failed.newest(link, sample.queue, limit, now_ms)
+        in_time = takewhile(lambda _job: time.monotonic() < end, jobs)
+        sample = replace(sample, failed_groups=grouped(chain(islice(jobs, failed.PAGE), in_time)))
+    if _has_unread_failures(sample):
+        events = observe_history.all_events(link, sample.after, now_ms)
+        sample = replace(sample, failed_in_events=History(events).failures)
+    return sample
+
+
+def _adds(link: Link, queue: Queue, limit: int, end: float) -> Iterator[twins.Add]:
+    """Yield the newest jobs of each state, until a time of the monotonic clock."""
+    listed = [("LRANGE", queue.key(part), 0, limit - 1) for part in ("wait", "paused", "active")]
+    parts = ("completed", "delayed", "prioritized", "failed")
+    scored = [("ZREVRANGE", queue.key(part), 0, limit - 1) for part in parts]
+    ids = dict.fromkeys(job for reply in ask(link, [*listed, *scored]) for job in strings(reply))
+    for jobs in reader.read_fields(link, queue, list(ids), twins.FIELDS):
+        yield from filter(None, (twins.add_of(job.id, job.fields) for job in jobs))
+        if time.monotonic() >= end:
+            return

@@ -1,0 +1,41 @@
+"""Reads the errors of a queue's failed jobs."""
+
+from collections.abc import Iterator
+
+from sturdis.bullmq.failures import FailedJob, failed_job
+from sturdis.bullmq.queues import Queue
+from sturdis.jobs import lists, reader
+from sturdis.redis.client import Link, ask
+from sturdis.replies import count, text
+
+MAX_JOBS = 10_000
+"""Failed jobs of a queue that are grouped, the newest."""
+
+PAGE = 500
+
+FIELDS = (b"name", b"failedReason", b"finishedOn", b"timestamp")
+
+
+def newest(link: Link, queue: Queue, limit: int, now_ms: int) -> Iterator[FailedJob]:
+    """Yield up to `limit` failed jobs, the newest first.
+
+    Raises:
+        RefusedError: The user may not read them.
+    """
+    (reply,) = ask(link, [("ZREVRANGE", queue.key("failed"), 0, limit - 1, "WITHSCORES")])
+    scores = lists.scores(reply)
+    ids = list(scores)
+    for start in range(0, len(ids), PAGE):
+        for jobs in reader.read_fields(link, queue, ids[start : start + PAGE], FIELDS):
+            yield from (_failed(job, scores[job.id], now_ms) for job in jobs if job.is_genuine)
+
+
+def _failed(job: reader.Job, score: bytes, now_ms: int) -> FailedJob:
+    failed_ms = count(job.fields.get(b"finishedOn") or lists.finished_on(score))
+    name = text(job.fields.get(b"name", b""))
+    return failed_job(text(job.id), (now_ms - failed_ms) / 1000, error_of(job), name)
+
+
+def error_of(job: reader.Job) -> str:
+    """Return the error of a job's last failed attempt; empty: it has none."""
+    return text(job.fields.get(b"failedReason", b""))
