@@ -215,7 +215,7 @@ def _stalling(
     is_one_incident = max(stalls.values()) - newest < ONE_INCIDENT_SECONDS and not survived
     if not (failed or is_repeated) and (len(stalls) < FEW or is_one_incident):
         yield (
-            f"{seen}; those that are fetched again run twice. If no worker was restarted "
+            f"{seen}; they may run twice, or fail by maxStalledCount. If no worker was restarted "
             f"then, one did not renew its locks, as when a job blocks the event loop: "
             f"{LONGER_LOCKS}"
         )
