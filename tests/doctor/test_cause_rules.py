@@ -230,7 +230,8 @@ def test_a_server_without_jobs_may_have_refused_them(errors, is_named):
 @pytest.mark.parametrize("count", [1, 3])
 def test_workers_that_share_a_queue_are_counted_in_what_to_try_next(count):
     workers = [replace(WORKER, address=f"10.0.0.{n}:4000") for n in range(count)]
-    told = run.judge_server(Spec(), sight(queues=queue(EMPTY), clients=workers))
+    emptied = queue(replace(EMPTY, events=36))
+    told = run.judge_server(Spec(), sight(queues=emptied, clients=workers))
     assert (told.found, told.notes) == ((), ())
     assert ("has 3, at 10.0.0.0, 10.0.0.1" in told.next_steps[0]) == (count == 3)
 

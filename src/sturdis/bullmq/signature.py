@@ -6,7 +6,6 @@
 import re
 from functools import lru_cache
 from hashlib import sha256
-from http import HTTPStatus
 
 MASK = "*"
 
@@ -55,7 +54,12 @@ _BEFORE_STATUS = re.compile(
     r"|(?:\b(?:request|api|fetch|upstream|webhook|server)\b|http).*(?:failed|[:(\[>])\s*$",
     re.IGNORECASE,
 )
-_PHRASES = {str(status.value): status.phrase for status in HTTPStatus}
+_STATUS_WITH_PHRASE = re.compile(
+    r"(?:40[0-9]|41[035]|42[29]|50[0-4])[ :(-]+(?:Bad (?:Request|Gateway)|Unauthorized|Forbidden"
+    r"|Payment Required|Not (?:Found|Acceptable|Implemented)|Method Not|Request Timeout|Conflict"
+    r"|Gone|Payload Too|Unsupported Media|Unprocessable|Too Many|Internal Server"
+    r"|Service Unavailable|Gateway Time)"
+)
 _STATUS = re.compile(r"[45][0-5]\d")
 """The failures of HTTP and SMTP."""
 
@@ -120,8 +124,9 @@ def _is_code(match: re.Match[str]) -> bool:
         return False
     if _BEFORE_CODE.search(before):
         return True
-    has_phrase = word in _PHRASES and after.lstrip(" :-(").startswith(_PHRASES[word])
-    return has_phrase or bool(_STATUS.fullmatch(word) and _BEFORE_STATUS.search(before))
+    if _STATUS_WITH_PHRASE.match(line, match.start()):
+        return True
+    return bool(_STATUS.fullmatch(word) and _BEFORE_STATUS.search(before))
 
 
 def _is_random(word: str) -> bool:
