@@ -60,9 +60,9 @@ class Holding(Struct, frozen=True):
 
 def parse_holding(line: str) -> Holding:
     """Read a line of the pod scripts: STATE TERM SEQUENCE AFTER EXACT WRITTEN HISTORY."""
-    word, *rest = line.split() or [""]
+    word, *fields = line.split() or [""]
     state = next((known for known in get_args(State) if known == word), None)
-    match rest:
+    match fields:
         case [*numbers, history] if state and all(map(str.isdecimal, numbers)):
             with suppress(ValueError):
                 term, sequence, after, exact, written = map(int, numbers)
@@ -87,22 +87,22 @@ def elect(holdings: Sequence[Holding], named: int | None) -> int | None:
     if not non_empty:
         return named or 0
     foreign_members = foreign(holdings)
-    whole = [
+    intact = [
         member
         for member in non_empty
         if holdings[member].state == "whole" and member not in foreign_members
     ]
-    if not whole:
+    if not intact:
         return (
             non_empty[0]
             if [holdings[number].state for number in non_empty] == ["repaired"]
             else None
         )
-    best = _furthest(holdings, whole, named)
+    best = _furthest(holdings, intact, named)
     doubts = foreign_members | {
         member for member in non_empty if _may_be_further(holdings[member], holdings[best])
     }
-    return best if not doubts or len(set(whole) - doubts) >= MAJORITY else None
+    return best if not doubts or len(set(intact) - doubts) >= MAJORITY else None
 
 
 def named_master(views: Sequence[tuple[int, Place]]) -> Place | None:
@@ -130,10 +130,10 @@ def foreign(holdings: Sequence[Holding]) -> set[int]:
     lineages = {number: lineage for number, lineage in stamped.items() if lineage}
     if len(set(lineages.values())) <= 1:
         return set()
-    whole = Counter(
+    intact = Counter(
         lineage for member, lineage in lineages.items() if holdings[member].state == "whole"
     )
-    return {number for number, lineage in lineages.items() if whole[lineage] < MAJORITY}
+    return {number for number, lineage in lineages.items() if intact[lineage] < MAJORITY}
 
 
 def describe(holdings: Sequence[Holding]) -> list[str]:

@@ -77,7 +77,7 @@ def short_commands(names: tuple[tuple[bytes, int], ...] | None = None) -> re.Pat
     it takes about 20 ms.
 
     Args:
-        names: Upper-case command names with their arities; None: all but `NEVER_WRITTEN`.
+        names: Upper-case command names with their arities; None allows all but `NEVER_WRITTEN`.
     """
     argument = _short_argument()
     counts = (

@@ -44,7 +44,7 @@ def using_keys(*files: str | os.PathLike[str], recipients: Sequence[str] = ()) -
     """Open stores with these keys during the block, in all threads of the process.
 
     Args:
-        files: Files of `age-keygen`; none: those that the environment names.
+        files: Files of `age-keygen`; by default, those that the environment names.
         recipients: More public keys to encrypt for.
 
     Raises:

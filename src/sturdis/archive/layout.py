@@ -119,7 +119,7 @@ class SnapshotRecord(Struct, frozen=True):
     address: str = ""
     """The server's address without its login; another server may later adopt the archive."""
     clock_ms: int | UnsetType = UNSET
-    """As in `SegmentHead`, for the snapshot that starts a chain."""
+    """The archiver's clock, if it was set back to before `time_ms`. Only in a first snapshot."""
 
     @property
     def link(self) -> "ChainEnd":

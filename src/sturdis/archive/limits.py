@@ -1,4 +1,4 @@
-"""What the servers on this machine cannot restore, and how to get one that can."""
+"""Reports archives that no installed server can restore, and how to install one that can."""
 
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
@@ -109,8 +109,8 @@ def _read_left_out(store: Store, chain: Chain, record: SnapshotRecord) -> tuple[
 
 
 def _shown_installed(installed: Sequence[Release]) -> str:
-    here = ", ".join(map(str, installed)) or "none"
-    return f"a restore loads it into a scratch server first; installed: {here}"
+    releases = ", ".join(map(str, installed)) or "none"
+    return f"a restore loads it into a scratch server first; installed: {releases}"
 
 
 def limits(archived: Release, installed: Sequence[Release]) -> Iterator[RestoreLimited]:

@@ -201,11 +201,11 @@ def _add_or_trim(words: Words) -> Sequence[Words]:
 def _on_entries(words: Words) -> Sequence[Words]:
     """Translate XDELEX, XACKDEL or XNACK, whose options may stand on either side of IDS."""
     name, key = words[0].upper(), words[1]
-    group, rest = (b"", words[2:]) if name == b"XDELEX" else (words[2], words[3:])
-    capitals = [word.upper() for word in rest]
+    group, arguments = (b"", words[2:]) if name == b"XDELEX" else (words[2], words[3:])
+    capitals = [word.upper() for word in arguments]
     start = capitals.index(b"IDS")
-    end = start + 2 + int(rest[start + 1])
-    ids, options = rest[start + 2 : end], capitals[:start] + capitals[end:]
+    end = start + 2 + int(arguments[start + 1])
+    ids, options = arguments[start + 2 : end], capitals[:start] + capitals[end:]
     policy = options[0] if options else _KEEP_REFERENCES
     if name == b"XDELEX" and policy == _KEEP_REFERENCES:
         return ((b"XDEL", key, *ids),)

@@ -78,11 +78,11 @@ def remove_expired(
     # Just before, since a snapshot with the time of a flush comes after it.
     since = min((since, *(loss.time_ms - 1 for loss in open_losses if not loss.unknown)))
     encryption.require_current_key(store)
-    kept = unreadable(store, retention.expired(tuple(sizes), chains, since))
+    exempt = unreadable(store, retention.expired(tuple(sizes), chains, since))
     chains = tuple(encryption.openable(store, chains))  # the snapshot that remains must be checked
     oldest = retention.oldest_snapshot_to_keep(chains, since)
     if oldest is None:
-        return Expired(since, (), 0, held_by, kept)
+        return Expired(since, (), 0, held_by, exempt)
     chain, snapshot = oldest
     record = segments.read_record(store, chain, snapshot)
     expired = retention.expired(tuple(sizes), chains, since)
@@ -90,11 +90,11 @@ def remove_expired(
         if candidate.snapshots and (address := _address(store, candidate)) != record.address:
             why = f"is of another server, {address}" if address else "cannot be read"
             if foreign := tuple(name for name in expired if name.startswith(f"{candidate.name}/")):
-                kept += (Kept(f"{candidate.name} {why}", foreign),)
-    staying = {name for group in kept for name in group.objects}
+                exempt += (Kept(f"{candidate.name} {why}", foreign),)
+    staying = {name for group in exempt for name in group.objects}
     uncertain = tuple(f"{loss.held_chain}/" for loss in open_losses if loss.unknown)
     names = tuple(name for name in expired if not (name in staying or name.startswith(uncertain)))
-    plan = Expired(since, names, sum(map(sizes.__getitem__, names)), held_by, kept)
+    plan = Expired(since, names, sum(map(sizes.__getitem__, names)), held_by, exempt)
     if names and not dry_run:
         for _chunk in segments.read_snapshot(store, chain, snapshot, record):
             pass  # checks its hash

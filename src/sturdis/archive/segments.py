@@ -437,7 +437,7 @@ def begin_archive(store: Store, owner: str = "") -> tuple[Chain, ...]:
 
     Args:
         store: The archive's store.
-        owner: The only server that may be archived there; empty: any.
+        owner: The only server that may be archived there; empty allows any.
 
     Raises:
         ArchiveError: `archive.foreign`: something else is there; `archive.not_ours`;

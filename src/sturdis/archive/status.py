@@ -79,7 +79,7 @@ def status(address: str, target: TargetRequest | None) -> Status:
 
     Args:
         address: The store's address.
-        target: The archived server; None: only the store is checked.
+        target: The archived server; None checks only the store.
 
     Raises:
         UsageError: An address is not valid.

@@ -119,8 +119,8 @@ class ExportsBackup:
     def prune(self, days: float, agree: Callable[[Expired], None], *, dry_run: bool) -> Pruned:
         """See `Backup.prune`."""
         since_ms = clock.now_ms() - round(days * DAY_MS)
-        expired, held = inventory.prune(self.store, since_ms, agree, dry_run=dry_run)
-        reasons = (inventory.describe_loss(loss, self.store) for loss in held)
+        expired, open_losses = inventory.prune(self.store, since_ms, agree, dry_run=dry_run)
+        reasons = (inventory.describe_loss(loss, self.store) for loss in open_losses)
         return Pruned(expired, [f"an older export is kept, since {reason}" for reason in reasons])
 
     def accept(self, queues: Sequence[str] = (), point: str | None = None) -> Accepted:

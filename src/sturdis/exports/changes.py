@@ -181,7 +181,7 @@ class _ChangeExporter(JobExporter):
         return {suffix: offset for suffix, offset in keys.items() if suffix.startswith(b"de:")}
 
     def record_jobs(self, queue: Queue, ids: Sequence[bytes]) -> None:
-        """Record jobs whose keys exist; a state may also name one that was deleted."""
+        """Record the jobs whose hashes exist. A state's list alone may name a deleted job."""
         super().record_jobs(queue, ids)
         if queue in self._known:
             self._earlier.see_keys(queue, ids)

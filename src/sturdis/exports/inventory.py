@@ -172,18 +172,18 @@ def status(store: Store, server: Reached | None = None, *, is_routine: bool = Fa
                 if not is_routine:
                     absent = _since(store, record, masters, [], is_source=False).losses
                     lacking = next((loss for loss in absent if not loss.is_made_up), None)
-    held = retention.undecided(recorded, listing)
+    unsettled = retention.undecided(recorded, listing)
     exporter = lease.read(store) or lease.ArchiverRecord()
     target = exporter.target or "TARGET"
     hints = Advice.of(str(store), server) if server else Advice(str(store), target)
-    major = [loss for loss in held if loss.is_major]
+    major = [loss for loss in unsettled if loss.is_major]
     problems += [describe_loss(loss, store, hints.target, hints.options) for loss in major]
     if exporter.proofs and (unproven := exporter.proofs.problem(proof, clock.now_ms())):
         problems.append(f"{unproven}; `{hints.archive('prove')}` tries it now")
     if proof is not None and proof.differences:
         problems.append(f"the last test restore failed: {proof.differences[0]}")
     notes = [str(gap) for gap in missed if gap.until_ms > clock.now_ms() - NOTED_MS]
-    return Status(record, proof, tuple(problems), held, hints, tuple(notes), lacking)
+    return Status(record, proof, tuple(problems), unsettled, hints, tuple(notes), lacking)
 
 
 def _delays(newest: Record, listing: Listing) -> Iterator[str]:

@@ -65,7 +65,7 @@ class QueueState(Struct, frozen=True):
 
     @property
     def jobs(self) -> int:
-        """Its jobs in all states."""
+        """The number of its jobs in all states."""
         return sum(self.counts.values())
 
 
@@ -131,7 +131,7 @@ class MissedEvents(Struct, frozen=True):
     since_ms: int
     until_ms: int
     cause: str
-    """A gap of `follow.Batch`, `unsaved`, `evicted`, `set back`, or `damaged`."""
+    """A `follow.Gap` such as "trimmed", or "unsaved", "evicted", "set back" or "damaged"."""
     queue: Queue | None = None
     keys: int = 0
 
@@ -203,7 +203,7 @@ class Record(Struct, frozen=True, kw_only=True):
     """About how many commands the export sent; 0 in records of earlier releases."""
     flushes: int | None = None
     evictions: int | None = None
-    """As in `Counters`."""
+    """The server's totals of flushes and evicted keys; None if it does not report them."""
     journal_ms: int = 0
     """The longest delay until the journal has a new job; 0 if there is no journal."""
     compared_since_ms: int | None = None

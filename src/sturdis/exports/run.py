@@ -86,10 +86,10 @@ class Exporter:
         server: A single server, the master of a Sentinel group, or any node of a Redis Cluster.
         store: The destination.
         notify: Called with each notice, from several threads.
-        every: Seconds from the start of one export to that of the next; None: the default.
+        every: Seconds from the start of one export to that of the next; None uses the default.
         adopt: Whether the server has replaced the one that was exported there.
-        maintenance: When to prove and prune; None: never.
-        full_every: Seconds between two exports that read every job; None: the default.
+        maintenance: When to prove and prune; None disables both.
+        full_every: Seconds between two exports that read every job; None uses the default.
     """
 
     def __init__(

@@ -194,7 +194,7 @@ def lines(
     pending: list[bytes] = []
     for chunk in read(store, record):
         checkpoint()
-        *line_ends, rest = chunk.split(b"\n")
+        *line_ends, partial_line = chunk.split(b"\n")
         for end in line_ends:
             content, pending = b"".join((*pending, end)), []
             try:
@@ -203,7 +203,7 @@ def lines(
                 continue
             if isinstance(line, QueuePart):
                 yield line, content
-        pending.append(rest)
+        pending.append(partial_line)
 
 
 def write_file(path: Path, chunks: Iterable[bytes]) -> None:

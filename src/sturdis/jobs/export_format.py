@@ -62,7 +62,7 @@ class Source(Struct, frozen=True):
 
 
 class Header(Struct, kw_only=True):
-    """The first line of a whole export."""
+    """The first line of a full export, as `queues export` writes it."""
 
     format: int = WHOLE_FORMAT
     kind: str = "header"
@@ -75,7 +75,7 @@ class Header(Struct, kw_only=True):
 
 
 class End(Struct, kw_only=True):
-    """The last line of a whole export; without it the export was interrupted."""
+    """The last line of a full export. If it is missing, the export was interrupted."""
 
     format: int = WHOLE_FORMAT
     kind: str = "end"

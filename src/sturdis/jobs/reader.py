@@ -138,7 +138,7 @@ def read_fields(
         link: The connection.
         queue: The queue.
         ids: The jobs.
-        names: The fields that are read; none: all.
+        names: The fields to read; empty reads all.
 
     Raises:
         RefusedError: The user may not read them.

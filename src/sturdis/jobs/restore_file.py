@@ -173,10 +173,10 @@ def _add_kept(saved: Saved, queue: Queue, line: KeptLine, offset: int) -> None:
         saved.fixes -= len(line.kept)
         saved.unmade |= {(queue, action, name) for name in line.kept}
         return
-    kept = KeptJobs(queue, line.state, frozenset(map(to_bytes, line.kept)))
-    saved.jobs[queue, kept.state] -= len(kept.ids)
-    saved.kept |= {(queue, job) for job in kept.ids}
-    saved.kept_at |= {(queue, job): offset for job in kept.ids}
+    unchanged = KeptJobs(queue, line.state, frozenset(map(to_bytes, line.kept)))
+    saved.jobs[queue, unchanged.state] -= len(unchanged.ids)
+    saved.kept |= {(queue, job) for job in unchanged.ids}
+    saved.kept_at |= {(queue, job): offset for job in unchanged.ids}
 
 
 def _add_job(saved: Saved, queue: Queue, job: JobLine) -> None:

@@ -66,7 +66,7 @@ def crc64(data: Data | memoryview, value: int = 0) -> int:
 
 def residue(data: Data, end: int) -> int:
     """Return the CRC-64 of the first `end` bytes: 0 if they end in the checksum of the others."""
-    with memoryview(data) as whole, whole[:end] as part:
+    with memoryview(data) as view, view[:end] as part:
         return crc64(part)
 
 
@@ -138,7 +138,7 @@ def _wrong_header(data: Data, format_: servers.Format) -> Verdict | None:
             continue
         if not any(data[end - CHECKSUM_BYTES : end]):
             continue
-        with memoryview(data) as whole, whole[records.HEADER_BYTES : end] as body:
+        with memoryview(data) as view, view[records.HEADER_BYTES : end] as body:
             for written in layouts.with_checksums():
                 if crc64(body, crc64(str(written).encode())) == 0:
                     problem = f"its header says {format_}, and its checksum is that of {written}"

@@ -41,7 +41,7 @@ def without(
     """Split the records at these offsets out of some runs. Return (the rest, those records)."""
     if not starts:
         return list(runs), []
-    kept: list[Run] = []
+    remaining: list[Run] = []
     dropped: list[Run] = []
     for run in runs:
         part: Run | None = None
@@ -51,7 +51,7 @@ def without(
                 dropped.append(
                     replace(run, start=record.start, end=record.end, keys=1, expiring=expiring)
                 )
-                kept += [part] if part else []
+                remaining += [part] if part else []
                 part = None
             elif part is None:
                 part = replace(run, start=record.start, end=record.end, keys=1, expiring=expiring)
@@ -59,8 +59,8 @@ def without(
                 part = replace(
                     part, end=record.end, keys=part.keys + 1, expiring=part.expiring + expiring
                 )
-        kept += [part] if part else []
-    return kept, dropped
+        remaining += [part] if part else []
+    return remaining, dropped
 
 
 @dataclass

@@ -30,7 +30,7 @@ def drop_duplicates(data: Data, runs: Sequence[Run]) -> tuple[list[Run], list[Ru
     counts = _count_duplicates(data, runs)
     if not counts:
         return list(runs), []
-    kept, stale = [], []
+    current, stale = [], []
     for run in sorted(runs, key=lambda run: (run.certain, run.end - run.start)):
         hashes = [_hash(run, record) for record in keys(data, run)]
         duplicates = [key for key in hashes if counts[key] > 1]
@@ -38,9 +38,9 @@ def drop_duplicates(data: Data, runs: Sequence[Run]) -> tuple[list[Run], list[Ru
             counts.subtract(duplicates)
             stale.append(run)
         else:
-            kept.append(run)
-    kept.sort(key=lambda run: run.start)
-    unique, dropped = databases.without(data, kept, _superfluous(data, kept, counts))
+            current.append(run)
+    current.sort(key=lambda run: run.start)
+    unique, dropped = databases.without(data, current, _superfluous(data, current, counts))
     return unique, stale + dropped
 
 

@@ -1,4 +1,4 @@
-"""What can be kept of a damaged RDB, by database, and what is lost."""
+"""Finds the intact records of a damaged RDB, by database, and the parts that are lost."""
 
 from collections import Counter
 from dataclasses import dataclass
@@ -50,10 +50,10 @@ class Salvage:
     @property
     def kept(self) -> Counter[int]:
         """Return the number of keys that are kept, by database."""
-        kept: Counter[int] = Counter()
+        counts: Counter[int] = Counter()
         for run in self.runs:
-            kept[run.database] += run.keys
-        return kept
+            counts[run.database] += run.keys
+        return counts
 
 
 def salvage(data: Data) -> Salvage:

@@ -173,9 +173,9 @@ class Chooser:
             for accident in not_undone
             if accident.time_ms != first.time_ms
         }
-        others = [by_time[time_ms] for time_ms in sorted(by_time)]
+        remaining = [by_time[time_ms] for time_ms in sorted(by_time)]
         return _choice(
-            [first, *(accident for accident in doubtful if accident is not first)], named, others
+            [first, *(accident for accident in doubtful if accident is not first)], named, remaining
         )
 
     def _single(self, kind: str) -> Choice:
@@ -203,17 +203,17 @@ class Chooser:
             and accident.base_ms == chosen.base_ms
             and accident is not chosen
         ]
-        others = [
+        remaining = [
             accident
             for accident in candidates
             if accident.is_open and accident.is_certain and accident is not chosen
         ]
-        return _choice([chosen, *doubtful], [chosen] if self._names or kind else [], others)
+        return _choice([chosen, *doubtful], [chosen] if self._names or kind else [], remaining)
 
     def _searched(self) -> str:
         since = shown_time(self._unsearched_ms or self.listing.times[0])
-        rest = "; earlier exports were not searched" if self._unsearched_ms else ""
-        return f"the exports and events since {since} show none that fits{rest}"
+        caveat = "; earlier exports were not searched" if self._unsearched_ms else ""
+        return f"the exports and events since {since} show none that fits{caveat}"
 
     @cached_property
     def _newest(self) -> Record:

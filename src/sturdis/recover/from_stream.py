@@ -125,8 +125,8 @@ class StreamSource:
             with Masters(link) as masters:
                 for outcome in result.outcomes:
                     pauses.plan(masters, outcome, request.options)
-        others = [*map(OtherAccident.of, earlier), *result.others]
-        return replace(result, others=others, unopened=left_out(unopened, wanted))
+        not_undone = [*map(OtherAccident.of, earlier), *result.others]
+        return replace(result, others=not_undone, unopened=left_out(unopened, wanted))
 
     def require_coverage(
         self, request: Request, found: Found, what: str, *, has_server: bool

@@ -26,12 +26,12 @@ def look_up(
         ArchiveError: `archive.moment`: a queue is not in the store.
         UsageError: `usage`: a name is empty, or matches several prefixes.
     """
-    seen: set[Queue] = set()
+    known: set[Queue] = set()
     for batch in stored:
-        seen.update(Queue(queue.prefix, queue.name) for queue in batch)
-        if all(_matches(name, seen) for name in typed):
+        known.update(Queue(queue.prefix, queue.name) for queue in batch)
+        if all(_matches(name, known) for name in typed):
             break
-    return [*dict.fromkeys(_single_match(name, seen, start_ms) for name in typed)]
+    return [*dict.fromkeys(_single_match(name, known, start_ms) for name in typed)]
 
 
 def _matches(name: str, seen: Collection[Queue]) -> list[Queue]:

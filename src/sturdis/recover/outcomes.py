@@ -67,7 +67,7 @@ class Request(Struct, frozen=True):
 
 
 class Outcome(Struct):
-    """What becomes of the jobs of one queue."""
+    """The fates of one queue's lost jobs, and whether the queue is to be paused."""
 
     queue: Queue
     """The destination queue on the live server."""

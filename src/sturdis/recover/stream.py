@@ -97,7 +97,7 @@ class Search:
         request: The queues and the point.
         folder: Takes temporary files.
         tell: Called with the progress.
-        scratch: Runs the scratch server; None: it runs on this machine.
+        scratch: Runs the scratch server; None runs it on this machine.
     """
 
     def __init__(

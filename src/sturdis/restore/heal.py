@@ -26,7 +26,7 @@ def heal(
         folder: The data folder; one with data is left alone, whatever the store says.
         address: The store's address.
         tell: Called with the progress.
-        server: The scratch server; None: an installed one.
+        server: The scratch server; None picks an installed one.
 
     Returns:
         None if there was nothing to restore.

@@ -180,7 +180,7 @@ class Copying:
         target: A server that was empty.
         address: That of the target, for errors.
         tell: Called with how many keys were copied.
-        dialect: How to copy by value; None: with DUMP and RESTORE.
+        dialect: How to copy by value; None uses DUMP and RESTORE.
     """
 
     def __init__(

@@ -149,7 +149,7 @@ class Selection(Struct, frozen=True):
     chain: Chain
     snapshot: Place
     segments: tuple[SegmentObject, ...]
-    """In order."""
+    """The segment objects after the snapshot, in order."""
     reaches_end: bool
     """Whether the archive has no later object."""
     until_ms: int | None = None

@@ -106,12 +106,12 @@ def resolve(
             if len(choices) > 1:
                 raise AmbiguousError(choices)
             return choices[0]
-        index, others = flushes.choose(
+        index, passed = flushes.choose(
             [choice.accident for choice in choices if choice.accident],
             deleted_jobs,
             lambda: empty_flushes(store, restorable, tell),
         )
-        return replace(choices[index], other_flushes=tuple(others))
+        return replace(choices[index], other_flushes=tuple(passed))
     restorable = [chain for chain in chains if chain.snapshots]
     if isinstance(wanted, AtOffset) and not wanted.history and restorable:
         is_held = any(

@@ -55,7 +55,7 @@ def make(
 
     Args:
         address: The store's address.
-        server: The program that makes it; None: an installed one of the release that was archived.
+        server: The program that makes it; None picks an installed one of the archived release.
         tell: Called with the progress.
         chains: Those of a recent listing, whose end then counts as the latest point.
 

@@ -52,8 +52,8 @@ def plan(live: Contents, restored: Contents, databases: int, maxmemory: int, nam
     Args:
         live: The running server's data.
         restored: The data that replaces it.
-        databases: The running server's setting.
-        maxmemory: The same; 0: no limit.
+        databases: The running server's `databases` setting.
+        maxmemory: Its `maxmemory` in bytes; 0 means no limit.
         name: The server, for errors.
 
     Raises:

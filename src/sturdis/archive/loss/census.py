@@ -17,7 +17,7 @@ from sturdis.bullmq.queues import Queue, at_base
 from sturdis.rdb import layouts
 
 _SPARE, _STAGING = b"sturdis:restore:spare", b"sturdis:restore:staging"
-"""The keys by which a whole restore marks a spare database that it fills: restore/swap.py."""
+"""The marker keys of the staging databases of `restore --replace`; see restore/swap.py."""
 
 _SCHEMA = """
 PRAGMA journal_mode = OFF;
@@ -53,8 +53,8 @@ class Job(NamedTuple):
 
 
 def _number(text: bytes | None) -> int:
-    whole = (text or b"").partition(b".")[0]
-    return int(whole) if whole.isdigit() and len(whole) <= _LONGEST_NUMBER else 0
+    digits = (text or b"").partition(b".")[0]
+    return int(digits) if digits.isdigit() and len(digits) <= _LONGEST_NUMBER else 0
 
 
 def timestamp_of(fields: Mapping[bytes, bytes]) -> int | None:
@@ -80,7 +80,7 @@ class Census:
         self._run = self._database.execute
         self._owners: dict[int, Owners] = {}
         self.staging: set[int] = set()
-        """The spare databases of a whole restore."""
+        """The staging databases of `restore --replace`."""
 
     def close(self) -> None:
         """Remove the temporary database."""

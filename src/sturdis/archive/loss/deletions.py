@@ -73,7 +73,7 @@ class Deletion(Struct, frozen=True):
     """`prefix:name`; empty for a flush."""
     jobs: int = 0
     may_be_batch: bool = False
-    """Whether an obliterate that is not finished yet would look the same."""
+    """Whether it could also be one batch of an obliterate that has not finished yet."""
     states: tuple[bytes, ...] = ()
     """The suffixes of the lists and sorted sets of jobs that were deleted by hand."""
     listed: int | None = 0
@@ -163,7 +163,7 @@ class Detector:
     """Finds the deletions in units.
 
     Args:
-        bases: The queues to look at, as `prefix:name`; none: all that the stream reveals.
+        bases: The queues to look at, as `prefix:name`; empty means all in the stream.
     """
 
     def __init__(self, bases: Iterable[bytes] = ()) -> None:

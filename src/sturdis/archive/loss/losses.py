@@ -136,12 +136,12 @@ def scheduler_of(job: bytes) -> bytes:
 
 def marked_job(mark: bytes) -> tuple[bytes, int] | None:
     """Return id and timestamp in `ID@TIMESTAMP` or `ID@TIMESTAMP@FILE`; an id may contain `@`."""
-    rest, _at, last = mark.rpartition(b"@")
-    job, at, timestamp = rest.rpartition(b"@")
+    prefix, _at, last = mark.rpartition(b"@")
+    job, at, timestamp = prefix.rpartition(b"@")
     is_file = not last.isdigit() or (len(last) != len(timestamp) == len(b"1700000000000"))
     if at and timestamp.isdigit() and is_file:
         return job, int(timestamp)
-    return (rest, int(last)) if rest and last.isdigit() else None
+    return (prefix, int(last)) if prefix and last.isdigit() else None
 
 
 class Loss(Struct):
@@ -151,7 +151,7 @@ class Loss(Struct):
     chain: str
     """The chain that has the jobs."""
     position: str
-    """The last point with them, as `restore --to` takes it."""
+    """The last position that still has the jobs, as `restore --to` takes it."""
     time_ms: int
     next_chain: str
     """The chain that goes on without them; after a deletion, the same one."""

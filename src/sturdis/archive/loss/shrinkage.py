@@ -68,7 +68,7 @@ class Shrinkage(Struct, frozen=True):
     keys_after: int
     """The key counts before and after; both 0 for a deletion, where keys are not counted."""
     position: str
-    """The point, as `restore --to` takes it."""
+    """The last position before the loss, as `restore --to` takes it."""
     time_ms: int
     """The time of that position."""
     cause: Cause = "restart"
@@ -134,7 +134,7 @@ def find(store: Store, chains: Sequence[Chain]) -> Shrinkage | None:
 
 
 def restarts_with_less(store: Store, chains: Sequence[Chain]) -> list[Chain]:
-    """Return the chains after which the server lacked jobs that are not back, or most keys.
+    """Return the chains whose following restart lost most keys, or jobs that are still missing.
 
     Raises:
         ArchiveError: `archive.store`.

@@ -168,9 +168,9 @@ def _change_list(ids: deque[bytes], name: bytes, values: Sequence[bytes]) -> boo
         case b"LREM":
             return _remove(ids, int(values[0]), values[1])
         case b"LTRIM":
-            kept = [*ids][int(values[0]) : int(values[1]) + 1 or None]
+            trimmed = [*ids][int(values[0]) : int(values[1]) + 1 or None]
             ids.clear()
-            ids.extend(kept)
+            ids.extend(trimmed)
         case b"LSET" if -len(ids) <= int(values[0]) < len(ids):
             ids[int(values[0])] = values[1]
         case b"LINSERT" if values[1] in ids:

@@ -134,14 +134,14 @@ class BucketStore(ABC):
 
     def upload(self, name: str, chunks: Iterable[bytes]) -> None:
         """See `Store.upload`."""
-        rest, first = iter(chunks), bytearray()
-        while len(first) < PART and (chunk := next(rest, None)) is not None:
+        source, first = iter(chunks), bytearray()
+        while len(first) < PART and (chunk := next(source, None)) is not None:
             first += chunk
         with self._translated(name):
             if len(first) < PART:
                 self._put(name, bytes(first), only_new=False)
                 return
-            parts = itertools.chain(_drain(first), rest)
+            parts = itertools.chain(_drain(first), source)
             with self._uploader(PART, self._upload_rate, retries_timeouts=True) as client:
                 obstore.put(client, name, parts, chunk_size=PART, max_concurrency=PARTS_AT_ONCE)
 

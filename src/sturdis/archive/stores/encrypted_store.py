@@ -15,7 +15,7 @@ from sturdis.archive.stores.store import ExistsError, Store
 from sturdis.errors import ArchiveError
 
 MARKERS = (layout.EXPORTS_MARKER, layout.MARKER)
-"""In this order: a store of exports may also have the marker of an archive that never began."""
+"""The marker names, by precedence: a store of exports may have a leftover archive marker."""
 
 _REVEALING = re.compile(r"(.*\baccepted-)[0-9a-f]+")
 """Names that end in a hash of a queue's name, with which anyone could confirm a guess."""
@@ -85,13 +85,13 @@ class EncryptedStore:
         chunks, start = iter(self._plain.read(name)), b""
         while len(start) < len(MAGIC) and (chunk := next(chunks, None)) is not None:
             start += chunk
-        whole = itertools.chain((start,) if start else (), chunks)
+        content = itertools.chain((start,) if start else (), chunks)
         if not start.startswith(MAGIC):
-            yield from whole
+            yield from content
             return
         self._has_decrypted = True
         try:
-            yield from self._decryptor.decrypt(whole)
+            yield from self._decryptor.decrypt(content)
         except age.CorruptError as error:
             raise layout.damaged(name, f"it cannot be decrypted: {error}") from error
         except age.NoMatchingKeyError as error:
@@ -161,7 +161,7 @@ class EncryptedStore:
 
     @property
     def public_keys(self) -> frozenset[str]:
-        """Those of the secret keys that were given."""
+        """The public keys of the secret keys that were given."""
         return frozenset(self._keys.secrets)
 
     def not_given(self) -> frozenset[str]:

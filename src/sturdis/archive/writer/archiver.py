@@ -65,17 +65,17 @@ class Archiver:
         store: The destination; no other archiver writes there.
         tell: Called with each notice, from the thread that runs the archiver.
         every: Seconds between two segments while there are writes.
-        merging: Merges small segments; None: with the defaults.
+        merging: Merges small segments; None uses the defaults.
         owner: The server's identity, if no other may be archived there.
         known: The chain that this server is known to have written last.
         claimed: The last chain of a server that this one is said to have replaced.
         max_loss: Seconds that the archive may lag. The archiver stops acknowledging in time for
-            the server to refuse writes. None: unbounded.
+            the server to refuse writes. None means no limit.
         watch: Seconds between two checks that the chain is complete.
         find_server: Returns the server to follow, if a failover can change it.
         recorded_as: The address to record instead of the server's, such as that of its group.
         quiet: Seconds of silence after which the replication link is checked.
-        advice: Names the server and its login in advice; None: the recorded address does.
+        advice: Names the server and its login in advice; None uses the recorded address.
     """
 
     def __init__(
@@ -119,7 +119,7 @@ class Archiver:
         self.lease = Lease(store, self._is_able, tell)
         self.stamps = Stamps()
         self.proof_seconds: float | None = None
-        """The interval at which its archive is proven; None: it is not."""
+        """Seconds between the scheduled test restores; None if there are none."""
         self.keep: float | None = None
         """The retention that is applied after each proof, in seconds."""
         self.is_unproven = False

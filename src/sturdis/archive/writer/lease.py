@@ -204,26 +204,26 @@ class Lease:
 
     def _poll(self) -> None:
         with self._lock, suppress(SturdisError):
-            ours = self._record
-            if ours is None or self.is_lost:
+            record = self._record
+            if record is None or self.is_lost:
                 return
             try:
                 stored = read(self._store)
             except ArchiveError as error:
                 if error.code == "archive.key" and self._is_able():
                     segments.require_readable(self._store)  # or the other has taken over already
-                    self._write(replace(ours, answers=ANYONE), is_forced=True)
+                    self._write(replace(record, answers=ANYONE), is_forced=True)
                 return
-            if stored is None or stored == ours:  # an emptied store must stay empty
+            if stored is None or stored == record:  # an emptied store must stay empty
                 return
-            if stored.id != ours.id and stored.answers in (ours.id, ANYONE):
+            if stored.id != record.id and stored.answers in (record.id, ANYONE):
                 self.is_lost = True
-            elif (stored.generation, stored.id) <= (ours.generation, ours.id):
-                self._write(ours, is_forced=True)  # it was not stored, or was not seen
-            elif stored.is_running and stored.chain not in ("", ours.chain):
+            elif (stored.generation, stored.id) <= (record.generation, record.id):
+                self._write(record, is_forced=True)  # it was not stored, or was not seen
+            elif stored.is_running and stored.chain not in ("", record.chain):
                 self.is_lost = True  # it has begun another chain while this one was away
             elif self._is_able():
-                self._write(replace(ours, answers=stored.id), is_forced=True)
+                self._write(replace(record, answers=stored.id), is_forced=True)
 
     def _write(self, record: ArchiverRecord, *, is_forced: bool = False) -> None:
         if self.is_lost or (record == self._record and self._is_written and not is_forced):

@@ -54,14 +54,14 @@ CHILD = (sys.executable, "-P", "-m", "sturdis.restore.maintenance")
 
 
 class Policy(Struct, frozen=True):
-    """What a user has chosen about maintenance."""
+    """The user's settings for test restores, snapshots and pruning."""
 
     keep: float | None = None
-    """The retention in seconds; None: nothing is pruned."""
+    """The retention in seconds; None disables pruning."""
     every: float | None = None
-    """Seconds between two rounds; None: a day, or the retention if that is shorter."""
+    """Seconds between two rounds; None means a day, or the retention if that is shorter."""
     server: str | None = None
-    """The program of the scratch server; None: an installed one."""
+    """The scratch server's program; None picks an installed one."""
 
     @property
     def interval(self) -> float:
@@ -99,7 +99,7 @@ class Outcome(Struct):
 
     @property
     def notices(self) -> list[Notice]:
-        """What to report."""
+        """The notices to report, in order."""
         possible = (self.proven, self.renewed, self.removed, self.failed)
         return [notice for notice in possible if notice is not None]
 

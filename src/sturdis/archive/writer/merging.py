@@ -19,7 +19,7 @@ MOST_BYTES = 4 << 20
 """Merge early at this many compressed bytes. Objects over a quarter of it are not merged."""
 
 MOST_STREAM_BYTES = 32 << 20
-"""The same limit for uncompressed bytes, which some readers hold in memory."""
+"""Also merge early at this many uncompressed bytes, which some readers hold in memory."""
 
 MOST_UNREMOVED = 20_000
 """The most merged segments queued for deletion, which the credentials may not allow."""

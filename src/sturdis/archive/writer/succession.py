@@ -116,9 +116,9 @@ def require_silent(store: Store, stop: Event) -> None:
     Raises:
         ArchiveError: `archive.other_writer`.
     """
-    seen = segments.chains(store)
+    before = segments.chains(store)
     stop.wait(WATCH_SECONDS)
-    if segments.chains(store) != seen:
+    if segments.chains(store) != before:
         raise other_writer(store, "it grew while nothing of this server was stored")
 
 

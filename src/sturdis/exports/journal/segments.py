@@ -52,7 +52,7 @@ class Scheduler(Struct):
 
 
 class Change(Struct, omit_defaults=True, gc=False):
-    """What consecutive events have done to one job."""
+    """The net effect of consecutive events on one job."""
 
     id: str
     event: str
@@ -96,7 +96,7 @@ class Block(Struct, omit_defaults=True, gc=False):
 
     @property
     def name(self) -> Queue:
-        """Its queue, as an export names it."""
+        """The queue's name as in an export file, where database 0 is None."""
         return Queue(self.prefix, self.queue, self.db or None)
 
 
@@ -173,10 +173,10 @@ def read(store: Store, names: Sequence[str]) -> Iterator[Segment]:
 def _parse(name: str, download: Future[bytes]) -> Segment:
     time_ms = time_of(name) or 0
     try:
-        first, *rest = b"".join(decompress(name, (download.result(),))).splitlines()
-        formats.require_readable(name, first, VERSION)
-        blocks = [formats.decode(line, Block) for line in rest]
-        return Segment(name, time_ms, formats.decode(first, Header), blocks)
+        header_line, *block_lines = b"".join(decompress(name, (download.result(),))).splitlines()
+        formats.require_readable(name, header_line, VERSION)
+        blocks = [formats.decode(line, Block) for line in block_lines]
+        return Segment(name, time_ms, formats.decode(header_line, Header), blocks)
     except ValueError:
         return Segment(name, time_ms, None)
     except ArchiveError as error:

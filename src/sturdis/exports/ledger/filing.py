@@ -52,9 +52,11 @@ class Findings(Struct, frozen=True):
         before = {loss.export_ms: loss.back for loss in recorded}
         settled = []
         for loss in checked:
-            back = {*before.get(loss.export_ms, ()), *{*loss.back}.difference(self.hit)}
-            back.update(name for time_ms, name in self.adopted if time_ms == loss.export_ms)
-            settled.append(replace(loss, back=tuple(name for name in loss.queues if name in back)))
+            restored = {*before.get(loss.export_ms, ()), *{*loss.back}.difference(self.hit)}
+            restored.update(name for time_ms, name in self.adopted if time_ms == loss.export_ms)
+            settled.append(
+                replace(loss, back=tuple(name for name in loss.queues if name in restored))
+            )
         return tuple(settled)
 
 

@@ -66,9 +66,9 @@ def flow_members(conflicts: Iterable[Conflict], jobs: Iterable[JobLine]) -> set[
             parents[key] = (key[0], parent)
 
     def root_of(key: JobKey) -> JobKey:
-        seen = set()
-        while key in parents and key not in seen:
-            seen.add(key)
+        visited = set()
+        while key in parents and key not in visited:
+            visited.add(key)
             key = parents[key]
         return key
 

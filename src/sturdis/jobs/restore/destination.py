@@ -176,7 +176,7 @@ class Destination(Struct, frozen=True):
         return self._run_jobs("check", ())[0]
 
     def check(self, entries: Sequence[Entry]) -> Sequence[str]:
-        """Return what `write` would do with each job, or `staged`."""
+        """Return the verdict that `write` would give each job, or "staged". Writes nothing."""
         arguments = chain(*((*entry.identity(), b"", b"-1") for entry in entries))
         verdicts = (reply.partition(" ")[0] for reply in self._run_jobs("check", arguments)[1:])
         return [_COARSE.get(verdict, verdict) for verdict in verdicts]
@@ -192,7 +192,7 @@ class Destination(Struct, frozen=True):
         return self._run_jobs("check", chain(*map(self._identity, entries)))[1:]
 
     def write(self, action: Action, entries: Sequence[Entry]) -> Sequence[str]:
-        """Restore jobs; return for each `back`, `present`, `before`, `conflict` or `duplicate`."""
+        """Restore jobs, and return a `survey.Verdict` for each, such as "back" or "present"."""
         arguments: list[bytes | int | str] = []
         for entry in entries:
             arguments += (*self._identity(entry), entry.stamp, *entry.content())

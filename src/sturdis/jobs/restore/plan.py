@@ -209,7 +209,7 @@ def link_children(survey: Survey) -> list[str]:
 
 
 def failed_children(survey: Survey, parents_gone_on: Iterable[str]) -> list[FailedChild]:
-    """Return the children that return as failed although their parents never saw them fail."""
+    """Return the children that are restored as failed while their parents still wait."""
     children, gone = [], set(parents_gone_on)
     for offset in survey.offsets(f"is_child AND state = 'failed' AND {RETURNING}"):
         job = survey.entry(offset).line
