@@ -233,13 +233,8 @@ class _Comparison:
                 outcome.has_all_events = accident.kind in ("drain", "clean", "remove") and bool(
                     exported.progress.last_event
                 )
-                ran = dict(
-                    zip(
-                        (state.name for state in self._part.record.queues),
-                        accident.ran,
-                        strict=False,
-                    )
-                )
+                names = [state.name for state in self._part.record.queues]
+                ran = dict(zip(names, accident.ran, strict=False))
                 outcome.jobs |= Counter(ran=ran.get(name, 0))
 
     def _compare_schedulers(self) -> None:
@@ -365,14 +360,17 @@ class _Comparison:
 
     def _results(self, name: Queue, parent: JobLine) -> Iterator[tuple[str, str]]:
         """Yield the awaited children that have completed since, with their return values."""
-        for queue, queue_events in self._events.items() if parent.dependencies else ():
+        if not parent.dependencies:
+            return
+        for queue, queue_events in self._events.items():
+            if queue.db != name.db:
+                continue
             base = queue.key("")
-            for child in parent.dependencies if queue.db == name.db else ():
-                last = (
-                    queue_events.last(child.removeprefix(base)) if child.startswith(base) else None
-                )
-                if last and last.kind == "completed":
-                    yield child, last.detail
+            for child in parent.dependencies:
+                if child.startswith(base):
+                    last = queue_events.last(child.removeprefix(base))
+                    if last.kind == "completed":
+                        yield child, last.detail
 
     def _lines(self, source: Path) -> Iterator[tuple[int, QueuePart]]:
         return (

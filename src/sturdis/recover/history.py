@@ -265,13 +265,7 @@ class History:
             self.jobs[job.id] = Job(
                 job.id, job.timestamp, undoes=loss, deduplication_id=job.deduplication_id
             )
-        ended = [
-            member
-            for _db, name, words in writes
-            if name == b"ZREM" and words[1] == b"repeat"
-            for member in words[2:]
-        ]
-        for name in [*self._schedulers] if b"repeat" in keys else ended:
+        for name in [*self._schedulers] if b"repeat" in keys else _removed_schedulers(writes):
             self._lose_scheduler(name, fate)
         if not keys.isdisjoint((b"meta", b"meta-paused")):
             self._lose_settings(is_own_pause=kind == "obliterate", is_undone=is_undone)
@@ -414,9 +408,8 @@ class History:
         self._last += 1
         job = self.jobs[name] = Job(name, timestamp, rank=self._last)
         saved_id = name.removesuffix(b"-" + timestamp)  # as `--new-ids` names it
-        for loss in (
-            open_loss for job_id in {name, saved_id} for open_loss in self._open.get(job_id, ())
-        ):
+        open_losses = [loss for job_id in {name, saved_id} for loss in self._open.get(job_id, ())]
+        for loss in open_losses:
             if loss.fate == "back":
                 continue
             if loss.job.timestamp == timestamp:
@@ -457,6 +450,14 @@ class History:
 
     def _set_counter(self, value: int) -> None:
         self._counter, self.last_id = value, max(self.last_id, value)
+
+
+def _removed_schedulers(writes: Sequence[Write]) -> list[bytes]:
+    members: list[bytes] = []
+    for _db, name, words in writes:
+        if name == b"ZREM" and words[1] == b"repeat":
+            members += words[2:]
+    return members
 
 
 def _is_same(job: Job, other: Job | None) -> bool:

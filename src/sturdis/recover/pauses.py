@@ -45,6 +45,8 @@ def pause(link: Link, outcomes: Sequence[Outcome]) -> None:
     """Pause the queues that need it, even if they are gone; errors as for `pausing.pause`."""
     note = Pause(log.who(), PAUSE_REASON, log.now())
     with Masters(link) as masters:
-        for outcome in (outcome for outcome in outcomes if outcome.pause_as):
-            with queues.selected(master := masters.link_of(outcome.queue), outcome.queue.db):
-                pausing.pause(master, outcome.queue, outcome.pause_as, note)
+        for outcome in outcomes:
+            if outcome.pause_as:
+                master = masters.link_of(outcome.queue)
+                with queues.selected(master, outcome.queue.db):
+                    pausing.pause(master, outcome.queue, outcome.pause_as, note)

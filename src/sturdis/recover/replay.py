@@ -67,7 +67,8 @@ class Replay:
         accidents = [event for event in undone if event.kind != "remove"]
         flushes = {event.offset for event in accidents if not event.base}
         needs_export = True
-        for unit in (unit for segment in found for unit in units(segment) if unit.offset >= start):
+        stream = (unit for segment in found for unit in units(segment) if unit.offset >= start)
+        for unit in stream:
             writes = self._detector.by_queue(unit)
             deletions = {
                 (deletion.db, deletion.base): deletion

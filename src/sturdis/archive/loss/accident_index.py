@@ -172,12 +172,7 @@ class Index:
                 counted = []
                 for deletion in trace.deletions:
                     if deletion.listed is None and known is None:
-                        known = {
-                            (indexed.offset, entry.db, entry.base): entry
-                            for part in self._parts(chain)
-                            for indexed in part.traces
-                            for entry in indexed.deletions
-                        }
+                        known = self._indexed_deletions(chain)
                     best = deletion
                     if deletion.listed is None and known:
                         best = known.get((trace.offset, deletion.db, deletion.base), deletion)
@@ -186,6 +181,15 @@ class Index:
                 yield replace(trace, deletions=tuple(counted))
         finally:
             counter.close()
+
+    def _indexed_deletions(self, chain: Chain) -> dict[tuple[object, ...], Deletion]:
+        """Return the deletions in a chain's index, by offset, database and queue."""
+        by_place: dict[tuple[object, ...], Deletion] = {}
+        for part in self._parts(chain):
+            for trace in part.traces:
+                for deletion in trace.deletions:
+                    by_place[trace.offset, deletion.db, deletion.base] = deletion
+        return by_place
 
 
 class Counter:

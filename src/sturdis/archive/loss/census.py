@@ -171,12 +171,9 @@ class Census:
             if queue and next(self._rows_below(queue), None):
                 possible.setdefault(db, set()).add(queue)
         self._owners = {db: Owners(candidates) for db, candidates in possible.items()}
-        with_jobs = (
-            candidate
-            for candidates in possible.values()
-            for candidate in candidates
-            if next(self.jobs(candidate), None)
-        )
+        with_jobs: list[Queue] = []
+        for candidates in possible.values():
+            with_jobs += (queue for queue in candidates if next(self.jobs(queue), None))
         return sorted(with_jobs, key=str)
 
     def _rows_below(self, queue: Queue) -> Iterator[tuple[bytes, int, int, bool, bool]]:

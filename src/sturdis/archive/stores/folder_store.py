@@ -98,9 +98,8 @@ class FolderStore:
             Path(unfinished).unlink(missing_ok=True)
 
     def _require_root(self) -> None:
-        if (
-            self._has_existed and not self._root.is_dir()
-        ):  # its disk was unmounted, or it was removed
+        # Never recreate a root that has vanished: its disk may have been unmounted.
+        if self._has_existed and not self._root.is_dir():
             raise store.unavailable(str(self), f"{self._root} is gone")
 
     @contextlib.contextmanager

@@ -441,15 +441,18 @@ class Book:
 
     def _results(self, account: Account, parent: JobLine) -> Iterator[tuple[str, str]]:
         """Yield the awaited children that have completed, with their return values."""
-        for child_account in self.accounts.values() if parent.dependencies else ():
+        if not parent.dependencies:
+            return
+        has_completed = "id = ? AND state = 'completed' AND step"
+        for child_account in self.accounts.values():
+            if child_account.name.db != account.name.db:
+                continue
             base = child_account.name.key("")
-            for child in parent.dependencies if child_account.name.db == account.name.db else ():
+            for child in parent.dependencies:
                 if child.startswith(base):
                     job = to_bytes(child.removeprefix(base))
-                    has_completed = "id = ? AND state = 'completed' AND step"
-                    for (value,) in self.select(
-                        child_account, "detail", has_completed, job
-                    ).fetchall():
+                    rows = self.select(child_account, "detail", has_completed, job)
+                    for (value,) in rows.fetchall():
                         yield child, to_text(value)
 
 

@@ -161,27 +161,20 @@ def _resolve_conflicts(survey: Survey, planned: Plan, *, new_ids: bool) -> None:
             renamed.add(offset)
     planned.conflicts = [*conflicts.values()]
     planned.duplicates = _named(survey, "verdict = 'duplicate'")
-    refused = [
-        *(conflict for position, conflict in conflicts.items() if position not in renamed),
-        *planned.duplicates,
-    ]
+    refused = [conflict for offset, conflict in conflicts.items() if offset not in renamed]
+    refused += planned.duplicates
     flows = flow_members(refused, map(survey.job, survey.offsets("1")))
     planned.left_out = {conflict.key for conflict in refused} | flows
-    survey.update(
-        "verdict = 'back', is_renamed = 1", "offset = ?", [(position,) for position in renamed]
-    )
+
+    def update(changes: str, offsets: Iterable[int]) -> None:
+        survey.update(changes, "offset = ?", [(offset,) for offset in offsets])
+
+    update("verdict = 'back', is_renamed = 1", renamed)
     if flows:
-        members = [
-            (position,)
-            for position in survey.offsets(RETURNING)
-            if key_of(survey.job(position)) in flows
-        ]
-        survey.update("verdict = 'in flow', is_renamed = 0", "offset = ?", members)
-        survey.update(
-            "verdict = 'conflict'",
-            "offset = ?",
-            [member for member in members if member[0] in renamed],
-        )
+        returning = survey.offsets(RETURNING)
+        members = [offset for offset in returning if key_of(survey.job(offset)) in flows]
+        update("verdict = 'in flow', is_renamed = 0", members)
+        update("verdict = 'conflict'", renamed.intersection(members))
     planned.renamed = _named(survey, f"is_renamed AND {RETURNING}")
     survey.renames = Renames({conflict.key: conflict for conflict in _named(survey, "is_renamed")})
 
