@@ -24,7 +24,7 @@ COPIED = (
 """Settings that decide how fast a server is."""
 
 _HARMLESS = re.compile(r"[a-z0-9 ]*")
-"""A value that cannot add a line to a configuration, whoever answered."""
+"""Matches values that cannot inject configuration lines, even from a hostile server."""
 
 JOBS = 3_000
 SECONDS = 20.0
@@ -34,7 +34,7 @@ POLL_SECONDS = 0.1
 
 LOAD = "sturdis.advise.load"
 COMPLETED = "bull:advise:completed"
-"""The module that adds and processes the jobs, and where they are counted."""
+"""The load generator's module, and the key in which its completed jobs are counted."""
 
 
 def run(link: Link, data_bytes: int, asked: str | None = None) -> Benchmark:
@@ -54,8 +54,8 @@ def run(link: Link, data_bytes: int, asked: str | None = None) -> Benchmark:
     with tempfile.TemporaryDirectory(prefix="sturdis-advise-") as name:
         folder = Path(name)
         try:
-            with scratch.serving(server.path, folder, settings) as (own, address):
-                return _measure(own, address, folder, server, data_bytes)
+            with scratch.serving(server.path, folder, settings) as (scratch_link, address):
+                return _measure(scratch_link, address, folder, server, data_bytes)
         except (EndedError, OSError) as error:
             raise _not_measured(server, str(error)) from error
 
@@ -91,8 +91,10 @@ def _measure(
             load.kill()
             load.wait()
     if not done:
-        told = (folder / "load.log").read_text(errors="replace").strip().splitlines()[-1:]
-        raise _not_measured(server, ": ".join((f"no job was completed in {SECONDS:.0f} s", *told)))
+        last_line = (folder / "load.log").read_text(errors="replace").strip().splitlines()[-1:]
+        raise _not_measured(
+            server, ": ".join((f"no job was completed in {SECONDS:.0f} s", *last_line))
+        )
     return Benchmark(str(server), done, data_bytes, _processor(link) - before)
 
 
@@ -109,5 +111,5 @@ def _wait(link: Link) -> int:
 def _processor(link: Link) -> float:
     """Return the server's CPU seconds: those of its main thread, if it reports them."""
     info: Mapping[str, str] = parse(text(ask(link, [("INFO", "cpu")])[0]))
-    end = "_main_thread" if "used_cpu_user_main_thread" in info else ""
-    return float(info[f"used_cpu_user{end}"]) + float(info[f"used_cpu_sys{end}"])
+    suffix = "_main_thread" if "used_cpu_user_main_thread" in info else ""
+    return float(info[f"used_cpu_user{suffix}"]) + float(info[f"used_cpu_sys{suffix}"])

@@ -44,7 +44,9 @@ def tightest_rooms(rooms: Mapping[str, Sequence[Room]]) -> tuple[Room, ...]:
 def all_tips(tips: Mapping[str, Sequence[Tip]]) -> tuple[Tip, ...]:
     """Return the tips of all masters, each once, with the masters that it is for."""
     masters: dict[Tip, list[str]] = {}
-    for master, own in tips.items():
-        for tip in own:
+    for master, its_tips in tips.items():
+        for tip in its_tips:
             masters.setdefault(tip, []).append(master)
-    return tuple(replace(tip, seen=f"{', '.join(on)}: {tip.seen}") for tip, on in masters.items())
+    return tuple(
+        replace(tip, seen=f"{', '.join(names)}: {tip.seen}") for tip, names in masters.items()
+    )

@@ -19,9 +19,9 @@ class Move(Struct, frozen=True):
     """The resources whose headroom it raises."""
     gain: str
     jobs: str
-    """What it costs in jobs."""
+    """The risk of losing jobs with this option."""
     work: str
-    """What it costs in work."""
+    """The effort that this option takes."""
 
 
 MOVES: Sequence[Move] = (
@@ -70,10 +70,10 @@ MOVES: Sequence[Move] = (
 
 
 class Verdict(Struct, frozen=True):
-    """Whether to stay."""
+    """Whether the current server is enough, with the explanation."""
 
     stay: bool | None
-    """None: that cannot be said."""
+    """True to stay, False to scale; None if the measurement cannot tell."""
     text: str
 
 
@@ -89,21 +89,21 @@ MORE_MASTERS = Move(
 
 def helping(found: Sequence[Room], *, is_cluster: bool = False) -> tuple[Move, ...]:
     """Return the moves that relieve the first bottleneck."""
-    ends = room.first(found)
+    bottleneck = room.first(found)
     moves = (MOVES[0], MORE_MASTERS) if is_cluster else MOVES
-    return tuple(move for move in moves if ends is not None and ends.name in move.helps)
+    return tuple(move for move in moves if bottleneck is not None and bottleneck.name in move.helps)
 
 
 def judge(
     found: Sequence[Room], load: Workload, *, is_replica: bool, coverage: Coverage = WHOLE
 ) -> Verdict:
-    """Return whether the server can be left alone, and else what to do first."""
-    ends = room.first(found)
+    """Return whether the server has enough headroom, and otherwise what to do first."""
+    bottleneck = room.first(found)
     if is_replica:
         return Verdict(None, "this is a replica: the load of its master is what counts")
-    if ends is None or ends.times is None:
+    if bottleneck is None or bottleneck.times is None:
         return Verdict(None, "unknown: the server reports none of the figures")
-    if coverage.lacks_nodes and ends.times >= COMFORTABLE:
+    if coverage.lacks_nodes and bottleneck.times >= COMFORTABLE:
         return Verdict(
             None, "the masters that answered have headroom, but one of the others may not"
         )
@@ -114,17 +114,17 @@ def judge(
             f"no job was added or finished in {load.seconds:.0f} s{among}, so this says nothing of "
             "a busy hour: run it in one, or for longer with --seconds",
         )
-    ways = helping(found, is_cluster=coverage.nodes > 1)
-    times, names = shown(ends.times), ", or ".join(move.to for move in ways)
-    if ends.times >= COMFORTABLE:
+    options = helping(found, is_cluster=coverage.nodes > 1)
+    times, names = shown(bottleneck.times), ", or ".join(move.to for move in options)
+    if bottleneck.times >= COMFORTABLE:
         return Verdict(
             stay=True,
-            text=f"stay: headroom is {times}, limited by the {ends.name}. When it falls below "
-            f"{COMFORTABLE:.0f}x, scale with {names}",
+            text=f"stay: headroom is {times}, limited by the {bottleneck.name}. "
+            f"When it falls below {COMFORTABLE:.0f}x, scale with {names}",
         )
     return Verdict(
         stay=False,
-        text=f"scale up: headroom is only {times}, limited by the {ends.name}. Apply the "
+        text=f"scale up: headroom is only {times}, limited by the {bottleneck.name}. Apply the "
         f"tuning above; if that is not enough, scale with {names}",
     )
 

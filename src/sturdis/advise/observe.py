@@ -21,10 +21,10 @@ SEARCH_SECONDS = 5.0
 """Longest search for queues: enough for about ten million keys."""
 
 LOOK_SECONDS = 15.0
-"""About how long its queues are looked at."""
+"""Approximate time limit for reading the queues that were found."""
 
 MEASURED = 100
-"""Queues of which a job's data is measured."""
+"""Number of queues from which one job is sampled for the size of its data."""
 
 USUAL_BYTES = 150
 """Assumed size of a job's data if there is no job to measure."""
@@ -53,14 +53,15 @@ def observe(address: Address, pause: Callable[[], object]) -> Observed:
         search = search_queues(
             link, seconds=SEARCH_SECONDS, look_seconds=LOOK_SECONDS, one_node=True
         )
-        found = search.queues
-        data_bytes = _data_bytes(link, found)
-        sizes = _sizes(link, found)
+        snapshots = search.queues
+        data_bytes = _data_bytes(link, snapshots)
+        sizes = _sizes(link, snapshots)
         first = Sample(time.monotonic(), _statistics(link), sizes)
     pause()
     with Link(address) as link:  # a new one: the server may close idle connections
-        at, info = time.monotonic(), _statistics(link)  # first: the statistics count our commands
-        last = Sample(at, info, _sizes(link, found))
+        # INFO comes first, so that it does not count our reads.
+        at, info = time.monotonic(), _statistics(link)
+        last = Sample(at, info, _sizes(link, snapshots))
     if first.info.get("run_id") != last.info.get("run_id"):
         raise TargetError(
             "target.lost",
@@ -76,36 +77,45 @@ def _statistics(link: Link) -> Mapping[str, str]:
 
 
 def _by_database(
-    found: Iterable[QueueSnapshot],
+    snapshots: Iterable[QueueSnapshot],
 ) -> Iterable[tuple[int | None, Sequence[QueueSnapshot]]]:
-    for db, group in groupby(found, key=lambda one: one.queue.db):
+    for db, group in groupby(snapshots, key=lambda snapshot: snapshot.queue.db):
         yield db, tuple(group)
 
 
-def _sizes(link: Link, found: Sequence[QueueSnapshot]) -> dict[Queue, QueueSize]:
+def _sizes(link: Link, snapshots: Sequence[QueueSnapshot]) -> dict[Queue, QueueSize]:
     sizes = {}
-    for db, own in _by_database(found):
+    for db, in_db in _by_database(snapshots):
         with queue_reader.selected(link, db):
-            asked = ((("GET", one.queue.key("id")), *one.queue.counting()) for one in own)
-            replies = ask_each(link, asked)
-        for one, (counter, *counts) in zip(own, replies, strict=True):
-            is_held = one.is_paused or one.is_limited
-            sizes[one.queue] = QueueSize(count(counter), queues.counted(counts)[0], is_held)
+            commands = (
+                (("GET", snapshot.queue.key("id")), *snapshot.queue.counting())
+                for snapshot in in_db
+            )
+            replies = ask_each(link, commands)
+        for snapshot, (counter, *counts) in zip(in_db, replies, strict=True):
+            is_held = snapshot.is_paused or snapshot.is_limited
+            sizes[snapshot.queue] = QueueSize(count(counter), queues.counted(counts)[0], is_held)
     return sizes
 
 
-def _data_bytes(link: Link, found: Sequence[QueueSnapshot]) -> int:
+def _data_bytes(link: Link, snapshots: Sequence[QueueSnapshot]) -> int:
     sizes: list[int] = []
-    for db, own in _by_database(found[:MEASURED]):
+    for db, in_db in _by_database(snapshots[:MEASURED]):
         with queue_reader.selected(link, db):
-            ended = ask_each(
+            last_finished = ask_each(
                 link,
-                ([("ZRANGE", one.queue.key(part), -1, -1) for part in FINISHED] for one in own),
+                (
+                    [("ZRANGE", snapshot.queue.key(part), -1, -1) for part in FINISHED]
+                    for snapshot in in_db
+                ),
             )
             jobs = [
-                one.queue.key(job)
-                for one, replies in zip(own, ended, strict=True)
-                for job in (*one.next_jobs, *(id_ for reply in replies for id_ in texts(reply)))[:1]
+                snapshot.queue.key(job)
+                for snapshot, replies in zip(in_db, last_finished, strict=True)
+                for job in (
+                    *snapshot.next_jobs,
+                    *(id_ for reply in replies for id_ in texts(reply)),
+                )[:1]
             ]
             sizes += map(count, ask(link, (("HSTRLEN", job, "data") for job in jobs)))
     return round(statistics.median(sizes)) if sizes else USUAL_BYTES

@@ -32,8 +32,10 @@ MONTH = 30 * 86_400
 """Longest forecast that is reported, in seconds."""
 
 TREND_SECONDS = 60
-"""Shortest measurement that says when memory will be full, unless a backlog grows: events and kept
-jobs only grow up to their limits."""
+"""Minimum measurement in seconds for a memory forecast, unless a backlog is growing.
+
+In a shorter one, growth may only be events and retained jobs filling up to their limits.
+"""
 
 
 class Room(Struct, frozen=True):
@@ -49,12 +51,12 @@ class Benchmark(Struct, frozen=True):
     """The result of running BullMQ jobs on a scratch server."""
 
     server: str
-    """Its product and version."""
+    """The scratch server's product and version."""
     jobs: int
     data_bytes: int
     """Bytes of data in each job."""
     processor: float
-    """Seconds of the thread that runs commands."""
+    """CPU seconds used by the thread that runs commands."""
 
     @property
     def most(self) -> float:
@@ -69,12 +71,12 @@ def rooms(
 
     Args:
         facts: The server.
-        load: What it does.
+        load: Its measured workload.
         downtime: How long a restart may take, in seconds.
-        benchmark: How many jobs its like can process, if that was measured.
+        benchmark: The throughput of a scratch server with the same settings, if measured.
     """
     info = {} if isinstance(facts.info, Unseen) else facts.info
-    found = (
+    resources = (
         _memory(facts, info, load),
         _processor(load),
         *(() if benchmark is None else [_benchmark(load, benchmark)]),
@@ -83,8 +85,8 @@ def rooms(
         _disk(facts, info),
         _clients(info),
     )
-    known = sorted((one for one in found if one.times is not None), key=_times)
-    return (*known, *(one for one in found if one.times is None))
+    known = sorted((room for room in resources if room.times is not None), key=_times)
+    return (*known, *(room for room in resources if room.times is None))
 
 
 def _times(room: Room) -> float:
@@ -99,49 +101,50 @@ def _memory(facts: ServerFacts, info: Mapping[str, str], load: Workload) -> Room
     number = _numbers(info)
     limit, limited_by = number("maxmemory"), "maxmemory"
     if not limit and isinstance(facts.machine, Machine):
-        whole = facts.machine.memory_limit
-        limit = 0 if isinstance(whole, Unseen) else whole * specs.MAXMEMORY_PERCENT // 100
+        available = facts.machine.memory_limit
+        limit = 0 if isinstance(available, Unseen) else available * specs.MAXMEMORY_PERCENT // 100
         limited_by = f"what {facts.machine.limited_by} leaves for data; no maxmemory is set"
     used = replies.counted_memory(info)
     if not limit or not number("used_memory"):
         why = f"{human_bytes(used)} are used; no maxmemory is set, and its machine is not visible"
         return Room("memory", None, why)
     empty = number("used_memory_startup")
-    seen = f"{human_bytes(used)} of {human_bytes(limit)} ({limited_by})"
-    left = FULL * limit - used
+    evidence = f"{human_bytes(used)} of {human_bytes(limit)} ({limited_by})"
+    free = FULL * limit - used
     is_trend = load.falls_behind or load.seconds >= TREND_SECONDS
-    if is_trend and load.growth * MONTH > left > 0:
+    if is_trend and load.growth * MONTH > free > 0:
         grown = human_bytes(round(load.growth * load.seconds))
-        seen += f"; the data grew by {grown} in {lasting(load.seconds)}: full in "
-        seen += f"{lasting(left / load.growth)} at that rate"
-    return Room("memory", _ratio(FULL * limit - empty, used - empty), seen)
+        evidence += f"; the data grew by {grown} in {lasting(load.seconds)}: full in "
+        evidence += f"{lasting(free / load.growth)} at that rate"
+    return Room("memory", _ratio(FULL * limit - empty, used - empty), evidence)
 
 
 def _benchmark(load: Workload, benchmark: Benchmark) -> Room:
-    each = 1e6 * benchmark.processor / benchmark.jobs
-    seen = (
+    microseconds_per_job = 1e6 * benchmark.processor / benchmark.jobs
+    data_size = human_bytes(benchmark.data_bytes)
+    evidence = (
         f"{load.finished:.0f} of {benchmark.most:.0f} jobs/s: on this machine {benchmark.server} "
+        f"takes {microseconds_per_job:.0f} µs for a job with {data_size} of data"
     )
-    seen += f"takes {each:.0f} µs for a job with {human_bytes(benchmark.data_bytes)} of data"
-    return Room("benchmark", _ratio(benchmark.most, load.finished), seen)
+    return Room("benchmark", _ratio(benchmark.most, load.finished), evidence)
 
 
 def _processor(load: Workload) -> Room:
     if load.processor is None:
         return Room("processor", None, "INFO does not report CPU time")
     used = max(load.processor, load.lasting or 0.0, load.in_scripts)
-    seen = f"{100 * load.processor:.1f} % of the one core that runs commands"
+    evidence = f"{100 * load.processor:.1f} % of the one core that runs commands"
     if load.threads > 1:
-        seen = f"{100 * load.processor:.1f} % of one core, in {load.threads} threads together"
+        evidence = f"{100 * load.processor:.1f} % of one core, in {load.threads} threads together"
     if used == load.lasting:
-        seen += f"; {100 * used:.1f} % since its start, which counts here"
+        evidence += f"; {100 * used:.1f} % since its start, which counts here"
     elif used > load.processor:
-        seen += f"; scripts took {100 * used:.1f} % of the time"
+        evidence += f"; scripts took {100 * used:.1f} % of the time"
     # One busy queue keeps one thread busy, and many queues all of them; INFO does not say which.
     least, most = _ratio(FULL, used), _ratio(FULL * load.threads, used)
     if least < COMFORTABLE <= most:
-        return Room("processor", None, f"{seen}; INFO does not say how busy each one is")
-    return Room("processor", least if least >= COMFORTABLE else most, seen)
+        return Room("processor", None, f"{evidence}; INFO does not say how busy each one is")
+    return Room("processor", least if least >= COMFORTABLE else most, evidence)
 
 
 def _restart(info: Mapping[str, str], downtime: float) -> Room:
@@ -150,16 +153,16 @@ def _restart(info: Mapping[str, str], downtime: float) -> Room:
     if not size:
         return Room("restart", None, "INFO does not say how much a restart loads")
     seconds = size / LOAD_BYTES_PER_SECOND
-    seen = f"{human_bytes(size)} load in {lasting(max(1, seconds))} or less"
-    seen += f", of the {lasting(downtime)} accepted"
-    return Room("restart", _ratio(downtime, seconds), seen)
+    evidence = f"{human_bytes(size)} load in {lasting(max(1, seconds))} or less"
+    evidence += f", of the {lasting(downtime)} accepted"
+    return Room("restart", _ratio(downtime, seconds), evidence)
 
 
 def _fork(info: Mapping[str, str]) -> Iterator[Room]:
-    """Yield how long a fork stops all clients, if there has been one."""
-    if taken := _numbers(info)("latest_fork_usec") / 1e6:
-        seen = f"the last fork blocked all clients for {1000 * taken:.1f} ms"
-        yield Room("fork", _ratio(FORK_SECONDS, taken), seen)
+    """Yield the headroom of the fork pause, if the server has ever forked."""
+    if fork_seconds := _numbers(info)("latest_fork_usec") / 1e6:
+        evidence = f"the last fork blocked all clients for {1000 * fork_seconds:.1f} ms"
+        yield Room("fork", _ratio(FORK_SECONDS, fork_seconds), evidence)
 
 
 def _disk(facts: ServerFacts, info: Mapping[str, str]) -> Room:
@@ -170,8 +173,8 @@ def _disk(facts: ServerFacts, info: Mapping[str, str]) -> Room:
     if not isinstance(free, int):
         return Room("disk", None, free.reason)
     file, data = number("aof_current_size"), number("aof_base_size", "used_memory_dataset")
-    seen = f"{human_bytes(free)} free beside a file of {human_bytes(file)}"
-    return Room("disk", _ratio(free + file, COPIES * data), seen)
+    evidence = f"{human_bytes(free)} free beside a file of {human_bytes(file)}"
+    return Room("disk", _ratio(free + file, COPIES * data), evidence)
 
 
 def _clients(info: Mapping[str, str]) -> Room:

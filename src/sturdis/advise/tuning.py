@@ -20,16 +20,16 @@ SLOW_MILLISECONDS = 10.0
 """Average time of a command that other clients notice: BullMQ's own take below 0.2 ms."""
 
 HALF = 0.5
-"""Share of the time below which the server does not hold workers up."""
+"""CPU share below which the server is not what limits the workers."""
 
 BUSY = 0.1
 """Share of a core below which nothing is worth tuning."""
 
 STARVED = 2
-"""How many times longer scripts take than the server has a core, from which it waits for one."""
+"""Ratio of script wall time to CPU time above which the server is waiting for a core."""
 
 SCRIPTS_A_JOB = 10
-"""Scripts for each job from which most are for something else: a job takes about three."""
+"""Script calls per job above which most calls are overhead. A job needs about three."""
 
 
 class Tip(Struct, frozen=True):
@@ -43,11 +43,11 @@ class Tip(Struct, frozen=True):
 
 def tips(spec: Spec, facts: ServerFacts, load: Workload) -> tuple[Tip, ...]:
     """Return the tips, the most useful last."""
-    found = checks.check(spec, facts).findings
+    findings = checks.check(spec, facts).findings
     sizes = (
-        Tip(one.check, one.seen, one.do)
-        for one in found
-        if one.check in ABOUT_SIZE and one.verdict in {Verdict.WARN, Verdict.FAIL}
+        Tip(finding.check, finding.seen, finding.do)
+        for finding in findings
+        if finding.check in ABOUT_SIZE and finding.verdict in {Verdict.WARN, Verdict.FAIL}
     )
     return (
         *_sockets(facts, load),
@@ -86,7 +86,7 @@ def _workers(load: Workload) -> Iterator[Tip]:
 
 
 def _scripts(load: Workload) -> Iterator[Tip]:
-    calls = sum(one.calls for one in load.mix if one.name in SCRIPTS) / load.seconds
+    calls = sum(command.calls for command in load.mix if command.name in SCRIPTS) / load.seconds
     jobs = load.added + load.finished
     if (load.processor or 0.0) < BUSY or calls <= SCRIPTS_A_JOB * max(jobs, 1):
         return
@@ -100,18 +100,18 @@ def _scripts(load: Workload) -> Iterator[Tip]:
 
 def _slow(facts: ServerFacts, load: Workload) -> Iterator[Tip]:
     slow: Sequence[str] = [
-        f"{one.name} takes {one.milliseconds_each:.0f} ms, {one.calls} times in "
+        f"{command.name} takes {command.milliseconds_each:.0f} ms, {command.calls} times in "
         f"{load.seconds:.0f} s"
-        for one in load.mix
-        if one.milliseconds_each >= SLOW_MILLISECONDS and one.name != "info"
+        for command in load.mix
+        if command.milliseconds_each >= SLOW_MILLISECONDS and command.name != "info"
     ]
     if slow and not load.counts_waiting:
-        look = facts.commands.redis("slowlog", "get", "10")
+        slowlog = facts.commands.redis("slowlog", "get", "10")
         yield Tip(
             "processor",
             f"all clients wait for slow commands: {'; '.join(slow[:3])}",
-            f"{look}    shows who sends them; use SCAN for KEYS, and add, clean and list at most "
-            "1,000 jobs at once",
+            f"{slowlog}    shows who sends them; use SCAN for KEYS, and add, clean and list "
+            "at most 1,000 jobs at once",
         )
 
 

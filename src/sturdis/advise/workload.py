@@ -15,14 +15,14 @@ SCRIPTS = frozenset({"eval", "evalsha", "fcall"})
 """Commands that run scripts, and with them nearly all that BullMQ does."""
 
 LEAST_RISE = 0.1
-"""Share of the added jobs that must stay for a backlog to grow: some are always under way."""
+"""Share of added jobs that must remain unfinished to count as a growing backlog."""
 
 
 class QueueSize(Struct, frozen=True):
     """The jobs of a queue at one moment."""
 
     counter: int
-    """Jobs that were ever added: BullMQ counts them, also those with an id of their own."""
+    """BullMQ's id counter: the number of jobs ever added, including those with custom ids."""
     counts: Mapping[str, int]
     """Jobs by state."""
     is_held: bool = False
@@ -44,7 +44,7 @@ class CommandUse(Struct, frozen=True):
     name: str
     calls: int
     microseconds: int
-    """All calls together, with what a script called."""
+    """Total time of all calls. For a script it includes the commands that the script ran."""
 
     @property
     def milliseconds_each(self) -> float:
@@ -62,20 +62,20 @@ class Workload(Struct, frozen=True):
     finished: float
     """Jobs that were completed, failed or removed."""
     waiting: int
-    """Jobs that a worker could have taken at the end."""
+    """Jobs that were ready for a worker at the last sample."""
     kept: float
-    """Finished jobs that stayed."""
+    """Growth in the number of retained completed and failed jobs."""
     commands: float
     processor: float | None
     """Share of a core that the thread which runs commands used; None: the server does not say."""
     system: float
     """The part of it that the kernel used, mostly to read from clients and write to them."""
     lasting: float | None
-    """The same share as `processor` since the server started; None: it started lately."""
+    """The average of `processor` since the server started; None within its first hour."""
     growth: float
     """Bytes by which the data grew."""
     mix: Sequence[CommandUse]
-    """By the time that they took, the longest first."""
+    """The commands used, sorted by total time with the largest first."""
     threads: int = 1
     """How many threads run commands. With several, `processor` is their sum."""
     counts_waiting: bool = False
@@ -86,7 +86,7 @@ class Workload(Struct, frozen=True):
         """Share of the time in which a script ran, and nothing else could; 0: not known."""
         if self.counts_waiting:
             return 0.0
-        spent = sum(one.microseconds for one in self.mix if one.name in SCRIPTS)
+        spent = sum(command.microseconds for command in self.mix if command.name in SCRIPTS)
         return spent / 1e6 / self.seconds
 
     @property
@@ -100,8 +100,10 @@ def between(first: Sample, last: Sample) -> Workload:
     seconds = max(last.at - first.at, 0.001)
     pairs = [(first.queues[queue], now) for queue, now in last.queues.items()]
     added = sum(max(0, now.counter - before.counter) for before, now in pairs)
-    risen = sum(queues.unfinished(now.counts) - queues.unfinished(was.counts) for was, now in pairs)
-    kept = sum(_ended(now) - _ended(before) for before, now in pairs)
+    backlog_growth = sum(
+        queues.unfinished(now.counts) - queues.unfinished(before.counts) for before, now in pairs
+    )
+    retained = sum(_ended(now) - _ended(before) for before, now in pairs)
 
     def rate(name: str) -> float:
         return max(0.0, _figure(last.info, name) - _figure(first.info, name)) / seconds
@@ -113,9 +115,9 @@ def between(first: Sample, last: Sample) -> Workload:
         seconds=seconds,
         queues=len(pairs),
         added=added / seconds,
-        finished=max(0, added - risen) / seconds,
+        finished=max(0, added - backlog_growth) / seconds,
         waiting=sum(_takeable(now) for _before, now in pairs),
-        kept=max(0, kept) / seconds,
+        kept=max(0, retained) / seconds,
         commands=rate("total_commands_processed"),
         processor=rate(user) + rate(system) if has_processor else None,
         system=rate(system),
@@ -140,11 +142,11 @@ def _figure(info: Mapping[str, str], name: str) -> float:
 
 
 def _processor_fields(info: Mapping[str, str]) -> tuple[str, str]:
-    """Return the fields with the time of the thread that runs commands, or of all."""
-    own = ("used_cpu_user_main_thread", "used_cpu_sys_main_thread")
+    """Return the INFO fields for user and system CPU time: the main thread's, if available."""
+    main_thread = ("used_cpu_user_main_thread", "used_cpu_sys_main_thread")
     # Dragonfly reports as its main thread whichever one answers.
-    has_own = own[0] in info and not servers.is_dragonfly(info)
-    return own if has_own else ("used_cpu_user", "used_cpu_sys")
+    has_main_thread = main_thread[0] in info and not servers.is_dragonfly(info)
+    return main_thread if has_main_thread else ("used_cpu_user", "used_cpu_sys")
 
 
 def _since_start(info: Mapping[str, str], user: str, system: str) -> float | None:
@@ -172,4 +174,4 @@ def _mix(first: Mapping[str, str], last: Mapping[str, str]) -> tuple[CommandUse,
         if calls > 0 and spent >= 0:
             name = field.removeprefix("cmdstat_").replace("|", " ")
             used.append(CommandUse(name, calls, spent))
-    return tuple(sorted(used, key=lambda one: -one.microseconds))
+    return tuple(sorted(used, key=lambda command: -command.microseconds))

@@ -1,1 +1,1 @@
-"""`sturdis connect`: the connection that BullMQ needs to reach a server."""
+"""`connect`: print the connection settings that BullMQ needs to reach a server."""

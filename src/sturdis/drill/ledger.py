@@ -66,8 +66,8 @@ class History:
 
         Completion does not count, because a worker finishes a job from its own memory.
         """
-        seen = (self.acknowledged, *self.started)
-        return max((event.at for event in seen if event), default=0)
+        sightings = (self.acknowledged, *self.started)
+        return max((event.at for event in sightings if event), default=0)
 
     @property
     def due(self) -> int:

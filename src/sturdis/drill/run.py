@@ -392,7 +392,7 @@ def report_drill(named: str | None = None) -> "Report":
     """Return the report of a stored run.
 
     Args:
-        named: Its name, the beginning of that, or its folder; None: the latest.
+        named: The run's name, a prefix of it, or its folder; None for the latest run.
 
     Raises:
         DrillError: `drill.no_run`, `drill.log_damaged` or `drill.log_lost`. Damaged is also a

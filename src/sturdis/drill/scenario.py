@@ -129,12 +129,12 @@ def judge_figures(
         if figure is None:
             findings.append((Verdict.UNKNOWN, f"{name} was not measured; expected {expectation}"))
             continue
-        seen = f"{name} {figure:g}{_of(expectation.of, figures)}"
+        measured = f"{name} {figure:g}{_of(expectation.of, figures)}"
         if expectation.holds(figure):
-            findings.append((Verdict.PASS, f"{seen}{AS_EXPECTED}{expectation}"))
+            findings.append((Verdict.PASS, f"{measured}{AS_EXPECTED}{expectation}"))
         else:
             verdict = Verdict.UNKNOWN if name == UNMET else Verdict.FAIL
-            findings.append((verdict, f"{seen}; expected {expectation}"))
+            findings.append((verdict, f"{measured}; expected {expectation}"))
     return findings
 
 

@@ -49,8 +49,8 @@ def read_yaml(path: Path, kind: str, *, do: str) -> str:
 
     Args:
         path: The file.
-        kind: What it should be, for people: `drill`.
-        do: What to do if it cannot be read.
+        kind: The file's kind in error messages, such as `drill`.
+        do: The advice in the error if it cannot be read.
 
     Raises:
         DrillError: `drill.unreadable`.

@@ -37,7 +37,7 @@ class DrillRun:
     folder: Path
     """The run's own folder, for its logs, undo journal and data."""
     name: str
-    """Distinguishes its keys from those of other runs."""
+    """A unique id, which is part of the run's key prefix."""
     modules: Path | None = None
     """A folder with the Node BullMQ in its node_modules; None: only Python makes load."""
 
@@ -108,7 +108,7 @@ class Load(Protocol):
         """Have the producers add no more."""
 
     def wait_until_added(self, seconds: float) -> None:
-        """Return when each add has an answer, or is logged as in doubt."""
+        """Wait until every add has a reply, or is logged as in doubt."""
 
     def end(self) -> None:
         """Close the workers."""
@@ -135,7 +135,7 @@ class Stage:
 
 
 class Target(Protocol):
-    """What drills break."""
+    """A server or deployment that drills can run against."""
 
     @property
     def server(self) -> str:

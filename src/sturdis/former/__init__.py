@@ -32,14 +32,14 @@ def moved() -> dict[str, dict[str, tuple[str, str]]]:
     import tomllib
     from importlib import resources
 
-    found: dict[str, dict[str, tuple[str, str]]] = {}
+    by_module: dict[str, dict[str, tuple[str, str]]] = {}
     for table in resources.files(__name__).joinpath("moved").iterdir():
         for module, homes in tomllib.loads(table.read_text()).items():
-            names = found.setdefault(f"{PACKAGE}.{module}", {})
+            names = by_module.setdefault(f"{PACKAGE}.{module}", {})
             for home, entries in homes.items():
                 for entry in entries.split():
                     names[entry.partition("=")[0]] = f"{PACKAGE}.{home}", entry.rpartition("=")[2]
-    return found
+    return by_module
 
 
 def today(module: str, name: str) -> tuple[str, str]:

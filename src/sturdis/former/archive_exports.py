@@ -1,4 +1,4 @@
-"""The `archive` commands for exports as b8210ee offered them, on top of `backup`."""
+"""The `archive` commands for exports with the API of release b8210ee, on top of `backup`."""
 
 from collections.abc import Callable, Sequence
 

@@ -41,7 +41,7 @@ class Outcome(verdict.Outcome):
     phases: tuple[Phase, ...] = ()
 
     def lines(self) -> list[str]:
-        """Return the account and the reasons, for people."""
+        """Return the account and the reasons as text."""
         return list(report.outcome_lines(self))
 
 
@@ -56,7 +56,7 @@ class DrillRequest:
     keep: bool = False
     cluster: ClusterRequest | None = None
     spec: Spec = field(default_factory=Spec)
-    """Of the deployment in the cluster."""
+    """The spec of the deployment in the cluster."""
 
 
 class Hear(Protocol):
@@ -93,7 +93,9 @@ def drill(
             scenario, choices, seed=changes.seed, rounds=changes.rounds, folder=place
         )
         events = log.read(place) if result.account else ()
-    phases = sorted((one for one in events if isinstance(one, Phase)), key=lambda one: one.at)
+    phases = sorted(
+        (event for event in events if isinstance(event, Phase)), key=lambda event: event.at
+    )
     return Outcome(**vars(result), phases=tuple(phases))
 
 
@@ -103,7 +105,9 @@ def list_drills(request: DrillRequest) -> tuple[run.ListedDrill, ...]:
     if not wanted:
         return run.list_drills(_choices(request))
     with run._target(_choices(request)) as target:  # noqa: SLF001  it lists shipped drills only
-        return tuple(run.ListedDrill(one, tuple(target.lacking(one))) for one in wanted)
+        return tuple(
+            run.ListedDrill(scenario, tuple(target.lacking(scenario))) for scenario in wanted
+        )
 
 
 def run_drills(request: DrillRequest, hear: Hear) -> tuple[StoredRun, ...]:

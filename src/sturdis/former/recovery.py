@@ -1,4 +1,4 @@
-"""The sources of lost jobs as b8210ee offered them, on top of `recover`."""
+"""Recovery of lost jobs with the API of release b8210ee, on top of `recover`."""
 
 from collections.abc import Generator, Mapping, Sequence
 from pathlib import Path
@@ -33,7 +33,7 @@ EXAMPLES, PAGE = 8, 500
 
 
 class Recovered(Struct, frozen=True):
-    """What the archive says about the deleted jobs."""
+    """The deleted jobs that were found in the archive."""
 
     events: Sequence[Event]
     """The accidents and removals after the point. If there is none, no file was written."""
@@ -59,29 +59,37 @@ def recover_from_stream(
     with temporary_folder("undo") as folder:
         search = stream.Search(request, folder, tell, scratch)
         lost = search.follow()
-        found = search.found(lost)
-        if not found.events:
-            return Recovered((), found.start_ms, found.end_ms, found.gaps)
+        summary = search.found(lost)
+        if not summary.events:
+            return Recovered((), summary.start_ms, summary.end_ms, summary.gaps)
         search.write(lost, path)
 
     def ids(fate: str) -> dict[Queue, list[str]]:
-        return {one.queue: one.examples[fate] for one in found.outcomes if fate in one.examples}
+        return {
+            outcome.queue: outcome.examples[fate]
+            for outcome in summary.outcomes
+            if fate in outcome.examples
+        }
 
     return Recovered(
-        found.events,
-        found.start_ms,
-        found.end_ms,
-        found.gaps,
-        [one.queue for one in lost if not one.is_empty],
-        sum(one.jobs["back"] for one in found.outcomes),
+        summary.events,
+        summary.start_ms,
+        summary.end_ms,
+        summary.gaps,
+        [queue_loss.queue for queue_loss in lost if not queue_loss.is_empty],
+        sum(outcome.jobs["back"] for outcome in summary.outcomes),
         ids("removed"),
-        {one.queue: one.removed_schedulers for one in found.outcomes if one.removed_schedulers},
+        {
+            outcome.queue: outcome.removed_schedulers
+            for outcome in summary.outcomes
+            if outcome.removed_schedulers
+        },
         ids("reused"),
         ids("interrupted"),
         frozenset(
-            (one.queue.db, one.queue.key(to_text(loss.job.id)))
-            for one in lost
-            for loss in one.restored
+            (queue_loss.queue.db, queue_loss.queue.key(to_text(loss.job.id)))
+            for queue_loss in lost
+            for loss in queue_loss.restored
             if loss.has_hash
         ),
     )
@@ -145,12 +153,13 @@ def losses(record: Record, queues: Sequence[QueueState], listing: Listing) -> tu
 
 def require_queues(store: Store, record: Record, names: Sequence[Queue]) -> None:
     """Refuse names that an export lacks, with `archive.moment`."""
-    bases = {one.name.base for one in record.queues}
-    for name in (one for one in names if one.base not in bases):
+    bases = {state.name.base for state in record.queues}
+    for name in (queue for queue in names if queue.base not in bases):
+        exported = [state.name.short for state in record.queues]
         raise ArchiveError(
             "archive.moment",
             f"the export of {shown_time(record.time_ms)} has no queue {name}",
-            why=f"it has {units.listed([one.name.short for one in record.queues], 8) or 'none'}",
+            why=f"it has {units.listed(exported, 8) or 'none'}",
             do=f"name a time with --to; `{sturdis()} archive list {store}` shows the exports",
         )
 
@@ -179,8 +188,8 @@ class Missing(Struct, frozen=True):
         if self.ran == "unknown":
             return 0
         if self.state == "active":
-            some = [replace(job, place=b"") for job in self.jobs]
-            export.save(self.queue, "waiting", some, self.release)
+            jobs = [replace(job, place=b"") for job in self.jobs]
+            export.save(self.queue, "waiting", jobs, self.release)
         else:
             export.save(self.queue, self.state, self.jobs, self.release)
         return len(self.jobs)
@@ -205,10 +214,12 @@ def find_missing(
             for name in (line.id, Conflict.of(line).new_id)
         }
     for group, ids in groups.items():
-        some = {name: lines[group.queue, name] for name in ids if (group.queue, name) in lines}
-        if some:
-            jobs = [_job(name, line) for name, line in some.items()]
-            release = next(iter(some.values())).major or 0
+        group_lines = {
+            name: lines[group.queue, name] for name in ids if (group.queue, name) in lines
+        }
+        if group_lines:
+            jobs = [_job(name, line) for name, line in group_lines.items()]
+            release = next(iter(group_lines.values())).major or 0
             yield Missing(group.gap, group.queue, group.state, group.ran, jobs, release)
 
 

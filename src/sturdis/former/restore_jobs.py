@@ -25,7 +25,7 @@ def plan(
     unlinked: Collection[JobKey] = (),  # noqa: ARG001  the plan finds them itself
     again: bool = False,
 ) -> Plan:
-    """Return what `apply` would do."""
+    """Return the plan for restoring the jobs in an export file."""
     return planning.plan(link, path, read(path), Options(again, new_ids=new_ids))
 
 

@@ -1,4 +1,4 @@
-"""The steps of `restore --queue` on the command line, as b8210ee offered them."""
+"""The command-line steps of `restore --queue`, with the API of release b8210ee."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -64,7 +64,7 @@ def run(
 ) -> None:
     """Recover the deleted jobs from the archive, show the plan, and restore them."""
     options = Options(request.policy, release=choices.release)
-    asked = recover.Request(
+    recovery = recover.Request(
         request.store,
         request.queues,
         request.since,
@@ -72,14 +72,14 @@ def run(
         server=request.server,
         is_current=is_current,
     )
-    _recover(output, asked, server, choices)
+    _recover(output, recovery, server, choices)
 
 
 def run_from_exports(output: Output, request: Request, server: Reached, choices: Choices) -> None:
     """Take the jobs from an export that the server lacks, show the plan, and restore them."""
     options = Options(request.policy, request.pause, choices.release, request.again)
-    asked = recover.Request(str(request.store), request.queues, request.wanted, options)
-    _recover(output, asked, server, choices)
+    recovery = recover.Request(str(request.store), request.queues, request.wanted, options)
+    _recover(output, recovery, server, choices)
 
 
 def _recover(

@@ -43,8 +43,8 @@ def find_queues(
     Raises:
         RefusedError: The user may not run a command; so do the other functions here.
     """
-    found = find_names(link, db, sample=sample, seconds=seconds)
-    ordered = found.names
+    names = find_names(link, db, sample=sample, seconds=seconds)
+    ordered = names.names
     end, looked_at = time.monotonic() + look_seconds, 0
     snapshots: list[queues.QueueSnapshot] = []
     while looked_at < len(ordered) and time.monotonic() < end:
@@ -53,9 +53,9 @@ def find_queues(
     return FoundQueues(
         db,
         tuple(snapshots),
-        found.sample,
-        total=found.total,
-        searched=found.searched,
+        names.sample,
+        total=names.total,
+        searched=names.searched,
         left_out=frozenset(ordered[looked_at:]),
     )
 
@@ -66,16 +66,16 @@ def find_names(
     """Find the names of possible queues in the selected database; arguments as `find_queues`."""
     total, scanned = ask(link, [("DBSIZE",), ("SCAN", 0, "COUNT", sample)])
     keys = strings(scanned[1] if isinstance(scanned, tuple) else ())[: 2 * sample]
-    found = {queue for key in keys for queue in queues.holding(key, db)}
+    candidates = {queue for key in keys for queue in queues.holding(key, db)}
     end, searched = time.monotonic() + seconds, 0
     for named in named_queues(link, db):
-        found.update(named)
+        candidates.update(named)
         searched += KEYS_A_STEP
         if time.monotonic() > end:
             break
     else:
         searched = count(total)
-    ordered = sorted(found, key=lambda queue: (queue.prefix, queue.name))
+    ordered = sorted(candidates, key=lambda queue: (queue.prefix, queue.name))
     return FoundNames(tuple(ordered), keys, count(total), min(searched, count(total)))
 
 

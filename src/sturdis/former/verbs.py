@@ -28,7 +28,7 @@ def target_request(
     tls: Tls = NO_FILES,
     naming: str = "sturdis verify",
 ) -> TargetRequest:
-    """Return a `TargetRequest`, from the fields that it had."""
+    """Build a `TargetRequest` from the fields that earlier releases had."""
     commands = Commands(password_file=password_file, tls=tls)
     verb = tuple(shlex.split(naming)[1:])
     return TargetRequest(address, password, tls=tls, commands=commands, verb=verb)
@@ -42,7 +42,7 @@ def cluster_request(  # noqa: PLR0917  as released
     password: str | None = None,
     password_file: str | None = None,
 ) -> ClusterRequest:
-    """Return a `ClusterRequest`, from the fields that it had."""
+    """Build a `ClusterRequest` from the fields that earlier releases had."""
     commands = Commands(password_file=password_file, spec_file=spec_file, environment=environment)
     return ClusterRequest(context, namespace, password, commands)
 

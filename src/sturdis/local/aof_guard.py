@@ -1,8 +1,7 @@
-"""Before a start: see that the server can load what the folder holds, and later again.
+"""The AOF guard: checks before each start that the server can load its data, now and later.
 
-What an interrupted write left at the end of the append-only file is cut off and kept beside it,
-temporary files of ended servers are removed; all else that is wrong is refused.
-docs/decisions/persistence.md#guard.
+A torn tail of the append-only file is truncated and saved beside it, and temporary files of dead
+servers are removed. Any other damage is refused; docs/decisions/persistence.md#guard.
 """
 
 import contextlib
@@ -30,43 +29,42 @@ if TYPE_CHECKING:
     from sturdis.rdb.checksum import Verdict
 
 CHUNK = 1 << 20
-"""Bytes read at once: smaller chunks took longer to scan, larger ones no less long."""
+"""Bytes read at once. Smaller chunks were slower to scan, and larger ones no faster."""
 
 
 def make_safe(folder: DataFolder, server: Server) -> GuardResult | None:
-    """Mend the append-only file in `folder` for `server`; no server may run on it.
+    """Repair the append-only file in `folder` for `server`. No server may be running on it.
 
-    Interrupted at any point and called again, it does the rest:
-    bytes are kept and on the disk before they are cut. Called twice, the second call does nothing.
+    Idempotent, and safe to interrupt: the removed bytes are saved and fsynced before truncation.
 
     Returns:
-        What was done; None where nothing was to be done.
+        The changes made; None if there were none.
 
     Raises:
         DataError: `data.rdb_only`, `data.single_file`, `data.manifest`, `data.missing_file`,
-            `data.newer_server`, `data.corrupt`, `data.torn_earlier`, `data.long_tail` with the
-            append-only file as it was; `data.foreign`; `data.not_writable`; `data.locked`.
+            `data.newer_server`, `data.corrupt`, `data.torn_earlier` or `data.long_tail`, with the
+            append-only file unchanged; `data.foreign`; `data.not_writable`; `data.locked`.
     """
     folder.lock_for_server()
-    parts = folder.path / AOF_FOLDER
+    aof_folder = folder.path / AOF_FOLDER
     with data_folder.refusing(folder.path):
         _refuse_links(folder.path)
-        manifest = read_manifest(folder.path, parts)
+        manifest = read_manifest(folder.path, aof_folder)
         cut = None
         if manifest is not None:
-            _require_base(parts, manifest, server)
+            _require_base(aof_folder, manifest, server)
             if not folder.ephemeral and programs.recall(folder.path) is None:
-                _refuse_foreign_commands(parts, manifest)
-            cut = find_cut(parts, manifest)
-        kept = "" if cut is None else str(_keep_and_cut(cut, folder.path / CUT_FOLDER))
-        removed = (*_remove_stale(folder.path), *_remove_stale(parts))
-    return GuardResult(cut, kept, removed) if cut or removed else None
+                _refuse_foreign_commands(aof_folder, manifest)
+            cut = find_cut(aof_folder, manifest)
+        saved_tail = "" if cut is None else str(_keep_and_cut(cut, folder.path / CUT_FOLDER))
+        removed = (*_remove_stale(folder.path), *_remove_stale(aof_folder))
+    return GuardResult(cut, saved_tail, removed) if cut or removed else None
 
 
 def _refuse_links(folder: Path) -> None:
-    """Refuse links where this program or a server would write through them, also later."""
-    parts = folder / AOF_FOLDER
-    for path in (folder / CUT_FOLDER, *(parts / name for name in names_in(parts))):
+    """Refuse symlinks at paths that Sturdis or the server will write to."""
+    aof_folder = folder / AOF_FOLDER
+    for path in (folder / CUT_FOLDER, *(aof_folder / name for name in names_in(aof_folder))):
         if path.is_symlink():
             raise DataError(
                 "data.foreign",
@@ -103,12 +101,12 @@ def read_manifest(folder: Path, parts: Path) -> Manifest | None:
 
 
 def _of_an_unfinished_start(path: Path) -> bool:
-    """Return whether a first start that was interrupted left the file: the manifest comes last."""
+    """Return whether the file is from an interrupted first start, which wrote no manifest."""
     return path.stat().st_size == 0 or servers.is_empty(_head(path))
 
 
 def _facts(path: Path, *, may_be_first: bool) -> FileFacts:
-    """Return what a manifest is held against; the first base of a folder may hold no key."""
+    """Return a file's size and mtime for the manifest check. An empty first base counts as 0."""
     stat = path.stat()
     is_empty = may_be_first and ".base." in path.name and servers.is_empty(_head(path))
     return FileFacts(0 if is_empty else stat.st_size, stat.st_mtime_ns)
@@ -129,9 +127,10 @@ def _require_base(parts: Path, manifest: Manifest, server: Server) -> None:
 
 
 def _refuse_foreign_commands(parts: Path, manifest: Manifest) -> None:
-    """Read the base of a folder that this user has run no server on: it may be anybody's.
+    """Scan the base file for dangerous commands, in a folder that this user has not run before.
 
-    A server executes what stands behind an RDB, `resp.NEVER_WRITTEN` too.
+    Such a folder is untrusted, and a server executes any commands that follow the RDB preamble,
+    including those in `resp.NEVER_WRITTEN`.
     """
     if manifest.base is None:
         return
@@ -142,14 +141,15 @@ def _refuse_foreign_commands(parts: Path, manifest: Manifest) -> None:
         if not verdict.intact:
             raise guard.lost_base(str(path), verdict.problem)
         start = verdict.end
-    found = scan.scan(chunks(path, start)).behind(start)
-    decide_cut(path, found, last=not manifest.increments)
+    scanned = scan.scan(chunks(path, start)).behind(start)
+    decide_cut(path, scanned, last=not manifest.increments)
 
 
 def find_cut(parts: Path, manifest: Manifest) -> CutTail | None:
-    """Scan the increments; those before the last are there only when a rewrite broke off."""
+    """Scan the incremental AOFs for a torn tail. Several exist only after a failed rewrite."""
     cut = None
-    if manifest.base is not None and not manifest.increments:  # as the first start finds it
+    # A single-file AOF, as the first start finds it.
+    if manifest.base is not None and not manifest.increments:
         base = parts / os.fsdecode(manifest.base.name)
         cut = decide_cut(base, scan_base(base), last=True)
     for entry in manifest.increments:
@@ -160,7 +160,7 @@ def find_cut(parts: Path, manifest: Manifest) -> CutTail | None:
 
 
 def decide_cut(path: Path, found: Scan, *, last: bool) -> CutTail | None:
-    """Decide what is cut off a file that was scanned; None: nothing, it is whole.
+    """Return the tail to truncate from a scanned file; None if the file is intact.
 
     Raises:
         DataError: As `guard.decide`.
@@ -200,11 +200,11 @@ def find_newer(path: Path, verdict: "Verdict") -> str:
 
 def newer_base_error(folder: Path) -> DataError | None:
     """Return `data.newer_server` if that explains why a server did not load a data folder."""
-    parts = folder / AOF_FOLDER
+    aof_folder = folder / AOF_FOLDER
     with contextlib.suppress(OSError, DataError):
-        manifest = read_manifest(folder, parts)
+        manifest = read_manifest(folder, aof_folder)
         if manifest is not None and manifest.base is not None:
-            path = parts / os.fsdecode(manifest.base.name)
+            path = aof_folder / os.fsdecode(manifest.base.name)
             if servers.format_of(_head(path)) and (why := find_newer(path, verify_rdb(path))):
                 return guard.newer_base(str(folder), why)
     return None
@@ -218,29 +218,29 @@ def chunks(path: Path, start: int = 0) -> Iterator[bytes]:
             yield chunk
 
 
-def _keep_and_cut(cut: CutTail, beside: Path) -> Path:
+def _keep_and_cut(cut: CutTail, cut_folder: Path) -> Path:
     path = Path(cut.file)
     with path.open("r+b") as file:
         file.seek(cut.offset)
-        kept = _keep(file.read(), beside, f"{path.name}.{cut.offset}")
+        saved = _keep(file.read(), cut_folder, f"{path.name}.{cut.offset}")
         file.truncate(cut.offset)
         os.fsync(file.fileno())
-    return kept
+    return saved
 
 
-def _keep(content: bytes, beside: Path, name: str) -> Path:
-    """Write `content` below `beside`, all of it on the disk; what was kept before stays."""
-    beside.mkdir(mode=0o700, exist_ok=True)
-    number, path = 1, beside / name
+def _keep(content: bytes, cut_folder: Path, name: str) -> Path:
+    """Save `content` durably in `cut_folder`, without overwriting earlier files there."""
+    cut_folder.mkdir(mode=0o700, exist_ok=True)
+    number, path = 1, cut_folder / name
     while path.exists():
-        if path.read_bytes() == content:  # kept by a run that was interrupted
+        if path.read_bytes() == content:  # An interrupted run has already saved it.
             return path
         number += 1
-        path = beside / f"{name}-{number}"
-    unfinished = beside / f"{name}.new"
+        path = cut_folder / f"{name}-{number}"
+    unfinished = cut_folder / f"{name}.new"
     local_files.write_durably(unfinished, content, private=True)
     unfinished.replace(path)
-    for folder in (beside, beside.parent):
+    for folder in (cut_folder, cut_folder.parent):
         local_files.sync_folder(folder)
     return path
 
@@ -253,7 +253,7 @@ def _remove_stale(folder: Path) -> tuple[str, ...]:
 
 
 def names_in(folder: Path) -> list[str]:
-    """Name what is in a folder; nothing where there is none."""
+    """Return the names of a folder's entries; empty if the folder does not exist."""
     return [path.name for path in folder.iterdir()] if folder.is_dir() else []
 
 
@@ -263,7 +263,7 @@ def _head(path: Path) -> bytes:
 
 
 def ends(path: Path) -> tuple[bytes, bytes]:
-    """Read the head of a base and as many bytes at its end, as `rdb` wants them."""
+    """Return the first and the last `HEAD_BYTES` of a file."""
     with path.open("rb") as file:
         head = file.read(servers.HEAD_BYTES)
         file.seek(max(0, path.stat().st_size - servers.HEAD_BYTES))

@@ -23,7 +23,7 @@ class KnownArchive(Struct, frozen=True):
     store: str
     """The store's address."""
     chain: str
-    """The chain that the folder's last server wrote; a later chain is of another server."""
+    """The chain that the folder's last server wrote. A later chain belongs to another server."""
     is_source: bool = False
     """Whether the folder was restored from the archive, and has not written to it yet."""
     format: int = formats.FIRST
@@ -57,7 +57,7 @@ def recall(folder: Path) -> KnownArchive | None:
 
 
 def of_running_up(target: str | None = None) -> str:
-    """Return the address of the archive of the `up` that runs `target`; None: the default target.
+    """Return the archive address of the `up` that runs `target`, or the default target.
 
     Raises:
         UsageError: `usage.address`.
@@ -95,7 +95,7 @@ def keys_of_running_up(target: str | None = None) -> tuple[tuple[str, ...], tupl
 
 
 def _path(folder: Path) -> Path:
-    """Return the file that names the store; its own name is the folder's path, quoted.
+    """Return the path of a folder's record, whose file name is the folder's quoted path.
 
     Raises:
         OSError: There is no folder for it.

@@ -45,20 +45,20 @@ def offers(
         ServerError: The server asked for, or the one recorded, is missing or no server at all.
     """
     if asked is not None:
-        yield Offer(OfferOrigin.ASKED, _asked(asked))
+        yield Offer(OfferOrigin.ASKED, _requested_server(asked))
         return
     if record is not None:
         yield _recorded(record, folder, or_compatible=or_compatible)
         return
-    yield from _at_hand()
+    yield from _installed_offers()
 
 
 def installed() -> list[Server]:
     """Return the servers on PATH and the embedded one, without those that are too old to run."""
-    return [offer.server for offer in _at_hand() if not offer.server.too_old]
+    return [offer.server for offer in _installed_offers() if not offer.server.too_old]
 
 
-def _at_hand() -> Iterator[Offer]:
+def _installed_offers() -> Iterator[Offer]:
     for path in filter(None, map(shutil.which, NAMES)):
         if server := _version_of(path):
             yield Offer(OfferOrigin.ON_PATH, server)
@@ -108,7 +108,7 @@ def inspect(path: str) -> Server:
 
 def _version_of(path: str) -> Server | None:
     try:
-        asked = subprocess.run(
+        result = subprocess.run(
             [path, "--version"],
             stdin=subprocess.DEVNULL,
             capture_output=True,
@@ -119,10 +119,10 @@ def _version_of(path: str) -> Server | None:
         )
     except (OSError, subprocess.TimeoutExpired):
         return None
-    return servers.parse_version_line(asked.stdout, path)
+    return servers.parse_version_line(result.stdout, path)
 
 
-def _asked(asked: str) -> Server:
+def _requested_server(asked: str) -> Server:
     path = find_embedded() if asked == EMBEDDED else shutil.which(asked)
     if path is None:
         raise ServerError(
@@ -143,18 +143,24 @@ def _recorded(record: ServerRecord, folder: Path | None, *, or_compatible: bool)
     program = find_embedded() if record.embedded else folder and programs.recall(folder)
     if program and shutil.which(program):
         return Offer(OfferOrigin.RECORDED, inspect(program))
-    wrote = record.server
-    readers = [] if program else [one for one in installed() if servers.can_read(one, wrote)]
+    writer = record.server
+    readers = (
+        []
+        if program
+        else [candidate for candidate in installed() if servers.can_read(candidate, writer)]
+    )
     for server in readers:
-        if (server.product, server.version[:2]) == (wrote.product, wrote.version[:2]):
+        if (server.product, server.version[:2]) == (writer.product, writer.version[:2]):
             return Offer(OfferOrigin.RECORDED, server)
     if readers and or_compatible:
         # The same product first: after a change of product there is no way back.
-        nearest = min(readers, key=lambda server: (server.product != wrote.product, server.version))
+        nearest = min(
+            readers, key=lambda server: (server.product != writer.product, server.version)
+        )
         return Offer(OfferOrigin.COMPATIBLE, nearest)
     raise ServerError(
         "server.missing",
-        f"{wrote}, last used with this data folder, is gone",
-        why=f"there is no program at {program} any more" if program else f"no {wrote} is on PATH",
+        f"{writer}, last used with this data folder, is gone",
+        why=f"there is no program at {program} any more" if program else f"no {writer} is on PATH",
         do=f"{sturdis()} up --server PATH, with that release or a newer one of the same product",
     )

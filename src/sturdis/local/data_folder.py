@@ -1,10 +1,10 @@
-"""The data folder of a server: created, locked, and with a record of its server.
+"""A server's data folder: its creation, its locks, and the record of which server uses it.
 
-Beside the server's own `appendonlydir/` it holds `redis.conf`, `server.json` (the server that last
-used it), `server.log`, `cut/` where the guard cut something, and two locks. `sturdis.lock` is a
-flock(2) whose descriptor the server inherits: as long as either lives, no second server can be
-started on the same files. `up.lock` is this program's alone: who holds it may adopt a server that
-an earlier `up` left behind.
+Besides the server's `appendonlydir/` it holds `redis.conf`, `server.json` (the server that last
+used it), `server.log`, `cut/` (tails that the AOF guard truncated) and two lock files.
+`sturdis.lock` is a flock(2) that the server inherits, so no second server can start while either
+process lives. `up.lock` is held by `up` alone; its holder may adopt a server that an earlier `up`
+left running.
 """
 
 import contextlib
@@ -37,7 +37,7 @@ UNFINISHED_RECORD = f"{RECORD}.new"
 GROUP_RECORD = "sentinel.json"
 """In the folder of a Sentinel deployment, beside the data folders of its servers."""
 POSITION = "position"
-"""File in a kept copy with its term, sequence, and bytes after the stamp."""
+"""File in a backup copy that holds its stamp's term and sequence, and the bytes after it."""
 LOCK = "sturdis.lock"
 UP_LOCK = "up.lock"
 CONF = "redis.conf"
@@ -49,7 +49,7 @@ _OF_THE_SYSTEM = re.compile(
     r"|\.fseventsd|\.TemporaryItems|\.apdisk|@eaDir|#recycle|\.git(ignore|keep)"
     r"|System Volume Information|\$RECYCLE\.BIN|desktop\.ini|Thumbs\.db"
 )
-"""What file systems, desktops and storage appliances put into any folder; Git's placeholders."""
+"""Names that file systems, desktops, storage appliances and Git put into any folder."""
 
 NAMES_SHOWN = 3
 """How many of the unexpected files an error names."""
@@ -57,13 +57,13 @@ NAMES_SHOWN = 3
 
 @dataclass(frozen=True)
 class Holder:
-    """Who holds a folder's lock, as written into the lock file."""
+    """The processes that hold a folder's lock, as recorded in the lock file."""
 
     up: int
     server: int | None = None
     address: str = ""
     socket: str = ""
-    """Where it answers to this user alone; empty: nowhere else."""
+    """The server's private Unix socket; empty if it has none."""
     format: int = formats.FIRST
 
 
@@ -73,13 +73,13 @@ class DataFolder:
 
     path: Path
     up_lock: int
-    """File descriptor of this program's own lock."""
+    """File descriptor of `up.lock`."""
     ephemeral: bool = False
     left_behind: int | None = None
-    """Process id of a server that an earlier `up` left running, and that holds the other lock."""
+    """Pid of a server that an earlier `up` left running, and that holds `sturdis.lock`."""
     conf_name: str = CONF
     locks: list[int] = field(default_factory=list, repr=False)
-    """File descriptor of the lock for the server, once it is ours."""
+    """File descriptor of `sturdis.lock`; empty until it is acquired."""
 
     @property
     def conf(self) -> Path:
@@ -92,7 +92,7 @@ class DataFolder:
         return self.path / LOG
 
     def write_conf(self, text: str) -> None:
-        """Write the server's configuration, for its user alone: it may hold a password.
+        """Write the server's configuration with mode 0600, since it may hold a password.
 
         Raises:
             DataError: `data.not_writable`; so do the other methods that write.
@@ -104,11 +104,11 @@ class DataFolder:
                 file.write(text.encode(errors="surrogateescape"))
 
     def replace_conf(self, text: str) -> None:
-        """Replace a configuration that is also state, as a sentinel's is: atomically."""
-        beside = self.path / f"{self.conf_name}.new"
+        """Replace the configuration atomically, as a sentinel's is also its state."""
+        temporary = self.path / f"{self.conf_name}.new"
         with refusing(self.path):
-            files.write_durably(beside, text.encode(errors="surrogateescape"), private=True)
-            beside.replace(self.conf)
+            files.write_durably(temporary, text.encode(errors="surrogateescape"), private=True)
+            temporary.replace(self.conf)
 
     def open_log(self, *, again: bool = False) -> BinaryIO:
         """Open a log for the server, and keep the last run's as the previous one.
@@ -153,7 +153,7 @@ class DataFolder:
 
     @property
     def holder_socket(self) -> str:
-        """Where that server answers to this user alone; empty when there is no such place."""
+        """The private Unix socket of the last server started; empty if it has none."""
         holder = _holder(self.path)
         return holder.socket if holder else ""
 
@@ -172,12 +172,12 @@ class DataFolder:
         return read_record(self.path)
 
     def remember(self, record: ServerRecord) -> None:
-        """Write which server uses the folder; a reader sees the old record or the new one."""
-        beside = self.path / UNFINISHED_RECORD
+        """Atomically record which server uses the folder."""
+        temporary = self.path / UNFINISHED_RECORD
         with refusing(self.path):
             text = msgspec.json.format(msgspec.json.encode(record))
-            files.write_durably(beside, text, private=True)
-            beside.replace(self.path / RECORD)
+            files.write_durably(temporary, text, private=True)
+            temporary.replace(self.path / RECORD)
 
     def hold(self, holder: Holder) -> None:
         """Write into the lock file who holds it."""
@@ -206,7 +206,7 @@ def open_folder(path: Path, *, ephemeral: bool = False, adopt: bool = False) -> 
         FormatError: `format.newer`.
     """
     if {"\n", "\r"} & set(str(path)):
-        raise _no_name(path)
+        raise _invalid_name(path)
     with refusing(path):
         if not path.is_dir():
             path.mkdir(mode=0o700, parents=True)
@@ -225,7 +225,8 @@ def open_folder(path: Path, *, ephemeral: bool = False, adopt: bool = False) -> 
             raise
         return replace(folder, left_behind=holder.server)
     try:
-        if not ephemeral:  # no server of ours has the lock, but another may run there
+        # No server of ours holds the lock, but a foreign one may be running there.
+        if not ephemeral:
             forms.refuse_running(survey(path), _again(path))
     except DataError:
         folder.close()
@@ -310,7 +311,7 @@ def _take_lock(path: Path, name: str) -> int:
 
     with refusing(path):
         opened = os.open(path / name, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
-        # above the standard streams, which a server does not inherit as they are
+        # Move it above descriptor 2, since the server's standard streams get replaced.
         lock = fcntl.fcntl(opened, fcntl.F_DUPFD_CLOEXEC, 3)
         os.close(opened)
     try:
@@ -339,10 +340,10 @@ def refusing(
     what: str = "the data folder {} cannot be used",
     do: str = "",
 ) -> Iterator[None]:
-    """Raise our error if the folder `path` cannot be written in the block.
+    """Turn an OSError in the block into a `DataError` about the folder `path`.
 
     Raises:
-        DataError: `data.not_writable`, of `what` with the path in it.
+        DataError: `data.not_writable`. Its headline is `what`, formatted with the path.
     """
     try:
         yield
@@ -357,9 +358,9 @@ def refusing(
 
 
 def require_named_server(folder: DataFolder, asked: str | None) -> None:
-    """Refuse data of an unknown server unless the user names the server to run on it.
+    """Refuse data from an unknown server, unless the user names the server to run on it.
 
-    A copy that a pod has kept names no server. Any that can read it may open it for an export.
+    A backup copy made in a pod records no server, and any server that can read it may export it.
 
     Raises:
         DataError: `data.unknown_server`.
@@ -376,28 +377,29 @@ def require_named_server(folder: DataFolder, asked: str | None) -> None:
 
 
 def _require_nothing_else(path: Path) -> None:
-    """Refuse a folder that is not ours and holds more than an append-only file."""
-    found = survey(path)
-    if not is_held(path / LOCK):  # by a server of ours, which is told of in its own way
-        forms.refuse_running(found, _again(path))
+    """Refuse a folder without our record that contains anything other than Redis data."""
+    contents = survey(path)
+    # If our own server holds the lock, `data.locked` is reported later.
+    if not is_held(path / LOCK):
+        forms.refuse_running(contents, _again(path))
     names = {item.name for item in path.iterdir() if not is_of_the_system(item.name)}
     of_redis = {AOF_FOLDER, guard.SNAPSHOT, guard.SINGLE_FILE, *guard.stale(names)}
     of_ours = {LOCK, UP_LOCK, CUT_FOLDER, guard.KEPT_FOLDER, UNFINISHED_RECORD, POSITION}
     if CONF in names and files.read_small(path / CONF).startswith(redis_conf.HEAD.encode()):
-        of_ours.add(CONF)  # of a start that was refused
-    if strange := sorted(names - of_redis - of_ours):
-        raise _foreign(path, strange)
-    parts = path / AOF_FOLDER
-    if not parts.exists():  # else the guard looks into it
-        forms.refuse_other_forms(found)
+        of_ours.add(CONF)  # Left by a start that was refused.
+    if unexpected := sorted(names - of_redis - of_ours):
+        raise _foreign(path, unexpected)
+    aof_folder = path / AOF_FOLDER
+    if not aof_folder.exists():  # Otherwise the AOF guard checks it.
+        forms.refuse_other_forms(contents)
 
 
 def is_of_the_system(name: str) -> bool:
-    """Return whether a file is there whatever the folder is for, and says nothing of its data."""
+    """Return whether a file name belongs to the OS or a tool, such as `lost+found`."""
     return _OF_THE_SYSTEM.fullmatch(name) is not None
 
 
-def _no_name(path: Path) -> DataError:
+def _invalid_name(path: Path) -> DataError:
     return DataError(
         "data.not_writable",
         f"the data folder {str(path)!r} cannot be used",
@@ -416,9 +418,9 @@ def _of_another(path: Path, owner: int) -> DataError:
     )
 
 
-def _foreign(path: Path, strange: Sequence[str]) -> DataError:
-    left = len(strange) - NAMES_SHOWN
-    shown = ", ".join(strange[:NAMES_SHOWN]) + (f" and {left} more" if left > 0 else "")
+def _foreign(path: Path, unexpected: Sequence[str]) -> DataError:
+    omitted = len(unexpected) - NAMES_SHOWN
+    shown = ", ".join(unexpected[:NAMES_SHOWN]) + (f" and {omitted} more" if omitted > 0 else "")
     return DataError(
         "data.foreign",
         f"{path} holds other files",
@@ -428,7 +430,7 @@ def _foreign(path: Path, strange: Sequence[str]) -> DataError:
 
 
 def _holder(path: Path) -> Holder | None:
-    """Return who holds the lock; what another user wrote there names no process to end."""
+    """Return the lock's holder. Another user's lock file is ignored, as its pid gets signalled."""
     with contextlib.suppress(OSError):
         if (path / LOCK).lstat().st_uid == os.geteuid():
             return files.read_value(path / LOCK, Holder)
@@ -444,11 +446,11 @@ def _locked(path: Path, holder: Holder | None, *, up_is_gone: bool) -> DataError
             f" kill {holder.server} makes it save its data and exit",
             do=PLAIN.sturdis("up", "--data", str(path), "--adopt"),
         )
-    who = f"process {holder.up} {holder.address}".strip() if holder else "another process"
+    owner = f"process {holder.up} {holder.address}".strip() if holder else "another process"
     return DataError(
         "data.locked",
         f"{path} is in use",
-        why=f"{who} holds {path / LOCK}",
+        why=f"{owner} holds {path / LOCK}",
         do=f"use that server, or run another: {sturdis()} up --data DIR --port 6380 --metrics-port "
         "9122",
     )

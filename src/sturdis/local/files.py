@@ -1,4 +1,4 @@
-"""Files that must be whole: written durably, or replaced at once."""
+"""Safe file access: durable writes, atomic replacement, and bounded reads."""
 
 import contextlib
 import errno
@@ -36,11 +36,11 @@ def write_durably(path: Path, content: bytes, *, private: bool = False) -> None:
 
 
 LONGEST_SMALL = 1 << 20
-"""Most bytes of a file that is short by its nature."""
+"""Size limit in bytes for `read_small`."""
 
 
 def read_small(path: Path, *, follow: bool = True) -> bytes:
-    """Read a file that is short by its nature, such as a manifest, and may be anybody's.
+    """Read a small, possibly untrusted file, such as a manifest.
 
     Args:
         path: The file.
@@ -66,9 +66,9 @@ def is_private(folder: Path) -> bool:
     Raises:
         OSError: It is not there.
     """
-    found = folder.lstat()
-    is_ours = stat.S_ISDIR(found.st_mode) and found.st_uid == system.user_id()
-    return is_ours and not found.st_mode & 0o077
+    status = folder.lstat()
+    is_ours = stat.S_ISDIR(status.st_mode) and status.st_uid == system.user_id()
+    return is_ours and not status.st_mode & 0o077
 
 
 def read_value(path: Path, kind: type[Value]) -> Value | None:
@@ -90,7 +90,7 @@ def sync_folder(path: Path) -> None:
     try:
         os.fsync(opened)
     except OSError as error:
-        if error.errno != errno.EINVAL:  # what some file systems say of any folder
+        if error.errno != errno.EINVAL:  # Some file systems return EINVAL for any directory.
             raise
     finally:
         os.close(opened)
@@ -109,7 +109,8 @@ def write_whole(path: str, text: str) -> None:
         if path.startswith("/dev/") or (named.exists() and not named.is_file()):
             named.write_text(text, encoding="utf-8")
         else:
-            if named.is_symlink():  # the system may forbid to follow it: in /tmp, that of another
+            # Let the kernel check the link: it may refuse another user's link in /tmp.
+            if named.is_symlink():
                 os.close(os.open(named, os.O_WRONLY | os.O_CREAT, 0o666))
             _replace(Path(os.path.realpath(path)), text)  # a link stays a link
     except (OSError, ValueError) as error:
@@ -121,14 +122,14 @@ def write_whole(path: str, text: str) -> None:
         ) from error
 
 
-def _replace(place: Path, text: str) -> None:
-    beside = place.with_name(f".{place.name}.{os.getpid()}.new")
+def _replace(destination: Path, text: str) -> None:
+    temporary = destination.with_name(f".{destination.name}.{os.getpid()}.new")
     try:
-        beside.unlink(missing_ok=True)
-        with beside.open("x", encoding="utf-8", newline="") as file:  # never through a link
+        temporary.unlink(missing_ok=True)
+        with temporary.open("x", encoding="utf-8", newline="") as file:  # never through a link
             file.write(text)
-        beside.replace(place)
+        temporary.replace(destination)
     except OSError:
         with suppress(OSError):
-            beside.unlink()
+            temporary.unlink()
         raise

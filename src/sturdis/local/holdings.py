@@ -1,4 +1,4 @@
-"""Reads how far the files of a server in a Sentinel deployment reach. Nothing is changed."""
+"""Reads the replication position of a Sentinel member from its data files, read-only."""
 
 import contextlib
 import mmap
@@ -23,7 +23,7 @@ IS_REPLICA = re.compile(r"^replicaof \S+ \d+", re.MULTILINE)
 """A line of redis.conf; sentinels have the server rewrite it when they change its role."""
 
 END_BYTES = 64
-"""How much of its end identifies a file: the checksum of a base, or the last write."""
+"""Bytes at a file's end that identify it: a base's checksum, or the last write."""
 
 _LIBRARY = re.compile(rb"\xf5(?=[\x40\xc3])")
 """The RDB opcode of a function library, before a short or a compressed string."""
@@ -31,23 +31,24 @@ _LIBRARY = re.compile(rb"\xf5(?=[\x40\xc3])")
 _FRAMING = re.compile(
     rb"#TS:\d+\r\n|\*2\r\n\$6\r\nSELECT\r\n\$\d\r\n\d+\r\n|\*1\r\n\$\d\r\n(?:MULTI|EXEC)\r\n"
 )
-"""Bytes that each server adds to its file by itself, and that are no writes."""
+"""Timestamps, SELECT, MULTI and EXEC: AOF bytes that differ between servers and are not data."""
 
 
 def read(folder: Path) -> Holding:
-    """Return what the server with this data folder holds."""
-    parts = folder / AOF_FOLDER
+    """Return the state and position of the data in a server's folder."""
+    aof_folder = folder / AOF_FOLDER
     try:
         try:
-            found = _position(parts, _verify(folder))
+            holding = _position(aof_folder, _verify(folder))
         except DataError as error:
-            return as_damaged(claim(parts), error.what)
-        record = parts / guard.REPAIRED
-        if record.exists() and int(record.stat().st_mtime) >= found.stamped[0]:
-            found = structs.replace(found, state="repaired")  # and not master since
+            return as_damaged(claim(aof_folder), error.what)
+        record = aof_folder / guard.REPAIRED
+        if record.exists() and int(record.stat().st_mtime) >= holding.stamped[0]:
+            # It has not been master since the repair.
+            holding = structs.replace(holding, state="repaired")
     except OSError as error:
         return Holding("unseen", problem=f"{error.filename or folder}: {error.strerror}")
-    return structs.replace(found, was_master=not was_replica(folder))
+    return structs.replace(holding, was_master=not was_replica(folder))
 
 
 def deleted_file(folder: Path) -> Path | None:
@@ -55,7 +56,7 @@ def deleted_file(folder: Path) -> Path | None:
     path = folder / AOF_FOLDER / guard.MANIFEST
     try:
         text = files.read_small(path)
-        parts = [path.with_name(os.fsdecode(one.name)) for one in manifest.parse(text).loaded]
+        parts = [path.with_name(os.fsdecode(entry.name)) for entry in manifest.parse(text).loaded]
         missing = [part for part in parts if not part.exists()]
         # A rewrite deletes the old parts after it has replaced the manifest.
         return missing[0] if missing and files.read_small(path) == text else None
@@ -67,16 +68,16 @@ def deleted_file(folder: Path) -> Path | None:
 
 def closed_files(folder: Path) -> dict[str, tuple[int, bytes]]:
     """Return the size and the end of each file that a server loads and never appends to."""
-    parts, found = folder / AOF_FOLDER, {}
+    aof_folder, fingerprints = folder / AOF_FOLDER, {}
     with contextlib.suppress(OSError, ValueError):  # what cannot be read is left out
-        listed = manifest.parse(files.read_small(parts / guard.MANIFEST))
+        listed = manifest.parse(files.read_small(aof_folder / guard.MANIFEST))
         for entry in listed.loaded[: -1 if listed.increments else None]:
             name = os.fsdecode(entry.name)
-            with (parts / name).open("rb") as file:
+            with (aof_folder / name).open("rb") as file:
                 size = file.seek(0, os.SEEK_END)
                 file.seek(max(0, size - END_BYTES))
-                found[name] = size, file.read()
-    return found
+                fingerprints[name] = size, file.read()
+    return fingerprints
 
 
 def was_replica(folder: Path) -> bool:
@@ -87,26 +88,29 @@ def was_replica(folder: Path) -> bool:
 
 
 def _verify(folder: Path) -> int | None:
-    """Return where the guard would cut the last increment; None: nowhere.
+    """Return the offset at which the guard would truncate the AOF; None if it is intact.
 
     Raises:
         DataError: No server would load the files.
     """
-    parts = folder / AOF_FOLDER
-    listed = aof_guard.read_manifest(folder, parts)
+    aof_folder = folder / AOF_FOLDER
+    listed = aof_guard.read_manifest(folder, aof_folder)
     if listed is None:
         return None
-    if listed.base is not None and (base := parts / os.fsdecode(listed.base.name)).suffix == ".rdb":
+    if (
+        listed.base is not None
+        and (base := aof_folder / os.fsdecode(listed.base.name)).suffix == ".rdb"
+    ):
         if servers.format_of(aof_guard.ends(base)[0]) is None:
             raise guard.lost_base(str(base))
         if not (verdict := aof_guard.verify_rdb(base)).intact:
             raise guard.lost_base(str(base), verdict.problem)
-    cut = aof_guard.find_cut(parts, listed)
+    cut = aof_guard.find_cut(aof_folder, listed)
     return None if cut is None else cut.offset
 
 
 def claim(parts: Path) -> Holding:
-    """Return the position that files show, unverified: writes before it may be missing."""
+    """Return the position that the files claim, unverified: earlier writes may be missing."""
     with contextlib.suppress(OSError, ValueError):
         if parts.exists():
             return _position(parts, None)
@@ -141,10 +145,10 @@ def _last_stamp(increments: Sequence[Path], cut: int | None) -> tuple[Stamp | No
             continue
         with path.open("rb") as file, mmap.mmap(file.fileno(), end, prot=mmap.PROT_READ) as data:
             stamp, start = None, 0
-            if (at := data.rfind(f"\n{stamps.PREFIX} ".encode(), 0)) >= 0:
-                start = data.find(b"\n", at + 1) + 1
-                stamp = stamps.parse(data[at:start])
-            framing = sum(len(one[0]) for one in _FRAMING.finditer(data, start))
+            if (offset := data.rfind(f"\n{stamps.PREFIX} ".encode(), 0)) >= 0:
+                start = data.find(b"\n", offset + 1) + 1
+                stamp = stamps.parse(data[offset:start])
+            framing = sum(len(match[0]) for match in _FRAMING.finditer(data, start))
         after += end - start - framing
         if stamp is not None:
             return stamp, after

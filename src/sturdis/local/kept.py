@@ -1,6 +1,6 @@
-"""Copies of a server's data, made before a master that may lack some of it replaces it.
+"""Backups of a server's data, made before it syncs from a master that may lack some of it.
 
-Each is a data folder below `kept/` in the server's own; render/scripts/kept.sh is for pods.
+Each is a data folder below `kept/` in the server's own. In pods, render/scripts/kept.sh does this.
 """
 
 import contextlib
@@ -16,7 +16,7 @@ from sturdis.local.data_folder import AOF_FOLDER, POSITION
 from sturdis.local.survey import free_copy
 
 DATA = (AOF_FOLDER, guard.SNAPSHOT, guard.SINGLE_FILE)
-"""The forms of data in a server's folder."""
+"""The files and folders that can hold a server's data."""
 
 EARLIER = ("former-master",)
 """Where earlier releases kept a copy. It is listed, and never removed."""
@@ -24,29 +24,30 @@ EARLIER = ("former-master",)
 
 def copies(folder: Path) -> list[Path]:
     """Return the copies in a server's folder, the oldest first."""
-    found = [folder / name for name in EARLIER] + sorted(
+    candidates = [folder / name for name in EARLIER] + sorted(
         (folder / guard.KEPT_FOLDER).glob("[0-9]*")
     )
-    return [path for path in found if any(os.path.lexists(path / name) for name in DATA)]
+    return [path for path in candidates if any(os.path.lexists(path / name) for name in DATA)]
 
 
 def keep(folder: Path, holding: Holding) -> tuple[str, tuple[str, ...]] | None:
-    """Keep a copy of the data of a stopped server.
+    """Back up the data of a stopped server.
 
-    Whole data also stays in place, so that the server can still be elected. Any other is moved.
+    Intact data is copied, so that the server can still be elected. Other data is moved.
 
     Returns:
-        The copy, and the older ones that were removed for it. None: the same copy exists.
+        The backup's path, and the older backups pruned for it; None if there is nothing new to
+            save.
 
     Raises:
         DataError: `data.not_writable`.
     """
-    parts, position = folder / AOF_FOLDER, " ".join(map(str, holding.position))
+    aof_folder, position = folder / AOF_FOLDER, " ".join(map(str, holding.position))
     stays = holding.state == "whole"
     with data_folder.refusing(folder):
-        # A replica's last full sync left a snapshot, on which alone the guard starts no server.
+        # Move dump.rdb too: a full sync leaves one, and the guard refuses a folder with only that.
         moved = [] if stays else [name for name in DATA if (folder / name).exists()]
-        if any(_is_same(parts, one) for one in copies(folder)) if stays else not moved:
+        if any(_is_same(aof_folder, backup) for backup in copies(folder)) if stays else not moved:
             return None
         top = folder / guard.KEPT_FOLDER
         top.mkdir(mode=0o700, exist_ok=True)
@@ -90,7 +91,7 @@ def _is_same(parts: Path, copy: Path) -> bool:
 
 
 def _prune(top: Path, newest: Path) -> tuple[str, ...]:
-    """Remove the older copies that reach least far, until the rest is within the bounds."""
+    """Delete the older backups with the lowest positions, until count and size are in bounds."""
     older = sorted((path for path in top.glob("[0-9]*") if path != newest), key=_position)
     room = shutil.disk_usage(top).total // guard.KEPT_SHARE
     removed = []

@@ -1,4 +1,4 @@
-"""The machine of a server as Linux describes it, if it is this one."""
+"""Reads memory, disk and kernel facts about a server's host from /proc, if it is this host."""
 
 import contextlib
 import ipaddress
@@ -14,8 +14,10 @@ from sturdis.local import server_conf
 from sturdis.local.survey import LISTENS, old_snapshot
 
 SAME_AGE_SECONDS = 10.0
-"""How far a server's uptime may differ from that of its process: it counts from when its settings
-are read, which may take seconds on a busy machine."""
+"""Allowed difference between a server's uptime and the age of its process.
+
+Uptime starts once the configuration is read, which may take seconds on a busy machine.
+"""
 
 NOT_HERE = NotVisible("the server's machine cannot be seen from here")
 
@@ -32,7 +34,7 @@ ROOT = Path("/")
 def of_server(
     info: Mapping[str, str], config: Mapping[str, str], root: Path = ROOT
 ) -> Machine | NotVisible:
-    """Look at the machine of the server that gave `info`, if that is this one.
+    """Return facts about the host of the server that reported `info`, if that is this host.
 
     Args:
         info: The fields of its INFO.
@@ -79,7 +81,7 @@ def _listening(tables: Path, info: Mapping[str, str]) -> Iterator[str]:
 
 
 def _hides_folder(used: Path, named: str | None) -> NotVisible | None:
-    """Return why the folder that a server names may not be the one that it uses; None: it is."""
+    """Return why the configured `dir` may not be the server's real one here; None if it is."""
     if named is None:
         return NotVisible("CONFIG GET dir is refused")
     try:
@@ -156,17 +158,17 @@ def _memory_limit(
     root: Path, pid: str, memory: Mapping[str, int] | Unseen
 ) -> tuple[int | Unseen, str]:
     """Return the smallest of the machine's memory and the process's cgroup limits, and its name."""
-    whole = _sum(memory, "MemTotal")
+    total = _sum(memory, "MemTotal")
     limits = _cgroup_limits(root, pid)
-    if isinstance(whole, Unseen) or (limits and min(limits) < whole):
-        return (min(limits), "its cgroup") if limits else (whole, "all memory of its machine")
-    return whole, "all memory of its machine"
+    if isinstance(total, Unseen) or (limits and min(limits) < total):
+        return (min(limits), "its cgroup") if limits else (total, "all memory of its machine")
+    return total, "all memory of its machine"
 
 
 def _cgroup_limits(root: Path, pid: str) -> list[int]:
-    """Read the memory limits of a process's cgroup and those around it, of either version."""
+    """Return the memory limits of a process's cgroup and its ancestors, for cgroup v1 or v2."""
     listed = _read(root / "proc" / pid / "cgroup")
-    found = []
+    all_limits = []
     for line in [] if isinstance(listed, Unseen) else listed.splitlines():
         _number, controllers, path = line.split(":", 2)
         if controllers == "":
@@ -176,10 +178,12 @@ def _cgroup_limits(root: Path, pid: str) -> list[int]:
         else:
             continue
         inner = top / path.lstrip("/")
-        around = [folder for folder in (inner, *inner.parents) if folder.is_relative_to(top)]
-        limits = (_read(folder / name) for folder in around)
-        found += [int(limit) for limit in limits if isinstance(limit, str) and limit.isdecimal()]
-    return found
+        ancestors = [folder for folder in (inner, *inner.parents) if folder.is_relative_to(top)]
+        limits = (_read(folder / name) for folder in ancestors)
+        all_limits += [
+            int(limit) for limit in limits if isinstance(limit, str) and limit.isdecimal()
+        ]
+    return all_limits
 
 
 def _huge_pages(root: Path) -> str | Unseen | NotVisible:

@@ -31,8 +31,8 @@ def stopped(group: Path) -> list[str]:
 def port_of(server: Path) -> str:
     """Return the port in a server's redis.conf, or a placeholder."""
     with suppress(OSError):
-        if found := re.search(r"(?m)^port (\d+)", (server / data_folder.CONF).read_text()):
-            return found[1]
+        if match := re.search(r"(?m)^port (\d+)", (server / data_folder.CONF).read_text()):
+            return match[1]
     return "PORT"
 
 
@@ -43,12 +43,14 @@ def describe(holdings: Sequence[Holding]) -> str:
 
 
 def undecided(group: Path, holdings: Sequence[Holding]) -> DataError:
-    """Return the error for a deployment whose furthest member is not known."""
-    loadable = [n for n, one in enumerate(holdings) if one.state in ("whole", "repaired")]
+    """Return the error for a deployment in which the server with the newest data is unknown."""
+    loadable = [
+        index for index, holding in enumerate(holdings) if holding.state in ("whole", "repaired")
+    ]
     steps = [
         f"{PLAIN.sturdis('repair', str(group / name))}    shows what of its data can be kept"
-        for name, one in zip(SERVERS, holdings, strict=True)
-        if one.state == "damaged"
+        for name, holding in zip(SERVERS, holdings, strict=True)
+        if holding.state == "damaged"
     ]
     if loadable:
         name = SERVERS[max(loadable, key=lambda number: holdings[number].position)]

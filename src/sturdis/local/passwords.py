@@ -16,7 +16,7 @@ ASKED = "-"
 """Path that means standard input; on a terminal, the password is asked for and not shown."""
 
 MAX_BYTES = 64 << 10
-"""Longest password file that is read, in bytes: room for any password, and an end to /dev/zero."""
+"""Size limit of a password file in bytes, so that reading /dev/zero ends."""
 
 _WIDE_ENCODINGS = {  # UTF-32 first: its little-endian mark begins with that of UTF-16
     "UTF-32": (codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE),

@@ -21,7 +21,7 @@ LONGEST_REPLY = 1024
 """Most bytes of a reply's first line that are read; no error line is longer."""
 
 LONGEST_TEXT = 1 << 20
-"""Most bytes of a text that are read; two sections of INFO have 3,000."""
+"""Size limit of a bulk reply in bytes. Two sections of INFO have about 3,000."""
 
 
 @dataclass(frozen=True)
@@ -33,7 +33,7 @@ class ProbeAddress:
     conf: Path
     password: str | None = field(default=None, repr=False)
     socket: str = ""
-    """Where the password is given: whoever takes the port after a crash would learn it there."""
+    """Private Unix socket for the login. Over TCP, whoever took the port would see the password."""
 
 
 class _Connection:
@@ -63,7 +63,7 @@ class _Connection:
         if not line.startswith("$"):
             return line
         size = int(line[1:]) if line[1:].isdecimal() else LONGEST_TEXT + 1
-        if size > LONGEST_TEXT:  # whoever has the port may say anything
+        if size > LONGEST_TEXT:  # Any program may be listening on the port.
             raise ConnectionError("it does not answer as Redis")
         return self._read.read(size + 2).decode(errors="replace")
 
@@ -128,15 +128,15 @@ def _log_in(connection: _Connection, place: ProbeAddress) -> None:
 
 
 LONGEST_SOCKET = 100
-"""Bytes of a socket's path that every system takes."""
+"""Longest Unix socket path, in bytes, that every system accepts."""
 
 
 def private_socket(folder: Path, port: int) -> str:
-    """Return where the server of `port` can listen for this user alone; "" where it cannot.
+    """Return a path for a Unix socket that only this user can reach; empty if there is none.
 
     Args:
-        folder: Where to, if that works; it is made where it is missing. Else it is one in /tmp.
-        port: Of the server.
+        folder: The preferred folder, created if missing. The fallback is a folder in /tmp.
+        port: The server's port, which names the socket.
     """
     short = Path("/tmp", f"sturdis-{os.geteuid()}")  # noqa: S108  used only if it is ours alone
     return _socket_in(folder, port) or _socket_in(short, port)
@@ -151,8 +151,8 @@ def _socket_in(folder: Path, port: int) -> str:
         if not files.is_private(folder):
             return ""
         Path(path).unlink(missing_ok=True)
-        with socket.socket(socket.AF_UNIX) as tried:  # not every file system has sockets
-            tried.bind(path)
+        with socket.socket(socket.AF_UNIX) as probe:  # not every file system has sockets
+            probe.bind(path)
         Path(path).unlink()
     except OSError:
         return ""
@@ -164,7 +164,7 @@ LOOPBACK = "127.0.0.1"
 LOWEST_PORT = 15_000
 PORT_RANGE = Path("/proc/sys/net/ipv4/ip_local_port_range")
 LINUX_PORT_RANGE_FROM = 32_768
-"""The lowest port that Linux gives to connections by default."""
+"""The default start of Linux's ephemeral port range."""
 
 PORT_ATTEMPTS = 50
 
@@ -206,12 +206,12 @@ def _try_to_listen(address: str, port: int, option: str) -> None:
 
 
 def free_port() -> int:
-    """Return a free port of loopback outside the range that the system gives to connections.
+    """Return a free loopback port below the ephemeral port range.
 
-    A client that keeps trying a port in that range while nobody listens there may get the same port
-    for its own end: it is then connected to itself, and blocks the server's port.
+    A client that keeps retrying an unused ephemeral port may be given that same port as its source.
+    It is then connected to itself, and blocks the server's port.
 
-    No other process gets it from here for a minute, so its server has time to start.
+    The port stays reserved against other callers for a minute, so its server has time to start.
 
     Raises:
         PortError: None was free.
@@ -219,7 +219,7 @@ def free_port() -> int:
     end = LINUX_PORT_RANGE_FROM
     if PORT_RANGE.exists():
         end = max(LOWEST_PORT + 1, int(PORT_RANGE.read_text(encoding="ascii").split()[0]))
-    dice = random.SystemRandom()  # seeds are the same in many processes
+    dice = random.SystemRandom()  # Not the global generator, which many processes seed alike.
     for _attempt in range(PORT_ATTEMPTS - 1):
         with contextlib.suppress(OSError):
             return _reserve(dice.randrange(LOWEST_PORT, end))

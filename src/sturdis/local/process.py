@@ -22,8 +22,10 @@ LOOK_SECONDS = 0.05
 
 
 RUN_MODULE = (sys.executable, "-P", "-m")
-"""Begins a command that runs a module of ours. -P: else Python prefers modules that lie in the
-current folder, which may be anybody's."""
+"""Command prefix that runs one of our modules.
+
+Without -P, Python would prefer modules in the current directory, which is untrusted.
+"""
 
 
 class ServerProcess(Protocol):
@@ -50,19 +52,19 @@ class ServerProcess(Protocol):
 def start(
     command: Sequence[str], folder: Path, log: BinaryIO, inherited: Sequence[int]
 ) -> ServerProcess:
-    """Start a server in `folder`, in a session of its own, which ends when this program does.
+    """Start a server in `folder`, in its own session. It is terminated when this program exits.
 
-    The session keeps a Ctrl-C away from it. Where the system cannot end it with us (macOS), it goes
-    on when this program is killed, and holds the `inherited` descriptors.
+    The session shields it from Ctrl-C. Without a parent-death signal (macOS), it survives when this
+    program is killed, and keeps the `inherited` descriptors open.
 
-    What it writes is for its user alone: jobs are in it, and the folder may be open to others.
+    Its umask is 077, since its files contain jobs and others may be able to enter the folder.
 
     Raises:
         OSError: The program cannot be started.
     """
     system.require_posix("running a server")
     return subprocess.Popen(
-        [*_ends_with_us(), *command],
+        [*_parent_death_prefix(), *command],
         cwd=folder,
         stdin=subprocess.DEVNULL,
         stdout=log,
@@ -74,7 +76,7 @@ def start(
 
 
 def end(process: ServerProcess | subprocess.Popen[bytes]) -> None:
-    """End a process: ask, wait, then kill."""
+    """Stop a process with SIGTERM, and with SIGKILL after `STOP_SECONDS`."""
     process.terminate()
     try:
         process.wait(STOP_SECONDS)
@@ -84,18 +86,18 @@ def end(process: ServerProcess | subprocess.Popen[bytes]) -> None:
 
 
 @cache
-def _ends_with_us() -> tuple[str, ...]:
-    """Return what to put before a command so that the kernel ends it when this program ends.
+def _parent_death_prefix() -> tuple[str, ...]:
+    """Return a command prefix that makes the kernel send SIGTERM when this program exits.
 
-    util-linux' setpriv sets the parent-death signal and then becomes the command: nothing of ours
-    runs between fork and exec. busybox' setpriv cannot, which is why it is tried first.
+    util-linux's setpriv sets the parent-death signal and then execs the command, so no Python code
+    runs between fork and exec. BusyBox's setpriv lacks the option, hence the trial run.
     """
     setpriv = shutil.which("setpriv") if sys.platform == "linux" else None
     if setpriv is None:
         return ()
     wrapper = (setpriv, "--pdeathsig", "TERM", "--")
-    tried = subprocess.run([*wrapper, "true"], capture_output=True, check=False)
-    return wrapper if tried.returncode == 0 else ()
+    trial = subprocess.run([*wrapper, "true"], capture_output=True, check=False)
+    return wrapper if trial.returncode == 0 else ()
 
 
 class Adopted:
@@ -103,7 +105,7 @@ class Adopted:
 
     def __init__(self, pid: int) -> None:
         self._pid = pid
-        self._looking = threading.Event()
+        self._never_set = threading.Event()
 
     @property
     def pid(self) -> int:
@@ -126,17 +128,17 @@ class Adopted:
         """
         # conda's builds of Python have no pidfd_open on Linux either.
         can_await = hasattr(os, "pidfd_open")
-        ended = _await_end if sys.platform == "linux" and can_await else self._look_for_end
-        if not ended(self._pid, timeout):
+        wait_for_exit = _await_end if sys.platform == "linux" and can_await else self._poll_for_exit
+        if not wait_for_exit(self._pid, timeout):
             raise subprocess.TimeoutExpired(f"server {self._pid}", timeout or 0)
         return 0
 
-    def _look_for_end(self, pid: int, timeout: float | None) -> bool:
+    def _poll_for_exit(self, pid: int, timeout: float | None) -> bool:
         until = None if timeout is None else time.monotonic() + timeout
         while alive(pid) and not _is_zombie(pid):
             if until is not None and time.monotonic() > until:
                 return False
-            self._looking.wait(LOOK_SECONDS)
+            self._never_set.wait(LOOK_SECONDS)
         return True
 
     def _send(self, number: signal.Signals) -> None:
@@ -204,9 +206,9 @@ COUNT = "voluntary_ctxt_switches:"
 
 
 def turns(pid: str) -> int | None:
-    """Return how often the fsync thread has waited for work; None: not known.
+    """Return the fsync thread's voluntary context switches, which show its progress; or None.
 
-    It has waited at least once, so 0 means that the kernel does not count.
+    The thread has always waited at least once, so 0 means that the kernel does not count them.
     """
     for thread in Path("/proc", pid, "task").glob("*"):
         try:

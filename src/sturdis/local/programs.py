@@ -1,6 +1,6 @@
-"""Which server program ran on a data folder last, as this user's own state folder remembers it.
+"""Remembers which server binary last ran on each data folder, in the user's state folder.
 
-A folder may come from anybody, so that nothing in it says what is executed.
+A data folder may come from anybody, so nothing inside it may decide which program is executed.
 """
 
 import contextlib
@@ -21,7 +21,7 @@ class _Entry(msgspec.Struct, frozen=True):
 
 
 def remember(folder: Path, program: str) -> None:
-    """Remember that `program` runs on the data in `folder`; where that fails, it is not known.
+    """Record that `program` runs on the data in `folder`; a failure to write is ignored.
 
     Raises:
         FormatError: `format.newer`: a newer entry is not overwritten.
@@ -29,12 +29,12 @@ def remember(folder: Path, program: str) -> None:
     recall(folder)
     with contextlib.suppress(OSError):
         path = _path(folder)
-        beside = path.with_name(f".{os.getpid()}")
+        temporary = path.with_name(f".{os.getpid()}")
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        beside.unlink(missing_ok=True)
+        temporary.unlink(missing_ok=True)
         entry = _Entry(quote(os.fsencode(program)))
-        files.write_durably(beside, msgspec.json.encode(entry), private=True)
-        beside.replace(path)
+        files.write_durably(temporary, msgspec.json.encode(entry), private=True)
+        temporary.replace(path)
 
 
 def recall(folder: Path) -> str | None:
@@ -56,7 +56,7 @@ def recall(folder: Path) -> str | None:
 
 
 def _path(folder: Path) -> Path:
-    """Return the file that names the program; its own name is the folder's path, quoted.
+    """Return the path of a folder's record, whose file name is the folder's quoted path.
 
     Raises:
         OSError: There is no folder for it.

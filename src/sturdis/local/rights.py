@@ -1,7 +1,7 @@
-"""Root in a folder of another user: what it does there, it does with that user's rights.
+"""Drops root's privileges to those of the owner while working in another user's folder.
 
-The owner may put a link into the folder at any moment, also between a look and an act. Root would
-then read, overwrite or give away a file of somebody else's.
+The owner can create a symlink at any moment, even between a check and its use. Root would then
+read, overwrite or give away somebody else's file.
 """
 
 import contextlib
@@ -24,19 +24,19 @@ def of_owner(folder: Path) -> Iterator[None]:
     """
     system.require_posix("work on a server's data folder")
     group, groups = os.getegid(), os.getgroups()
-    is_another = _become_owner(folder)
-    if is_another and not _is_reachable(folder):
+    is_dropped = _become_owner(folder)
+    if is_dropped and not _is_reachable(folder):
         _become_root(group, groups)
-        is_another = False
+        is_dropped = False
     try:
         yield
     finally:
-        if is_another:
+        if is_dropped:
             _become_root(group, groups)
 
 
 def is_exposed(folder: Path) -> bool:
-    """Return whether a folder belongs to another user than this one and root, who can reach it."""
+    """Return whether a folder is owned by another non-root user who is able to access it."""
     if folder.stat().st_uid in (0, system.user_id()):
         return False
     with of_owner(folder):

@@ -46,7 +46,7 @@ def state_folder() -> Path:
 
 
 def folder() -> Path:
-    """Return the folder of these files.
+    """Return the folder that holds one registry file for each running `up`.
 
     Raises:
         OSError: As for `state_folder`.
@@ -63,12 +63,12 @@ def announced(running: RunningUp) -> Iterator[None]:
     """
     folder().mkdir(mode=0o700, parents=True, exist_ok=True)
     path = folder() / f"{running.at.port}-{os.getpid()}.json"
-    beside = path.with_suffix(".new")
-    with beside.open("wb") as file:
+    temporary = path.with_suffix(".new")
+    with temporary.open("wb") as file:
         system.lock(file.fileno())
         file.write(msgspec.json.encode(running))
         file.flush()
-        beside.replace(path)
+        temporary.replace(path)
         try:
             yield
         finally:
@@ -76,7 +76,7 @@ def announced(running: RunningUp) -> Iterator[None]:
 
 
 def find() -> tuple[RunningUp, ...]:
-    """Return the running `up`, by port, and remove the files of those that ended."""
+    """Return each running `up`, ordered by port, and delete the files of dead ones."""
     return tuple(process.up for process in processes())
 
 
@@ -92,17 +92,21 @@ def processes() -> tuple[UpProcess, ...]:
         if folder().lstat().st_uid != system.user_id():  # sudo may leave HOME as it was
             return ()
         paths = sorted(folder().glob("*.json"))
-    except OSError:  # not ours to read: an `up` of this user would have been
+    except OSError:  # Unreadable, so it cannot hold an `up` of this user.
         return ()
     # During a failover an `up` has two entries for a moment: the newer one counts.
-    found = {one.pid: one for one in map(_read, sorted(paths, key=_written)) if one is not None}
-    return tuple(sorted(found.values(), key=lambda item: item.up.at.port))
+    by_pid = {
+        process.pid: process
+        for process in map(_read, sorted(paths, key=_written))
+        if process is not None
+    }
+    return tuple(sorted(by_pid.values(), key=lambda process: process.up.at.port))
 
 
 def _written(path: Path) -> int:
     try:
         return path.stat().st_mtime_ns
-    except OSError:  # it has just been withdrawn
+    except OSError:  # It has just been deleted.
         return 0
 
 

@@ -6,12 +6,12 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 UNITS = {"k": 10**3, "kb": 2**10, "m": 10**6, "mb": 2**20, "g": 10**9, "gb": 2**30, "b": 1, "": 1}
-"""What the server multiplies a size by."""
+"""The multiplier of each size suffix in redis.conf."""
 
 SIZE = re.compile(r"(\d+)([kmg]?b?)", re.IGNORECASE)
 
 DEPTH = 5
-"""Files that include each other have no end."""
+"""Maximum depth of `include`, which stops include cycles."""
 
 
 def read(path: Path) -> Mapping[str, str]:
@@ -20,11 +20,11 @@ def read(path: Path) -> Mapping[str, str]:
     Raises:
         OSError: It cannot be read.
     """
-    found = {}
+    settings = {}
     for _file, name, value in _lines(path, DEPTH):
         size = SIZE.fullmatch(value) if name == "maxmemory" else None
-        found[name] = str(int(size[1]) * UNITS[size[2].lower()]) if size else value
-    return found
+        settings[name] = str(int(size[1]) * UNITS[size[2].lower()]) if size else value
+    return settings
 
 
 def reads(path: Path, file: Path) -> bool:
@@ -40,8 +40,8 @@ def _lines(path: Path, depth: int) -> Iterator[tuple[Path, str, str]]:
         name, *rest = line.split(None, 1) or [""]
         value = "".join(rest).strip().strip("\"'")
         if name.lower() == "include":
-            found = glob.glob(value) if depth else ()  # noqa: PTH207  a path with a pattern
-            for each in sorted(found):
-                yield from _lines(Path(each), depth - 1)
+            matches = glob.glob(value) if depth else ()  # noqa: PTH207  a path with a pattern
+            for included in sorted(matches):
+                yield from _lines(Path(included), depth - 1)
         elif name and not name.startswith("#"):
             yield path, name.lower(), value

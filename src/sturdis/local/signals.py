@@ -64,8 +64,8 @@ def deferred() -> Iterator[None]:
         return
     noted = _Noted()
     try:
-        with _restored() as before:
-            for number, handler in before.items():
+        with _restored() as previous:
+            for number, handler in previous.items():
                 if handler is not signal.SIG_IGN:
                     signal.signal(number, noted)
             yield
@@ -83,8 +83,8 @@ def stopping(stop: threading.Event) -> Iterator[None]:
             raise KeyboardInterrupt
         stop.set()
 
-    with _restored() as before:
-        for number, handler in before.items():
+    with _restored() as previous:
+        for number, handler in previous.items():
             if handler is not signal.SIG_IGN:
                 signal.signal(number, handle)
         yield
@@ -108,12 +108,12 @@ def ignore() -> None:
 
 
 @contextlib.contextmanager
-def _instead_of_default(ours: _Handler) -> Iterator[None]:
+def _instead_of_default(replacement: _Handler) -> Iterator[None]:
     """Handle in the block those signals that are neither ignored nor handled already."""
-    with _restored() as before:
-        for number, handler in before.items():
+    with _restored() as previous:
+        for number, handler in previous.items():
             if handler in (signal.SIG_DFL, signal.default_int_handler):
-                signal.signal(number, ours)
+                signal.signal(number, replacement)
         yield
 
 
@@ -124,11 +124,11 @@ def _restored() -> Iterator[Mapping[signal.Signals, _Handler]]:
     There are none outside the main thread, where Python handles no signals.
     """
     in_main = threading.current_thread() is threading.main_thread()
-    before = {number: signal.getsignal(number) for number in STOP_SIGNALS} if in_main else {}
+    previous = {number: signal.getsignal(number) for number in STOP_SIGNALS} if in_main else {}
     try:
-        yield before
+        yield previous
     finally:
-        for number, handler in before.items():
+        for number, handler in previous.items():
             if handler is not None:  # None: not set by Python, which cannot restore it
                 signal.signal(number, handler)
 

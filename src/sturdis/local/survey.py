@@ -1,6 +1,6 @@
-"""Looks at a data folder: which data is in it, how old that is, and which server runs on it.
+"""Inspects a data folder: which data files it holds, their age, and which server runs on it.
 
-Whoever gives advice about a folder looks through this function, so that all see the same.
+All advice about a folder is based on `survey`, so that every command sees the same.
 """
 
 import contextlib
@@ -24,14 +24,14 @@ COMMAND = re.compile(rb"\*[0-9]+\r\n\$|#TS:")
 SERVER = re.compile(r"(redis|valkey|keydb)\d*-server")
 
 SENTINEL = re.compile(r"--sentinel\b|\[sentinel\]|\b(redis|valkey)-sentinel[\0 ]")
-"""In the command line of a sentinel, which has no data; any path may have the word in it."""
+"""Matches a sentinel's command line, but not a path that merely contains the word."""
 
 LISTENS = b"0A"
 """The state of a socket in /proc/net/tcp that accepts connections."""
 
 
 def survey(folder: Path) -> FolderSurvey:
-    """Look at a folder; nothing is changed.
+    """Inspect a data folder without changing it.
 
     Raises:
         OSError: It cannot be read.
@@ -43,12 +43,12 @@ def survey(folder: Path) -> FolderSurvey:
 
 
 def free_copy(path: str) -> str:
-    """Name a free place beside a path for a copy of it."""
+    """Return an unused path, beside `path`, for a backup of it."""
     return next(name for name in copy_names(path) if not os.path.lexists(name))
 
 
 def old_snapshot(path: Path, parts: Path) -> OldSnapshot | None:
-    """Return the snapshot at `path`, which the server's next one replaces; None: there is none.
+    """Describe the RDB file at `path`, which the next save overwrites; None if there is none.
 
     With `appendonly yes` a server loads no snapshot: it begins an empty file, and looks well.
 
@@ -78,8 +78,9 @@ def stored(folder: Path) -> tuple[StoredData, ...]:
         OSError: It cannot be read.
     """
     newest_first = sorted(
-        (*_files(folder), *_led(folder)),
-        # at the same second a server may have written to the file after it began the snapshot
+        (*_files(folder), *_multi_part_aofs(folder)),
+        # Within the same second prefer the AOF, which may have writes from after the snapshot
+        # began.
         key=lambda data: (
             -data.written,
             data.is_snapshot,
@@ -90,7 +91,7 @@ def stored(folder: Path) -> tuple[StoredData, ...]:
 
 
 def _files(folder: Path) -> Iterator[StoredData]:
-    """Yield data in one file, whatever its name."""
+    """Yield the RDB files and single-file AOFs in a folder, recognised by their content."""
     names = {path.name for path in folder.iterdir()}
     for path in folder.iterdir():
         if path.name.startswith("temp-") or _is_copy(path.name, names) or not path.is_file():
@@ -98,7 +99,7 @@ def _files(folder: Path) -> Iterator[StoredData]:
         try:
             with path.open("rb") as file:
                 head = file.read(servers.HEAD_BYTES)
-        except PermissionError:  # whoever needs it says so
+        except PermissionError:  # A caller that needs this file reports the error.
             continue
         if path.suffix == ".rdb" and (servers.format_of(head) or path.name == SNAPSHOT):
             yield StoredData(path.name, servers.created(head) or 0, servers.count_keys(head))
@@ -106,14 +107,15 @@ def _files(folder: Path) -> Iterator[StoredData]:
             yield StoredData(path.name, int(path.stat().st_mtime))
 
 
-def _led(folder: Path) -> Iterator[StoredData]:
-    """Yield append-only files in several parts, one level below, whichever names a server uses."""
+def _multi_part_aofs(folder: Path) -> Iterator[StoredData]:
+    """Yield the multi-part AOFs in subfolders, whatever `appenddirname` is."""
     names = {path.name for path in folder.iterdir()}
     for path in folder.glob("*/*.manifest"):
         is_copy = _is_copy(path.parent.name, names)
         if path.name.startswith("temp-") or is_copy or not path.is_file():
             continue
-        with contextlib.suppress(PermissionError):  # whoever needs it says so
+        # A caller that needs this file reports the error.
+        with contextlib.suppress(PermissionError):
             with path.open("rb") as file:
                 is_manifest = file.read(5) == b"file "
             if is_manifest:
@@ -124,11 +126,11 @@ def _led(folder: Path) -> Iterator[StoredData]:
 
 def _is_copy(name: str, names: Collection[str]) -> bool:
     """Return whether a name is that of a copy beside its original, such as dump.rdb.bak."""
-    return any(name.startswith(f"{other}.") for other in names)
+    return any(name.startswith(f"{original}.") for original in names)
 
 
 def _began_empty(parts: Path) -> int:
-    """Return when the only base in a folder was written, if it is one without a key; else 0.
+    """Return the creation time of the AOF's only base file if that has no keys; otherwise 0.
 
     Raises:
         OSError: This user may not look.
@@ -146,12 +148,12 @@ def _began_empty(parts: Path) -> int:
 
 def find_server(folder: Path) -> tuple[FolderServer | None, tuple[int, ...]]:
     """Return the server that runs on a folder, and those whose folder this user may not see."""
-    found, hidden = servers_on(folder)
-    return (describe(found[0]), ()) if found else (None, hidden)
+    pids, hidden = servers_on(folder)
+    return (describe(pids[0]), ()) if pids else (None, hidden)
 
 
 def all_servers() -> Iterator[int]:
-    """Yield the servers of this machine that show it by their name."""
+    """Yield the pids of all Redis, Valkey and KeyDB servers, recognised by process name."""
     for path in PROCESSES.glob("[0-9]*"):
         pid = int(path.name)
         if SERVER.search(_read(pid, "comm")) and not SENTINEL.search(_read(pid, "cmdline")):
@@ -163,23 +165,23 @@ def servers_on(folder: Path) -> tuple[Sequence[int], tuple[int, ...]]:
 
     A server changes into its data folder at its start, in a container too.
     """
-    found, hidden = [], []
+    pids, hidden = [], []
     if not PROCESSES.is_dir():
         return (), ()
     wanted = folder.stat()
     names = os.listdir(PROCESSES)  # noqa: PTH208  there may be thousands
     for pid in sorted(int(name) for name in names if name.isdecimal()):
         try:
-            place = os.stat(f"{PROCESSES}/{pid}/cwd")  # noqa: PTH116  as above
-            if os.path.samestat(place, wanted) and _is_server(pid):
-                found.append(pid)
+            working_directory = os.stat(f"{PROCESSES}/{pid}/cwd")  # noqa: PTH116  as above
+            if os.path.samestat(working_directory, wanted) and _is_server(pid):
+                pids.append(pid)
         except PermissionError:
             if SERVER.search(_read(pid, "comm")):
                 hidden.append(pid)
         except OSError:  # it ended
             continue
-    # a server forks to save
-    return [pid for pid in found if _parent(pid) not in found], tuple(hidden)
+    # Leave out children that a server forked to save.
+    return [pid for pid in pids if _parent(pid) not in pids], tuple(hidden)
 
 
 def _parent(pid: int) -> int:
@@ -212,7 +214,7 @@ def _read(pid: int, name: str) -> str:
 
 
 def describe(pid: int) -> FolderServer:
-    """Return what a server's process shows.
+    """Describe a server process: its address, whether it is in a container, and its data.
 
     Raises:
         OSError: It has ended, or is another user's.
@@ -234,9 +236,9 @@ def _network(pid: int) -> str:
 
 
 def listens(pid: int, port: int) -> bool:
-    """Return whether a process listens on `port`; False if it has ended, or is another user's.
+    """Return whether a process listens on `port`; False if it has exited, or is another user's.
 
-    Only Linux shows that; elsewhere a process has one pid in the whole machine, and this is True.
+    Only Linux can show this. Other systems have no pid namespaces, so there the result is True.
     """
     if sys.platform != "linux":
         return True
@@ -258,12 +260,13 @@ def _opened(pid: int) -> set[str]:
 
 def _ports(pid: int, opened: Collection[str], table: str) -> list[int]:
     """Return the ports that a process listens on."""
-    found = []
+    listening = []
     with contextlib.suppress(OSError), (PROCESSES / str(pid) / "net" / table).open("rb") as lines:
         for line in lines:
             _slot, local, _remote, state, *rest = line.split()
             if state == LISTENS and f"socket:[{int(rest[5])}]" in opened:
-                found.append(int(local.rpartition(b":")[2], 16))
-            elif found and state != LISTENS:  # Linux lists thousands of connections behind them
+                listening.append(int(local.rpartition(b":")[2], 16))
+            # Listeners come first, and thousands of connections may follow.
+            elif listening and state != LISTENS:
                 break
-    return found
+    return listening

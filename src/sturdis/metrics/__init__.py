@@ -1,1 +1,1 @@
-"""Metrics as Prometheus reads them."""
+"""Prometheus metrics of a server, its queues and its archive."""

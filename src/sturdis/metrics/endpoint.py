@@ -33,7 +33,7 @@ class MetricsEndpoint:
         """Further sources of samples, such as the archiver."""
 
     def serve(self, address: Address) -> None:
-        """Serve the metrics of the server at `address` at /metrics, and no longer another's."""
+        """Serve the metrics of the server at `address`, replacing any previous server."""
         self._stop()
         self._closing, self._closed = socket.socketpair()
         thread = threading.Thread(target=self._serve, args=(address,), daemon=True)
@@ -61,7 +61,7 @@ class MetricsEndpoint:
         with closing(MetricsSource(address)) as source:
             server = MetricsServer(
                 self._listener,
-                lambda: [one for read in (source.read, *self.more) for one in read()],
+                lambda: [sample for read in (source.read, *self.more) for sample in read()],
             )
             server.handle_request()
             while self._is_scraped():

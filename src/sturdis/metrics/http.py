@@ -1,4 +1,4 @@
-"""The metrics endpoint of `up` and `watch`, and reading anyone's: Prometheus text over HTTP."""
+"""Serves Prometheus metrics over HTTP for `up` and `watch`, and scrapes other endpoints."""
 
 import http.client
 import re
@@ -34,7 +34,7 @@ LONGEST_SCRAPE = 16 << 20
 """Longest scrape that is read, in bytes."""
 
 Read = Callable[[], Iterable[Sample]]
-"""Takes the samples of one scrape."""
+"""Collects the samples for one scrape."""
 
 
 PLAIN_HEADERS = {"Content-Type": "text/plain; charset=utf-8", "X-Content-Type-Options": "nosniff"}
@@ -49,7 +49,7 @@ class Response(NamedTuple):
 
 
 class MetricsServer(ThreadingHTTPServer):
-    """Answers what connects to `listener`; calls `read` for each scrape, in a thread of its own."""
+    """An HTTP server on an existing `listener`. Each scrape calls `read` in its own thread."""
 
     daemon_threads = True
 
@@ -60,19 +60,19 @@ class MetricsServer(ThreadingHTTPServer):
         self.read = read
 
     def handle_error(self, *_request: object) -> None:
-        """Keep clients that hang up off the terminal."""
+        """Suppress the tracebacks of clients that hang up."""
 
     def refusal(self, headers: Message) -> Response | None:
-        """Return the answer to a request that may read nothing; None: it may.
+        """Return an error response if the request is not allowed; otherwise None.
 
-        A page in a browser may have its own name lead here: such a request names another host.
+        The Host header is checked against DNS rebinding by a web page.
         """
         if is_local(headers.get("Host", "")):
             return None
         return Response(HTTPStatus.MISDIRECTED_REQUEST, b"the metrics are at 127.0.0.1\n")
 
     def respond(self, path: str, _query: str, /) -> Response:
-        """Return the answer to a request that may read."""
+        """Return the response to an allowed request."""
         if path != "/metrics":
             return Response(HTTPStatus.NOT_FOUND, b"the metrics are at /metrics\n")
         return Response(HTTPStatus.OK, exposition(self.read()), {"Content-Type": CONTENT_TYPE})
@@ -91,7 +91,7 @@ class _Handler(BaseHTTPRequestHandler):
         self._answer()
 
     def _answer(self) -> bytes:
-        """Send all but the body, and return that."""
+        """Send the status and headers, and return the body."""
         path, _, query = self.path.partition("?")
         response = self.server.refusal(self.headers) or self.server.respond(path, query)
         self.send_response(response.status)
@@ -106,21 +106,21 @@ class _Handler(BaseHTTPRequestHandler):
 
 
 def is_local(host: str) -> bool:
-    """Return whether a Host header means this machine by an address, or by a name of its own."""
+    """Return whether a Host header is an IP address or a reserved name of this machine."""
     name = host.rpartition(":")[0] if re.search(r":\d*$", host) else host
     return not name or name.lower() in _OWN_NAMES or bool(_ADDRESS.fullmatch(name))
 
 
 _OWN_NAMES = ("localhost", "host.docker.internal")
-"""Names that no one else can give to an address; the second is this machine to a container."""
+"""Host names that no third party controls. The second is the host as seen from a container."""
 
 _ADDRESS = re.compile(r"[0-9.]+|\[[0-9A-Fa-f:.]+\]")
-"""No name of DNS is written so."""
+"""Matches an IPv4 or IPv6 literal, which cannot be a DNS name."""
 
 
 def _opener(url: str) -> urllib.request.OpenerDirector:
     """Return an opener that uses no proxy."""
-    # Loading the system's authorities takes some 20 ms, which plain HTTP can spare.
+    # Loading the system's CA certificates takes about 20 ms, which plain HTTP can skip.
     context = certificates.client_context() if url.lower().startswith("https:") else None
     handlers = (urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context))
     return urllib.request.build_opener(*handlers)
@@ -147,13 +147,13 @@ def fetch(
 
     After a time-out it is tried once more, for `again` seconds: the machine may be busy.
     """
-    seen = _fetch_within(url, seconds)
-    timed_out = isinstance(seen, NoScrape) and seen.timed_out
-    return _fetch_within(url, again) if timed_out else seen
+    result = _fetch_within(url, seconds)
+    timed_out = isinstance(result, NoScrape) and result.timed_out
+    return _fetch_within(url, again) if timed_out else result
 
 
 def fetch_through(socket_path: str, url: str) -> Scrape | NoScrape:
-    """Scrape what answers at a Unix socket; `url` is what people are told of it."""
+    """Scrape an endpoint through a Unix socket. `url` only names it in messages."""
     connection = _SocketConnection(socket_path)
     with closing(connection):
         try:
@@ -174,7 +174,7 @@ class _SocketConnection(http.client.HTTPConnection):
 
 
 def _fetch_within(url: str, seconds: float) -> Scrape | NoScrape:
-    """Scrape once; the thread of an endpoint that sends a byte at a time is left behind."""
+    """Scrape once with an overall timeout. A thread stuck on a slow endpoint is abandoned."""
     scraped: SimpleQueue[Scrape | NoScrape] = SimpleQueue()
     threading.Thread(target=lambda: scraped.put(_fetch(url, seconds)), daemon=True).start()
     try:
@@ -202,7 +202,7 @@ def _timed_out(url: str, seconds: float) -> NoScrape:
 
 
 def read(url: str, text: bytes) -> Scrape | NoScrape:
-    """Read what a scrape of `url` gave; labelled samples are left out."""
+    """Parse the Prometheus text scraped from `url`, ignoring samples with labels."""
     from prometheus_client.parser import text_string_to_metric_families
 
     try:
@@ -210,4 +210,6 @@ def read(url: str, text: bytes) -> Scrape | NoScrape:
     except ValueError as error:
         return NoScrape(url, f"{url} gives no metrics: {error}")
     samples = (sample for family in families for sample in family.samples)
-    return Scrape(url, {item.name: float(item.value) for item in samples if not item.labels})
+    return Scrape(
+        url, {sample.name: float(sample.value) for sample in samples if not sample.labels}
+    )

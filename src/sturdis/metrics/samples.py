@@ -1,4 +1,4 @@
-"""Metrics as values and as text, and those of BullMQ's queues."""
+"""Metric and sample types, the Prometheus text format, and the metrics of BullMQ queues."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
@@ -35,11 +35,11 @@ class Sample:
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
 LARGEST_WHOLE = 2.0**53
-"""Up to here every whole number is a float of its own and is written with all its digits."""
+"""Up to this value a float represents every integer exactly, so all digits are printed."""
 
 
 def exposition(samples: Iterable[Sample]) -> bytes:
-    """Write samples, those of one metric together; whole numbers as redis_exporter does: 1."""
+    """Format samples as Prometheus text, grouped by metric. Integers have no decimal point."""
     families: dict[Metric, bytearray] = {}
     for sample in samples:
         metric = sample.metric
@@ -140,23 +140,25 @@ QUEUE_METRICS = (
     SEARCHED,
     UNSEARCHED,
 )
-"""All that are served of queues, in the order of docs/metrics.md."""
+"""All queue metrics, in the order of docs/metrics.md."""
 
 MOST_QUEUES = 1_000
-"""Most queues that metrics are given of: 16,000 series."""
+"""Maximum number of queues with metrics, which makes 16,000 series."""
 
 
 def chosen(found: Sequence[QueueFigures]) -> list[QueueFigures]:
-    """Return the queues that metrics are given of, by prefix and name.
+    """Return the queues to export, sorted by prefix and name.
 
-    If there are too many, those with the most jobs that are unfinished or failed lately.
+    Above `MOST_QUEUES`, those with the most unfinished or recently failed jobs are chosen.
     """
-    busiest = sorted(found, key=lambda one: -unfinished(one.counts) - one.failed)[:MOST_QUEUES]
-    return sorted(busiest, key=lambda one: (one.queue.prefix, one.queue.name))
+    busiest = sorted(found, key=lambda figures: -unfinished(figures.counts) - figures.failed)[
+        :MOST_QUEUES
+    ]
+    return sorted(busiest, key=lambda figures: (figures.queue.prefix, figures.queue.name))
 
 
 def state_samples(one: QueueFigures | QueueSnapshot, now_ms: int) -> Iterator[Sample]:
-    """Yield the samples that every look at a queue gives."""
+    """Yield a queue's basic samples: job counts, pause, events, overdue jobs and oldest job."""
     labels = one.queue.prefix, one.queue.name
     for state, count in one.counts.items():
         yield JOBS(count, *labels, state)
@@ -183,15 +185,15 @@ def queue_samples(
         is_searched: Whether all keys have been searched for queues.
         unsearched: Keys of all databases that have not.
     """
-    for one in found:
-        labels = one.queue.prefix, one.queue.name
-        yield from state_samples(one, now_ms)
-        yield RECENT(one.completed, *labels, "completed")
-        yield RECENT(one.failed, *labels, "failed")
-        if one.stuck_parents is not None:
-            yield STUCK_PARENTS(one.stuck_parents, *labels)
-        if one.dead_schedulers is not None:
-            yield DEAD_SCHEDULERS(one.dead_schedulers, *labels)
+    for figures in found:
+        labels = figures.queue.prefix, figures.queue.name
+        yield from state_samples(figures, now_ms)
+        yield RECENT(figures.completed, *labels, "completed")
+        yield RECENT(figures.failed, *labels, "failed")
+        if figures.stuck_parents is not None:
+            yield STUCK_PARENTS(figures.stuck_parents, *labels)
+        if figures.dead_schedulers is not None:
+            yield DEAD_SCHEDULERS(figures.dead_schedulers, *labels)
     yield LEFT_OUT(left_out)
     yield SEARCHED(int(is_searched))
     yield UNSEARCHED(unsearched)

@@ -1,6 +1,6 @@
-"""Metrics of a server, named, labelled and valued as oliver006/redis_exporter 1.69 does.
+"""Server metrics with the names, labels and values of oliver006/redis_exporter 1.69.
 
-A test holds every one of them against that exporter, on every server of the matrix.
+A test compares each of them with that exporter, on every supported server.
 """
 
 import re
@@ -14,12 +14,12 @@ SECTIONS = (
     "server", "clients", "memory", "persistence", "stats", "replication", "cpu", "commandstats",
     "errorstats", "keyspace",
 )  # fmt: skip
-"""The sections of `INFO` that are asked for: without its histograms of latency."""
+"""The INFO sections to request. The latency histograms are left out."""
 
 
 @dataclass(frozen=True)
 class Field:
-    """A metric that is one field of `INFO`, `per` so many of its units."""
+    """A metric that is one field of INFO, divided by `per` to convert its unit."""
 
     field: str
     metric: Metric
@@ -187,14 +187,14 @@ METRICS = (
     UP, *(item.metric for item in FIELDS), START_TIME, DB_KEYS, DB_KEYS_EXPIRING, DB_TTL, COMMANDS,
     DURATION, REJECTED, FAILED, ERRORS, INSTANCE, SCRAPES, SCRAPE_SECONDS, SCRAPE_ERROR,
 )  # fmt: skip
-"""All that are served of a server, in the order of docs/metrics.md."""
+"""All server metrics, in the order of docs/metrics.md."""
 
 _DATABASE = re.compile(r"db\d+")
-_WELL = {"ok": 1.0, "err": 0.0, "fail": 0.0}
+_STATUS_VALUES = {"ok": 1.0, "err": 0.0, "fail": 0.0}
 
 
 def samples(info: Mapping[str, str], databases: int = servers.DATABASES) -> Iterator[Sample]:
-    """Return the samples of a server that answered with `info`; what it leaves out is left out.
+    """Yield the samples for a server's INFO. Fields that it lacks yield no sample.
 
     Args:
         info: The fields of `INFO`, its `SECTIONS`.
@@ -212,8 +212,8 @@ def samples(info: Mapping[str, str], databases: int = servers.DATABASES) -> Iter
 
 
 def _value(text: str) -> float | None:
-    if text in _WELL:
-        return _WELL[text]
+    if text in _STATUS_VALUES:
+        return _STATUS_VALUES[text]
     try:
         return float(text)
     except ValueError:
@@ -221,9 +221,11 @@ def _value(text: str) -> float | None:
 
 
 def _of_databases(info: Mapping[str, str], databases: int) -> Iterator[Sample]:
-    seen = {name: replies.parts(text) for name, text in info.items() if _DATABASE.fullmatch(name)}
-    for name in {f"db{number}": None for number in range(databases)} | seen:
-        parts = seen.get(name, {})
+    non_empty = {
+        name: replies.parts(text) for name, text in info.items() if _DATABASE.fullmatch(name)
+    }
+    for name in {f"db{number}": None for number in range(databases)} | non_empty:
+        parts = non_empty.get(name, {})
         yield DB_KEYS(int(parts.get("keys", 0)), name)
         yield DB_KEYS_EXPIRING(int(parts.get("expires", 0)), name)
         yield from _present(DB_TTL, parts.get("avg_ttl"), name, per=MILLISECONDS)

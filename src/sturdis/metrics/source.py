@@ -24,24 +24,28 @@ if TYPE_CHECKING:
     from sturdis.bullmq.queues import Queue
 
 EVERY_SECONDS = 10.0
-"""Shortest rest between two searches."""
+"""Minimum pause between two searches for queues."""
 
 REST = 4
-"""Shortest rest after a long search, in its own length: a million keys take 15 to 23 s, then a
-search costs the server 0.6 to 1.3 s of every 75 to 115;
-docs/decisions/monitoring.md#queue-metrics."""
+"""Minimum pause after a search, as a multiple of its duration.
+
+A million keys take 15 to 23 s, so searching costs the server 0.6 to 1.3 s in every 75 to 115 s;
+docs/decisions/monitoring.md#queue-metrics.
+"""
 
 SHARE = 0.1
-"""Most of the time that the steps of a search may take; the rest is left to others."""
+"""Maximum share of the time spent in SCAN steps during a search. It pauses in between."""
 
 
 FIRST_SEARCH_SECONDS = 1.0
-"""Longest that scrapes wait for the first search to end, which does not rest meanwhile: that is
-enough for 100,000 keys."""
+"""How long scrapes wait for the first search, which runs without pauses for that time.
+
+That is enough for 100,000 keys.
+"""
 
 
 class QueueSearch:
-    """Searches for queues over `link`, from `start` until `close`, and never fails: it retries."""
+    """Searches for queues repeatedly in a background thread. After an error it retries."""
 
     def __init__(self, link: ReconnectingLink, *, every_seconds: float = EVERY_SECONDS) -> None:
         self._link = link
@@ -65,7 +69,7 @@ class QueueSearch:
             self._thread.start()
 
     def found(self) -> Sequence[QueueFigures]:
-        """Return the queues found so far, as they were then; the first search gets a moment."""
+        """Return the queues found so far. Waits briefly for the first search to finish."""
         self._tried.wait(max(0.0, self._wait_until - time.monotonic()))
         return tuple(self._found.values())
 
@@ -80,28 +84,28 @@ class QueueSearch:
             began = time.monotonic()
             try:
                 self._search()
-            except RefusedError:  # the user may not look
+            except RefusedError:  # The user may not read the keys.
                 self._found, self.is_complete, self.examined = {}, False, 0
-            except SturdisError:  # the scrape meets it too, and reports it
+            except SturdisError:  # The scrape hits the same error, and reports it.
                 pass
             self._tried.set()
             self._closing.wait(max(self._every_seconds, REST * (time.monotonic() - began)))
 
     def _search(self) -> None:
-        """Walk over all keys once. New queues show at once, those that are gone until the end."""
-        found: dict[Queue, QueueFigures] = {}
+        """Scan all keys once. New queues appear at once; deleted ones are dropped at the end."""
+        current: dict[Queue, QueueFigures] = {}
         began, self.examined = time.monotonic(), 0
         for named in queues.named_queues(self._link):
-            new = tuple(named - found.keys())
-            found |= {one.queue: one for one in look(self._link, new, _now_ms())}
-            self._found = {**self._found, **found}
+            new = tuple(named - current.keys())
+            current |= {figures.queue: figures for figures in look(self._link, new, _now_ms())}
+            self._found = {**self._found, **current}
             self.examined += KEYS_A_STEP
             now = time.monotonic()
-            rest = 0.0 if now < self._wait_until else (now - began) * (1 / SHARE - 1)
-            if self._closing.wait(rest):
+            pause = 0.0 if now < self._wait_until else (now - began) * (1 / SHARE - 1)
+            if self._closing.wait(pause):
                 return
             began = time.monotonic()
-        self._found = found
+        self._found = current
         self.is_complete = True
 
 
@@ -113,8 +117,8 @@ class MetricsSource:
     """Reads the server at `address`, from the first `read` until `close`.
 
     Args:
-        address: Where it answers, and as whom to speak to it; queues are those of its database.
-        search_seconds: Rest between two searches for queues.
+        address: The server, with credentials. Only queues in its database are reported.
+        search_seconds: Pause between two searches for queues.
     """
 
     def __init__(self, address: Address, *, search_seconds: float = EVERY_SECONDS) -> None:
@@ -124,7 +128,7 @@ class MetricsSource:
         self._scrapes = itertools.count(1)
 
     def read(self) -> list[Sample]:
-        """Return the samples of one scrape; of a server that does not answer, that it is down."""
+        """Return the samples of one scrape. A server that does not answer gets `redis_up` 0."""
         began = time.perf_counter()
         try:
             samples, refusal = self._read()
@@ -145,7 +149,7 @@ class MetricsSource:
         self._link.close()
 
     def _read(self) -> tuple[list[Sample], str]:
-        """Ask once; give the samples, and the first word of the error reply where it is one."""
+        """Query the server; return the samples, and the error's first word if INFO failed."""
         answer, databases = self._link.call_all(
             [("INFO", *server.SECTIONS), ("CONFIG", "GET", "databases")]
         )
@@ -159,26 +163,26 @@ class MetricsSource:
 
     def _of_queues(self, info: Mapping[str, str]) -> list[Sample]:
         self._search.start()
-        found, now_ms = self._search.found(), _now_ms()
-        names = [one.queue for one in metrics_samples.chosen(found)]
+        known, now_ms = self._search.found(), _now_ms()
+        names = [figures.queue for figures in metrics_samples.chosen(known)]
         is_searched, examined = self._search.is_complete, self._search.examined
         try:
-            seen = list(examine(self._link, list(look(self._link, names, now_ms)), now_ms))
-        except RefusedError:  # the user may not look
-            seen, is_searched, examined = [], False, 0
+            current = list(examine(self._link, list(look(self._link, names, now_ms)), now_ms))
+        except RefusedError:  # The user may not read the keys.
+            current, is_searched, examined = [], False, 0
         sizes = search.database_sizes(info)
-        own = sizes.pop(self._db, 0)
-        unsearched = sum(sizes.values()) + (0 if is_searched else max(0, own - examined))
-        left_out = len(found) - len(names)
+        own_keys = sizes.pop(self._db, 0)
+        unsearched = sum(sizes.values()) + (0 if is_searched else max(0, own_keys - examined))
+        left_out = len(known) - len(names)
         return list(
             metrics_samples.queue_samples(
-                seen, now_ms, left_out=left_out, is_searched=is_searched, unsearched=unsearched
+                current, now_ms, left_out=left_out, is_searched=is_searched, unsearched=unsearched
             )
         )
 
 
 def _number(databases: Reply) -> int:
-    """Read the reply to CONFIG GET databases; where that is refused, say what is usual."""
+    """Parse the reply to CONFIG GET databases; use the default if that was refused."""
     match databases:
         case (b"databases", bytes(number)):
             return int(number)

@@ -26,7 +26,7 @@ class LeavingClients:
         self._tell = tell
 
     def prepare(self, leader: MovingServer) -> None:
-        """Return when no client is connected any more.
+        """Wait until all clients have disconnected.
 
         Raises:
             MigrateError: `migrate.clients`.

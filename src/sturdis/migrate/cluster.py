@@ -41,7 +41,7 @@ def reached(
     Args:
         source: The address that clients in the cluster use, with credentials.
         target: The cluster, and the namespace of the deployment that is moved to.
-        spec: That deployment.
+        spec: The spec of that deployment.
         forwards: Whether the clients' Service shall lead to it.
 
     Raises:

@@ -54,7 +54,7 @@ class ClusterPlace(Place):
         old: A connection to it.
         new: A connection to the deployment's server.
         forwards: Whether the clients' Service shall lead to the new server.
-        pod: That of the deployment's master; None: its first.
+        pod: The pod of the deployment's master; None for its first pod.
     """
 
     def __init__(

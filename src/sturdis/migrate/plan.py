@@ -36,7 +36,7 @@ There the old address may already lead to the new server, which has the only cop
 
 
 class Goal(Enum):
-    """What the user wants."""
+    """The end state that the user asks for."""
 
     MOVE = "move"
     ABORT = "abort"
@@ -185,7 +185,7 @@ class Pair(Struct, frozen=True):
 
 
 class Act(Enum):
-    """What a step does."""
+    """The kinds of step in a migration."""
 
     NOTE = "note the move"
     FOLLOW = "replicate"

@@ -75,7 +75,7 @@ class MovingServer(AbstractContextManager["MovingServer"]):
 
     Args:
         address: Its address; the other server must reach it there too, unless there is a route.
-        port: Where it listens now, if another program has taken over its port; 0: there.
+        port: Its current port if the relay has taken over the usual one; otherwise 0.
         route: How it is reached in a cluster; None: it is not in one.
 
     Raises:

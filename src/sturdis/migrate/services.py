@@ -47,7 +47,7 @@ def ref_of_host(host: str, namespace: str) -> Ref:
 
     Args:
         host: The name, as clients in the cluster use it.
-        namespace: That of a name without one.
+        namespace: The default for a name that has no namespace.
 
     Raises:
         UsageError: `usage.address`: it can be no Service's.

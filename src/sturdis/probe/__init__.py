@@ -1,1 +1,1 @@
-"""`probe`: does anybody take the jobs of a queue?"""
+"""`probe`: check whether workers are processing a queue's jobs."""

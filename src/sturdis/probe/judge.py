@@ -1,6 +1,6 @@
-"""Decides from samples of a queue whether anybody takes its jobs.
+"""Decides from samples of a queue whether workers are processing its jobs.
 
-A healthy worker must never be restarted, so whatever may explain why jobs wait counts as a reason.
+A healthy worker must never be restarted, so any possible explanation for waiting jobs passes.
 """
 
 from collections.abc import Mapping
@@ -42,18 +42,20 @@ class Sample(Struct, frozen=True):
     locked: int = 0
     """Active jobs whose worker renews their lock."""
     is_busy: bool = False
-    """Whether active jobs have no lock, but a worker of the queue is connected: one that computes
-    for long renews none."""
+    """Whether a worker is connected although no active job has a lock.
+
+    A CPU-bound worker cannot renew its locks.
+    """
     exists: bool = True
 
     @property
     def position(self) -> object:
-        """What changes whenever a job is taken or done."""
+        """A value that changes whenever a job is started or finished."""
         return self.snapshot.next_jobs, [self.snapshot.counts.get(state) for state in FINISHED]
 
 
 def reason(first: Sample, now: Sample) -> str:
-    """Return why the workers of a queue may be well; empty: nothing explains why jobs wait."""
+    """Return why the queue's workers may be healthy; empty if nothing explains the wait."""
     queue, waiting = now.snapshot, now.snapshot.waiting
     reasons = (
         (queue.is_paused, "it is paused"),

@@ -14,7 +14,7 @@ from sturdis.target import CHANGING, ClusterRequest, TargetRequest
 OF_A_SENTINEL = frozenset(
     {"acl", "auth", "client", "command", "info", "ping", "publish", "role", "sentinel", "shutdown"}
 )
-"""Commands that a sentinel answers itself. They never go to its master: think of SHUTDOWN."""
+"""Commands that are sent to a sentinel itself and never to its master, such as SHUTDOWN."""
 
 
 @contextmanager
@@ -34,13 +34,15 @@ def receiver(
         with reach(target, spec) as server:
             yield server
         return
-    found = locate(target, redis_url=redis_url)
-    identity = login.identify(found.address)
+    resolved = locate(target, redis_url=redis_url)
+    identity = login.identify(resolved.address)
     if identity.mode == "sentinel" and name.lower() in OF_A_SENTINEL:
-        at = identity.address
-        yield Reached(at, str(at), found.commands, "sentinel itself", found.origin, ())
+        address = identity.address
+        yield Reached(
+            address, str(address), resolved.commands, "sentinel itself", resolved.origin, ()
+        )
     else:
-        yield enter(found, identity)
+        yield enter(resolved, identity)
 
 
 def call(
@@ -56,7 +58,7 @@ def call(
         words: The command.
         target: An address, or a deployment in a cluster; None: the running `up`, else REDIS_URL.
         spec: The spec of a deployment in a cluster; None: `load_spec()`.
-        db: The database; None: that of the address.
+        db: The database; None uses the one in the address.
 
     Raises:
         UsageError: The address is invalid, or a TLS file cannot be used.

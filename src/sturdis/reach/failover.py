@@ -1,4 +1,4 @@
-"""Where a server that was reached answers after a failover, for commands that keep running."""
+"""Finds a server's current address after a failover, for long-running commands."""
 
 from dataclasses import replace
 
@@ -17,15 +17,17 @@ def can_fail_over(server: Reached) -> bool:
 def sentinel_addresses(server: Reached) -> list[Address]:
     """Return the sentinels that answer, each with the login that it accepts."""
     listed = server.sentinels.addresses if server.sentinels else ()
-    own = replace(server.address, db=0, path="", password_offered=True)
-    found = (_log_in(replace(own, host=at.host, port=at.port)) for at in listed)
-    return [at for at in found if at]
+    credentials = replace(server.address, db=0, path="", password_offered=True)
+    addresses = (
+        _log_in(replace(credentials, host=address.host, port=address.port)) for address in listed
+    )
+    return [address for address in addresses if address]
 
 
 def current_address(server: Reached) -> Address:
     """Return the master that the sentinels name, or a node of a Cluster that answers.
 
-    If nobody knows better, it is the address that was reached.
+    The fallback is the address that was first reached.
     """
     if server.kind == "cluster":
         nodes = map(_log_in, (server.address, *server.masters))
@@ -33,7 +35,9 @@ def current_address(server: Reached) -> Address:
     if server.kind != "sentinel" or server.sentinels is None:
         return server.address
     name = server.sentinels.master_name
-    views = (sentinels.ask(str(at), at, name)[0] for at in sentinel_addresses(server))
+    views = (
+        sentinels.ask(str(address), address, name)[0] for address in sentinel_addresses(server)
+    )
     if master := sentinels.named_in(views):
         host, _colon, port = master.rpartition(":")
         return replace(server.address, host=host, port=int(port))

@@ -1,4 +1,4 @@
-"""Logs in at an address, and asks what answers there."""
+"""Logs in at an address, and identifies what answers: server, replica, sentinel or cluster."""
 
 from dataclasses import replace
 from typing import Literal, NamedTuple
@@ -12,10 +12,10 @@ from sturdis.redis.client import Link
 
 
 class Identity(NamedTuple):
-    """What a server says that it is."""
+    """A server's mode and role, as it reports them."""
 
     address: Address
-    """With the login that it accepted."""
+    """The address with the credentials that the server accepted."""
     mode: Literal["standalone", "sentinel", "cluster"]
     is_replica: bool = False
     master: str = ""
@@ -26,9 +26,10 @@ class Identity(NamedTuple):
 
 
 def identify(address: Address) -> Identity:
-    """Log in, and return what answers.
+    """Log in, and return the identity of the server.
 
-    A sentinel has no databases, and often no password: the address' are then for its master.
+    A sentinel has no databases and often no password. Those in the address are then meant for its
+    master.
 
     Raises:
         UsageError: `usage.tls`.
@@ -40,21 +41,21 @@ def identify(address: Address) -> Identity:
     except (AccessError, TargetError) as error:
         if error.code not in ("access.denied", "target.refused"):
             raise
-        found = _as_sentinel(address)
-        if found is None:
+        identity = _as_sentinel(address)
+        if identity is None:
             raise
-        return found
+        return identity
 
 
 def _as_sentinel(address: Address) -> Identity | None:
     """Return the sentinel that accepts the address without its database, or without any login."""
-    for other in dict.fromkeys((replace(address, db=0), address.without_login())):
-        if other != address:
+    for candidate in dict.fromkeys((replace(address, db=0), address.without_login())):
+        if candidate != address:
             try:
-                found = _ask(client.admitted(other))
+                identity = _ask(client.admitted(candidate))
             except (AccessError, TargetError):
                 continue
-            return found if found.mode == "sentinel" else None
+            return identity if identity.mode == "sentinel" else None
     return None
 
 

@@ -1,4 +1,4 @@
-"""A server that was reached: what kind of thing it is, and what it allows."""
+"""A server that accepted our login: its kind, its addresses, and the checks of what it supports."""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
@@ -26,7 +26,7 @@ class Reached:
     """A server that has accepted our login."""
 
     address: Address
-    """With the login. Of a Sentinel group the master, of a Cluster the node that was named."""
+    """The address with credentials: a Sentinel group's master, or the named node of a Cluster."""
     name: str
     """Its name in messages."""
     commands: Commands
@@ -93,8 +93,8 @@ class Reached:
             SturdisError: As for `Link`.
         """
         connect = ClusterLink if self.kind == "cluster" else Link
-        at = master or self.address
-        return connect(at, reply_seconds=reply_seconds, life_seconds=life_seconds)
+        address = master or self.address
+        return connect(address, reply_seconds=reply_seconds, life_seconds=life_seconds)
 
     def require_master(self, verb: str) -> None:
         """Refuse a replica, for a verb that writes.

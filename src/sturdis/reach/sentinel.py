@@ -29,7 +29,7 @@ class Watched(NamedTuple):
 
 
 def ask(found: ResolvedTarget, sentinel: Address) -> Watched:
-    """Return the master that a request means; `sentinel` has the login that it accepted.
+    """Ask the sentinels for the requested master. `sentinel` includes accepted credentials.
 
     Raises:
         TargetError: `target.sentinel`: it is not clear which is meant; `target.not_allowed`.
@@ -43,13 +43,16 @@ def ask(found: ResolvedTarget, sentinel: Address) -> Watched:
         )
         master = _choose(name, _entries(listed), found.master_name)
         master = sentinels.ask_master(link.call, master["name"]) or master
-        others = _entries(link.call("SENTINEL", "SENTINELS", master["name"]))
-        ids = {replies.text(link.call("SENTINEL", "MYID")), *(one["runid"] for one in others)}
-    peers = (Address(one.get("ip", ""), replies.number(one, "port")) for one in others)
+        peer_fields = _entries(link.call("SENTINEL", "SENTINELS", master["name"]))
+        ids = {
+            replies.text(link.call("SENTINEL", "MYID")),
+            *(peer["runid"] for peer in peer_fields),
+        }
+    peers = (Address(peer.get("ip", ""), replies.number(peer, "port")) for peer in peer_fields)
     group = Sentinels(master["name"], (sentinel.without_login(), *peers))
     # This sentinel may have missed a failover. Unreachable ones cost one timeout, not one each.
     with ThreadPoolExecutor() as pool:
-        views = list(pool.map(partial(_ask_peer, sentinel, group.master_name), others))
+        views = list(pool.map(partial(_ask_peer, sentinel, group.master_name), peer_fields))
     return Watched(group, sentinels.choose_master([master, *views]), ids)
 
 
@@ -93,14 +96,14 @@ def follow(found: ResolvedTarget, sentinel: Address) -> tuple[Identity, Sentinel
 
 
 def _entries(reply: Reply) -> list[Fields]:
-    return [sentinels.fields(one) for one in reply] if isinstance(reply, tuple) else []
+    return [sentinels.fields(entry) for entry in reply] if isinstance(reply, tuple) else []
 
 
 def _choose(sentinel: str, masters: Sequence[Fields], wanted: str | None) -> Fields:
-    fitting = [one for one in masters if wanted in (None, one["name"])]
-    if len(fitting) == 1:
-        return fitting[0]
-    names = sorted(one["name"] for one in masters)
+    matching = [master for master in masters if wanted in (None, master["name"])]
+    if len(matching) == 1:
+        return matching[0]
+    names = sorted(master["name"] for master in masters)
     if not names:
         what, do = "watches no master", "name the server itself"
     else:
@@ -115,7 +118,7 @@ def _choose(sentinel: str, masters: Sequence[Fields], wanted: str | None) -> Fie
 
 
 def _is_watched(identity: Identity, sentinel_ids: Collection[str]) -> bool:
-    """Return whether one of these sentinels says hello on the server, as each does every 2 s.
+    """Return whether one of these sentinels publishes its hello on the server, due every 2 s.
 
     A master that has just restarted has a run ID that its sentinels do not know yet.
     """

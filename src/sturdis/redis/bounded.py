@@ -1,4 +1,4 @@
-"""A socket that ends a reply which is too long, or does not end once it has begun."""
+"""A socket wrapper that limits the size and duration of each reply."""
 
 import socket
 import time
@@ -13,11 +13,11 @@ REPLY_LIFE = 30.0
 
 
 PAUSE = 5.0
-"""Longest silence within a reply, in seconds, where the command itself may wait for ever."""
+"""Maximum seconds of silence within a reply, for commands that may otherwise block forever."""
 
 
 class UnboundedReplyError(Exception):
-    """The reply is not read any further; says why."""
+    """A reply exceeded a limit. The message says which."""
 
 
 class BoundedSocket:
@@ -27,7 +27,7 @@ class BoundedSocket:
     """
 
     replies = 0
-    """About how many replies this process has awaited, which is one for each command."""
+    """Approximate number of replies that this process has awaited, one for each command."""
 
     def __init__(
         self, inner: socket.socket, *, longest: int = LONGEST_REPLY, seconds: float = REPLY_LIFE
@@ -61,10 +61,10 @@ class BoundedSocket:
         return count
 
     def _receive_until(self, end: float, buffer: bytearray) -> int:
-        usual, left = self.inner.gettimeout(), max(0.001, end - time.monotonic())
-        if usual is not None and usual <= left:
+        timeout, remaining = self.inner.gettimeout(), max(0.001, end - time.monotonic())
+        if timeout is not None and timeout <= remaining:
             return self.inner.recv_into(buffer)
-        self.inner.settimeout(min(left, PAUSE))
+        self.inner.settimeout(min(remaining, PAUSE))
         try:
             return self.inner.recv_into(buffer)
         except TimeoutError as error:
@@ -72,7 +72,7 @@ class BoundedSocket:
             raise UnboundedReplyError(why) from error
         finally:
             with suppress(OSError):  # another thread may have closed it
-                self.inner.settimeout(usual)
+                self.inner.settimeout(timeout)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.inner, name)

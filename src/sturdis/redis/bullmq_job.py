@@ -84,11 +84,11 @@ async def _run(address: Address, prefix: str, seconds: float) -> JobRun:
                 await queue.close()
 
 
-async def _remove(client: Redis, left: Sequence[str]) -> None:
+async def _remove(client: Redis, leftover_keys: Sequence[str]) -> None:
     try:
-        await client.unlink(*left)
+        await client.unlink(*leftover_keys)
     except ResponseError:  # a user or a server without UNLINK
-        await client.delete(*left)
+        await client.delete(*leftover_keys)
 
 
 async def _process(address: Address, prefix: str, seconds: float) -> str:

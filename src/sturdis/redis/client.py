@@ -1,4 +1,4 @@
-"""A connection to Redis: replies as plain values, and whatever fails as our errors.
+"""A connection to Redis that returns replies as plain values and raises Sturdis errors.
 
 It speaks through hiredis. redis-py would take longer to import than most verbs take to run.
 """
@@ -158,7 +158,7 @@ REPLY_SECONDS = 5.0
 """Longest wait for a reply, unless the command blocks."""
 
 LINK_SECONDS = 60.0
-"""Longest life of a connection of `verify`, however slowly the replies arrive."""
+"""Maximum lifetime in seconds of a connection of `verify`, however slowly replies arrive."""
 
 READ_BYTES = 64 << 10
 """Most bytes that are read at once."""
@@ -167,17 +167,17 @@ INCOMPLETE = object()
 """What hiredis returns while a reply has not arrived whole."""
 
 TOO_MANY = "ERR max number of clients"
-"""How the reply begins with which a server turns a connection away, whatever was asked."""
+"""Prefix of the error with which a server at `maxclients` rejects any connection."""
 
 PROTECTED = "DENIED"
-"""The same in protected mode."""
+"""Prefix of the error with which a server in protected mode rejects a connection."""
 
 LOGIN_REFUSED = ("NOAUTH", "WRONGPASS")
-"""How error replies begin that ask for another user name or password."""
+"""Prefixes of authentication errors."""
 
 
 def packed(command: Command) -> bytes:
-    """Return a command as it is sent."""
+    """Return a command encoded as RESP."""
     pack = cast("Callable[[Command], bytes]", hiredis.pack_command)  # its stub is too narrow
     try:
         return pack(tuple(command))
@@ -217,7 +217,7 @@ class Link(AbstractContextManager["Link"]):
         )
         self._buffer = bytearray(READ_BYTES)
         self._unread = 0
-        """Replies that are still to come: after Ctrl-C there may be some that nobody waits for."""
+        """Number of outstanding replies. After Ctrl-C there may be some that nobody awaits."""
         self.sent = 0  # commands, which some providers bill
         self._end: threading.Timer | None = None
         if life_seconds is not None:
@@ -238,7 +238,7 @@ class Link(AbstractContextManager["Link"]):
             raise
 
     def _log_in(self) -> None:
-        """Say who connects, and select the database."""
+        """Authenticate, and select the database."""
         username, password = self._address.username, self._address.password
         if username or password:  # a user may have no password
             secret = (password or "").encode(errors="surrogateescape")
@@ -264,7 +264,7 @@ class Link(AbstractContextManager["Link"]):
 
     @property
     def is_of_db(self) -> bool:
-        """Whether the address names a database, and so speaks of that one alone."""
+        """Whether the address names a database, and so refers to that database only."""
         return self._address.is_of_db
 
     @property
@@ -303,7 +303,7 @@ class Link(AbstractContextManager["Link"]):
             TargetError: `target.silent` or `target.lost`.
         """
         self.call_all(())
-        found: list[Any] = []
+        replies: list[Any] = []
         with self._translated():
             self._unread = len(commands)
             self._opened.sendall(b"".join(map(hiredis.pack_command, commands)))  # type: ignore[arg-type]
@@ -312,11 +312,11 @@ class Link(AbstractContextManager["Link"]):
                 if not (count := self._opened.recv_into(self._buffer)):
                     raise ConnectionError("the server closed it")
                 self._reader.feed(self._buffer, 0, count)  # type: ignore[arg-type]
-                found += iter(self._reader.gets, INCOMPLETE)
-                if self._unread != len(commands) - len(found):
-                    self._unread = len(commands) - len(found)
+                replies += iter(self._reader.gets, INCOMPLETE)
+                if self._unread != len(commands) - len(replies):
+                    self._unread = len(commands) - len(replies)
                     self._opened.begin_reply()
-        return found
+        return replies
 
     def send(self, *commands: Command) -> None:
         """Send commands without waiting; each needs one `receive` before the next `call`.
@@ -346,22 +346,22 @@ class Link(AbstractContextManager["Link"]):
 
     @contextmanager
     def patient(self, reply_seconds: float) -> Iterator[None]:
-        """Wait so long for each reply, until the block ends."""
+        """Use a different reply timeout within the block."""
         with self._translated():
-            opened, usual = self._opened, self._opened.inner.gettimeout()
+            opened, timeout = self._opened, self._opened.inner.gettimeout()
         opened.settimeout(reply_seconds)
         try:
             yield
         finally:
             with suppress(OSError):  # it was closed meanwhile
-                opened.settimeout(usual)
+                opened.settimeout(timeout)
 
     def detach(self) -> socket.socket:
-        """Return the socket, for what is neither a command nor a reply.
+        """Return the socket for raw use, such as a replication stream.
 
-        The link is still to be closed, and otherwise of no more use.
+        Afterwards the link must still be closed, but cannot be used for commands.
         """
-        self._cancel_end()
+        self._cancel_timer()
         return self._opened.inner
 
     def _next_reply(self) -> Reply:
@@ -397,7 +397,7 @@ class Link(AbstractContextManager["Link"]):
 
     @contextmanager
     def _translated(self) -> Iterator[None]:
-        """Raise what fails as our errors, and close the connection: its next reply may be late."""
+        """Convert socket errors to ours and close the link, as a late reply would desync it."""
         try:
             yield
         except (OSError, MemoryError, UnboundedReplyError, hiredis.ProtocolError) as error:
@@ -410,7 +410,7 @@ class Link(AbstractContextManager["Link"]):
             why = f"its replies did not arrive within {self._life_seconds:.0f} s"
         elif isinstance(error, UnboundedReplyError):
             why = str(error)
-        elif isinstance(error, MemoryError):  # room for an array is made once its length is read
+        elif isinstance(error, MemoryError):  # hiredis allocates an array on reading its length
             why = "there is no memory for what it announces to send"
         elif isinstance(error, TimeoutError):
             why = "no reply in time"
@@ -427,12 +427,12 @@ class Link(AbstractContextManager["Link"]):
 
     def close(self) -> None:
         """Close the connection."""
-        self._cancel_end()
+        self._cancel_timer()
         if self._socket is not None:
             self._socket.close()
             self._socket = None
 
-    def _cancel_end(self) -> None:
+    def _cancel_timer(self) -> None:
         if self._end is not None:
             self._end.cancel()
             self._end = None  # a cycle with this link would keep its buffer after the close
@@ -510,7 +510,7 @@ AT_ONCE = 1_000
 
 
 class RefusedError(Exception):
-    """The server refused a command; the text is its reply."""
+    """The server refused a command. The message contains its error reply."""
 
 
 class Connection(Protocol):
@@ -539,7 +539,7 @@ def ask(connection: Connection, commands: Iterable[Command]) -> list[Reply]:
 def _is_foreign(command: Command, reply: ErrorReply) -> bool:
     """Return whether an error shows that a key is not BullMQ's.
 
-    It is of another type, or one of several nodes of a cluster has it: a queue is on one.
+    It has another type, or is on another cluster node without a hash tag, which queues need.
     """
     if reply.text.startswith(("MOVED", "ASK")):
         return not tag_of(text(command[1]) if isinstance(command[1], bytes) else str(command[1]))
@@ -574,11 +574,11 @@ def seen(look: Callable[[], Fact]) -> Fact | Unseen:
 
 
 KEYS_A_STEP = 1000
-"""Keys that one step of a search examines."""
+"""SCAN's default COUNT here: the number of keys that one call examines."""
 
 
 def steps(link: Connection, *words: str, at_once: int = KEYS_A_STEP) -> Iterator[list[bytes]]:
-    """Yield the keys that each step of SCAN finds, some of them twice. `words` are its options.
+    """Yield the keys of each SCAN call, possibly with duplicates. `words` are SCAN's options.
 
     Raises:
         TargetError: The server does not answer, or `target.refused`.

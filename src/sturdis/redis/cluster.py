@@ -9,11 +9,11 @@ from sturdis.redis.client import REPLY_SECONDS, Link
 from sturdis.replies import Command, ErrorReply, Reply
 
 MOST_REDIRECTS = 5
-"""After so many, the redirect itself is the reply."""
+"""After this many redirects, the redirect itself is returned as the reply."""
 
 
 class Redirect(NamedTuple):
-    """Where a node sends a command; an empty host is that of the node itself."""
+    """The destination of a MOVED or ASK redirect. An empty host means the same host."""
 
     host: str
     port: int
@@ -83,34 +83,40 @@ class ClusterLink(Link):
         for _ in range(MOST_REDIRECTS):
             redirected: dict[Redirect, list[range]] = {}
             for unit in units(commands):
-                if to := next(filter(None, (redirect_of(replies[at]) for at in unit)), None):
-                    redirected.setdefault(to, []).append(unit)
+                if redirect := next(
+                    filter(None, (redirect_of(replies[position]) for position in unit)), None
+                ):
+                    redirected.setdefault(redirect, []).append(unit)
             if not redirected:
                 break
-            for to, some in redirected.items():
-                self._send_again(to, some, commands, replies)
+            for redirect, redirected_units in redirected.items():
+                self._send_again(redirect, redirected_units, commands, replies)
         return tuple(replies)
 
     def _send_again(
-        self, to: Redirect, some: Sequence[range], commands: Sequence[Command], replies: list[Reply]
+        self,
+        redirect: Redirect,
+        spans: Sequence[range],
+        commands: Sequence[Command],
+        replies: list[Reply],
     ) -> None:
-        """Send the units to another node, and put its replies in the place of the redirects."""
-        asking = [None] if to.is_ask else []
-        positions = [at for unit in some for at in (*asking, *unit)]
-        sent = [("ASKING",) if at is None else commands[at] for at in positions]
-        for at, reply in zip(positions, self._node(to).call_all(sent), strict=True):
-            if at is not None:
-                replies[at] = reply
+        """Resend commands to another node, and put its replies in place of the redirects."""
+        asking = [None] if redirect.is_ask else []
+        positions = [position for unit in spans for position in (*asking, *unit)]
+        sent = [("ASKING",) if position is None else commands[position] for position in positions]
+        for position, reply in zip(positions, self._node(redirect).call_all(sent), strict=True):
+            if position is not None:
+                replies[position] = reply
 
-    def _node(self, to: Redirect) -> Link:
-        host = to.host or self._address.host
-        if (host, to.port) not in self._nodes:
-            self._nodes[host, to.port] = Link(
-                replace(self._address, host=host, port=to.port, path=""),
+    def _node(self, redirect: Redirect) -> Link:
+        host = redirect.host or self._address.host
+        if (host, redirect.port) not in self._nodes:
+            self._nodes[host, redirect.port] = Link(
+                replace(self._address, host=host, port=redirect.port, path=""),
                 reply_seconds=self._reply_seconds,
                 life_seconds=self._life_seconds,
             )
-        return self._nodes[host, to.port]
+        return self._nodes[host, redirect.port]
 
     def close(self) -> None:
         """Close the connections to all nodes."""

@@ -1,4 +1,4 @@
-"""What Dragonfly must be asked for, since its INFO does not say it. Nothing here writes."""
+"""Read-only queries for facts that Dragonfly's default INFO does not show."""
 
 from collections.abc import Mapping
 
@@ -32,6 +32,8 @@ def emulates_cluster(link: Link) -> bool:
 
 def needs_tags(link: Link) -> bool:
     """Return whether scripts may use undeclared keys only by a hash tag: --lock_on_hashtags."""
-    look = ("EVAL_RO", "return redis.call('EXISTS', ARGV[1])", 1, f"{OURS}{{tag}}:declared")
-    tagged, untagged = link.call_all([(*look, f"{OURS}{{tag}}:other"), (*look, f"{OURS}untagged")])
+    command = ("EVAL_RO", "return redis.call('EXISTS', ARGV[1])", 1, f"{OURS}{{tag}}:declared")
+    tagged, untagged = link.call_all(
+        [(*command, f"{OURS}{{tag}}:other"), (*command, f"{OURS}untagged")]
+    )
     return isinstance(tagged, int) and "undeclared key" in text(untagged)

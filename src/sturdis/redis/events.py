@@ -17,19 +17,22 @@ PAGE = 1_000
 """Events that one command reads: other clients wait about 1 ms."""
 
 Break = Literal["", "trimmed", "reset", "rollback"]
-"""Why a stream no longer has an event. Only `trimmed` can have removed later events too: after a
-`reset` it was deleted, and after a `rollback` it is in an earlier state."""
+"""Why an event is missing from a stream.
+
+`trimmed`: it was trimmed, perhaps with later events. `reset`: the stream was deleted. `rollback`:
+the stream is back in an earlier state.
+"""
 
 
 class Extent(Struct, frozen=True):
-    """The events that a stream holds; the ids are empty if it has none."""
+    """The range of events in a stream. The ids are empty if it has none."""
 
     first: str = ""
     last: str = ""
     added: int | None = None
-    """Events that it ever had; None: the server does not say."""
+    """The stream's `entries-added`; None if the server does not report it."""
     is_untrimmed: bool = False
-    """Whether it is known to have all of them."""
+    """Whether the stream is known never to have been trimmed."""
 
     def break_after(self, missing: str) -> Break:
         """Return why the stream lacks an event that it once had."""

@@ -1,4 +1,4 @@
-"""What serves in place of commands that providers refuse: MEMORY USAGE and CLIENT LIST."""
+"""Substitutes for commands that providers often deny: MEMORY USAGE and CLIENT LIST."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice
@@ -10,13 +10,13 @@ from sturdis.replies import Command, ErrorReply, Reply, count, number, strings
 Key = str | bytes
 
 ELEMENTS = 20
-"""Elements that are read of a key to estimate its size: all fields of a job."""
+"""Number of elements sampled to estimate a key's size; enough for all fields of a job."""
 
 KEYS_AT_ONCE = 50
 """Keys whose contents are in memory together."""
 
 KEY_BYTES, ELEMENT_BYTES = 64, 4
-"""About what a server needs for a key and for an element, besides their text."""
+"""Approximate overhead in bytes of a key and of an element."""
 
 
 def key_sizes(link: Connection, keys: Sequence[Key], samples: int = 5) -> list[int]:
@@ -52,12 +52,16 @@ def estimated_sizes(link: Connection, keys: Sequence[Key]) -> list[int]:
     """Return the bytes of each key by a sample of its elements; 0 if it cannot be read."""
     sizes: list[int] = []
     for start in range(0, len(keys), KEYS_AT_ONCE):
-        some = keys[start : start + KEYS_AT_ONCE]
-        kinds = link.call_all([("TYPE", key) for key in some])
-        asked = [_questions(key, kind) for key, kind in zip(some, kinds, strict=True)]
-        replies = iter(link.call_all([command for own in asked for command in own]))
-        for key, kind, own in zip(some, kinds, asked, strict=True):
-            sizes.append(KEY_BYTES + len(key) + _bytes(kind, *islice(replies, 2)) if own else 0)
+        batch = keys[start : start + KEYS_AT_ONCE]
+        kinds = link.call_all([("TYPE", key) for key in batch])
+        commands_by_key = [_questions(key, kind) for key, kind in zip(batch, kinds, strict=True)]
+        replies = iter(
+            link.call_all([command for commands in commands_by_key for command in commands])
+        )
+        for key, kind, commands in zip(batch, kinds, commands_by_key, strict=True):
+            sizes.append(
+                KEY_BYTES + len(key) + _bytes(kind, *islice(replies, 2)) if commands else 0
+            )
     return sizes
 
 
@@ -86,7 +90,7 @@ def _bytes(kind: Reply, length: Reply, sample: Reply) -> int:
     if kind == b"hash":  # a cursor, then names and values in turn
         words = strings(sample[1])
         elements = [*zip(words[::2], words[1::2], strict=True)]
-    sampled = sum(ELEMENT_BYTES + len(one) for one in _strings(elements))
+    sampled = sum(ELEMENT_BYTES + len(string) for string in _strings(elements))
     return sampled * count(length) // max(1, len(elements))
 
 

@@ -1,4 +1,4 @@
-"""Finds the parents of flows that no child will release."""
+"""Finds flow parents that are stuck in `waiting-children`, as no child will release them."""
 
 from collections.abc import Iterator, Sequence
 from itertools import chain, islice
@@ -20,7 +20,7 @@ class DeadEnd(NamedTuple):
     """A parent in `waiting-children`, and one reason why it stays there."""
 
     parent: bytes
-    """Its id."""
+    """The parent's job id."""
     child: bytes
     """The child's key; empty: no child is pending."""
     kind: Kind
@@ -29,7 +29,7 @@ class DeadEnd(NamedTuple):
 def dead_ends(
     link: Connection, queue: Queue, parents: Sequence[bytes], *, first_page_only: bool = False
 ) -> Iterator[DeadEnd]:
-    """Yield the dead ends of some parents. A child that cannot be read is none.
+    """Yield the reasons why the given parents are stuck. Unreadable children are skipped.
 
     Raises:
         RefusedError: The user may not read the parents.
@@ -37,11 +37,12 @@ def dead_ends(
     for start in range(0, len(parents), PARENTS_AT_ONCE):
         cursors = dict.fromkeys(parents[start : start + PARENTS_AT_ONCE], b"0")
         while cursors:
-            asked = [
-                ("SSCAN", _awaited(queue, job), at, "COUNT", PAGE) for job, at in cursors.items()
+            commands = [
+                ("SSCAN", _awaited(queue, job), position, "COUNT", PAGE)
+                for job, position in cursors.items()
             ]
             pairs: list[tuple[bytes, bytes]] = []
-            for job, reply in zip([*cursors], ask(link, asked), strict=True):
+            for job, reply in zip([*cursors], ask(link, commands), strict=True):
                 was_first = cursors.pop(job) == b"0"
                 match reply:
                     case (b"0", ()) if was_first:
@@ -50,25 +51,26 @@ def dead_ends(
                         pairs += ((job, child) for child in strings(children))
                         if cursor != b"0" and not first_page_only:
                             cursors[job] = cursor
-            for at in range(0, len(pairs), PAGE):
-                yield from _judge(link, queue, pairs[at : at + PAGE])
+            for first in range(0, len(pairs), PAGE):
+                yield from _judge(link, queue, pairs[first : first + PAGE])
 
 
 def _judge(
     link: Connection, queue: Queue, pairs: Sequence[tuple[bytes, bytes]]
 ) -> Iterator[DeadEnd]:
-    """Read each child before its parent: one that has just ended is then no longer awaited."""
-    asked: list[Command] = []
+    """Yield the stuck pairs. A child is read before its parent, in case it finishes meanwhile."""
+    commands: list[Command] = []
     for job, child in pairs:
         key, awaited = child or queue.key(job), _awaited(queue, job)
-        asked += [
+        commands += [
             ("HMGET", key, "timestamp", "finishedOn", "parentKey"),
             ("HEXISTS", key, "failedReason"),
             ("HEXISTS", key, "returnvalue"),
             ("SISMEMBER", awaited, child) if child else ("SCARD", awaited),
             ("ZSCORE", queue.key("waiting-children"), job),
         ]
-    replies = iter(link.call_all(asked))  # a child may be where this user may not read
+    # Not `ask`: this user may be unable to read a child's queue.
+    replies = iter(link.call_all(commands))
     with_errors = []
     for (job, child), fields, has_error, has_result, pending, score in zip(
         pairs, replies, replies, replies, replies, replies, strict=True
@@ -89,11 +91,11 @@ def _restored_as_failed(
     link: Connection, queue: Queue, pairs: Sequence[tuple[bytes, bytes]]
 ) -> Iterator[DeadEnd]:
     """Yield the children that are in `failed` without a `finishedOn`, as a restore leaves them."""
-    asked = [
+    batches = [
         [*_failed_scores(child), ("SISMEMBER", _awaited(queue, job), child)] for job, child in pairs
     ]
-    replies = iter(link.call_all([*chain.from_iterable(asked)]) if asked else ())
-    for (job, child), commands in zip(pairs, asked, strict=True):
+    replies = iter(link.call_all([*chain.from_iterable(batches)]) if batches else ())
+    for (job, child), commands in zip(pairs, batches, strict=True):
         *scores, pending = islice(replies, len(commands))
         if pending == 1 and any(isinstance(score, bytes) for score in scores):
             yield DeadEnd(job, child, Kind.CHILD_FAILED)
@@ -122,5 +124,5 @@ def count_stuck_parents(link: Connection, queue: Queue, most: int = 200) -> int:
         RefusedError: The user may not read the parents.
     """
     (oldest,) = ask(link, [("ZRANGE", queue.key("waiting-children"), 0, most - 1)])
-    found = dead_ends(link, queue, strings(oldest), first_page_only=True)
-    return len({one.parent for one in found})
+    stuck = dead_ends(link, queue, strings(oldest), first_page_only=True)
+    return len({dead_end.parent for dead_end in stuck})

@@ -1,4 +1,4 @@
-"""Which keys of a server other clients have changed since we began to write there."""
+"""Detects which keys other clients change while Sturdis writes to a server."""
 
 from contextlib import AbstractContextManager
 
@@ -11,11 +11,11 @@ CHANNEL = "__redis__:invalidate"
 
 
 class ForeignChanges(AbstractContextManager["ForeignChanges"]):
-    """Has a server name each key that somebody else changes, as it does for clients with a cache.
+    """Tracks other clients' writes through CLIENT TRACKING's invalidation messages.
 
     Args:
-        link: The connection that writes; what it changes itself is not named.
-        address: That of the server.
+        link: Our writing connection, whose own changes are not reported.
+        address: The server's address, for the subscriber's connection.
     """
 
     def __init__(self, link: Link, address: Address) -> None:
@@ -23,13 +23,13 @@ class ForeignChanges(AbstractContextManager["ForeignChanges"]):
         self._writer = link.call("CLIENT", "ID")
         self._listener = Link(address)
         listener = self._listener.call("CLIENT", "ID")
-        heard = self._listener.call("SUBSCRIBE", CHANNEL)
-        on = ("CLIENT", "TRACKING", "ON", "BCAST", "NOLOOP", "REDIRECT")
-        begun = link.call(*on, listener) if isinstance(listener, int) else None
-        self._is_known = begun == b"OK" and not isinstance(heard, ErrorReply)
+        subscribed = self._listener.call("SUBSCRIBE", CHANNEL)
+        tracking_on = ("CLIENT", "TRACKING", "ON", "BCAST", "NOLOOP", "REDIRECT")
+        enabled = link.call(*tracking_on, listener) if isinstance(listener, int) else None
+        self._is_known = enabled == b"OK" and not isinstance(subscribed, ErrorReply)
         self._keys: set[bytes] = set()
         self.passing: set[bytes] = set()
-        """Keys that were written with an expiry: the server names them too when they end."""
+        """Keys that we wrote with a TTL. The server also reports them when they expire."""
 
     def __exit__(self, *_error: object) -> None:
         self._listener.close()
@@ -37,22 +37,23 @@ class ForeignChanges(AbstractContextManager["ForeignChanges"]):
     def keys(self) -> set[bytes] | None:
         """Return the keys that others have changed so far, in any database; None: not known."""
         try:
-            self._is_known = self._is_known and self._is_heard()
+            self._is_known = self._is_known and self._drain()
         except TargetError:
             self._is_known = False
         return self._keys if self._is_known else None
 
-    def _is_heard(self) -> bool:
-        """Read what the server has said; return whether it named every change."""
-        if self._link.call("CLIENT", "ID") != self._writer:  # it was connected anew
+    def _drain(self) -> bool:
+        """Read pending invalidations; return whether every change was reported by key."""
+        # The link has reconnected, which ended the tracking.
+        if self._link.call("CLIENT", "ID") != self._writer:
             return False
         self._listener.send(("PING",))
         while isinstance(message := self._listener.receive(), tuple) and message[0] == b"message":
-            if not isinstance(message[2], tuple):  # somebody has deleted everything
+            if not isinstance(message[2], tuple):  # A null invalidation means FLUSHALL or FLUSHDB.
                 return False
             self._keys.update(key for key in message[2] if isinstance(key, bytes))
         return True
 
     def lasting(self) -> int:
-        """Return how many keys others have changed that do not end by themselves."""
+        """Return how many keys others have changed, not counting those in `passing`."""
         return len((self.keys() or set()) - self.passing)

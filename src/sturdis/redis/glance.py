@@ -1,4 +1,4 @@
-"""Repeats the snapshots of known queues with about five commands each.
+"""A glance: a cheap re-read of known queues, with about five commands for each.
 
 Most keys of a queue do not exist most of the time, and one EXISTS shows that for all of them.
 """
@@ -16,16 +16,16 @@ AT_ONCE = 100
 """Queues whose commands and replies are in memory together."""
 
 KEPT_IN_USE = 5
-"""Glances after its last use for which a key is still read directly: `wait` comes and goes."""
+"""For how many glances a key that has vanished is still read directly; `wait` comes and goes."""
 
-_OF_NO_KEY: Mapping[object, Reply] = {
+_REPLY_FOR_MISSING_KEY: Mapping[object, Reply] = {
     "GET": None, "HMGET": None, "LRANGE": (), "ZRANGE": (), "LLEN": 0, "XLEN": 0, "ZCARD": 0,
     "ZCOUNT": 0,
 }  # fmt: skip
 
 
 class Glances:
-    """Remembers which keys of each queue were in use lately."""
+    """Reads queue snapshots cheaply, by remembering which of their keys recently existed."""
 
     def __init__(self) -> None:
         self._in_use: dict[Queue, dict[object, int]] = {}
@@ -44,8 +44,11 @@ class Glances:
         questions = {name: bullmq.questions(name, due_ms) for name in names}
         answers = self._ask(link, questions)
         snapshots, doubtful = [], []
-        for name, asked in questions.items():
-            replies = [answers[name].get(command, _OF_NO_KEY[command[0]]) for command in asked]
+        for name, commands in questions.items():
+            replies = [
+                answers[name].get(command, _REPLY_FOR_MISSING_KEY[command[0]])
+                for command in commands
+            ]
             snapshot = bullmq.snapshot(name, replies)
             is_queue = (
                 snapshot.has_settings or snapshot.is_idle_bull or any(snapshot.counts.values())
@@ -65,26 +68,28 @@ class Glances:
         self, link: Link, questions: Mapping[Queue, Sequence[Command]]
     ) -> dict[Queue, dict[Command, Reply]]:
         """Return the replies to the questions, without those about keys that do not exist."""
-        direct, others = {}, {}
-        for name, asked in questions.items():
+        direct, skipped = {}, {}
+        for name, commands in questions.items():
             in_use = self._in_use.get(name)
-            direct[name] = [one for one in asked if in_use is None or one[1] in in_use]
-            others[name] = [one for one in asked if one not in direct[name]]
-        probes = {name: [_exists(unused)] if unused else [] for name, unused in others.items()}
+            direct[name] = [
+                command for command in commands if in_use is None or command[1] in in_use
+            ]
+            skipped[name] = [command for command in commands if command not in direct[name]]
+        probes = {name: [_exists(unused)] if unused else [] for name, unused in skipped.items()}
         replies = ask_each(link, ([*direct[name], *probes[name]] for name in questions))
-        answers, surprising = {}, []
-        for name, own in zip(questions, replies, strict=True):
-            answers[name] = dict(zip(direct[name], own, strict=False))
-            if probes[name] and own[-1] != 0:
-                surprising.append(name)
-        more = ask_each(link, (others[name] for name in surprising))
-        for name, own in zip(surprising, more, strict=True):
-            answers[name].update(zip(others[name], own, strict=True))
+        answers, with_new_keys = {}, []
+        for name, own_replies in zip(questions, replies, strict=True):
+            answers[name] = dict(zip(direct[name], own_replies, strict=False))
+            if probes[name] and own_replies[-1] != 0:
+                with_new_keys.append(name)
+        skipped_replies = ask_each(link, (skipped[name] for name in with_new_keys))
+        for name, own_replies in zip(with_new_keys, skipped_replies, strict=True):
+            answers[name].update(zip(skipped[name], own_replies, strict=True))
         return answers
 
     def _remember(self, name: Queue, answers: Mapping[Command, Reply]) -> None:
         before = self._in_use.get(name, {})
-        in_use = {key: left - 1 for key, left in before.items() if left > 1}
+        in_use = {key: remaining - 1 for key, remaining in before.items() if remaining > 1}
         for command, reply in answers.items():
             if any(reply) if isinstance(reply, tuple) else reply:
                 in_use[command[1]] = KEPT_IN_USE

@@ -1,7 +1,7 @@
-"""Remembers the queues of a target between searches, so that a search costs the same at any size.
+"""Caches a target's queues between searches, so that a repeated search has a fixed cost.
 
-Only the first search walks over all keys, and most later ones are a glance:
-docs/decisions/monitoring.md#rounds.
+Only the first search scans all keys. Later ones are mostly glances, which re-read the known queues
+and scan one slice of the keys; docs/decisions/monitoring.md#rounds.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -24,11 +24,10 @@ SLICE = 10_000
 """Keys of a database that a repeated search walks over; the next one continues after them."""
 
 GLANCE_STEP = 5_000
-"""Keys that one SCAN of a glance examines. A glance is the only search of its round, so it walks
-over two slices."""
+"""COUNT of each SCAN in a glance. As the only search of its round, a glance scans two slices."""
 
 RETRY_GLANCES = 10
-"""Glances after which a name that was not that of a queue is tried again."""
+"""Number of glances after which a name that turned out not to be a queue is checked again."""
 
 
 @dataclass
@@ -49,21 +48,21 @@ class KnownOnNode:
         self.is_complete = False
         """Whether the last survey has found and read all queues, so that a glance is enough."""
         self.latest: tuple[FoundQueues, ...] | None = None
-        """The glance of this round."""
+        """The cached result of this round's glance; None if it has not run yet."""
         self.settings: tuple[str, ...] = ()
-        """Those that the server has shown."""
+        """Names of the settings that the server has returned from CONFIG GET."""
         self.takes_many_settings = True
         self.neighbours: dict[tuple[int, str], tuple[Neighbour, ...] | NotVisible] = {}
-        """By the server's process and the configuration file that was asked about."""
+        """Cached neighbouring servers, by the server's pid and a configuration file."""
         self.key_sample: KeySample | Unseen | None = None
         self.event_bytes: Mapping[Queue, float] = {}
-        """The mean size of an event."""
+        """The mean size of an event in each queue, in bytes."""
         self.shares: Sequence[MemoryShare] | Unseen = ()
 
     def glance(
         self, link: Link, sizes: Mapping[int | None, int], late_ms: int
     ) -> tuple[FoundQueues, ...]:
-        """Return the known queues and some new ones, of databases with these numbers of keys.
+        """Re-read the known queues and scan a slice for new ones. `sizes` has each database's keys.
 
         Raises:
             RefusedError: The user may not list or read the keys.
@@ -114,16 +113,18 @@ class KnownOnNode:
         with selected(link, db):
             more = known.queues | _next_slice(link, db, known)
         return found._replace(
-            names=tuple(sorted(more.union(found.names), key=lambda one: (one.prefix, one.name))),
+            names=tuple(
+                sorted(more.union(found.names), key=lambda queue: (queue.prefix, queue.name))
+            ),
             searched=found.total if known.is_searched else found.searched,
             guessed=found.guessed - more,
         )
 
     def remember(self, databases: Iterable[FoundQueues]) -> None:
         """Keep the names that proved to be queues, and forget the others."""
-        for found in databases:
-            known = self._databases.setdefault(found.db, _Database())
-            known.queues = {one.queue for one in found.queues} | found.left_out
+        for database in databases:
+            known = self._databases.setdefault(database.db, _Database())
+            known.queues = {snapshot.queue for snapshot in database.queues} | database.left_out
 
 
 def _next_slice(
@@ -168,7 +169,7 @@ class KnownQueues:
                 node.neighbours.clear()
 
     def on(self, link: Link) -> KnownOnNode:
-        """Return those of one master. Outside a cluster, they outlive a change of its address."""
+        """Return the cache for one master. Outside a cluster, it survives a change of address."""
         address = str(link.address)
         if address not in self._by_address:
             fields = info(link, "cluster")
@@ -183,6 +184,6 @@ KNOWN: ContextVar[KnownQueues | None] = ContextVar("known_queues", default=None)
 
 
 def known_on(link: Link) -> KnownOnNode | None:
-    """Return what earlier searches found on a master; None: searches do not repeat."""
+    """Return the cache of earlier searches on a master; None if no cache is active."""
     known = KNOWN.get()
     return known.on(link) if known else None

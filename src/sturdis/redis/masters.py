@@ -30,10 +30,10 @@ class Masters(AbstractContextManager["Masters"]):
         self.links: dict[str, Link] = {}
         """The masters that answer, by HOST:PORT; a server outside a cluster has the empty name."""
         self.failures: dict[str, str] = {}
-        """Why each other master cannot be used, for people."""
+        """A message for each master that cannot be used, by HOST:PORT."""
         self._slots: slots.SlotMap | None = None
         self.unlisted = 0
-        """Failures that are not one master: slots without any, or a refused list of nodes."""
+        """Number of `failures` that name no master: unserved slots, or a refused CLUSTER NODES."""
         self.is_cluster = not one_node and _is_in_cluster(link)
         if self.is_cluster:
             self._connect()
@@ -90,17 +90,17 @@ class Masters(AbstractContextManager["Masters"]):
 
         The keys of a name without a hash tag are on all masters.
         """
-        found: dict[str, list[Queue]] = {name: [] for name in self.links}
+        by_master: dict[str, list[Queue]] = {name: [] for name in self.links}
         for queue in queues:
             if not (self.is_cluster and self.failures) or slots.tag_of(queue.base):
-                found.get(self.name_of(queue), []).append(queue)
-        return found
+                by_master.get(self.name_of(queue), []).append(queue)
+        return by_master
 
     def with_queues(self, queues: Iterable[Queue]) -> Iterator[tuple[str, Link, list[Queue]]]:
         """Yield name, connection and queues of each master that has some of these queues."""
-        for name, some in self.split(queues).items():
-            if some and name in self.links:
-                yield name, self.links[name], some
+        for name, its_queues in self.split(queues).items():
+            if its_queues and name in self.links:
+                yield name, self.links[name], its_queues
 
     @contextmanager
     def using(self, name: str) -> Iterator[Link]:
@@ -124,17 +124,17 @@ class Masters(AbstractContextManager["Masters"]):
                 link.close()
 
     def _connect(self) -> None:
-        named = self.entry.address
-        reached, unreached, self._slots = find_masters(named)
+        entry_address = self.entry.address
+        reached, unreached, self._slots = find_masters(entry_address)
         for node in self._slots.masters if self._slots else ():
-            at = address_of(named, node)
-            if why := unreached.pop(str(at.without_login()), ""):
+            address = address_of(entry_address, node)
+            if why := unreached.pop(str(address.without_login()), ""):
                 self.failures[node.address] = f"master {node.address} cannot be reached ({why})"
-            elif at == named or at not in reached:
+            elif address == entry_address or address not in reached:
                 self.links[node.address] = self.entry
             else:
                 try:
-                    self.links[node.address] = ClusterLink(at)
+                    self.links[node.address] = ClusterLink(address)
                 except (AccessError, TargetError) as error:
                     self.failures[node.address] = _describe(node.address, error)
         self.unlisted = len(unreached)
@@ -147,8 +147,8 @@ def _is_in_cluster(link: Link) -> bool:
     if isinstance(link, ClusterLink):
         return True
     fields = info(link, "cluster")
-    says_so = not isinstance(fields, Unseen) and fields.get("cluster_enabled") == "1"
-    return says_so and not emulates_cluster(link)
+    reports_cluster = not isinstance(fields, Unseen) and fields.get("cluster_enabled") == "1"
+    return reports_cluster and not emulates_cluster(link)
 
 
 def _describe(name: str, error: AccessError | RefusedError | TargetError) -> str:

@@ -30,10 +30,10 @@ from sturdis.redis.fallbacks import key_sizes
 from sturdis.replies import Command, Reply, count, number, parts, text
 
 LOOKED_AT = 500
-"""Queues that are looked at together, while there is time."""
+"""Number of queues that are read in one batch, between checks of the time limit."""
 
 MOST_TRIED = 1_000
-"""Known jobs whose hashes are read to find out whether a name is that of a queue."""
+"""Maximum number of known job hashes read to decide whether a name is a queue."""
 
 
 class FoundNames(NamedTuple):
@@ -45,7 +45,7 @@ class FoundNames(NamedTuple):
     total: int
     """Keys in the database."""
     searched: int
-    """Keys that there was time to search."""
+    """Number of keys searched before the time limit."""
     guessed: frozenset[Queue] = frozenset()
     """Names that only a sampled key suggests; most are another program's."""
 
@@ -54,7 +54,7 @@ class FoundQueues(Struct, frozen=True):
     """The queues of a database, and a sample of its keys."""
 
     db: int | None
-    """The database; None: that of the connection."""
+    """The database's number; None for the connection's own database."""
     queues: tuple[QueueSnapshot, ...]
     """In the order of their names."""
     sample: tuple[bytes, ...]
@@ -62,9 +62,9 @@ class FoundQueues(Struct, frozen=True):
     total: int
     """Keys in the database."""
     searched: int
-    """Keys that there was time to search for queues."""
+    """Number of keys searched for queues before the time limit."""
     left_out: frozenset[Queue] = frozenset()
-    """Names that there was no time to look at."""
+    """Possible queues that were not read because time ran out."""
 
     def outside(self) -> list[bytes]:
         """Return the sampled keys that belong to no queue."""
@@ -73,7 +73,7 @@ class FoundQueues(Struct, frozen=True):
 
 
 def databases(link: Link) -> list[int | None]:
-    """Return the databases with keys: first that of the connection, as None.
+    """Return the databases with keys. The connection's own comes first, as None.
 
     If INFO is refused, it is the only one.
     """
@@ -85,7 +85,7 @@ def databases(link: Link) -> list[int | None]:
 
 @contextmanager
 def selected(link: Link, db: int | None) -> Iterator[None]:
-    """Select a database within the block; None: that of the connection.
+    """Select a database within the block; None keeps the connection's own.
 
     Raises:
         RefusedError: The user may not select it.
@@ -123,14 +123,14 @@ def _named_at_once(link: Connection, db: int | None) -> Iterator[set[Queue]]:
 
 
 def every_queue(link: Link, *, is_alone: bool = False) -> Iterator[tuple[int, list[Queue]]]:
-    """Yield each database, which is then selected, with its possible queues.
+    """Select each database in turn, and yield its number with its possible queues.
 
-    Their own `db` is None in database 0, whatever that of the connection is.
+    A queue's `db` is None in database 0, regardless of the connection's own database.
 
     Args:
         link: The connection.
-        is_alone: Whether nobody else waits for the server: it needs half the time for all keys if
-            it answers nobody meanwhile.
+        is_alone: Whether the server has no other clients. KEYS is then used, which blocks the
+            server but takes half the time of SCAN.
     """
     for db in databases(link):
         with selected(link, db):
@@ -155,7 +155,7 @@ def look(
     late_ms: int = 0,
     jobs: Mapping[Queue, Collection[bytes]] = MappingProxyType({}),
 ) -> list[QueueSnapshot]:
-    """Return a snapshot of each queue, without names that are not those of queues.
+    """Return a snapshot of each queue, omitting names that turn out not to be queues.
 
     Args:
         link: The connection.
@@ -174,10 +174,14 @@ def look(
     due_ms = time.time_ns() // 1_000_000 - late_ms
     replies = ask_each(link, (queues.questions(name, due_ms) for name in names))
     snapshots = list(map(queues.snapshot, names, replies))
-    unsure = _without_signs(link, [one for one in snapshots if not one.has_settings])
-    others = set(unsure) - _with_jobs(link, unsure, jobs)
-    found = [_with_current_note(link, one) for one in snapshots if one.queue not in others]
-    return with_added_ms(link, found)
+    unsure = _without_signs(link, [snapshot for snapshot in snapshots if not snapshot.has_settings])
+    not_queues = set(unsure) - _with_jobs(link, unsure, jobs)
+    confirmed = [
+        _with_current_note(link, snapshot)
+        for snapshot in snapshots
+        if snapshot.queue not in not_queues
+    ]
+    return with_added_ms(link, confirmed)
 
 
 def with_added_ms(link: Connection, found: Sequence[QueueSnapshot]) -> list[QueueSnapshot]:
@@ -190,22 +194,22 @@ def with_added_ms(link: Connection, found: Sequence[QueueSnapshot]) -> list[Queu
     ]
 
 
-def _without_signs(link: Connection, found: Sequence[QueueSnapshot]) -> list[Queue]:
-    """Return the names that have neither a pause, a counter nor a worker of Bull to show."""
-    checked = ask(link, (("GET", one.queue.key("stalled-check")) for one in found))
+def _without_signs(link: Connection, snapshots: Sequence[QueueSnapshot]) -> list[Queue]:
+    """Return the names that show no sign of Bull: no pause, id counter or stalled check."""
+    checked = ask(link, (("GET", snapshot.queue.key("stalled-check")) for snapshot in snapshots))
     unsure = []
-    for one, check in zip(found, checked, strict=True):
+    for snapshot, check in zip(snapshots, checked, strict=True):
         # Under `bull:mails:de`, such keys are those of deduplication ids of `bull:mails`.
-        is_deduplication = "de" in one.queue.base.split(":")[2:]
-        if is_deduplication or not (one.is_idle_bull or isinstance(check, bytes)):
-            unsure.append(one.queue)
+        is_deduplication = "de" in snapshot.queue.base.split(":")[2:]
+        if is_deduplication or not (snapshot.is_idle_bull or isinstance(check, bytes)):
+            unsure.append(snapshot.queue)
     return unsure
 
 
-def _with_current_note(link: Connection, found: QueueSnapshot) -> QueueSnapshot:
-    if found.pause_note and has_pause_ended(link, found.queue, found.pause_note):
-        return replace(found, paused_by="", pause_note=b"")
-    return found
+def _with_current_note(link: Connection, snapshot: QueueSnapshot) -> QueueSnapshot:
+    if snapshot.pause_note and has_pause_ended(link, snapshot.queue, snapshot.pause_note):
+        return replace(snapshot, paused_by="", pause_note=b"")
+    return snapshot
 
 
 EVENTS_A_STEP, EVENT_STEPS = 500, 40
@@ -221,8 +225,8 @@ def has_pause_ended(link: Connection, queue: Queue, note: Reply) -> bool:
     if pause is None or not (start := pause.first_event):
         return False
     for _step in range(EVENT_STEPS):
-        asked = ("XRANGE", queue.key("events"), start, "+", "COUNT", EVENTS_A_STEP)
-        (reply,) = link.call_all([asked])  # a refusal leaves the note as it is
+        command = ("XRANGE", queue.key("events"), start, "+", "COUNT", EVENTS_A_STEP)
+        (reply,) = link.call_all([command])  # a refusal leaves the note as it is
         events = parse(reply)
         if any(event.kind == "resumed" for event in events):
             return True
@@ -259,10 +263,10 @@ def _ids(reply: Reply) -> tuple[bytes, ...]:
 
 
 class WorkerConnection(NamedTuple):
-    """A connection that is named for a queue, or waits for jobs without a name, as Bull 3 does."""
+    """A possible worker: a named connection, or one that blocks for jobs unnamed, as in Bull 3."""
 
     name: str
-    """Without what a worker adds of its own; empty: it has no name."""
+    """The connection name up to BullMQ's `:w:` suffix; empty if it has no name."""
     own_name: str
     db: int
     address: str
@@ -296,12 +300,11 @@ def measure_events(link: Connection, found: Sequence[QueueSnapshot]) -> tuple[Qu
 
 
 FIELDS = 50
-"""Fields that MEMORY USAGE samples in a key. By default it samples 5, and misses or overrates a
-large one."""
+"""SAMPLES for MEMORY USAGE. The default of 5 misses or overrates a single large field."""
 
 
 def measure_keys(link: Connection, keys: Sequence[bytes]) -> list[int]:
-    """Return the size of each key in bytes; that of large keys is estimated."""
+    """Return the size of each key in bytes, estimated for large keys."""
     return key_sizes(link, keys, FIELDS)
 
 
@@ -323,18 +326,18 @@ def read_jobs(link: Connection, names: Sequence[Queue]) -> list[JobIds]:
             base, _colon, part = key.rpartition(b":")
             if base in hashes and part not in _PARTS:
                 hashes[base].add(part)
-    found = []
+    job_ids = []
     replies = ask_each(link, (_reading(name, last=-1) for name in names))
     for name, entries in zip(names, replies, strict=True):
         states = {state.part: _ids(ids) for state, ids in zip(STATES, entries, strict=True)}
-        own = hashes[name.base_bytes]
-        rest = sorted(
-            set().union(*states.values()) - own
+        with_hash = hashes[name.base_bytes]
+        unmatched = sorted(
+            set().union(*states.values()) - with_hash
         )  # ids with a colon, such as a scheduler's
-        existing = ask(link, (("EXISTS", name.key(job)) for job in rest))
-        own.update(job for job, exists in zip(rest, existing, strict=True) if exists)
-        found.append(JobIds(states, frozenset(own)))
-    return found
+        existing = ask(link, (("EXISTS", name.key(job)) for job in unmatched))
+        with_hash.update(job for job, exists in zip(unmatched, existing, strict=True) if exists)
+        job_ids.append(JobIds(states, frozenset(with_hash)))
+    return job_ids
 
 
 _PARTS = frozenset(part.encode() for part in QUEUE_PARTS)

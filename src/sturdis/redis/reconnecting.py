@@ -28,7 +28,7 @@ class ReconnectingLink:
     def __init__(self, address: Address) -> None:
         self._address = address
         self._link: Link | None = None
-        self._turn = threading.Lock()
+        self._lock = threading.Lock()
 
     def call_all(self, commands: Sequence[Command]) -> list[Reply]:
         """Return the replies to several commands.
@@ -39,13 +39,13 @@ class ReconnectingLink:
         """
         replies: list[Reply] = []
         for start in range(0, len(commands), AT_ONCE):
-            with self._turn:
+            with self._lock:
                 replies += self._send(commands[start : start + AT_ONCE])
         return replies
 
     def close(self) -> None:
         """Close the connection, if there is one."""
-        with self._turn:
+        with self._lock:
             self._drop()
 
     def _send(self, commands: Sequence[Command]) -> Sequence[Reply]:

@@ -1,6 +1,6 @@
-"""redis-py, which the Python BullMQ speaks through: its options for an address, and its errors.
+"""Options and errors of redis-py, the client that Python's BullMQ uses.
 
-Importing this imports nothing of it: that takes longer than most verbs take to run.
+redis-py is imported lazily, since its import takes longer than most commands take to run.
 """
 
 from typing import TYPE_CHECKING, Any
@@ -15,34 +15,34 @@ def client(address: Address, **settings: Any) -> "Redis":
     """Return an asyncio client for an address, with further options."""
     from redis.asyncio import Redis, SSLConnection
 
-    made = Redis(**options(address), **settings)
+    connection = Redis(**options(address), **settings)
     if address.tls is None or not (name := address.tls.server_name):
-        return made
+        return connection
 
     class NamedConnection(SSLConnection):  # redis-py has no option for the name
         def _connection_arguments(self) -> dict[str, Any]:
             return {**super()._connection_arguments(), "server_hostname": name}
 
-    made.connection_pool.connection_class = NamedConnection
-    return made
+    connection.connection_pool.connection_class = NamedConnection
+    return connection
 
 
 def options(address: Address) -> dict[str, Any]:
-    """Return the options of a client for an address; only `client` knows of a server name."""
+    """Return redis-py's options for an address. The TLS server name needs `client`."""
     password = address.password
-    chosen: dict[str, Any] = {
+    settings: dict[str, Any] = {
         "db": address.db,
         "username": address.username,
         "password": None if password is None else password.encode(errors="surrogateescape"),
     }
     if address.path:
-        return chosen | {"unix_socket_path": address.path}
-    chosen |= {"host": address.host, "port": address.port}
+        return settings | {"unix_socket_path": address.path}
+    settings |= {"host": address.host, "port": address.port}
     if address.tls is None:
-        return chosen
+        return settings
     import ssl
 
-    return chosen | {
+    return settings | {
         "ssl": True,
         "ssl_exclude_verify_flags": [ssl.VERIFY_X509_STRICT],  # as in `certificates.relax`
         "ssl_include_verify_flags": [ssl.VERIFY_X509_PARTIAL_CHAIN],

@@ -17,7 +17,7 @@ def under_way(look: Look) -> Iterator[dict[str, str]]:
     pause = threading.Event()
     while True:
         info = look()
-        if "1" not in {info.get(f"aof_rewrite_{x}") for x in ("in_progress", "scheduled")}:
+        if "1" not in {info.get(f"aof_rewrite_{state}") for state in ("in_progress", "scheduled")}:
             return
         yield info
         pause.wait(POLL_SECONDS)

@@ -13,7 +13,7 @@ from sturdis.redis.client import Connection, ask, ask_each
 from sturdis.replies import Command, Reply, count, strings, text
 
 GRACE_MS = 10_000
-"""How long after its time a scheduler is first counted as dead."""
+"""Milliseconds past its due time before a scheduler can count as dead."""
 
 EVENTS = 500
 """Events in a page."""
@@ -39,14 +39,14 @@ def events(link: Connection, queue: Queue, pages: int) -> Iterator[tuple[int, di
 
 
 class Runs:
-    """Which scheduled jobs were fetched, by the newest events of a queue. Reads on first use."""
+    """Shows from a queue's latest events which scheduled jobs were fetched. Reads lazily."""
 
     def __init__(self, link: Connection, queue: Queue, pages: int = 2) -> None:
         self._link, self._queue, self._pages = link, queue, pages
 
     @cached_property
     def _events(self) -> tuple[Mapping[bytes, bool], float]:
-        """Whether each job that they name was fetched, and the time of the oldest in ms."""
+        """Whether each job in the events was fetched, and the oldest event's time in ms."""
         fetched: dict[bytes, bool] = {}
         since_ms = math.inf
         for time_ms, fields in events(self._link, self._queue, self._pages):
@@ -73,7 +73,7 @@ def _mapping(reply: Reply) -> dict[bytes, bytes]:
 def read(
     link: Connection, queue: Queue, members: Sequence[bytes], runs: Runs | None = None
 ) -> Iterator[tuple[Scheduler, ScheduledJob | None]]:
-    """Yield those of these schedulers that did not advance meanwhile, each with its current job.
+    """Yield each scheduler with its current job, skipping any that advanced during the read.
 
     Raises:
         RefusedError: The user may not read them.
@@ -103,15 +103,17 @@ def read(
 
 
 def _is_pending(link: Connection, queue: Queue, job: bytes) -> bool:
-    """Return whether a job is to run, as far as the ends of the lists show."""
-    asked: list[Command] = [("ZSCORE", queue.key(part), job) for part in ("delayed", "prioritized")]
+    """Return whether a job is delayed, prioritized, or near either end of a state's list."""
+    commands: list[Command] = [
+        ("ZSCORE", queue.key(part), job) for part in ("delayed", "prioritized")
+    ]
     for part in ("wait", "paused", "active"):
-        asked += [("LPOS", queue.key(part), job, "RANK", end, "MAXLEN", ENDS) for end in (1, -1)]
-    return any(isinstance(reply, bytes | int) for reply in ask(link, asked))
+        commands += [("LPOS", queue.key(part), job, "RANK", end, "MAXLEN", ENDS) for end in (1, -1)]
+    return any(isinstance(reply, bytes | int) for reply in ask(link, commands))
 
 
 def read_jobs(link: Connection, queue: Queue, ids: Sequence[bytes]) -> list[ScheduledJob]:
-    """Return those of these jobs that exist."""
+    """Read the jobs with these ids, skipping missing ones."""
     replies = ask(link, [("HMGET", queue.key(job), *_JOB_FIELDS) for job in ids])
     return [*filter(None, map(to_job, ids, replies))]
 
@@ -145,5 +147,8 @@ def count_dead(link: Connection, queue: Queue, now_ms: int, most: int = 200) -> 
     """
     overdue = ("ZREVRANGEBYSCORE", queue.key("repeat"), now_ms - GRACE_MS, "-inf", "LIMIT", 0, most)
     (members,) = ask(link, [overdue])
-    found = read(link, queue, strings(members))
-    return sum(judge(scheduler, job, now_ms) is Kind.SCHEDULER_DEAD for scheduler, job in found)
+    overdue_schedulers = read(link, queue, strings(members))
+    return sum(
+        judge(scheduler, job, now_ms) is Kind.SCHEDULER_DEAD
+        for scheduler, job in overdue_schedulers
+    )

@@ -27,10 +27,10 @@ from sturdis.redis.queues import LOOKED_AT, FoundNames, FoundQueues, WorkerConne
 from sturdis.replies import Command, ErrorReply, Reply, count, number, parts, strings, text
 
 SAMPLE = 500
-"""Keys of a database that are looked at first, and show queues with many jobs."""
+"""Size of a database's initial key sample, which reveals the queues with many jobs."""
 
 MOST_KEYS_A_STEP = 10_000
-"""Other clients wait about 4 ms for such a step, which keeps it out of the default slow log."""
+"""Upper limit of SCAN's COUNT. Such a call blocks about 4 ms, below the default slow log."""
 
 KEYS_A_SECOND = 2_000_000
 """About how fast a server scans with a pattern."""
@@ -39,17 +39,17 @@ DATABASES_AT_ONCE = 16
 """Databases that share one round trip."""
 
 BRIEF_SECONDS = 1.5
-"""Longest walk, and longest reading, of a search that only serves a suggestion."""
+"""Time limit of the scan, and again of the reading, in a search that only feeds a suggestion."""
 
 Progress = Callable[[Coverage], None]
-"""Is told after each step how far a search is."""
+"""Called after each SCAN step with the coverage so far."""
 
 
 class NameSearch(Struct, frozen=True):
     """The possible queues of a server."""
 
     databases: Mapping[int | None, FoundNames]
-    """First that of the connection, as None. The masters of a cluster are merged."""
+    """By database; the connection's own comes first, as None. A cluster's masters are merged."""
     coverage: Coverage
 
 
@@ -57,7 +57,7 @@ class QueueSearch(Struct, frozen=True):
     """The queues of a server."""
 
     databases: tuple[FoundQueues, ...]
-    """First that of the connection. The masters of a cluster are merged."""
+    """The connection's own database comes first. A cluster's masters are merged."""
     coverage: Coverage
     is_glance: bool = False
     """Whether it only repeats an earlier search, and has sampled no keys."""
@@ -65,7 +65,7 @@ class QueueSearch(Struct, frozen=True):
     @property
     def queues(self) -> tuple[QueueSnapshot, ...]:
         """The queues of all databases."""
-        return tuple(snapshot for found in self.databases for snapshot in found.queues)
+        return tuple(snapshot for database in self.databases for snapshot in database.queues)
 
 
 def search_queues(
@@ -87,7 +87,7 @@ def search_queues(
         look_seconds: About how long to read what was found.
         late_ms: As for `queues.look`.
         one_node: The target is this node of a cluster alone.
-        progress: Is told how far the walk is.
+        progress: Called with the coverage after each step of the scan.
 
     Raises:
         RefusedError: The user may not list or read keys.
@@ -98,15 +98,16 @@ def search_queues(
         return glanced
     with Masters(link, one_node=one_node) as masters:
         if known:
-            found = _search_again(masters, known, min(sample, known_queues.SAMPLE), seconds)
+            name_search = _search_again(masters, known, min(sample, known_queues.SAMPLE), seconds)
         else:
-            found = search_names(masters, sample=sample, seconds=seconds, progress=progress)
-        end = time.monotonic() + look_seconds
+            name_search = search_names(masters, sample=sample, seconds=seconds, progress=progress)
+        deadline = time.monotonic() + look_seconds
         databases = tuple(
-            _read(masters, db, names, end, late_ms) for db, names in found.databases.items()
+            _read(masters, db, found_names, deadline, late_ms)
+            for db, found_names in name_search.databases.items()
         )
         unread = sum(len(database.left_out) for database in databases)
-        coverage = updated(found.coverage, masters, unread=unread)
+        coverage = updated(name_search.coverage, masters, unread=unread)
         if known:
             known.remember(databases)
             known.is_complete = coverage.is_complete
@@ -114,7 +115,7 @@ def search_queues(
 
 
 def _glance(link: Link, known: KnownOnNode) -> QueueSearch | None:
-    """Return the glance of this round; None: it has to be a survey."""
+    """Return this round's cheap re-read of known queues; None if a full search is needed."""
     memory = known_queues.KNOWN.get()
     if memory is None or memory.is_survey or not known.is_complete:
         return None
@@ -123,16 +124,16 @@ def _glance(link: Link, known: KnownOnNode) -> QueueSearch | None:
         if isinstance(keyspace := info(link, "keyspace"), Unseen):
             return None
         sizes = database_sizes(keyspace)
-        own: dict[int | None, int] = {None: sizes.pop(link.db, 0)}
-        own.update(sizes.items())
+        sizes_by_db: dict[int | None, int] = {None: sizes.pop(link.db, 0)}
+        sizes_by_db.update(sizes.items())
         try:
-            latest = known.glance(link, own, memory.late_ms)
+            latest = known.glance(link, sizes_by_db, memory.late_ms)
         except RefusedError:
             return None
-        if any(found.searched < found.total for found in latest):
+        if any(database.searched < database.total for database in latest):
             return None
         known.latest, known.is_complete = latest, True
-    keys, databases = sum(found.total for found in known.latest), len(known.latest)
+    keys, databases = sum(database.total for database in known.latest), len(known.latest)
     coverage = Coverage(
         keys=keys, keys_searched=keys, databases=databases, databases_searched=databases
     )
@@ -141,18 +142,20 @@ def _glance(link: Link, known: KnownOnNode) -> QueueSearch | None:
 
 def _search_again(masters: Masters, known: KnownOnNode, sample: int, seconds: float) -> NameSearch:
     """Search one node that may have been searched before; what was covered then still counts."""
-    found = search_names(masters, sample=sample, seconds=seconds if known.is_new else 0)
-    databases = {db: known.extend(masters.entry, db, one) for db, one in found.databases.items()}
+    name_search = search_names(masters, sample=sample, seconds=seconds if known.is_new else 0)
+    databases = {
+        db: known.extend(masters.entry, db, names) for db, names in name_search.databases.items()
+    }
     coverage = replace(
-        found.coverage,
-        keys_searched=sum(one.searched for one in databases.values()),
-        databases_searched=sum(one.searched >= one.total for one in databases.values()),
+        name_search.coverage,
+        keys_searched=sum(names.searched for names in databases.values()),
+        databases_searched=sum(names.searched >= names.total for names in databases.values()),
     )
     return NameSearch(databases, coverage)
 
 
 def search_briefly(link: Link) -> QueueSearch:
-    """Search for as long as a suggestion is worth; errors as for `search_queues`."""
+    """Search with the short time limit `BRIEF_SECONDS`; errors as for `search_queues`."""
     return search_queues(link, sample=100, seconds=BRIEF_SECONDS, look_seconds=BRIEF_SECONDS)
 
 
@@ -162,17 +165,17 @@ def workers(masters: Masters) -> list[WorkerConnection] | None:
     A cluster client may have a connection to each master, so each name counts on the master that
     has the most.
     """
-    found: dict[str, list[WorkerConnection]] = {}
+    by_name: dict[str, list[WorkerConnection]] = {}
     if masters.is_replica:
         return None
     for link in masters.links.values():
         try:
-            listed = sorted(queues.workers(link), key=lambda one: one.name)
+            listed = sorted(queues.workers(link), key=lambda worker: worker.name)
         except (RefusedError, TargetError):
             return None
-        for name, same in groupby(listed, key=lambda one: one.name):
-            found[name] = max(found.get(name, []), list(same), key=len)
-    return [*chain(*found.values())]
+        for name, group in groupby(listed, key=lambda worker: worker.name):
+            by_name[name] = max(by_name.get(name, []), list(group), key=len)
+    return [*chain(*by_name.values())]
 
 
 def updated(coverage: Coverage, masters: Masters, *, unread: int = 0) -> Coverage:
@@ -188,21 +191,26 @@ def updated(coverage: Coverage, masters: Masters, *, unread: int = 0) -> Coverag
 
 
 def _read(
-    masters: Masters, db: int | None, found: FoundNames, end: float, late_ms: int
+    masters: Masters, db: int | None, found_names: FoundNames, deadline: float, late_ms: int
 ) -> FoundQueues:
     snapshots: list[QueueSnapshot] = []
-    left = set(found.names)
-    for name, names in masters.split(found.names).items():
+    unread = set(found_names.names)
+    for name, names in masters.split(found_names.names).items():
         for start in range(0, len(names), LOOKED_AT):
-            if name not in masters.links or time.monotonic() >= end:
+            if name not in masters.links or time.monotonic() >= deadline:
                 break
             with masters.using(name) as link, queues.selected(link, db):
-                some = names[start : start + LOOKED_AT]
-                snapshots += queues.look(link, some, late_ms=late_ms)
-                left.difference_update(some)
-    snapshots.sort(key=lambda one: (one.queue.prefix, one.queue.name))
+                batch = names[start : start + LOOKED_AT]
+                snapshots += queues.look(link, batch, late_ms=late_ms)
+                unread.difference_update(batch)
+    snapshots.sort(key=lambda snapshot: (snapshot.queue.prefix, snapshot.queue.name))
     return FoundQueues(
-        db, tuple(snapshots), found.sample, found.total, found.searched, frozenset(left)
+        db,
+        tuple(snapshots),
+        found_names.sample,
+        found_names.total,
+        found_names.searched,
+        frozenset(unread),
     )
 
 
@@ -214,7 +222,7 @@ class _Scan:
     total: int
     any_bytes: bool
     cursor: bytes | None = None
-    """None: not begun."""
+    """SCAN's cursor; None before the first call."""
     examined: int = 0
     sample: tuple[bytes, ...] = ()
     names: set[Queue] = field(default_factory=set)
@@ -236,13 +244,13 @@ class _Scan:
         return [("SCAN", self.cursor, "MATCH", bullmq.PATTERN, "COUNT", step)]
 
     def advance(self, replies: Sequence[Reply], sample: int, step: int) -> None:
-        """Take the replies to `commands`."""
+        """Update the scan from the replies to `commands`."""
         match replies[-1]:
-            case (bytes() as cursor, found):
+            case (bytes() as cursor, batch):
                 pass
-            case other:  # to take it for the end would claim a complete search
-                raise RefusedError(f"SCAN is answered by {text(other)[:40]!r}")
-        keys = strings(found)
+            case unexpected:  # Treating it as the end would claim a complete search.
+                raise RefusedError(f"SCAN is answered by {text(unexpected)[:40]!r}")
+        keys = strings(batch)
         named = (bullmq.named_by(key, self.db, any_bytes=self.any_bytes) for key in keys)
         self.names.update(filter(None, named))
         if self.cursor is None:
@@ -279,13 +287,20 @@ class _NodeSearch:
             return
         for scan in self.pending:
             db = self._link.db if scan.db is None else scan.db
-            named = (bullmq.of_connection(one.name, scan.db) for one in connected if one.db == db)
+            named = (
+                bullmq.of_connection(worker.name, scan.db)
+                for worker in connected
+                if worker.db == db
+            )
             names = [*filter(is_here, set(chain(*named)) - scan.names)]
-            # Any client may have such a name, and this user no right to the keys that it suggests.
-            asked: list[Command] = [("EXISTS", one.key("meta"), one.key("id")) for one in names]
-            replies = self._link.call_all(_in_database(scan.db, self._link.db, asked))
-            found = zip(names, replies if scan.db is None else replies[1:-1], strict=True)
-            scan.names.update(name for name, keys in found if count(keys))
+            # Any client may have such a name, and this user may lack access to the keys that it
+            # suggests.
+            commands: list[Command] = [
+                ("EXISTS", queue.key("meta"), queue.key("id")) for queue in names
+            ]
+            replies = self._link.call_all(_in_database(scan.db, self._link.db, commands))
+            key_counts = zip(names, replies if scan.db is None else replies[1:-1], strict=True)
+            scan.names.update(name for name, keys in key_counts if count(keys))
 
     @property
     def pending(self) -> list[_Scan]:
@@ -308,14 +323,16 @@ class _NodeSearch:
         replies = iter(link.call_all([*chain(*batches)]))
         self._round_trip = min(self._round_trip, time.monotonic() - began)
         for scan, batch in zip(scans, batches, strict=True):
-            own = [next(replies) for _command in batch]
-            if refusal := next(_refusals(batch, own), ""):
+            own_replies = [next(replies) for _command in batch]
+            if refusal := next(_refusals(batch, own_replies), ""):
                 if scan.db is None:
                     raise RefusedError(refusal)
                 scan.refusal = refusal
                 self.failures.append(f"database {scan.db}: {refusal}")
             else:
-                scan.advance(own if scan.db is None else own[1:-1], self._sample, step)
+                scan.advance(
+                    own_replies if scan.db is None else own_replies[1:-1], self._sample, step
+                )
 
 
 def keys_a_step(round_trip: float) -> int:
@@ -329,8 +346,8 @@ def database_sizes(keyspace: Mapping[str, str]) -> dict[int, int]:
     return {int(db): number(fields, "keys") for db, fields in lines if db.isdecimal()}
 
 
-def _in_database(db: int | None, own: int, commands: list[Command]) -> list[Command]:
-    return commands if db is None else [("SELECT", db), *commands, ("SELECT", own)]
+def _in_database(db: int | None, own_db: int, commands: list[Command]) -> list[Command]:
+    return commands if db is None else [("SELECT", db), *commands, ("SELECT", own_db)]
 
 
 def _refusals(commands: Sequence[Command], replies: Sequence[Reply]) -> Iterator[str]:
@@ -380,10 +397,10 @@ def search_names(
 
 
 def _by_database(nodes: Mapping[str, _NodeSearch]) -> dict[int | None, list[_Scan]]:
-    found: dict[int | None, list[_Scan]] = {None: []}
+    by_db: dict[int | None, list[_Scan]] = {None: []}
     for scan in chain(*(node.scans.values() for node in nodes.values())):
-        found.setdefault(scan.db, []).append(scan)
-    return {db: scans for db, scans in found.items() if not any(one.refusal for one in scans)}
+        by_db.setdefault(scan.db, []).append(scan)
+    return {db: scans for db, scans in by_db.items() if not any(member.refusal for member in scans)}
 
 
 def _merged(scans: Sequence[_Scan]) -> FoundNames:

@@ -1,4 +1,4 @@
-"""Questions to sentinels."""
+"""Queries Redis Sentinel for masters, replicas and quorum."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
@@ -34,9 +34,9 @@ class SentinelLinks:
         return place(choose_master(views))
 
     def agree(self) -> bool:
-        """Return whether each sentinel could promote a replica with the others."""
-        asked = ("SENTINEL", "CKQUORUM", self._name)
-        return all(replies.text(_ask(link, *asked)).startswith("OK") for link in self._links)
+        """Return whether every sentinel reports a quorum for failover (CKQUORUM)."""
+        command = ("SENTINEL", "CKQUORUM", self._name)
+        return all(replies.text(_ask(link, *command)).startswith("OK") for link in self._links)
 
     def close(self) -> None:
         """Close the connections."""
@@ -49,18 +49,18 @@ def ask_master(call: Callable[..., Reply], master_name: str) -> dict[str, str]:
 
     Args:
         call: Sends the words of a command to the sentinel.
-        master_name: The master's.
+        master_name: The name under which the master is monitored.
     """
     master = fields(call("SENTINEL", "MASTER", master_name))
     if "ip" not in master:
         return {}
     # Until a failover has ended, its leader lists the former master with the new epoch.
-    now = replies.texts(call("SENTINEL", "GET-MASTER-ADDR-BY-NAME", master_name))
-    return master | dict(zip(("ip", "port"), now, strict=False))
+    current = replies.texts(call("SENTINEL", "GET-MASTER-ADDR-BY-NAME", master_name))
+    return master | dict(zip(("ip", "port"), current, strict=False))
 
 
 def choose_master(views: Iterable[Mapping[str, str]]) -> Mapping[str, str]:
-    """Return the result of `ask_master` that counts among several sentinels'; empty: none does."""
+    """Return the view of the master with the highest epoch; empty if no sentinel knows one."""
     known = [view for view in views if view]
     ranked = [(replies.number(view, "config-epoch"), place(view)) for view in known]
     named = election.named_master(ranked)
@@ -96,11 +96,11 @@ def find(found: ResolvedTarget) -> tuple[ResolvedTarget, Sentinels | None]:
             return found, None
         (master,) = map(fields, masters)
         master = ask_master(link.call, master["name"]) or master
-        others = link.call("SENTINEL", "SENTINELS", master["name"])
-    peers = map(_address, map(fields, others if isinstance(others, tuple) else ()))
+        peer_replies = link.call("SENTINEL", "SENTINELS", master["name"])
+    peers = map(_address, map(fields, peer_replies if isinstance(peer_replies, tuple) else ()))
     sentinels = Sentinels(master["name"], (found.address.without_login(), *peers))
-    at = _address(master)
-    address = replace(found.address, host=at.host, port=at.port)
+    master_address = _address(master)
+    address = replace(found.address, host=master_address.host, port=master_address.port)
     commands = replace(found.commands, address=str(address))
     return structs.replace(found, address=address, commands=commands), sentinels
 
@@ -118,23 +118,23 @@ def observe(sentinels: Sentinels | None, master: Address) -> SentinelFacts | Non
         return None
     views: list[SentinelView] = []
     replicas: tuple[ReplicaView, ...] = ()
-    for at in sentinels.addresses:
-        address = replace(master, host=at.host, port=at.port, db=0)
-        view, seen = ask(str(at), address, sentinels.master_name)
+    for sentinel in sentinels.addresses:
+        address = replace(master, host=sentinel.host, port=sentinel.port, db=0)
+        view, its_replicas = ask(str(sentinel), address, sentinels.master_name)
         views.append(view)
-        replicas = replicas or seen
+        replicas = replicas or its_replicas
     return SentinelFacts(sentinels.master_name, tuple(views), replicas)
 
 
 def ask(
     name: str, address: Address, master_name: str
 ) -> tuple[SentinelView, tuple[ReplicaView, ...]]:
-    """Return what a sentinel says of its master, and the replicas that it knows.
+    """Return one sentinel's view of the master, and of the replicas.
 
     Args:
-        name: The sentinel's, for people.
+        name: The sentinel's name in messages.
         address: Where it answers, with the login.
-        master_name: The master's.
+        master_name: The name under which the master is monitored.
     """
     try:
         with Link(client.admitted(address), reply_seconds=SENTINEL_SECONDS) as link:
@@ -146,27 +146,27 @@ def ask(
     master = f"{named['ip']}:{named['port']}" if "ip" in named else ""
     entries = listed if isinstance(listed, tuple) else ()
     # An archiver follows the master with port 0. It is no server, and sentinels never forget it.
-    replicas = tuple(_replica(one) for one in entries if fields(one).get("port") != "0")
+    replicas = tuple(_replica(entry) for entry in entries if fields(entry).get("port") != "0")
     down_after = replies.number(named, "down-after-milliseconds")
     epoch = replies.number(named, "config-epoch")
     return SentinelView(name, "", master, agreement, down_after, epoch), replicas
 
 
 def _replica(listed: Reply) -> ReplicaView:
-    found = fields(listed)
-    flags = found.get("flags", "").split(",")
+    replica = fields(listed)
+    flags = replica.get("flags", "").split(",")
     problems = {
         "it is down": "s_down" in flags or "disconnected" in flags,
-        "it says that it is master": found.get("role-reported") == "master",
-        "its link to the master is down": found.get("master-link-status") != "ok",
-        "its replica-priority is 0": found.get("slave-priority") == "0",
+        "it says that it is master": replica.get("role-reported") == "master",
+        "its link to the master is down": replica.get("master-link-status") != "ok",
+        "its replica-priority is 0": replica.get("slave-priority") == "0",
     }
-    trouble = next((problem for problem, is_so in problems.items() if is_so), "")
-    return ReplicaView(str(_address(found)), trouble)
+    trouble = next((problem for problem, applies in problems.items() if applies), "")
+    return ReplicaView(str(_address(replica)), trouble)
 
 
-def _address(found: Mapping[str, str]) -> Address:
-    return Address(found.get("ip", ""), replies.number(found, "port"))
+def _address(entry: Mapping[str, str]) -> Address:
+    return Address(entry.get("ip", ""), replies.number(entry, "port"))
 
 
 def _ask(link: ReconnectingLink, *command: str) -> Reply:

@@ -13,24 +13,24 @@ ASK_SECONDS = 2.0
 
 
 def context(tls: Tls) -> ssl.SSLContext:
-    """Return what a connection needs.
+    """Return the SSL context for these TLS options.
 
     Raises:
         UsageError: `usage.tls`: a file cannot be used.
     """
     try:
-        made = certificates.client_context(tls.ca)
+        ssl_context = certificates.client_context(tls.ca)
     except OSError as error:
         raise _unusable("--tls-ca", tls.ca or "", error) from error
     if tls.insecure:
-        made.check_hostname = False
-        made.verify_mode = ssl.CERT_NONE
+        ssl_context.check_hostname = False
+        ssl_context.verify_mode = ssl.CERT_NONE
     if tls.cert is not None:
         try:
-            made.load_cert_chain(tls.cert, tls.key, password=_no_pass_phrase)
+            ssl_context.load_cert_chain(tls.cert, tls.key, password=_no_pass_phrase)
         except OSError as error:
             raise _unusable("--tls-cert", tls.cert, error) from error
-    return made
+    return ssl_context
 
 
 def wrap(plain: socket.socket, context: ssl.SSLContext, address: Address) -> ssl.SSLSocket:

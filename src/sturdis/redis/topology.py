@@ -12,7 +12,7 @@ from sturdis.replies import ErrorReply, text
 from sturdis.slots import SLOTS, Node, SlotMap
 
 AT_ONCE = 16
-"""Masters that are tried side by side: each that is out of reach takes seconds."""
+"""Number of masters probed concurrently, as each unreachable one takes seconds."""
 
 
 class Topology(NamedTuple):
@@ -39,11 +39,11 @@ def find_masters(named: Address) -> Topology:
     nodes = slots.parse(text(listed))
     masters = sorted(nodes.masters, key=lambda node: node.slots[0].start)
     with ThreadPoolExecutor(AT_ONCE) as pool:
-        tried = list(pool.map(lambda node: _try(named, node), masters))
-    unreached = {str(at.without_login()): why for at, why in tried if why}
+        attempts = list(pool.map(lambda node: _try(named, node), masters))
+    unreached = {str(address.without_login()): why for address, why in attempts if why}
     if missing := SLOTS - sum(len(part) for node in masters for part in node.slots):
         unreached[f"{missing:,} slots"] = "no master serves them"
-    return Topology(tuple(at for at, why in tried if not why), unreached, nodes)
+    return Topology(tuple(address for address, why in attempts if not why), unreached, nodes)
 
 
 def address_of(named: Address, node: Node) -> Address:
@@ -55,9 +55,9 @@ def address_of(named: Address, node: Node) -> Address:
 
 
 def _try(named: Address, node: Node) -> tuple[Address, str]:
-    """Return where a master answers, or where it does not and why.
+    """Return a master's working address; or its announced address and why that fails.
 
-    Its own address comes first, since `named` may lead to another node with each connection.
+    The announced address is tried first, since `named` may reach another node on each connection.
     """
     announced = address_of(named, node)
     why = _trouble(announced, node)
@@ -69,10 +69,10 @@ def _try(named: Address, node: Node) -> tuple[Address, str]:
 def _trouble(address: Address, node: Node) -> str:
     try:
         with Link(address, life_seconds=client.REPLY_SECONDS) as link:
-            found = link.call("CLUSTER", "MYID")
+            node_id = link.call("CLUSTER", "MYID")
     except (AccessError, TargetError) as error:
         return error.why
-    is_other = found != node.id.encode() and (
-        not isinstance(found, ErrorReply) or "cluster support disabled" in found.text
+    is_other = node_id != node.id.encode() and (
+        not isinstance(node_id, ErrorReply) or "cluster support disabled" in node_id.text
     )
     return "another server answers at this address" if is_other else ""

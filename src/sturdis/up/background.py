@@ -96,7 +96,7 @@ def stop(address: str | None = None) -> UpServer | None:
     """Stop a running `up` and wait for its server to exit. Return None if none is running.
 
     Args:
-        address: That of its server; None: the only one.
+        address: The address of its server; None if only one is running.
 
     Raises:
         UsageError: `usage.address`, or `usage`: no `up` runs there.

@@ -61,10 +61,10 @@ class LocalHost:
     the server cleanly. The command shares this program's terminal and process group.
 
     Args:
-        server: What to run.
-        folder: What to run it on. A server that runs on it already is adopted at the first start.
+        server: The server binary.
+        folder: The data folder. A server already running on it is adopted at the first start.
         place: Where the server answers.
-        command: What to run beside it; empty: nothing.
+        command: The user's command to run beside the server; empty for none.
         environ: Variables of the command, beside this program's own.
         every: Seconds from one probe to the next, and the longest wait for its reply.
         arguments: More arguments of the server.
@@ -278,10 +278,10 @@ def _probe_start(place: ProbeAddress, life: int, emit: EmitProbe) -> bool:
 
 
 ONE_REQUEST_SECONDS = 0.1
-"""Longest time between signals that count as one request: nobody types Ctrl-C again so soon."""
+"""Repeated signals within this time count as one. Nobody presses Ctrl-C again so soon."""
 
 ONE_HANGUP_SECONDS = 5.0
-"""The same for SIGHUP, which a closed terminal sends twice: through its shell, and as that ends."""
+"""Repeated SIGHUPs within this time count as one, since closing a terminal sends two."""
 
 
 @contextlib.contextmanager

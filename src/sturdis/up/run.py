@@ -38,7 +38,7 @@ def up(request: UpRequest, notify: Callable[[Notice | ArchiveNotice], None]) -> 
     Args:
         request: What to run.
         notify: Called with everything that users should know, as it happens: `Ready` once, when
-            the server is ready. What the archiver tells comes from another thread.
+            the server is ready. The archiver's notices come from another thread.
 
     Returns:
         The command's exit status, or 0 without a command.
@@ -148,10 +148,10 @@ def _failure(state: RunState, limits: Limits, last_words: str, data: str) -> Stu
             do=f"{PLAIN.sturdis('repair', data)}    shows what of it can be kept, and asks",
         )
     code = state.server_status
-    asked = " when asked to stop" if state.reason is EndReason.ASKED else ""
+    suffix = " when asked to stop" if state.reason is EndReason.ASKED else ""
     return ServerError(
         "server.exited",
-        f"the server ended {f'by signal {-code}' if code < 0 else f'with status {code}'}{asked}",
+        f"the server ended {f'by signal {-code}' if code < 0 else f'with status {code}'}{suffix}",
         why=last_words,
         do=f"fix the problem that its last log lines name, then {sturdis()} up",
     )

@@ -31,13 +31,13 @@ class Answers(Struct, frozen=True):
 
 
 class Silent(Struct, frozen=True):
-    """The server has not answered for so many seconds, and is restarted."""
+    """The server has not answered for `seconds`, and is restarted."""
 
     seconds: float
 
 
 class Overdue(Struct, frozen=True):
-    """A restarted server was not ready within so many seconds, and is restarted again."""
+    """A restarted server was not ready within `seconds`, and is restarted again."""
 
     seconds: float
 
@@ -53,7 +53,7 @@ class Ended(Struct, frozen=True):
 
 
 class ServesAgain(Struct, frozen=True):
-    """The server is ready again, so many seconds after it ended."""
+    """The server is ready again, `seconds` after it exited."""
 
     seconds: float = 0.0
 
@@ -231,7 +231,7 @@ class SignalCommand(Struct, frozen=True):
 
 
 class Schedule(Struct, frozen=True):
-    """Emit `event` after so many seconds."""
+    """Emit `event` after `seconds`."""
 
     seconds: float
     event: Event

@@ -32,7 +32,7 @@ class ClusterFault:
     """A fault of a deployment in a cluster, for all rounds of a drill.
 
     Args:
-        options: What the drill's file says about the fault; each class names its kind.
+        options: The fault's options from the drill's file. Subclasses narrow the type.
         on: The deployment.
     """
 

@@ -83,9 +83,9 @@ class ClusterDrillTarget:
     """The deployment of a spec in a cluster, in a namespace that is marked for drills.
 
     Args:
-        cluster: Where it is.
+        cluster: The Kubernetes cluster.
         spec: The deployment, with the namespace that it is in.
-        hooks: What can be done to its nodes.
+        hooks: The user's commands that control its nodes.
         declare_off: Declares a node off, and returns when the pod serves on another.
     """
 
@@ -149,15 +149,15 @@ class ClusterDrillTarget:
         """Set up the load pods and the fault for a run, and remove them afterwards.
 
         Args:
-            run: What is run.
-            fault: Makes the fault; None: the one of the drill.
+            run: The drill run.
+            fault: Builds the fault injector; None uses the one that the drill names.
 
         Raises:
             DrillError: `drill.not_marked`, and nothing was touched; or no load can be made.
             ClusterError: A right is missing, and nothing was touched; or the cluster does not
                 answer, or refuses something.
             TargetError: The server does not answer.
-            AccessError: It does not let us in.
+            AccessError: Authentication failed.
         """
         options = run.scenario.fault
         make = fault or functools.partial(FAULTS[type(options)], options)

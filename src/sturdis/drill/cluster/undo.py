@@ -35,7 +35,7 @@ def undo(step: steps.InCluster) -> None:
     Raises:
         ClusterError: The cluster is not reached, or refuses it.
         TargetError: The server does not answer, or refuses it.
-        AccessError: It does not let us in.
+        AccessError: Authentication failed.
     """
     with Cluster(step.context or None) as cluster:
         match step:

@@ -147,8 +147,8 @@ class Firewall:
     """Drops packets to and from `port` on loopback, and touches nothing else.
 
     Args:
-        port: The server's.
-        journal: Where the table of rules is noted before it is made.
+        port: The server's port.
+        journal: Records how to remove the nftables table before it is created.
     """
 
     def __init__(self, port: int, journal: Journal) -> None:

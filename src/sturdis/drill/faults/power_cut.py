@@ -38,9 +38,9 @@ def remains(synced: int, size: int, rolls: tuple[float, float, float]) -> FileRe
     """
     if size <= synced:
         return FileRemains(size, 0)
-    kept = synced + round(rolls[0] * (size - synced))
-    zeros = round(rolls[2] * (size - kept)) if rolls[1] < ZEROS_SHARE else 0
-    return FileRemains(kept, zeros)
+    intact = synced + round(rolls[0] * (size - synced))
+    zeros = round(rolls[2] * (size - intact)) if rolls[1] < ZEROS_SHARE else 0
+    return FileRemains(intact, zeros)
 
 
 @dataclass(frozen=True)

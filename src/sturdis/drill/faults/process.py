@@ -33,7 +33,7 @@ LOAD_DELAY = "20000"
 
 LOADING = b"Reading RDB base file"
 READY = b"Ready to accept connections"
-"""What servers log when they begin to load, and when they have loaded."""
+"""The server's log messages at the start and the end of loading."""
 
 LONGEST_REWRITE = 0.15
 LONGEST_LOADING = 0.25

@@ -114,9 +114,9 @@ class Trial(AbstractContextManager["Trial"]):
     """A temporary copy of an AOF, with different content in its last incremental file.
 
     Args:
-        written: What is copied.
-        increment: The bytes of its increment.
-        home: Where the copy's folder is made; its path is short, since a socket's may not be long.
+        written: The AOF to copy.
+        increment: The content for the copy's last incremental file.
+        home: The parent folder. Its path must be short enough for a Unix socket.
         guarded: Whether the guard runs before each start.
     """
 
@@ -184,7 +184,7 @@ class TrialServer:
             return link.call(*words)
 
     def wait_until_served(self) -> None:
-        """Return when it answers PONG.
+        """Wait until the server answers PING.
 
         Raises:
             DrillError: `drill.not_served`: it ended by itself, or does not serve.

@@ -110,7 +110,7 @@ class LoadProcess(AbstractContextManager["LoadProcess"]):
         self._send(b"stop adding")
 
     def wait_until_added(self, seconds: float) -> None:
-        """Return when each of its adds has an answer, or is logged as in doubt.
+        """Wait until every add has a reply, or is logged as in doubt.
 
         Raises:
             DrillError: `drill.load_failed`: it ended, or did not answer within `seconds`.

@@ -109,7 +109,7 @@ class Producer:
     """Adds the jobs of a plan, at its rate.
 
     Args:
-        plan: What to add.
+        plan: The load's configuration.
         log: Where events are written.
         failed: Receives the error if the log cannot be written, which makes the drill useless.
     """
@@ -233,7 +233,7 @@ class Workers:
     """The workers of a plan, on all of its queues. They start on construction.
 
     Args:
-        plan: What to run.
+        plan: The load's configuration.
         log: Where events are written.
         failed: Receives the error if the log cannot be written, which makes the drill useless.
     """

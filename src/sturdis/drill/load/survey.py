@@ -44,7 +44,7 @@ def take(address: Address, prefix: str, names: Sequence[str]) -> Survey:
 
     Raises:
         TargetError: The server does not answer, or refuses to.
-        AccessError: It does not let us in.
+        AccessError: Authentication failed.
     """
     at = clock.now_ms()
     queues = [Queue(prefix, name) for name in names]

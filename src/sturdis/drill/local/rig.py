@@ -79,8 +79,8 @@ class Rig(AbstractContextManager["Rig"]):
 
     Args:
         plan: How it is set up.
-        folder: For this rig alone; made, and left with the data and the server's log.
-        journal: Where everything that has to be undone is noted first.
+        folder: The rig's own folder. It is created, and keeps the data and log afterwards.
+        journal: Records an undo step before each change to the machine.
 
     Raises:
         ServerError: There is no such server.

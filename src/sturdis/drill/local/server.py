@@ -31,7 +31,7 @@ class SystemClock:
         return clock.now_ms()
 
     def wait(self, seconds: float) -> None:
-        """Wait for so many seconds."""
+        """Sleep for `seconds`."""
         clock.sleep(seconds)
 
 

@@ -124,7 +124,7 @@ class Shim:
         self._put(SwitchWord.FAILURES, count)
 
     def set_clock(self, ahead: float) -> None:
-        """Set the server's clock so many seconds ahead of the machine's."""
+        """Set the server's clock `ahead` seconds ahead of the machine's."""
         self._put(SwitchWord.OFFSET, round(ahead * SECOND))
 
     def count(self, word: SwitchWord) -> int:

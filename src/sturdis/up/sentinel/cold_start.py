@@ -64,7 +64,7 @@ def elect(
 
     Args:
         path: The deployment's folder.
-        parts: Its record.
+        parts: The deployment's ports and master name.
         absent: Members that cannot run now.
         unloadable: Why a server could not load its data, by its name.
         promote: The user's choice, if any.
@@ -122,7 +122,7 @@ def _named_master(path: Path, parts: Parts) -> int | None:
         with suppress(OSError):
             text = (path / name / layout.CONF).read_text(errors="replace")
             known.append(sentinel_conf.known_master(text, parts.master_name))
-    ours = [master for master in known if master and master.port in parts.servers]
+    members_named = [master for master in known if master and master.port in parts.servers]
     return election.named_master(
-        [(master.epoch, parts.servers.index(master.port)) for master in ours]
+        [(master.epoch, parts.servers.index(master.port)) for master in members_named]
     )

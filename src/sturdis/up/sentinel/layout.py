@@ -65,7 +65,7 @@ def open_parts(path: Path, name: str, port: int) -> Parts:
     Args:
         path: Its folder.
         name: Its name in the spec.
-        port: Of the first server, for a new one; 0: free ones.
+        port: The first server's port, for a new deployment; 0 picks free ports.
 
     Raises:
         SpecError: `spec.topology`: the data of a single server is there.
