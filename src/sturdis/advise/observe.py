@@ -102,20 +102,16 @@ def _data_bytes(link: Link, snapshots: Sequence[QueueSnapshot]) -> int:
     sizes: list[int] = []
     for db, in_db in _by_database(snapshots[:MEASURED]):
         with queue_reader.selected(link, db):
-            last_finished = ask_each(
-                link,
-                (
-                    [("ZRANGE", snapshot.queue.key(part), -1, -1) for part in FINISHED]
-                    for snapshot in in_db
-                ),
+            commands = (
+                [("ZRANGE", snapshot.queue.key(part), -1, -1) for part in FINISHED]
+                for snapshot in in_db
             )
-            jobs = [
-                snapshot.queue.key(job)
-                for snapshot, replies in zip(in_db, last_finished, strict=True)
-                for job in (
-                    *snapshot.next_jobs,
-                    *(id_ for reply in replies for id_ in texts(reply)),
-                )[:1]
-            ]
+            jobs = []
+            for snapshot, replies in zip(in_db, ask_each(link, commands), strict=True):
+                last_finished = [job for reply in replies for job in texts(reply)]
+                if snapshot.next_jobs:
+                    jobs.append(snapshot.queue.key(snapshot.next_jobs[0]))
+                elif last_finished:
+                    jobs.append(snapshot.queue.key(last_finished[0]))
             sizes += map(count, ask(link, (("HSTRLEN", job, "data") for job in jobs)))
     return round(statistics.median(sizes)) if sizes else USUAL_BYTES

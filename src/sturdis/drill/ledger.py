@@ -355,16 +355,17 @@ def _fate_of_copy(copy: SurveyedJob) -> tuple[Fate, str]:
 
 def _unpromised(jobs: Iterable[History]) -> Unpromised:
     """Count unacknowledged adds. Those without any reply are in doubt."""
-    # Keyed by (definitely rejected, job exists).
-    tally = Counter[tuple[bool, bool]]()
+    in_doubt: list[History] = []
+    rejected: list[History] = []
     for job in jobs:
         if job.intent and not job.acknowledged:
-            tally[job.rejected is not None and job.in_doubt is None, job.there] += 1
+            is_rejected = job.rejected is not None and job.in_doubt is None
+            (rejected if is_rejected else in_doubt).append(job)
     return Unpromised(
-        in_doubt=tally[False, True] + tally[False, False],
-        in_doubt_there=tally[False, True],
-        rejected=tally[True, True] + tally[True, False],
-        rejected_there=tally[True, True],
+        in_doubt=len(in_doubt),
+        in_doubt_there=sum(job.there for job in in_doubt),
+        rejected=len(rejected),
+        rejected_there=sum(job.there for job in rejected),
     )
 
 

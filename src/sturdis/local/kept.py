@@ -47,7 +47,9 @@ def keep(folder: Path, holding: Holding) -> tuple[str, tuple[str, ...]] | None:
     with data_folder.refusing(folder):
         # Move dump.rdb too: a full sync leaves one, and the guard refuses a folder with only that.
         moved = [] if stays else [name for name in DATA if (folder / name).exists()]
-        if any(_is_same(aof_folder, backup) for backup in copies(folder)) if stays else not moved:
+        if stays and any(_is_same(aof_folder, backup) for backup in copies(folder)):
+            return None
+        if not stays and not moved:
             return None
         top = folder / guard.KEPT_FOLDER
         top.mkdir(mode=0o700, exist_ok=True)

@@ -214,9 +214,8 @@ def turns(pid: str) -> int | None:
         try:
             if (thread / "comm").read_text().startswith(NAME):
                 status = (thread / "status").read_text().splitlines()
-                return (
-                    next(int(line.split()[1]) for line in status if line.startswith(COUNT)) or None
-                )
+                count_line = next(line for line in status if line.startswith(COUNT))
+                return int(count_line.split()[1]) or None
         except (OSError, StopIteration):  # it ended, or this kernel does not count
             return None
     return None

@@ -116,9 +116,8 @@ def unknown_writes(link: Link, other: Link) -> dict[str, int]:
     names = [
         name for name, call_count in calls.items() if call_count and name not in REPLICATED_AS_OLDER
     ]
-    own_infos, other_infos = (
-        server.call_all([("COMMAND", "INFO", n) for n in names]) for server in (link, other)
-    )
+    commands = [("COMMAND", "INFO", name) for name in names]
+    own_infos, other_infos = link.call_all(commands), other.call_all(commands)
     return {
         name: calls[name]
         for name, own_info, other_info in zip(names, own_infos, other_infos, strict=True)

@@ -58,10 +58,9 @@ class SentinelGroup:
             except MigrateError as error:
                 failures.append(error)
         if failures:
-            failures[
-                0
-            ].do = "it may not fail over until you run the same command again, once it answers"
-            raise failures[0]
+            first = failures[0]
+            first.do = "it may not fail over until you run the same command again, once it answers"
+            raise first
 
     def is_suspended(self) -> bool:
         """Return whether failover is suspended on any reachable sentinel."""

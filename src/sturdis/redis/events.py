@@ -61,9 +61,8 @@ def extent(link: Connection, queue: Queue) -> Extent:
     if added is not None:
         is_untrimmed = added == info.get(b"length")
     else:  # Redis 6.2 does not count, but only a queue's first job has the id 1
-        is_untrimmed = is_missing or [(first.kind, first.job) for first in oldest] == [
-            ("added", b"1")
-        ]
+        starts_with_first_job = [(event.kind, event.job) for event in oldest] == [("added", b"1")]
+        is_untrimmed = is_missing or starts_with_first_job
     if not (oldest and newest):
         return Extent(added=added, is_untrimmed=is_untrimmed)
     return Extent(oldest[0].id, newest[0].id, added, is_untrimmed)

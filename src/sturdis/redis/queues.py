@@ -331,9 +331,8 @@ def read_jobs(link: Connection, names: Sequence[Queue]) -> list[JobIds]:
     for name, entries in zip(names, replies, strict=True):
         states = {state.part: _ids(ids) for state, ids in zip(STATES, entries, strict=True)}
         with_hash = hashes[name.base_bytes]
-        unmatched = sorted(
-            set().union(*states.values()) - with_hash
-        )  # ids with a colon, such as a scheduler's
+        # The scan misses ids with a colon, such as those of a scheduler's jobs.
+        unmatched = sorted(set().union(*states.values()) - with_hash)
         existing = ask(link, (("EXISTS", name.key(job)) for job in unmatched))
         with_hash.update(job for job, exists in zip(unmatched, existing, strict=True) if exists)
         job_ids.append(JobIds(states, frozenset(with_hash)))

@@ -189,8 +189,9 @@ def up(server: str, data: Path) -> str:
     except subprocess.TimeoutExpired as error:
         what = f"sturdis up neither served nor refused {data}"
         raise not_served(f"not within {UP_ENDS_WITHIN:g} s", what) from error
-    code = ERROR.search(result.stderr)
-    return code[1] if code else "" if not result.returncode else f"status {result.returncode}"
+    if code := ERROR.search(result.stderr):
+        return code[1]
+    return f"status {result.returncode}" if result.returncode else ""
 
 
 def files_in(folder: Path) -> set[tuple[str, bytes]]:
