@@ -31,7 +31,7 @@ LIBRARIES = ("bullmq", "jsonschema_rs", "prometheus_client.parser", "redis.excep
 
 CACHED = (
     "sturdis.drill.scenario_files:shipped",
-    "sturdis.local.process:_ends_with_us",
+    "sturdis.local.process:_parent_death_prefix",
     "sturdis.spec.environments:whole",
 )
 """Functions that work only at their first call."""
