@@ -340,3 +340,5 @@ class ClusterFacts(Struct, frozen=True):
     namespace_labels: Mapping[str, str] | Unseen = Unseen("the namespace was not read")
     nodes: Mapping[str, str] | Unseen = Unseen("the pods were not read")
     """With sentinels, the node of each server's pod that has one."""
+    node_down_policy: Manifest | NotVisible | Unseen = Unseen("Longhorn's policy was not read")
+    """With `pod.lostNodeSeconds`, Longhorn's Setting for the pods on a node that is down."""

@@ -48,6 +48,7 @@ STATEFUL_SET = Kind("apps", "v1", "StatefulSet", "statefulsets")
 DEPLOYMENT = Kind("apps", "v1", "Deployment", "deployments")
 DAEMON_SET = Kind("apps", "v1", "DaemonSet", "daemonsets")
 REVISION = Kind("apps", "v1", "ControllerRevision", "controllerrevisions")
+JOB = Kind("batch", "v1", "Job", "jobs")
 CRON_JOB = Kind("batch", "v1", "CronJob", "cronjobs")
 NETWORK_POLICY = Kind("networking.k8s.io", "v1", "NetworkPolicy", "networkpolicies")
 DISRUPTION_BUDGET = Kind("policy", "v1", "PodDisruptionBudget", "poddisruptionbudgets")
@@ -58,7 +59,7 @@ PROMETHEUS_RULE = Kind("monitoring.coreos.com", "v1", "PrometheusRule", "prometh
 KINDS = (
     NAMESPACE, NODE, POD, SERVICE, SECRET, CONFIG_MAP, EVENT, CLAIM, VOLUME, STATEFUL_SET,
     DEPLOYMENT, REVISION, CRON_JOB, NETWORK_POLICY, DISRUPTION_BUDGET, STORAGE_CLASS,
-    SERVICE_MONITOR, PROMETHEUS_RULE, DAEMON_SET,
+    SERVICE_MONITOR, PROMETHEUS_RULE, DAEMON_SET, JOB,
 )  # fmt: skip
 """Every kind that Sturdis reads or writes."""
 

@@ -15,10 +15,10 @@ POD = "application"
 PRODUCER = """
 import { Queue, Worker } from 'bullmq';
 
-const { HOST: host, PASSWORD: password } = process.env;
+const { HOST: host, PASSWORD: password, QUEUE: name } = process.env;
 const connection = { host, port: 6379, password, maxRetriesPerRequest: null };
-const queue = new Queue('plain', { connection }).on('error', () => {});
-new Worker('plain', async job => console.log('done', job.data.n, Date.now()), { connection })
+const queue = new Queue(name, { connection }).on('error', () => {});
+new Worker(name, async job => console.log('done', job.data.n, Date.now()), { connection })
   .on('error', () => {});
 for (let n = 0; ; n++) {
   try {
@@ -48,28 +48,39 @@ class PlainClient:
 
     cluster: Cluster
     namespace: str
+    name: str = POD
+    """Of its pod. Several clients each have a queue of their own."""
 
-    def start(self, secret: str, **placement: Any) -> None:
-        password = {"secretKeyRef": {"name": secret, "key": "password"}}
-        variables = [
+    @property
+    def queue(self) -> str:
+        return "plain" if self.name == POD else self.name
+
+    def start(self, secret: str | None = None, **placement: Any) -> None:
+        variables: list[dict[str, Any]] = [
             {"name": "HOST", "value": f"redis.{self.namespace}.svc.cluster.local"},
-            {"name": "PASSWORD", "valueFrom": password},
+            {"name": "QUEUE", "value": self.queue},
         ]
-        self.cluster.apply(node_pod(PRODUCER, variables, **placement), namespace=self.namespace)
-        self.cluster.wait_ready(self.namespace, POD)
+        if secret:
+            password = {"secretKeyRef": {"name": secret, "key": "password"}}
+            variables.append({"name": "PASSWORD", "valueFrom": password})
+        pod = node_pod(PRODUCER, variables, **placement)
+        pod["metadata"]["name"] = self.name
+        self.cluster.apply(pod, namespace=self.namespace)
+        self.cluster.wait_ready(self.namespace, self.name)
         self.wait_flowing(0)
 
     def events(self, kind: str) -> dict[int, float]:
         """Return the time of each job's event, in seconds since the epoch."""
-        lines = map(str.split, self.cluster.kubectl("logs", "-n", self.namespace, POD).splitlines())
+        log = self.cluster.kubectl("logs", "-n", self.namespace, self.name)
+        lines = map(str.split, log.splitlines())
         return {int(line[1]): int(line[2]) / 1000 for line in lines if line[:1] == [kind]}
 
-    def wait_flowing(self, since: float) -> None:
+    def wait_flowing(self, since: float, seconds: float = 120) -> None:
         """Return when jobs have been added and processed after `since`."""
         for kind in ("added", "done"):
             wait_until(
                 lambda kind=kind: sum(at > since for at in self.events(kind).values()) > 20,
-                f"jobs to be {kind}", seconds=120, every=1,
+                f"jobs to be {kind}", seconds=seconds, every=1,
             )  # fmt: skip
 
     def longest_pause(self, since: float, kind: str = "added") -> float:
@@ -84,7 +95,7 @@ class PlainClient:
     def lost(self, pod: str) -> set[int]:
         """Return the acknowledged jobs that the server of `pod` does not have."""
         added = set(self.events("added"))
-        scan = ("redis-cli", "--json", "eval_ro", _MISSING, "0", str(max(added)))
+        scan = ("redis-cli", "--json", "eval_ro", _MISSING, "0", str(max(added)), self.queue)
         missing = self.cluster.kubectl(
             "exec", "-n", self.namespace, pod, "-c", "redis", "--", *scan
         )
@@ -94,7 +105,8 @@ class PlainClient:
 _MISSING = """
 local missing = {}
 for n = 0, tonumber(ARGV[1]) do
-  if redis.call('EXISTS', 'bull:plain:job-' .. n) == 0 then missing[#missing + 1] = n end
+  local key = 'bull:' .. ARGV[2] .. ':job-' .. n
+  if redis.call('EXISTS', key) == 0 then missing[#missing + 1] = n end
 end
 return missing
 """

@@ -54,7 +54,10 @@ def test_a_healthy_deployment_passes_every_check(running):
     found = running.verify()
     assert (found.status, found.not_passed) == (0, OPEN), found.checks
     others = {checks.ON_REQUEST, *checks.WITH_SLOTS, *checks.OF_SENTINELS, "cluster.placement"}
-    assert set(found.checks) == {one.id for one in checks.CHECKS} - others - {"quota"}
+    assert set(found.checks) == {one.id for one in checks.CHECKS} - others - {
+        "quota",
+        "cluster.lost_node",
+    }
     assert "its cgroup" in found.seen("memory.room")
     assert "/proxy/metrics" in found.seen("metrics")
     assert "redis-0 is Running and Ready" in found.seen("cluster.pod")

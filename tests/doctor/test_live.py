@@ -417,6 +417,12 @@ def test_what_connections_cost_is_told(live, name):
     assert ids(sight(**live)) == [name]
 
 
+@pytest.mark.parametrize(("connections", "names"), [(90, []), (130, ["clients.churn"])])
+def test_the_health_checks_of_ten_proxies_are_no_churn_and_hide_none(connections, names):
+    counters = risen(total_connections_received=str(connections), cmdstat_role="calls=40,usec=9")
+    assert ids(sight(**counters)) == names
+
+
 def test_a_pool_that_fills_is_no_churn():
     grown = risen(total_connections_received="100", connected_clients="104")
     assert ids(sight(**grown)) == []

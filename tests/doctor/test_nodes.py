@@ -1,7 +1,9 @@
 """A node that does not report: what is told, and when its being declared off is refused."""
 
 import pytest
+from msgspec.structs import replace
 
+from sturdis.doctor.history import Event, History
 from sturdis.doctor.judge import nodes
 from sturdis.doctor.judge.nodes import NamedNode
 from sturdis.doctor.observe import reachability
@@ -9,7 +11,9 @@ from sturdis.errors import ClusterError
 from sturdis.facts import PingFromPod, Unseen
 from sturdis.report import Severity
 from sturdis.spec import Spec
+from tests.doctor.test_live import IDLE, NAME, WORKER, client, queue, sight
 from tests.support.cluster_objects import COMMANDS
+from tests.support.healthy_facts import INFO
 from tests.support.sights import HEALTHY, VOLUME, ids, node, only, running, scene, seen
 
 pytestmark = pytest.mark.pure
@@ -46,6 +50,35 @@ def test_a_pod_that_was_evicted_is_told_with_when():
     told = only(seen(node=SILENT, state=scene(pod=pod), attached=[]))
     assert "Terminating since 2026-11-25T11:58:00Z" in told.seen
     assert f"volume {VOLUME}, which no driver reports as attached" in told.seen
+
+
+def after_the_move(last_job=450, checked=None, clients=(), uptime=300):
+    """Return the facts of a healthy server, 420 s after another node went silent."""
+    history = History([Event(last_job, "completed", "1")], checked=checked)
+    drained = replace(IDLE, counts={"completed": 5}, next_jobs=())
+    info = INFO | {"uptime_in_seconds": str(uptime)}
+    live = sight(queues=queue(drained, history=history), clients=clients, before=info, after=info)
+    return seen(activity=live.activity, silent_nodes=[node("node2", "Unknown")])
+
+
+@pytest.mark.parametrize("clients", [(), (client(NAME, command="client|setname"),)])
+def test_workers_that_stopped_with_a_lost_node_are_critical_without_waiting_jobs(clients):
+    finding = only(after_the_move(clients=clients))
+    assert (finding.id, finding.severity) == ("clients.hung", Severity.CRITICAL)
+    assert finding.do.startswith("restart the workers and the producers")
+    assert only(after_the_move(clients=clients, uptime=5)).severity is Severity.SERIOUS
+
+
+@pytest.mark.parametrize(
+    "signs", [{"clients": (WORKER,)}, {"checked": 10}, {"last_job": 60}, {"last_job": 3600}]
+)
+def test_workers_that_came_back_or_stopped_at_another_time_do_not_hang(signs):
+    assert ids(after_the_move(**signs)) == []
+
+
+def test_the_plan_asks_for_a_restart_of_clients_unless_a_proxy_closes_their_connections():
+    assert "restart workers and producers" in nodes.off(NAMED, LOST, 100).clients
+    assert not nodes.off(NAMED, LOST, 100, clients_hang=False).clients
 
 
 def test_a_node_whose_pod_answers_is_not_to_be_declared_off():

@@ -31,6 +31,7 @@ SPECS = {
         "tools": {"image": "sturdis:1"},
     },
     "every-node": {"topology": "sentinel", "proxy": {"everyNode": True}},
+    "one-behind-proxies": {"proxy": {"everyNode": True}, "pod": {"lostNodeSeconds": 9}},
     "no-proxy": {"topology": "sentinel", "proxy": {"image": None}, "engine": {"kind": "valkey"}},
     "everything": {
         "name": "jobs",
@@ -72,6 +73,7 @@ CHOICES = {
             {"weight": 1, "preference": ZONE}
         ]}},
     ],
+    "pod.lostNodeSeconds": [None, 5, 3600],
     "pod.priorityClass": [None, "critical"],
     "pod.pullSecrets": [[], ["one", "2"]],
     "labels": [{"release": "on", "team": ""}, {"grafana_dashboard": "2"}],

@@ -40,6 +40,41 @@ pod:
     assert pod["imagePullSecrets"] == [{"name": "registry"}]
 
 
+def eviction_seconds(pod: Any) -> dict[str, int | None]:
+    """Return the seconds for each taint of a lost node: Kubernetes uses the first that matches."""
+    return {
+        taint: next(
+            toleration.get("tolerationSeconds")
+            for toleration in pod["tolerations"]
+            if toleration.get("key") in (None, f"node.kubernetes.io/{taint}")
+        )
+        for taint in ("not-ready", "unreachable")
+    }
+
+
+@pytest.mark.parametrize("profile", ["full", "plain"])
+def test_lost_node_seconds_come_before_a_toleration_of_all_taints(profile):
+    keys = "{lostNodeSeconds: 5, tolerations: [{operator: Exists}]}"
+    pod = pod_of(f"profile: {profile}\npod: {keys}")
+    assert eviction_seconds(pod) == {"not-ready": 5, "unreachable": 5}
+
+
+@pytest.mark.parametrize("file", ["archive.yaml", "watch.yaml"])
+def test_the_archiver_and_watch_leave_a_lost_node_quickly_and_avoid_the_servers(file):
+    rendered = deployment("""\
+archive: {store: "s3://jobs/prod"}
+monitoring: {watch: {secret: urls}}
+tools: {image: "sturdis:1"}
+""")
+    pod = rendered[file]["spec"]["template"]["spec"]
+    assert eviction_seconds(pod) == {"not-ready": 10, "unreachable": 10}
+    (avoided,) = pod["affinity"]["podAntiAffinity"][
+        "preferredDuringSchedulingIgnoredDuringExecution"
+    ]
+    servers = rendered["statefulset.yaml"]["spec"]["selector"]
+    assert avoided["podAffinityTerm"]["labelSelector"] == servers
+
+
 @pytest.mark.parametrize(
     ("written", "rendered"), [("0.5", "500m"), ("2", "2"), ("1500m", "1500m"), ("'2.0'", "2")]
 )

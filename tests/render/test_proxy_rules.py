@@ -78,8 +78,21 @@ def test_with_a_proxy_on_every_node_clients_use_only_their_own():
     assert proxy["spec"]["tolerations"] == [{"operator": "Exists"}]
     assert not {"proxy-deployment.yaml", "proxy-poddisruptionbudget.yaml"} & set(found)
     assert not network.lost_node_notice(EVERY_NODE)
-    for other in (Spec(), SENTINEL, WITHOUT, Spec(proxy=EVERY_NODE.proxy)):
+    for other in (Spec(), SENTINEL, WITHOUT):
         assert "socketTimeout" in network.lost_node_notice(other)
+
+
+@pytest.mark.parametrize("profile", ["full", "plain"])
+def test_one_server_gets_a_proxy_on_every_node_that_needs_no_secret(profile):
+    spec = Spec(profile=profile, proxy=EVERY_NODE.proxy)
+    rendered = objects.deployment(spec)
+    proxy = rendered["proxy-daemonset.yaml"]["spec"]["template"]
+    assert selects(rendered["service.yaml"], proxy)
+    assert rendered["service.yaml"]["spec"]["internalTrafficPolicy"] == "Local"
+    assert ports(rendered["service.yaml"]) == ports(rendered["service-0.yaml"]) == [6379]
+    assert "secretKeyRef" not in str(proxy)
+    assert "poddisruptionbudget.yaml" not in rendered
+    assert not network.lost_node_notice(spec)
 
 
 @pytest.mark.parametrize(("ready", "verdict"), [(5, Verdict.PASS), (4, Verdict.WARN)])

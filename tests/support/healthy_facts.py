@@ -24,7 +24,7 @@ GIB = 2**30
 
 USUAL_CHECKS = len(checks.CHECKS) - len(
     {checks.ON_REQUEST, "quota", *checks.IN_CLUSTER, *checks.OF_SENTINELS, *checks.WITH_SLOTS}
-    | {"cluster.placement"}
+    | {"cluster.placement", "cluster.lost_node"}
 )
 """How many checks run on any server."""
 

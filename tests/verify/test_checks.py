@@ -61,6 +61,7 @@ def test_ids_are_unique_and_every_finding_says_promise_evidence_and_why():
             "quota",
             *checks.IN_CLUSTER,
             "cluster.placement",
+            "cluster.lost_node",
             *checks.OF_SENTINELS,
             *checks.WITH_SLOTS,
         }

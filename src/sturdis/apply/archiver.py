@@ -13,8 +13,8 @@ from sturdis.kubernetes import pod as kubernetes_pod
 from sturdis.kubernetes.api import Cluster
 from sturdis.kubernetes.troubles import DeploymentState, Trouble, stopped_archiver, troubles
 from sturdis.kubernetes.watch import archiver_pod
-from sturdis.manifests import DEPLOYMENT, Manifest, Ref
-from sturdis.render import archive, pod_scripts
+from sturdis.manifests import CRON_JOB, DEPLOYMENT, Manifest, Ref, ref_of
+from sturdis.render import archive, metadata, pod_scripts
 from sturdis.spec import Spec
 
 SECONDS = 30.0
@@ -136,3 +136,22 @@ def wait(cluster: Cluster, spec: Spec) -> Trouble | None:
         if is_healthy or time.monotonic() > end:
             return found.trouble
         pause.wait(LOOK_SECONDS)
+
+
+def start_first_proof(cluster: Cluster, spec: Spec) -> str:
+    """Start the CronJob's proof if it has never run; return a note on that, or else nothing.
+
+    The archiver's image has no server to prove with, and wrong rights should show before the night.
+    """
+    try:
+        cron_job = cluster.get(Ref(CRON_JOB, metadata.proof_name(spec), spec.namespace))
+        if cron_job is None or (cron_job.get("status") or {}).get("lastScheduleTime"):
+            return ""
+        job = archive.first_proof(cron_job)
+        if cluster.get(ref_of(job)) is not None:
+            return ""
+        cluster.apply(job)
+    except ClusterError as error:
+        prove = cluster.commands.sturdis("archive prove")
+        return f"the first test restore was not started: {error.what}; {prove}    runs one"
+    return f"the first test restore of the archive runs within a minute, as {ref_of(job)}"

@@ -43,6 +43,8 @@ class Applied:
     """Why its archiver stores nothing; None: it does, or nobody waited."""
     crowded: tuple[str, str] | None = None
     """Which pods now share a node, and how to spread them; None: none do, or nobody waited."""
+    first_proof: str = ""
+    """That the archive's first proof was started, or why not; empty: none was due."""
 
 
 def apply(
@@ -88,10 +90,12 @@ def apply(
             _wait_for_group(live)
         lasted = time.monotonic() - start
         trouble = archiver.wait(cluster, wanted) if seconds and wanted.archive.store else None
+        is_provable = seconds and wanted.archive.store and wanted.archive.prove and not trouble
         nodes = nodes_of_servers(cluster, wanted) if seconds else {}
         return Applied(
             planned, done=True, serves=seconds > 0, seconds=lasted, secret=secret,
             not_archived=trouble, crowded=placement.quorum_on_one_node(nodes, cluster.commands),
+            first_proof=archiver.start_first_proof(cluster, wanted) if is_provable else "",
         )  # fmt: skip
 
 

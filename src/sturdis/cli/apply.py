@@ -220,7 +220,7 @@ def _text(spec: "Spec", applied: "Applied") -> str:
     if not applied.serves:
         return f"applied  {what}; did not wait\nnext     {commands.kubectl('get', 'pods')}{login}"
     where = f"{spec.name}.{spec.namespace}.svc:{objects.served_port(spec)}"
-    notes = (network.lost_node_notice(spec), "; ".join(applied.crowded or ()))
+    notes = (network.lost_node_notice(spec), "; ".join(applied.crowded or ()), applied.first_proof)
     noted = "".join(f"\nnote     {note}" for note in notes if note)
     return (
         f"serves   {where}, after {applied.seconds:.1f} s; "

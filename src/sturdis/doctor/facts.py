@@ -508,3 +508,5 @@ class DeploymentFacts(Struct, frozen=True):
     """The same for each pod of another server whose node does not report."""
     kubelet_error: str = ""
     """Why the kubelet of a node that still counts as ready does not answer; empty: it does."""
+    silent_nodes: Sequence[Manifest] = ()
+    """All nodes of the cluster that do not report."""

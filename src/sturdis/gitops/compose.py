@@ -432,12 +432,18 @@ def _archiver_files(spec: Spec) -> Iterator[tuple[str, str, dict[str, str]]]:
 
 
 def _proof(spec: Spec, container: Manifest, config: Manifest) -> Service:
-    """Return the nightly test restore. Compose has no CronJob, so it sleeps until its time."""
+    """Return the nightly test restore. Compose has no CronJob, so it sleeps until its time.
+
+    The first one runs soon after the start.
+    """
     minute, hour = map(int, archive.PROOF_TIME.split()[:2])
     day = round(liveness.DAY_SECONDS)
     wait = f"{day} - ($(date +%s) - {3600 * hour + 60 * minute}) % {day}"
     prove = " ".join(workload.restore_container(spec)["command"])
-    loop = f"while sleep $(({wait})); do timeout {pod_scripts.PROOF_SECONDS} {prove} prove; done"
+    loop = (
+        f"pause={archive.FIRST_PROOF_SECONDS}; while sleep $pause; do "
+        f"timeout {pod_scripts.PROOF_SECONDS} {prove} prove; pause=$(({wait})); done"
+    )
     service = _service(spec, container, "proof")
     service |= {
         "entrypoint": ["sh", "-c", _escaped(loop)],

@@ -3,12 +3,13 @@
 The archiver has a pod of its own, so that its failures do not affect the server.
 """
 
+import copy
 from collections.abc import Iterator, Sequence
 
 from sturdis import manifests
 from sturdis import spec as specs
 from sturdis.manifests import Manifest
-from sturdis.render import metadata, network, pod_scripts, replication, workload
+from sturdis.render import companions, metadata, network, pod_scripts, replication, workload
 from sturdis.render.redis_conf import STURDIS
 from sturdis.servers import REDIS_PORT, SENTINEL_PORT
 from sturdis.spec import Spec
@@ -26,6 +27,9 @@ CPU_LIMIT = "500m"
 
 PROOF_TIME = "30 3 * * *"
 """When the archive is proven daily."""
+
+FIRST_PROOF_SECONDS = 30
+"""Delay of the first proof, in which a new archiver stores its first snapshot."""
 
 CLUSTER = "/etc/cluster"
 """Folder in the container with the certificate of the cluster's authority, which every namespace
@@ -147,6 +151,24 @@ def _proof(spec: Spec) -> Manifest:
     }
 
 
+def first_proof(cron_job: Manifest) -> Manifest:
+    """Return a Job that runs the proof of a live CronJob once, without waiting for the night."""
+    job = copy.deepcopy(cron_job["spec"]["jobTemplate"]["spec"])
+    (container,) = job["template"]["spec"]["containers"]
+    delayed = f'sleep {FIRST_PROOF_SECONDS} && exec "$@"'
+    container["command"] = ["sh", "-c", delayed, "sh", *container["command"]]
+    name, namespace = cron_job["metadata"]["name"], cron_job["metadata"]["namespace"]
+    # As its controller, the CronJob records the success, and removes the Job in due time.
+    owner = {key: cron_job[key] for key in ("apiVersion", "kind")}
+    owner |= {"name": name, "uid": cron_job["metadata"]["uid"], "controller": True}
+    return {
+        "apiVersion": manifests.JOB.api_version,
+        "kind": manifests.JOB.kind,
+        "metadata": {"name": f"{name}-first", "namespace": namespace, "ownerReferences": [owner]},
+        "spec": job,
+    }
+
+
 def _proof_container(spec: Spec, volumes: Sequence[Manifest]) -> Manifest:
     kept = {volume["name"] for volume in volumes}
     container = workload.restore_container(spec)
@@ -237,7 +259,7 @@ def _pod(spec: Spec, store: str) -> Manifest:
         "securityContext": workload.run_as(USER, owns_volume=account is not None),
         "containers": [_container(spec, store)],
         "volumes": volumes,
-        **workload.placement(spec.pod),
+        **companions.placement(spec),
     }
 
 

@@ -29,6 +29,12 @@ BRIEF_CONNECT = 250
 WARM_UP = 4
 """Seconds after its start in which HAProxy serves nobody: it takes unchecked servers to be up."""
 
+SILENT_SECONDS = 20
+"""Seconds for which a single server's node may acknowledge nothing before its connections end."""
+
+CONNECTIONS_PER_ROLE = 2.5
+"""Most connections that a proxy's checks open to a server for each ROLE that they send."""
+
 OWN_ADDRESS = "POD_IP"
 """Environment variable with the address to listen on."""
 
@@ -49,6 +55,8 @@ def master_timeout(longest_script: int) -> int:
 
 def haproxy_conf(spec: Spec) -> str:
     """Return the text of haproxy.cfg, which takes addresses and password from the environment."""
+    if not metadata.is_replicated(spec):
+        return "\n".join((_PREAMBLE, *_single_server(spec)))
     sections = (
         _PREAMBLE,
         *_frontends(spec),
@@ -88,6 +96,33 @@ defaults
 """
 
 _WARMING_UP = f"acl warming_up date,sub(proc.started) 0:{WARM_UP - 1}"
+
+
+def _single_server(spec: Spec) -> Iterator[str]:
+    """Yield the sections for one server, which needs no checks: the kernel notices a lost node."""
+    listeners = {"clients": REDIS_PORT}
+    if spec.access.tls_secret:
+        listeners["clients-tls"] = TLS_PORT
+    for name, port in listeners.items():
+        yield f"""\
+listen {name}
+  {_bind(port)}
+  # A lost node closes no connection. A busy server's kernel still acknowledges keepalives.
+  option srvtcpka
+  srvtcpka-idle 5s
+  srvtcpka-intvl 5s
+  # New clients are held until the server is back, so that their backoff does not grow.
+  retries 60
+  option abortonclose
+  server {metadata.pod_name(spec)} {_at(0, port)} tcp-ut {SILENT_SECONDS}s
+"""
+    yield f"""\
+frontend health
+  mode http
+  {_bind(HEALTH_PORT)}
+  timeout client 10s
+  http-request return status 200
+"""
 
 
 def _frontends(spec: Spec) -> Iterator[str]:

@@ -84,8 +84,8 @@ def is_plain(spec: Spec) -> bool:
 
 
 def has_proxy(spec: Spec) -> bool:
-    """Return whether clients reach the master through a proxy."""
-    return is_replicated(spec) and spec.proxy.image is not None
+    """Return whether clients reach the server through a proxy."""
+    return (is_replicated(spec) or spec.proxy.every_node) and spec.proxy.image is not None
 
 
 def proxy_name(spec: Spec) -> str:
@@ -108,7 +108,7 @@ def pod_numbers(spec: Spec) -> range:
 
 
 def pod_name(spec: Spec, number: int = 0) -> str:
-    """Return the name of a pod, and of its own Service if there are several."""
+    """Return the name of a pod, and of its own Service if it has one."""
     return f"{spec.name}-{number}"
 
 

@@ -32,7 +32,7 @@ def namespace(spec: Spec) -> Manifest:
 def service(spec: Spec) -> Manifest:
     """Return the Service for clients; its address does not change when the pod is replaced.
 
-    With several servers it leads to the proxy; without a proxy, to the sentinels only.
+    It leads to the proxy if there is one. Several servers without one offer only their sentinels.
     """
     routing: Manifest = {"selector": metadata.selector(spec), "ports": client_ports(spec)}
     if metadata.has_proxy(spec):
@@ -53,7 +53,7 @@ def service(spec: Spec) -> Manifest:
 
 
 def pod_service(spec: Spec, number: int) -> Manifest:
-    """Return the Service of one of several pods.
+    """Return the Service of one pod, for the proxy and for the other servers.
 
     Its address stays while the pod is replaced, and refuses connections while there is none.
     """
@@ -66,7 +66,8 @@ def pod_service(spec: Spec, number: int) -> Manifest:
         "metadata": metadata.meta(spec, name, component=metadata.MEMBER, annotations=ignored),
         "spec": {
             "type": "ClusterIP",
-            "publishNotReadyAddresses": True,
+            # Members of a group must find each other in order to become ready.
+            **({"publishNotReadyAddresses": True} if metadata.is_replicated(spec) else {}),
             "selector": metadata.selector(spec) | {"statefulset.kubernetes.io/pod-name": name},
             "ports": client_ports(spec),
         },
@@ -165,7 +166,7 @@ def lost_node_notice(spec: Spec) -> str:
     if metadata.has_proxy(spec) and spec.proxy.every_node:
         return ""
     notice = "clients need socketTimeout, or they hang for up to 15 minutes when a node is lost"
-    if metadata.has_proxy(spec):
+    if spec.proxy.image is not None:
         notice += f"; on port {REDIS_PORT}, proxy.everyNode: true in the spec also prevents that"
     return notice
 

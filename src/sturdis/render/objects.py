@@ -70,8 +70,8 @@ def deployment(spec: Spec) -> dict[str, Manifest]:
         found["namespace.yaml"] = network.namespace(spec)
     if config is not None:
         found["configmap.yaml"] = config
-    if metadata.is_replicated(spec):
-        found |= _of_several(spec)
+    if metadata.is_replicated(spec) or metadata.has_proxy(spec):
+        found |= _behind_the_service(spec)
     found["service.yaml"] = network.service(spec)
     found["service-headless.yaml"] = network.headless_service(spec)
     if spec.access.network_policy:
@@ -97,13 +97,14 @@ def _monitoring(spec: Spec) -> dict[str, Manifest]:
     return found
 
 
-def _of_several(spec: Spec) -> dict[str, Manifest]:
-    """Return what only several servers have; the proxy needs the pods' Services to start."""
+def _behind_the_service(spec: Spec) -> dict[str, Manifest]:
+    """Return the pods' own Services, and then the proxy, which needs them to start."""
     found = {
         f"service-{number}.yaml": network.pod_service(spec, number)
         for number in metadata.pod_numbers(spec)
     }
-    found["poddisruptionbudget.yaml"] = replication.disruption_budget(spec)
+    if metadata.is_replicated(spec):
+        found["poddisruptionbudget.yaml"] = replication.disruption_budget(spec)
     return found | (proxy.objects(spec) if metadata.has_proxy(spec) else {})
 
 

@@ -1,4 +1,4 @@
-"""HAProxy as a Deployment or DaemonSet in front of several servers: docs/decisions/proxy.md."""
+"""HAProxy as a Deployment or DaemonSet in front of the servers: docs/decisions/proxy.md."""
 
 from collections.abc import Iterator
 
@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from sturdis import manifests
 from sturdis.manifests import Manifest, Ref
-from sturdis.render import haproxy_conf, metadata, network, workload
+from sturdis.render import companions, haproxy_conf, metadata, network, workload
 from sturdis.render.redis_conf import STURDIS
 from sturdis.spec import Spec
 
@@ -18,8 +18,7 @@ USER = 65532
 
 CPU, CPU_LIMIT, MEMORY, MEMORY_LIMIT = "50m", "1", "32Mi", "256Mi"
 
-EVICTION_SECONDS = 10
-"""Seconds that a pod stays on a lost node, instead of 300: it has no state to wait for."""
+EVICTION_SECONDS = companions.EVICTION_SECONDS
 
 KUBE_SCORE = (
     "container-ephemeral-storage-request-and-limit",
@@ -115,35 +114,15 @@ def _pod(spec: Spec) -> Manifest:
 
 
 def _placement(spec: Spec) -> Manifest:
-    placement = workload.placement(replace(spec.pod, affinity={}))  # that is the servers'
-    if spec.proxy.every_node:  # wherever a client may run
-        linux = {"kubernetes.io/os": "linux"}
-        return placement | {"nodeSelector": linux, "tolerations": [{"operator": "Exists"}]}
-    lost_node = (
-        {"key": key, "operator": "Exists", "effect": "NoExecute"}
-        | {"tolerationSeconds": EVICTION_SECONDS}
-        for key in ("node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable")
-    )
-    return {
-        "affinity": _affinity(spec),
-        **placement,
-        "tolerations": [*placement.get("tolerations", ()), *lost_node],
+    if not spec.proxy.every_node:
+        return companions.placement(spec, (100, selector(spec)), (20, metadata.selector(spec)))
+    # Wherever a client may run.
+    anywhere = replace(spec.pod, affinity={})
+    linux = {"kubernetes.io/os": "linux"}
+    return workload.placement(anywhere) | {
+        "nodeSelector": linux,
+        "tolerations": [{"operator": "Exists"}],
     }
-
-
-def _affinity(spec: Spec) -> Manifest:
-    """Return the affinity that keeps proxies apart, and if possible away from the servers."""
-    preferred = [
-        {
-            "weight": weight,
-            "podAffinityTerm": {
-                "labelSelector": {"matchLabels": labels},
-                "topologyKey": "kubernetes.io/hostname",
-            },
-        }
-        for weight, labels in ((100, selector(spec)), (20, metadata.selector(spec)))
-    ]
-    return {"podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": preferred}}
 
 
 def _container(spec: Spec) -> Manifest:
@@ -180,15 +159,17 @@ def _variables(spec: Spec) -> Iterator[Manifest]:
     for number in metadata.pod_numbers(spec):
         service = metadata.pod_name(spec, number).upper().replace("-", "_")
         yield {"name": haproxy_conf.address_variable(number), "value": f"$({service}_SERVICE_HOST)"}
-    secret = spec.access.password_secret or metadata.secret_name(spec)
-    yield workload.from_secret(STURDIS.variable, secret, metadata.STURDIS_KEY)
+    if metadata.is_replicated(spec):
+        secret = spec.access.password_secret or metadata.secret_name(spec)
+        yield workload.from_secret(STURDIS.variable, secret, metadata.STURDIS_KEY)
 
 
 def _scanner_annotations(spec: Spec) -> dict[str, str]:
-    broken = [
-        workload.PULLED_ONCE,
-        ("CKV_K8S_35", "HAProxy's checks can take a password only from the environment."),
-    ]
+    broken = [workload.PULLED_ONCE]
+    if metadata.is_replicated(spec):
+        broken.append(
+            ("CKV_K8S_35", "HAProxy's checks can take a password only from the environment.")
+        )
     if spec.pod.cpu_limit is None:
         broken.append(("CKV_K8S_11", "A CPU limit would throttle every client."))
     if "@" not in (spec.proxy.image or ""):

@@ -6,7 +6,7 @@ from sturdis import manifests, units
 from sturdis.commands import shell_command
 from sturdis.invocation import COMMAND, POD_NAMESPACE
 from sturdis.manifests import Manifest
-from sturdis.render import archive, metadata, workload
+from sturdis.render import archive, companions, metadata, workload
 from sturdis.spec import Spec
 
 COMPONENT = "watch"
@@ -105,11 +105,6 @@ def container(spec: Spec) -> Manifest:
 
 def _pod(spec: Spec) -> Manifest:
     account = spec.archive.service_account
-    apart = {
-        "labelSelector": {"matchLabels": metadata.selector(spec)},
-        "topologyKey": "kubernetes.io/hostname",
-    }
-    preferred = [{"weight": 100, "podAffinityTerm": apart}]
     return {
         **({"serviceAccountName": account} if account else {}),
         "automountServiceAccountToken": False,
@@ -117,11 +112,7 @@ def _pod(spec: Spec) -> Manifest:
         "securityContext": workload.run_as(archive.USER, owns_volume=True),
         "containers": [container(spec)],
         "volumes": [{"name": "state", "emptyDir": {}}, *archive.secret_volumes(spec)],
-        **workload.placement(spec.pod),
-        # In place of the server's affinity: it must outlast the server's node.
-        "affinity": {
-            "podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": preferred}
-        },
+        **companions.placement(spec),
     }
 
 

@@ -21,7 +21,7 @@ from sturdis.render import (
 from sturdis.render.pod_scripts import ArchivePlace, probe_script, start_script
 from sturdis.render.redis_conf import Replication, ServerSetup
 from sturdis.servers import REDIS_PORT, SENTINEL_PORT, TLS_PORT
-from sturdis.spec import Pod, Spec
+from sturdis.spec import Pod, Spec, Toleration
 
 
 def _certificate(spec: Spec) -> str:
@@ -235,7 +235,7 @@ def _pod(spec: Spec, config: Manifest | None) -> Manifest:
         ],
         **({"volumes": volumes} if volumes else {}),
         **({"affinity": replication.apart(spec)} if metadata.is_replicated(spec) else {}),
-        **placement(spec.pod),
+        **placement(spec.pod, lost_node_seconds=spec.pod.lost_node_seconds),
     }
 
 
@@ -260,16 +260,24 @@ def run_as(user: int, *, owns_volume: bool = False) -> Manifest:
     }
 
 
-def placement(pod: Pod) -> Manifest:
+def placement(pod: Pod, *, lost_node_seconds: int | None = None) -> Manifest:
     """Return the fields of a pod that say where it may run; those without a value are left out."""
+    # Of several tolerations that match a taint, the first one counts.
+    tolerations = (*_lost_node_tolerations(lost_node_seconds), *pod.tolerations)
     fields = {
         "nodeSelector": pod.node_selector,
-        "tolerations": [msgspec.to_builtins(toleration) for toleration in pod.tolerations],
+        "tolerations": [msgspec.to_builtins(toleration) for toleration in tolerations],
         "affinity": pod.affinity,
         "priorityClassName": pod.priority_class,
         "imagePullSecrets": [{"name": secret} for secret in pod.pull_secrets],
     }
     return {key: value for key, value in fields.items() if value}
+
+
+def _lost_node_tolerations(seconds: int | None) -> Iterator[Toleration]:
+    if seconds is not None:
+        for taint in ("node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"):
+            yield Toleration(taint, "Exists", effect="NoExecute", toleration_seconds=seconds)
 
 
 def _cores(written: str | float) -> str:

@@ -253,6 +253,15 @@ class Pod(Section, frozen=True):
             "Default none.",
         ),
     ] = ()
+    lost_node_seconds: Annotated[
+        Annotated[int, Meta(ge=1, le=3600)] | None,
+        Meta(
+            description="Seconds until the pod is evicted from a node that is not ready, so that "
+            "Longhorn can move it. This is no fencing: on a node that is only cut off, the old "
+            "server acknowledges jobs that are then lost (docs/failures.md). Default none: "
+            "Kubernetes waits 300 s."
+        ),
+    ] = None
 
 
 MAXMEMORY_PERCENT = 60

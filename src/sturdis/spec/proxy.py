@@ -8,7 +8,7 @@ from sturdis.spec.forms import Image, Section
 
 
 class Proxy(Section, frozen=True):
-    """HAProxy, which leads clients that do not speak Sentinel to the master."""
+    """HAProxy, which leads clients to the master, and ends their connections to a lost node."""
 
     image: Annotated[
         Image | None,
@@ -38,7 +38,7 @@ class Proxy(Section, frozen=True):
         bool,
         Meta(
             description="Whether every node runs a proxy for its own clients, so that they need no "
-            "socketTimeout to survive the loss of another node. Default false. With true, "
-            "replicas and sameNode have no effect (docs/decisions/proxy.md)."
+            "socketTimeout to survive the loss of another node; also with one server. Default "
+            "false. With true, replicas and sameNode have no effect (docs/decisions/proxy.md)."
         ),
     ] = False

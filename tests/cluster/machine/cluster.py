@@ -2,6 +2,7 @@
 
 import contextlib
 import fcntl
+import json
 import shutil
 import sys
 from collections.abc import Callable, Iterator
@@ -16,6 +17,7 @@ from tests.cluster.machine import (
     credentials,
     images,
     kernel,
+    longhorn,
     needs,
     nodes,
     processes,
@@ -67,8 +69,20 @@ def up(say: Callable[[str], None]) -> None:
             _start(built, archives)
         for node in NODES:
             _revive(node, built)
+        reset_node_down_policy()
         kubectl("rollout", "status", "-n", "kube-system", "daemonset/coredns", TIMEOUT)
         UP.write_text(str(built))
+
+
+def reset_node_down_policy() -> None:
+    """Give Longhorn's policy for nodes that are down its default, which is to do nothing."""
+    setting = {
+        "apiVersion": "longhorn.io/v1beta2",
+        "kind": "Setting",
+        "metadata": {"name": longhorn.POLICY, "namespace": longhorn.NAMESPACE},
+        "value": longhorn.DO_NOTHING,
+    }
+    kubectl("apply", "--server-side", "--force-conflicts", "-f", "-", given=json.dumps(setting))
 
 
 def down() -> None:
@@ -116,12 +130,13 @@ def _start(built: Path, archives: list[Path]) -> None:
         prepared.result()
     for node in NODES:
         nodes.start(node, built)
-    for part in ("claims", "volumes"):
+    for part in ("claims", "volumes", "pods"):
         command = (sys.executable, "-m", "tests.cluster.machine.longhorn", part)
         found = {"PYTHONPATH": str(ROOT)}
         processes.spawn(f"longhorn-{part}", processes.CONTROL, *command, env=found)
     for manifests in (MANIFESTS, built / "crds"):
         kubectl("apply", "--server-side", "-f", manifests)
+    kubectl("wait", "crd/settings.longhorn.io", "--for=condition=Established", TIMEOUT)
 
 
 def _revive(node: Node, built: Path) -> None:

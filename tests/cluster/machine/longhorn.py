@@ -1,18 +1,22 @@
-"""Stands in for Longhorn: provides, grows and deletes the volumes of its storage classes.
+"""A stand-in for Longhorn: provides, grows and deletes volumes, and frees pods on dead nodes.
 
 A volume is a folder that every node sees, so a pod that moves finds its data, as with replicas. It
-has no limit of size. Two processes of `make cluster`, `longhorn claims` and `longhorn volumes`:
-not two threads, since msgspec 0.22 crashes where two decode a type of lightkube's first at once.
+has no limit of size, and no attachment: an old and a new pod write to the same files. Each part is
+a process of `make cluster`, not a thread, since msgspec 0.22 crashes where two decode a type of
+lightkube's first at once.
 """
 
 import contextlib
 import shutil
 import sys
+import time
 from collections.abc import Callable
+from datetime import UTC, datetime
 from functools import partial
 
 import httpx2
 from lightkube import ApiError, Client, KubeConfig
+from lightkube.generic_resource import create_namespaced_resource
 from lightkube.models.core_v1 import (
     LocalVolumeSource,
     NodeSelector,
@@ -24,9 +28,11 @@ from lightkube.models.core_v1 import (
 )
 from lightkube.models.meta_v1 import ObjectMeta
 from lightkube.resources.core_v1 import (
+    Node,
     PersistentVolume,
     PersistentVolumeClaim,
     PersistentVolumeClaimStatus,
+    Pod,
 )
 from lightkube.resources.storage_v1 import StorageClass
 from lightkube.utils.quantity import parse_quantity
@@ -36,6 +42,18 @@ from tests.cluster.machine.places import AGENTS_KUBECONFIG, VOLUMES
 DRIVER = "driver.longhorn.io"
 ASKED_OF = "volume.kubernetes.io/storage-provisioner"
 PROVIDED_BY = "pv.kubernetes.io/provisioned-by"
+
+Setting = create_namespaced_resource("longhorn.io", "v1beta2", "Setting", "settings")
+NAMESPACE, POLICY = "longhorn-system", "node-down-pod-deletion-policy"
+DO_NOTHING = "do-nothing"
+DELETED_OWNERS = {
+    "delete-statefulset-pod": {"StatefulSet"},
+    "delete-deployment-pod": {"ReplicaSet"},
+    "delete-both-statefulset-and-deployment-pod": {"StatefulSet", "ReplicaSet"},
+}
+"""For each policy, the kinds of controllers whose pods it deletes."""
+RESYNC_SECONDS = 30
+"""Of Longhorn's informers. No event tells it that a pod's grace period is over."""
 
 
 def provide(client: Client, claim: PersistentVolumeClaim) -> None:
@@ -102,6 +120,43 @@ def reclaim(client: Client, volume: PersistentVolume) -> None:
         shutil.rmtree(VOLUMES / str(volume.metadata.name), ignore_errors=True)
 
 
+def delete_if_node_down(client: Client, pod: Pod, policy: str) -> None:
+    """Delete a pod by force on the conditions of `handlePodDeletionIfNodeDown` in longhorn-manager.
+
+    Longhorn first deletes the pod's VolumeAttachments; a folder has none.
+    """
+    assert pod.metadata is not None
+    assert pod.spec is not None
+    owners = {owner.kind for owner in pod.metadata.ownerReferences or () if owner.controller}
+    if owners.isdisjoint(DELETED_OWNERS.get(policy, ())) or not pod.spec.nodeName:
+        return
+    deadline = pod.metadata.deletionTimestamp
+    if deadline is None or deadline > datetime.now(UTC):
+        return
+    if _is_down(client, pod.spec.nodeName) and _has_our_volume(client, pod):
+        client.delete(Pod, str(pod.metadata.name), namespace=pod.metadata.namespace, grace_period=0)
+
+
+def _is_down(client: Client, name: str) -> bool:
+    """Return whether a node is gone or not ready, as `IsNodeDownOrDeleted` does."""
+    for node in client.list(Node, fields={"metadata.name": name}):
+        conditions = node.to_dict()["status"]["conditions"]
+        return any(item["type"] == "Ready" and item["status"] != "True" for item in conditions)
+    return True
+
+
+def _has_our_volume(client: Client, pod: Pod) -> bool:
+    manifest = pod.to_dict()
+    for volume in manifest["spec"].get("volumes", ()):
+        if name := volume.get("persistentVolumeClaim", {}).get("claimName"):
+            claim = client.get(
+                PersistentVolumeClaim, name, namespace=manifest["metadata"]["namespace"]
+            )
+            if claim.to_dict()["metadata"].get("annotations", {}).get(ASKED_OF) == DRIVER:
+                return True
+    return False
+
+
 def _wanted(claim: PersistentVolumeClaim) -> str:
     assert claim.spec is not None
     assert claim.spec.resources is not None
@@ -139,6 +194,18 @@ def watch_volumes() -> None:
                     _try(partial(reclaim, client, volume))
 
 
+def watch_pods() -> None:
+    """Apply the policy for nodes that are down, for as long as the process lives."""
+    client = _client()
+    while True:
+        # Without the setting, Longhorn does nothing too.
+        with contextlib.suppress(httpx2.HTTPError, ApiError):
+            policy = client.get(Setting, POLICY, namespace=NAMESPACE)["value"]
+            for pod in client.list(Pod, namespace="*") if policy in DELETED_OWNERS else ():
+                _try(partial(delete_if_node_down, client, pod, policy))
+        time.sleep(RESYNC_SECONDS)
+
+
 def _client() -> Client:
     return Client(config=KubeConfig.from_file(AGENTS_KUBECONFIG), trust_env=False)
 
@@ -152,4 +219,4 @@ def _try(act: Callable[[], None]) -> None:
 
 
 if __name__ == "__main__":
-    {"claims": watch_claims, "volumes": watch_volumes}[sys.argv[1]]()
+    {"claims": watch_claims, "volumes": watch_volumes, "pods": watch_pods}[sys.argv[1]]()

@@ -321,8 +321,9 @@ def _declare_off(
     if output.json:
         output.value(_moved(moved) | {"next": back})
     else:
+        clients = f"clients  {moved.declared.clients}\n" if moved.declared.clients else ""
         output.text(
-            f"serves   on {moved.node}, after {moved.seconds:.1f} s\n"
+            f"serves   on {moved.node}, after {moved.seconds:.1f} s\n{clients}"
             f"taint    stays on {node} until it is back; then {back}\n"
             f"next     {commands.sturdis('doctor')}"
         )
@@ -389,4 +390,5 @@ def _moved(moved: "MovedPod") -> dict[str, object]:
         "target": moved.declared.target,
         "serves_on": moved.node,
         "seconds": round(moved.seconds, 3),
+        "restart_clients": bool(moved.declared.clients),
     }

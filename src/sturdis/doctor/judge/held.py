@@ -76,6 +76,12 @@ def _recovery(
         )
         do = "run a worker without skipStalledCheck; with BullMQ 1, run a QueueScheduler"
         return Severity.SERIOUS, why, do
+    if workers and not any(worker.has_fetched for worker in workers) and _is_unchecked(queue):
+        why = (
+            "Workers have connected, but have neither asked for a job nor checked for stalled "
+            "ones. Their other connection may hang, as after a lost node."
+        )
+        return Severity.SERIOUS, why, "unless they have only just started, restart the workers"
     if workers or (mark is not None and activity.has_unnamed_clients):
         why = (
             f"A worker finds them within two checks ({CHECK_SECONDS} s each). It runs them "

@@ -28,6 +28,7 @@ from sturdis.doctor.judge import (
 from sturdis.doctor.judge.advice import SHOWN, on_key, possible, queue_task, some
 from sturdis.doctor.judge.outcomes import FAILED_SECONDS, FAILING_PERCENT
 from sturdis.facts import Unseen
+from sturdis.render.haproxy_conf import CONNECTIONS_PER_ROLE
 from sturdis.report import Severity
 from sturdis.units import human_bytes, printable
 
@@ -350,6 +351,7 @@ def diagnose_clients(activity: ServerActivity, commands: Commands) -> Iterator[D
 def _churn(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
     more = activity.number("connected_clients") - int(activity.before.get("connected_clients", "0"))
     ended = activity.risen("total_connections_received") - more  # a growing pool is no churn
+    ended -= _health_checks(activity)
     if not activity.seconds or ended / activity.seconds < CHURN:
         return
     yield Diagnosis(
@@ -362,6 +364,15 @@ def _churn(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
         f"{commands.redis('client', 'list')}    shows new ones with age=0; create one Queue and "
         "keep it",
     )
+
+
+def _health_checks(activity: ServerActivity) -> int:
+    """Return at most how many of the new connections were proxies' checks; BullMQ sends no ROLE."""
+    before, after = (
+        replies.number(replies.parts(info.get("cmdstat_role", "")), "calls")
+        for info in (activity.before, activity.after)
+    )
+    return round(CONNECTIONS_PER_ROLE * max(0, after - before))
 
 
 def _leak(clients: Sequence[Client], commands: Commands) -> Iterator[Diagnosis]:

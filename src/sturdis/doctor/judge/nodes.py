@@ -9,9 +9,13 @@ from msgspec.structs import replace
 
 from sturdis.commands import Commands
 from sturdis.doctor.diagnosis import Diagnosis
-from sturdis.doctor.facts import DeploymentFacts
+from sturdis.doctor.facts import DeploymentFacts, QueueSamples, ServerActivity
+from sturdis.doctor.judge.advice import some
+from sturdis.doctor.judge.connections import SOCKET_TIMEOUT
+from sturdis.doctor.judge.workers import RECONNECT_SECONDS
 from sturdis.errors import ClusterError
 from sturdis.facts import Unseen
+from sturdis.kubernetes import longhorn
 from sturdis.kubernetes.rights import Right
 from sturdis.manifests import NODE, POD, STATEFUL_SET, Manifest, is_ready, readiness
 from sturdis.report import Severity
@@ -71,6 +75,72 @@ def diagnose(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
             yield _returned(deployment, declared["metadata"]["name"])
 
 
+HANG_SECONDS = 1000
+"""How long Linux resends to a silent peer before it ends the connection, and some tolerance."""
+
+NOTICE_SECONDS = 90
+"""Longest time from a crash until Kubernetes marks the node, and some tolerance."""
+
+
+def hung_clients(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
+    """Yield that workers have been gone since a node was lost.
+
+    Producers hang with them, so no job may be waiting that would show it.
+    """
+    activity = deployment.activity
+    if isinstance(activity, Unseen) or activity.nameless_workers:
+        return
+    if isinstance(activity.queues, Unseen) or isinstance(activity.clients, Unseen):
+        return
+    for node in deployment.silent_nodes:
+        silent = _silent_seconds(deployment, node)
+        if silent is None or silent > HANG_SECONDS:
+            continue
+        stopped = [queue.name for queue in activity.queues if _hangs(queue, activity, silent)]
+        if stopped:
+            yield _hung(node["metadata"]["name"], silent, stopped, activity)
+            return
+
+
+def _hangs(queue: QueueSamples, activity: ServerActivity, silent: float) -> bool:
+    """Return whether a queue's workers stopped just before a node was marked, `silent` s ago.
+
+    A worker's name shows nothing: BullMQ reopens the connection that reads, but not the other.
+    """
+    history = queue.history
+    if history is None or history.last_work is None:
+        return False
+    has_checked = history.checked is not None and history.checked < silent
+    if has_checked or any(worker.blocks for worker in activity.workers_of(queue.queue)):
+        return False
+    return silent <= history.last_work <= silent + NOTICE_SECONDS
+
+
+def _hung(node: str, silent: float, queues: Sequence[str], activity: ServerActivity) -> Diagnosis:
+    seen = (
+        f"{some(queues)}: jobs ran until {node} went silent {lasting(silent)} ago, and no worker "
+        "waits for jobs or checks for stalled ones now"
+    )
+    severity, do = Severity.CRITICAL, "restart the workers and the producers; the jobs are intact"
+    if (uptime := activity.number("uptime_in_seconds")) <= RECONNECT_SECONDS:
+        seen += f"; the server started {uptime} s ago"
+        severity, do = Severity.SERIOUS, f"unless they are back within {RECONNECT_SECONDS} s, {do}"
+    return Diagnosis(
+        "clients.hung",
+        severity,
+        f"workers have not come back since node {node} was lost",
+        seen,
+        "Unless they ran on that node, they still wait on their connections to it. A lost node "
+        "closes none, so they and the producers hang for up to 15 minutes, and log nothing.",
+        f"{do}\n{SOCKET_TIMEOUT}; or set proxy.everyNode: true in the spec",
+    )
+
+
+def _silent_seconds(deployment: DeploymentFacts, node: Manifest) -> float | None:
+    began = readiness(node).get("lastTransitionTime")
+    return (deployment.now - datetime.fromisoformat(began)).total_seconds() if began else None
+
+
 def _silent(deployment: DeploymentFacts, node: Manifest) -> Diagnosis:
     name, pod = node["metadata"]["name"], _pod_name(deployment)
     if deployment.answers is True:
@@ -92,9 +162,14 @@ def _silent(deployment: DeploymentFacts, node: Manifest) -> Diagnosis:
             "It is declared off, and the pod has not left it yet.",
             f"{off}    follows the pod until it serves",
         )  # fmt: skip
+    why = "Kubernetes does not move the pod by itself."
+    if deployment.state.pod and deployment.state.pod["metadata"].get("deletionTimestamp"):
+        why = (
+            "Kubernetes has evicted the pod, but does not replace it. Longhorn does within a "
+            f"minute, if its {longhorn.POLICY} says so."
+        )
     return Diagnosis(
-        "node.silent", Severity.CRITICAL, what, seen,
-        f"Kubernetes does not move the pod by itself. {TWO_WRITERS}",
+        "node.silent", Severity.CRITICAL, what, seen, f"{why} {TWO_WRITERS}",
         f"{CHECK_MACHINE}. Only if it is: {off}. If it is only cut off: fix its network, and the "
         "pod continues where it is",
     )  # fmt: skip
@@ -148,10 +223,9 @@ def _returned(deployment: DeploymentFacts, name: str) -> Diagnosis:
 def silent_since(deployment: DeploymentFacts, node: Manifest) -> str:
     """Return for people since when a node has been silent, and its last report."""
     condition = readiness(node)
-    began = condition.get("lastTransitionTime")
-    if not began:
+    began, seconds = condition.get("lastTransitionTime"), _silent_seconds(deployment, node)
+    if seconds is None:
         return "it has never reported"
-    seconds = (deployment.now - datetime.fromisoformat(began)).total_seconds()
     last, message = condition.get("lastHeartbeatTime", "never"), condition.get("message", "")
     return f"not ready since {began}, for {lasting(seconds)}: {message} Last status: {last}"
 
@@ -219,6 +293,8 @@ class NodeOffPlan:
     """Longest wait until the pod serves elsewhere."""
     commands: Commands
     warnings: Sequence[str] = ()
+    clients: str = ""
+    """What clients need once the pod serves again; empty: nothing."""
 
     @property
     def again(self) -> str:
@@ -246,8 +322,18 @@ class NodeOffPlan:
         return f"all of its {count}pods, including those of other deployments"
 
 
-def off(named: NamedNode, deployment: DeploymentFacts, seconds: float) -> NodeOffPlan:
+RESTART_CLIENTS = (
+    "restart workers and producers that have no socketTimeout: they still wait on their "
+    "connections to the lost node, for up to 15 minutes"
+)
+
+
+def off(
+    named: NamedNode, deployment: DeploymentFacts, seconds: float, *, clients_hang: bool = True
+) -> NodeOffPlan:
     """Return the plan for a node that the user declares off.
+
+    `clients_hang` is False if a proxy on each client's own node closes its connections.
 
     Raises:
         ClusterError: `cluster.node`: it does not exist, it is visibly on, or it has neither the
@@ -272,6 +358,7 @@ def off(named: NamedNode, deployment: DeploymentFacts, seconds: float) -> NodeOf
         seconds,
         deployment.commands,
         warnings,
+        RESTART_CLIENTS if clients_hang else "",
     )
 
 

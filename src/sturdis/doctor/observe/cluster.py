@@ -210,6 +210,7 @@ class ClusterObserver:
             kubernetes_pod.find_pod(self.cluster, place)  # raises cluster.no_pod
         is_up = pod is not None and not is_lost and _is_running(pod, place.container)
         server, activity = self._server() if is_up else (NO_POD, NOT_SAMPLED)
+        all_nodes = self._seen(NODE)
         facts = DeploymentFacts(
             target=f"{place.pod} in namespace {place.pod.namespace} of {self.cluster.name}",
             commands=self.cluster.commands,
@@ -217,7 +218,8 @@ class ClusterObserver:
             state=self._state(_there(owner), pod, _there(claim), is_lost=is_lost),
             node=node,
             is_set_seen=not isinstance(owner, Unseen),
-            declared=[other for other in self._seen(NODE) if nodes.is_declared(other)],
+            declared=[other for other in all_nodes if nodes.is_declared(other)],
+            silent_nodes=[other for other in all_nodes if nodes.is_silent(other)],
             attached=self._attached(_there(claim)),
             answers=self._answers(pod) if is_silent and pod is not None else False,
             server=server,

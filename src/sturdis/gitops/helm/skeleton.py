@@ -29,7 +29,7 @@ from sturdis.spec.failover import Failover
 
 LIMIT, MAXMEMORY, SIZE = 1_234_567_891, 612_745_679, 9_876_543_211
 CPU, CPU_LIMIT = "4091m", "4093m"
-LONGEST_SCRIPT = 7_364_519
+LONGEST_SCRIPT, LOST_NODE = 7_364_519, 8_475_621
 THRESHOLDS = Thresholds(connections=918_273, memory_percent=9173, waiting_jobs=564_738_291)
 """Markers of numbers. What is derived from them is below every cap, and so a marker too."""
 
@@ -44,6 +44,7 @@ NUMBERS = {
     units.human_bytes(LIMIT): "<<value:limitText>>",
     f"= {_START_SECONDS} s": "= <<value:startSeconds>> s",
     f"failureThreshold: {_START_SECONDS}": "failureThreshold: <<value:startSeconds>>",
+    f"{LOST_NODE}": "<<value:lostNodeSeconds>>",
     CPU: "<<value:cpu>>",
     CPU_LIMIT: "<<value:cpuLimit>>",
     f"{THRESHOLDS.connections}": "<<value:connections>>",
@@ -97,6 +98,7 @@ def marked(spec: Spec, on: Variant = frozenset()) -> Spec:
         affinity={"<<value:affinity>>": ""} if "affinity" in on else {},
         priority_class="<<value:priorityClass?>>",
         pull_secrets=("<<value:imagePullSecrets>>",),
+        lost_node_seconds=LOST_NODE if "lostNodeSeconds" in on else None,
     )
     monitoring = replace(
         spec.monitoring,
@@ -135,7 +137,7 @@ def template(spec: Spec) -> str:
 
 def _switches(spec: Spec) -> Iterator[str]:
     """Yield the fields whose truth changes the structure of the objects."""
-    yield from ("cpuLimit", "affinity", "serverDigest")
+    yield from ("cpuLimit", "affinity", "serverDigest", "lostNodeSeconds")
     if not metadata.is_replicated(spec):
         yield "passwordSecret"
     if metadata.has_proxy(spec):

@@ -16,7 +16,7 @@ KEYS = (
     "storage.class", "storage.size",
     "access.passwordSecret",
     "pod.cpu", "pod.cpuLimit", "pod.nodeSelector", "pod.tolerations", "pod.affinity",
-    "pod.priorityClass", "pod.pullSecrets",
+    "pod.priorityClass", "pod.pullSecrets", "pod.lostNodeSeconds",
     "labels", "annotations",
     "monitoring.serviceMonitor", "monitoring.rules", "monitoring.dashboard",
     "monitoring.thresholds.connections", "monitoring.thresholds.memoryPercent",

@@ -73,6 +73,7 @@ Each of these templates takes one dictionary, and may add to it:
     "cpuLimit" $cpuLimit
     "nodeSelector" (get $s "pod.nodeSelector")
     "tolerations" (get $s "pod.tolerations")
+    "lostNodeSeconds" (get $s "pod.lostNodeSeconds" | int64)
     "affinity" (get $s "pod.affinity")
     "priorityClass" (get $s "pod.priorityClass")
     "imagePullSecrets" $pullSecrets

@@ -13,6 +13,7 @@ from sturdis.verify.checks import (
     bullmq,
     cluster,
     lasting,
+    lost_node,
     managed,
     memory,
     persistence,
@@ -38,6 +39,7 @@ CHECKS: Sequence[Check] = (
     *sentinel.SENTINEL,
     *cluster.CLUSTER,
     cluster.PLACEMENT,
+    lost_node.LOST_NODE,
 )
 """All checks, in the order they are shown."""
 
@@ -83,8 +85,12 @@ def _applies(row: Check, spec: Spec, facts: ServerFacts) -> bool:
         return facts.slots is not None or facts.needs_tags or tried
     if row.id in OF_SENTINELS:
         return facts.sentinels is not None
-    if row is cluster.PLACEMENT:
-        return facts.cluster is not None and spec.topology == "sentinel"
+    asked_for = {
+        cluster.PLACEMENT.id: spec.topology == "sentinel",
+        lost_node.LOST_NODE.id: spec.pod.lost_node_seconds is not None,
+    }
+    if row.id in asked_for:
+        return facts.cluster is not None and asked_for[row.id]
     return row.id not in IN_CLUSTER or facts.cluster is not None
 
 

@@ -3,6 +3,8 @@
 from collections.abc import Mapping
 
 from sturdis.facts import Machine, NotVisible, ServerFacts, Unseen
+from sturdis.render import metadata
+from sturdis.render.pod_scripts import IN_A_POD
 from sturdis.report import Severity, Verdict
 from sturdis.spec import Spec
 from sturdis.verify.checks.check import (
@@ -203,7 +205,22 @@ def _by_its_start(facts: ServerFacts) -> Judgement | None:
         return _without_start_script(facts) or as_specified
     if facts.changes.counted and not facts.changes.made:
         return passed("none was changed since the server started")
+    if _is_rendered(facts):
+        return passed("Sturdis deployed it, so it starts with the settings of its spec")
     return None
+
+
+def _is_rendered(facts: ServerFacts) -> bool:
+    """Return whether a server runs from the files of a rendered deployment.
+
+    Its scripts call CONFIG SET for failovers and for certificates. Whoever reaches it by its
+    address, as `watch` does, has no spec to tell that from.
+    """
+    config = facts.config if isinstance(facts.config, Mapping) else {}
+    files = (IN_A_POD.conf, f"{IN_A_POD.data}/redis.conf")  # sentinels need a writable copy
+    has_our_users = config.get("aclfile") == IN_A_POD.users
+    has_our_certificate = config.get("tls-cert-file") == f"{metadata.TLS_FOLDER}/tls.crt"
+    return (has_our_users or has_our_certificate) and info(facts, "config_file") in files
 
 
 def _unsaved(facts: ServerFacts) -> Mapping[str, str]:
@@ -259,6 +276,7 @@ LASTING = (
         problem="the append-only file is on, but may be off after a restart",
         fail=Severity.SERIOUS,
         warn=Severity.SERIOUS,
+        settings=("aclfile", "tls-cert-file"),
     ),
     Check(
         "settings.lasting",

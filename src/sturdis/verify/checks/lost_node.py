@@ -1,0 +1,62 @@
+"""The check that Longhorn moves the pod when `pod.lostNodeSeconds` has it evicted."""
+
+import json
+
+from sturdis.facts import ClusterFacts, NotVisible, ServerFacts
+from sturdis.kubernetes import longhorn
+from sturdis.render import network
+from sturdis.report import Severity
+from sturdis.spec import Spec
+from sturdis.verify.checks.check import Check, Judgement, failed, in_cluster, known, passed, unknown
+
+BY_HAND = "docs/failures.md#node-failure says how to move the pod by hand"
+
+
+def _lost_node(spec: Spec, facts: ServerFacts) -> Judgement:
+    cluster = in_cluster(facts)
+    evicted = f"the pod is evicted from a lost node after {spec.pod.lost_node_seconds} s"
+    if reason := _why_not_longhorn(cluster):
+        return unknown(f"{evicted}; whether anything moves it then is not known: {reason}", BY_HAND)
+    show = cluster.commands.kubectl(
+        "get", longhorn.RESOURCE, longhorn.POLICY, namespace=longhorn.NAMESPACE
+    )
+    setting = known(cluster.node_down_policy, f"{show}    should show {longhorn.STATEFUL_SETS}")
+    policy = setting.get("value") or longhorn.NOTHING
+    seen = f"Longhorn's {longhorn.POLICY} is {policy}"
+    if policy in (longhorn.STATEFUL_SETS, longhorn.BOTH):
+        notes = (f"{evicted}, and {seen}", network.lost_node_notice(spec))
+        return passed("; ".join(filter(None, notes)))
+    # Others may rely on what the policy does for Deployments.
+    wanted = longhorn.BOTH if policy == longhorn.DEPLOYMENTS else longhorn.STATEFUL_SETS
+    patch = cluster.commands.kubectl(
+        "patch", longhorn.RESOURCE, longhorn.POLICY, "--type", "merge",
+        "--patch", json.dumps({"value": wanted}), namespace=setting["metadata"]["namespace"],
+    )  # fmt: skip
+    return failed(
+        f"{evicted}, but stays there: {seen}",
+        f"{patch}    holds for the whole cluster: Longhorn then moves every StatefulSet's pod "
+        "that has one of its volumes, also off a node that is only cut off and still writes",
+    )
+
+
+def _why_not_longhorn(cluster: ClusterFacts) -> str:
+    """Return why Longhorn's policy is not known to apply to the pod's volume; empty: it does."""
+    if isinstance(cluster.node_down_policy, NotVisible):
+        return cluster.node_down_policy.reason
+    if not isinstance(cluster.claim, dict):
+        return "its claim was not seen"
+    provisioner = longhorn.provisioner(cluster.claim)
+    if provisioner == longhorn.DRIVER:
+        return ""
+    return f"its volume is from {provisioner or 'no provisioner'}, not from {longhorn.DRIVER}"
+
+
+LOST_NODE = Check(
+    "cluster.lost_node",
+    "the pod leaves a lost node by itself",
+    "Kubernetes never replaces a StatefulSet's pod on a silent node: jobs wait for a person.",
+    _lost_node,
+    problem="the pod would stay on a lost node",
+    fail=Severity.SERIOUS,
+)
+"""The check that applies only in a cluster, with `pod.lostNodeSeconds`."""

@@ -1,0 +1,72 @@
+"""A healthy deployment raises no finding, whatever its profile and topology, and from wherever."""
+
+import json
+
+import pytest
+
+from sturdis.archive import segments
+from sturdis.archive.stores.opening import open_store
+from tests.cluster.applying import Applying
+from tests.cluster.deployments import Deployed
+from tests.cluster.diagnosed import SLOW_DISK, doctor
+from tests.cluster.machine.images import STURDIS
+from tests.cluster.test_address import allow_all_nodes
+from tests.cluster.test_archive import bucket  # noqa: F401  a fixture
+from tests.support.buckets import BUCKET
+from tests.support.servers import wait_until
+
+WATCH = "deployment/redis-watch"
+WATCHED = {"monitoring": {"watch": {"secret": "urls"}}, "tools": {"image": STURDIS}, "access": {}}
+EVERY_NODE = {"proxy": {"everyNode": True}}
+
+DEPLOYMENTS = [
+    pytest.param({"profile": "plain"} | EVERY_NODE, id="plain"),
+    pytest.param({}, id="full"),
+    pytest.param({"topology": "sentinel"} | EVERY_NODE, id="sentinel", marks=pytest.mark.sentinels),
+]
+
+
+def create_secret(applying, name, values):
+    literals = (f"--from-literal={key}={value}" for key, value in values.items())
+    applying.kubectl("create", "secret", "generic", name, *literals)
+
+
+@pytest.mark.xdist_group("archive")  # these need the image of Sturdis
+@pytest.mark.parametrize("keys", DEPLOYMENTS)
+def test_doctor_finds_nothing_from_outside_or_from_the_pod_of_watch(
+    cluster, namespace, tmp_path, keys
+):
+    applying = Applying(cluster, namespace, tmp_path)
+    if "topology" in keys:  # three servers need three nodes
+        allow_all_nodes(cluster, namespace)
+    create_secret(applying, "urls", {"STURDIS_NOTIFY": "http://127.0.0.1:8099/"})
+    deployed = Deployed(cluster, namespace, applying.spec(**WATCHED | keys))
+    applying.apply()
+    deployed.kubectl("rollout", "status", WATCH, "--timeout=180s")
+
+    outside = doctor(deployed)
+    assert (outside.ids, outside.unseen) == (set(), ()), outside.told
+
+    (container,) = deployed.get(WATCH)["spec"]["template"]["spec"]["containers"]
+    _verb, target, *_options = container["args"]
+    inside = cluster.try_kubectl(
+        "-n", namespace, "exec", WATCH, "--", "sturdis", "doctor", "--json", target
+    )
+    ids = {finding["id"] for finding in json.loads(inside.stdout)["findings"]}
+    assert ids <= SLOW_DISK, inside.stdout
+
+
+@pytest.mark.tier("s3")
+@pytest.mark.xdist_group("archive")
+def test_apply_has_a_new_archive_proven_once(cluster, bucket, namespace, tmp_path):  # noqa: F811
+    applying, store = Applying(cluster, namespace, tmp_path), f"s3://{BUCKET}/{namespace}"
+    create_secret(applying, "bucket", bucket.environ())
+    file = applying.spec(archive={"store": store, "secret": "bucket"}, tools={"image": STURDIS})
+    assert "first test restore" in applying.run("--yes").stdout
+    assert "first test restore" not in applying.run("--yes").stdout
+    assert doctor(Deployed(cluster, namespace, file)).ids == set()
+    wait_until(lambda: segments.last_proof(open_store(store)), "a proof", seconds=90, every=1)
+    status = applying.sturdis(
+        "archive", "status", "--context", cluster.context, "--spec", str(file)
+    )
+    assert " ago" in status.stdout.partition("proven ")[2].splitlines()[0], status.stdout

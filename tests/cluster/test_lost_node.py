@@ -1,0 +1,153 @@
+"""One server loses its node, and nobody acts. Longhorn is the stand-in of machine/longhorn.py."""
+
+import contextlib
+import os
+import re
+import time
+
+import pytest
+
+from sturdis.doctor.judge.workers import RECONNECT_SECONDS
+from tests.cluster.applying import Applying, typed
+from tests.cluster.deployments import POD, Deployed
+from tests.cluster.diagnosed import doctor, redis
+from tests.cluster.machine import cluster as machines
+from tests.cluster.machine import places
+from tests.cluster.machine.images import STURDIS
+from tests.cluster.plain_client import PlainClient
+from tests.cluster.test_address import allow_all_nodes
+from tests.cluster.test_archive import bucket  # noqa: F401  a fixture
+from tests.cluster.test_node_failure import lost, node_of
+from tests.support.buckets import BUCKET
+from tests.support.servers import wait_until
+
+pytestmark = [pytest.mark.usefixtures("machine"), pytest.mark.xdist_group("crashes")]
+
+CHECK = "cluster.lost_node"
+CRASHED, STEADY = ({places.POOL: pool} for pool in (places.CRASHED, places.STEADY))
+UNATTENDED = {"pod": {"nodeSelector": CRASHED, "lostNodeSeconds": 5}, "proxy": {"everyNode": True}}
+GOAL_SECONDS = 120
+
+
+def deploy(cluster, namespace, folder, **keys):
+    allow_all_nodes(cluster, namespace)
+    applying = Applying(cluster, namespace, folder)
+    file = applying.spec(**keys)
+    assert applying.apply()["serves"]
+    return Deployed(cluster, namespace, file)
+
+
+@contextlib.contextmanager
+def moved_by_longhorn(deployed):
+    """Change the policy as `verify` advises; the other tests of nodes need its default."""
+    check = deployed.verify("--read-only").checks[CHECK]
+    assert (check["verdict"], check["seen"].split()[-1]) == ("fail", "do-nothing")
+    command, _, remark = check["do"].partition("    ")
+    assert "whole cluster" in remark
+    try:
+        done = typed(command, deployed.file.parent)
+        assert done.returncode == 0, done.stderr
+        yield
+    finally:
+        machines.reset_node_down_policy()
+
+
+def test_the_seeds_client_resumes_within_two_minutes_of_a_crash_and_loses_no_job(
+    cluster, machine, namespace, tmp_path, tell
+):
+    deployed = deploy(cluster, namespace, tmp_path, **UNATTENDED)
+    client = PlainClient(cluster, namespace)
+    client.start(nodeSelector=STEADY)
+    with moved_by_longhorn(deployed):
+        node, began = node_of(deployed), time.time()
+        machine.crash(node)
+        client.wait_flowing(time.time(), seconds=2 * GOAL_SECONDS)
+    gap, missing = client.longest_gap(began), client.lost(POD)
+    tell(f"one server, its node crashes, nobody acts: gap {gap:.0f} s, {len(missing)} jobs lost")
+    assert node_of(deployed) != node
+    assert gap < GOAL_SECONDS
+    assert not missing
+
+
+def cut_off_under_load(cluster, machine, namespace, tmp_path, tell):
+    """A client beside the old server goes on adding jobs, which the new server never reads."""
+    deployed = deploy(cluster, namespace, tmp_path, **UNATTENDED)
+    node = node_of(deployed)
+    outside, beside = PlainClient(cluster, namespace), PlainClient(cluster, namespace, "beside")
+    outside.start(nodeSelector=STEADY)
+    beside.start(nodeName=node, tolerations=[{"operator": "Exists"}])
+    with moved_by_longhorn(deployed):
+        assert deployed.verify("--read-only").verdict(CHECK) == "pass"
+        began = time.time()
+        machine.cut(node)
+        outside.wait_flowing(time.time(), seconds=2 * GOAL_SECONDS)
+        moved = time.time()
+        wait_until(lambda: max(outside.events("added").values()) > moved + 30, "load", every=2)
+        machine.bring_back(node)
+        healed = time.time()
+        beside.wait_flowing(healed + 60, seconds=2 * GOAL_SECONDS)
+    added, missing = beside.events("added"), beside.lost(POD)
+    meanwhile = sum(began < at < healed for at in added.values())
+    tell(
+        f"one server, its node is cut off for {healed - began:.0f} s: a client elsewhere waited "
+        f"{outside.longest_gap(began):.0f} s and lost {len(outside.lost(POD))} jobs; one on that "
+        f"node added {meanwhile} meanwhile and lost {len(missing)}"
+    )
+    assert missing, "two servers acknowledged jobs"
+    deployed.kubectl("delete", "pod", POD)
+    started = cluster.try_kubectl(
+        "-n", namespace, "wait", f"pod/{POD}", "--for=condition=Ready", "--timeout=60s"
+    )
+    if started.returncode:
+        tell(f"at the next restart: {deployed.kubectl('logs', POD, '-c', 'redis', '--tail=6')}")
+    else:
+        gone = len(outside.lost(POD)), len(beside.lost(POD))
+        tell(f"after the next restart, they lack {gone[0]} and {gone[1]}")
+
+
+def hung_clients(cluster, machine, namespace, tmp_path):
+    deployed = deploy(cluster, namespace, tmp_path, pod={"nodeSelector": CRASHED})
+    PlainClient(cluster, namespace).start(nodeSelector=STEADY)
+    node = node_of(deployed)
+    machine.crash(node)
+    lost(cluster, node)
+    moved = deployed.sturdis("doctor", "--node-is-off", node, "--yes")
+    assert "restart workers and producers" in moved.stdout, moved.stdout + moved.stderr
+    for _run in range(2):  # while workers might still reconnect, and afterwards
+        diagnosed = doctor(deployed)
+        assert "minor" not in {finding["severity"] for finding in diagnosed.findings}
+        assert "restart" in diagnosed.find("clients.hung")["do"]
+        wait_until(lambda: uptime(deployed) > RECONNECT_SECONDS, "time to reconnect", every=1)
+    assert doctor(deployed).find("clients.hung")["severity"] == "critical"
+
+
+def uptime(deployed):
+    return int(re.search(r"uptime_in_seconds:(\d+)", redis(deployed, "info", "server"))[1])
+
+
+def lose_the_archivers_node(cluster, machine, bucket, namespace, tmp_path, *, tell):  # noqa: F811
+    allow_all_nodes(cluster, namespace)
+    words = [f"--from-literal={name}={value}" for name, value in bucket.environ().items()]
+    cluster.kubectl("-n", namespace, "create", "secret", "generic", "bucket", *words)
+    archive = {"store": f"s3://{BUCKET}/{namespace}", "secret": "bucket", "maxLoss": "10s"}
+    keys = {"archive": archive, "tools": {"image": STURDIS}, "pod": {"nodeSelector": CRASHED}}
+    deployed = deploy(cluster, namespace, tmp_path, **keys)
+    (archiver,) = deployed.get("pods", "-l", "app.kubernetes.io/name=redis-archive")["items"]
+    node = archiver["spec"]["nodeName"]
+    assert node != node_of(deployed)
+
+    def accepts_writes():
+        return redis(deployed, "set", "job", "1") == "OK"
+
+    wait_until(accepts_writes, "the archiver to follow", seconds=60, every=1)
+    began = time.time()
+    machine.crash(node)
+    wait_until(lambda: not accepts_writes(), "maxLoss to apply", seconds=60, every=1)
+    wait_until(accepts_writes, "another archiver", seconds=GOAL_SECONDS, every=1)
+    tell(f"maxLoss, the archiver's node crashes: writes resume after {time.time() - began:.0f} s")
+
+
+if os.environ.get("THOROUGH"):  # minutes each: docs/cluster-tier.md
+    test_a_node_that_is_cut_off_loses_the_jobs_of_its_own_clients = cut_off_under_load
+    test_doctor_reports_clients_that_hang_on_a_lost_node = hung_clients
+    test_the_archiver_leaves_a_lost_node = pytest.mark.tier("s3")(lose_the_archivers_node)

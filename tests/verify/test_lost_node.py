@@ -1,0 +1,58 @@
+"""What `verify` says of Longhorn's policy when the spec asks for the pod to leave a lost node."""
+
+import pytest
+
+from sturdis.facts import NotVisible, Unseen
+from sturdis.report import Verdict
+from sturdis.spec import Pod, Spec
+from sturdis.verify import checks
+from tests.support.in_cluster import CLAIM_SEEN, changed, put, seen
+
+pytestmark = pytest.mark.pure
+
+SPEC = Spec(pod=Pod(lost_node_seconds=5))
+BOTH = "delete-both-statefulset-and-deployment-pod"
+
+
+def setting(value):
+    return {"metadata": {"namespace": "storage"}, "value": value}
+
+
+def judged(policy, driver="driver.longhorn.io", spec=SPEC):
+    annotations = {"volume.kubernetes.io/storage-provisioner": driver}
+    claim = changed(CLAIM_SEEN, put("metadata", "annotations", value=annotations))
+    findings = checks.check(spec, seen(node_down_policy=policy, claim=claim)).findings
+    return next((finding for finding in findings if finding.check == "cluster.lost_node"), None)
+
+
+@pytest.mark.parametrize("value", ["delete-statefulset-pod", BOTH])
+def test_passes_if_longhorn_deletes_pods_of_stateful_sets(value):
+    finding = judged(setting(value))
+    assert finding.verdict is Verdict.PASS
+    assert "socketTimeout" in finding.seen
+
+
+@pytest.mark.parametrize(
+    ("value", "advised"),
+    [("do-nothing", "delete-statefulset-pod"), ("delete-deployment-pod", BOTH)],
+)
+def test_advises_a_policy_that_keeps_what_the_present_one_does(value, advised):
+    finding = judged(setting(value))
+    assert finding.verdict is Verdict.FAIL
+    for words in ("-n storage patch", f'"value": "{advised}"', "the whole cluster"):
+        assert words in finding.do
+
+
+@pytest.mark.parametrize("policy", [Unseen("forbidden"), NotVisible("no Longhorn")])
+def test_a_policy_that_cannot_be_read_is_unknown(policy):
+    finding = judged(policy)
+    assert finding.verdict is Verdict.UNKNOWN
+    assert policy.reason in finding.seen
+
+
+def test_the_policy_says_nothing_about_a_volume_of_another_driver():
+    assert judged(setting(BOTH), driver="ebs.csi.aws.com").verdict is Verdict.UNKNOWN
+
+
+def test_is_not_listed_unless_the_spec_asks_for_it():
+    assert judged(setting("do-nothing"), spec=Spec()) is None
