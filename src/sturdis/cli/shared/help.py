@@ -111,7 +111,8 @@ class FoldingGroup(FoldingCommand, click.Group):
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List the subcommands in the order of `USAGE`, which has the usual ones first."""
-        harmless, changing = [], []
+        harmless: list[tuple[str, str]] = []
+        changing: list[tuple[str, str]] = []
         for path, usage in USAGE.items():
             verb, _, name = path.partition(" ")
             if verb == ctx.info_name and name:
