@@ -245,6 +245,7 @@ def build_launcher(package: Path, output: Path) -> None:
     package.mkdir()
     for name in ("README.md", "dropped.js", "lifetime.js", "start.py", "sturdis.js"):
         shutil.copy(HERE / name, package)
+    shutil.copy(ROOT / "src/sturdis/SKILL.md", package)
     platforms = {f"sturdis-{platform}": __version__ for platform in PLATFORMS}
     pack(
         package, output, {"optionalDependencies": platforms},

@@ -55,6 +55,11 @@ def launched(project, before):
     return project.run(f"node -e \"{before}; require('sturdis/sturdis.js')\"")
 
 
+def test_package_has_the_skill(project):
+    done = project.run(f"{STURDIS} help skill | cmp - node_modules/sturdis/SKILL.md && echo same")
+    assert done.stdout == "same\n"
+
+
 def test_each_part_has_its_licence(project):
     package = project.folder / "node_modules/sturdis-linux-x64"
     parts = {folder.name.rsplit("-", 2)[0] for folder in (package / "licenses").iterdir()}

@@ -187,6 +187,10 @@ def help_text(root: click.Context, words: list[str]) -> str:
     """
     if words == [TOPIC]:
         return _targets_text(root)
+    if words == ["skill"]:
+        from importlib import resources
+
+        return resources.files("sturdis").joinpath("SKILL.md").read_text("utf-8").rstrip("\n")
     ctx = root
     while words and isinstance(ctx.command, click.Group):
         name, command, words = ctx.command.resolve_command(ctx, words)
