@@ -22,7 +22,7 @@ from sturdis.local.aof_guard import CHUNK
 
 
 def is_file(path: Path) -> bool:
-    """Like `Path.is_file`, which hides permission errors from Python 3.14 on.
+    """Like `Path.is_file`, but without hiding permission errors as Python 3.14 does.
 
     Raises:
         PermissionError: The file may exist, so it must not be treated as missing.
@@ -74,10 +74,10 @@ ROOM = 16 << 20
 
 def free_copy_path(path: Path, before: str = "repair") -> Path:
     """Return an unused backup path next to a folder, named for the operation and the time."""
-    at = datetime.now(UTC).strftime("%Y%m%dT%H%M%SZ")
-    first = path.with_name(f"{path.name}.before-{before}-{at}")
-    others = (first.with_name(f"{first.name}-{number}") for number in itertools.count(2))
-    return next(item for item in itertools.chain((first,), others) if not os.path.lexists(item))
+    timestamp = datetime.now(UTC).strftime("%Y%m%dT%H%M%SZ")
+    first = path.with_name(f"{path.name}.before-{before}-{timestamp}")
+    numbered = (first.with_name(f"{first.name}-{number}") for number in itertools.count(2))
+    return next(name for name in itertools.chain((first,), numbered) if not os.path.lexists(name))
 
 
 def require_copy_room(path: Path, keep: Path, more: int) -> None:
@@ -86,11 +86,11 @@ def require_copy_room(path: Path, keep: Path, more: int) -> None:
     Raises:
         DataError: `data.no_room`.
     """
-    size = sum(item.stat().st_size for item in _paths_to_copy(path, keep) if item.is_file())
-    place = next(parent for parent in keep.parents if parent.exists())
-    same = place.stat().st_dev == path.stat().st_dev
-    require_disk_room(place, size + (more if same else 0) + ROOM)
-    if not same:
+    size = sum(entry.stat().st_size for entry in _paths_to_copy(path, keep) if entry.is_file())
+    backup_parent = next(parent for parent in keep.parents if parent.exists())
+    is_same_disk = backup_parent.stat().st_dev == path.stat().st_dev
+    require_disk_room(backup_parent, size + (more if is_same_disk else 0) + ROOM)
+    if not is_same_disk:
         require_disk_room(path, more + ROOM)
 
 
@@ -115,8 +115,8 @@ def make_copy(
     with refusing:
         if os.path.lexists(keep):
             raise copy_place_taken(keep)
-        for left in keep.parent.glob(f"{path.name}.before-*.partial"):
-            shutil.rmtree(left, ignore_errors=True)  # left by a killed repair
+        for leftover in keep.parent.glob(f"{path.name}.before-*.partial"):
+            shutil.rmtree(leftover, ignore_errors=True)  # left by a killed repair
         shutil.rmtree(partial, ignore_errors=True)
         try:
             _copy_all(path, keep, partial, tell)
@@ -130,40 +130,43 @@ def make_copy(
 
 def _paths_to_copy(path: Path, keep: Path) -> Iterator[Path]:
     """Yield the paths to copy, parents first; `appendonlydir` may be a symlink."""
-    parts = path / guard.FOLDER
-    linked = parts.rglob("*") if parts.is_symlink() else ()
-    for item in sorted({*path.rglob("*"), *linked}):
-        if not _is_excluded(item, path, keep):
-            yield item
+    aof_folder = path / guard.FOLDER
+    linked = aof_folder.rglob("*") if aof_folder.is_symlink() else ()
+    for entry in sorted({*path.rglob("*"), *linked}):
+        if not _is_excluded(entry, path, keep):
+            yield entry
 
 
 def _copy_all(path: Path, keep: Path, partial: Path, tell: Callable[[CopyProgress], None]) -> None:
     with rights.of_owner(path):
         paths = list(_paths_to_copy(path, keep))
-    total = sum(item.stat().st_size for item in paths if item.is_file())
-    done = 0
+    total = sum(entry.stat().st_size for entry in paths if entry.is_file())
+    copied_bytes = 0
     partial.mkdir(mode=0o700, parents=True)
-    for item in paths:
-        inside = item.relative_to(path)
+    for entry in paths:
+        relative = entry.relative_to(path)
         # a symlink to files that the repair changes would be no backup
-        source = item.resolve() if inside.parts[0] == guard.FOLDER else item
-        done += _copy_one(source, partial / inside, path)
-        tell(CopyProgress("copying", done, total))
-    for folder in (partial, *(item for item in partial.rglob("*") if item.is_dir())):
+        source = entry.resolve() if relative.parts[0] == guard.FOLDER else entry
+        copied_bytes += _copy_entry(source, partial / relative, path)
+        tell(CopyProgress("copying", copied_bytes, total))
+    for folder in (partial, *(entry for entry in partial.rglob("*") if entry.is_dir())):
         local_files.sync_folder(folder)
 
 
-def _is_excluded(one: Path, path: Path, keep: Path) -> bool:
+def _is_excluded(entry: Path, path: Path, keep: Path) -> bool:
     """Return whether to skip a path: a lock, or a backup inside the folder."""
-    inside = one.relative_to(path).parts[0]
-    if inside in (data_folder.LOCK, data_folder.UP_LOCK):
+    top_name = entry.relative_to(path).parts[0]
+    if top_name in (data_folder.LOCK, data_folder.UP_LOCK):
         return True
-    in_it = keep.parent == path and inside.startswith(keep.name)
-    return in_it or inside.startswith(("before-repair", "before-undo"))
+    is_this_backup = keep.parent == path and top_name.startswith(keep.name)
+    return is_this_backup or top_name.startswith(("before-repair", "before-undo"))
 
 
-def _copy_one(source: Path, to: Path, path: Path) -> int:
-    """Copy a file or folder of the data folder `path`; sockets and the like are left out."""
+def _copy_entry(source: Path, to: Path, path: Path) -> int:
+    """Copy a file or folder of the data folder `path`, and return the bytes copied.
+
+    Sockets and other special files are skipped.
+    """
     if source.is_symlink():
         to.symlink_to(source.readlink())
         return 0
@@ -184,7 +187,7 @@ def copy_verified(reader: BinaryIO, to: Path) -> int:
     Raises:
         DataError: `data.changed`.
     """
-    checksum = again = 0
+    checksum = read_back_checksum = 0
     with to.open("x+b") as file:
         while chunk := reader.read(CHUNK):
             file.write(chunk)
@@ -193,12 +196,12 @@ def copy_verified(reader: BinaryIO, to: Path) -> int:
         os.fsync(file.fileno())
         file.seek(0)
         while chunk := file.read(CHUNK):
-            again = zlib.crc32(chunk, again)
-        if again != checksum:
+            read_back_checksum = zlib.crc32(chunk, read_back_checksum)
+        if read_back_checksum != checksum:
             raise copy_differs(to)
-        was = os.fstat(reader.fileno())
-        os.fchmod(file.fileno(), stat.S_IMODE(was.st_mode))
-        os.utime(file.fileno(), ns=(was.st_atime_ns, was.st_mtime_ns))
+        source_stat = os.fstat(reader.fileno())
+        os.fchmod(file.fileno(), stat.S_IMODE(source_stat.st_mode))
+        os.utime(file.fileno(), ns=(source_stat.st_atime_ns, source_stat.st_mtime_ns))
         return os.fstat(file.fileno()).st_size
 
 
@@ -206,9 +209,9 @@ def give_to_owner(like: Path, *paths: Path) -> None:
     """Give files to the owner of `like`: a repair may run as root, but the server does not."""
     owner = like.stat()
     for path in paths:
-        now = path.lstat()
-        if now.st_uid != owner.st_uid:
+        current = path.lstat()
+        if current.st_uid != owner.st_uid:
             os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
-        elif now.st_gid != owner.st_gid:
+        elif current.st_gid != owner.st_gid:
             with suppress(PermissionError):  # the owner may not be in the folder's group
                 os.chown(path, -1, owner.st_gid, follow_symlinks=False)

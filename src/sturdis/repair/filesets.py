@@ -30,9 +30,9 @@ class StoredFile:
     name: bytes
     size: int = 1
     first: int | None = None
-    """Time of the first write, or the start of an RDB; None if unknown."""
+    """Time of the first write, or when the RDB was started; None if unknown."""
     last: int | None = None
-    """Time of the last write."""
+    """Time of the last write; None if unknown."""
     modified: float | None = None
     """The file's mtime, which a copy may have moved forward."""
     is_empty: bool = False
@@ -55,24 +55,28 @@ def write_times(name: bytes, text: bytes) -> tuple[int | None, int | None]:
     """
     entry = _entry_of(_text(name))
     if entry is not None and entry.kind is FileKind.BASE:
-        began = _TIMESTAMP.match(text)
-        return (int(began[1]), int(began[1])) if began and began[1] else (None, None)
+        annotation = _TIMESTAMP.match(text)
+        return (
+            (int(annotation[1]), int(annotation[1]))
+            if annotation and annotation[1]
+            else (None, None)
+        )
     ends = (text[:WINDOW], text[-WINDOW:])
-    head, tail = ([int(one[1] or one[2]) for one in _TIMESTAMP.finditer(end)] for end in ends)
+    head, tail = ([int(match[1] or match[2]) for match in _TIMESTAMP.finditer(end)] for end in ends)
     return (head[0], tail[-1]) if head and tail else (None, None)
 
 
 class Rank(NamedTuple):
-    """The penalties of a reading, the most serious first."""
+    """The penalties by which candidate file sets are sorted, the most serious first."""
 
     unread: int
-    """Files with later writes that it does not load."""
+    """The number of skipped increments that hold writes which the set lacks."""
     base_lost: bool
     holes: int
-    """Places where an increment is missing."""
+    """The number of gaps in the sequence of increments."""
     base_damaged: bool
     omitted: int
-    """Skipped files that the base may not contain."""
+    """The number of skipped increments that the base may or may not contain."""
 
 
 _NO_PENALTY = Rank(0, base_lost=False, holes=0, base_damaged=False, omitted=0)
@@ -80,7 +84,7 @@ _NO_PENALTY = Rank(0, base_lost=False, holes=0, base_damaged=False, omitted=0)
 
 @dataclass(frozen=True)
 class FileSet:
-    """One reading: the files to load, in order, and any problem with the manifest."""
+    """A candidate AOF: the files to load, in order, and any problem with the manifest."""
 
     base: ManifestEntry | None
     increments: tuple[ManifestEntry, ...]
@@ -116,15 +120,15 @@ def _entry_of(name: str) -> ManifestEntry | None:
     encoded = name.encode(errors="surrogateescape")
     if name == guard.SINGLE_FILE:  # Redis 7 makes the one file of older releases the first base
         return ManifestEntry(encoded, 1, FileKind.BASE)
-    found = _NAME.fullmatch(name)
-    if found is None:
+    match = _NAME.fullmatch(name)
+    if match is None:
         return None
-    kind = FileKind.BASE if found["base"] else FileKind.INCREMENT
-    return ManifestEntry(encoded, int(found["number"]), kind)
+    kind = FileKind.BASE if match["base"] else FileKind.INCREMENT
+    return ManifestEntry(encoded, int(match["number"]), kind)
 
 
 def find(text: bytes | None, present: Collection[StoredFile]) -> tuple[FileSet, ...]:
-    """Return every plausible reading, best first; none if the folder has no AOF.
+    """Return every plausible file set, best first; empty if the folder has no AOF.
 
     Args:
         text: The manifest's content; None if it is missing.
@@ -142,16 +146,22 @@ def find(text: bytes | None, present: Collection[StoredFile]) -> tuple[FileSet, 
     readings: list[FileSet] = []
     problem = manifest if isinstance(manifest, str) else ""
     if isinstance(manifest, Manifest):
-        named = _with_rank(_by_manifest(manifest, files), bases, increments, files)
-        named = replace(named, rank=named.rank._replace(omitted=0))  # it knows what the base holds
-        readings.append(named)
-        problem = f"{guard.MANIFEST} does not fit the files: {_manifest_doubt(named)}"
-    beginnings: list[ManifestEntry | None] = [*bases] or [None]
-    for base in beginnings:
+        listed = _with_rank(_by_manifest(manifest, files), bases, increments, files)
+        # the manifest is trusted on which increments the base contains
+        listed = replace(listed, rank=listed.rank._replace(omitted=0))
+        readings.append(listed)
+        problem = f"{guard.MANIFEST} does not fit the files: {_manifest_doubt(listed)}"
+    possible_bases: list[ManifestEntry | None] = [*bases] or [None]
+    for base in possible_bases:
         for reading in _by_names(base, increments, files, problem):
             if reading.loaded not in [known.loaded for known in readings]:
                 readings.append(_with_rank(reading, bases, increments, files))
-    return tuple(sorted((one for one in readings if one.loaded), key=lambda one: one.rank))
+    return tuple(
+        sorted(
+            (candidate for candidate in readings if candidate.loaded),
+            key=lambda candidate: candidate.rank,
+        )
+    )
 
 
 def _read_manifest(text: bytes | None, files: Mapping[bytes, StoredFile]) -> Manifest | str:
@@ -163,8 +173,8 @@ def _read_manifest(text: bytes | None, files: Mapping[bytes, StoredFile]) -> Man
     except ManifestError as error:
         return f"{guard.MANIFEST} cannot be read: {error}"
     for entry in manifest.entries:
-        if odd := _entry_problem(entry, files):
-            return f"{guard.MANIFEST} is damaged: {odd}"
+        if entry_problem := _entry_problem(entry, files):
+            return f"{guard.MANIFEST} is damaged: {entry_problem}"
     if not manifest.increments:
         return f"{guard.MANIFEST} names no increment"
     if all(entry.name in files for entry in manifest.loaded):
@@ -184,41 +194,42 @@ def _read_manifest(text: bytes | None, files: Mapping[bytes, StoredFile]) -> Man
 def _entry_problem(entry: ManifestEntry, files: Collection[bytes]) -> str:
     """Return how an entry contradicts its file name; empty if it does not."""
     name = _text(entry.name)
-    usual = _entry_of(name)
-    if usual is None:
+    implied = _entry_of(name)
+    if implied is None:
         return "" if entry.name in files else f"it names {name}, which no server writes"
-    if usual.sequence != entry.sequence:
+    if implied.sequence != entry.sequence:
         return f"{name} has the number {entry.sequence} in it"
-    if entry.kind not in (FileKind.HISTORY, usual.kind):
+    if entry.kind not in (FileKind.HISTORY, implied.kind):
         return f"{name} is no {'base' if entry.kind is FileKind.BASE else 'increment'} by its name"
     return ""
 
 
 def _by_manifest(manifest: Manifest, files: Collection[bytes]) -> FileSet:
+    """Return the file set that the manifest lists, without the files that are missing."""
     base = manifest.base
     base_lost = base is not None and base.name not in files
-    there = [entry for entry in manifest.increments if entry.name in files]
+    present = [entry for entry in manifest.increments if entry.name in files]
     missing = [entry for entry in manifest.increments if entry.name not in files]
     gaps = frozenset(
-        next((entry.name for entry in there if entry.sequence > gone.sequence), b"")
-        for gone in missing
+        next((entry.name for entry in present if entry.sequence > absent.sequence), b"")
+        for absent in missing
     )
     names = [_text(entry.name) for entry in missing]
     return FileSet(
         None if base_lost else base,
-        tuple(there),
+        tuple(present),
         f"missing: {', '.join(names)}" if names else "",
         base_lost,
         gaps - {b""},
     )
 
 
-def _manifest_doubt(named: FileSet) -> str:
+def _manifest_doubt(listed: FileSet) -> str:
     """Return why the manifest may list the wrong files."""
-    if named.problem:
-        return named.problem
-    is_lost = "missing" if named.base_lost else "damaged, and older files are intact"
-    return f"the base that it names is {is_lost}"
+    if listed.problem:
+        return listed.problem
+    condition = "missing" if listed.base_lost else "damaged, and older files are intact"
+    return f"the base that it names is {condition}"
 
 
 def _by_names(
@@ -227,30 +238,32 @@ def _by_names(
     files: Mapping[bytes, StoredFile],
     problem: str,
 ) -> Iterator[FileSet]:
-    """Yield the readings that start with `base`, or without a base if that is None."""
+    """Yield the file sets that the file names allow after `base`; None means without a base."""
     if base is None:
         yield _file_set(None, increments, problem, ())
         return
-    held = [_base_contains(files[base.name], base, files[one.name], one) for one in increments]
+    in_base = [
+        _base_contains(files[base.name], base, files[entry.name], entry) for entry in increments
+    ]
     if increments and increments[-1].sequence >= base.sequence:
-        held[-1] = False  # the newest increment follows every base
-    certain = max((number + 1 for number, one in enumerate(held) if one), default=0)
-    after = certain
-    while after < len(held) and held[after] is None:
-        after += 1
-    doubtful = increments[certain:after]
-    skipped = ", ".join(_text(one.name) for one in increments[:certain])
-    told = f"{problem}; left out, as the base is newer: {skipped}" if skipped else problem
+        in_base[-1] = False  # the newest increment follows every base
+    first_kept = max((number + 1 for number, is_in in enumerate(in_base) if is_in), default=0)
+    doubtful_end = first_kept
+    while doubtful_end < len(in_base) and in_base[doubtful_end] is None:
+        doubtful_end += 1
+    doubtful = increments[first_kept:doubtful_end]
+    skipped = ", ".join(_text(entry.name) for entry in increments[:first_kept])
+    description = f"{problem}; left out, as the base is newer: {skipped}" if skipped else problem
     notes = tuple(
-        f"{_text(one.name)}: kept, although the base may already contain it" for one in doubtful
+        f"{_text(entry.name)}: kept, although the base may already contain it" for entry in doubtful
     )
-    yield _file_set(base, increments[certain:], told, notes)
+    yield _file_set(base, increments[first_kept:], description, notes)
     if doubtful:
-        yield _file_set(base, increments[certain + len(doubtful) :], told, ())
+        yield _file_set(base, increments[first_kept + len(doubtful) :], description, ())
 
 
 APART = 1
-"""Seconds by which two times must differ, since both are rounded to seconds."""
+"""Tolerance in seconds when comparing write times, which are rounded to seconds."""
 
 
 def _base_contains(
@@ -263,8 +276,8 @@ def _base_contains(
     if entry.sequence < base_entry.sequence:
         return True
     if base.first is not None:
-        early = [at for at in (file.first, file.last, file.modified) if at is not None]
-        is_before = bool(early) and min(early) < base.first - APART
+        times = [time for time in (file.first, file.last, file.modified) if time is not None]
+        is_before = bool(times) and min(times) < base.first - APART
         is_after = file.last is not None and file.last > base.first + APART
         if is_before != is_after:
             return is_before
@@ -287,31 +300,33 @@ def _file_set(
 
 
 def _with_rank(
-    found: FileSet,
+    file_set: FileSet,
     bases: Sequence[ManifestEntry],
     increments: Sequence[ManifestEntry],
     files: Mapping[bytes, StoredFile],
 ) -> FileSet:
-    """Return the reading with its penalties."""
-    base = files[found.base.name] if found.base else None
-    loaded = {entry.name for entry in found.loaded}
+    """Return the file set with its `rank` filled in."""
+    base = files[file_set.base.name] if file_set.base else None
+    loaded = {entry.name for entry in file_set.loaded}
     latest = max((files[name].last or 0 for name in loaded), default=0)
-    highest = max(map(_number, found.increments), default=0)
+    highest = max(map(_number, file_set.increments), default=0)
     unread = omitted = 0
     for entry in increments:
         file = files[entry.name]
         if entry.name in loaded or not file.size:
             continue
-        held = _base_contains(base, found.base, file, entry) if base and found.base else False
+        is_in_base = (
+            _base_contains(base, file_set.base, file, entry) if base and file_set.base else False
+        )
         if entry.sequence < highest:
-            unread += held is False
-            omitted += held is None
-        elif not held:
+            unread += is_in_base is False
+            omitted += is_in_base is None
+        elif not is_in_base:
             unread += not latest or file.last is None or file.last >= latest - APART
-    lost = found.base_lost or (found.base is None and bool(bases))
+    lost = file_set.base_lost or (file_set.base is None and bool(bases))
     damaged = base is not None and not base.is_whole
-    rank = Rank(unread, lost, len(found.gap_before), damaged, omitted)
-    return replace(found, base_lost=lost, rank=rank)
+    rank = Rank(unread, lost, len(file_set.gap_before), damaged, omitted)
+    return replace(file_set, base_lost=lost, rank=rank)
 
 
 def renamed(
@@ -320,7 +335,7 @@ def renamed(
     present: Collection[bytes],
     snapshots: Collection[bytes] = (),
 ) -> dict[bytes, ManifestEntry]:
-    """Return the new entry of each file that is loaded.
+    """Return the manifest entry of each file after the repair, by its current name.
 
     The first changed increment and all after it get unused names, so the old set stays intact until
     the manifest is replaced.
@@ -364,8 +379,8 @@ def written_anew(found: FileSet, present: Collection[bytes]) -> tuple[ManifestEn
 
 
 def _renumber(old: ManifestEntry, number: int, kind: str) -> ManifestEntry:
-    found = _NAME.fullmatch(_text(old.name))
-    stem = found["stem"] if found else guard.SINGLE_FILE
+    match = _NAME.fullmatch(_text(old.name))
+    stem = match["stem"] if match else guard.SINGLE_FILE
     name = f"{stem}.{number}.{kind}".encode(errors="surrogateescape")
     return ManifestEntry(name, number, old.kind)
 

@@ -50,12 +50,12 @@ def require_folder(path: Path) -> FolderSurvey:
         )
     if data_folder.is_group(path):
         raise _sentinel_folder(path)
-    found = survey(path)
-    forms.refuse_running(found, PLAIN.sturdis("repair", str(path)))
+    folder_survey = survey(path)
+    forms.refuse_running(folder_survey, PLAIN.sturdis("repair", str(path)))
     if not (path / guard.FOLDER).is_dir():
-        forms.refuse_other_forms(found, PLAIN.sturdis("repair", str(path)))
+        forms.refuse_other_forms(folder_survey, PLAIN.sturdis("repair", str(path)))
         raise no_append_only_file(path)
-    return found
+    return folder_survey
 
 
 def _sentinel_folder(path: Path) -> DataError:
@@ -73,12 +73,12 @@ def _sentinel_folder(path: Path) -> DataError:
 def no_append_only_file(path: Path) -> DataError:
     """Return the error that the folder holds no append-only file."""
     shown = ", ".join(sorted(names_in(path))[: data_folder.NAMES_SHOWN]) or "nothing"
-    inside = path.name == guard.FOLDER
+    is_aof_folder = path.name == guard.FOLDER
     return DataError(
         "data.no_aof",
         f"{path} holds no append-only file of Redis or Valkey",
         why=f"there is no {guard.FOLDER}/ with a base or an increment in it; found {shown}",
-        do=PLAIN.sturdis("repair", str(path.parent)) if inside
+        do=PLAIN.sturdis("repair", str(path.parent)) if is_aof_folder
         else f"{sturdis()} repair DIR, with the folder that the server's `dir` names",
     )  # fmt: skip
 
@@ -102,19 +102,19 @@ def refuse_used_folder(path: Path, *, but: int | None = None) -> None:
         raise folder_in_use(path, f"process {user[0]} has {user[1]} open")
 
 
-def _find_process_using(path: Path, own: int) -> tuple[str, str] | None:
+def _find_process_using(path: Path, own_pid: int) -> tuple[str, str] | None:
     """Return a process with a file open below `path`, and that file, if /proc shows one."""
-    inside = f"{path}/"
+    prefix = f"{path}/"
     processes = names_in(Path("/proc"))
     for process in processes:
-        if not process.isdecimal() or process == str(own):
+        if not process.isdecimal() or process == str(own_pid):
             continue
         with contextlib.suppress(OSError):
             folder = f"/proc/{process}/fd"
-            for opened in os.listdir(folder):  # noqa: PTH208  paths of thousands of files cost
+            for descriptor in os.listdir(folder):  # noqa: PTH208  Path is too slow here
                 with contextlib.suppress(OSError):
-                    name = os.readlink(f"{folder}/{opened}")  # noqa: PTH115  the same
-                    if name.startswith(inside):
+                    name = os.readlink(f"{folder}/{descriptor}")  # noqa: PTH115  as above
+                    if name.startswith(prefix):
                         return process, name
     return None
 
@@ -174,7 +174,7 @@ def files_changed(path: Path) -> DataError:
 
 
 BESIDE = "temp-repair.manifest"
-"""The temporary manifest. It is named like a server's temporary files, so the guard removes it."""
+"""The new manifest's temporary name. The startup guard deletes leftover `temp-` files."""
 
 Tell = Callable[[CopyProgress], None]
 
@@ -194,7 +194,7 @@ class FolderContents:
 
     @property
     def format(self) -> servers.Format | None:
-        """The format of the base, where that is an RDB."""
+        """The RDB format of the base; None if the base is missing or is not an RDB."""
         base = self.readings[0].base
         return self.verdicts[base.name].format if base and base.name in self.verdicts else None
 
@@ -214,7 +214,7 @@ class RepairFolder:
         self.newer = ""
         """A warning about newer data next to the AOF; empty if there is none."""
         self._mapped: list[mmap.mmap] = []
-        self._seen: dict[Path, tuple[int, int]] = {}
+        self._file_stats: dict[Path, tuple[int, int]] = {}
         """The size in bytes and mtime in ns of each file, when it was inspected."""
         self._locks: list[int] = []
 
@@ -222,8 +222,8 @@ class RepairFolder:
         return self
 
     def __exit__(self, *_error: object) -> None:
-        for item in self._mapped:
-            item.close()
+        for mapped in self._mapped:
+            mapped.close()
         for lock in self._locks:
             os.close(lock)
 
@@ -238,7 +238,7 @@ class RepairFolder:
             markers.require_readable(self.path)
             self.newer = forms.newer_beside(require_folder(self.path))
             refuse_used_folder(self.path)
-            self._seen = self._stat_files()
+            self._file_stats = self._stat_files()
 
     def look(self) -> FolderContents:
         """Read the folder, without changing it.
@@ -253,12 +253,12 @@ class RepairFolder:
                 do = f"on a copy: {{}}, {sturdis()} repair, and give the manifest its name back"
                 guard.refuse_other_name(str(self.parts), names_in(self.parts), do)
             marker = self.marker()
-            half = _superseded(marker, text) if marker else set()
+            leftovers = _superseded(marker, text) if marker else set()
             files = [path for path in self.parts.iterdir() if copies.is_file(path)]
             texts = {
                 os.fsencode(path.name): self._map_file(path)
                 for path in files
-                if path.name not in half
+                if path.name not in leftovers
                 and (filesets.is_part(path.name) or os.fsencode(path.name) in (text or b""))
             }
             return self._contents(text, texts)
@@ -291,7 +291,7 @@ class RepairFolder:
         return {path: (info.st_size, info.st_mtime_ns) for path, info in stats}
 
     def file(self, name: bytes) -> Path:
-        """Return the path of one of its files."""
+        """Return the path of a file in `appendonlydir`."""
         return self.parts / os.fsdecode(name)
 
     def _map_file(self, path: Path) -> bytes:
@@ -304,7 +304,7 @@ class RepairFolder:
         return cast("bytes", mapped)
 
     def manifest(self) -> bytes | None:
-        """Read the manifest; None: there is none."""
+        """Return the manifest's content; None if it is missing."""
         path = self.parts / guard.MANIFEST
         with contextlib.suppress(FileNotFoundError):
             return local_files.read_small(path)
@@ -358,7 +358,7 @@ class RepairFolder:
         refuse_used_folder(self.path, but=os.getpid())
 
     def _require_unchanged(self) -> None:
-        if self._stat_files() != self._seen:
+        if self._stat_files() != self._file_stats:
             raise files_changed(self.path)
 
     def settle(self) -> bool:
@@ -376,7 +376,7 @@ class RepairFolder:
                 text = self.manifest()
                 for name in (*_superseded(marker, text), BESIDE):
                     (self.parts / name).unlink(missing_ok=True)
-                    self._seen.pop(self.parts / name, None)
+                    self._file_stats.pop(self.parts / name, None)
                 local_files.sync_folder(self.parts)
             is_new = _is_in_place(marker, text)
             self._retire_marker(marker if is_new and is_ours else None)
@@ -391,10 +391,10 @@ class RepairFolder:
             record.unlink(missing_ok=True)  # another user may own it, and could change it
             local_files.write_durably(record, msgspec.json.encode(done))
             info = record.stat()
-            self._seen[record] = info.st_size, info.st_mtime_ns
+            self._file_stats[record] = info.st_size, info.st_mtime_ns
         elif done is not None:
             record.unlink(missing_ok=True)
-            self._seen.pop(record, None)
+            self._file_stats.pop(record, None)
         (self.path / MARKER).unlink()
 
     def require_room(self, more: int) -> None:
@@ -450,10 +450,10 @@ class RepairFolder:
 
     def _open_source(self, source: Path) -> BinaryIO:
         """Open a new file's content; an unchanged file is a symlink back into this folder."""
-        found = source.resolve()
-        is_here = found.is_relative_to(self.parts.resolve())
-        with rights.of_owner(self.path if is_here else found.parent):
-            return found.open("rb")
+        resolved = source.resolve()
+        is_in_folder = resolved.is_relative_to(self.parts.resolve())
+        with rights.of_owner(self.path if is_in_folder else resolved.parent):
+            return resolved.open("rb")
 
     def _commit_manifest(self, manifest: bytes | None) -> None:
         """Replace the manifest: the atomic commit point."""
@@ -468,10 +468,10 @@ class RepairFolder:
         local_files.sync_folder(self.parts)
 
     def _write_marker(self, marker: Marker) -> None:
-        beside = self.path / f"{MARKER}.new"
-        beside.unlink(missing_ok=True)  # as in `_retire_marker`
-        local_files.write_durably(beside, msgspec.json.encode(marker))
-        beside.rename(self.path / MARKER)
+        temporary = self.path / f"{MARKER}.new"
+        temporary.unlink(missing_ok=True)  # another user may own a leftover, and could change it
+        local_files.write_durably(temporary, msgspec.json.encode(marker))
+        temporary.rename(self.path / MARKER)
         local_files.sync_folder(self.path)
 
 

@@ -42,15 +42,15 @@ def correct(
     """
     if _is_valid(text, start, arities):  # valid by itself, but in the wrong place
         return None
-    found = [
+    fixes = [
         (at, byte)
-        for at, tried in _candidates(text, start, fault, arities)
-        for byte in tried
+        for at, replacements in _candidates(text, start, fault, arities)
+        for byte in replacements
         if byte != text[at] and _is_valid_with(text, start, arities, at, byte)
     ]
-    if len(found) != 1:
+    if len(fixes) != 1:
         return None
-    at, right = found[0]
+    at, right = fixes[0]
     wrong, text[at] = text[at], right
     return Correction(at, wrong, right)
 
@@ -60,9 +60,9 @@ def _candidates(
 ) -> Iterator[tuple[int, bytes]]:
     """Yield each offset that may be wrong, with the replacements to try."""
     count = resp.COUNT.match(text, start)
-    places = {fault, fault - 1}
+    offsets = {fault, fault - 1}
     if count is not None:
-        places.update(range(*count.span(1)))
+        offsets.update(range(*count.span(1)))
         at, name = count.end(), None
         last = count
         for _ in range(int(count[1])):
@@ -73,10 +73,10 @@ def _candidates(
             name = name or (length.end(), at - len(resp.CRLF))
             if text[at - len(resp.CRLF) : at] != resp.CRLF:
                 break
-        places.update(range(*last.span(1)))
+        offsets.update(range(*last.span(1)))
         if name is not None and name[1] - name[0] < resp.SHORT_ARGUMENT:
             yield from _name_candidates(name[0], text[slice(*name)].upper(), arities)
-    yield from ((at, _FRAMING_BYTES) for at in sorted(places) if start <= at < len(text))
+    yield from ((at, _FRAMING_BYTES) for at in sorted(offsets) if start <= at < len(text))
 
 
 def _name_candidates(
@@ -95,10 +95,11 @@ def _name_candidates(
 def _is_valid_with(
     text: mmap.mmap, start: int, arities: Mapping[bytes, int], at: int, byte: int
 ) -> bool:
-    former, text[at] = text[at], byte
-    is_whole = _is_valid(text, start, arities)
-    text[at] = former
-    return is_whole
+    """Return whether the command at `start` would be valid with `byte` at offset `at`."""
+    original, text[at] = text[at], byte
+    is_valid = _is_valid(text, start, arities)
+    text[at] = original
+    return is_valid
 
 
 def _is_valid(text: mmap.mmap, start: int, arities: Mapping[bytes, int]) -> bool:
@@ -116,6 +117,6 @@ def _is_valid(text: mmap.mmap, start: int, arities: Mapping[bytes, int]) -> bool
             return False
         name = name or text[length.end() : at].upper()
         at += len(resp.CRLF)
-    words = arities.get(name, 0)
-    fits = int(count[1]) == words or int(count[1]) >= -words > 0
-    return fits and _NEXT.match(text, at) is not None
+    arity = arities.get(name, 0)
+    matches_arity = int(count[1]) == arity or int(count[1]) >= -arity > 0
+    return matches_arity and _NEXT.match(text, at) is not None

@@ -61,7 +61,7 @@ _GONE = JobLastSeen(REMOVED)
 
 
 def told(db: int, commands: Sequence[Words]) -> Iterator[tuple[Job, JobLastSeen]]:
-    """Yield the job states that the commands of one unit imply, in order."""
+    """Yield the job states that one command or transaction implies, in order."""
     for words in commands:
         name = words[0].upper()
         if name in _STATE_COMMANDS and len(words) > 1:
@@ -74,8 +74,9 @@ def _states_from(
     if name in (b"DEL", b"UNLINK"):
         deleted = set(words[1:])
         for key in words[1:]:
-            of_job = layout.as_job_key(key)
-            if not (of_job and of_job.owner in deleted):  # the logs of a job are no second job
+            job_key = layout.as_job_key(key)
+            # `ID:logs` belongs to job ID, and is not a job itself
+            if not (job_key and job_key.owner in deleted):
                 yield from ((job, _GONE) for job in _jobs_at(db, key))
         return
     base, part = split(words[1])
@@ -89,7 +90,7 @@ def _states_from(
     elif part in SETS and name == b"ZADD":
         base, part = _intern(base), _intern(part)
         yield from (
-            (Job(db, base, one), JobLastSeen(part, score)) for score, one in _members(words)
+            (Job(db, base, job_id), JobLastSeen(part, score)) for score, job_id in _members(words)
         )
 
 
@@ -136,7 +137,10 @@ def is_blind(words: Words) -> bool:
 
 
 def explicit(words: Words, unit: Sequence[Words]) -> tuple[Words, ...] | None:
-    """Rewrite a pop by position to name the job that its unit fetched; None if that is unknown."""
+    """Rewrite a pop by position, such as RPOPLPUSH, into commands that name the job.
+
+    Return None if the surrounding transaction, `unit`, does not identify the job.
+    """
     base, part = split(words[1])
     job_id = _fetched_job(base, unit)
     if job_id is None:
@@ -146,12 +150,12 @@ def explicit(words: Words, unit: Sequence[Words]) -> tuple[Words, ...] | None:
     removed = (b"LREM", words[1], b"-1", job_id)
     if words[0].upper() not in _MOVES:
         return (removed,)
-    right = words[0].upper() == b"LMOVE" and words[4].upper() == b"RIGHT"
-    return removed, (b"RPUSH" if right else b"LPUSH", words[2], job_id)
+    pushes_right = words[0].upper() == b"LMOVE" and words[4].upper() == b"RIGHT"
+    return removed, (b"RPUSH" if pushes_right else b"LPUSH", words[2], job_id)
 
 
 def _fetched_job(base: bytes, unit: Sequence[Words]) -> bytes | None:
-    """Return the ID of the job that a unit locks, or whose `processedOn` it sets."""
+    """Return the ID of the job that a transaction locks, or whose `processedOn` it sets."""
     for words in unit:
         name, key = words[0].upper(), words[1] if len(words) > 1 else b""
         if not key.startswith(base + b":"):
@@ -165,12 +169,12 @@ def _fetched_job(base: bytes, unit: Sequence[Words]) -> bytes | None:
 
 
 def event(commands: Sequence[Words]) -> tuple[int, int] | None:
-    """Return the ID of a unit's first event; event IDs are increasing and unique."""
+    """Return the stream ID of the first XADD, or None. These IDs are increasing and unique."""
     for words in commands:
         if words[0].upper() == b"XADD":
             for word in words[2:]:
-                if found := _EVENT_ID.fullmatch(word):
-                    return int(found[1]), int(found[2])
+                if match := _EVENT_ID.fullmatch(word):
+                    return int(match[1]), int(match[2])
     return None
 
 
@@ -259,11 +263,11 @@ class QueueJobs:
 
     def places(self) -> Mapping[bytes, Counter[bytes]]:
         """Return how often each job occurs in each state."""
-        found: dict[bytes, Counter[bytes]] = {}
+        occurrences: dict[bytes, Counter[bytes]] = {}
         for part, ids in self.states.items():
-            for item in ids:
-                found.setdefault(item, Counter())[part] += 1
-        return found
+            for job_id in ids:
+                occurrences.setdefault(job_id, Counter())[part] += 1
+        return occurrences
 
     def counts(self) -> dict[str, int]:
         """Count the jobs by state, omitting empty states."""
@@ -279,7 +283,7 @@ class QueueSurvey:
     keys: Mapping[int, int]
 
     def counts(self) -> dict[str, dict[str, int]]:
-        """Count jobs by queue and state; a queue outside database 0 is named with it."""
+        """Count jobs by queue and state. Outside database 0, the name includes the database."""
         return {key_name(queue.db, queue.base): queue.counts() for queue in self.queues}
 
     def doubled(self) -> Iterator[str]:
@@ -293,9 +297,9 @@ class QueueSurvey:
     def taken(self) -> Iterator[str]:
         """Describe each job that the next new job would overwrite, by reusing its ID."""
         for queue in self.queues:
-            following = b"%d" % (queue.counter + 1)
-            if following in queue.hashes:
-                job = key_name(queue.db, queue.base + b":" + following)
+            next_id = b"%d" % (queue.counter + 1)
+            if next_id in queue.hashes:
+                job = key_name(queue.db, queue.base + b":" + next_id)
                 yield f"the next new job would overwrite {job}"
 
 
@@ -309,7 +313,10 @@ LATEST = (
     b"completed", b"failed", b"active", b"waiting-children", b"delayed", b"prioritized", b"wait",
     b"paused",
 )  # fmt: skip
-"""States from latest to earliest in a job's life; the later wins if no kept unit decides."""
+"""States from latest to earliest in a job's life.
+
+A job in two states keeps the later one, unless a surviving write shows which is right.
+"""
 
 
 @dataclass(frozen=True)
@@ -343,20 +350,20 @@ def resolve(
 
     Args:
         before: The queues after truncating at the first damage; None if that does not load.
-        now: The queues with all kept units applied.
-        told: Each job's last state according to the units after a gap.
+        now: The queues with all surviving writes applied.
+        told: Each job's last state according to the writes after the damage.
         lost: The highest job IDs in the lost bytes, by queue prefix.
     """
     commands: list[Resolution] = []
     undecided: list[str] = []
     earlier = {(queue.db, queue.base): queue for queue in before.queues} if before else {}
     for queue in now.queues:
-        deciding = _QueueResolver(queue, earlier.get((queue.db, queue.base)), told)
-        commands.extend(deciding.commands())
-        undecided.extend(deciding.undecided)
-        named = (lost.get(queue.base, Numbers(0, 0)), Numbers.of(queue.ids))
-        commands.append(_raise_counter(queue, max(item.given for item in named)))
-        if beyond := max(item.beyond for item in named):
+        resolver = _QueueResolver(queue, earlier.get((queue.db, queue.base)), told)
+        commands.extend(resolver.commands())
+        undecided.extend(resolver.undecided)
+        id_numbers = (lost.get(queue.base, Numbers(0, 0)), Numbers.of(queue.ids))
+        commands.append(_raise_counter(queue, max(numbers.given for numbers in id_numbers)))
+        if beyond := max(numbers.beyond for numbers in id_numbers):
             undecided.append(
                 f"{key_name(queue.db, queue.base)}: the number {beyond} is named as an id; its "
                 f"counter is not raised above it, as from 10^14 on BullMQ gives one id twice"
@@ -381,11 +388,11 @@ class _QueueResolver:
     """Resolves the conflicts of one queue."""
 
     def __init__(
-        self, queue: QueueJobs, earlier: QueueJobs | None, told: Mapping[Job, JobLastSeen]
+        self, queue: QueueJobs, earlier: QueueJobs | None, last_seen: Mapping[Job, JobLastSeen]
     ) -> None:
         self._queue = queue
         self._earlier = earlier
-        self._last_seen = told
+        self._last_seen = last_seen
         self.undecided: list[str] = []
 
     def commands(self) -> Iterator[Resolution]:
@@ -393,64 +400,67 @@ class _QueueResolver:
         for job_id, places in sorted(self._queue.places().items()):
             if not self._queue.is_marker(job_id):
                 yield from self._resolve_placed(job_id, dict(places))
-        old = self._earlier.orphans if self._earlier else frozenset()
-        for job_id in sorted(self._queue.orphans - old):
+        earlier_orphans = self._earlier.orphans if self._earlier else frozenset()
+        for job_id in sorted(self._queue.orphans - earlier_orphans):
             yield from self._resolve_orphan(job_id)
 
     def _resolve_placed(self, job_id: bytes, places: Mapping[bytes, int]) -> Iterator[Resolution]:
+        """Yield the corrections for a job; `places` counts its entries in each state."""
         queue = self._queue
         if job_id not in queue.hashes:
             yield from self._remove(job_id, places, None, "its hash is lost")
             return
         if job_id in queue.without_data and (pending := places.keys() & PENDING):
-            gone = {part: places[part] for part in pending}
-            yield from self._remove(job_id, gone, None, "its data is lost")
+            pending_places = {part: places[part] for part in pending}
+            yield from self._remove(job_id, pending_places, None, "its data is lost")
             self.undecided.append(f"{self._job_name(job_id)}: its data is lost")
             places = {part: count for part, count in places.items() if part not in pending}
-        told = self._last_seen.get(Job(queue.db, queue.base, job_id))
-        if told is not None and told.state == REMOVED:
+        last_seen = self._last_seen.get(Job(queue.db, queue.base, job_id))
+        if last_seen is not None and last_seen.state == REMOVED:
             yield from self._remove(job_id, places, None, "it was removed")
-        elif told is not None and told.state in PENDING and places.keys() & FINISHED:
-            yield from self._keep_finished(job_id, places, told)
-        elif told is not None and places and not _is_in_state(told.state, places):
-            yield from self._move(job_id, places, told)
+        elif last_seen is not None and last_seen.state in PENDING and places.keys() & FINISHED:
+            yield from self._keep_finished(job_id, places, last_seen)
+        elif last_seen is not None and places and not _is_in_state(last_seen.state, places):
+            yield from self._move(job_id, places, last_seen)
         elif len(places) > 1 or sum(places.values()) > 1:
             kept = (
-                told.state
-                if told and told.state in places
-                else next(item for item in LATEST if item in places)
+                last_seen.state
+                if last_seen and last_seen.state in places
+                else next(state for state in LATEST if state in places)
             )
-            why = "its last surviving write" if told else "the later of its states"
+            why = "its last surviving write" if last_seen else "the later of its states"
             yield from self._remove(job_id, places, kept, f"it stays in {kept.decode()}: {why}")
 
     def _keep_finished(
-        self, job_id: bytes, places: Mapping[bytes, int], told: JobLastSeen
+        self, job_id: bytes, places: Mapping[bytes, int], last_seen: JobLastSeen
     ) -> Iterator[Resolution]:
-        """Leave a finished job finished: the later unit may be a stale or repeated one."""
+        """Leave a finished job finished: the later write may be stale or duplicated."""
         kept = next(state for state in LATEST if state in places)
         yield from self._remove(
             job_id, places, kept, f"it stays in {kept.decode()}: it has finished"
         )
         self.undecided.append(
             f"{self._job_name(job_id)}: it stays in {kept.decode()}, though a later write puts it "
-            f"into {told.state.decode()}; if it was retried, retry it again"
+            f"into {last_seen.state.decode()}; if it was retried, retry it again"
         )
 
     def _move(
-        self, job_id: bytes, places: Mapping[bytes, int], told: JobLastSeen
+        self, job_id: bytes, places: Mapping[bytes, int], last_seen: JobLastSeen
     ) -> Iterator[Resolution]:
         """Remove a job from its current states, and add it to its last seen state."""
         why = "its last surviving write"
-        yield from self._remove(job_id, places, None, f"it goes into {told.state.decode()}: {why}")
-        yield self._add(job_id, told, why)
+        yield from self._remove(
+            job_id, places, None, f"it goes into {last_seen.state.decode()}: {why}"
+        )
+        yield self._add(job_id, last_seen, why)
 
     def _add(self, job_id: bytes, state: JobLastSeen, why: str) -> Resolution:
         key = self._queue.base + b":" + state.state
         words = (
             (b"LPUSH", key, job_id) if state.state in LISTS else (b"ZADD", key, state.score, job_id)
         )
-        told = self._reason(job_id, f"it goes into {state.state.decode()}: {why}")
-        return Resolution(self._queue.db, words, told)
+        reason = self._reason(job_id, f"it goes into {state.state.decode()}: {why}")
+        return Resolution(self._queue.db, words, reason)
 
     def _remove(
         self, job_id: bytes, places: Mapping[bytes, int], kept: bytes | None, why: str
@@ -470,16 +480,16 @@ class _QueueResolver:
 
     def _resolve_orphan(self, job_id: bytes) -> Iterator[Resolution]:
         queue = self._queue
-        told = self._last_seen.get(Job(queue.db, queue.base, job_id))
-        if told is not None and told.state == REMOVED:
+        last_seen = self._last_seen.get(Job(queue.db, queue.base, job_id))
+        if last_seen is not None and last_seen.state == REMOVED:
             return
-        state = told or queue.by_hash.get(job_id)
+        state = last_seen or queue.by_hash.get(job_id)
         if job_id in queue.without_data:
             self.undecided.append(
                 f"{self._job_name(job_id)}: its hash remains, but its data is lost"
             )
         elif state is not None:
-            why = "its last surviving write" if told else "inferred from its hash"
+            why = "its last surviving write" if last_seen else "inferred from its hash"
             yield self._add(job_id, state, why)
 
     def _job_name(self, job_id: bytes) -> str:

@@ -27,15 +27,16 @@ class Marker(msgspec.Struct, frozen=True):
     manifest: str | None
     """The content of the new manifest; None if the new set has none."""
     new: list[str]
+    """Names of the files that only the new set has."""
     old: list[str]
-    """Names of the files that only the new set has, and only the old set."""
+    """Names of the files that only the old set has."""
     undoes: bool = False
     """Whether the change undoes an earlier repair."""
     format: int = formats.FIRST
 
 
 def read(path: Path) -> Marker | None:
-    """Read a marker; None: it is missing, damaged, a link or unreadable.
+    """Read a marker. Return None if it is missing, damaged, a symlink or unreadable.
 
     Raises:
         FormatError: `format.newer`.
@@ -58,7 +59,7 @@ def require_readable(folder: Path) -> None:
 
 
 def is_trusted(path: Path) -> bool:
-    """Return whether this user or root made a marker or a copy; others could plant any data."""
+    """Return whether this user or root owns a marker or backup. Others could have forged it."""
     with contextlib.suppress(OSError):
         return path.lstat().st_uid in (0, os.geteuid())
     return False
@@ -80,14 +81,14 @@ def unrecorded_copy(folder: Path) -> Path | None:
 
 def _copies(folder: Path, label: str) -> dict[str, Path]:
     """Return the backups next to a folder or inside it, by the time in their names."""
-    found = {}
-    for place, prefix in ((folder, label), (folder.parent, f"{folder.name}.{label}")):
+    backups = {}
+    for parent, prefix in ((folder, label), (folder.parent, f"{folder.name}.{label}")):
         with contextlib.suppress(OSError):
-            for path in place.iterdir():
+            for path in parent.iterdir():
                 is_copy = path.name.startswith(prefix) and path.suffix != ".partial"
                 if is_copy and is_trusted(path) and not path.is_symlink():
-                    found[path.name.removeprefix(prefix)] = path
-    return found
+                    backups[path.name.removeprefix(prefix)] = path
+    return backups
 
 
 def _highest_number(folder: Path) -> int:

@@ -1,8 +1,9 @@
 """Decides which parts of damaged increments are kept, and which commands are rewritten.
 
-Everything before the first gap is kept byte for byte. After it, each unit is kept with its
-database. A command that pops a job by position is rewritten to name the job if its unit identifies
-it, and is otherwise dropped and reported: docs/decisions/repair.md#jobs.
+Everything before the first gap is kept byte for byte. After it, each unit (a single command or a
+transaction) is kept with its database. A command that pops a job by position is rewritten to name
+the job if its unit identifies it, and is otherwise dropped and reported:
+docs/decisions/repair.md#jobs.
 """
 
 import re
@@ -18,7 +19,7 @@ from sturdis.repair.regions import Databases, Gap, Regions, selected
 from sturdis.repair.units import Unit, Words, units, written
 
 MOST_NOTES = 1_000
-"""Most dropped commands that are reported individually."""
+"""Maximum number of dropped commands that are reported individually."""
 
 GAP_BYTES = 1 << 20
 """Bytes of each gap that are searched for key names."""
@@ -63,8 +64,8 @@ class Pieces:
     def keep(self, start: int, end: int) -> None:
         """Append a range of the original file."""
         bounds = self._bounds
-        before = bounds[-4] if len(bounds) > 3 else 0  # noqa: PLR2004  two triples
-        if bounds and bounds[-2] == start and bounds[-1] == before:
+        previous_written_end = bounds[-4] if len(bounds) > 3 else 0  # noqa: PLR2004  two triples
+        if bounds and bounds[-2] == start and bounds[-1] == previous_written_end:
             bounds[-2] = end
         elif end > start:
             bounds.extend((start, end, len(self._written)))
@@ -86,15 +87,15 @@ class Pieces:
         return not self._written and self.kept == size
 
     def __iter__(self) -> Iterator[Span | bytes]:
-        """Yield each piece."""
-        begun = 0
-        for at in range(0, len(self._bounds), 3):
-            start, end, until = self._bounds[at : at + 3]
+        """Yield the original's ranges and the new bytes, in file order."""
+        written_start = 0
+        for index in range(0, len(self._bounds), 3):
+            start, end, written_end = self._bounds[index : index + 3]
             if end > start:
                 yield Span(start, end)
-            if until > begun:
-                yield bytes(self._written[begun:until])
-            begun = until
+            if written_end > written_start:
+                yield bytes(self._written[written_start:written_end])
+            written_start = written_end
 
 
 @dataclass(frozen=True)
@@ -177,7 +178,7 @@ LONGEST_BASE = 512
 
 
 def queues_in(text: bytes, start: int = 0) -> Iterator[bytes]:
-    """Yield the queue's key prefix for each such key in a file."""
+    """Yield the queue's key prefix for each `events`, `marker` or `stalled-check` key in a file."""
     for end in _QUEUE_KEY_SUFFIX.finditer(text, start):
         begin = text.rfind(b"\r\n", max(0, end.start() - LONGEST_BASE), end.start())
         if begin >= 0:
@@ -185,7 +186,7 @@ def queues_in(text: bytes, start: int = 0) -> Iterator[bytes]:
 
 
 MOST_ASKED = 100_000
-"""Most cached results of whether the lost bytes mention a key."""
+"""Maximum size of the cache of whether the lost bytes mention a key."""
 
 
 def mend(
@@ -201,52 +202,58 @@ def mend(
         arities: Commands that the server knows, as for `aof/scan.run`.
         deep: Examine the units before the first gap too, for damage that leaves all units valid.
     """
-    parted = [
-        regions.part(item.text, arities, item.start, correcting=item.correcting)
-        for item in increments
+    all_regions = [
+        regions.part(file.text, arities, file.start, correcting=file.correcting)
+        for file in increments
     ]
     mender = _Mender(deep=deep)
-    if deep or any(item.gaps for item in parted) or any(item.lost_before for item in increments):
-        mender.know(increments, parted)
-    for increment, found in zip(increments, parted, strict=True):
-        mender.file(increment, found)
+    if (
+        deep
+        or any(file.gaps for file in all_regions)
+        or any(file.lost_before for file in increments)
+    ):
+        mender.index_files(increments, all_regions)
+    for increment, file_regions in zip(increments, all_regions, strict=True):
+        mender.file(increment, file_regions)
     return mender.mending
 
 
 class _Mender:
+    """Processes the increments in load order, and tracks which data is lost so far."""
+
     def __init__(self, *, deep: bool) -> None:
         self.mending = MendedFiles()
         self._after_loss = deep
         self._deep = deep
         self._queues: set[bytes] = set()
         """The key prefixes of BullMQ and Bull queues."""
-        self._touched: dict[tuple[int, bytes], bool] = {}
+        self._mention_cache: dict[tuple[int, bytes], bool] = {}
 
-    def know(self, increments: Sequence[Increment], parted: Sequence[Regions]) -> None:
+    def index_files(self, increments: Sequence[Increment], all_regions: Sequence[Regions]) -> None:
         """Collect the queues, the databases, and the database of each key prefix."""
-        for item in increments:
-            self._queues.update(queues_in(item.text, item.start))
-        seen = set[int]().union(*(selected(item.text) for item in increments))
-        self.mending.databases = Databases(seen)
+        for file in increments:
+            self._queues.update(queues_in(file.text, file.start))
+        selected_dbs = set[int]().union(*(selected(file.text) for file in increments))
+        self.mending.databases = Databases(selected_dbs)
         if self.mending.databases.only is not None:
             return
-        for increment, found in zip(increments, parted, strict=True):
-            self._learn_databases(increment, found)
+        for increment, file_regions in zip(increments, all_regions, strict=True):
+            self._learn_databases(increment, file_regions)
 
-    def _learn_databases(self, increment: Increment, found: Regions) -> None:
-        for span in found.kept:
-            db = 0 if span is found.kept[0] else None
+    def _learn_databases(self, increment: Increment, file_regions: Regions) -> None:
+        for span in file_regions.kept:
+            db = 0 if span is file_regions.kept[0] else None
             for unit in units(increment.text, span.start, span.end):
                 for command in unit.commands:
                     db = _db_after_command(command.words, db)
                     if db is not None and len(command.words) > 1:
                         self.mending.databases.learn(command.words[1], db)
 
-    def file(self, increment: Increment, found: Regions) -> None:
+    def file(self, increment: Increment, file_regions: Regions) -> None:
         """Decide what is kept of one file."""
         writer = _Writer(self, increment)
         self._after_loss = self._after_loss or increment.lost_before
-        for number, span in enumerate(found.kept):
+        for number, span in enumerate(file_regions.kept):
             is_first = number == 0
             if not is_first:
                 self._after_loss = True
@@ -256,19 +263,19 @@ class _Mender:
                 writer.walk(span, 0 if is_first else None, find_repeats=self._deep)
             self.mending.lost.extend(
                 bytes(increment.text[gap.start : min(gap.end, gap.start + GAP_BYTES)])
-                for gap in found.gaps
+                for gap in file_regions.gaps
                 if gap.start == span.end
             )
-        self._after_loss = self._after_loss or bool(found.gaps)
+        self._after_loss = self._after_loss or bool(file_regions.gaps)
         self.mending.files.append(
             MendedFile(
                 increment.name,
-                found.size - increment.start,
-                found.gaps,
+                file_regions.size - increment.start,
+                file_regions.gaps,
                 writer.pieces,
                 writer.units,
-                found.kept,
-                found.corrections,
+                file_regions.kept,
+                file_regions.corrections,
             )
         )
 
@@ -276,14 +283,14 @@ class _Mender:
         """Return whether any earlier data is lost."""
         return self._after_loss
 
-    def may_be_touched(self, key: bytes) -> bool:
+    def is_in_lost_bytes(self, key: bytes) -> bool:
         """Return whether the lost bytes mention a key."""
         lost = self.mending.lost
-        if (len(lost), key) not in self._touched:
-            if len(self._touched) >= MOST_ASKED:
-                self._touched.clear()
-            self._touched[len(lost), key] = any(key in some for some in lost)
-        return self._touched[len(lost), key]
+        if (len(lost), key) not in self._mention_cache:
+            if len(self._mention_cache) >= MOST_ASKED:
+                self._mention_cache.clear()
+            self._mention_cache[len(lost), key] = any(key in chunk for chunk in lost)
+        return self._mention_cache[len(lost), key]
 
     def is_queue(self, base: bytes) -> bool:
         """Return whether a key prefix belongs to a real BullMQ or Bull queue."""
@@ -306,8 +313,8 @@ class _Writer:
     def walk(self, span: Span, db: int | None, *, find_repeats: bool) -> None:
         """Keep the units of an intact region; if `db` is None, infer their database."""
         text, at = self._increment.text, span.start
-        found = regions.repeats(text, span.start, span.end) if find_repeats else ()
-        repeats = [Span(*item) for item in found]
+        ranges = regions.repeats(text, span.start, span.end) if find_repeats else ()
+        repeats = [Span(*bounds) for bounds in ranges]
         if db is None:
             db = self._infer_database(span)
             if db is not None:
@@ -320,9 +327,9 @@ class _Writer:
                 self.pieces.keep(at, unit.start)
                 at = unit.end
                 continue
-            for start, end, instead in self._edits(unit, db):
+            for start, end, replacement in self._edits(unit, db):
                 self.pieces.keep(at, start)
-                self.pieces.write(instead)
+                self.pieces.write(replacement)
                 at = end
             db = _db_after_unit(unit, db)
         self.pieces.keep(at, span.end)
@@ -354,48 +361,53 @@ class _Writer:
         edits: list[tuple[int, int, bytes]] = []
         commands = [command.words for command in unit.commands]
         for number, (start, end, words, name) in enumerate(unit.commands):
-            instead = self._replacement(unit, number, commands) if name in _POPS | _EDITS else None
-            if instead is None:
+            replacement = (
+                self._replacement(unit, number, commands) if name in _POPS | _EDITS else None
+            )
+            if replacement is None:
                 kept.append(words)
                 continue
-            kept.extend(instead)
-            edits.append((start, end, b"".join(written(*item) for item in instead)))
+            kept.extend(replacement)
+            edits.append((start, end, b"".join(written(*new_words) for new_words in replacement)))
         self._record_job_states(db or 0, kept)
         yield from edits if kept else ((unit.start, unit.end, b""),)
 
     def _replacement(
         self, unit: Unit, number: int, commands: Sequence[Words]
     ) -> tuple[Words, ...] | None:
-        """Return the replacement for a command; None to keep it."""
+        """Return the commands that replace one: empty to drop it, None to keep it."""
         words = commands[number]
         is_queue = self._mender.is_queue(jobs.split(words[1])[0])
         if is_queue and jobs.is_blind(words):
-            instead = jobs.explicit(words, commands)
-            if instead is None:
+            replacement = jobs.explicit(words, commands)
+            if replacement is None:
                 self._note(unit, number, "which job it popped depends on lost data")
                 return ()
             self._mender.mending.explicit += 1
-            return instead
+            return replacement
         if words[0].upper() in _EDITS and self._depends_on_lost(words, is_queue=is_queue):
             self._note(unit, number, "its result depends on lost data")
             return ()
         return None
 
     def _depends_on_lost(self, words: Words, *, is_queue: bool) -> bool:
-        """Return whether lost bytes name the key; BullMQ renames a state to pause a queue."""
+        """Return whether the lost bytes mention the command's key.
+
+        A queue's own keys are exempt, because BullMQ pauses a queue by renaming `wait`.
+        """
         is_state = is_queue and jobs.split(words[1])[1] in jobs.PARTS
-        return not is_state and self._mender.may_be_touched(words[1])
+        return not is_state and self._mender.is_in_lost_bytes(words[1])
 
     def _record_job_states(self, db: int, commands: Sequence[Words]) -> None:
-        plain: list[Words] = []
-        told = self._mender.mending.told
+        pending: list[Words] = []
+        last_seen = self._mender.mending.told
         for words in commands:
             if words[0].upper() == b"SELECT":
-                told.update(jobs.told(db, plain))
-                db, plain = _db_after_command(words, db) or 0, []
+                last_seen.update(jobs.told(db, pending))
+                db, pending = _db_after_command(words, db) or 0, []
             else:
-                plain.append(words)
-        told.update(jobs.told(db, plain))
+                pending.append(words)
+        last_seen.update(jobs.told(db, pending))
 
     def _note(self, unit: Unit, number: int, why: str) -> None:
         command = unit.commands[number]

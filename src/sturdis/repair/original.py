@@ -31,7 +31,7 @@ BASES = {
     guard.SNAPSHOT: f"{guard.SINGLE_FILE}.1.base.rdb",
     guard.SINGLE_FILE: f"{guard.SINGLE_FILE}.1.base.aof",
 }
-"""The names that `forms.conversion` gives to the copies."""
+"""For each original file, the name of its copy in `appendonlydir` (see `forms.conversion`)."""
 
 READS = {
     "string": ("MGET",),
@@ -40,11 +40,11 @@ READS = {
     "zset": ("ZRANGE", 0, -1, "WITHSCORES"),
     "hash": ("HGETALL",),
 }
-"""By type, the command that reads a key whole, without the key."""
+"""For each Redis type, the command and trailing arguments that read a whole key."""
 
 
 def find(folder: Path) -> str:
-    """Return the name of the file that the folder's base is a copy of; empty: there is none."""
+    """Return the name of the file that the folder's base is a copy of; empty if none is."""
     with unreadable(folder), rights.of_owner(folder):
         for name, base in BASES.items():
             paths = folder / name, folder / guard.FOLDER / base
@@ -55,7 +55,9 @@ def find(folder: Path) -> str:
 
 
 def rebuild(name: str, folder: RepairFolder, proven: ProvenPlan, scratch: Scratch) -> Path | None:
-    """Return a file to replace `name` with; None: a server finds other data in it than planned.
+    """Build and test a repaired version of the original file `name`, and return its path.
+
+    Return None if its format would change, or if it does not load with the planned data.
 
     Raises:
         DataError: `data.no_room`.
@@ -64,29 +66,35 @@ def rebuild(name: str, folder: RepairFolder, proven: ProvenPlan, scratch: Scratc
     if not entries:
         return None
     parts = [proven.new.get(entry.name, folder.file(entry.name)) for entry in entries]
-    was, now = (_format(path) for path in (folder.path / name, parts[0]))
-    if (name == guard.SNAPSHOT and now is None) or (now and was and now != was):
+    old_format, new_format = (_format(path) for path in (folder.path / name, parts[0]))
+    if (name == guard.SNAPSHOT and new_format is None) or (
+        new_format and old_format and new_format != old_format
+    ):
         return None
-    if name == guard.SINGLE_FILE and now and not was:  # our server has rewritten it
+    # the scratch server has added an RDB preamble
+    if name == guard.SINGLE_FILE and new_format and not old_format:
         return None
     try:
         if name == guard.SINGLE_FILE:
-            made = scratch.folder(Manifest(entries[:1]), {entries[0].name: lambda: _joined(parts)})
+            rebuilt = scratch.folder(
+                Manifest(entries[:1]), {entries[0].name: lambda: _joined(parts)}
+            )
         else:
             loaded = scratch.folder(
-                proven.manifest, {one.name: part for one, part in zip(entries, parts, strict=True)}
+                proven.manifest,
+                {file.name: part for file, part in zip(entries, parts, strict=True)},
             )
             with loaded.loaded() as server:
                 changed = _read_changed(server.link, proven.plan.resolutions)
             content = {entries[0].name: lambda: _snapshot(parts[0], changed)}
-            made = scratch.folder(Manifest(entries[:1]), content)
+            rebuilt = scratch.folder(Manifest(entries[:1]), content)
         # A server writes to an increment of its own, so the tested file stays as it is.
-        with made.loaded() as server:
-            found = server.survey().counts(), server.keys()
+        with rebuilt.loaded() as server:
+            counts = server.survey().counts(), server.keys()
     except EndedError:
         return None
-    is_right = found == (proven.plan.after, proven.plan.keys_after)
-    return made.file(entries[0].name) if is_right else None
+    matches_plan = counts == (proven.plan.after, proven.plan.keys_after)
+    return rebuilt.file(entries[0].name) if matches_plan else None
 
 
 def _format(path: Path) -> servers.Format | None:
@@ -102,13 +110,13 @@ def _joined(parts: Sequence[Path]) -> Iterator[bytes]:
 
 
 Changed = dict[tuple[int, bytes], bytes]
-"""The new record of each key, by database and name; empty: the key was deleted."""
+"""The new RDB record of each key, by database and name; empty if the key was deleted."""
 
 
 def _read_changed(link: Link, resolutions: Sequence[Resolution]) -> Changed:
     """Read the keys that the repair's commands have changed."""
     changed: Changed = {}
-    for db, key in dict.fromkeys((one.db, one.words[1]) for one in resolutions):
+    for db, key in dict.fromkeys((fix.db, fix.words[1]) for fix in resolutions):
         kind = text(ask(link, (("SELECT", db), ("TYPE", key)))[1])
         changed[db, key] = b""
         if kind in READS:
@@ -124,43 +132,43 @@ def _snapshot(base: Path, changed: Changed) -> Iterator[bytes]:
         yield from _joined([base])
         return
     with base.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
-        found = salvage.salvage(data)
+        salvaged = salvage.salvage(data)
         outdated = {
             record.start
-            for run in found.runs
+            for run in salvaged.runs
             for record in databases.keys(data, run)
             if (run.database, record.key) in changed
         }
-        runs, _dropped = databases.without(data, found.runs, outdated)
+        runs, _dropped = databases.without(data, salvaged.runs, outdated)
         added: dict[int, list[bytes]] = {}
         for (db, _key), record in changed.items():
             if record:
                 added.setdefault(db, []).append(record)
-        yield from writer.write(data, replace(found, runs=tuple(runs)), added)
+        yield from writer.write(data, replace(salvaged, runs=tuple(runs)), added)
 
 
 def put_back(backup: Path, folder: Path) -> None:
-    """Give a folder the original file of its backup again, if the repair had one to replace."""
+    """Restore the `dump.rdb` or single AOF from a backup, if the base was a copy of it."""
     if name := find(backup):
         put(backup / name, folder / name)
 
 
 def put(source: Path, place: Path) -> None:
-    """Replace a file atomically. It keeps its mode, and its time, which dates its data.
+    """Replace a file atomically, keeping its mode and the mtime that shows its data's age.
 
     Raises:
         DataError: `data.not_writable` or `data.changed`.
     """
     folder = place.parent
-    beside = folder / f"temp-{place.name}"
+    temporary = folder / f"temp-{place.name}"
     with unwritable(folder):
         with rights.of_owner(source.parent):
             content = source.open("rb")
         with content, rights.of_owner(folder):
-            beside.unlink(missing_ok=True)
-            copies.copy_verified(content, beside)
+            temporary.unlink(missing_ok=True)
+            copies.copy_verified(content, temporary)
             if place.exists():
-                shutil.copystat(place, beside)
-            copies.give_to_owner(folder, beside)
-            beside.replace(place)
+                shutil.copystat(place, temporary)
+            copies.give_to_owner(folder, temporary)
+            temporary.replace(place)
             local_files.sync_folder(folder)

@@ -32,7 +32,7 @@ class FilePlan:
     kept: int
     """Bytes kept."""
     units: int
-    """Units kept after its first gap, or after a loss in an earlier file."""
+    """Commands or transactions kept after its first gap, or after a loss in an earlier file."""
     added: int
     """Bytes added."""
     corrected: int = 0
@@ -44,9 +44,9 @@ class Losses:
     """The losses that the readable data reveals."""
 
     jobs: Mapping[str, int] = field(default_factory=dict)
-    """By queue, jobs without data that a state or the lost bytes still mention."""
+    """By queue, the number of jobs whose data is lost but whose ID is still readable."""
     keys: Mapping[int, int] = field(default_factory=dict)
-    """By database, keys of the base that cannot be read."""
+    """By database, the number of keys in the base that cannot be read."""
     names: tuple[str, ...] = ()
     """The readable key names in lost regions of the base."""
 
@@ -68,14 +68,15 @@ class Plan:
     explicit: int
     """Pops by position that were rewritten to name their job."""
     duplicates: int
-    """Duplicate units that were dropped."""
+    """The number of duplicate commands or transactions that were dropped."""
     notes: tuple[Note, ...]
     """Commands that were dropped because their effect depends on lost data."""
     unnoted: int
+    """The number of further dropped commands, which `notes` does not list."""
     undecided: tuple[str, ...]
     """Notes on jobs and files that the user must decide about."""
     signs: tuple[str, ...]
-    """Inconsistencies among the jobs once every intact unit is applied."""
+    """Inconsistencies among the jobs once every intact write is applied."""
     refused: tuple[str, ...]
     """The server's log messages about commands that it rejected while loading."""
     before: Counts
@@ -124,13 +125,13 @@ Chunks = Callable[[], Iterator[bytes]]
 
 @dataclass(frozen=True)
 class FolderParts:
-    """One reading of a folder, with the content of its files."""
+    """One candidate file set of a folder, with the content of its files."""
 
     files: FileSet
     texts: Mapping[bytes, bytes]
     """The content of each file, by name."""
     snapshot: Snapshot | None
-    """The RDB that the base begins with; None: there is no base, or it is no RDB."""
+    """The RDB that the base begins with; None if the base is missing or is not an RDB."""
     correcting: bool = True
     """Whether to correct single wrong bytes in commands."""
 
@@ -153,7 +154,7 @@ class Draft:
 
     @property
     def new(self) -> tuple[bytes, ...]:
-        """Names that the folder does not have yet."""
+        """The names of the files that the repair creates."""
         return tuple(name for name, old in self.former.items() if name != old)
 
     @property
@@ -175,25 +176,25 @@ class Draft:
         Servers ignore whatever follows the number in a count or length line.
         """
         kinds = {gap.kind for file in self.mending.files for gap in file.gaps}
-        is_led = not self.parts.files.problem and self.base in _LOADABLE
-        return is_led and GapKind.CORRUPT in kinds and GapKind.DUPLICATE not in kinds
+        can_start_loading = not self.parts.files.problem and self.base in _LOADABLE
+        return can_start_loading and GapKind.CORRUPT in kinds and GapKind.DUPLICATE not in kinds
 
     @property
     def lost(self) -> int:
-        """Bytes that cannot be read."""
-        found = self.snapshot.found if self.snapshot else None
-        losses = found.losses if found else ()
+        """The number of bytes that cannot be read."""
+        salvaged = self.snapshot.found if self.snapshot else None
+        losses = salvaged.losses if salvaged else ()
         gaps = itertools.chain.from_iterable(file.gaps for file in self.mending.files)
         return sum(gap.size for gap in gaps) + sum(loss.end - loss.start for loss in losses)
 
 
 def make_draft(parts: FolderParts, arities: Mapping[bytes, int], *, deep: bool = False) -> Draft:
-    """Build the candidate repair for one reading.
+    """Build the candidate repair for one file set.
 
     Args:
-        parts: The reading, and its files.
+        parts: The file set, and the content of its files.
         arities: Commands that the server knows, as for `aof/scan.run`.
-        deep: Examine every unit, for damage that leaves all units valid.
+        deep: Also look for damage that leaves the syntax valid, such as duplicated writes.
     """
     files = _ensure_increment(parts.files)
     texts = list(_increments(files, parts))
@@ -254,7 +255,7 @@ def _base_state(files: FileSet, snapshot: Snapshot | None, mended: MendedFiles) 
 
 
 def _is_misnamed(base: ManifestEntry | None) -> bool:
-    """Return whether a base of commands is named as an RDB, which the guard refuses."""
+    """Return whether a base of commands is named `.rdb`, which the startup guard refuses."""
     return base is not None and base.name.endswith(b".rdb")
 
 
@@ -280,7 +281,7 @@ def safe_cut(draft: Draft) -> tuple[Manifest, Mapping[bytes, Chunks | bytes]] | 
             beginning = Span(0, file.gaps[0].start)
             contents[name] = functools.partial(regions.slices, texts[name], beginning)
             break
-    entries = tuple(item for item in files.loaded if item.name in contents)
+    entries = tuple(entry for entry in files.loaded if entry.name in contents)
     return Manifest(entries), contents
 
 
@@ -312,9 +313,11 @@ def but_torn_ends(draft: Draft) -> Mapping[bytes, Chunks | bytes]:
 
 def read_over(file: mending.MendedFile, becomes: str) -> FilePlan:
     """Return the plan of a file whose wrong bytes a server ignores."""
-    cut = tuple(gap for gap in file.gaps if gap.kind is not GapKind.CORRUPT)
-    wrong = len(file.gaps) - len(cut) + len(file.corrections)
-    return FilePlan(file.name, becomes, cut, file.size - sum(gap.size for gap in cut), 0, 0, wrong)
+    dropped = tuple(gap for gap in file.gaps if gap.kind is not GapKind.CORRUPT)
+    corrected = len(file.gaps) - len(dropped) + len(file.corrections)
+    return FilePlan(
+        file.name, becomes, dropped, file.size - sum(gap.size for gap in dropped), 0, 0, corrected
+    )
 
 
 _JOB_ID = re.compile(rb":([0-9]{1,%d})(?=\r\n|[:\"])" % LONGEST_ID)
@@ -323,19 +326,19 @@ _JOB_ID = re.compile(rb":([0-9]{1,%d})(?=\r\n|[:\"])" % LONGEST_ID)
 
 def named_ids(lost: Sequence[bytes], bases: Sequence[bytes]) -> dict[bytes, set[bytes]]:
     """Return the job IDs that the lost bytes mention, by queue prefix."""
-    found: dict[bytes, set[bytes]] = {base: set() for base in bases}
+    ids_by_queue: dict[bytes, set[bytes]] = {base: set() for base in bases}
     lengths = {len(base) for base in bases}
-    for some in lost:
-        for job in _JOB_ID.finditer(some):
+    for chunk in lost:
+        for match in _JOB_ID.finditer(chunk):
             for length in lengths:
-                base = some[max(0, job.start() - length) : job.start()]
-                if base in found:
-                    found[base].add(job[1])
-    return found
+                base = chunk[max(0, match.start() - length) : match.start()]
+                if base in ids_by_queue:
+                    ids_by_queue[base].add(match[1])
+    return ids_by_queue
 
 
 NAMES = 1_000
-"""Most lost keys that are listed."""
+"""Maximum number of lost keys that are listed by name."""
 
 
 def losses(
@@ -349,31 +352,31 @@ def losses(
     Args:
         draft: The candidate repair.
         now: The queues after loading it.
-        named: As `named_ids` returns them.
-        told: Each job's last state according to the kept units.
+        named: The job IDs that the lost bytes mention, by queue prefix.
+        told: Each job's last state according to the surviving writes.
     """
-    found = draft.snapshot.found if draft.snapshot else None
-    unread = snapshots.lost_keys(found.losses) if found else {}
+    salvaged = draft.snapshot.found if draft.snapshot else None
+    lost_keys = snapshots.lost_keys(salvaged.losses) if salvaged else {}
     by_queue: dict[tuple[int, bytes], set[bytes]] = {}
-    for db, key in unread:
+    for db, key in lost_keys:
         base, part = jobs.split(key)
         by_queue.setdefault((db, base), set()).add(part)
     lost: dict[str, int] = {}
     for queue in now.queues:
         placed = set().union(*queue.states.values()) - {b""}
-        without = {job for job in placed if job not in queue.hashes or job in queue.without_data}
+        lost_ids = {job for job in placed if job not in queue.hashes or job in queue.without_data}
         others = (named.get(queue.base, set()) | by_queue.get((queue.db, queue.base), set())) - {
             *queue.hashes, *jobs.PARTS,
         }  # fmt: skip
-        without |= {
+        lost_ids |= {
             job
             for job in others
             if (last := told.get(Job(queue.db, queue.base, job))) is None or last.state != REMOVED
         }
-        count = sum(not queue.is_marker(job) for job in without)
+        count = sum(not queue.is_marker(job) for job in lost_ids)
         if count:
             lost[jobs.key_name(queue.db, queue.base)] = count
-    names = tuple(jobs.key_name(*place) for place in itertools.islice(unread, NAMES))
+    names = tuple(jobs.key_name(*place) for place in itertools.islice(lost_keys, NAMES))
     return Losses(lost, draft.snapshot.missing if draft.snapshot else {}, names)
 
 

@@ -1,4 +1,4 @@
-"""Plans a repair: finds a draft that a server loads, appends corrections, and tests the result."""
+"""Plans a repair: finds a draft (a candidate repair) that loads, corrects its jobs, tests it."""
 
 import os
 import re
@@ -28,7 +28,7 @@ from sturdis.scratch import EndedError
 Tell = Callable[[CopyProgress], None]
 
 ALIKE = 3
-"""Most readings of equal rank that are compared by their unreadable bytes."""
+"""Maximum number of equally ranked file sets that are compared by their unreadable bytes."""
 
 _LOG_PREFIX = re.compile(r"[0-9]+:[A-Z] [0-9]{1,2} [A-Z][a-z]{2} [0-9]{4} [0-9:.]{12} [#*.-] ")
 """The prefix of each line in a server's log."""
@@ -55,7 +55,7 @@ class _Outcome(NamedTuple):
 
 
 class Planner:
-    """Finds the draft that a server loads, and what has to be appended to it.
+    """Finds a draft that a server loads, and the commands that make its queues consistent.
 
     Args:
         folder: The folder that is repaired.
@@ -91,27 +91,27 @@ class Planner:
         doubtful: ProvenPlan | None = None
         for draft in self._drafts():
             try:
-                found = self._prove_best_variant(draft)
+                proven = self._prove_best_variant(draft)
             except DataError as error:
                 if error.code != "data.not_proven":
                     raise
                 refusals.append(error)
                 continue
-            if not (found.plan.signs and draft.parts.files.undecided):
-                return found
-            doubtful = doubtful or found
+            if not (proven.plan.signs and draft.parts.files.undecided):
+                return proven
+            doubtful = doubtful or proven
         if doubtful is not None:
             return doubtful
         raise refusals[0]
 
     def _drafts(self) -> Iterator[Draft]:
-        """Yield a draft for each of the best-ranked readings, best first."""
+        """Yield a draft for each of the best-ranked file sets, best first."""
         readings = self._contents.readings
         first = readings[0]
-        alike = [reading for reading in readings if reading.rank == first.rank][:ALIKE]
+        tied = [reading for reading in readings if reading.rank == first.rank][:ALIKE]
         drafts = [self._draft(first)]
-        while drafts[-1].lost and len(drafts) < len(alike):
-            drafts.append(self._draft(alike[len(drafts)]))
+        while drafts[-1].lost and len(drafts) < len(tied):
+            drafts.append(self._draft(tied[len(drafts)]))
         yield from sorted(drafts, key=lambda draft: draft.lost)
         tried = [draft.parts.files for draft in drafts]
         others = (reading for reading in readings if reading not in tried)
@@ -132,21 +132,21 @@ class Planner:
         """
         if not any(file.corrections for file in draft.mending.files):
             return self._prove_draft(draft)
-        found: ProvenPlan | DataError
+        corrected: ProvenPlan | DataError
         try:
-            found = self._prove_draft(draft)
+            corrected = self._prove_draft(draft)
         except DataError as error:
             if error.code != "data.not_proven":
                 raise
-            found = error
-        if isinstance(found, ProvenPlan) and not found.plan.signs:
-            return found
-        other = self._prove_uncorrected(draft.parts.files)
-        if other and (isinstance(found, DataError) or not other.plan.signs):
-            return other
-        if isinstance(found, DataError):
-            raise found
-        return found
+            corrected = error
+        if isinstance(corrected, ProvenPlan) and not corrected.plan.signs:
+            return corrected
+        uncorrected = self._prove_uncorrected(draft.parts.files)
+        if uncorrected and (isinstance(corrected, DataError) or not uncorrected.plan.signs):
+            return uncorrected
+        if isinstance(corrected, DataError):
+            raise corrected
+        return corrected
 
     def _prove_uncorrected(self, files: FileSet) -> ProvenPlan | None:
         """Test the files without byte corrections; None if that fails."""
@@ -190,63 +190,65 @@ class Planner:
         Raises:
             DataError: `data.not_proven` or `data.no_room`.
         """
-        if draft.may_be_read_over and (found := self._plan_rewrite(draft)):
-            return found
-        scratch, now = self._load_draft(draft)
-        odd = [*(f"in two states: {job}" for job in now.doubled()), *now.taken()]
-        signs = (*odd, *self._refused)
+        if draft.may_be_read_over and (rewritten := self._plan_rewrite(draft)):
+            return rewritten
+        scratch, survey = self._load_draft(draft)
+        conflicts = [*(f"in two states: {job}" for job in survey.doubled()), *survey.taken()]
+        signs = (*conflicts, *self._refused)
         if not draft.is_whole:
-            return self._resolve_and_prove(draft, scratch, now, signs)
-        deeper = self._prove_deep(draft, now, signs) if signs else None
-        return deeper or self._proven_plan(draft, scratch, (now, now), _Outcome())
+            return self._resolve_and_prove(draft, scratch, survey, signs)
+        deep_plan = self._prove_deep(draft, survey, signs) if signs else None
+        return deep_plan or self._proven_plan(draft, scratch, (survey, survey), _Outcome())
 
     def _plan_rewrite(self, draft: Draft) -> ProvenPlan | None:
         """Plan to let a server load and rewrite the files as they are; None if that loses data."""
         self._report_step("loading the files as they are")
         files = draft.parts.files
         scratch = self._scratch_folder(Manifest(files.loaded), repair_plan.but_torn_ends(draft))
-        made = self._rewrite(draft, scratch)
-        if made is None:
+        rewritten = self._rewrite(draft, scratch)
+        if rewritten is None:
             scratch.remove()
             return None
-        manifest, now = made
-        anew = filesets.written_anew(files, self._contents.texts)
+        manifest, survey = rewritten
+        new_entries = filesets.written_anew(files, self._contents.texts)
         new = {
             entry.name: scratch.file(old.name)
-            for entry, old in zip(anew, manifest.loaded, strict=True)
+            for entry, old in zip(new_entries, manifest.loaded, strict=True)
         }
-        places = {_text(old.name): _text(anew[old is not files.base].name) for old in files.loaded}
+        new_names = {
+            _text(old.name): _text(new_entries[old is not files.base].name) for old in files.loaded
+        }
         plans = (
-            repair_plan.read_over(file, places[file.name])
+            repair_plan.read_over(file, new_names[file.name])
             for file in draft.mending.files
             if file.changed
         )
-        plan = self._plan(draft, (self._survey_truncated(draft), now), _Outcome())
+        plan = self._plan(draft, (self._survey_truncated(draft), survey), _Outcome())
         plan = replace(plan, files=tuple(plans), explicit=0, notes=(), unnoted=0, refused=())
-        return ProvenPlan(plan, Manifest(anew), new)
+        return ProvenPlan(plan, Manifest(new_entries), new)
 
     def _rewrite(self, draft: Draft, scratch: ScratchFolder) -> tuple[Manifest, QueueSurvey] | None:
         """Let a server load and rewrite the files; None if it fails or loses data."""
         try:
             with scratch.loaded() as server:
-                now = server.survey()
-                if server.refused() or any(now.doubled()):
+                survey = server.survey()
+                if server.refused() or any(survey.doubled()):
                     return None
-                self._require_readable(draft, server, now)
-                made = server.rewrite()
+                self._require_readable(draft, server, survey)
+                manifest = server.rewrite()
             with scratch.loaded() as server:
-                is_same = server.survey().counts() == now.counts()
+                is_same = server.survey().counts() == survey.counts()
         except (EndedError, DataError):
             return None
-        return (made, now) if made and is_same else None
+        return (manifest, survey) if manifest and is_same else None
 
     def _prove_deep(
-        self, draft: Draft, now: QueueSurvey, signs: tuple[str, ...]
+        self, draft: Draft, survey: QueueSurvey, signs: tuple[str, ...]
     ) -> ProvenPlan | None:
         """Look for damage that leaves the syntax valid; None if there is none to repair."""
         self._report_step("reading each command")
         deep = self._draft(draft.parts.files, deep=True)
-        if not deep.mending.duplicates and not any(now.doubled()) and not any(now.taken()):
+        if not deep.mending.duplicates and not any(survey.doubled()) and not any(survey.taken()):
             return None
         try:
             return self._resolve_and_prove(deep, *self._load_draft(deep), signs)
@@ -256,17 +258,19 @@ class Planner:
             return None
 
     def _resolve_and_prove(
-        self, draft: Draft, scratch: ScratchFolder, now: QueueSurvey, signs: tuple[str, ...]
+        self, draft: Draft, scratch: ScratchFolder, survey: QueueSurvey, signs: tuple[str, ...]
     ) -> ProvenPlan:
         """Resolve the job conflicts, and test the result."""
         before = self._survey_truncated(draft)
-        told = draft.mending.told
-        named = repair_plan.named_ids(draft.mending.lost, [queue.base for queue in now.queues])
-        highest = {base: Numbers.of(ids) for base, ids in named.items()}
+        last_seen = draft.mending.told
+        lost_ids = repair_plan.named_ids(
+            draft.mending.lost, [queue.base for queue in survey.queues]
+        )
+        highest = {base: Numbers.of(ids) for base, ids in lost_ids.items()}
         resolved = Resolved((), ())
         if signs or not draft.is_complete:
-            resolved = jobs.resolve(before, now, told, highest)
-        losses = repair_plan.losses(draft, now, named, told)
+            resolved = jobs.resolve(before, survey, last_seen, highest)
+        losses = repair_plan.losses(draft, survey, lost_ids, last_seen)
         try:
             after = self._prove(draft, scratch, resolved)
         except DataError:
@@ -289,7 +293,7 @@ class Planner:
             raise self._load_error(str(error)) from error
 
     def _newer_part(self, draft: Draft) -> str:
-        """Return which part of an intact base a newer server wrote; empty: none."""
+        """Describe the part of an intact base that only a newer server reads; empty if none."""
         base = draft.parts.files.base
         if base is None or base.name not in self._contents.verdicts:
             return ""
@@ -301,11 +305,11 @@ class Planner:
     def _scratch_folder(
         self, manifest: Manifest, contents: Mapping[bytes, Chunks | bytes]
     ) -> ScratchFolder:
-        placed = {
-            name: self._folder.file(one) if isinstance(one, bytes) else one
-            for name, one in contents.items()
+        sources = {
+            name: self._folder.file(content) if isinstance(content, bytes) else content
+            for name, content in contents.items()
         }
-        return self._scratch.folder(manifest, placed)
+        return self._scratch.folder(manifest, sources)
 
     def _survey_truncated(self, draft: Draft) -> QueueSurvey | None:
         """Survey the queues after truncating at the first damage; None if that does not load."""
@@ -335,10 +339,10 @@ class Planner:
                 after = server.survey()
                 server.mark()
             with scratch.loaded() as server:
-                is_there, again = server.unmark(), server.survey()
-                is_same = is_there and again.counts() == after.counts()
+                has_test_key, reloaded = server.unmark(), server.survey()
+                is_same = has_test_key and reloaded.counts() == after.counts()
                 if is_same:
-                    self._require_readable(draft, server, again)
+                    self._require_readable(draft, server, reloaded)
         except EndedError as error:
             raise self._load_error(str(error)) from error
         scratch.cut_last(size)
@@ -348,15 +352,15 @@ class Planner:
             raise self._load_error("the data differs after a test write and a restart")
         return after
 
-    def _require_readable(self, draft: Draft, server: ScratchServer, now: QueueSurvey) -> None:
+    def _require_readable(self, draft: Draft, server: ScratchServer, survey: QueueSurvey) -> None:
         """Check that the result contains everything readable in the files.
 
         Raises:
             DataError: `data.not_proven`.
         """
-        said = Readable()
+        expected = Readable()
         for file in draft.mending.files:
-            said.read(
+            expected.read(
                 self._contents.texts.get(file.name.encode(errors="surrogateescape"), b""), file.kept
             )
         base, snapshot = draft.parts.files.base, draft.snapshot
@@ -365,13 +369,13 @@ class Planner:
             if (base and snapshot)
             else ()
         )
-        missing = list(said.missing(server.existing, records))
-        again = list(said.again(now))
-        if not missing and not again:
+        missing = list(expected.missing(server.existing, records))
+        rerun = list(expected.again(survey))
+        if not missing and not rerun:
             return
-        counted = readable.by_queue(missing, now)
-        what = [f"{count} keys of {name}" for name, count in counted.items()]
-        shown = ", ".join([*what, *(f"{job} would run again" for job in again)][:3])
+        counted = readable.by_queue(missing, survey)
+        differences = [f"{count} keys of {name}" for name, count in counted.items()]
+        shown = ", ".join([*differences, *(f"{job} would run again" for job in rerun)][:3])
         raise DataError(
             "data.not_proven",
             f"a repair of {self._folder.path} would not keep all that can be read",
@@ -384,20 +388,20 @@ class Planner:
         draft: Draft,
         scratch: ScratchFolder,
         surveys: tuple[QueueSurvey | None, QueueSurvey],
-        decided: _Outcome,
+        outcome: _Outcome,
     ) -> ProvenPlan:
         new = {name: scratch.file(name) for name in draft.new}
         sizes = {name: path.stat().st_size for name, path in new.items()}
-        plan = self._plan(draft, surveys, decided)
+        plan = self._plan(draft, surveys, outcome)
         plan = replace(plan, files=tuple(repair_plan.file_plans(draft, sizes)))
         return ProvenPlan(plan, draft.manifest, new)
 
     def _plan(
-        self, draft: Draft, surveys: tuple[QueueSurvey | None, QueueSurvey], decided: _Outcome
+        self, draft: Draft, surveys: tuple[QueueSurvey | None, QueueSurvey], outcome: _Outcome
     ) -> Plan:
         """Return the plan, without its file plans."""
         before, after = surveys
-        resolved, losses, signs = decided
+        resolved, losses, signs = outcome
         mending, files = draft.mending, draft.parts.files
         return Plan(
             folder=str(self._folder.path),

@@ -35,7 +35,7 @@ _WRITING = frozenset(
 
 _EXPIRING = frozenset(b"EXPIRE EXPIREAT GETEX PEXPIRE PEXPIREAT PSETEX SETEX".split())
 _EXPIRY = frozenset((b"EX", b"EXAT", b"KEEPTTL", b"PX", b"PXAT"))
-"""Options of SET."""
+"""Options of SET that set or keep a TTL."""
 _FINISHED = frozenset((*jobs.FINISHED, REMOVED))
 
 _KEYLESS_WRITES = frozenset((b"SFLUSH", b"SWAPDB", b"TRIMSLOTS"))
@@ -57,6 +57,7 @@ class Readable:
     keys: dict[int, dict[bytes, Last]] = field(default_factory=dict)
     """The last state of each key, by database."""
     told: dict[Job, JobLastSeen] = field(default_factory=dict)
+    """Each job's last state according to the readable commands."""
     unplaced: set[bytes] = field(default_factory=set)
     """The arguments, keys included, of commands whose database is unknown."""
     flushed: set[int] = field(default_factory=set)
@@ -69,16 +70,16 @@ class Readable:
         for number, span in enumerate(kept):
             db = None if number else 0
             for unit in units(text, span.start, span.end):
-                plain: list[Words] = []
+                pending: list[Words] = []
                 for command in unit.commands:
                     if command.name == b"SELECT" and command.words[1].isdigit():
-                        self.told.update(jobs.told(db or 0, plain if db is not None else ()))
-                        db, plain = int(command.words[1]), []
+                        self.told.update(jobs.told(db or 0, pending if db is not None else ()))
+                        db, pending = int(command.words[1]), []
                         continue
-                    plain.append(command.words)
+                    pending.append(command.words)
                     self._track(db, command.name, command.words)
                 if db is not None:
-                    self.told.update(jobs.told(db, plain))
+                    self.told.update(jobs.told(db, pending))
 
     def _track(self, db: int | None, name: bytes, words: Words) -> None:
         if name in (b"FLUSHALL", b"FLUSHDB"):
@@ -91,20 +92,22 @@ class Readable:
         if db is None:
             self.unplaced.update(words[1:])
             return
-        known = self.keys.setdefault(db, {})
+        key_states = self.keys.setdefault(db, {})
         if name in (b"DEL", b"UNLINK"):
-            known.update(dict.fromkeys(words[1:], Last.GONE))
+            key_states.update(dict.fromkeys(words[1:], Last.GONE))
         elif name in _WRITING or (name == b"SET" and not _expires(words)):
             for key in words[1::2] if name == b"MSET" else words[1:2]:
-                is_new = name in (b"SET", b"MSET") or known.get(key) is not Last.EXPIRING
-                known[key] = Last.THERE if is_new else Last.EXPIRING
+                is_persistent = (
+                    name in (b"SET", b"MSET") or key_states.get(key) is not Last.EXPIRING
+                )
+                key_states[key] = Last.THERE if is_persistent else Last.EXPIRING
         elif name in _EXPIRING or name == b"SET":
-            known[words[1]] = Last.EXPIRING
+            key_states[words[1]] = Last.EXPIRING
         elif name in _MANY_KEYS or name not in KNOWN:
-            known.update(dict.fromkeys(words[1:], Last.OPEN))
+            key_states.update(dict.fromkeys(words[1:], Last.OPEN))
         else:
             # a command may write to its first key, its second, or the one after STORE
-            known.update(dict.fromkeys((*words[1:3], words[-1]), Last.OPEN))
+            key_states.update(dict.fromkeys((*words[1:3], words[-1]), Last.OPEN))
 
     def missing(
         self, existing: Existing, base: Iterable[tuple[int, Record]]
@@ -118,17 +121,19 @@ class Readable:
         if not self.is_certain:
             return
         wrong: set[tuple[int, bytes]] = set()
-        for db, known in self.keys.items():
+        for db, key_states in self.keys.items():
             for last in (Last.THERE, Last.GONE):
-                said = [key for key, one in known.items() if one is last]
-                for some in _batches(said):
-                    found = existing(db, some)
-                    odd = found if last is Last.GONE else set(some) - found
-                    wrong.update((db, key) for key in odd if self._is_checkable(key))
+                expected = [key for key, state in key_states.items() if state is last]
+                for batch in _batches(expected):
+                    present = existing(db, batch)
+                    mismatched = present if last is Last.GONE else set(batch) - present
+                    wrong.update((db, key) for key in mismatched if self._is_checkable(key))
         for db, keys in _base_key_batches(base, self.flushed, wrong):
-            old = [key for key in keys if key not in self.keys.get(db, {})]
-            found = existing(db, old) if old else frozenset()
-            wrong.update((db, key) for key in old if key not in found and self._is_checkable(key))
+            base_only = [key for key in keys if key not in self.keys.get(db, {})]
+            present = existing(db, base_only) if base_only else frozenset()
+            wrong.update(
+                (db, key) for key in base_only if key not in present and self._is_checkable(key)
+            )
         yield from sorted(wrong)
 
     def _is_checkable(self, key: bytes) -> bool:

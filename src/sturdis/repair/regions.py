@@ -1,8 +1,8 @@
 """Finds the intact regions of one incremental file, resynchronising after corruption.
 
-After an invalid byte, the search continues at the next offset where a run of complete units begins.
-It skips complete arguments, so that a command embedded in a job's data is not mistaken for a real
-one: docs/decisions/repair.md#resynchronisation.
+After an invalid byte, the search continues at the next offset where a run of complete units
+(commands or transactions) begins. It skips complete arguments, so that a command embedded in a
+job's data is not mistaken for a real one: docs/decisions/repair.md#resynchronisation.
 """
 
 import mmap
@@ -24,8 +24,11 @@ BEHIND = 4 << 20
 """How far back to search for the original of a duplicated region, in bytes."""
 
 SAMPLE = 64
+"""Bytes after a gap that are searched for earlier in the file, to detect a duplicate."""
 TRIES = 16
+"""Maximum number of earlier occurrences of that sample that are compared in full."""
 STEP = 1 << 14
+"""Bytes that are compared at a time."""
 
 
 def end_of_copy(text: bytes, end: int, start: int, least: int) -> int | None:
@@ -59,7 +62,7 @@ def repeats(text: bytes, start: int, end: int) -> Iterator[tuple[int, int]]:
 
     A repeated transaction with an event proves it, because event IDs are unique.
     """
-    seen: dict[int, int] = {}
+    first_offsets: dict[int, int] = {}
     bounds: list[int] = []
     until = start
     for unit in units.units(text, start, end):
@@ -68,7 +71,7 @@ def repeats(text: bytes, start: int, end: int) -> Iterator[tuple[int, int]]:
             continue
         if jobs.event([command.words for command in unit.commands]) is None:
             continue
-        first = seen.setdefault(hash(text[unit.start : unit.end]), unit.start)
+        first = first_offsets.setdefault(hash(text[unit.start : unit.end]), unit.start)
         if first < unit.start:
             shift = unit.start - first
             before = min(_same_before(text, unit.start, shift), unit.start - until)
@@ -84,11 +87,11 @@ def _same_before(text: bytes, start: int, shift: int) -> int:
     same = 0
     while same < shift and start - same - shift > 0:
         size = min(STEP, shift - same, start - same - shift)
-        here = text[start - same - size : start - same]
-        there = text[start - same - size - shift : start - same - shift]
-        if here != there:
-            pairs = zip(reversed(here), reversed(there), strict=True)
-            return same + next(n for n, (one, other) in enumerate(pairs) if one != other)
+        later = text[start - same - size : start - same]
+        earlier = text[start - same - size - shift : start - same - shift]
+        if later != earlier:
+            pairs = zip(reversed(later), reversed(earlier), strict=True)
+            return same + next(n for n, (left, right) in enumerate(pairs) if left != right)
         same += size
     return same
 
@@ -98,11 +101,11 @@ def _same_after(text: bytes, start: int, shift: int) -> int:
     same = 0
     while same < shift and start + same < len(text):
         size = min(STEP, shift - same, len(text) - start - same)
-        here = text[start + same : start + same + size]
-        there = text[start + same - shift : start + same - shift + size]
-        if here != there:
-            pairs = zip(here, there, strict=True)
-            return same + next(n for n, (one, other) in enumerate(pairs) if one != other)
+        later = text[start + same : start + same + size]
+        earlier = text[start + same - shift : start + same - shift + size]
+        if later != earlier:
+            pairs = zip(later, earlier, strict=True)
+            return same + next(n for n, (left, right) in enumerate(pairs) if left != right)
         same += size
     return same
 
@@ -112,7 +115,7 @@ Text = bytes
 
 CHUNK = 1 << 20
 ENOUGH_UNITS = 8
-"""This many consecutive units are no coincidence, whatever follows them."""
+"""Consecutive valid commands after which a region counts as real, whatever follows it."""
 
 _CANDIDATE = re.compile(
     rb"\*[1-9][0-9]{0,6}\r\n\$[1-9][0-9]?\r\n[A-Za-z]|\$(?P<size>[0-9]{1,9})\r\n|#TS:"
@@ -184,20 +187,24 @@ def part(
             kept[-1] = Span(kept[-1].start, start + run.scan.safe_end)
             continue
         search = _Search(reader, end, run)
-        found = search.next()
-        start, run = found or (size, run)
+        resumed = search.next()
+        start, run = resumed or (size, run)
         kind = _classify_gap(text, Span(end, start), search.first)
         gaps.append(Gap(end, start, kind, search.fault))
-        if found is None:
+        if resumed is None:
             break
-        again = end_of_copy(text, end, start, kept[-1].start)
-        until = start + run.scan.safe_end
-        # Damage before a unit may look like an annotation and take its first line: a copy that is
-        # aligned with that would end inside a unit.
-        if again and again <= until and not scan.scan(slices(text, Span(start, again))).excess:
-            gaps.append(Gap(start, again, GapKind.DUPLICATE, start))
-            start = again
-        kept.append(Span(start, until))
+        duplicate_end = end_of_copy(text, end, start, kept[-1].start)
+        intact_end = start + run.scan.safe_end
+        # Damage that looks like an annotation can swallow the first line of the next unit. The
+        # duplicate would then end inside a unit, so require that it parses completely.
+        if (
+            duplicate_end
+            and duplicate_end <= intact_end
+            and not scan.scan(slices(text, Span(start, duplicate_end))).excess
+        ):
+            gaps.append(Gap(start, duplicate_end, GapKind.DUPLICATE, start))
+            start = duplicate_end
+        kept.append(Span(start, intact_end))
     return Regions(size, tuple(kept), tuple(gaps), tuple(corrections))
 
 
@@ -222,7 +229,7 @@ class _Reader:
         return replace(run, scan=replace(run.scan, safe_end=at, fault=at), command=at)
 
     def correct(self, end: int, run: Run) -> Correction | None:
-        """Correct the byte that stopped `run`, intact up to `end`, if only one is wrong."""
+        """Correct the byte that stopped the scan `run`; None unless it is a single wrong byte."""
         text: object = self.text
         if run.scan.tail is not Tail.CORRUPT or not isinstance(text, mmap.mmap):
             return None
@@ -239,8 +246,8 @@ def put(text: Text, corrections: Sequence[Correction], *, right: bool) -> None:
     """Reapply the corrections, or revert them; in place, if `text` is an mmap."""
     mapped: object = text
     if isinstance(mapped, mmap.mmap):
-        for one in corrections if right else reversed(corrections):
-            mapped[one.at] = one.right if right else one.wrong
+        for fix in corrections if right else reversed(corrections):
+            mapped[fix.at] = fix.right if right else fix.wrong
 
 
 def _chunks(text: Text, start: int) -> Iterator[bytes]:
@@ -259,7 +266,7 @@ def slices(text: Text, span: Span) -> Iterator[bytes]:
 
 
 def _classify_gap(text: Text, gap: Span, run: Run) -> GapKind:
-    if not any(some.strip(b"\0") for some in slices(text, gap)):
+    if not any(chunk.strip(b"\0") for chunk in slices(text, gap)):
         return GapKind.NULS
     if gap.end == len(text):
         kinds = {
@@ -272,7 +279,10 @@ def _classify_gap(text: Text, gap: Span, run: Run) -> GapKind:
 
 
 class _Search:
-    """Searches for intact units after the damage that stopped `run`, last intact at `end`."""
+    """Finds the next intact units after damage.
+
+    `run` is the scan that the damage stopped, and `end` the offset up to which the file is intact.
+    """
 
     def __init__(self, reader: _Reader, end: int, run: Run) -> None:
         self._reader = reader
@@ -288,15 +298,15 @@ class _Search:
     def next(self) -> tuple[int, Run] | None:
         """Return the offset and scan of the next intact units; None if there are none."""
         at = self._search_start()
-        while place := _CANDIDATE.search(self._text, at):
-            at = place.start()
-            if place["size"] is not None:
-                at = self._end_of_argument(place) or at + 1
+        while match := _CANDIDATE.search(self._text, at):
+            at = match.start()
+            if match["size"] is not None:
+                at = self._end_of_argument(match) or at + 1
                 continue
             run = self._reader.run(at)
-            after = at + run.scan.fault
+            fault = at + run.scan.fault
             if run.scan.tail is Tail.CORRUPT and self._is_transaction_tail(at, run):
-                at = self._exec_end = self._end_of_exec(after)
+                at = self._exec_end = self._end_of_exec(fault)
             elif self._is_real(at, run):
                 return at, run
             else:
@@ -313,12 +323,12 @@ class _Search:
             return command
         return command + 1
 
-    def _end_of_argument(self, place: re.Match[bytes]) -> int | None:
-        """Return the end of the argument at `place`; None if it is not a complete argument."""
-        end = place.end() + int(place["size"])
+    def _end_of_argument(self, header: re.Match[bytes]) -> int | None:
+        """Return the end of the argument at `header`; None if it is not a complete argument."""
+        end = header.end() + int(header["size"])
         text = self._text
-        is_one = text[end : end + 2] == resp.CRLF and _NEXT.match(text, end + 2)
-        return end + 2 if is_one else None
+        is_complete = text[end : end + 2] == resp.CRLF and _NEXT.match(text, end + 2)
+        return end + 2 if is_complete else None
 
     def _is_transaction_tail(self, start: int, run: Run) -> bool:
         """Return whether the rest of a transaction follows: an EXEC without a MULTI."""
@@ -326,8 +336,8 @@ class _Search:
         return bool(EXEC.match(self._text, stopped)) and not self._has_multi(start, stopped)
 
     def _end_of_exec(self, at: int) -> int:
-        found = EXEC.search(self._text, at)
-        return found.end() if found else at + 1
+        match = EXEC.search(self._text, at)
+        return match.end() if match else at + 1
 
     def _has_multi(self, start: int, end: int) -> bool:
         """Return whether a transaction begins between units from `start` to `end`."""
@@ -361,12 +371,12 @@ class _Search:
 
 _SELECT = re.compile(rb"\$6\r\n(?i:SELECT)\r\n\$[0-9]{1,2}\r\n([0-9]{1,2})\r\n")
 MOST_KEYS = 200_000
-"""Most key prefixes that are remembered."""
+"""Maximum number of key prefixes whose database is remembered."""
 
 
 def selected(text: bytes) -> set[int]:
     """Return every database that a file selects, in damaged regions too."""
-    return {int(found[1]) for found in _SELECT.finditer(text)}
+    return {int(match[1]) for match in _SELECT.finditer(text)}
 
 
 SEVERAL = -1
@@ -387,14 +397,14 @@ class Databases:
 
     def learn(self, key: bytes, db: int) -> None:
         """Remember that a key is in a database."""
-        family = _key_prefix(key)
-        if self._db_by_prefix.setdefault(family, db) != db and self._db_by_prefix[family] >= 0:
-            self._db_by_prefix[family] = SEVERAL
+        prefix = _key_prefix(key)
+        if self._db_by_prefix.setdefault(prefix, db) != db and self._db_by_prefix[prefix] >= 0:
+            self._db_by_prefix[prefix] = SEVERAL
         elif len(self._db_by_prefix) > MOST_KEYS:
-            self._db_by_prefix.pop(family)
+            self._db_by_prefix.pop(prefix)
 
     def infer(self, keys: Iterable[bytes], following: int | None) -> int | None:
-        """Return the database that commands with these keys are for; None: it cannot be known.
+        """Return the database of the commands with these keys; None if it is ambiguous.
 
         Args:
             keys: The keys of all commands from the gap to the next SELECT.
@@ -409,9 +419,9 @@ class Databases:
         }
         if len(known) == 1:
             return None if following in known else known.pop()
-        left = self.seen - {following}
-        if not known and following is not None and len(left) == 1:
-            return next(iter(left))
+        remaining = self.seen - {following}
+        if not known and following is not None and len(remaining) == 1:
+            return next(iter(remaining))
         return None
 
 

@@ -93,38 +93,45 @@ def _finish_interrupted(folder: RepairFolder) -> bool:
     return folder.settle()
 
 
-def _choose_server(asked: str | None, found: FolderContents, data: Path) -> Server:
+def _choose_server(requested: str | None, contents: FolderContents, data: Path) -> Server:
     """Return the server that tests the result; it must be able to read the base.
 
     Raises:
         ServerError: There is none, or not the one asked for.
         DataError: `data.newer_server`.
     """
-    offers = binaries.offers(asked, found.record, data, or_compatible=True)
-    if asked is None and found.record is None:
+    offers = binaries.offers(requested, contents.record, data, or_compatible=True)
+    if requested is None and contents.record is None:
         offers = (
             offer
             for offer in list(offers)
-            if found.format is None or servers.reads(offer.server, found.format)
+            if contents.format is None or servers.reads(offer.server, contents.format)
         )
     try:
         server = servers.choose(offers).server
     except ServerError as error:
-        if asked is None and found.record is None and (untested := _any_reader(found.format)):
+        if (
+            requested is None
+            and contents.record is None
+            and (untested := _any_reader(contents.format))
+        ):
             return untested
-        if written := newer.by_format(found.format):
+        if written := newer.by_format(contents.format):
             raise guard.newer_base(str(data), written) from error
         raise ServerError(
             error.code,
             error.what,
-            why=error.why + (f"; the base is {found.format}" if found.format else ""),
+            why=error.why + (f"; the base is {contents.format}" if contents.format else ""),
             do=f"{sturdis()} repair DIR --server PATH, with the release that wrote it",
         ) from error
-    servers.refuse_unreadable_base(server, found.format, "the folder")
+    servers.refuse_unreadable_base(server, contents.format, "the folder")
     return server
 
 
 def _any_reader(base: servers.Format | None) -> Server | None:
-    """Return an installed server that reads a base, tested or not: the proof tests it anyway."""
+    """Return any installed server that reads this RDB format; None if there is none.
+
+    An untested release will do, because the repair is verified by loading its result.
+    """
     readers = (server for server in binaries.installed() if base and servers.reads(server, base))
     return next(readers, None)

@@ -39,12 +39,12 @@ def write_commands(link: Link) -> dict[bytes, int]:
 
     An arity is the number of words, or its minimum if negative.
     """
-    found: dict[bytes, int] = {}
-    for one in _array(link.call("COMMAND")):
-        name, arity, *_rest = _array(one) or (None, None)
-        if isinstance(name, bytes) and isinstance(arity, int) and _writes(one):
-            found[name.upper()[:NAME_BYTES]] = arity
-    return found
+    arities: dict[bytes, int] = {}
+    for command in _array(link.call("COMMAND")):
+        name, arity, *_rest = _array(command) or (None, None)
+        if isinstance(name, bytes) and isinstance(arity, int) and _writes(command):
+            arities[name.upper()[:NAME_BYTES]] = arity
+    return arities
 
 
 def _writes(command: Reply) -> bool:
@@ -57,11 +57,11 @@ def _writes(command: Reply) -> bool:
 def survey_queues(link: Link) -> QueueSurvey:
     """Read all queues of all databases; jobs must not move meanwhile."""
     sizes = _key_counts(link)
-    found: list[QueueJobs] = []
+    all_queues: list[QueueJobs] = []
     for db in sorted(sizes):
         ask(link, [("SELECT", db)])
-        found.extend(_queues(link, db))
-    return QueueSurvey(tuple(found), sizes)
+        all_queues.extend(_queues(link, db))
+    return QueueSurvey(tuple(all_queues), sizes)
 
 
 def _key_counts(link: Link) -> dict[int, int]:
@@ -77,45 +77,51 @@ def _key_counts(link: Link) -> dict[int, int]:
 
 def _queues(link: Link, db: int) -> Iterator[QueueJobs]:
     """Read the queues of the selected database, pipelining each query over all of them."""
-    parted = (jobs.split(key) for keys in client.steps(link) for key in keys)
-    bases = sorted({base for base, part in parted if part in jobs.PARTS})
+    split_keys = (jobs.split(key) for keys in client.steps(link) for key in keys)
+    bases = sorted({base for base, part in split_keys if part in jobs.PARTS})
     names = [queue for queue in map(at_base, bases) if queue]
     ids = dict(zip(names, queues.read_jobs(link, names), strict=True))
-    seen = queues.look(link, names, jobs={name: own.hashes for name, own in ids.items()})
-    known = [(one.queue, job) for one in seen for job in sorted(ids[one.queue].hashes)]
-    data = ask(link, (("HEXISTS", queue.key(job), "data") for queue, job in known))
-    without: dict[Queue, set[bytes]] = {one.queue: set() for one in seen}
-    for (queue, job), has_data in zip(known, data, strict=True):
+    snapshots = queues.look(
+        link, names, jobs={name: job_ids.hashes for name, job_ids in ids.items()}
+    )
+    hashed_jobs = [
+        (snapshot.queue, job)
+        for snapshot in snapshots
+        for job in sorted(ids[snapshot.queue].hashes)
+    ]
+    data = ask(link, (("HEXISTS", queue.key(job), "data") for queue, job in hashed_jobs))
+    without_data: dict[Queue, set[bytes]] = {snapshot.queue: set() for snapshot in snapshots}
+    for (queue, job), has_data in zip(hashed_jobs, data, strict=True):
         if not has_data:
-            without[queue].add(job)
-    by_hash = _orphan_states(link, {one.queue: ids[one.queue] for one in seen})
-    for one in seen:
-        own = ids[one.queue]
+            without_data[queue].add(job)
+    by_hash = _orphan_states(link, {snapshot.queue: ids[snapshot.queue] for snapshot in snapshots})
+    for snapshot in snapshots:
+        job_ids = ids[snapshot.queue]
         yield QueueJobs(
             db,
-            one.queue.base.encode(),
-            {part.encode(): found for part, found in own.states.items()},
-            own.hashes,
-            frozenset(without[one.queue]),
-            by_hash[one.queue],
-            one.counter,
+            snapshot.queue.base.encode(),
+            {part.encode(): members for part, members in job_ids.states.items()},
+            job_ids.hashes,
+            frozenset(without_data[snapshot.queue]),
+            by_hash[snapshot.queue],
+            snapshot.counter,
         )
 
 
 def _orphan_states(
-    link: Link, found: Mapping[Queue, JobIds]
+    link: Link, ids_by_queue: Mapping[Queue, JobIds]
 ) -> Mapping[Queue, Mapping[bytes, JobLastSeen]]:
     """Infer the state of each orphaned job from its hash."""
     orphans = [
         (queue, job)
-        for queue, ids in found.items()
+        for queue, ids in ids_by_queue.items()
         for job in sorted(ids.hashes.difference(*ids.states.values()))
     ]
     hashes = ask(link, (("HMGET", queue.key(job), *jobs.HASH_FIELDS) for queue, job in orphans))
-    asked = (("EXISTS", queue.key(job + b":dependencies")) for queue, job in orphans)
+    dependencies = (("EXISTS", queue.key(job + b":dependencies")) for queue, job in orphans)
     priorities = (("EXISTS", queue.key("pc")) for queue, _job in orphans)
-    states: dict[Queue, dict[bytes, JobLastSeen]] = {queue: {} for queue in found}
-    answers = zip(orphans, hashes, ask(link, asked), ask(link, priorities), strict=True)
+    states: dict[Queue, dict[bytes, JobLastSeen]] = {queue: {} for queue in ids_by_queue}
+    answers = zip(orphans, hashes, ask(link, dependencies), ask(link, priorities), strict=True)
     for (queue, job), fields, waits, has_priorities in answers:
         values = [value if isinstance(value, bytes) else None for value in _array(fields)]
         if values[0] is None:  # every job has a timestamp, so this is another hash
@@ -131,14 +137,17 @@ def _array(reply: Reply) -> Sequence[Reply]:
 
 
 MARK = "sturdis:repair:mark"
-"""A key that is written on the scratch server alone."""
+"""The test key that shows whether appended writes load. Only scratch servers get it."""
 
 SETTINGS = (
     "--save", "", "--appendonly", "yes", "--appendfsync", "no", "--aof-load-truncated", "no",
     "--auto-aof-rewrite-percentage", "0", "--maxmemory", "0", "--databases", "1024",
     "--rename-command", "MODULE", "",
 )  # fmt: skip
-"""The file is untrusted: MODULE is disabled, or a server would load any library that it names."""
+"""The scratch server's arguments.
+
+MODULE is disabled because the AOF is untrusted, and could make the server load any library.
+"""
 
 Content = Callable[[], Iterator[bytes]] | Path
 """A file's content: generated bytes, or another file, which is only read."""
@@ -170,10 +179,10 @@ class Scratch:
             DataError: `data.no_room`.
         """
         self._number += 1
-        made = ScratchFolder(self._top / str(self._number), self.server, manifest)
+        folder = ScratchFolder(self._top / str(self._number), self.server, manifest)
         with _reporting_disk_errors(self._top):
-            made.write(contents)
-        return made
+            folder.write(contents)
+        return folder
 
     def commands(self) -> dict[bytes, int]:
         """Ask an empty server for the arities of its write commands.
@@ -181,11 +190,11 @@ class Scratch:
         The result is empty if the server does not start; loading a draft then reports why.
         """
         self._number += 1
-        own = ScratchFolder(self._top / str(self._number), self.server, Manifest(()))
+        folder = ScratchFolder(self._top / str(self._number), self.server, Manifest(()))
         with _reporting_disk_errors(self._top):
-            own.path.mkdir()
-        with contextlib.suppress(EndedError), own.loaded() as life:
-            return life.commands()
+            folder.path.mkdir()
+        with contextlib.suppress(EndedError), folder.loaded() as server:
+            return server.commands()
         return {}
 
 
@@ -214,7 +223,7 @@ class ScratchFolder:
         (self._parts / guard.MANIFEST).write_bytes(self._manifest.write())
 
     def file(self, name: bytes) -> Path:
-        """Return the path of one of its files."""
+        """Return the path of a file in `appendonlydir`."""
         return self._parts / os.fsdecode(name)
 
     @property
@@ -248,10 +257,10 @@ class ScratchFolder:
             EndedError: The server exited while loading, or during the block.
             DataError: `data.no_room`.
         """
-        own = (*SETTINGS, *settings)
+        arguments = (*SETTINGS, *settings)
         with (
             _reporting_disk_errors(self.path),
-            scratch.serving(self._server.path, self.path, own, meanwhile) as (link, _at),
+            scratch.serving(self._server.path, self.path, arguments, meanwhile) as (link, _address),
         ):
             yield ScratchServer(link, self)
 
@@ -264,7 +273,7 @@ class ScratchServer:
         self._folder = folder
 
     def survey(self) -> QueueSurvey:
-        """Read its queues."""
+        """Read the queues of all databases."""
         return survey_queues(self.link)
 
     def keys(self) -> dict[int, int]:
@@ -273,11 +282,11 @@ class ScratchServer:
 
     def existing(self, db: int, keys: Sequence[bytes]) -> frozenset[bytes]:
         """Return those of the keys that exist in a database."""
-        _selected, there = ask(self.link, (("SELECT", db), ("EXISTS", *keys)))
-        if there == len(keys):
+        _selected, count = ask(self.link, (("SELECT", db), ("EXISTS", *keys)))
+        if count == len(keys):
             return frozenset(keys)
-        each = ask(self.link, (("EXISTS", key) for key in keys)) if there else []
-        return frozenset(key for key, one in zip(keys, each, strict=False) if one)
+        replies = ask(self.link, (("EXISTS", key) for key in keys)) if count else []
+        return frozenset(key for key, exists in zip(keys, replies, strict=False) if exists)
 
     def commands(self) -> dict[bytes, int]:
         """Return the arities of the commands that an AOF can hold, as for `aof/scan.run`."""
@@ -295,16 +304,18 @@ class ScratchServer:
             DataError: `data.not_proven`: the server rejected a command.
         """
         for db in sorted({resolution.db for resolution in resolutions}):
-            own = [tuple(resolution.words) for resolution in resolutions if resolution.db == db]
-            replies = self.link.call_all([("SELECT", db), ("MULTI",), *own, ("EXEC",)])
+            commands = [
+                tuple(resolution.words) for resolution in resolutions if resolution.db == db
+            ]
+            replies = self.link.call_all([("SELECT", db), ("MULTI",), *commands, ("EXEC",)])
             last = replies[-1]
             results = last if isinstance(last, tuple) else (last,)
-            if wrong := next(
+            if error := next(
                 (result for result in results if isinstance(result, ErrorReply)), None
             ):
                 raise DataError(
                     "data.not_proven", "the server refuses a command of the repair",
-                    why=wrong.text,
+                    why=error.text,
                     do=f"{sturdis()} repair DIR --server PATH, with another release",
                 )  # fmt: skip
         return self._folder.last.stat().st_size
@@ -312,10 +323,10 @@ class ScratchServer:
     def rewrite(self) -> Manifest | None:
         """Rewrite the AOF, and return the new manifest; None if the rewrite failed."""
 
-        def look() -> dict[str, str]:
+        def read_info() -> dict[str, str]:
             return infos.parse(text(self.link.call("INFO", "persistence")))
 
-        failed = rewrite.anew(self.link, look) or rewrite.failure(look())
+        failed = rewrite.anew(self.link, read_info) or rewrite.failure(read_info())
         return None if failed else self._folder.read_manifest()
 
     def mark(self) -> None:

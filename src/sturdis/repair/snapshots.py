@@ -66,7 +66,7 @@ class Snapshot:
 
 
 _PRODUCTS = (b"redis-ver", b"valkey-ver")
-"""The first field of an RDB."""
+"""The names that an RDB's first AUX field can have."""
 
 _COMMANDS = re.compile(rb"\*[0-9]+\r\n|#TS:")
 
@@ -81,7 +81,7 @@ def is_snapshot(name: str, head: bytes) -> bool:
 
 
 def verify(text: bytes) -> Verdict:
-    """Verify an RDB. A matching checksum is overruled only if it covers hidden commands."""
+    """Verify an RDB. Commands after its end are a problem, even if the checksum matches."""
     verdict = checksum.verify(text)
     if checksum.hides_commands(text, verdict):
         return replace(verdict, problem="commands follow the end of the RDB")
@@ -100,11 +100,11 @@ def examine(text: bytes, verdict: Verdict) -> Snapshot:
 
 def take_apart(text: bytes) -> Snapshot:
     """Salvage the records of an RDB that no server loads."""
-    found = salvage.salvage(text)
+    salvaged = salvage.salvage(text)
     if not len(text):
-        return Snapshot(BaseState.LOST, 0, found)
-    state = BaseState.SALVAGED if found.runs else BaseState.DAMAGED
-    return Snapshot(state, found.end, found)
+        return Snapshot(BaseState.LOST, 0, salvaged)
+    state = BaseState.SALVAGED if salvaged.runs else BaseState.DAMAGED
+    return Snapshot(state, salvaged.end, salvaged)
 
 
 def settled(text: bytes, snapshot: Snapshot, seen: Collection[int]) -> Snapshot:
@@ -117,25 +117,25 @@ def settled(text: bytes, snapshot: Snapshot, seen: Collection[int]) -> Snapshot:
         snapshot: The result of `examine`.
         seen: Databases that the increments select.
     """
-    found = snapshot.found
-    if found is None or all(run.certain for run in found.runs):
+    salvaged = snapshot.found
+    if salvaged is None or all(run.certain for run in salvaged.runs):
         return snapshot
-    certain = [run for run in found.runs if run.certain]
-    known = {run.database for run in certain}
-    others = [number for number in seen if number not in known]
+    certain = [run for run in salvaged.runs if run.certain]
+    known_dbs = {run.database for run in certain}
+    other_dbs = [number for number in seen if number not in known_dbs]
     placed: list[databases.Run] = []
-    for run in found.runs:
-        if run.certain or run.database not in known:
-            is_only = not run.certain and len(others) == 1
-            placed.append(replace(run, database=others[0]) if is_only else run)
-        elif not others or found.announced[run.database]:
+    for run in salvaged.runs:
+        if run.certain or run.database not in known_dbs:
+            is_inferable = not run.certain and len(other_dbs) == 1
+            placed.append(replace(run, database=other_dbs[0]) if is_inferable else run)
+        elif not other_dbs or salvaged.announced[run.database]:
             placed.append(run)
-    unique, twice = duplicates.drop_duplicates(text, placed)
-    kept = certain if twice else unique  # a duplicate key means two databases were merged
-    lost = [run for run in found.runs if not run.certain and (twice or run not in placed)]
+    unique, duplicated = duplicates.drop_duplicates(text, placed)
+    kept = certain if duplicated else unique  # a duplicate key means two databases were merged
+    lost = [run for run in salvaged.runs if not run.certain and (duplicated or run not in placed)]
     losses = (Loss(run.start, run.end, run.database, (), _UNKNOWN) for run in lost)
-    everything = sorted((*found.losses, *losses), key=lambda loss: loss.start)
-    return replace(snapshot, found=replace(found, runs=tuple(kept), losses=tuple(everything)))
+    all_losses = sorted((*salvaged.losses, *losses), key=lambda loss: loss.start)
+    return replace(snapshot, found=replace(salvaged, runs=tuple(kept), losses=tuple(all_losses)))
 
 
 _UNKNOWN = "its database is not known"

@@ -57,10 +57,10 @@ def undo(
         if folder.is_unsettled():
             folder.hold()
             folder.settle()
-        kept = _last_backup(folder)
-        if kept is None:
+        backup = _last_backup(folder)
+        if backup is None:
             return Undone(str(folder.path), "", str(keep))
-        source = _backup_aof(folder, kept)
+        source = _backup_aof(folder, backup)
         files = {path.name: path for path in sorted(source.iterdir()) if copies.is_file(path)}
         files.pop(REPAIRED, None)
         manifest = files.pop(guard.MANIFEST, None)
@@ -86,15 +86,15 @@ def _last_backup(folder: RepairFolder) -> Path | None:
     return None if repaired is None else Path(repaired.keep)
 
 
-def _backup_aof(folder: RepairFolder, kept: Path) -> Path:
+def _backup_aof(folder: RepairFolder, backup: Path) -> Path:
     """Return the AOF folder in the backup, which may have been moved along with the data."""
-    for copy in (kept, folder.path.with_name(kept.name)):
+    for copy in (backup, folder.path.with_name(backup.name)):
         if (copy / guard.FOLDER).is_dir():
             return copy / guard.FOLDER
     raise DataError(
         "data.no_copy",
         f"the backup from the repair of {folder.path} is missing",
-        why=f"{kept} is missing: it was moved or removed",
+        why=f"{backup} is missing: it was moved or removed",
         do=f"put it back there, then {PLAIN.sturdis('repair', '--undo', str(folder.path))}",
     )
 
@@ -105,16 +105,16 @@ def _is_new(folder: RepairFolder, name: str, path: Path) -> bool:
     Raises:
         DataError: `data.changed`: it has a different file of that name.
     """
-    there = folder.parts / name
-    if not there.exists():
+    existing = folder.parts / name
+    if not existing.exists():
         return True
-    if filecmp.cmp(there, path, shallow=False):
+    if filecmp.cmp(existing, path, shallow=False):
         return False
     copy = shell_command("cp", "-a", str(path.parent.parent), str(folder.path))
-    away = shell_command("mv", str(folder.path), f"{folder.path}.repaired")
+    move = shell_command("mv", str(folder.path), f"{folder.path}.repaired")
     raise DataError(
         "data.changed",
-        f"{there} differs from the file before the repair",
+        f"{existing} differs from the file before the repair",
         why="a server has given a new file the name of an old one",
-        do=f"{away} && {copy}",
+        do=f"{move} && {copy}",
     )

@@ -1,4 +1,4 @@
-"""Parses the intact regions of a file into commands and units."""
+"""Parses the intact regions of an AOF into commands, and groups them into atomic units."""
 
 import itertools
 import operator
@@ -40,27 +40,27 @@ class Unit(NamedTuple):
 
 def units(text: bytes, start: int, end: int) -> Iterator[Unit]:
     """Yield the units of an intact region, without annotations."""
-    began: int | None = None
-    held: list[Command] = []
+    multi_start: int | None = None
+    queued: list[Command] = []
     for command in commands(text, start, end):
-        if began is None and command.name != b"MULTI":
+        if multi_start is None and command.name != b"MULTI":
             yield Unit(command.start, command.end, (command,), is_transaction=False)
         elif command.name == b"MULTI":
-            began = command.start
+            multi_start = command.start
         elif command.name == b"EXEC":
-            yield Unit(began or 0, command.end, tuple(held), is_transaction=True)
-            began, held = None, []
+            yield Unit(multi_start or 0, command.end, tuple(queued), is_transaction=True)
+            multi_start, queued = None, []
         else:
-            held.append(command)
+            queued.append(command)
 
 
 def commands(text: bytes, start: int, end: int) -> Iterator[Command]:
     """Yield the commands of an intact region."""
     at = start
     while at < end:
-        if found := _parse_block(text[at : min(end, at + _BLOCK)], at):
-            yield from found
-            at = found[-1].end
+        if batch := _parse_block(text[at : min(end, at + _BLOCK)], at):
+            yield from batch
+            at = batch[-1].end
         if at < end and text[at : at + 1] == b"#":
             at = _match_line(resp.ANNOTATION, text, at).end()
         elif at < end:
@@ -77,22 +77,22 @@ def _parse_block(block: bytes, at: int) -> list[Command]:
     CRLF.
     """
     lines = block.split(resp.CRLF)
-    last, here = len(lines) - 1, 0
-    found: list[Command] = []
-    while here < last and lines[here][:1] == b"*":
-        after = here + 1 + 2 * int(lines[here][1:])
-        if after > last:
+    last, line = len(lines) - 1, 0
+    parsed: list[Command] = []
+    while line < last and lines[line][:1] == b"*":
+        next_line = line + 1 + 2 * int(lines[line][1:])
+        if next_line > last:
             break
-        words = lines[here + 2 : after : 2]
+        words = lines[line + 2 : next_line : 2]
         try:
-            if lines[here + 1 : after : 2] != list(map(_size_line, map(len, words))):
+            if lines[line + 1 : next_line : 2] != list(map(_size_line, map(len, words))):
                 break
         except IndexError:
             break
-        end = at + sum(map(len, lines[here:after])) + 2 * (after - here)
-        found.append(Command(at, end, words, words[0].upper()))
-        at, here = end, after
-    return found
+        end = at + sum(map(len, lines[line:next_line])) + 2 * (next_line - line)
+        parsed.append(Command(at, end, words, words[0].upper()))
+        at, line = end, next_line
+    return parsed
 
 
 def _parse_command(text: bytes, at: int) -> Command:
@@ -122,7 +122,7 @@ def _match_line(kind: re.Pattern[bytes], text: bytes, at: int) -> re.Match[bytes
 
 
 MOST_OTHERS = 10_000
-"""Most unknown command names that are cached."""
+"""Maximum number of unknown command names that are cached."""
 
 ARITIES: tuple[tuple[int, str], ...] = (
     (-1, "FLUSHALL FLUSHDB"),
@@ -200,16 +200,16 @@ NEAR = 1 << 20
 """How far before damage to search for a command that is part of it, in bytes."""
 
 FEWEST = 2
-"""This many occurrences make a name real: bit flips do not repeat."""
+"""Occurrences from which an unknown command name counts as real: bit flips do not repeat."""
 
 
 class Others:
     """Decides whether an unknown name is a real command, of a module or a newer server.
 
     Such commands are kept, or a module's data would be lost; a server that lacks them rejects the
-    result. But a name that occurs only once counts as damage if it differs from a known one in one
-    byte, or if it directly precedes an invalid byte and has no dot, as module commands do: `$5 MU`
-    and `ats` from elsewhere make MUATS.
+    result. A name that occurs only once counts as damage in two cases: it differs from a known name
+    in one byte, or it directly precedes an invalid byte and lacks the dot of module commands. For
+    example, a partly overwritten MULTI may read MUATS.
 
     Args:
         text: The file.
@@ -251,16 +251,16 @@ class Others:
         for head in self._find_headers(name, self._text[floor:end]):
             at = floor + head.start()
             after = next(commands(self._text, at, end)).end
-            is_alone = EXEC.match(self._text, end) and not _MULTI_OR_EXEC.search(
+            lost_its_multi = EXEC.match(self._text, end) and not _MULTI_OR_EXEC.search(
                 self._text, after, end
             )
-            return at if after == end or is_alone else None
+            return at if after == end or lost_its_multi else None
         return None
 
     def _is_one_byte_off(self, name: bytes) -> bool:
         return any(
-            len(arity) == len(name) and sum(map(operator.ne, arity, name)) == 1
-            for arity in self._arities
+            len(known) == len(name) and sum(map(operator.ne, known, name)) == 1
+            for known in self._arities
         )
 
     def _recurs(self, name: bytes) -> bool:
