@@ -364,7 +364,8 @@ def renamed(
 
 def highest_number(found: FileSet, present: Collection[bytes]) -> int:
     """Return the highest sequence number in use."""
-    numbers = [int(one["number"]) for name in present if (one := _NAME.fullmatch(_text(name)))]
+    matches = (_NAME.fullmatch(_text(name)) for name in present)
+    numbers = [int(match["number"]) for match in matches if match]
     return max([*numbers, *map(_number, found.loaded)], default=0)
 
 

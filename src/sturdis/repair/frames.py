@@ -87,9 +87,10 @@ def _name_candidates(
         return
     for known in arities:
         if len(known) == len(name):
-            odd = [n for n, pair in enumerate(zip(known, name, strict=True)) if pair[0] != pair[1]]
-            if len(odd) == 1:
-                yield at + odd[0], known[odd[0] : odd[0] + 1]
+            differing = [index for index in range(len(name)) if known[index] != name[index]]
+            if len(differing) == 1:
+                index = differing[0]
+                yield at + index, known[index : index + 1]
 
 
 def _is_valid_with(

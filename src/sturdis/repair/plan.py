@@ -365,14 +365,12 @@ def losses(
     for queue in now.queues:
         placed = set().union(*queue.states.values()) - {b""}
         lost_ids = {job for job in placed if job not in queue.hashes or job in queue.without_data}
-        others = (named.get(queue.base, set()) | by_queue.get((queue.db, queue.base), set())) - {
-            *queue.hashes, *jobs.PARTS,
-        }  # fmt: skip
-        lost_ids |= {
-            job
-            for job in others
-            if (last := told.get(Job(queue.db, queue.base, job))) is None or last.state != REMOVED
-        }
+        in_lost_bytes = named.get(queue.base, set())
+        in_lost_keys = by_queue.get((queue.db, queue.base), set())
+        for job in (in_lost_bytes | in_lost_keys) - {*queue.hashes, *jobs.PARTS}:
+            last_seen = told.get(Job(queue.db, queue.base, job))
+            if last_seen is None or last_seen.state != REMOVED:
+                lost_ids.add(job)
         count = sum(not queue.is_marker(job) for job in lost_ids)
         if count:
             lost[jobs.key_name(queue.db, queue.base)] = count

@@ -310,9 +310,8 @@ class ScratchServer:
             replies = self.link.call_all([("SELECT", db), ("MULTI",), *commands, ("EXEC",)])
             last = replies[-1]
             results = last if isinstance(last, tuple) else (last,)
-            if error := next(
-                (result for result in results if isinstance(result, ErrorReply)), None
-            ):
+            error = next((result for result in results if isinstance(result, ErrorReply)), None)
+            if error:
                 raise DataError(
                     "data.not_proven", "the server refuses a command of the repair",
                     why=error.text,
