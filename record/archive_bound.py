@@ -11,8 +11,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from tests.archive.test_bound import BOUNDED, MAX_LOSS
-from tests.support.archives import archiving, wait_until_stored
+from tests.support.archives import BOUNDED, MAX_LOSS, archiving, wait_until_stored
 from tests.support.servers import LOOPBACK, start_server
 
 from sturdis.address import Address

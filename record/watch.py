@@ -18,10 +18,10 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.doctor.test_incidents import CHOICES, INCIDENTS, TYPED_FIRST
 from tests.support import SUPPORT
 from tests.support.examining import OF_THE_MACHINE, SETTINGS, type_commands
 from tests.support.faults import url_of
+from tests.support.incidents import CHOICES, INCIDENTS, TYPED_FIRST
 from tests.support.servers import start_server
 
 from sturdis.target import TargetRequest

@@ -19,8 +19,8 @@ import pytest
 from sturdis.address import Address
 from sturdis.redis.client import Link
 from sturdis.replies import text
-from tests.queues.test_board import asked
 from tests.support import preloaded
+from tests.support.http_servers import asked
 from tests.support.running import sturdis
 from tests.support.servers import LOOPBACK, start_server, wait_until
 from tests.tiers import ROOT

@@ -14,7 +14,7 @@ import pytest
 
 from sturdis.errors import DataError
 from sturdis.local import aof_guard
-from tests.aof.test_manifest_damage import AOF, keys, rewrite
+from tests.support.rewrites import AOF, keys, rewrite
 from tests.support.running import SERVERS
 from tests.support.servers import Server, start_server, wait_until
 

@@ -1,9 +1,7 @@
 """Manifests damaged at every byte: what the guard accepts never costs a server data."""
 
 import contextlib
-import os
 import shutil
-import signal
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -12,30 +10,11 @@ import pytest
 from sturdis.aof.manifest import ManifestError, parse
 from sturdis.errors import DataError
 from sturdis.local import aof_guard
+from tests.support.rewrites import AOF, keys, rewrite
 from tests.support.running import SERVERS
-from tests.support.servers import Server, start_server, wait_until
+from tests.support.servers import start_server
 
 MANIFEST = "appendonlydir/appendonly.aof.manifest"
-AOF = ("--appendonly", "yes", "--appendfsync", "no")
-
-
-def rewrite(server: Server, *, killed: bool = False) -> None:
-    """Rewrite the append-only file; the child that does it ends, or is killed."""
-    server.call("CONFIG", "SET", "rdb-key-save-delay", 10_000_000 if killed else 0)
-    server.call("BGREWRITEAOF")
-    if killed:
-        pid = server.process.pid
-        (child,) = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
-        os.kill(int(child), signal.SIGKILL)
-    wait_until(
-        lambda: server.info("persistence")["aof_rewrite_in_progress"] == "0", "the rewrite's end"
-    )
-
-
-def keys(server: Server) -> set[str]:
-    found = server.call("KEYS", "*")
-    assert isinstance(found, tuple)
-    return {key.decode() for key in found if isinstance(key, bytes)}
 
 
 def damaged(text: bytes) -> Iterator[bytes]:

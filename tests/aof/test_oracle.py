@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from sturdis.aof.scan import Scan, Tail, scan
+from tests.support.data_folders import INCREMENT
 from tests.support.running import SERVERS, running, sturdis
-from tests.up.test_guard import INCREMENT
 
 CHECKER = shutil.which("redis-check-aof")
 SEED = 20480

@@ -7,7 +7,6 @@ import msgspec
 import pytest
 
 from sturdis.apply import plan
-from sturdis.apply.facts import Facts
 from sturdis.apply.plan import Action, Step
 from sturdis.errors import ClusterError
 from sturdis.facts import Unseen
@@ -17,36 +16,17 @@ from sturdis.manifests import (
     SERVICE,
     SERVICE_MONITOR,
     STATEFUL_SET,
-    Manifest,
     Ref,
     ref_of,
 )
 from sturdis.spec import Memory, Spec, Storage
-from tests.support.cluster_objects import alive, nothing, pod, rendered, running
+from tests.support.cluster_objects import alive, nothing, planned, pod, rendered, running
 
 pytestmark = pytest.mark.pure
 
 SPEC = Spec()
 SET = Ref(STATEFUL_SET, "redis", "redis")
 CLIENTS = Ref(SERVICE, "redis", "redis")
-
-
-def planned(spec: Spec, facts: Facts, *, adopt: bool = False) -> tuple[Step, ...]:
-    """Plan with a dry run that gives what was applied, over what is there."""
-    intended = plan.intend(spec, rendered(spec), facts, adopt=adopt)
-    tried = []
-    for step in intended:
-        if step.action in plan.TRIED and step.manifest is not None:
-            live = facts.find(step.ref)
-            tried.append(plan.tried(step, live, _result(step.manifest, live)))
-        else:
-            tried.append(step)
-    return plan.complete(spec, facts, tried)
-
-
-def _result(manifest: Manifest, live: Manifest | None) -> Manifest:
-    """Give what a server would make of it: the defaults are none here."""
-    return copy.deepcopy(manifest) if live is None else alive(manifest)
 
 
 def actions(steps: tuple[Step, ...]) -> dict[Ref, Action]:

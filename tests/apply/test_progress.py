@@ -4,7 +4,7 @@ import pytest
 
 from sturdis.kubernetes import progress
 from sturdis.kubernetes.troubles import DeploymentState, Trouble
-from tests.kubernetes.test_cluster_troubles import container, scene
+from tests.support.pod_states import container, scene
 
 pytestmark = pytest.mark.pure
 

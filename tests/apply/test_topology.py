@@ -14,8 +14,7 @@ from sturdis.manifests import CLAIM, NAMESPACE, STATEFUL_SET, Ref, ref_of
 from sturdis.render import hand_over, pod_scripts
 from sturdis.spec import Access, Memory, Spec, Storage
 from sturdis.spec.proxy import Proxy
-from tests.apply.test_plan import planned
-from tests.support.cluster_objects import nothing, pod, rendered, running
+from tests.support.cluster_objects import nothing, planned, pod, rendered, running
 
 pytestmark = pytest.mark.pure
 

@@ -19,9 +19,9 @@ from sturdis.bullmq.queues import Queue
 from sturdis.replies import ErrorReply
 from sturdis.restore import points
 from sturdis.restore.plan import BeforeAccident
-from tests.exports.test_exports import Site, application, finish, plant
 from tests.support.archives import SETTINGS, archiving, wait_until_stored
 from tests.support.counting_store import CountingStore
+from tests.support.export_sites import Site, application, finish, plant
 from tests.support.running import sturdis
 from tests.support.servers import start_server, wait_until
 

@@ -5,22 +5,15 @@ import shlex
 
 import pytest
 
-from sturdis import liveness
 from sturdis.archive import run
 from sturdis.archive.notices import Followed, Interrupted, Recovered
 from sturdis.archive.stores.opening import open_store
 from sturdis.replies import ErrorReply
-from tests.support.archives import SETTINGS, archiving, wait_until_stored
+from tests.support.archives import BOUNDED, MAX_LOSS, SETTINGS, archiving, wait_until_stored
 from tests.support.running import STURDIS, error_code, sturdis
 from tests.support.servers import LOOPBACK, start_server, wait_until
 
 pytestmark = pytest.mark.tier("embedded")
-
-MAX_LOSS = 5
-BOUNDED = (
-    *SETTINGS, "--min-replicas-to-write", "1",
-    "--min-replicas-max-lag", str(liveness.most_lag(MAX_LOSS)), "--repl-timeout", "5",
-)  # fmt: skip
 
 
 def accepts(server, key):

@@ -9,22 +9,12 @@ from sturdis.cli.main import group
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import TargetCommand
 from sturdis.errors import UsageError
+from tests.support.cli_commands import COMMANDS
 
 pytestmark = pytest.mark.pure
 
 AT = "redis://h:1"
 
-
-def commands(command=group, path=()):
-    if isinstance(command, click.Group):
-        context = click.Context(command)
-        for name in command.list_commands(context):
-            yield from commands(command.get_command(context, name), (*path, name))
-    else:
-        yield " ".join(path), command
-
-
-COMMANDS = dict(commands())
 
 WITH_TARGET = [
     name

@@ -196,3 +196,21 @@ def missing() -> str:
     """Say why there is no cluster; empty: there is one."""
     found = find()
     return found if isinstance(found, str) else ""
+
+
+class Shell:
+    """Runs a command as a person does, with kubectl on PATH and the cluster at hand."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        folder = os.path.dirname(cluster.program)  # noqa: PTH120  joined to PATH
+        path = f"{folder}:{os.environ['PATH']}"
+        self._environ = {**os.environ, "PATH": path, "KUBECONFIG": str(cluster.kubeconfig)}
+
+    def __call__(self, command: str) -> str:
+        done = subprocess.run(
+            ["bash", "-o", "pipefail", "-c", command], env=self._environ, text=True, timeout=90,
+            capture_output=True, check=False,
+        )  # fmt: skip
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout

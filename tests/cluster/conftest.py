@@ -3,15 +3,16 @@
 import os
 import uuid
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from tests.cluster import clusters
 from tests.cluster.clusters import Cluster
-from tests.cluster.machine import cluster as machines
-from tests.cluster.machine.places import CRASHED, NODES, Node
+from tests.cluster.machine.places import GATEWAY
+from tests.cluster.node_faults import Machine
+from tests.support import buckets
+from tests.support.buckets import S3Server
 
 HERE = Path(__file__).parent
 TEST_SECONDS = 600
@@ -69,15 +70,8 @@ def namespace(cluster: Cluster) -> Iterator[str]:
         yield name
 
 
-def on_nodes_to_crash(cluster: Cluster) -> Cluster:
-    """Return the cluster with new namespaces on nodes that no other test uses meanwhile."""
-    if not cluster.node_faults:
-        pytest.skip(f"the nodes of {cluster.context} are not ours to crash")
-    return replace(cluster, pool=CRASHED)
-
-
 @pytest.fixture
-def machine(cluster: Cluster) -> Iterator["Machine"]:
+def machine(cluster: Cluster) -> Iterator[Machine]:
     """Give the nodes to crash and to cut off; all are back when the test ends."""
     if not cluster.node_faults:
         pytest.skip(f"{cluster.context} does not run on this machine")
@@ -87,35 +81,10 @@ def machine(cluster: Cluster) -> Iterator["Machine"]:
         machine.bring_back(node.name)
 
 
-class Machine:
-    """Node faults. Each takes a node's name and returns when it has happened."""
-
-    def __init__(self) -> None:
-        self.disturbed: list[Node] = []
-
-    def watch(self, name: str) -> None:
-        """Let others disturb the node; it is brought back all the same."""
-        self._disturb(name)
-
-    def crash(self, name: str) -> None:
-        """Power off."""
-        machines.fail(self._disturb(name))
-
-    def cut(self, name: str) -> None:
-        """Take the network away; what runs on the node runs on."""
-        machines.cut(self._disturb(name))
-
-    def power_on(self, name: str) -> None:
-        """Power on, or network back; its taint of a node that is off stays."""
-        machines.power_on(self._disturb(name))
-
-    def bring_back(self, name: str) -> None:
-        """Power on, or network back; returns when the node is ready."""
-        node = self._disturb(name)
-        machines.bring_back(node)
-        self.disturbed = [one for one in self.disturbed if one != node]
-
-    def _disturb(self, name: str) -> Node:
-        (node,) = (node for node in NODES if node.name == name)
-        self.disturbed.append(node)
-        return node
+@pytest.fixture(scope="module")
+def bucket(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
+    """Give an S3 server that pods reach."""
+    if not cluster.node_faults:
+        pytest.skip(f"pods of {cluster.context} cannot reach this machine")
+    with buckets.s3_server(tmp_path_factory.mktemp("s3"), GATEWAY) as server:
+        yield server

@@ -14,13 +14,11 @@ import pytest
 from sturdis.render.metadata import CONFIG_FOLDER
 from tests.cluster import deployments, gitops
 from tests.cluster.applying import Applying
-from tests.cluster.clusters import NODE_SELECTOR
-from tests.cluster.conftest import on_nodes_to_crash
 from tests.cluster.deployments import Deployed
 from tests.cluster.diagnosed import doctor, kubelet, redis
 from tests.cluster.machine import argocd, places, processes
+from tests.cluster.node_faults import allow_all_nodes, lost, on_nodes_to_crash, stopped
 from tests.cluster.plain_client import PlainClient
-from tests.cluster.test_node_failure import lost, stopped
 from tests.support.running import sturdis
 from tests.support.servers import wait_until
 
@@ -156,10 +154,6 @@ def test_the_seeds_client_outlasts_a_lost_node_and_doctors_advice_brings_the_pod
     seen = follow_advice(deployed, machine, lone, nodes[lone])
     assert "is unknown" not in seen, "a pod that the policy admits has asked"
     assert not client.lost(master(deployed, witness))
-
-
-def allow_all_nodes(cluster, namespace):
-    cluster.kubectl("annotate", "--overwrite", "namespace", namespace, f"{NODE_SELECTOR}=")
 
 
 def nodes_of(deployed):

@@ -13,32 +13,17 @@ from sturdis.archive.stores.opening import open_store
 from sturdis.errors import ArchiveError
 from sturdis.render import metadata
 from tests.cluster import deployments
+from tests.cluster.archiving import SPEC, prove_now
 from tests.cluster.clusters import Cluster
 from tests.cluster.deployments import POD, Deployed
-from tests.cluster.machine.images import STURDIS
-from tests.cluster.machine.places import GATEWAY
-from tests.support import buckets
-from tests.support.buckets import BUCKET, S3Server
+from tests.support.buckets import S3Server
 from tests.support.keys import Key
 from tests.support.running import sturdis
 from tests.support.servers import wait_until
 
 pytestmark = [pytest.mark.tier("s3"), pytest.mark.xdist_group("archive")]
 
-SPEC = f"""\
-archive: {{store: "s3://{BUCKET}/%s", secret: bucket}}
-tools: {{image: "{STURDIS}"}}
-"""
 REDIS_CLI = ("exec", POD, "-c", "redis", "--", "redis-cli")
-
-
-@pytest.fixture(scope="module")
-def bucket(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
-    """Give an S3 server that pods reach."""
-    if not cluster.node_faults:
-        pytest.skip(f"pods of {cluster.context} cannot reach this machine")
-    with buckets.s3_server(tmp_path_factory.mktemp("s3"), GATEWAY) as server:
-        yield server
 
 
 @pytest.fixture(params=[False, True], ids=["open", "password-and-key"])
@@ -109,12 +94,6 @@ def _replace_damaged_claim(archived: Deployed, claim: str) -> None:
     assert verified.returncode == 0, verified.stdout + verified.stderr
     archived.kubectl("delete", "pvc", claim)
     archived.kubectl("scale", "statefulset", "redis", "--replicas", "1")
-
-
-def prove_now(archived: Deployed) -> None:
-    """Let the nightly job run now."""
-    archived.kubectl("create", "job", "now", "--from=cronjob/redis-proof")
-    archived.kubectl("wait", "job/now", "--for=condition=Complete", "--timeout=180s")
 
 
 def _prove(archived: Deployed, store: str) -> None:

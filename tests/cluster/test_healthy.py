@@ -10,8 +10,7 @@ from tests.cluster.applying import Applying
 from tests.cluster.deployments import Deployed
 from tests.cluster.diagnosed import SLOW_DISK, doctor
 from tests.cluster.machine.images import STURDIS
-from tests.cluster.test_address import allow_all_nodes
-from tests.cluster.test_archive import bucket  # noqa: F401  a fixture
+from tests.cluster.node_faults import allow_all_nodes
 from tests.support.buckets import BUCKET
 from tests.support.servers import wait_until
 
@@ -58,7 +57,7 @@ def test_doctor_finds_nothing_from_outside_or_from_the_pod_of_watch(
 
 @pytest.mark.tier("s3")
 @pytest.mark.xdist_group("archive")
-def test_apply_has_a_new_archive_proven_once(cluster, bucket, namespace, tmp_path):  # noqa: F811
+def test_apply_has_a_new_archive_proven_once(cluster, bucket, namespace, tmp_path):
     applying, store = Applying(cluster, namespace, tmp_path), f"s3://{BUCKET}/{namespace}"
     create_secret(applying, "bucket", bucket.environ())
     file = applying.spec(archive={"store": store, "secret": "bucket"}, tools={"image": STURDIS})

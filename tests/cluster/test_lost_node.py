@@ -14,10 +14,8 @@ from tests.cluster.diagnosed import doctor, redis
 from tests.cluster.machine import cluster as machines
 from tests.cluster.machine import places
 from tests.cluster.machine.images import STURDIS
+from tests.cluster.node_faults import allow_all_nodes, lost, node_of
 from tests.cluster.plain_client import PlainClient
-from tests.cluster.test_address import allow_all_nodes
-from tests.cluster.test_archive import bucket  # noqa: F401  a fixture
-from tests.cluster.test_node_failure import lost, node_of
 from tests.support.buckets import BUCKET
 from tests.support.servers import wait_until
 
@@ -125,7 +123,7 @@ def uptime(deployed):
     return int(re.search(r"uptime_in_seconds:(\d+)", redis(deployed, "info", "server"))[1])
 
 
-def lose_the_archivers_node(cluster, machine, bucket, namespace, tmp_path, *, tell):  # noqa: F811
+def lose_the_archivers_node(cluster, machine, bucket, namespace, tmp_path, *, tell):
     allow_all_nodes(cluster, namespace)
     words = [f"--from-literal={name}={value}" for name, value in bucket.environ().items()]
     cluster.kubectl("-n", namespace, "create", "secret", "generic", "bucket", *words)

@@ -4,8 +4,8 @@ import pytest
 
 from tests.cluster import pods
 from tests.cluster.clusters import Cluster
-from tests.cluster.conftest import on_nodes_to_crash
 from tests.cluster.machine.images import REDIS
+from tests.cluster.node_faults import on_nodes_to_crash
 
 pytestmark = pytest.mark.xdist_group("crashes")
 

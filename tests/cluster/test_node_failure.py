@@ -1,8 +1,5 @@
 """A node that does not report: what `doctor` says of it, refuses, and does on a person's word."""
 
-import contextlib
-import os
-import signal
 import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -11,15 +8,14 @@ import pytest
 
 from tests.cluster import deployments
 from tests.cluster.clusters import Cluster
-from tests.cluster.conftest import Machine, on_nodes_to_crash
 from tests.cluster.deployments import POD, Deployed
 from tests.cluster.diagnosed import doctor, kubelet, redis, server
 from tests.cluster.machine import processes
 from tests.cluster.machine.places import LIMITED
+from tests.cluster.node_faults import Machine, lost, node_of, on_nodes_to_crash, stopped
 from tests.support.running import error_code
 
 OUT_OF_SERVICE = "node.kubernetes.io/out-of-service"
-UNKNOWN = "--for=condition=Ready=Unknown"
 WRITES = 200
 
 pytestmark = [pytest.mark.usefixtures("machine"), pytest.mark.xdist_group("crashes")]
@@ -36,21 +32,12 @@ def deployed(cluster: Cluster, tmp_path: Path) -> Iterator[Deployed]:
         yield found
 
 
-def node_of(deployed: Deployed) -> str:
-    return str(deployed.get("pod", POD)["spec"]["nodeName"])
-
-
 def uid_of(deployed: Deployed) -> str:
     return str(deployed.get("pod", POD)["metadata"]["uid"])
 
 
 def taints(cluster: Cluster, node: str) -> set[str]:
     return {one["key"] for one in cluster.get("node", node)["spec"].get("taints", ())}
-
-
-def lost(cluster: Cluster, node: str) -> None:
-    """Return when the API server knows that a node does not report."""
-    cluster.kubectl("wait", f"node/{node}", UNKNOWN, "--timeout=90s")
 
 
 def test_a_node_that_is_well_or_not_there_or_anothers_cannot_be_declared_off(cluster, deployed):
@@ -77,15 +64,6 @@ def test_a_node_whose_kubelet_alone_is_gone_is_not_taken_for_off(cluster, deploy
     cluster.kubectl("wait", f"node/{node}", "--for=condition=Ready", "--timeout=90s")
     assert uid_of(deployed) == before
     assert OUT_OF_SERVICE not in taints(cluster, node)
-
-
-@contextlib.contextmanager
-def stopped(pid: int) -> Iterator[None]:
-    os.kill(pid, signal.SIGSTOP)
-    try:
-        yield
-    finally:
-        os.kill(pid, signal.SIGCONT)
 
 
 def test_two_servers_on_one_volume_lose_what_either_acknowledged_and_nobody_guesses(

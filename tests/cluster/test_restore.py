@@ -5,125 +5,30 @@ import json
 import os
 import pty
 import re
-import select
 import shlex
-import socket
-import socketserver
-import ssl
 import subprocess
-import threading
 from datetime import datetime
 from zoneinfo import ZoneInfo
 
 import pytest
 
-from sturdis.archive import run as archive
 from sturdis.archive import segments
 from sturdis.archive.stores.opening import open_store
-from sturdis.errors import ArchiveError, SturdisError
-from sturdis.reach.server import reach
-from sturdis.replies import ErrorReply, parse, text
-from sturdis.target import ClusterRequest
-from tests.cluster import deployments
-from tests.cluster.test_archive import SPEC, bucket, prove_now  # noqa: F401  a fixture
+from sturdis.replies import parse, text
+from tests.cluster.archiving import (
+    PODS,
+    add_jobs,
+    archived,
+    await_archiver,
+    call,
+    prove_now,
+    write,
+)
 from tests.support.running import STURDIS, sturdis
 from tests.support.servers import wait_until
-from tests.support.tls_servers import Authority
 from tests.tiers import ROOT
 
 pytestmark = [pytest.mark.tier("s3"), pytest.mark.xdist_group("archive")]
-
-PODS = ("redis-0", "redis-1", "redis-2")
-
-
-@contextlib.contextmanager
-def behind_tls(bucket, authority):  # noqa: F811
-    """Yield the URL of a proxy that serves the bucket with a certificate of a private CA."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(*authority.certificate("s3", bucket.host))
-
-    class Terminator(socketserver.BaseRequestHandler):
-        def handle(self):
-            with (
-                contextlib.suppress(OSError),
-                context.wrap_socket(self.request, server_side=True) as near,
-                socket.create_connection((bucket.host, bucket.port)) as far,
-            ):
-                while True:
-                    ready = [near] if near.pending() else select.select([near, far], [], [])[0]
-                    if not (data := ready[0].recv(1 << 16)):
-                        return
-                    (far if ready[0] is near else near).sendall(data)
-
-    with socketserver.ThreadingTCPServer((bucket.host, 0), Terminator) as server:
-        server.daemon_threads = True
-        threading.Thread(target=server.serve_forever, daemon=True).start()
-        yield f"https://{bucket.host}:{server.server_address[1]}"
-        server.shutdown()
-
-
-@contextlib.contextmanager
-def archived(cluster, bucket, folder, more, pods):  # noqa: F811
-    """Yield a deployment with a service account, whose pods reach the bucket over TLS."""
-    authority = Authority(folder / "authority")
-    with contextlib.ExitStack() as stack:
-        endpoint = stack.enter_context(behind_tls(bucket, authority))
-        keys = f"serviceAccount: backup, caSecret: ca, endpoint: '{endpoint}', secret:"
-        lines = (SPEC % f"of-{len(pods)}").replace("secret:", keys) + more
-        how = {"lines": lines, "password": True, "ready": False}
-        found = stack.enter_context(deployments.deployed(cluster, folder, **how))
-        words = [f"--from-literal={name}={value}" for name, value in bucket.environ().items()]
-        found.kubectl("create", "secret", "generic", "bucket", *words)
-        found.kubectl("create", "secret", "generic", "ca", f"--from-file=ca.crt={authority.ca}")
-        found.kubectl("create", "serviceaccount", "backup")
-        cluster.wait_ready(found.namespace, *pods)
-        yield found
-
-
-def call(deployed, *commands):
-    """Return the last reply of the master; one that fails over is waited for."""
-    request, answers = ClusterRequest(deployed.cluster.context, None), []
-
-    def is_answered():
-        with contextlib.suppress(SturdisError), reach(request, deployed.spec) as server:
-            with server.link() as link:
-                answers[:] = link.call_all(commands)
-            return not any(isinstance(one, ErrorReply) for one in answers)
-        return False
-
-    wait_until(is_answered, "the master answers", every=1)
-    return answers[-1]
-
-
-def write(deployed, *commands):
-    """Run commands, and return when the archive has them."""
-    mark = os.urandom(8).hex().encode()
-    call(deployed, *commands, ("SET", "mark", mark))
-
-    def is_stored():
-        with contextlib.suppress(ArchiveError):
-            return any(archive.log(deployed.spec.archive.store, lambda one: mark in one.words))
-        return False
-
-    wait_until(is_stored, "the archive has it", every=0.5)
-
-
-def await_archiver(deployed):
-    def has_snapshot():
-        with contextlib.suppress(ArchiveError):
-            return any(chain.server for chain in archive.list_chains(deployed.spec.archive.store))
-        return False
-
-    wait_until(has_snapshot, "the first snapshot is stored", every=0.5)
-
-
-def add_jobs(queue, *ids):
-    yield "HSET", f"bull:{queue}:meta", "version", "bullmq:6.3.2", "opts.maxLenEvents", 100
-    for job in ids:
-        fields = ("name", "mail", "data", "{}", "opts", "{}", "timestamp", job)
-        yield "HSET", f"bull:{queue}:{job}", *fields
-        yield "LPUSH", f"bull:{queue}:wait", job
-    yield "SET", f"bull:{queue}:id", max(ids)
 
 
 def obliterate(queue, *ids):
@@ -173,7 +78,7 @@ def piped(words):
     return done.stdout
 
 
-def test_the_runbook_restores_a_queue_and_the_server_and_undoes_that(cluster, bucket, tmp_path):  # noqa: F811
+def test_the_runbook_restores_a_queue_and_the_server_and_undoes_that(cluster, bucket, tmp_path):
     # The image of Sturdis has no server that reads the data of the deployment's Redis 8.0.
     with archived(cluster, bucket, tmp_path, "", PODS[:1]) as deployed:
         status, log, one_queue, timed, plan, whole, resume = runbook(deployed)
@@ -213,7 +118,7 @@ def test_the_runbook_restores_a_queue_and_the_server_and_undoes_that(cluster, bu
 
 
 @pytest.mark.sentinels
-def test_a_group_is_archived_across_a_failover_and_restores_all_volumes(cluster, bucket, tmp_path):  # noqa: F811
+def test_a_group_is_archived_across_a_failover_and_restores_all_volumes(cluster, bucket, tmp_path):
     lines = "topology: sentinel\nproxy: {image: null}\n"
     with archived(cluster, bucket, tmp_path, lines, PODS) as deployed:
         store = open_store(deployed.spec.archive.store)

@@ -3,16 +3,14 @@
 test_seed_as_typed.py has them without one.
 """
 
-import os
 import secrets
-import subprocess
 from collections.abc import Iterator
 
 import pytest
 
 from sturdis.render import objects, yamltext
 from sturdis.spec import file
-from tests.cluster.clusters import Cluster
+from tests.cluster.clusters import Cluster, Shell
 
 pytestmark = pytest.mark.xdist_group("namespace redis or Argo CD")
 
@@ -40,24 +38,6 @@ def shell(cluster: Cluster) -> Iterator["Shell"]:
         cluster.kubectl("apply", *server_side, "-f", "-", given=text)
         cluster.wait_ready("redis", "redis-0")
         yield Shell(cluster)
-
-
-class Shell:
-    """Runs a command as a person does, with kubectl on PATH and the cluster at hand."""
-
-    def __init__(self, cluster: Cluster) -> None:
-        self.cluster = cluster
-        folder = os.path.dirname(cluster.program)  # noqa: PTH120  joined to PATH
-        path = f"{folder}:{os.environ['PATH']}"
-        self._environ = {**os.environ, "PATH": path, "KUBECONFIG": str(cluster.kubeconfig)}
-
-    def __call__(self, command: str) -> str:
-        done = subprocess.run(
-            ["bash", "-o", "pipefail", "-c", command], env=self._environ, text=True, timeout=90,
-            capture_output=True, check=False,
-        )  # fmt: skip
-        assert done.returncode == 0, done.stdout + done.stderr
-        return done.stdout
 
 
 def test_ping_is_answered(shell):

@@ -5,9 +5,9 @@ import contextlib
 import pytest
 
 from tests.cluster import gitops, plain_client
+from tests.cluster.clusters import Shell
 from tests.cluster.deployments import IMAGE
 from tests.cluster.machine import argocd
-from tests.cluster.test_seed import Shell
 from tests.support.servers import wait_until
 
 pytestmark = [pytest.mark.tier("gitops"), pytest.mark.xdist_group("namespace redis or Argo CD")]

@@ -21,7 +21,7 @@ from tests.cluster import gitops
 from tests.cluster.applying import Applying, changed, typed
 from tests.cluster.deployments import Deployed
 from tests.cluster.machine import argocd
-from tests.cluster.test_sentinel import under_load
+from tests.cluster.sentinel_load import under_load
 from tests.documents import ROOT
 from tests.support import loads
 

@@ -8,9 +8,8 @@ from pathlib import Path
 import pytest
 
 from tests.cluster import deployments
+from tests.cluster.archiving import PODS, add_jobs, archived, await_archiver, call, write
 from tests.cluster.machine.images import STURDIS
-from tests.cluster.test_archive import bucket  # noqa: F401  a fixture
-from tests.cluster.test_restore import PODS, add_jobs, archived, await_archiver, call, write
 from tests.support.running import with_sturdis
 from tests.support.servers import wait_until
 from tests.support.watching import waiting
@@ -54,7 +53,7 @@ def test_a_queue_without_workers_is_told_with_a_command_for_that_pod(cluster, tm
 
 @pytest.mark.tier("s3")
 @pytest.mark.xdist_group("archive")
-def test_the_undo_in_a_message_runs_as_printed_and_keeps_the_new_ids(cluster, bucket, tmp_path):  # noqa: F811
+def test_the_undo_in_a_message_runs_as_printed_and_keeps_the_new_ids(cluster, bucket, tmp_path):
     watched = "monitoring: {watch: {secret: urls, every: 3s}}\n"
     with archived(cluster, bucket, tmp_path, watched, PODS[:1]) as deployed:
         notify = "--from-literal=STURDIS_NOTIFY=http://127.0.0.1:8099/"

@@ -18,9 +18,8 @@ from sturdis.address import Address
 from sturdis.bullmq import connection as bullmq_connection
 from sturdis.bullmq.connection import Login
 from tests import tiers
+from tests.support.loads import PACKAGES
 from tests.support.servers import LOOPBACK, Server, TcpProxy, start_server, wait_until
-
-PACKAGES = Path(__file__).parents[2] / "examples/bullmq/node_modules"
 
 pytestmark = pytest.mark.tier("embedded")
 

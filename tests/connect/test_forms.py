@@ -13,8 +13,8 @@ from sturdis.bullmq import connection
 from sturdis.bullmq.connection import Login
 from sturdis.local import ports
 from tests import tiers
-from tests.connect.test_contract import PACKAGES
 from tests.support.clusters import clustered
+from tests.support.loads import PACKAGES
 from tests.support.running import sturdis
 from tests.support.servers import LOOPBACK, answers, start_server, wait_until
 from tests.support.tls_servers import Authority, start_tls_server

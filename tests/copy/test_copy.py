@@ -21,27 +21,13 @@ from sturdis.errors import DataError, TargetError
 from sturdis.redis.client import Link
 from sturdis.servers import Server as Program
 from tests.support.append_only import MULTI, command
+from tests.support.copying import AOF, copy, keeps_history, url
 from tests.support.running import SERVERS, STURDIS, error_code, running, sturdis
 from tests.support.servers import Server, start_server, wait_until
 
 pytestmark = pytest.mark.tier("embedded")
 
-AOF = ("--appendonly", "yes", "--enable-debug-command", "yes")
 TWO_WRITES = "redis.call('set', KEYS[1], 'v'); redis.call('incr', 'count')"
-
-
-def copy(target: str, folder: Path) -> subprocess.CompletedProcess[str]:
-    return sturdis("copy", str(folder), "--target", target, "--json")
-
-
-def url(server: Server) -> str:
-    return f"redis://127.0.0.1:{server.port}"
-
-
-def keeps_history(server: Server) -> str:
-    reply = server.call("CONFIG", "GET", "aof-disable-auto-gc")
-    assert isinstance(reply, tuple)
-    return str(reply[1], "ascii")
 
 
 @contextlib.contextmanager

@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from tests.copy.test_copy import AOF, copy, keeps_history, url
+from tests.support.copying import AOF, copy, keeps_history, url
 from tests.support.running import error_code, sturdis, sturdis_of_an_ordinary_user
 from tests.support.servers import start_server
 

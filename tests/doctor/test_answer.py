@@ -23,10 +23,10 @@ from sturdis.spec import Spec
 from sturdis.spec import file as specfile
 from sturdis.verify import checks
 from sturdis.verify.masters import merge_reports
-from tests.doctor.test_live import IDLE, sight
 from tests.support import healthy_facts as healthy
 from tests.support.examining import OF_THE_MACHINE
 from tests.support.faults import url_of
+from tests.support.live_facts import IDLE, sight
 from tests.support.running import sturdis
 from tests.support.servers import start_server
 

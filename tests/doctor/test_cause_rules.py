@@ -13,7 +13,7 @@ from sturdis.doctor.history import Event, History, Job
 from sturdis.doctor.judge import connections, memory
 from sturdis.report import Severity
 from sturdis.spec import Spec
-from tests.doctor.test_live import (
+from tests.support.live_facts import (
     CALM,
     IDLE,
     MAILS,

@@ -8,8 +8,8 @@ import pytest
 from sturdis.doctor import run
 from sturdis.doctor.diagnosis import Diagnoses
 from sturdis.local import binaries
-from tests.aof.test_manifest_damage import AOF, rewrite
 from tests.support import start_corpus
+from tests.support.rewrites import AOF, rewrite
 from tests.support.running import SERVERS, error_code, sturdis
 from tests.support.servers import start_server
 

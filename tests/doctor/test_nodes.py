@@ -11,9 +11,9 @@ from sturdis.errors import ClusterError
 from sturdis.facts import PingFromPod, Unseen
 from sturdis.report import Severity
 from sturdis.spec import Spec
-from tests.doctor.test_live import IDLE, NAME, WORKER, client, queue, sight
 from tests.support.cluster_objects import COMMANDS
 from tests.support.healthy_facts import INFO
+from tests.support.live_facts import IDLE, NAME, WORKER, client, queue, sight
 from tests.support.sights import HEALTHY, VOLUME, ids, node, only, running, scene, seen
 
 pytestmark = pytest.mark.pure

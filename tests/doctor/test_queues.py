@@ -11,7 +11,8 @@ from sturdis.doctor.facts import Failures, KeyCheck, Standstill
 from sturdis.doctor.history import Event, History, Job, Limits
 from sturdis.doctor.judge import advice, integrity
 from sturdis.units import lasting
-from tests.doctor.test_live import (
+from tests.support import healthy_facts as healthy
+from tests.support.live_facts import (
     CALM,
     IDLE,
     MAILS,
@@ -26,7 +27,6 @@ from tests.doctor.test_live import (
     risen,
     sight,
 )  # fmt: skip
-from tests.support import healthy_facts as healthy
 
 pytestmark = pytest.mark.pure
 

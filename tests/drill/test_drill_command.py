@@ -15,11 +15,11 @@ from sturdis.drill.events import Phase, PhaseName
 from sturdis.drill.load import log as load_log
 from sturdis.drill.undo import EndProcess, ResumeProcess
 from tests import tiers
+from tests.support.drill_runs import QUICK, drill, runs, written
 from tests.support.running import (
     STURDIS,
     error_code,
     running,
-    sturdis,
     sturdis_of_an_ordinary_user,
 )
 from tests.support.servers import wait_until
@@ -28,16 +28,6 @@ pytestmark = pytest.mark.tier("embedded")
 
 SHORT = ("--seed", "1", "--rounds", "1", "--server", "embedded")
 
-QUICK = """\
-name: quick
-hypothesis: the server can be killed
-fault: {kind: kill}
-undo: it is started again
-needs: [kill, restart]
-load: null
-expect: {figures: {kills: {at_least: 1}}}
-rounds: 1
-"""
 
 HANGS = """\
 name: hangs
@@ -50,20 +40,6 @@ expect: {figures: {unmet: {equals: 0}}}
 observe: 60
 rounds: 1
 """
-
-
-def drill(*arguments: str, **options) -> subprocess.CompletedProcess[str]:
-    return sturdis("drill", *arguments, **options)
-
-
-def written(folder: Path, text: str) -> str:
-    path = folder / "mine.yaml"
-    path.write_text(text)
-    return str(path)
-
-
-def runs() -> list[Path]:
-    return sorted(store.home().glob("*Z-*"))
 
 
 def test_a_drill_passes_is_kept_and_reported_in_every_form(tmp_path):

@@ -9,8 +9,7 @@ import pytest
 from sturdis.drill import journal, run, store, undo
 from sturdis.drill.load.log import SUFFIX
 from sturdis.errors import FormatError
-from tests.drill.test_drill_command import drill, runs
-from tests.drill.test_earlier import EARLIER
+from tests.support.drill_runs import EARLIER, drill, runs
 from tests.support.running import error_code
 
 REPORTED = (store.RESULT, store.SURVEY, f"*{SUFFIX}")

@@ -4,7 +4,7 @@ import pytest
 
 from sturdis.drill import journal, store, undo
 from sturdis.drill.undo import RemoveFolder, RunCommand
-from tests.drill.test_drill_command import QUICK, drill, runs, written
+from tests.support.drill_runs import QUICK, drill, runs, written
 from tests.support.running import error_code, running
 
 SECRET = "geheim123"

@@ -4,7 +4,6 @@
 """
 
 import json
-from pathlib import Path
 from typing import get_args
 
 import pytest
@@ -15,10 +14,9 @@ from sturdis.drill import events, run, undo
 from sturdis.drill.report import StoredReason
 from sturdis.drill.scenario import Expectation, judge_figures
 from sturdis.report import Verdict
+from tests.support.drill_runs import EARLIER
 
 pytestmark = pytest.mark.pure
-
-EARLIER = Path(__file__).with_name("earlier")
 
 
 def test_an_earlier_run_is_reported_with_its_figures():

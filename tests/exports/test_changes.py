@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from sturdis.exports import cost, storage, taking
 from sturdis.exports.changes import Baseline
 from sturdis.reach.server import at_address
-from tests.exports.test_exports import HOUR_MS, MANAGED, Site, application, plant, waiting
+from tests.support.export_sites import HOUR_MS, MANAGED, Site, application, plant, waiting
 from tests.support.servers import start_server
 
 pytestmark = pytest.mark.tier("embedded")

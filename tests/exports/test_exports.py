@@ -18,17 +18,25 @@ import pytest
 from sturdis import slots
 from sturdis.archive import notices
 from sturdis.archive.layout import shown_time
-from sturdis.archive.stores.opening import open_store
 from sturdis.archive.writer.maintenance import Policy
 from sturdis.errors import SturdisError
-from sturdis.exports import inventory, records, storage, taking
+from sturdis.exports import inventory, records, taking
 from sturdis.exports.run import Exported, Exporter, Lost
 from sturdis.local import binaries, clock
 from sturdis.reach.server import at_address
 from sturdis.replies import text
-from tests import tiers
-from tests.support import SUPPORT, buckets
+from tests.support import buckets
 from tests.support.clusters import clustered, owner
+from tests.support.export_sites import (
+    HOUR_MS,
+    MANAGED,
+    Site,
+    add,
+    application,
+    finish,
+    plant,
+    waiting,
+)
 from tests.support.running import error_code, sturdis, type_line
 from tests.support.servers import LOOPBACK, start_server, wait_until
 
@@ -38,38 +46,6 @@ node = pytest.mark.tier("node")
 
 STURDIS = Path(sys.executable).with_name("sturdis")
 
-HOUR_MS = 3_600_000
-
-MANAGED = [word for one in ("PSYNC", "SYNC", "CONFIG") for word in ("--rename-command", one, "")]
-
-
-class Site:
-    """A server, and the store of its exports."""
-
-    def __init__(self, server, store):
-        self.server, self.address, self.store = server, str(store), open_store(str(store))
-        self.url = f"redis://{LOOPBACK}:{server.port}"
-
-    def export(self, every_ms=HOUR_MS):
-        return taking.take(at_address(self.url), self.store, every_ms)
-
-    def archive(self, verb, *options, status=0):
-        target = [self.url] if verb in ("status", "prove") else []
-        answer = sturdis("archive", verb, *target, self.address, "--json", *options)
-        assert answer.returncode == status, answer.stdout + answer.stderr
-        return json.loads(answer.stdout)
-
-    def try_restore(self, *options):
-        return sturdis("restore", self.address, "--into", self.url, "--yes", *options)
-
-    def restore(self, *options, queue="mails"):
-        answer = self.try_restore("--queue", queue, "--json", *options)
-        assert answer.returncode == 0, answer.stderr
-        return json.loads(answer.stdout)
-
-    def times(self):
-        return storage.listing(self.store).times
-
 
 @pytest.fixture
 def site(tmp_path):
@@ -77,52 +53,8 @@ def site(tmp_path):
         yield Site(server, tmp_path / "store")
 
 
-@contextmanager
-def application(site, package="bullmq"):
-    """Yield a function that runs JavaScript in undo.mjs."""
-    command = [tiers.program("node"), SUPPORT / "undo.mjs", str(site.server.port), package]
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-    with subprocess.Popen(command, **pipes) as process:
-
-        def run(code):
-            print(code, file=process.stdin, flush=True)
-            return json.loads(process.stdout.readline())
-
-        yield run
-
-
-def finish(number, queue="mails", how="moveToCompleted('done', 'token', false)"):
-    return (
-        f"const w = new library.Worker('{queue}', null, {{ connection }});"
-        f"for (let n = 0; n < {number}; n++) await (await w.getNextJob('token')).{how};"
-        "await w.close();"
-    )
-
-
-def add(number, options="{ removeOnComplete: true }"):
-    return f"for (let n = 0; n < {number}; n++) await add('mails', {options});"
-
-
-def waiting(server, base="bull:mails"):
-    """Return the ids of the waiting jobs, the next one first."""
-    lists = (server.call("LRANGE", f"{base}:{part}", 0, -1) for part in ("wait", "paused"))
-    return [job.decode() for some in lists for job in reversed(some)]
-
-
 def is_paused(server, base="bull:mails"):
     return server.call("HEXISTS", f"{base}:meta", "paused") == 1
-
-
-def plant(server, name, jobs):
-    """Write waiting jobs of an unknown release, for tests that need no worker."""
-    base = f"bull:{name}"
-    server.call("HSET", f"{base}:meta", "opts.maxLenEvents", 10_000)
-    for _ in range(jobs):
-        job = server.call("INCR", f"{base}:id")
-        fields = ("name", "job", "data", "{}", "opts", "{}", "timestamp", clock.now_ms())
-        server.call("HSET", f"{base}:{job}", *fields)
-        server.call("LPUSH", f"{base}:wait", job)
-        server.call("XADD", f"{base}:events", "*", "event", "added", "jobId", job)
 
 
 @contextmanager

@@ -1,16 +1,12 @@
 """The Helm chart: sound, and of the objects that Kustomize composes."""
 
-import subprocess
-from pathlib import Path
-
 import pytest
 import yaml
 
 from sturdis.gitops import chart, tree
 from sturdis.render import objects
 from sturdis.spec import file as specfile
-from tests import tiers
-from tests.gitops.test_kustomize import ENVIRONMENTS_DIFFER, by_name, composed, write
+from tests.support.gitops_tools import ENVIRONMENTS_DIFFER, by_name, composed, helm, write
 
 pytestmark = [pytest.mark.tier("helm"), pytest.mark.tier("kubectl")]
 
@@ -20,12 +16,6 @@ name: shop
 version: 1.0.0
 dependencies: [{name: redis, version: 1.x.x, repository: "file://../redis"}]
 """
-
-
-def helm(*words: str | Path) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [tiers.helm() or "helm", *words], capture_output=True, text=True, check=False
-    )
 
 
 @pytest.mark.parametrize("text", ["environments: {}", ENVIRONMENTS_DIFFER], ids=["base", "many"])

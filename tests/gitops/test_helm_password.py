@@ -5,9 +5,8 @@ import pytest
 from sturdis.gitops import chart
 from sturdis.render import objects
 from sturdis.spec import file as specfile
-from tests.gitops.test_helm import helm
-from tests.gitops.test_kustomize import write
 from tests.support.api_server import holding
+from tests.support.gitops_tools import helm, write
 
 pytestmark = pytest.mark.tier("helm")
 

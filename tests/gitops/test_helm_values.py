@@ -16,8 +16,7 @@ from sturdis.kubernetes.helm import as_installed
 from sturdis.render import objects
 from sturdis.spec import file as specfile
 from sturdis.spec import overrides
-from tests.gitops.test_helm import helm
-from tests.gitops.test_kustomize import by_name, write
+from tests.support.gitops_tools import by_name, helm, write
 
 pytestmark = pytest.mark.tier("helm")
 

@@ -4,10 +4,8 @@ import os
 import subprocess
 import sys
 from pathlib import Path
-from typing import Any
 
 import pytest
-import yaml
 from hypothesis import HealthCheck, given, settings
 
 from sturdis import __version__
@@ -18,37 +16,9 @@ from sturdis.spec import file as specfile
 from sturdis.spec.file import SpecFile
 from tests import tiers
 from tests.support import valid_specs
+from tests.support.gitops_tools import ENVIRONMENTS_DIFFER, by_name, composed, write
 
 pytestmark = pytest.mark.tier("kubectl")
-
-ENVIRONMENTS_DIFFER = """\
-access: {networkPolicy: true}
-gitops: {environment: big}
-storage: {size: 30Gi}
-environments:
-  open: {access: {networkPolicy: false}, monitoring: {rules: false}}
-  shut: {access: {passwordSecret: redis-auth}, monitoring: {queues: ["a, b", "é"]}}
-  big: {memory: {limit: 8Gi}, engine: {kind: valkey}, persistence: {fsync: always}}
-"""
-
-
-def composed(folder: Path) -> list[Any]:
-    """Give the objects that kustomize makes of a folder."""
-    made = subprocess.run(
-        [tiers.kubectl() or "kubectl", "kustomize", folder], capture_output=True, check=False
-    )
-    assert made.returncode == 0, made.stderr.decode()
-    return list(yaml.load_all(made.stdout, yaml.CSafeLoader))
-
-
-def by_name(manifests) -> dict[tuple[str, str], Any]:
-    return {(one["kind"], one["metadata"]["name"]): one for one in manifests}
-
-
-def write(files: tree.Tree, root: Path) -> None:
-    for path, text in files.items():
-        (root / path).parent.mkdir(parents=True, exist_ok=True)
-        (root / path).write_text(text)
 
 
 def check(file: SpecFile, root: Path) -> None:

@@ -13,10 +13,21 @@ from sturdis.queues import restore
 from sturdis.queues.export_run import export
 from sturdis.queues.undo_file import Export
 from sturdis.redis.client import Link
-from tests.queues.test_export import add, contents, link, put_back, queues, started
-from tests.queues.test_restore import FIELDS, QUEUE, WAIT, restore_watched, save, waiting
+from tests.support import empty_server
+from tests.support.queue_exports import (
+    FIELDS,
+    QUEUE,
+    WAIT,
+    add,
+    contents,
+    put_back,
+    queues,
+    restore_watched,
+    save,
+    waiting,
+)
 
-__all__ = ["link", "started"]
+started, link = empty_server.started, empty_server.link
 
 pytestmark = pytest.mark.tier("embedded")
 

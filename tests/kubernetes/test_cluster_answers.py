@@ -1,19 +1,17 @@
 """What answers in place of an API server, and what this machine does not give: told plainly."""
 
-import http.server
 import json
 import os
 import subprocess
 import sys
-import threading
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from sturdis.render import objects
 from sturdis.spec import Access, Spec
+from tests.support.http_servers import answering
 from tests.support.running import STURDIS, error_code, sturdis
 
 VERBS = [
@@ -24,39 +22,6 @@ VERBS = [
     ("cli", "--context", "there", "ping"),
     ("connect", "--context", "there"),
 ]
-
-
-@contextmanager
-def answering(kind: str, body: bytes, status: int = 200, *, busy: str = "") -> Iterator[str]:
-    """Answer every request alike; give the address.
-
-    Where `busy` is given, the first answer is that the client should try again after so many
-    seconds.
-    """
-    first = [busy] if busy else []
-
-    class Handler(http.server.BaseHTTPRequestHandler):
-        def answer(self) -> None:
-            self.rfile.read(int(self.headers.get("Content-Length", "0")))
-            self.send_response(504 if first else status)
-            if first:
-                self.send_header("Retry-After", first.pop())
-            self.send_header("Content-Type", kind)
-            self.send_header("Content-Length", str(len(body)))
-            self.end_headers()
-            self.wfile.write(body)
-
-        do_GET = do_POST = do_PATCH = do_DELETE = answer  # noqa: N815
-
-        def log_message(self, *_words: object) -> None:
-            """Say nothing."""
-
-    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
-        thread = threading.Thread(target=server.serve_forever)
-        thread.start()
-        yield f"http://127.0.0.1:{server.server_port}"
-        server.shutdown()
-        thread.join()
 
 
 @pytest.fixture

@@ -11,7 +11,6 @@ import socketserver
 import ssl
 import subprocess
 import sys
-import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
@@ -21,6 +20,7 @@ from sturdis.errors import ClusterError
 from sturdis.kubernetes import kubeconfig, proxies, streams
 from sturdis.kubernetes.api import Cluster
 from sturdis.manifests import POD, Ref
+from tests.support.http_servers import serving
 from tests.support.lax_certificates import LaxAuthority
 
 A_POD = Ref(POD, "redis-0", "default")
@@ -66,19 +66,6 @@ class Tunnel(socketserver.StreamRequestHandler):
             other = {api: self.connection, self.connection: api}
             while data := (ready := select.select(list(other), [], [])[0][0]).recv(1 << 16):
                 other[ready].sendall(data)
-
-
-@contextlib.contextmanager
-def serving(server):
-    server.seen, server.daemon_threads = [], True
-    thread = threading.Thread(target=server.serve_forever, args=(0.01,))
-    thread.start()
-    with server:
-        try:
-            yield server
-        finally:
-            server.shutdown()
-            thread.join()
 
 
 @pytest.fixture

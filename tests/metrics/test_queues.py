@@ -15,12 +15,11 @@ from sturdis import address
 from sturdis.address import Address
 from sturdis.bullmq.keys import STATES
 from sturdis.metrics import samples
-from sturdis.metrics.samples import exposition
 from sturdis.metrics.source import MetricsSource
 from sturdis.redis.client import Link
 from tests import tiers
 from tests.support.running import SERVERS, running
-from tests.support.scrapes import Scraped, read, scrape
+from tests.support.scrapes import Scraped, read, scrape, scraped
 from tests.support.servers import LOOPBACK, Server, TcpProxy, start_server, wait_until
 
 ODD_NAME = 'with "quotes", \\ and ü'
@@ -131,10 +130,6 @@ def source(server: Server, **options: float) -> Iterator[MetricsSource]:
     """Read the metrics of a server without an `up`."""
     with closing(MetricsSource(Address(LOOPBACK, server.port), **options)) as reader:
         yield reader
-
-
-def scraped(reader: MetricsSource) -> Scraped:
-    return read(exposition(reader.read()).decode())
 
 
 MAILS = {"prefix": "bull", "queue": "mails"}

@@ -9,7 +9,7 @@ import subprocess
 
 import pytest
 
-from tests.npm.conftest import NONE_LEFT, STURDIS
+from tests.support.npm_project import NONE_LEFT, STURDIS
 
 pytestmark = [pytest.mark.tier("node"), pytest.mark.tier("sandbox")]
 

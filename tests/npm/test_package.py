@@ -9,7 +9,7 @@ import pytest
 
 from sturdis import __version__
 from tests import documents
-from tests.npm.conftest import FILES, NONE_LEFT, STURDIS, Project, registry
+from tests.support.npm_project import FILES, NONE_LEFT, STURDIS, Project, registry
 from tests.support.tls_servers import Authority, start_tls_server
 
 pytestmark = [pytest.mark.tier("node"), pytest.mark.tier("sandbox")]

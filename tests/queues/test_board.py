@@ -9,7 +9,6 @@ import subprocess
 import tempfile
 import urllib.error
 import urllib.request
-from base64 import b64encode
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -21,6 +20,7 @@ from sturdis.queues import board
 from tests.support import browser, preloaded
 from tests.support.clusters import clustered, owner
 from tests.support.failovers import watched
+from tests.support.http_servers import asked
 from tests.support.running import error_code, running, sturdis
 from tests.support.servers import LOOPBACK, Server, start_server, wait_until
 
@@ -44,18 +44,6 @@ def page_of(address: str, *options: str) -> Iterator[str]:
         finally:
             process.send_signal(signal.SIGINT)
             assert process.wait() == 0, preloaded.text_of(errors)
-
-
-def asked(url: str, method: str = "GET", *, password: str = "") -> tuple[int, str]:
-    login = b64encode(f"anyone:{password}".encode()).decode()
-    request = urllib.request.Request(
-        url, method=method, headers={"Authorization": f"Basic {login}"}
-    )
-    try:
-        with urllib.request.urlopen(request) as answer:
-            return answer.status, answer.read().decode()
-    except urllib.error.HTTPError as refusal:
-        return refusal.code, ""
 
 
 @pytest.fixture(scope="module")

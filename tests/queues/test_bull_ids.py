@@ -12,20 +12,20 @@ from sturdis.exports import taking
 from sturdis.jobs import lists
 from sturdis.metrics.source import MetricsSource
 from sturdis.queues.check import run as check
+from sturdis.queues.export_run import export
 from sturdis.reach.server import at_address
 from sturdis.redis import queues as server_queues
 from tests import tiers
-from tests.metrics.test_queues import scraped
-from tests.queues import test_export
-from tests.queues.test_check import QUICK, undo
-from tests.queues.test_export import export, queues
-from tests.support import SUPPORT
+from tests.support import SUPPORT, empty_server
+from tests.support.queue_exports import queues
+from tests.support.queue_repairs import QUICK, undo
 from tests.support.running import sturdis
+from tests.support.scrapes import scraped
 from tests.support.servers import wait_until
 
 pytestmark = [pytest.mark.tier("embedded"), pytest.mark.tier("older-bullmq")]
 
-started, link = test_export.started, test_export.link
+started, link = empty_server.started, empty_server.link
 
 PAGES = Queue("bull", "pages")
 LIKE_MARKERS = [b"0:0", b"0:7", b"1:0", b"0:1700000000000"]

@@ -1,6 +1,5 @@
 """What `sturdis queues` changes is left as each release of BullMQ leaves it."""
 
-import ast
 import re
 import shlex
 import subprocess
@@ -11,7 +10,6 @@ from typing import Any
 import pytest
 
 from sturdis.address import Address, parse
-from sturdis.bullmq.keys import is_marker
 from sturdis.bullmq.queues import Pause, Queue
 from sturdis.jobs import lists, pausing, reader, releases
 from sturdis.queues import changes, clean, find, restore
@@ -22,15 +20,12 @@ from sturdis.redis.client import Link
 from sturdis.replies import count, texts
 from tests import tiers
 from tests.support import SUPPORT
+from tests.support.queue_changes import put_back, state
 from tests.support.running import sturdis
 from tests.support.servers import LOOPBACK, start_server
 
 pytestmark = [pytest.mark.tier("embedded"), pytest.mark.tier("node")]
 
-OF_THE_MOMENT = (
-    "timestamp", "processedOn", "finishedOn", "retriedOn", "stacktrace", "sturdis:paused",
-)  # fmt: skip
-"""Fields that differ between two queues, or are ours."""
 
 PACKAGES = {
     "bullmq": 6,
@@ -60,40 +55,6 @@ def carry_out(
     return sum(len(step.changed) for step in steps)
 
 
-def state(link: Link, queue: Queue) -> dict[str, Any]:
-    """Return all keys of a queue without what depends on the moment."""
-    found = {}
-    for key in texts(link.call("KEYS", queue.key("*"))):
-        kind = link.call("TYPE", key)
-        part = key.removeprefix(queue.key(""))
-        value: Any
-        if kind == b"list":
-            ids = texts(link.call("LRANGE", key, 0, -1))
-            value = ["marker" if is_marker(job) else job for job in ids]
-        elif kind == b"hash":
-            flat = texts(link.call("HGETALL", key))
-            pairs = zip(flat[::2], flat[1::2], strict=True)
-            value = {name: value for name, value in pairs if name not in OF_THE_MOMENT}
-        elif kind == b"zset":
-            flat = texts(link.call("ZRANGE", key, 0, -1, "WITHSCORES"))
-            value = flat if part == "prioritized" else flat[::2]
-        elif kind == b"stream":
-            entries = link.call("XRANGE", key, "-", "+")
-            assert isinstance(entries, tuple)
-            events = [texts(fields) for _id, fields in entries]
-            value = [one for one in events if "delay" not in one]  # which has a time
-        else:
-            value = texts((link.call("GET", key),)) or sorted(texts(link.call("SMEMBERS", key)))
-        found[part] = value
-    return {part: _alike(value, queue) for part, value in found.items()}
-
-
-def _alike(value: Any, queue: Queue) -> Any:
-    """Return a value with the same name of the queue in both, and no time in Bull's options."""
-    text = repr(value).replace(queue.name, "QUEUE")
-    return ast.literal_eval(re.sub(r'"timestamp":\d+', '"timestamp":0', text))
-
-
 FAILED = ["failed-1", "failed-2", "failed-3"]
 LATE = ["late-1", "late-2"]
 CHANGED: dict[str, tuple[Action, str, list[str]]] = {
@@ -105,10 +66,6 @@ CHANGED: dict[str, tuple[Action, str, list[str]]] = {
     "promote": ("promote", "delayed", LATE),
 }
 """By the names in changes.mjs: what to do, in which state, to which jobs."""
-
-
-def put_back(link: Link, file: Path) -> int:
-    return restore.restore(link, file, restore.read(file), lambda _back: None).back
 
 
 def pair(task: str, found: str) -> tuple[Queue, Queue]:

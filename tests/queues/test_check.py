@@ -1,7 +1,6 @@
 """`queues check` finds each broken invariant, `repair` fixes it, and `restore` undoes that."""
 
 import json
-import subprocess
 
 import pytest
 
@@ -11,79 +10,19 @@ from sturdis.bullmq.queues import Queue
 from sturdis.local.clock import now_ms
 from sturdis.queues import restore
 from sturdis.queues.check import run as check
-from sturdis.queues.repair import plan as repair_plan
 from sturdis.queues.repair.plan import Choices
-from sturdis.queues.repair.run import repair
-from sturdis.queues.undo_file import Export
 from sturdis.redis import flows, schedulers
 from sturdis.redis.client import Link
-from tests import tiers
-from tests.queues.test_export import contents
-from tests.support import SUPPORT
+from tests.support import empty_server
 from tests.support.healthy import false_alarms
-from tests.support.running import error_code, sturdis
-from tests.support.servers import LOOPBACK, start_server
+from tests.support.queue_exports import contents
+from tests.support.queue_repairs import QUICK, add, fix, found, node, queues, undo
+from tests.support.running import error_code
+from tests.support.servers import LOOPBACK
 
 pytestmark = pytest.mark.tier("embedded")
 
-QUICK = check.Budget(settle_seconds=0)
-"""Nothing moves in most of these tests."""
-
-EVERYTHING = Choices("requeue", "release", "restart", "move")
-
-
-@pytest.fixture(scope="module")
-def started(tmp_path_factory):
-    with start_server(tmp_path_factory.mktemp("server") / "data") as server:
-        yield server
-
-
-@pytest.fixture
-def link(started):
-    started.call("FLUSHALL")
-    with Link(Address(LOOPBACK, started.port)) as link:
-        yield link
-
-
-def node(link, package, task):
-    script = SUPPORT / "checking.mjs"
-    command = [tiers.program("node"), str(script), str(link.address.port), package, task]
-    return subprocess.run(command, capture_output=True, text=True, check=True, timeout=120).stdout
-
-
-def queues(link, *words):
-    return sturdis("queues", *map(str, words), "--target", f"{LOOPBACK}:{link.address.port}")
-
-
-def found(link, *names):
-    report = check.check(link, QUICK, names)
-    assert report.is_complete
-    return {(one.kind, one.queue.name): one.count for one in report.problems}
-
-
-def fix(link, path, choices=EVERYTHING, meanwhile=lambda: None, names=()):
-    """Repair, and return how many cases of each kind were fixed."""
-    with check.checking(link, QUICK, names) as checked, Export(path, db=0, reason="repair") as file:
-        meanwhile()
-        outcomes = repair(checked, repair_plan.plan(checked.report.problems, choices), file)
-    return {one.step.problem.kind: one.fixed for one in outcomes}
-
-
-def undo(link, path):
-    return restore.restore(link, path, restore.read(path), lambda _jobs: None)
-
-
-def add(link, job, state="wait", base="bull:q", **fields):
-    """Write a job as BullMQ 6 does; without a state, as it leaks one."""
-    link.call("HSET", f"{base}:meta", "version", "bullmq:6.3.0", "opts.maxLenEvents", 10_000)
-    link.call("SET", f"{base}:id", 100_000)
-    options = json.dumps({} if str(job).isdigit() else {"jobId": job})
-    values = {"name": "n", "data": "{}", "opts": options, "timestamp": now_ms(), **fields}
-    link.call("HSET", f"{base}:{job}", *(part for pair in values.items() for part in pair))
-    if state in ("wait", "paused", "active"):
-        link.call("LPUSH", f"{base}:{state}", job)
-    elif state:
-        link.call("ZADD", f"{base}:{state}", now_ms(), job)
+started, link = empty_server.started, empty_server.link
 
 
 def damage(link):

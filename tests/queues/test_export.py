@@ -13,53 +13,20 @@ from sturdis.bullmq.queues import Queue
 from sturdis.errors import OutputError
 from sturdis.exports import taking
 from sturdis.jobs.lists import ListWalk
-from sturdis.queues import restore
 from sturdis.queues.export_run import export
 from sturdis.reach.server import at_address
 from sturdis.redis.client import Link, RefusedError
 from tests import tiers
-from tests.support import SUPPORT
+from tests.support import SUPPORT, empty_server
+from tests.support.queue_exports import add, contents, put_back, queues
 from tests.support.running import error_code, sturdis
-from tests.support.servers import LOOPBACK, start_server, wait_until
+from tests.support.servers import LOOPBACK, wait_until
 
 pytestmark = pytest.mark.tier("embedded")
 
 PACKAGES = ["bullmq", "bullmq-5", "bullmq-4", "bull"]
-NOT_SAVED = (
-    b":events",
-    b":lock",
-    b":marker",
-    b":stalled-check",
-    b":stalled",
-    b":sturdis:removed",
-    b":pc",
-)
-READS = {
-    b"hash": ("HGETALL",),
-    b"list": ("LRANGE", 0, -1),
-    b"set": ("SMEMBERS",),
-    b"string": ("GET",),
-    b"zset": ("ZRANGE", 0, -1, "WITHSCORES"),
-}
 
-
-@pytest.fixture(scope="module")
-def started(tmp_path_factory):
-    with start_server(tmp_path_factory.mktemp("server") / "data") as server:
-        yield server
-
-
-@pytest.fixture
-def link(started):
-    started.call("FLUSHALL")
-    with Link(Address(LOOPBACK, started.port)) as link:
-        yield link
-
-
-def queues(link, *words, db=""):
-    return sturdis(
-        "queues", *map(str, words), "--target", f"redis://{LOOPBACK}:{link.address.port}{db}"
-    )
+started, link = empty_server.started, empty_server.link
 
 
 @contextlib.contextmanager
@@ -71,36 +38,6 @@ def node(link, package, task):
             yield process
         finally:
             process.kill()
-
-
-def contents(link):
-    """Return all keys that an export is meant to keep, without BullMQ 4's markers."""
-    found = {}
-    for key in link.call("KEYS", "*"):
-        if not key.endswith(NOT_SAVED):
-            verb, *rest = READS[kind := link.call("TYPE", key)]
-            value = link.call(verb, key, *rest)
-            if kind == b"hash":
-                value = dict(zip(value[::2], value[1::2], strict=True))
-            elif kind == b"list":
-                value = [entry for entry in value if not entry.startswith(b"0:")]
-            found[key] = set(value) if kind == b"set" else value
-    return {key: value for key, value in found.items() if value}
-
-
-def add(link, *ids, queue="mails", timestamp=1, listed=True, **fields):
-    """Add waiting jobs, as BullMQ 6 stores them."""
-    base = f"bull:{queue}:"
-    values = {"name": "x", "opts": "{}", "timestamp": timestamp} | fields
-    flat = [word for pair in values.items() for word in pair]
-    link.call("HSET", base + "meta", "version", "bullmq:6.3.0", "opts.maxLenEvents", 10000)
-    link.call_all([("HSET", f"{base}{job}", *flat) for job in ids])
-    if listed:
-        link.call("LPUSH", base + "wait", *ids)
-
-
-def put_back(link, file, **options):
-    return restore.restore(link, file, restore.read(file), lambda _back: None, **options)
 
 
 def lines_of(file, kind="job"):

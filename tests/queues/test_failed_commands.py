@@ -11,54 +11,14 @@ from sturdis.errors import TargetError
 from sturdis.queues import changes
 from sturdis.queues.undo_file import Export
 from sturdis.redis.client import Link
-from sturdis.replies import ErrorReply, texts
-from tests.queues.test_changes import put_back
-from tests.queues.test_refusals import QUEUE, change
+from sturdis.replies import texts
 from tests.support import dragonfly
+from tests.support.failing_link import FailingLink
+from tests.support.queue_changes import QUEUE, change, put_back
 from tests.support.running import sturdis
 from tests.support.servers import LOOPBACK, start_server
 
 pytestmark = pytest.mark.tier("embedded")
-
-FAILING = """
-local server, sent = redis, 0
-local GROWS = " HSET LINSERT LPUSH LSET RPOPLPUSH RPUSH SADD SET XADD ZADD "
-local function pcall_(name, ...)
-  sent = sent + 1
-  if sent == AT then server.call("SET", "reached", 1) end
-  if FAULT == "refused" and sent == AT then return {err = "ERR refused"} end
-  if FAULT == "broken" and sent == AT then error("broken") end
-  if FAULT == "full" and sent >= AT and GROWS:find(" " .. name .. " ", 1, true) then
-    return {err = "ERR Out of memory"}
-  end
-  return server.pcall(name, ...)
-end
-local function call_(...)
-  local reply = pcall_(...)
-  if type(reply) == "table" and reply.err then error(reply) end
-  return reply
-end
-local redis = setmetatable({call = call_, pcall = pcall_}, {__index = server})
-"""
-
-
-class FailingLink(Link):
-    """A stand-in for a server that fails at one command of each script with jobs.
-
-    It is `refused`; or the script is `broken` off; or from there on the server is `full` as
-    Dragonfly 1.40 is, which judges each command by itself.
-    """
-
-    def __init__(self, port, fault, at):
-        self._prelude = f"local FAULT, AT = '{fault}', {at}{FAILING}".encode()
-        super().__init__(Address(LOOPBACK, port))
-
-    def call(self, *words):
-        if words[0] == "EVALSHA" and "begin" not in words:
-            return ErrorReply("NOSCRIPT")
-        if words[0] == "EVAL" and "begin" not in words:
-            return super().call("EVAL", self._prelude + words[1], *words[2:])
-        return super().call(*words)
 
 
 @pytest.fixture(scope="module")

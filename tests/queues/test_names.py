@@ -12,16 +12,16 @@ import pytest
 
 from sturdis.bullmq.keys import PART_TYPES, QUEUE_PARTS, RESERVED
 from sturdis.queues.check import run as check
+from sturdis.queues.export_run import export
 from sturdis.queues.repair.plan import Choices
 from tests import tiers
-from tests.queues import test_check as test_queue_check
-from tests.queues.test_check import QUICK, fix, undo
-from tests.queues.test_export import READS, export
-from tests.support import SUPPORT
+from tests.support import SUPPORT, empty_server
+from tests.support.queue_exports import READS
+from tests.support.queue_repairs import QUICK, fix, undo
 
 pytestmark = [pytest.mark.tier("node"), pytest.mark.tier("older-bullmq")]
 
-started, link = test_queue_check.started, test_queue_check.link
+started, link = empty_server.started, empty_server.link
 
 SEEDS = range(4)
 EVERY_FIX = Choices("drop", "fail", "remove", "move", failed_jobs="drop", unproven_keys="drop")

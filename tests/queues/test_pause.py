@@ -8,9 +8,10 @@ from sturdis.bullmq.queues import Queue
 from sturdis.queues import change_rules
 from sturdis.restore.jobs import readied
 from sturdis.restore.run import every_snapshot
-from tests.queues.test_export import add, link, queues, started
+from tests.support import empty_server
+from tests.support.queue_exports import add, queues
 
-__all__ = ["link", "started"]
+started, link = empty_server.started, empty_server.link
 
 pytestmark = pytest.mark.tier("embedded")
 

@@ -10,39 +10,10 @@ from sturdis.redis import queues
 from sturdis.redis.client import Link
 from sturdis.redis.search import search_queues
 from sturdis.verify.redis_target import RedisTarget
-from tests.support import SUPPORT
+from tests.support.queue_samples import COUNTS, RECORDED
 from tests.support.servers import LOOPBACK, Server, start_server
 
 pytestmark = pytest.mark.tier("embedded")
-
-RECORDED = (SUPPORT / "queues.txt").read_text().splitlines()[1:]
-
-COUNTS = {
-    "bull3-delayed": {"delayed": 1},
-    "bull3-done": {"completed": 1},
-    "bull3-failed": {"failed": 1},
-    "bull3-idle": {},
-    "bull3-paused": {"paused": 2},
-    "bull3-priority": {"waiting": 1},
-    "bull3-repeat": {"delayed": 1},
-    "bull3-waiting": {"waiting": 1},
-    "bullmq3-delayed": {"delayed": 1},
-    "bullmq3-flow": {"waiting": 1, "waiting-children": 1},
-    "bullmq3-idle": {},
-    "bullmq3-made": {},
-    "bullmq3-waiting": {"waiting": 1},
-    "bullmq4-paused": {"paused": 2},
-    "bullmq4-priority": {"prioritized": 1},
-    "bullmq5-delayed": {"delayed": 1},
-    "bullmq5-paused": {"paused": 2},
-    "bullmq5-repeat": {"delayed": 1},
-    "bullmq5-worker": {},
-    "bullmq6-flow": {"waiting": 1, "waiting-children": 1},
-    "bullmq6-paused": {"waiting": 2},
-    "bullmq6-priority": {"prioritized": 1},
-    "bullmq6-waiting": {"waiting": 1},
-}
-"""By the name of a queue its jobs, as the release that wrote it counts them."""
 
 
 @pytest.fixture

@@ -3,27 +3,23 @@
 import json
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from sturdis.address import Address
 from sturdis.bullmq.keys import is_marker
-from sturdis.bullmq.queues import Pause, Queue
+from sturdis.bullmq.queues import Pause
 from sturdis.errors import TargetError
 from sturdis.jobs import pausing, scripts
-from sturdis.queues import find
-from sturdis.queues.find import Search
 from sturdis.queues.undo_file import Export
 from sturdis.redis.client import Link
 from sturdis.replies import texts
-from tests.queues.test_changes import put_back, state
+from tests.support.queue_changes import QUEUE, change, put_back, state
 from tests.support.running import SERVERS, sturdis
 from tests.support.servers import LOOPBACK, Server, start_server
 
 pytestmark = pytest.mark.tier("embedded")
 
-QUEUE = Queue("bull", "mails")
 WRITES = (
     "del", "hdel", "hset", "incr", "linsert", "lpush", "lrem", "rename", "rpush", "sadd", "set",
     "xadd", "zadd", "zrem",
@@ -73,11 +69,6 @@ def work(link: Link, task: str, release: int, file: Path) -> None:
         put_back(link, file)
     else:
         change(link, action, searched, release, Export(None))
-
-
-def change(link: Link, action: Any, searched: str, release: int, export: Export) -> None:
-    found = find.select(find.find(link, QUEUE, Search([searched]), lambda _total: None))
-    list(find.change(link, QUEUE, action, found, export, release=release))
 
 
 def places(link: Link) -> list[str]:

@@ -11,14 +11,14 @@ from sturdis.queues import detail
 from sturdis.queues.check import run as check
 from sturdis.queues.repair.plan import Choices
 from sturdis.redis import schedulers
-from tests.queues import test_check as test_queue_check
-from tests.queues.test_check import QUICK, add, fix, found, node, queues, undo
-from tests.queues.test_export import contents
+from tests.support import empty_server
+from tests.support.queue_exports import contents
+from tests.support.queue_repairs import QUICK, add, fix, found, node, queues, undo
 from tests.support.running import error_code
 
 pytestmark = pytest.mark.tier("embedded")
 
-started, link = test_queue_check.started, test_queue_check.link
+started, link = empty_server.started, empty_server.link
 
 QUEUE = Queue("bull", "q")
 STAGING = Queue("staging:bull", "mails")

@@ -13,14 +13,14 @@ from sturdis.local.clock import now_ms
 from sturdis.queues.repair import undo as repair_undo
 from sturdis.queues.repair.plan import Choices
 from sturdis.redis import schedulers
-from tests.queues import test_check as test_queue_check
-from tests.queues.test_check import add, fix, found, queues, undo
-from tests.queues.test_export import contents
+from tests.support import empty_server
+from tests.support.queue_exports import contents
+from tests.support.queue_repairs import add, fix, found, queues, undo
 from tests.support.running import error_code, sturdis
 
 pytestmark = pytest.mark.tier("embedded")
 
-started, link = test_queue_check.started, test_queue_check.link
+started, link = empty_server.started, empty_server.link
 
 QUEUE = Queue("bull", "q")
 HOUR_MS = 3_600_000

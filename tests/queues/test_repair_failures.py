@@ -14,14 +14,14 @@ from sturdis.queues.repair.plan import Choices
 from sturdis.queues.repair.run import repair
 from sturdis.queues.undo_file import Export
 from sturdis.redis.masters import Masters
-from tests.queues import test_check as test_queue_check
-from tests.queues.test_check import QUICK, add, undo
-from tests.queues.test_export import contents
-from tests.queues.test_failed_commands import FailingLink
+from tests.support import empty_server
+from tests.support.failing_link import FailingLink
+from tests.support.queue_exports import contents
+from tests.support.queue_repairs import QUICK, add, undo
 
 pytestmark = pytest.mark.tier("embedded")
 
-started, link = test_queue_check.started, test_queue_check.link
+started, link = empty_server.started, empty_server.link
 
 DUE = 1_700_000_000_000
 

@@ -5,18 +5,26 @@ import json
 import pytest
 
 from sturdis.address import Address
-from sturdis.bullmq.queues import Queue
 from sturdis.jobs.reader import Job
 from sturdis.queues import restore
 from sturdis.queues.undo_file import Export
 from sturdis.redis.client import Link
-from tests.queues.test_export import add, put_back, queues
+from tests.support.queue_exports import (
+    FIELDS,
+    QUEUE,
+    SIZE,
+    WAIT,
+    add,
+    put_back,
+    queues,
+    restore_watched,
+    save,
+    waiting,
+)
 from tests.support.servers import LOOPBACK, start_server
 
 pytestmark = pytest.mark.tier("embedded")
 
-QUEUE, WAIT, SIZE = Queue("bull", "mails"), "bull:mails:wait", 9_000
-FIELDS = {b"name": b"x", b"opts": b"{}", b"timestamp": b"1"}
 REMOVED = {
     "every tenth": range(10, SIZE + 1, 10),
     "a long run": range(4_000, 7_000),
@@ -38,38 +46,10 @@ def link(started):
         yield link
 
 
-class Watched(Link):
-    """A connection that calls `after` once each script has run."""
-
-    def call_all(self, commands):
-        replies = super().call_all(commands)
-        if commands[0][0] in ("EVAL", "EVALSHA"):
-            self.after(commands[0])
-        return replies
-
-
-def save(file, ids, **origin):
-    jobs = [Job(b"%d" % job, FIELDS, place=b"%d" % (job - 1) if job > 1 else b"") for job in ids]
-    with Export(file, **origin) as export:
-        export.save(QUEUE, "waiting", jobs, 6)
-        export.sync()
-    return file
-
-
 def without(link, file, ids):
     """Leave a wait list and a file as if these jobs had been removed."""
     add(link, *sorted({*range(1, SIZE + 1)} - {*ids}))
     return save(file, ids)
-
-
-def waiting(link):
-    return [*map(int, reversed(link.call("LRANGE", WAIT, 0, -1)))]
-
-
-def restore_watched(link, file, after):
-    with Watched(link.address) as watched:
-        watched.after = after
-        return put_back(watched, file)
 
 
 @pytest.mark.parametrize("removed", REMOVED)

@@ -9,30 +9,16 @@ from sturdis.local import binaries
 from sturdis.redis.client import Link
 from sturdis.redis.search import search_queues
 from tests.support.clusters import clustered, owner
+from tests.support.queue_samples import CACHE, add_cache, add_queue
 from tests.support.servers import LOOPBACK, Server, start_server
 
 pytestmark = pytest.mark.tier("embedded")
-
-CACHE = 100_000
 
 
 @pytest.fixture
 def server(tmp_path):
     with start_server(tmp_path / "data") as server:
         yield server
-
-
-def add_queue(server: Server, name: str, db: int = 0) -> None:
-    server.call_all([
-        *([("SELECT", db)] if db else []),
-        ("HSET", f"bull:{name}:meta", "version", "bullmq:6.9.0"),
-        ("HSET", f"bull:{name}:1", "opts", "{}", "timestamp", 5),
-        ("LPUSH", f"bull:{name}:wait", 1),
-    ])  # fmt: skip
-
-
-def add_cache(server: Server, keys: int = CACHE) -> None:
-    server.call("EVAL", f"for i = 1, {keys} do redis.call('SET', 'cache:' .. i, 1) end", 0)
 
 
 def search(server: Server, user: str | None = None, **options):

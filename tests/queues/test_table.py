@@ -10,8 +10,8 @@ from bullmq import Queue, Worker
 
 from sturdis import address
 from sturdis.redis.client import Link
-from tests.queues.test_queues import COUNTS, RECORDED
 from tests.support.clusters import clustered
+from tests.support.queue_samples import COUNTS, RECORDED
 from tests.support.running import SERVERS, error_code, sturdis
 from tests.support.servers import LOOPBACK, Server, start_server
 

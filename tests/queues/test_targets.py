@@ -15,9 +15,9 @@ from sturdis.reach.server import at_address
 from sturdis.redis.client import Link
 from sturdis.replies import text
 from sturdis.slots import slot_of
-from tests.queues.test_search import add_cache, add_queue
 from tests.support.clusters import clustered, owner
 from tests.support.failovers import replicated, watched
+from tests.support.queue_samples import add_cache, add_queue
 from tests.support.running import error_code, sturdis
 from tests.support.servers import LOOPBACK, Server, TcpProxy, start_server, wait_until
 

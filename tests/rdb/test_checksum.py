@@ -5,12 +5,8 @@ import pytest
 from sturdis.rdb import checksum
 from sturdis.rdb.checksum import Checksum, verify
 from tests.rdb import bases
+from tests.support.rdb_samples import COMMANDS, ONE
 from tests.support.running import SERVERS
-
-ONE = SERVERS[3:]
-"""The embedded server, which every machine has."""
-
-COMMANDS = b"*2\r\n$6\r\nSELECT\r\n$1\r\n0\r\n*3\r\n$3\r\nSET\r\n$5\r\nafter\r\n$1\r\n1\r\n"
 
 
 def test_the_checksum_is_that_of_redis():

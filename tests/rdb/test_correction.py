@@ -8,7 +8,7 @@ from sturdis.rdb import checksum, correction
 from sturdis.rdb.correction import Correction, correct
 from tests.rdb import bases
 from tests.rdb.damaging import KINDS, dice, mapped
-from tests.rdb.test_checksum import COMMANDS, ONE
+from tests.support.rdb_samples import COMMANDS, ONE
 from tests.support.running import SERVERS
 
 ERRORS = st.binary(min_size=1, max_size=3).filter(any)

@@ -9,8 +9,7 @@ from tests import matrix
 from tests.rdb import bases
 from tests.rdb.damaging import SECTOR, dice
 from tests.rdb.handmade import EXPIRY, SELECT_0, jobs, listpack, rdb, record, string
-from tests.rdb.test_checksum import COMMANDS
-from tests.rdb.test_records import elements
+from tests.support.rdb_samples import COMMANDS, elements
 
 A, B, X, Y = map(string, (b"a", b"bb", b"x", b"y"))
 PAIRS = [b"a", b"bb", b"x", b"y"]

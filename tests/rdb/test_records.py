@@ -2,19 +2,9 @@
 
 import pytest
 
-from sturdis.rdb import databases, values
-from sturdis.rdb.salvage import salvage
 from tests import matrix
 from tests.rdb import bases
-
-
-def elements(data: bytes):
-    """Return the sorted elements of each key."""
-    found = {}
-    for run in salvage(data).runs:
-        for record in databases.keys(data, run):
-            found[run.database, record.key] = sorted(values.elements(data, record))
-    return found
+from tests.support.rdb_samples import elements
 
 
 @pytest.mark.parametrize("server", bases.RELEASES)

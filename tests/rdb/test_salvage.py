@@ -11,7 +11,7 @@ from sturdis.rdb.records import STRING, read
 from sturdis.rdb.salvage import salvage
 from tests.rdb import bases
 from tests.rdb.damaging import KINDS, PAGE, SECTOR, dice, records, untrue
-from tests.rdb.test_checksum import COMMANDS, ONE
+from tests.support.rdb_samples import COMMANDS, ONE
 from tests.support.running import SERVERS
 from tests.support.servers import start_server
 

@@ -10,7 +10,7 @@ from sturdis.aof.stamp import HISTORY_DIGITS, LIBRARY, READ, Stamp
 from sturdis.cli.shared.targets import TargetCommand
 from sturdis.local import binaries
 from tests import targets
-from tests.cli.test_target_arguments import COMMANDS
+from tests.support.cli_commands import COMMANDS
 from tests.support.clusters import WELL, clustered
 from tests.support.sentinels import sentinel
 from tests.support.servers import LOOPBACK, start_server

@@ -9,7 +9,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
-from tests.kubernetes.test_kubeconfig_forms import serving
+from tests.support.http_servers import serving
 from tests.support.lax_certificates import LaxAuthority
 from tests.support.running import error_code, sturdis
 from tests.support.servers import LOOPBACK

@@ -26,10 +26,10 @@ from sturdis.render.pod_scripts import (
 )
 from sturdis.spec import Spec
 from tests import tiers
-from tests.render.test_start_script import contents, run, write
 from tests.support import shells, start_corpus
 from tests.support.running import program
 from tests.support.shells import SHELLS, Shell
+from tests.support.start_script import contents, run, write
 from tests.support.started import WITH_PASSWORDS
 
 SEVERAL = objects.closed(Spec(topology="sentinel"))

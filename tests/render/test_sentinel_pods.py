@@ -2,38 +2,11 @@
 
 import pytest
 
-from sturdis.render import sentinel_conf
-from sturdis.spec import Spec
-from sturdis.spec.failover import Failover
-from tests.support.pods import running_pods
+from tests.support.pods import SPEC, running_pods, settled
 from tests.support.sentinels import LONG_SCRIPT
 from tests.support.servers import wait_until
 
 pytestmark = [pytest.mark.tier(name) for name in ("redis-server", "busybox", "dash")]
-
-LONGEST = 600
-"""Longer than a test waits: no failover comes unless the probes lower the sentinels' setting."""
-
-SPEC = Spec(topology="sentinel", failover=Failover(LONGEST))
-
-
-def settled(pods):
-    """Return the master, once both replicas may be promoted and all sentinels are patient."""
-    found = []
-
-    def is_settled():
-        infos, views = [pod.info() for pod in pods], [pod.sentinel_view() for pod in pods]
-        found[:] = [pod for pod in pods if {pod.host} == {view.get("ip") for view in views}]
-        replicas = [(info.get("master_link_status"), info.get("slave_priority")) for info in infos]
-        patient = {str(sentinel_conf.down_after(LONGEST))}
-        return (
-            found
-            and replicas.count(("up", "100")) == 2
-            and {view["down-after-milliseconds"] for view in views} == patient
-        )
-
-    wait_until(is_settled, "a master with two replicas", every=0.5)
-    return found[0]
 
 
 def test_a_busy_master_stays_and_one_that_has_ended_is_replaced(tmp_path):

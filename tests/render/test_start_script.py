@@ -2,24 +2,22 @@
 
 import functools
 import os
-import re
-import subprocess
 import uuid
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from sturdis.errors import FAMILIES, DataError
+from sturdis.errors import DataError
 from sturdis.local import aof_guard, binaries
-from sturdis.local.data_folder import LOCK, DataFolder
+from sturdis.local.data_folder import DataFolder
 from sturdis.render import pod_scripts
 from sturdis.render.pod_scripts import ScriptPaths
-from sturdis.spec import Spec
 from tests.support import shells, start_corpus, started
 from tests.support.running import SERVERS
 from tests.support.shells import IMAGES, SHELLS, Shell
-from tests.support.start_corpus import DIFFERENT, FOLDERS, INCREMENTS, Case, Files
+from tests.support.start_corpus import DIFFERENT, FOLDERS, INCREMENTS, Case
+from tests.support.start_script import code, contents, run, write
 
 every_shell = pytest.mark.parametrize("shell_name", SHELLS, scope="module")
 every_image = pytest.mark.parametrize(("server", "shell_name"), IMAGES, scope="module")
@@ -28,8 +26,6 @@ one_server = pytest.mark.parametrize("server", SERVERS[-1:], scope="module")
 FORMATS = (b"REDIS0009", b"REDIS0010", b"REDIS0011", b"REDIS0012", b"REDIS0013", b"VALKEY080",
     b"VALKEY081", b"REDIS9999")  # fmt: skip
 
-SERVER_REFUSED_CONF = 1
-"""The server's own exit status where its configuration is not there: the guard let it start."""
 
 inspected = functools.cache(binaries.inspect)
 
@@ -44,39 +40,6 @@ def data(tmp_path):
     folder = tmp_path / "data"
     folder.mkdir()
     return folder
-
-
-def write(folder: Path, files: Files) -> None:
-    for name, content in files.items():
-        path = folder / name
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_bytes(content)
-
-
-def contents(folder: Path) -> Files:
-    found = (path for path in folder.rglob("*") if path.is_file() and path.name != LOCK)
-    return {str(path.relative_to(folder)): path.read_bytes() for path in found}
-
-
-def run(shell: Shell, data: Path) -> subprocess.CompletedProcess[str]:
-    """Run the script where the server, let start, ends at once: its configuration is missing."""
-    script = data.with_name("start.sh")
-    script.write_text(
-        pod_scripts.start_script(Spec(), ScriptPaths(str(data), "/missing/redis.conf"))
-    )
-    return shell.run(script)
-
-
-def code(answer: subprocess.CompletedProcess[str]) -> str:
-    """Give the code of a refusal that said what, why and what to do; empty: the server started."""
-    if answer.returncode == SERVER_REFUSED_CONF:
-        assert "error[" not in answer.stderr
-        assert "/missing/redis.conf" in answer.stdout + answer.stderr, answer
-        return ""
-    match = re.fullmatch(r"error\[(.*)\]: .+\nwhy: .+\ndo:  .+\n", answer.stderr)
-    assert match, answer
-    assert answer.returncode == FAMILIES[match[1].partition(".")[0]].exit_status
-    return match[1]
 
 
 def code_of_core(server: str, data: Path) -> str:

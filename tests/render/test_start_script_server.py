@@ -21,13 +21,13 @@ from sturdis.render.pod_scripts import queue_script
 from sturdis.replies import ErrorReply
 from sturdis.spec import Monitoring, Spec
 from tests.drill import torn
-from tests.render.test_start_script import run
 from tests.support import loads, shells, started
 from tests.support.loads import NODE, PYTHON
 from tests.support.running import SERVERS
 from tests.support.scrapes import exporter, scrape
 from tests.support.servers import PATIENCE
 from tests.support.shells import IMAGES
+from tests.support.start_script import run
 from tests.support.started import PASSWORDS, WITH_PASSWORDS, Started
 
 SEED = 2048

@@ -5,8 +5,7 @@ import threading
 import pytest
 
 from sturdis.render import hand_over
-from tests.render.test_sentinel_pods import SPEC, settled
-from tests.support.pods import running_pods
+from tests.support.pods import SPEC, running_pods, settled
 from tests.support.servers import wait_until
 
 pytestmark = [pytest.mark.tier(name) for name in ("redis-server", "busybox", "dash")]

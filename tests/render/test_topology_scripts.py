@@ -8,9 +8,9 @@ import pytest
 
 from sturdis.local import binaries, ports
 from sturdis.render import hand_over, scripts
-from tests.render.test_start_script import code, contents, run, write
 from tests.support import shells, start_corpus
 from tests.support.servers import LOOPBACK, start_server
+from tests.support.start_script import code, contents, run, write
 
 pytestmark = pytest.mark.tier("embedded")
 

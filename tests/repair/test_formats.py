@@ -15,12 +15,12 @@ from tests import matrix
 from tests.rdb import bases
 from tests.rdb.damaging import SECTOR
 from tests.rdb.handmade import SELECT_0, jobs, rdb, record
-from tests.render.test_start_script import write
 from tests.support import damaged, start_corpus
 from tests.support.append_only import command
 from tests.support.damaged import BASE, INCREMENT, MANIFEST, PARTS
 from tests.support.running import error_code, sturdis
 from tests.support.servers import start_server, wait_until
+from tests.support.start_script import write
 
 EMBEDDED = matrix.BY_NAME["valkey-9.1"].server
 embedded = pytest.mark.tier("embedded")

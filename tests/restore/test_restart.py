@@ -24,9 +24,9 @@ from sturdis.restore import swap
 from sturdis.restore.fetching import without_transactions
 from sturdis.target import TargetRequest
 from tests import matrix
-from tests.archive.test_serving import PASSWORD, Pod, next_of
 from tests.support import shells
 from tests.support.examining import add
+from tests.support.restoring_pod import PASSWORD, Pod, next_of
 from tests.support.running import sturdis
 from tests.support.servers import LOOPBACK, PATIENCE, start_server, wait_until
 from tests.support.shells import IMAGES

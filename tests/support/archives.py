@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from sturdis import liveness
 from sturdis.address import Address
 from sturdis.archive import run as archive
 from sturdis.archive import segments, stream
@@ -27,6 +28,12 @@ SETTINGS = ("--enable-debug-command", "yes", "--repl-diskless-sync-delay", "0")
 
 
 LOOK_SECONDS = 0.5
+
+MAX_LOSS = 5
+BOUNDED = (
+    *SETTINGS, "--min-replicas-to-write", "1",
+    "--min-replicas-max-lag", str(liveness.most_lag(MAX_LOSS)), "--repl-timeout", "5",
+)  # fmt: skip
 
 
 class Archiving:

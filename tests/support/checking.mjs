@@ -1,4 +1,4 @@
-// Drives a release of BullMQ or Bull for test_queue_check.py: `node checking.mjs PORT PACKAGE TASK`.
+// Drives a release of BullMQ or Bull for queue_repairs.py: `node checking.mjs PORT PACKAGE TASK`.
 import { createRequire } from 'node:module';
 
 const [port, name, task] = process.argv.slice(2);

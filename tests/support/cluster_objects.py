@@ -3,7 +3,9 @@
 import copy
 from typing import Any
 
+from sturdis.apply import plan
 from sturdis.apply.facts import Facts
+from sturdis.apply.plan import Step
 from sturdis.commands import Commands
 from sturdis.manifests import NAMESPACE, Manifest, ref_of
 from sturdis.render import metadata, objects
@@ -87,3 +89,21 @@ def running(spec: Spec, *, by: str = "sturdis", operation: str = "Apply", **othe
     namespace = alive({"metadata": {"name": spec.namespace}}, by=by, operation=operation)
     given = {"namespace": namespace, "live": live, "pod": pod(spec), "claim": claim()}
     return nothing(spec, **given | other)
+
+
+def planned(spec: Spec, facts: Facts, *, adopt: bool = False) -> tuple[Step, ...]:
+    """Plan with a dry run that gives what was applied, over what is there."""
+    intended = plan.intend(spec, rendered(spec), facts, adopt=adopt)
+    tried = []
+    for step in intended:
+        if step.action in plan.TRIED and step.manifest is not None:
+            live = facts.find(step.ref)
+            tried.append(plan.tried(step, live, _result(step.manifest, live)))
+        else:
+            tried.append(step)
+    return plan.complete(spec, facts, tried)
+
+
+def _result(manifest: Manifest, live: Manifest | None) -> Manifest:
+    """Give what a server would make of it: the defaults are none here."""
+    return copy.deepcopy(manifest) if live is None else alive(manifest)

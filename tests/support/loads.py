@@ -29,6 +29,8 @@ NODE = pytest.param("node", id="node", marks=pytest.mark.tier("node"))
 SHORT_LOCKS = {"lock_duration": 2000, "stalled_interval": 1000, "most_stalls": 100}
 """A stalled job is taken up again within seconds, not after a minute."""
 
+PACKAGES = Path(__file__).parents[2] / "examples/bullmq/node_modules"
+
 
 def command_of(language: str) -> Sequence[str]:
     return load_process.PYTHON if language == "python" else load_process.node(MODULES)

@@ -18,12 +18,19 @@ from sturdis.errors import SturdisError
 from sturdis.local import ports
 from sturdis.redis import sentinels
 from sturdis.redis.client import Link
-from sturdis.render import metadata, objects
+from sturdis.render import metadata, objects, sentinel_conf
 from sturdis.spec import Spec
+from sturdis.spec.failover import Failover
 from tests.support import shells
+from tests.support.servers import wait_until
 
 HOSTS = ("127.0.0.2", "127.0.0.3", "127.0.0.4")
 PASSWORD = "of sturdis"
+
+LONGEST = 600
+"""Longer than a test waits: no failover comes unless the probes lower the sentinels' setting."""
+
+SPEC = Spec(topology="sentinel", failover=Failover(LONGEST))
 
 
 class Pod:
@@ -112,3 +119,22 @@ def running_pods(spec: Spec, folder: Path) -> Iterator[list[Pod]]:
             pod.start()
             stack.callback(pod.delete)
         yield pods
+
+
+def settled(pods):
+    """Return the master, once both replicas may be promoted and all sentinels are patient."""
+    found = []
+
+    def is_settled():
+        infos, views = [pod.info() for pod in pods], [pod.sentinel_view() for pod in pods]
+        found[:] = [pod for pod in pods if {pod.host} == {view.get("ip") for view in views}]
+        replicas = [(info.get("master_link_status"), info.get("slave_priority")) for info in infos]
+        patient = {str(sentinel_conf.down_after(LONGEST))}
+        return (
+            found
+            and replicas.count(("up", "100")) == 2
+            and {view["down-after-milliseconds"] for view in views} == patient
+        )
+
+    wait_until(is_settled, "a master with two replicas", every=0.5)
+    return found[0]

@@ -10,6 +10,8 @@ from dataclasses import dataclass
 from prometheus_client.parser import text_string_to_metric_families
 
 from sturdis.local import ports
+from sturdis.metrics.samples import exposition
+from sturdis.metrics.source import MetricsSource
 from tests import matrix
 from tests.support.servers import LOOPBACK, wait_until
 
@@ -83,3 +85,7 @@ def _serves(url: str) -> bool:
     except OSError:
         return False
     return True
+
+
+def scraped(reader: MetricsSource) -> Scraped:
+    return read(exposition(reader.read()).decode())

@@ -15,13 +15,12 @@ from sturdis.local import aof_guard, binaries, data_folder
 from sturdis.rdb.checksum import crc64
 from tests.support import start_corpus
 from tests.support.append_only import EXEC, MULTI, command
+from tests.support.data_folders import INCREMENT, contents
 from tests.support.running import SERVERS, error_code, running, sturdis
 from tests.support.servers import start_server
-from tests.up.test_refuses import contents
 
 pytestmark = pytest.mark.tier("embedded")
 
-INCREMENT = "appendonlydir/appendonly.aof.1.incr.aof"
 BASE = "appendonlydir/appendonly.aof.1.base.rdb"
 MANIFEST = "appendonlydir/appendonly.aof.manifest"
 SET = command(b"SET", b"later", b"v")

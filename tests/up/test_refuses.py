@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from sturdis.local import binaries, ports
+from tests.support.data_folders import contents
 from tests.support.running import (
     STURDIS,
     error_code,
@@ -24,14 +25,6 @@ UNPRIVILEGED = Path("/proc/sys/net/ipv4/ip_unprivileged_port_start")
 FIRST_FREE_PORT = int(UNPRIVILEGED.read_text()) if UNPRIVILEGED.exists() else 0
 
 pytestmark = pytest.mark.tier("embedded")
-
-
-def contents(folder: Path) -> dict[str, bytes]:
-    return {
-        str(path.relative_to(folder)): path.read_bytes()
-        for path in sorted(folder.rglob("*"))
-        if path.is_file() and not path.name.endswith(".lock")  # which name their holder
-    }
 
 
 @pytest.fixture

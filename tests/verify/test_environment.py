@@ -12,8 +12,8 @@ from sturdis.kubernetes.owners import TRACKING_ID
 from sturdis.render import objects
 from sturdis.spec.load import load_spec_file
 from sturdis.verify.environment import closest
-from tests.kubernetes.test_cluster_answers import answering
 from tests.support.api_server import holding
+from tests.support.http_servers import answering
 
 ALIKE = "environments: {stage: {}, prod: {}}\n"
 

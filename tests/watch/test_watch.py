@@ -21,9 +21,9 @@ from sturdis.target import TargetRequest
 from sturdis.watch.history import HOUR
 from sturdis.watch.message import Message
 from sturdis.watch.run import Settings, Watcher
-from tests.exports.test_exports import Site, add, application, finish
 from tests.support import archives
 from tests.support.examining import OF_THE_MACHINE, SETTINGS
+from tests.support.export_sites import Site, add, application, finish
 from tests.support.faults import url_of
 from tests.support.keys import Key
 from tests.support.running import STURDIS, type_line

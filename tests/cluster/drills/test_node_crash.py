@@ -7,9 +7,9 @@ import subprocess
 
 import pytest
 
-from tests.cluster.conftest import on_nodes_to_crash
 from tests.cluster.drills.faulty import NAME, Faulty, faulty, marked_node
 from tests.cluster.drills.scenes import drill, left, passes, typed
+from tests.cluster.node_faults import on_nodes_to_crash
 from tests.support.running import STURDIS, error_code, sturdis
 
 pytestmark = pytest.mark.xdist_group("crashes")

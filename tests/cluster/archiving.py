@@ -1,0 +1,124 @@
+"""A deployment that is archived to an S3 bucket on this machine."""
+
+import contextlib
+import os
+import select
+import socket
+import socketserver
+import ssl
+import threading
+
+from sturdis.archive import run as archive
+from sturdis.errors import ArchiveError, SturdisError
+from sturdis.reach.server import reach
+from sturdis.replies import ErrorReply
+from sturdis.target import ClusterRequest
+from tests.cluster import deployments
+from tests.cluster.deployments import Deployed
+from tests.cluster.machine.images import STURDIS
+from tests.support.buckets import BUCKET
+from tests.support.servers import wait_until
+from tests.support.tls_servers import Authority
+
+SPEC = f"""\
+archive: {{store: "s3://{BUCKET}/%s", secret: bucket}}
+tools: {{image: "{STURDIS}"}}
+"""
+
+PODS = ("redis-0", "redis-1", "redis-2")
+
+
+def prove_now(archived: Deployed) -> None:
+    """Let the nightly job run now."""
+    archived.kubectl("create", "job", "now", "--from=cronjob/redis-proof")
+    archived.kubectl("wait", "job/now", "--for=condition=Complete", "--timeout=180s")
+
+
+@contextlib.contextmanager
+def behind_tls(bucket, authority):
+    """Yield the URL of a proxy that serves the bucket with a certificate of a private CA."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(*authority.certificate("s3", bucket.host))
+
+    class Terminator(socketserver.BaseRequestHandler):
+        def handle(self):
+            with (
+                contextlib.suppress(OSError),
+                context.wrap_socket(self.request, server_side=True) as near,
+                socket.create_connection((bucket.host, bucket.port)) as far,
+            ):
+                while True:
+                    ready = [near] if near.pending() else select.select([near, far], [], [])[0]
+                    if not (data := ready[0].recv(1 << 16)):
+                        return
+                    (far if ready[0] is near else near).sendall(data)
+
+    with socketserver.ThreadingTCPServer((bucket.host, 0), Terminator) as server:
+        server.daemon_threads = True
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        yield f"https://{bucket.host}:{server.server_address[1]}"
+        server.shutdown()
+
+
+@contextlib.contextmanager
+def archived(cluster, bucket, folder, more, pods):
+    """Yield a deployment with a service account, whose pods reach the bucket over TLS."""
+    authority = Authority(folder / "authority")
+    with contextlib.ExitStack() as stack:
+        endpoint = stack.enter_context(behind_tls(bucket, authority))
+        keys = f"serviceAccount: backup, caSecret: ca, endpoint: '{endpoint}', secret:"
+        lines = (SPEC % f"of-{len(pods)}").replace("secret:", keys) + more
+        how = {"lines": lines, "password": True, "ready": False}
+        found = stack.enter_context(deployments.deployed(cluster, folder, **how))
+        words = [f"--from-literal={name}={value}" for name, value in bucket.environ().items()]
+        found.kubectl("create", "secret", "generic", "bucket", *words)
+        found.kubectl("create", "secret", "generic", "ca", f"--from-file=ca.crt={authority.ca}")
+        found.kubectl("create", "serviceaccount", "backup")
+        cluster.wait_ready(found.namespace, *pods)
+        yield found
+
+
+def call(deployed, *commands):
+    """Return the last reply of the master; one that fails over is waited for."""
+    request, answers = ClusterRequest(deployed.cluster.context, None), []
+
+    def is_answered():
+        with contextlib.suppress(SturdisError), reach(request, deployed.spec) as server:
+            with server.link() as link:
+                answers[:] = link.call_all(commands)
+            return not any(isinstance(one, ErrorReply) for one in answers)
+        return False
+
+    wait_until(is_answered, "the master answers", every=1)
+    return answers[-1]
+
+
+def write(deployed, *commands):
+    """Run commands, and return when the archive has them."""
+    mark = os.urandom(8).hex().encode()
+    call(deployed, *commands, ("SET", "mark", mark))
+
+    def is_stored():
+        with contextlib.suppress(ArchiveError):
+            return any(archive.log(deployed.spec.archive.store, lambda one: mark in one.words))
+        return False
+
+    wait_until(is_stored, "the archive has it", every=0.5)
+
+
+def await_archiver(deployed):
+    def has_snapshot():
+        with contextlib.suppress(ArchiveError):
+            return any(chain.server for chain in archive.list_chains(deployed.spec.archive.store))
+        return False
+
+    wait_until(has_snapshot, "the first snapshot is stored", every=0.5)
+
+
+def add_jobs(queue, *ids):
+    yield "HSET", f"bull:{queue}:meta", "version", "bullmq:6.3.2", "opts.maxLenEvents", 100
+    for job in ids:
+        fields = ("name", "mail", "data", "{}", "opts", "{}", "timestamp", job)
+        yield "HSET", f"bull:{queue}:{job}", *fields
+        yield "LPUSH", f"bull:{queue}:wait", job
+    yield "SET", f"bull:{queue}:id", max(ids)

@@ -1,0 +1,79 @@
+"""Crashing, freezing and disconnecting the nodes of the test cluster."""
+
+import contextlib
+import os
+import signal
+from collections.abc import Iterator
+from dataclasses import replace
+
+import pytest
+
+from tests.cluster.clusters import NODE_SELECTOR, Cluster
+from tests.cluster.deployments import POD, Deployed
+from tests.cluster.machine import cluster as machines
+from tests.cluster.machine.places import CRASHED, NODES, Node
+
+UNKNOWN = "--for=condition=Ready=Unknown"
+
+
+def allow_all_nodes(cluster, namespace):
+    cluster.kubectl("annotate", "--overwrite", "namespace", namespace, f"{NODE_SELECTOR}=")
+
+
+def node_of(deployed: Deployed) -> str:
+    return str(deployed.get("pod", POD)["spec"]["nodeName"])
+
+
+def lost(cluster: Cluster, node: str) -> None:
+    """Return when the API server knows that a node does not report."""
+    cluster.kubectl("wait", f"node/{node}", UNKNOWN, "--timeout=90s")
+
+
+@contextlib.contextmanager
+def stopped(pid: int) -> Iterator[None]:
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        os.kill(pid, signal.SIGCONT)
+
+
+def on_nodes_to_crash(cluster: Cluster) -> Cluster:
+    """Return the cluster with new namespaces on nodes that no other test uses meanwhile."""
+    if not cluster.node_faults:
+        pytest.skip(f"the nodes of {cluster.context} are not ours to crash")
+    return replace(cluster, pool=CRASHED)
+
+
+class Machine:
+    """Node faults. Each takes a node's name and returns when it has happened."""
+
+    def __init__(self) -> None:
+        self.disturbed: list[Node] = []
+
+    def watch(self, name: str) -> None:
+        """Let others disturb the node; it is brought back all the same."""
+        self._disturb(name)
+
+    def crash(self, name: str) -> None:
+        """Power off."""
+        machines.fail(self._disturb(name))
+
+    def cut(self, name: str) -> None:
+        """Take the network away; what runs on the node runs on."""
+        machines.cut(self._disturb(name))
+
+    def power_on(self, name: str) -> None:
+        """Power on, or network back; its taint of a node that is off stays."""
+        machines.power_on(self._disturb(name))
+
+    def bring_back(self, name: str) -> None:
+        """Power on, or network back; returns when the node is ready."""
+        node = self._disturb(name)
+        machines.bring_back(node)
+        self.disturbed = [one for one in self.disturbed if one != node]
+
+    def _disturb(self, name: str) -> Node:
+        (node,) = (node for node in NODES if node.name == name)
+        self.disturbed.append(node)
+        return node

@@ -1,0 +1,118 @@
+"""A deployment with sentinels under a BullMQ load."""
+
+import contextlib
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from sturdis.connect.run import find_login
+from sturdis.drill import ledger
+from sturdis.drill.cluster.load_pods import LoadPods, PodLoad
+from sturdis.drill.events import Acknowledged, Done
+from sturdis.drill.journal import Journal
+from sturdis.kubernetes import pod as kubernetes_pod
+from sturdis.kubernetes.api import connect
+from sturdis.render import metadata
+from sturdis.target import ClusterRequest
+from sturdis.verify.cluster_target import ClusterTarget
+from tests.cluster.deployments import Deployed
+from tests.support import loads
+
+PODS = ("redis-0", "redis-1", "redis-2")
+SHORT = {"lock_duration": 5000, "stalled_interval": 1000, "most_stalls": 100, "settle": 60_000}
+RATE = 20.0
+
+
+@dataclass(frozen=True)
+class Replicated:
+    """A deployment with sentinels, and the log of the load on it."""
+
+    deployed: Deployed
+    log: Path
+    tell: Callable[[str], None]
+
+    def delete(self, *pods: str) -> None:
+        self.deployed.kubectl("delete", "pod", *pods, "--wait=false")
+
+    def lose_volume(self, pod: str) -> None:
+        """Have the pod's next start find an empty volume."""
+        self.deployed.kubectl("delete", "pvc", f"data-{pod}", "--wait=false")
+
+    def restart(self) -> None:
+        self.deployed.kubectl("rollout", "restart", "statefulset/redis")
+        self.deployed.kubectl("rollout", "status", "statefulset/redis", "--timeout=300s")
+
+    def master(self) -> str:
+        """Give the master's pod, as all commands find it."""
+        request = ClusterRequest(self.deployed.cluster.context)
+        with (
+            connect(request, self.deployed.spec) as (cluster, spec),
+            ClusterTarget(cluster, spec, read_only=True) as server,
+        ):
+            return next(name for name in PODS if f"pod/{name} " in f"{server}")
+
+    def spinning(self) -> list[str]:
+        """Give the pods whose sentinel has not waited for anything within a second."""
+        script = "cat /proc/1/status; sleep 1; cat /proc/1/status"
+        where = ("-n", self.deployed.namespace, "exec")
+        told = {
+            pod: self.deployed.cluster.try_kubectl(
+                *where, pod, "-c", "sentinel", "--", "sh", "-c", script
+            ).stdout
+            for pod in PODS
+        }
+        return [
+            pod
+            for pod, text in told.items()  # less is told where its probe restarts it just now
+            if len({line for line in text.splitlines() if line.startswith("voluntary")}) < 2
+        ]
+
+    def wait_served(self) -> None:
+        """Return when all pods have been ready for long enough to fail."""
+        where = ("statefulset/redis", "--for=jsonpath={.status.availableReplicas}=3")
+        self.deployed.kubectl("wait", *where, "--timeout=300s")
+
+    def fails(self, what: str, happen: Callable[[], object]) -> None:
+        """Do something to it, and return when jobs are acknowledged and done again."""
+        began = time.monotonic()
+        happen()
+        for kind in (Acknowledged, Done):
+            loads.wait_for_events(self.log, kind, loads.events_in(self.log, kind) + 100)
+        self.tell(f"sentinel, {what}: jobs flow {time.monotonic() - began:.0f} s later")
+
+
+@contextlib.contextmanager
+def under_load(
+    deployed: Deployed,
+    folder: Path,
+    tell: Callable[[str], None],
+    at_rest: Callable[[], object] = lambda: None,
+) -> Iterator[Replicated]:
+    """Load a deployment by the connection that is printed; at the end each job is accounted for.
+
+    `at_rest` is done before that, when all jobs are done and nothing is written.
+    """
+    request, log = ClusterRequest(deployed.cluster.context), folder / "log"
+    login = find_login(request, deployed.spec)
+    with connect(request, deployed.spec) as (cluster, spec), Journal(folder / "undo") as journal:
+        password = kubernetes_pod.secret_password(
+            cluster, login.secret, spec.namespace, metadata.PASSWORD_KEY
+        )
+        address = replace(login.address, password=password)
+        plan = loads.plan(address, log, "node", sentinels=login.sentinels, rate=RATE, **SHORT)
+        images = {"node": "cluster.test/bullmq-node:1"}
+        pods = LoadPods(cluster, spec, images, journal, "test", away_from=None)
+        with pods, PodLoad(cluster, pods, plan) as load:
+            loads.wait_for_events(log, Done, 100)
+            yield Replicated(deployed, log, tell)
+            load.stop_adding()
+            load.wait_until_added(300)
+            with ClusterTarget(cluster, spec, read_only=True) as server:
+                loads.drain(server.address)
+                load.end()
+        at_rest()
+        with ClusterTarget(cluster, spec, read_only=True) as server:
+            account = loads.account(server.address, log)
+        tell(f"sentinel: {len(account.entries)} jobs, {len(ledger.losses(account))} lost")
+        assert not ledger.losses(account)

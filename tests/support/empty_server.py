@@ -1,0 +1,20 @@
+"""Fixtures: one server for each test file, and a connection that flushes it before each test."""
+
+import pytest
+
+from sturdis.address import Address
+from sturdis.redis.client import Link
+from tests.support.servers import LOOPBACK, start_server
+
+
+@pytest.fixture(scope="module")
+def started(tmp_path_factory):
+    with start_server(tmp_path_factory.mktemp("server") / "data") as server:
+        yield server
+
+
+@pytest.fixture
+def link(started):
+    started.call("FLUSHALL")
+    with Link(Address(LOOPBACK, started.port)) as link:
+        yield link

@@ -1,0 +1,45 @@
+"""Runs Helm and kustomize on rendered files."""
+
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+from sturdis.gitops import tree
+from tests import tiers
+
+ENVIRONMENTS_DIFFER = """\
+access: {networkPolicy: true}
+gitops: {environment: big}
+storage: {size: 30Gi}
+environments:
+  open: {access: {networkPolicy: false}, monitoring: {rules: false}}
+  shut: {access: {passwordSecret: redis-auth}, monitoring: {queues: ["a, b", "é"]}}
+  big: {memory: {limit: 8Gi}, engine: {kind: valkey}, persistence: {fsync: always}}
+"""
+
+
+def helm(*words: str | Path) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(
+        [tiers.helm() or "helm", *words], capture_output=True, text=True, check=False
+    )
+
+
+def composed(folder: Path) -> list[Any]:
+    """Give the objects that kustomize makes of a folder."""
+    made = subprocess.run(
+        [tiers.kubectl() or "kubectl", "kustomize", folder], capture_output=True, check=False
+    )
+    assert made.returncode == 0, made.stderr.decode()
+    return list(yaml.load_all(made.stdout, yaml.CSafeLoader))
+
+
+def by_name(manifests) -> dict[tuple[str, str], Any]:
+    return {(one["kind"], one["metadata"]["name"]): one for one in manifests}
+
+
+def write(files: tree.Tree, root: Path) -> None:
+    for path, text in files.items():
+        (root / path).parent.mkdir(parents=True, exist_ok=True)
+        (root / path).write_text(text)

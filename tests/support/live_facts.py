@@ -1,0 +1,92 @@
+"""Facts of a healthy running server, to vary and pass to `doctor`'s rules."""
+
+from typing import Any
+
+from msgspec.structs import replace
+
+from sturdis.bullmq.queues import MemoryShare, Queue
+from sturdis.doctor import run
+from sturdis.doctor.diagnosis import Diagnosis
+from sturdis.doctor.facts import Client, DiskSample, QueueSample, QueueSamples, ServerActivity
+from sturdis.doctor.judge.server import RunningServer
+from sturdis.facts import NOT_TRIED, NotVisible
+from sturdis.spec import Spec
+from tests.support import healthy_facts as healthy
+
+MAILS = Queue("bull", "mails")
+NAME = "bull:bWFpbHM="
+ELSEWHERE = NotVisible("elsewhere")
+CALM = QueueSample(
+    MAILS, {"waiting": 3, "active": 1, "completed": 5},
+    next_jobs=("7",), counter=9, highest=9, active=frozenset({"6"}),
+)  # fmt: skip
+
+IDLE = replace(CALM, active=frozenset())
+HELD = (
+    MemoryShare("completed of bull:mails", MAILS, "completed", 90_000, 40 << 20, 1 << 20),
+    MemoryShare("failed of bull:mails", MAILS, "failed", 900, 4 << 20, 0, children=2),
+    MemoryShare("waiting of bull:mails", MAILS, "waiting", 90_000, 50 << 20),
+    MemoryShare("events of bull:mails", MAILS, "events", 10_000, 54 << 20),
+    MemoryShare("keys of no queue", None, "keys", 3, 30 << 20),
+)
+
+
+def client(name: str = "", **more: Any) -> Client:
+    given: dict[str, Any] = {
+        "address": "10.0.0.7:4000", "idle": 1, "command": "get", "flags": "N", "library": "",
+        "pending": 0,
+    }  # fmt: skip
+    return Client(name=name, **(given | more))
+
+
+WORKER = client(NAME, command="bzpopmin", flags="b", library="ioredis")
+
+
+def disk_samples(syncing: int, count: int) -> list[DiskSample]:
+    return [DiskSample(number / 10, None, 0, number < syncing) for number in range(count)]
+
+
+def sight(**live: Any) -> RunningServer:
+    info = dict(healthy.INFO)
+    given: dict[str, Any] = {
+        "seconds": 2.0,
+        "before": info,
+        "after": info,
+        "disk_samples": disk_samples(1, 20),
+    }
+    facts = replace(healthy.HEALTHY, round_trip=NOT_TRIED, features=NOT_TRIED, job=NOT_TRIED)
+    return RunningServer("x", facts, ServerActivity(**(given | live)), ELSEWHERE)
+
+
+def found(seen: RunningServer) -> list[Diagnosis]:
+    return list(run.judge_server(Spec(), seen).found)
+
+
+def ids(seen: RunningServer) -> list[str]:
+    return [one.id for one in found(seen)]
+
+
+def only(seen: RunningServer) -> Diagnosis:
+    (one,) = found(seen)
+    return one
+
+
+def queue(
+    before: QueueSample, after: QueueSample | None = None, **more: Any
+) -> tuple[QueueSamples]:
+    return (QueueSamples(before, after or before, **more),)
+
+
+def risen(**fields: str) -> dict[str, object]:
+    return {"before": dict(healthy.INFO), "after": healthy.INFO | fields}
+
+
+def notes(seen: RunningServer) -> tuple[str, ...]:
+    return tuple(run.judge_server(Spec(), seen).notes)
+
+
+def full(**live: Any) -> Diagnosis:
+    seen = sight(memory=HELD, **live)
+    info = healthy.INFO | {"used_memory": "640000000"}
+    (told,) = found(replace(seen, server=replace(seen.server, info=info)))
+    return told

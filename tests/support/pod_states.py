@@ -1,0 +1,26 @@
+"""Pod and container statuses as an API server reports them."""
+
+from typing import Any
+
+from sturdis.kubernetes.troubles import DeploymentState
+from sturdis.spec import Spec
+from tests.support.cluster_objects import claim, pod
+
+SPEC = Spec()
+
+
+def container(name: str = "redis", **status: Any) -> dict[str, Any]:
+    head = {"name": name, "image": "redis:8.2.10", "ready": False, "restartCount": 0}
+    return head | status
+
+
+def scene(*containers: dict[str, Any], **other: Any) -> DeploymentState:
+    """Give a pod that a set has made and a node has, with these containers."""
+    found = pod(SPEC, ready=False)
+    found["status"]["containerStatuses"] = list(containers)
+    stateful_set = {
+        "metadata": {"name": "redis", "uid": "uid-of-set", "generation": 2},
+        "status": {"observedGeneration": 2, "updateRevision": "redis-1"},
+    }
+    given: dict[str, Any] = {"stateful_set": stateful_set, "pod": found, "claim": claim()}
+    return DeploymentState(**given | other)

@@ -1,0 +1,64 @@
+"""Changes jobs as `sturdis queues` does, and reads a queue's keys for comparison."""
+
+import ast
+import re
+from pathlib import Path
+from typing import Any
+
+from sturdis.bullmq.keys import is_marker
+from sturdis.bullmq.queues import Queue
+from sturdis.queues import find, restore
+from sturdis.queues.find import Search
+from sturdis.queues.undo_file import Export
+from sturdis.redis.client import Link
+from sturdis.replies import texts
+
+OF_THE_MOMENT = (
+    "timestamp", "processedOn", "finishedOn", "retriedOn", "stacktrace", "sturdis:paused",
+)  # fmt: skip
+"""Fields that differ between two queues, or are ours."""
+
+QUEUE = Queue("bull", "mails")
+
+
+def state(link: Link, queue: Queue) -> dict[str, Any]:
+    """Return all keys of a queue without what depends on the moment."""
+    found = {}
+    for key in texts(link.call("KEYS", queue.key("*"))):
+        kind = link.call("TYPE", key)
+        part = key.removeprefix(queue.key(""))
+        value: Any
+        if kind == b"list":
+            ids = texts(link.call("LRANGE", key, 0, -1))
+            value = ["marker" if is_marker(job) else job for job in ids]
+        elif kind == b"hash":
+            flat = texts(link.call("HGETALL", key))
+            pairs = zip(flat[::2], flat[1::2], strict=True)
+            value = {name: value for name, value in pairs if name not in OF_THE_MOMENT}
+        elif kind == b"zset":
+            flat = texts(link.call("ZRANGE", key, 0, -1, "WITHSCORES"))
+            value = flat if part == "prioritized" else flat[::2]
+        elif kind == b"stream":
+            entries = link.call("XRANGE", key, "-", "+")
+            assert isinstance(entries, tuple)
+            events = [texts(fields) for _id, fields in entries]
+            value = [one for one in events if "delay" not in one]  # which has a time
+        else:
+            value = texts((link.call("GET", key),)) or sorted(texts(link.call("SMEMBERS", key)))
+        found[part] = value
+    return {part: _alike(value, queue) for part, value in found.items()}
+
+
+def _alike(value: Any, queue: Queue) -> Any:
+    """Return a value with the same name of the queue in both, and no time in Bull's options."""
+    text = repr(value).replace(queue.name, "QUEUE")
+    return ast.literal_eval(re.sub(r'"timestamp":\d+', '"timestamp":0', text))
+
+
+def put_back(link: Link, file: Path) -> int:
+    return restore.restore(link, file, restore.read(file), lambda _back: None).back
+
+
+def change(link: Link, action: Any, searched: str, release: int, export: Export) -> None:
+    found = find.select(find.find(link, QUEUE, Search([searched]), lambda _total: None))
+    list(find.change(link, QUEUE, action, found, export, release=release))

@@ -1,0 +1,94 @@
+"""Adds, exports and restores jobs on a real server."""
+
+from sturdis.bullmq.queues import Queue
+from sturdis.jobs.reader import Job
+from sturdis.queues import restore
+from sturdis.queues.undo_file import Export
+from sturdis.redis.client import Link
+from tests.support.running import sturdis
+from tests.support.servers import LOOPBACK
+
+NOT_SAVED = (
+    b":events",
+    b":lock",
+    b":marker",
+    b":stalled-check",
+    b":stalled",
+    b":sturdis:removed",
+    b":pc",
+)
+
+READS = {
+    b"hash": ("HGETALL",),
+    b"list": ("LRANGE", 0, -1),
+    b"set": ("SMEMBERS",),
+    b"string": ("GET",),
+    b"zset": ("ZRANGE", 0, -1, "WITHSCORES"),
+}
+
+QUEUE, WAIT, SIZE = Queue("bull", "mails"), "bull:mails:wait", 9_000
+FIELDS = {b"name": b"x", b"opts": b"{}", b"timestamp": b"1"}
+
+
+def queues(link, *words, db=""):
+    return sturdis(
+        "queues", *map(str, words), "--target", f"redis://{LOOPBACK}:{link.address.port}{db}"
+    )
+
+
+def contents(link):
+    """Return all keys that an export is meant to keep, without BullMQ 4's markers."""
+    found = {}
+    for key in link.call("KEYS", "*"):
+        if not key.endswith(NOT_SAVED):
+            verb, *rest = READS[kind := link.call("TYPE", key)]
+            value = link.call(verb, key, *rest)
+            if kind == b"hash":
+                value = dict(zip(value[::2], value[1::2], strict=True))
+            elif kind == b"list":
+                value = [entry for entry in value if not entry.startswith(b"0:")]
+            found[key] = set(value) if kind == b"set" else value
+    return {key: value for key, value in found.items() if value}
+
+
+def add(link, *ids, queue="mails", timestamp=1, listed=True, **fields):
+    """Add waiting jobs, as BullMQ 6 stores them."""
+    base = f"bull:{queue}:"
+    values = {"name": "x", "opts": "{}", "timestamp": timestamp} | fields
+    flat = [word for pair in values.items() for word in pair]
+    link.call("HSET", base + "meta", "version", "bullmq:6.3.0", "opts.maxLenEvents", 10000)
+    link.call_all([("HSET", f"{base}{job}", *flat) for job in ids])
+    if listed:
+        link.call("LPUSH", base + "wait", *ids)
+
+
+def put_back(link, file, **options):
+    return restore.restore(link, file, restore.read(file), lambda _back: None, **options)
+
+
+class Watched(Link):
+    """A connection that calls `after` once each script has run."""
+
+    def call_all(self, commands):
+        replies = super().call_all(commands)
+        if commands[0][0] in ("EVAL", "EVALSHA"):
+            self.after(commands[0])
+        return replies
+
+
+def save(file, ids, **origin):
+    jobs = [Job(b"%d" % job, FIELDS, place=b"%d" % (job - 1) if job > 1 else b"") for job in ids]
+    with Export(file, **origin) as export:
+        export.save(QUEUE, "waiting", jobs, 6)
+        export.sync()
+    return file
+
+
+def waiting(link):
+    return [*map(int, reversed(link.call("LRANGE", WAIT, 0, -1)))]
+
+
+def restore_watched(link, file, after):
+    with Watched(link.address) as watched:
+        watched.after = after
+        return put_back(watched, file)

@@ -1,0 +1,19 @@
+"""Shared inputs and a reader for the tests of RDB files."""
+
+from sturdis.rdb import databases, values
+from sturdis.rdb.salvage import salvage
+from tests.support.running import SERVERS
+
+ONE = SERVERS[3:]
+"""The embedded server, which every machine has."""
+
+COMMANDS = b"*2\r\n$6\r\nSELECT\r\n$1\r\n0\r\n*3\r\n$3\r\nSET\r\n$5\r\nafter\r\n$1\r\n1\r\n"
+
+
+def elements(data: bytes):
+    """Return the sorted elements of each key."""
+    found = {}
+    for run in salvage(data).runs:
+        for record in databases.keys(data, run):
+            found[run.database, record.key] = sorted(values.elements(data, record))
+    return found

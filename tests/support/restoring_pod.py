@@ -1,0 +1,98 @@
+"""A pod on this machine that restores its lost volume from the archive."""
+
+import contextlib
+import queue
+import subprocess
+import threading
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, TypeVar
+
+from sturdis.address import Address
+from sturdis.archive.notices import Notice
+from sturdis.local import ports
+from sturdis.redis.client import Link
+from sturdis.render import pod_scripts
+from sturdis.render.pod_scripts import ArchivePlace, ScriptPaths
+from sturdis.restore import serving
+from sturdis.spec import Spec
+from sturdis.target import TargetRequest
+from tests.support.servers import LOOPBACK
+from tests.support.shells import Shell
+from tests.support.started import PASSWORDS, started, write_script
+
+Told = TypeVar("Told", bound=Notice)
+PASSWORD = 'of "Sturdis" \\ $(id)'
+
+
+@dataclass
+class Pod:
+    """A pod whose volume is lost now and then, and its archive."""
+
+    shell: Shell
+    folder: Path
+    spec: Spec
+    port: int = field(default_factory=ports.free_port)
+    archive_port: int = field(default_factory=ports.free_port)
+    bucket: str = ""
+
+    @property
+    def environ(self) -> dict[str, str]:
+        own = PASSWORDS | {"STURDIS_PASSWORD": PASSWORD}
+        return {"POD_IP": LOOPBACK} | (own if self.spec.access.password_secret else {})
+
+    @property
+    def store(self) -> str:
+        return self.bucket or (self.folder / "archive").as_uri()
+
+    @contextlib.contextmanager
+    def archived(self, **options: Any) -> Iterator[queue.SimpleQueue[Notice]]:
+        """Archive it until the block ends."""
+        password = self.environ.get("STURDIS_PASSWORD")
+        user = "sturdis@" if password else ""
+        target = TargetRequest(f"redis://{user}{LOOPBACK}:{self.port}", password)
+        notices: queue.SimpleQueue[Notice] = queue.SimpleQueue()
+        stop, own = threading.Event(), {"port": self.archive_port, "every": 0.05}
+        run = threading.Thread(
+            target=serving.run, args=(target, self.store, notices.put, stop),
+            kwargs=own | options,
+        )  # fmt: skip
+        run.start()
+        try:
+            yield notices
+        finally:
+            stop.set()
+            run.join()
+
+    def start_restoring(self, *words: str) -> subprocess.Popen[str]:
+        """Start what runs before the server, or beside it."""
+        write_script(self.folder, self.spec, self.port)
+        paths = ScriptPaths(
+            str(self.folder / "data"), str(self.folder / "redis.conf"),
+            str(self.folder / "run/users.acl"),
+        )  # fmt: skip
+        place = ArchivePlace(LOOPBACK, self.archive_port, ports.free_port())
+        script = self.folder / "restore.sh"
+        script.write_text(pod_scripts.restore_script(self.spec, place, paths))
+        return self.shell.start(script, *words, environ=self.environ)
+
+    def restore(self, *words: str) -> str:
+        """Run it to its end."""
+        with self.start_restoring(*words) as process:
+            out, err = process.communicate()
+            assert process.returncode == 0, out + err
+            return out
+
+    @contextlib.contextmanager
+    def running(self) -> Iterator[Link]:
+        with started(self.shell, self.folder, self.spec, self.environ, self.port) as one:
+            password = self.environ.get("REDISCLI_AUTH")
+            with Link(Address(LOOPBACK, one.port, password=password)) as link:
+                yield link
+
+
+def next_of(kind: type[Told], notices: queue.SimpleQueue[Notice]) -> Told:
+    while not isinstance(notice := notices.get(timeout=300), kind):
+        pass
+    return notice

@@ -1,0 +1,49 @@
+"""Runs a pod's start script on a data folder."""
+
+import re
+import subprocess
+from pathlib import Path
+
+from sturdis.errors import FAMILIES
+from sturdis.local.data_folder import LOCK
+from sturdis.render import pod_scripts
+from sturdis.render.pod_scripts import ScriptPaths
+from sturdis.spec import Spec
+from tests.support.shells import Shell
+from tests.support.start_corpus import Files
+
+SERVER_REFUSED_CONF = 1
+"""The server's own exit status where its configuration is not there: the guard let it start."""
+
+
+def write(folder: Path, files: Files) -> None:
+    for name, content in files.items():
+        path = folder / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(content)
+
+
+def contents(folder: Path) -> Files:
+    found = (path for path in folder.rglob("*") if path.is_file() and path.name != LOCK)
+    return {str(path.relative_to(folder)): path.read_bytes() for path in found}
+
+
+def run(shell: Shell, data: Path) -> subprocess.CompletedProcess[str]:
+    """Run the script where the server, let start, ends at once: its configuration is missing."""
+    script = data.with_name("start.sh")
+    script.write_text(
+        pod_scripts.start_script(Spec(), ScriptPaths(str(data), "/missing/redis.conf"))
+    )
+    return shell.run(script)
+
+
+def code(answer: subprocess.CompletedProcess[str]) -> str:
+    """Give the code of a refusal that said what, why and what to do; empty: the server started."""
+    if answer.returncode == SERVER_REFUSED_CONF:
+        assert "error[" not in answer.stderr
+        assert "/missing/redis.conf" in answer.stdout + answer.stderr, answer
+        return ""
+    match = re.fullmatch(r"error\[(.*)\]: .+\nwhy: .+\ndo:  .+\n", answer.stderr)
+    assert match, answer
+    assert answer.returncode == FAMILIES[match[1].partition(".")[0]].exit_status
+    return match[1]
