@@ -1,6 +1,6 @@
-"""bull-board, the usual page for BullMQ's queues, as a process beside a server.
+"""Runs bull-board, the usual web dashboard for BullMQ, as a child process.
 
-It is Node's own package, found where the user has it, and never part of Sturdis.
+bull-board is loaded from the user's node_modules. Sturdis does not ship it.
 """
 
 import os
@@ -30,7 +30,7 @@ SCRIPT = Path(scripts.__file__).with_name("board.mjs")
 
 
 def command(modules: Path) -> Sequence[str]:
-    """Return what runs the page with the packages in `modules`/node_modules.
+    """Return the command that runs bull-board with the packages in `modules`/node_modules.
 
     Raises:
         MachineError: `machine.no_board`: Node or a package is missing.
@@ -52,17 +52,17 @@ def command(modules: Path) -> Sequence[str]:
 
 
 class Board(AbstractContextManager["Board"]):
-    """The page, from construction until the context ends. It serves this machine alone.
+    """A bull-board process that listens on loopback, from construction until the context ends.
 
-    Its address has a part that nobody can guess, so other users and other pages cannot open it.
+    Its URL has a random path, so other local users and websites cannot open it.
 
     Args:
-        command: What `command` gives.
+        command: The result of the function `command`.
         address: The server.
         port: Where it listens; 0: a free port.
         writes: Whether it may change jobs.
         master_name: The name by which `sentinels` know the server.
-        sentinels: With their login. The page asks them for the master, also after a failover.
+        sentinels: Their addresses with credentials. bull-board asks them for the current master.
         nodes: The masters of a Redis Cluster; the page then shows the queues of all.
 
     Raises:
@@ -92,21 +92,26 @@ class Board(AbstractContextManager["Board"]):
             )
             assert self._process.stdin is not None  # noqa: S101  a pipe, as asked for
             assert self._process.stdout is not None  # noqa: S101  as well
-            where = {"host": LOOPBACK, "port": port, "path": path}
-            redis = _connection(address) | _by_sentinels(master_name, sentinels)
-            wanted = {"redis": redis, "nodes": _places(nodes) or None, **where, "writes": writes}
-            with suppress(OSError):  # it has ended, which its output shows
-                self._process.stdin.write(json.encode(wanted) + b"\n")
+            listener = {"host": LOOPBACK, "port": port, "path": path}
+            redis = _connection(address) | _sentinel_options(master_name, sentinels)
+            config = {
+                "redis": redis,
+                "nodes": _hosts_and_ports(nodes) or None,
+                **listener,
+                "writes": writes,
+            }
+            with suppress(OSError):  # Node has exited; that is reported below
+                self._process.stdin.write(json.encode(config) + b"\n")
                 self._process.stdin.flush()
-            answer = self._process.stdout.readline().strip()
-            if not answer:
+            bound_port = self._process.stdout.readline().strip()
+            if not bound_port:
                 self._process.wait()
                 errors.seek(0)
                 raise _not_started(errors.read().decode(errors="replace"))
-        self.url = f"http://{LOOPBACK}:{int(answer)}{path}/"
+        self.url = f"http://{LOOPBACK}:{int(bound_port)}{path}/"
 
     def wait(self) -> None:
-        """Return when the page has ended."""
+        """Wait until bull-board exits."""
         self._process.wait()
 
     def __exit__(self, *_error: object) -> None:
@@ -119,7 +124,10 @@ class Board(AbstractContextManager["Board"]):
 
 
 def _environment(address: Address) -> dict[str, str]:
-    """Return Node's environment. Its option `ca` would replace the system's authorities."""
+    """Return Node's environment, with the CA file.
+
+    The TLS option `ca` would replace the system's certificate authorities instead of adding one.
+    """
     ca = address.tls and address.tls.ca
     return {**os.environ, **({"NODE_EXTRA_CA_CERTS": str(Path(ca).absolute())} if ca else {})}
 
@@ -139,7 +147,9 @@ def _connection(address: Address) -> dict[str, object]:
         options["password"] = address.password
     if address.tls is not None:
         files = {"cert": address.tls.cert, "key": address.tls.key}
-        tls: dict[str, object] = {name: Path(at).read_text() for name, at in files.items() if at}
+        tls: dict[str, object] = {
+            name: Path(file).read_text() for name, file in files.items() if file
+        }
         if address.tls.server_name:
             tls["servername"] = address.tls.server_name
         if address.tls.insecure:
@@ -148,22 +158,22 @@ def _connection(address: Address) -> dict[str, object]:
     return options
 
 
-def _places(addresses: Sequence[Address]) -> list[dict[str, object]]:
-    return [{"host": at.host, "port": at.port} for at in addresses]
+def _hosts_and_ports(addresses: Sequence[Address]) -> list[dict[str, object]]:
+    return [{"host": address.host, "port": address.port} for address in addresses]
 
 
-def _by_sentinels(master_name: str, sentinels: Sequence[Address]) -> dict[str, object]:
+def _sentinel_options(master_name: str, sentinels: Sequence[Address]) -> dict[str, object]:
     """Return the options with which ioredis asks sentinels, and ignores host and port."""
     if not sentinels:
         return {}
-    own = _connection(sentinels[0])
+    connection = _connection(sentinels[0])
     names = {"username": "sentinelUsername", "password": "sentinelPassword", "tls": "sentinelTLS"}
     return {
-        "sentinels": _places(sentinels),
+        "sentinels": _hosts_and_ports(sentinels),
         "name": master_name,
         "failoverDetector": True,
-        "enableTLSForSentinelMode": "tls" in own,
-        **{option: own[name] for name, option in names.items() if name in own},
+        "enableTLSForSentinelMode": "tls" in connection,
+        **{option: connection[name] for name, option in names.items() if name in connection},
     }
 
 

@@ -1,8 +1,9 @@
 """Turns the fields of a job into values that CEL's Python binding takes without changing them.
 
 The binding cuts a string at NUL, and fails on a lone surrogate (half an emoji) or an integer beyond
-64 bits anywhere in a value. Such integers become doubles. Such characters get stand-ins, in the job
-and in the expression alike, so equality, substrings and lengths stay exact.
+64 bits. Such integers become doubles. Such characters are replaced by placeholder characters
+("stand-ins"), both in the job and in the expression, so equality, substrings and lengths stay
+exact.
 """
 
 import re
@@ -14,28 +15,28 @@ from sturdis.queues.data_filter import UnevaluableError, loads
 TEXTS = ("id", "name", "state", "failedReason")
 NUMBERS = ("attempts", "timestamp", "processedOn", "finishedOn", "delay", "priority")
 VALUES = ("data", "opts", "returnvalue", "progress")
-"""What an expression can name: texts, whole numbers (times are Unix times in ms), and JSON."""
+"""The variables of an expression: strings, integers (times are Unix times in ms), and JSON."""
 
 ATTEMPTS = (b"atm", b"attemptsMade")
 """Fields that count a job's attempts: of BullMQ since 5, and of older ones and Bull."""
 
 _SURROGATES = range(0xD800, 0xE000)
 
-DISTINCT: Mapping[int, int] = {0: 0x10F7FF} | {one: one + 0x102000 for one in _SURROGATES}
-"""A stand-in for each character, from the end of the last private-use plane."""
+DISTINCT: Mapping[int, int] = {0: 0x10F7FF} | {code: code + 0x102000 for code in _SURROGATES}
+"""Maps NUL and each surrogate to its own stand-in, from the last private-use plane."""
 
 NEAREST: Mapping[int, int] = {0: 1} | dict.fromkeys(_SURROGATES, 0xD7FF)
-"""Stand-ins that sort as the characters do, but are not distinct."""
+"""Alternative stand-ins that keep the sort order. All surrogates share one."""
 
 _UNSUPPORTED = re.compile("[\0\ud800-\udfff]")
 STAND_IN = re.compile("[\U0010f7ff-\U0010ffff]")
 
 DEEPEST = 200
-"""Levels of nesting that are passed to CEL, which converts them recursively."""
+"""Maximum nesting of a value that is passed to CEL, which converts it recursively."""
 
 
 def value_of(job: Job, state: str, name: str) -> object:
-    """Return what an expression means by a name.
+    """Return the value of the CEL variable `name` for a job.
 
     Raises:
         UnevaluableError: The field holds something that CEL has no value for.
@@ -56,9 +57,9 @@ def value_of(job: Job, state: str, name: str) -> object:
     return loads(name, stored or b"null", _integer, float)
 
 
-def _integer(written: str) -> int | float:
-    is_short = len(written) <= len(str(2**64))
-    return int(written) if is_short and -(2**63) <= int(written) < 2**64 else float(written)
+def _integer(digits: str) -> int | float:
+    is_short = len(digits) <= len(str(2**64))
+    return int(digits) if is_short and -(2**63) <= int(digits) < 2**64 else float(digits)
 
 
 def _whole_number(name: str, stored: bytes) -> int:
@@ -69,7 +70,10 @@ def _whole_number(name: str, stored: bytes) -> int:
 
 
 class Substitution:
-    """Replaces characters by stand-ins, and notes what it has met."""
+    """Replaces unsupported characters by stand-ins.
+
+    It records whether it replaced any, and whether the input already contained a stand-in.
+    """
 
     def __init__(self, stand_ins: Mapping[int, int]) -> None:
         self._stand_ins = stand_ins
@@ -87,9 +91,11 @@ class Substitution:
         if depth > DEEPEST:
             raise UnevaluableError(f"a value is nested more than {DEEPEST} levels deep")
         if isinstance(value, dict):
-            return {self.in_text(key): self.in_value(one, depth + 1) for key, one in value.items()}
+            return {
+                self.in_text(key): self.in_value(item, depth + 1) for key, item in value.items()
+            }
         if isinstance(value, list):
-            return [self.in_value(one, depth + 1) for one in value]
+            return [self.in_value(item, depth + 1) for item in value]
         return value
 
     def in_text(self, text: str) -> str:
@@ -104,15 +110,15 @@ class Substitution:
     def in_expression(self, expression: str) -> str:
         """Return an expression with stand-ins, also for the escapes in its string literals."""
 
-        def in_escape(found: re.Match[str]) -> str:
-            if found["high"]:  # a pair, as JSON writes an emoji
-                return bytes.fromhex(found["high"] + found["low"]).decode("utf-16-be")
-            if digits := found["four"] or found["eight"] or found["nul"]:
+        def in_escape(match: re.Match[str]) -> str:
+            if match["high"]:  # a pair, as JSON writes an emoji
+                return bytes.fromhex(match["high"] + match["low"]).decode("utf-16-be")
+            if digits := match["four"] or match["eight"] or match["nul"]:
                 return self.in_text(chr(int(digits, 16)))
-            return found[0]
+            return match[0]
 
-        def in_literal(found: re.Match[str]) -> str:
-            return found[0] if found["raw"] else _ESCAPE.sub(in_escape, found[0])
+        def in_literal(match: re.Match[str]) -> str:
+            return match[0] if match["raw"] else _ESCAPE.sub(in_escape, match[0])
 
         return _LITERAL.sub(in_literal, self.in_text(expression))
 

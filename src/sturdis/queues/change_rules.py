@@ -28,11 +28,11 @@ REMOVABLE = ("waiting", "prioritized", "delayed", "failed", "completed")
 """States whose jobs can be removed: no worker and no child depends on them."""
 
 NAMED = 10
-"""Jobs that a message names."""
+"""Maximum number of job ids in one message."""
 
 
 def states_for(action: Action, wanted: Search) -> Sequence[str]:
-    """Return the states in which a task looks for its jobs.
+    """Return the states in which an action searches for its jobs.
 
     Raises:
         UsageError: `usage`: `remove` has neither a state nor a filter.
@@ -51,7 +51,7 @@ def states_for(action: Action, wanted: Search) -> Sequence[str]:
 
 
 class Plan(Struct, frozen=True):
-    """The jobs that a task changes once that is agreed."""
+    """The jobs that an action will change once the user confirms."""
 
     action: Action
     queue: Queue
@@ -61,11 +61,11 @@ class Plan(Struct, frozen=True):
     skipped: Mapping[bytes, str]
     """Jobs that were named by id but are not selected, and why."""
     stayed: Mapping[bytes, str] = {}
-    """Jobs that pass the filters but must stay as they are, and why."""
+    """Jobs that match the filters but cannot be changed, with the reason for each."""
     resets_attempts: bool = False
     """Whether retried jobs get all their attempts again."""
     states: Sequence[str] = ()
-    """Those that were searched."""
+    """The states that were searched."""
 
 
 def plan(
@@ -78,7 +78,7 @@ def plan(
     searched: Callable[[int], None] = lambda _total: None,
     resets_attempts: bool = False,
 ) -> Plan:
-    """Find the jobs of a task, and change nothing.
+    """Select the jobs for an action, without changing anything.
 
     Args:
         link: The connection.
@@ -86,17 +86,17 @@ def plan(
         action: What to do.
         search: Which jobs, in the states of `states_for`.
         release: The major release of the queue's BullMQ, if the user names it.
-        searched: Is told how many jobs were read so far.
+        searched: Called with the number of jobs read so far.
         resets_attempts: Whether retried jobs get all their attempts again.
 
     Raises:
         UsageError: `usage`: there is no such queue, or none of the named jobs can be changed.
         RefusedError: The user may not read the queue.
     """
-    known, unevaluated = releases.release_of(link, queue, release), Unevaluated()
+    major, unevaluated = releases.release_of(link, queue, release), Unevaluated()
     stayed: dict[bytes, str] = {}
-    found = find.find(link, queue, search, searched, unevaluated)
-    selected = find.select(find.changeable(link, queue, action, found, stayed))
+    matches = find.find(link, queue, search, searched, unevaluated)
+    selected = find.select(find.changeable(link, queue, action, matches, stayed))
     skipped = _skipped(link, queue, search, [stayed, *selected.places.values()])
     if skipped and not (selected.count or stayed):
         raise UsageError(
@@ -106,14 +106,14 @@ def plan(
             do=f"`{sturdis()} queues show QUEUE ID` shows a job; --state names other states",
         )
     return Plan(
-        action, queue, selected, known, unevaluated, skipped, stayed, resets_attempts, search.states
+        action, queue, selected, major, unevaluated, skipped, stayed, resets_attempts, search.states
     )
 
 
 def _skipped(
-    link: Link, queue: Queue, search: Search, found: Sequence[Container[bytes]]
+    link: Link, queue: Queue, search: Search, matched: Sequence[Container[bytes]]
 ) -> dict[bytes, str]:
-    missing = [job for job in search.ids if not any(job in one for one in found)]
+    missing = [job for job in search.ids if not any(job in ids for ids in matched)]
     if not missing:
         return {}
     existing = lookup.existing_ids(link, queue, missing)
@@ -130,12 +130,12 @@ def _skipped(
 
 
 def described(skipped: Mapping[bytes, str]) -> str:
-    """Return for people why jobs were skipped."""
+    """Describe why each job was skipped, in one line."""
     return joined((f"job {printable(text(job))} {why}" for job, why in skipped.items()), NAMED)
 
 
 def require_release(link: Link, wanted: Plan) -> None:
-    """Refuse a plan that releases of BullMQ would carry out differently, if none is known.
+    """Refuse a plan whose effect depends on the BullMQ release, if that release is unknown.
 
     Raises:
         UsageError: `usage`.
@@ -150,24 +150,27 @@ def require_release(link: Link, wanted: Plan) -> None:
 def carry_out(
     link: Link, wanted: Plan, export: Export, stayed: dict[bytes, str] | None = None
 ) -> Iterator[int]:
-    """Change the jobs of a plan, as `find.change` does; add to `stayed` why any was not changed."""
+    """Apply a plan and yield the running count of changed jobs.
+
+    `stayed` collects the jobs that were not changed, with the reason for each.
+    """
     places, stayed = wanted.selected.places, {} if stayed is None else stayed
-    left = {job: state for state, jobs in places.items() for job in jobs}
+    pending = {job: state for state, jobs in places.items() for job in jobs}
     total = 0
     change = Change(
         link, wanted.action, wanted.queue, export, wanted.release, wanted.resets_attempts
     )
     for step in change.steps(places):
         for job in (*step.changed, *step.reasons):
-            left.pop(job, None)
+            pending.pop(job, None)
         stayed |= step.reasons
         total += len(step.changed)
         yield total
-    stayed |= {job: f"no longer {state}" for job, state in left.items()}
+    stayed |= {job: f"no longer {state}" for job, state in pending.items()}
 
 
 def is_exported(action: Action, *, is_requested: bool) -> bool:
-    """Return whether jobs are saved first: unless asked for, only those that are deleted."""
+    """Return whether jobs are exported first: always for `remove`, otherwise only on request."""
     return action == "remove" or is_requested
 
 
@@ -189,8 +192,8 @@ def execute(
         SturdisError: As for `require_release` and `find.change`.
     """
     require_release(link, wanted)
-    total, saved = 0, file and str(file.absolute())
-    entry: dict[str, object] = {"queue": wanted.queue.base, "jobs": 0, "export": saved}
+    total, export_path = 0, file and str(file.absolute())
+    entry: dict[str, object] = {"queue": wanted.queue.base, "jobs": 0, "export": export_path}
     with (
         log.recording(wanted.action, server, entry, warn),
         Export(file, server=server, db=link.db, reason=wanted.action) as export,
@@ -202,16 +205,16 @@ def execute(
 
 
 def pause(link: Link, queue: Queue, why: str, release: int | None = None) -> bool:
-    """Pause a queue in this user's name; return False if it was paused already.
+    """Pause a queue, and record who did it and why. Return False if it was already paused.
 
     Raises:
         UsageError: `usage`: there is no such queue, or it is not known how its BullMQ pauses.
         SturdisError: As for `pausing.pause`.
     """
-    known = releases.release_for_pausing(link, queue, release)
-    if not known:
+    major = releases.release_for_pausing(link, queue, release)
+    if not major:
         raise releases.unknown_release(queue, "releases pause in two ways")
-    return pausing.pause(link, queue, known, Pause(log.who(), why, log.now()))
+    return pausing.pause(link, queue, major, Pause(log.who(), why, log.now()))
 
 
 def resume(link: Link, queue: Queue) -> bool:

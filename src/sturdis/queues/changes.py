@@ -19,43 +19,43 @@ from sturdis.redis.client import Link, RefusedError
 from sturdis.replies import Reply, strings, text
 
 AT_ONCE = 100
-"""Jobs that one run of the script changes, since other clients wait for it."""
+"""Jobs changed per script call. It is small because a script blocks other clients."""
 
 CLEANED_AT_ONCE = 250
-"""The same for `clean`, which writes no event for each job."""
+"""Jobs deleted per script call by `clean`, which is cheaper: it writes no event per job."""
 
 SAVED_AT_ONCE = 500
-"""Jobs of a sorted set that are saved before they are changed."""
+"""Jobs of a sorted set that are exported per fsync."""
 
 SLACK = 64
-"""Jobs that workers may take between our look at a list and the step that changes it, at first."""
+"""Initial margin around a job's list offset, since workers shift the list after it is read."""
 
 Action = Literal["clean", "remove", "retry", "promote"]
-"""Calls of BullMQ: Queue.clean, Job.remove, Job.retry, Job.promote."""
+"""These correspond to BullMQ's Queue.clean, Job.remove, Job.retry and Job.promote."""
 
 HINDRANCES = {
     b"parent": "awaited by a parent",
     b"scheduler": "next job of a scheduler",
     b"data": "without data",
 }
-"""Why a job must stay, by the word of the script."""
+"""Maps the script's reason codes for leaving a job unchanged to readable text."""
 
 
 class Step(Struct, frozen=True):
-    """What one run of the script did."""
+    """The result of one script call."""
 
     changed: Sequence[bytes]
-    """Ids of jobs."""
+    """Ids of the changed jobs."""
     others: Sequence[bytes]
-    """Entries of the state whose keys are not those of a job."""
+    """Ids in the state whose keys are not job hashes. They are left alone."""
     absent: Sequence[bytes] = ()
     """Ids that were not found in the state."""
     stayed: int = 0
-    """Jobs that must stay, for their parent or their scheduler."""
+    """Number of jobs left unchanged, for example because a parent or scheduler needs them."""
     reasons: Mapping[bytes, str] = {}
-    """Why each of them must, for people."""
+    """Why each of those jobs was left unchanged, by id."""
     error: str = ""
-    """The reply that ended the run early."""
+    """The error reply that aborted the script; empty on success."""
 
 
 def change(
@@ -75,7 +75,7 @@ def change(
         action: What to do.
         queue: The queue.
         state: The name of the state.
-        places: The jobs with their places in it.
+        places: Each job's position in the state, by id, as in `Job.place`.
         export: Where they are saved.
         release: The major release of the queue's BullMQ; 0: not known.
 
@@ -88,9 +88,9 @@ def change(
 
 
 def preview(link: Link, action: Action, queue: Queue, state: str, ids: Sequence[bytes]) -> Step:
-    """Return what a step would do to some jobs, and change nothing.
+    """Run the script as a dry run on these jobs.
 
-    A user who may not run the script gets a step that names no job.
+    If the server refuses the script, the result has only its error.
     """
     part = lists.BY_NAME[state].part
     return _step(scripts.run(link, "change", queue, 0, action, "preview", part, "", 0, 0, *ids))
@@ -106,7 +106,7 @@ def clean_oldest(link: Link, queue: Queue, state: str, before_ms: int, skipped: 
         queue: The queue.
         state: `completed` or `failed`.
         before_ms: Only jobs that finished before this Unix time.
-        skipped: How many of the oldest are known to stay.
+        skipped: Number of oldest entries to skip, because earlier steps could not delete them.
 
     Raises:
         TargetError: `target.not_allowed`: the server refused it. If jobs were deleted before
@@ -132,8 +132,8 @@ def require_success(link: Link, action: Action, queue: Queue, step: Step) -> Non
 def _step(reply: Reply) -> Step:
     if not isinstance(reply, tuple):
         return Step((), (), error=text(reply))
-    changed, others, absent, held = map(strings, reply[:4])
-    reasons = {job: HINDRANCES[why] for job, why in zip(held[::2], held[1::2], strict=True)}
+    changed, others, absent, blocked = map(strings, reply[:4])
+    reasons = {job: HINDRANCES[why] for job, why in zip(blocked[::2], blocked[1::2], strict=True)}
     return Step(changed, others, absent, len(reasons), reasons, "".join(map(text, reply[4:])))
 
 
@@ -150,9 +150,9 @@ class Change:
     """Whether a retried job gets all its attempts again."""
     _state: str = field(default="", init=False)
     _is_recorded: bool = field(default=False, init=False)
-    """Whether the server was told the name of the export."""
+    """Whether the export's name is already in the queue's record of removed jobs."""
     _saved: set[bytes] = field(default_factory=set, init=False)
-    """Jobs that are in the export, and certainly not changed so far."""
+    """Ids that are in the export and known to be still unchanged."""
 
     def steps(self, places: Mapping[str, Mapping[bytes, bytes]]) -> Iterator[Step]:
         """Change the jobs of each state, and yield each step; errors as for `change`."""
@@ -172,35 +172,38 @@ class Change:
 
     @property
     def _file(self) -> str:
-        """The name of the export, if its jobs would run again once they are back."""
+        """The export's name when removing unfinished jobs, which a restore reruns; else empty."""
         would_run = self.action == "remove" and self._state not in FINISHED
         return self.export.name if would_run and self.export.path is not None else ""
 
     def _in_sorted_set(self, places: Mapping[bytes, bytes]) -> Iterator[Step]:
-        """Go through the jobs in the order of their scores, which they keep if they are retried."""
+        """Change jobs in score order, so that retried jobs keep their order."""
         ordered = sorted(places, key=lambda job: (float(places[job] or 0), places[job] and job))
         at_once = CLEANED_AT_ONCE if self.action == "clean" else AT_ONCE
         for start in range(0, len(ordered), SAVED_AT_ONCE):
             batch = {job: places[job] for job in ordered[start : start + SAVED_AT_ONCE]}
             self._save(batch)
             ids = iter(batch)
-            while some := [*islice(ids, at_once)]:
-                step = self._run(some)
-                self._keep(some)
+            while chunk := [*islice(ids, at_once)]:
+                step = self._run(chunk)
+                self._keep(chunk)
                 yield step
 
     def _in_list(self, places: Mapping[bytes, bytes]) -> Iterator[Step]:
-        """Walk the list once, the next job first: so a restore finds the job ahead of each."""
+        """Change jobs in one pass from the list's tail.
+
+        In that order, a restore puts each job's predecessor back before the job itself.
+        """
         key = self.queue.key(lists.BY_NAME[self._state].part)
         cursor, pending, slack = ListCursor(self.link, key), set(places), SLACK
         while pending:
-            if not (found := cursor.read(pending, AT_ONCE)):
+            if not (offsets := cursor.read(pending, AT_ONCE)):
                 step = Step((), ())
             else:
-                self._save({job: places[job] for job in found if job not in self._saved})
-                first, last = min(found.values()), max(found.values())
-                step = self._run([*found], max(0, first - slack), last + slack)
-                settled = found.keys() - set(step.absent)
+                self._save({job: places[job] for job in offsets if job not in self._saved})
+                first, last = min(offsets.values()), max(offsets.values())
+                step = self._run([*offsets], max(0, first - slack), last + slack)
+                settled = offsets.keys() - set(step.absent)
                 pending -= settled
                 self._keep(settled)
                 yield step
@@ -222,9 +225,9 @@ class Change:
         if self.export.path is None or not places:
             return
         written: list[bytes] = []
-        for read in reader.read(self.link, self.queue, places):
-            self.export.save(self.queue, self._state, read, self.release)
-            written += (job.id for job in read)
+        for jobs in reader.read(self.link, self.queue, places):
+            self.export.save(self.queue, self._state, jobs, self.release)
+            written += (job.id for job in jobs)
         self.export.sync()
         self._saved.update(written)
 
@@ -232,10 +235,10 @@ class Change:
         sent = self._saved.intersection(ids)
         self._saved -= sent  # without a reply, nobody knows whether they were changed
         step = _step(self._script("reset" if self.resets_attempts else "", ids, first, last))
-        left = sent.difference(step.changed)
-        if step.error:  # a script that broke off may have done more than it can say
-            left = left.intersection(step.absent) | self._untouched(left)
-        self._saved |= left
+        unchanged = sent.difference(step.changed)
+        if step.error:  # an aborted script may have changed jobs that it did not report
+            unchanged = unchanged.intersection(step.absent) | self._untouched(unchanged)
+        self._saved |= unchanged
         return step
 
     def _script(self, option: str, ids: Sequence[bytes], first: int = 0, last: int = 0) -> Reply:
@@ -243,10 +246,10 @@ class Change:
         return scripts.run(self.link, "change", self.queue, self.release, *task, *ids)
 
     def _untouched(self, ids: set[bytes]) -> set[bytes]:
-        """Return the jobs that are seen to have their data and to be in their state."""
+        """Return the ids that verifiably still have their hash and are still in the state."""
         with suppress(RefusedError, TargetError):
-            whole = lookup.existing_ids(self.link, self.queue, [*ids])
-            return {*lookup.places_of(self.link, self.queue, self._state, whole)}
+            existing = lookup.existing_ids(self.link, self.queue, [*ids])
+            return {*lookup.places_of(self.link, self.queue, self._state, existing)}
         return set()
 
 

@@ -22,7 +22,7 @@ from sturdis.redis.search import Progress
 from sturdis.replies import count, text
 
 MEASURED = 100
-"""Queues whose memory is estimated, those with the most jobs to delete first."""
+"""Memory is estimated for this many queues: those with the most jobs to delete."""
 
 EVENTS_BYTES = 1 << 20
 """Smallest events stream that is trimmed."""
@@ -32,21 +32,21 @@ BATCH_JOBS = 500
 
 
 class Retention(Struct, frozen=True):
-    """What is kept, in seconds since a job finished."""
+    """How long finished jobs are kept, in seconds."""
 
     completed: float
     failed: float | None = None
-    """None: all failed jobs, since they are work that someone may still want."""
+    """Seconds to keep failed jobs; None keeps all."""
 
     def ages(self) -> Iterator[tuple[str, float]]:
-        """Yield each state that is cleaned, with its age."""
+        """Yield each state that is cleaned, with its retention in seconds."""
         yield "completed", self.completed
         if self.failed is not None:
             yield "failed", self.failed
 
 
 class Part(Struct, frozen=True):
-    """What is deleted of one queue."""
+    """The planned deletion in one state, or in the events stream, of one queue."""
 
     queue: Queue
     kind: str
@@ -55,9 +55,9 @@ class Part(Struct, frozen=True):
     size: int | None
     """In bytes, estimated; None: not measured."""
     error: int = 0
-    """Half the width of the 95 % interval."""
+    """Margin of error of `size` at 95 % confidence, in bytes."""
     before_ms: int = 0
-    """Jobs that finished before this Unix time."""
+    """Only jobs that finished before this Unix time are deleted."""
 
 
 class CleanPlan(Struct, frozen=True):
@@ -70,7 +70,7 @@ class CleanPlan(Struct, frozen=True):
 
     @property
     def size(self) -> int:
-        """The bytes that are won, estimated."""
+        """The estimated number of bytes that will be freed."""
         return sum(part.size or 0 for part in self.parts)
 
 
@@ -88,9 +88,9 @@ def plan(
         link: The connection.
         names: The queues; none: all of the server, or of the database that the address names.
         retention: What is kept.
-        progress: Is told how far the search is.
-        whole_node: Plan for what shares the memory of this server: all its databases, and no
-            other master.
+        progress: Called with the progress of the search for queues.
+        whole_node: Cover all databases of this server, since they share its memory, but no other
+            master of a cluster.
 
     Raises:
         UsageError: `usage`: there is no such queue.
@@ -103,30 +103,35 @@ def plan(
     with Masters(link, one_node=whole_node) as masters:
         use = memory.total_use(masters)
         if names:
-            found = reading.Names(((None, tuple(names)),), 0, 0)
+            candidates = reading.Names(((None, tuple(names)),), 0, 0)
         else:
             own_db_only = link.is_of_db and not whole_node
-            found = reading.find_on(masters, own_db_only=own_db_only, progress=progress)
-        sight = reading.look_on(masters, found)
-        for db, _names in found.by_db:
-            of_db = (queue for queue in sight.figures if queue.db == db)
-            for master, own, some in masters.with_queues(of_db):
-                with masters.using(master), queues.selected(own, db):
-                    parts += _parts(own, [sight.figures[one] for one in some], retention, now_ms)
-        coverage = search.updated(sight.coverage, masters)
-        planned = {queue for queue in sight.figures if masters.name_of(queue) in masters.links}
+            candidates = reading.find_on(masters, own_db_only=own_db_only, progress=progress)
+        snapshot = reading.look_on(masters, candidates)
+        for db, _names in candidates.by_db:
+            in_db = (queue for queue in snapshot.figures if queue.db == db)
+            for master, master_link, on_master in masters.with_queues(in_db):
+                with masters.using(master), queues.selected(master_link, db):
+                    parts += _parts(
+                        master_link,
+                        [snapshot.figures[queue] for queue in on_master],
+                        retention,
+                        now_ms,
+                    )
+        coverage = search.updated(snapshot.coverage, masters)
+        planned = {queue for queue in snapshot.figures if masters.name_of(queue) in masters.links}
         if names and planned >= set(names):
             coverage = Coverage(unread=coverage.unread)  # other masters do not matter
     return CleanPlan(use, tuple(sorted(parts, key=lambda part: -(part.size or 0))), coverage)
 
 
 def _parts(
-    link: Link, found: Sequence[QueueFigures], retention: Retention, now_ms: int
+    link: Link, all_figures: Sequence[QueueFigures], retention: Retention, now_ms: int
 ) -> Iterator[Part]:
     for state, seconds in retention.ages():
-        counts = {one.queue: one.counts.get(state, 0) for one in found}
+        counts = {figures.queue: figures.counts.get(state, 0) for figures in all_figures}
         yield from _finished(link, state, counts, now_ms - round(1000 * seconds))
-    yield from _events(link, [one.queue for one in found if one.events > EVENTS_KEPT])
+    yield from _events(link, [job.queue for job in all_figures if job.events > EVENTS_KEPT])
 
 
 def _now_ms(link: Link) -> int:
@@ -139,16 +144,18 @@ def _now_ms(link: Link) -> int:
 
 def _finished(link: Link, state: str, counts: dict[Queue, int], before_ms: int) -> Iterator[Part]:
     names = [queue for queue, size in counts.items() if size]
-    old = ask(link, (("ZCOUNT", queue.key(state), "-inf", f"({before_ms}") for queue in names))
-    pairs = zip(names, map(count, old), strict=True)
-    found = sorted((pair for pair in pairs if pair[1]), key=lambda pair: -pair[1])
-    for place, (queue, number) in enumerate(found):
-        if place >= MEASURED:
+    old_counts = ask(
+        link, (("ZCOUNT", queue.key(state), "-inf", f"({before_ms}") for queue in names)
+    )
+    pairs = zip(names, map(count, old_counts), strict=True)
+    largest_first = sorted((pair for pair in pairs if pair[1]), key=lambda pair: -pair[1])
+    for rank, (queue, number) in enumerate(largest_first):
+        if rank >= MEASURED:
             yield Part(queue, state, number, None, before_ms=before_ms)
             continue
         share = memory.of_jobs(link, queue, lists.BY_NAME[state], counts[queue])
-        part = min(1.0, number / counts[queue])
-        size, error = round(part * share.size), round(part * share.error)
+        fraction = min(1.0, number / counts[queue])
+        size, error = round(fraction * share.size), round(fraction * share.error)
         yield Part(queue, state, number, size, error, before_ms)
 
 
@@ -156,9 +163,9 @@ def _events(link: Link, names: Sequence[Queue]) -> Iterator[Part]:
     keys = [queue.key("events") for queue in names]
     lengths = map(count, ask(link, (("XLEN", key) for key in keys)))
     for queue, length, size in zip(names, lengths, key_sizes(link, keys), strict=True):
-        more = length - EVENTS_KEPT
-        if more > 0 and size >= EVENTS_BYTES:
-            yield Part(queue, "events", more, round(size * more / length))
+        excess = length - EVENTS_KEPT
+        if excess > 0 and size >= EVENTS_BYTES:
+            yield Part(queue, "events", excess, round(size * excess / length))
 
 
 class Cleaned(Struct):
@@ -167,7 +174,7 @@ class Cleaned(Struct):
     jobs: int = 0
     events: int = 0
     others: list[str] = field(default_factory=list)
-    """Keys that a state names, but which are not those of a job; they stay."""
+    """Keys that are listed in a state but are not job hashes. They are not deleted."""
 
 
 def clean(
@@ -185,9 +192,9 @@ def clean(
         link: The connection.
         wanted: The plan.
         export: Where jobs are saved.
-        is_enough: Called before each step; True ends it.
+        is_enough: Called before each step; returning True stops the cleaning.
         done: Called after each step.
-        until_free: Leave the queues of a server, or of a master of a cluster, once it has room.
+        until_free: Stop cleaning each master as soon as it has enough free memory.
 
     Raises:
         OutputError: Jobs could not be saved; those were not deleted.
@@ -195,21 +202,21 @@ def clean(
     """
     cleaned = Cleaned()
 
-    def may_stop(own: Link) -> bool:
-        return is_enough() or (until_free and memory.memory_use(own).is_low)
+    def may_stop(master_link: Link) -> bool:
+        return is_enough() or (until_free and memory.memory_use(master_link).is_low)
 
     with Masters(link) as masters:
         for part in wanted.parts:
-            own = masters.link_of(part.queue)
-            with queues.selected(own, part.queue.db):
+            master_link = masters.link_of(part.queue)
+            with queues.selected(master_link, part.queue.db):
                 if part.kind == "events":
-                    if not may_stop(own):
+                    if not may_stop(master_link):
                         trim = ("XTRIM", part.queue.key("events"), "MAXLEN", EVENTS_KEPT)
-                        cleaned.events += count(ask(own, [trim])[0])
+                        cleaned.events += count(ask(master_link, [trim])[0])
                     continue
-                for step in _delete(own, part, export, partial(may_stop, own)):
+                for step in _delete(master_link, part, export, partial(may_stop, master_link)):
                     cleaned.jobs += len(step.changed)
-                    cleaned.others += [text(part.queue.key(one)) for one in step.others]
+                    cleaned.others += [text(part.queue.key(job)) for job in step.others]
                     done(cleaned)
     return cleaned
 
@@ -232,12 +239,12 @@ def _delete(
         (reply,) = ask(link, [("ZRANGEBYSCORE", key, "-inf", f"({part.before_ms}", *limit)])
         if not (places := lists.scores(reply)):
             return
-        left = set(places)
+        undeleted = set(places)
         for step in changes.change(link, "clean", part.queue, part.kind, places, export=export):
-            left.difference_update(step.changed)
+            undeleted.difference_update(step.changed)
             yield step
-        # what another client has deleted is gone; children that a parent waits for stay
-        scores = ask(link, (("ZSCORE", key, job) for job in left))
+        # The next page skips the jobs that are still there, such as children that a parent awaits.
+        scores = ask(link, (("ZSCORE", key, job) for job in undeleted))
         kept += sum(score is not None for score in scores)
 
 

@@ -13,7 +13,7 @@ from sturdis.units import printable
 
 
 class UnevaluableError(Exception):
-    """It cannot be told whether a job passes a filter; the message says why."""
+    """A filter cannot be evaluated on a job; the message says why."""
 
 
 class Number(NamedTuple):
@@ -28,13 +28,13 @@ def loads(
     integer: Callable[[str], object] = Number,
     fraction: Callable[[str], object] = Number,
 ) -> object:
-    """Return what `JSON.stringify` or Python's `json` wrote: also lone surrogates, and NaN.
+    """Parse the output of `JSON.stringify` or Python's `json`, including lone surrogates and NaN.
 
     Args:
         name: The field, for the error.
         stored: Its content.
-        integer: Makes a value of a number without fraction and exponent.
-        fraction: Makes one of any other number.
+        integer: Converts the text of an integer.
+        fraction: Converts the text of any other number.
 
     Raises:
         UnevaluableError: It is not JSON, or is nested too deeply.
@@ -50,14 +50,14 @@ def loads(
 
 
 class DataFilter(Struct, frozen=True):
-    """A value at a path in a job's data."""
+    """A filter that requires a given value at a path in a job's data."""
 
     path: tuple[str, ...]
     values: tuple[object, ...]
-    """It must equal one of them."""
+    """The accepted values: `42` matches both the number and the string."""
 
     def holds(self, data: object) -> bool:
-        """Return whether data from `loads` has the value."""
+        """Return whether the parsed job data has an accepted value at the path."""
         for step in self.path:
             if isinstance(data, dict) and step in data:
                 data = data[step]
@@ -76,7 +76,7 @@ def data_filter(typed: str) -> DataFilter:
     """Return the filter `PATH=VALUE`. `42` is the number or the string, `"42"` only the string.
 
     Raises:
-        UsageError: `usage`: it has not that form.
+        UsageError: `usage`: the text is not of that form.
     """
     path, equals, text = typed.partition("=")
     steps = tuple(step.replace("\\.", ".") for step in _DOT.split(path))
@@ -96,18 +96,20 @@ def data_filter(typed: str) -> DataFilter:
     return DataFilter(steps, (text, value) if text == text.strip() else (text,))
 
 
-def _equals(one: object, other: object) -> bool:
-    match one, other:
+def _equals(left: object, right: object) -> bool:
+    match left, right:
         case Number(), Number():
             try:
-                return one == other or Decimal(one.written) == Decimal(other.written)
+                return left == right or Decimal(left.written) == Decimal(right.written)
             except ArithmeticError:  # an exponent of more than 18 digits
                 return False
         case list(), list():
-            return len(one) == len(other) and all(map(_equals, one, other))
+            return len(left) == len(right) and all(map(_equals, left, right))
         case dict(), dict():
-            return one.keys() == other.keys() and all(_equals(one[key], other[key]) for key in one)
-    return one == other
+            return left.keys() == right.keys() and all(
+                _equals(left[key], right[key]) for key in left
+            )
+    return left == right
 
 
 def contains(stored: bytes, text: str) -> bool:
@@ -122,7 +124,7 @@ def contains(stored: bytes, text: str) -> bool:
     if is_stored and '"' in text:
         return True
     try:
-        return any(text in one for one in _texts(loads("data", stored)))
+        return any(text in string for string in _texts(loads("data", stored)))
     except UnevaluableError:
         if is_stored:
             return True
@@ -130,16 +132,16 @@ def contains(stored: bytes, text: str) -> bool:
 
 
 def _texts(data: object) -> Iterator[str]:
-    left = [data]
-    while left:
-        match value := left.pop():
+    pending = [data]
+    while pending:
+        match value := pending.pop():
             case str():
                 yield value
             case Number():
                 yield value.written
             case dict():
-                left += (*value, *value.values())
+                pending += (*value, *value.values())
             case list():
-                left += value
+                pending += value
             case _:
                 yield json.dumps(value)

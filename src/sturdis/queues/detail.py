@@ -20,10 +20,10 @@ from sturdis.redis.queues import WorkerConnection
 from sturdis.replies import Reply, count, strings, text
 
 LATEST = 1_000
-"""Completed jobs that are read, the newest."""
+"""Maximum number of jobs that are read from the completed or the active state."""
 
 SHOWN = 5
-"""Groups of failures, slow jobs, workers and schedulers that are shown."""
+"""Maximum rows shown in each section: failures, slow jobs, workers and schedulers."""
 
 GROUP_KEYS = ("groups", "groups:max", "groups:limit", "groups:paused", "groups:active:count")
 
@@ -39,15 +39,15 @@ class SlowJob(Struct, frozen=True):
 
 
 class Scheduler(Struct, frozen=True):
-    """What adds a job again and again."""
+    """A job scheduler or a legacy repeatable job."""
 
     id: str
     seconds: float
-    """Until the next job is due; negative: since then."""
+    """Seconds until the next job is due; negative if it is overdue."""
     label: str = ""
-    """Its name and schedule, for people."""
+    """Its name and schedule, for display."""
     status: str = "scheduled"
-    """Or `overdue`, `dead` without a next job in any state, `ended` at its limit or end date, or
+    """`scheduled`, `overdue`, `dead` (no next job), `ended` (at its limit or end date), or
     `stopped` if it is unknown which of the last two."""
 
 
@@ -68,7 +68,7 @@ class Detail(Struct, frozen=True):
 
 
 def look(link: Link, queue: Queue) -> Detail:
-    """Return a queue with what happened to its latest jobs.
+    """Read a queue's counts, recent failures, slowest jobs, workers and schedulers.
 
     Raises:
         UsageError: `usage`: there is no such queue.
@@ -93,19 +93,19 @@ def look(link: Link, queue: Queue) -> Detail:
 
 
 def _finished(link: Link, queue: Queue, state: str, *fields: str) -> Mapping[str, Sequence[Reply]]:
-    """Return fields of the newest jobs in a state, by id, and last when each finished."""
+    """Return `fields`, followed by the finish time, for the newest jobs in a state, by id."""
     (reply,) = ask(link, [("ZREVRANGE", queue.key(state), 0, LATEST - 1, "WITHSCORES")])
     scores = lists.scores(reply)
-    found = ask(link, (("HMGET", queue.key(job), *fields, "finishedOn") for job in scores))
+    replies = ask(link, (("HMGET", queue.key(job), *fields, "finishedOn") for job in scores))
     return {
-        text(job): (*one[:-1], one[-1] or lists.finished_on(score))
-        for (job, score), one in zip(scores.items(), found, strict=True)
-        if isinstance(one, tuple)
+        text(job): (*values[:-1], values[-1] or lists.finished_on(score))
+        for (job, score), values in zip(scores.items(), replies, strict=True)
+        if isinstance(values, tuple)
     }
 
 
 def failures(jobs: Mapping[str, Sequence[Reply]], now_ms: int) -> tuple[Failure, ...]:
-    """Return the groups of failed jobs, given the error and the end of each by its id."""
+    """Group failed jobs by error. `jobs` maps each id to its error and finish time in ms."""
     return grouped(
         failed_job(job, (now_ms - count(failed_ms)) / 1000, text(error or b""))
         for job, (error, failed_ms) in jobs.items()
@@ -114,20 +114,22 @@ def failures(jobs: Mapping[str, Sequence[Reply]], now_ms: int) -> tuple[Failure,
 
 def slowest(jobs: Mapping[str, Sequence[Reply]]) -> tuple[SlowJob, ...]:
     """Return the jobs that took longest, from their name, start and end."""
-    found = (
+    durations = (
         SlowJob(job, text(name or b""), max(0, count(end) - count(start)) / 1000)
         for job, (name, start, end) in jobs.items()
         if count(start)
     )
-    return tuple(sorted(found, key=lambda one: -one.seconds)[:SHOWN])
+    return tuple(sorted(durations, key=lambda job: -job.seconds)[:SHOWN])
 
 
 def _workers(link: Link, queue: Queue) -> tuple[WorkerConnection, ...] | None:
     with Masters(link) as masters:
-        found = search.workers(masters)
-    if found is None:
+        workers = search.workers(masters)
+    if workers is None:
         return None
-    return tuple(one for one in found if one.name in queue.worker_names and one.db == link.db)
+    return tuple(
+        worker for worker in workers if worker.name in queue.worker_names and worker.db == link.db
+    )
 
 
 def _schedulers(
@@ -138,14 +140,18 @@ def _schedulers(
         if job and not job.is_finished:
             status = "dead" if _is_lost(link, queue, job.id) else "overdue" if kind else "scheduled"
         elif kind is Kind.SCHEDULER_DEAD:
-            is_adding = late_ms <= 0 and not scheduler.has_template and _runs_one(link, queue)
+            is_adding = (
+                late_ms <= 0
+                and not scheduler.has_template
+                and _has_active_scheduled_job(link, queue)
+            )
             status = "scheduled" if is_adding else "dead"
         else:
             status = "stopped" if kind else "ended"
         yield Scheduler(text(scheduler.id), -late_ms / 1000, str(scheduler), status)
 
 
-def _runs_one(link: Link, queue: Queue) -> bool:
+def _has_active_scheduled_job(link: Link, queue: Queue) -> bool:
     """Return whether a scheduled job is active: older releases add the next in a second call."""
     (active,) = ask(link, [("LRANGE", queue.key("active"), 0, LATEST - 1)])
     return any(job.startswith(SCHEDULED) for job in strings(active))
@@ -156,7 +162,8 @@ def _is_lost(link: Link, queue: Queue, job: bytes) -> bool:
     scored = [("ZSCORE", queue.key(part), job) for part in SCORED]
     if ask(link, scored) != [None] * len(scored):
         return False
-    # In the order in which jobs move, and twice, so that one that moves is not missed.
+    # Check the states in the order in which jobs move, and the lists twice, so that a moving job is
+    # not missed.
     listed = [("LPOS", queue.key(part), job) for part in LISTS.values()]
     *places, fields = ask(
         link, [*listed, *scored, *listed, ("HMGET", queue.key(job), "timestamp", "gid")]

@@ -27,7 +27,7 @@ class Index:
         self._numbers = {queue: number for number, queue in enumerate(queues)}
 
     def add(self, queue: Queue, ids: Iterable[bytes]) -> None:
-        """Record jobs, unless they are known."""
+        """Record job ids, ignoring duplicates."""
         number = self._numbers[queue]
         rows = [(number, job) for job in ids]
         self._database.executemany("INSERT OR IGNORE INTO jobs (queue, id) VALUES (?, ?)", rows)
@@ -47,7 +47,10 @@ class Index:
         self._database.executemany("DELETE FROM jobs WHERE queue = ? AND id = ?", rows)
 
     def batches(self, queue: Queue) -> Iterator[dict[bytes, str | None]]:
-        """Yield a queue's jobs with their lists: those in none, then the others in order."""
+        """Yield batches that map job ids to their lists.
+
+        Jobs in no list come first, with None; the others follow in list order.
+        """
         select = "SELECT id, list FROM jobs WHERE queue = ? AND rank IS"
         for query in (f"{select} NULL", f"{select} NOT NULL ORDER BY rank"):
             yield from map(dict, self._select(query, self._numbers[queue]))
@@ -57,22 +60,24 @@ class Index:
         self._database.execute("INSERT INTO unplaced (id, digest) VALUES (?, ?)", (job, digest))
 
     def has_unplaced(self) -> bool:
-        """Return whether any job is set aside."""
+        """Return whether `set_aside` has recorded any job that was in no state."""
         return bool(self._database.execute("SELECT 1 FROM unplaced LIMIT 1").fetchone())
 
     def rank_unplaced(self, state: str, ranked: Ranked) -> None:
-        """Record the positions of those jobs of a list that are set aside."""
+        """Record the list positions of jobs that seemed to be in no state before."""
         rows = [(rank, state, job) for job, rank in ranked]
         self._database.executemany("UPDATE unplaced SET rank = ?, list = ? WHERE id = ?", rows)
 
     def take_unplaced(self) -> Iterator[dict[bytes, tuple[int, str | None]]]:
         """Remove and yield the jobs that are set aside, each with its digest and list."""
         for rows in self._select("SELECT id, digest, list FROM unplaced ORDER BY rank"):
-            self._database.executemany("DELETE FROM unplaced WHERE id = ?", [r[:1] for r in rows])
+            self._database.executemany(
+                "DELETE FROM unplaced WHERE id = ?", [row[:1] for row in rows]
+            )
             yield {job: (digest, state) for job, digest, state in rows}
 
     def postpone(self, queue: Queue, job: bytes, state: str | None) -> None:
-        """Record a parent that waits for children, with its list."""
+        """Postpone writing a parent until its children are written. `state` is its list, if any."""
         row = (self._numbers[queue], job, state)
         self._database.execute("INSERT INTO parents VALUES (?, ?, ?)", row)
 
@@ -91,12 +96,12 @@ class Index:
         return bool(self._database.execute(query, (self._numbers[queue], job)).fetchone())
 
     def mark_written(self, queue: Queue, job: bytes) -> str | None:
-        """Record that a postponed or new job is dealt with, and return the list that it was in."""
+        """Mark a postponed or new job as written, and return the list that it was in, if any."""
         row, where = (self._numbers[queue], job), "FROM parents WHERE queue = ? AND id = ?"
-        found = self._database.execute(f"SELECT list {where}", row).fetchone()
+        parent_row = self._database.execute(f"SELECT list {where}", row).fetchone()
         self._database.execute(f"DELETE {where}", row)
         self.add(queue, [job])
-        return str(found[0]) if found and found[0] else None
+        return str(parent_row[0]) if parent_row and parent_row[0] else None
 
     def add_names(self, queue: Queue, kind: str, names: Iterable[bytes]) -> None:
         """Record schedulers or key suffixes, each once."""

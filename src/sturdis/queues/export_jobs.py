@@ -31,7 +31,7 @@ ORPHAN_CHECKS = 3
 """Walks over the lists that must miss an unchanged job before it counts as orphaned."""
 
 MOST_VISITS = 2 * BATCH
-"""Reads of one parent before it is written as it is: its children form a cycle, or keep coming."""
+"""Limit on re-reading a parent, in case its children form a cycle or new ones keep coming."""
 
 
 class Tally(Struct):
@@ -67,7 +67,7 @@ class JobExporter:
         self.majors, self._progress = majors, progress
         self._owners = layout.Owners(majors)
         self._ahead: dict[Queue, str] = {}
-        """The last job of a list that was written."""
+        """For each queue, the id of the last list job written: the next job's predecessor."""
 
     def common_fields(self, queue: Queue) -> dict[str, Any]:
         """Return the fields that every line about a queue has."""
@@ -76,7 +76,7 @@ class JobExporter:
         return {"format": WHOLE_FORMAT, **names, "file": self.file.name, "reason": WHOLE}
 
     def scan(self, queues: Collection[Queue] = (), at_once: int = KEYS_A_STEP) -> None:
-        """Record the jobs and deduplication keys of these queues, or of all, in one walk."""
+        """Index the jobs and deduplication keys of these queues (default: all) in one SCAN."""
         wanted = set(queues or self.majors)
         shared = common_prefix([queue.key("") for queue in wanted])
         pattern = re.sub(r"([*?\[\]\\])", r"\\\1", shared) + "*"
@@ -91,9 +91,9 @@ class JobExporter:
                     self.tally.unknown_keys[queue] += 1
                 elif self._is_job_with_reserved_id(queue, suffix):
                     self.tally.unwritable.setdefault(queue, set()).add(suffix)
-            for queue, some in suffixes.items():
-                self.record_jobs(queue, [suffix for suffix in some if b":" not in suffix])
-                self.record_ambiguous(queue, [suffix for suffix in some if b":" in suffix])
+            for queue, names in suffixes.items():
+                self.record_jobs(queue, [suffix for suffix in names if b":" not in suffix])
+                self.record_ambiguous(queue, [suffix for suffix in names if b":" in suffix])
             self._progress()
 
     def _is_job_with_reserved_id(self, queue: Queue, suffix: bytes) -> bool:
@@ -108,7 +108,9 @@ class JobExporter:
 
     def record_ambiguous(self, queue: Queue, suffixes: Sequence[bytes]) -> None:
         """Record keys whose suffixes have a colon: only their fields tell whether they are jobs."""
-        replies = ask(self.link, [("HEXISTS", queue.key(one), "timestamp") for one in suffixes])
+        replies = ask(
+            self.link, [("HEXISTS", queue.key(suffix), "timestamp") for suffix in suffixes]
+        )
         for suffix, is_job in zip(suffixes, replies, strict=True):
             role = layout.classify(suffix).role
             if is_job == 1:
@@ -141,17 +143,21 @@ class JobExporter:
         self._write_unplaced(queue)
 
     def _write_unplaced(self, queue: Queue) -> None:
-        """Tell orphans from jobs that entered a list after its walk. In doubt a job is waiting."""
+        """Write the jobs that were in no state, after walking the lists again.
+
+        A job may have entered a list after the first walk. It is written as orphaned only if the
+        repeated walks miss it and its hash is unchanged; in doubt, it is written as waiting.
+        """
         was_complete = False
         for checks_left in reversed(range(ORPHAN_CHECKS)):
             if not self.index.has_unplaced():
                 return
             was_complete |= self.walk_lists(queue, self.index.rank_unplaced)
-            for known in self.index.take_unplaced():
-                for jobs in self._read(queue, [*known]):
+            for unplaced in self.index.take_unplaced():
+                for jobs in self._read(queue, [*unplaced]):
                     placed = []
                     for job in jobs:
-                        digest, listed = known[job.id]
+                        digest, listed = unplaced[job.id]
                         if job.state or listed or job.has_moved or digest != _digest(job):
                             placed.append((job, listed))
                         elif checks_left:
@@ -162,7 +168,7 @@ class JobExporter:
                     self._write_or_postpone(queue, placed)
 
     def walk_lists(self, queue: Queue, record: Callable[[str, Ranked], None]) -> bool:
-        """Rank the jobs of the lists; return whether no entry can have been missed."""
+        """Pass each list job's position to `record`; return whether the walk was complete."""
         paused = [("EXISTS", queue.key("paused"))]  # pausing renames `wait`, until BullMQ 6
         rank, before, is_complete = 0, ask(self.link, paused), True
         for state, part in LISTS.items():
@@ -192,10 +198,10 @@ class JobExporter:
         self._write(queue, ready)
 
     def write_after_children(self, queue: Queue, ids: Sequence[bytes]) -> None:
-        """Write the jobs that are not in the file yet, each read after all that it waits for.
+        """Write the jobs that are not in the file yet, reading each parent after its children.
 
-        A child that is still awaited then had not finished when it was written. Children that were
-        added during the export are written too.
+        In that order, a child that its parent still awaits was unfinished when it was written, so a
+        restored flow cannot hang. Children that were added during the export are written too.
         """
         stack = [(queue, ids)]
         gone: set[tuple[Queue, bytes]] = set()
@@ -210,7 +216,9 @@ class JobExporter:
                 for job in jobs:
                     absent.remove(job.id)
                     visits[queue, job.id] += 1
-                    children = [one for one in self._unwritten_children(job) if one not in gone]
+                    children = [
+                        child for child in self._unwritten_children(job) if child not in gone
+                    ]
                     if children and visits[queue, job.id] < MOST_VISITS:
                         blocked.append(job.id)
                         for child_queue, child in children:
@@ -225,8 +233,11 @@ class JobExporter:
             if blocked:
                 stack.append((queue, blocked))
             for child_queue, names in needed.items():
-                some = [*names]
-                stack += [(child_queue, some[at : at + BATCH]) for at in range(0, len(some), BATCH)]
+                child_ids = [*names]
+                stack += [
+                    (child_queue, child_ids[start : start + BATCH])
+                    for start in range(0, len(child_ids), BATCH)
+                ]
 
     def _unwritten_children(self, job: ReadJob) -> Iterator[tuple[Queue, bytes]]:
         for key in job.parts.get("dependencies", ()):
@@ -237,7 +248,10 @@ class JobExporter:
                 yield child
 
     def _write(self, queue: Queue, jobs: Sequence[tuple[ReadJob, str | None]]) -> None:
-        """Write jobs, each with the list that it was seen in; None: it has entered one since."""
+        """Write jobs, each paired with its list.
+
+        A job with no known state is written as waiting.
+        """
         common = self.common_fields(queue) | {"major": self.majors[queue]}
         lines, ahead = [], self._ahead.get(queue, "")
         for job, listed in jobs:

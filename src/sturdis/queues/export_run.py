@@ -1,4 +1,4 @@
-"""`queues export`: saves whole queues, from all databases and masters, by reading alone."""
+"""`queues export`: saves whole queues from all databases and masters, with read commands only."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -23,10 +23,10 @@ from sturdis.redis.masters import Masters
 from sturdis.replies import Reply
 
 SCHEDULER_ATTEMPTS = 50
-"""Older releases move a repeatable's time first, and add its job with a second command."""
+"""Reads of a scheduler without a next job: older releases add that job in a second command."""
 
 Unwritten = Callable[[Queue, Role, Sequence[bytes]], Sequence[bytes]]
-"""Returns those of some schedulers or deduplication keys that must be read from the server."""
+"""Filters scheduler or deduplication names down to those that must be read from the server."""
 
 
 class Exported(Struct, frozen=True):
@@ -63,11 +63,11 @@ def export(
         TargetError: A server stopped answering.
     """
     with ExportFile(path, Source(server, link.db)) as file, Masters(link) as masters:
-        found, coverage = discovery.find(masters, names)
-        majors = {one.queue: major_of(one) for one in found}
+        snapshots, coverage = discovery.find(masters, names)
+        majors = {snapshot.queue: major_of(snapshot) for snapshot in snapshots}
         tally = write_queues(masters, majors, file, progress)
         size = file.finish(coverage.gaps)
-    return Exported([one.queue for one in found], tally, coverage, size)
+    return Exported([snapshot.queue for snapshot in snapshots], tally, coverage, size)
 
 
 def major_of(found: QueueSnapshot) -> int:
@@ -80,15 +80,15 @@ def write_queues(
 ) -> Tally:
     """Write queues, each given with its release; `progress` and errors as for `export`."""
     tally = Tally()
-    for master, db, some in by_location(masters, majors):
+    for master, db, group in by_location(masters, majors):
         with queues.selected(master, db), spill(export_index.SCHEMA) as database:
-            index = export_index.Index(database, some)
+            index = export_index.Index(database, group)
             exporter = JobExporter(
-                master, some, index, file, tally, progress=lambda: progress(tally.jobs.total())
+                master, group, index, file, tally, progress=lambda: progress(tally.jobs.total())
             )
             exporter.scan()
             write_jobs(exporter)
-            for queue in some:
+            for queue in group:
                 write_references(exporter, queue)
     return tally
 
@@ -100,7 +100,7 @@ def by_location(
     groups: dict[tuple[Link, int | None], dict[Queue, int]] = {}
     for queue, major in majors.items():
         groups.setdefault((masters.link_of(queue), queue.db), {})[queue] = major
-    return ((link, db, some) for (link, db), some in groups.items())
+    return ((link, db, group) for (link, db), group in groups.items())
 
 
 def write_jobs(exporter: JobExporter) -> None:
@@ -115,14 +115,17 @@ def write_jobs(exporter: JobExporter) -> None:
 def write_references(
     exporter: JobExporter, queue: Queue, unwritten: Unwritten = lambda _queue, _role, names: names
 ) -> None:
-    """Write whatever refers to jobs. It comes last, so that no reference is older than its job."""
+    """Write a queue's schedulers, deduplication keys, metrics and settings.
+
+    They refer to jobs, so they are read last: no reference is then older than its job.
+    """
     for members in scan_members(exporter.link, queue.key(b"repeat")):
         exporter.index.add_names(queue, Role.SCHEDULER.value, members)
     writers = {Role.SCHEDULER: _write_schedulers, Role.DEDUPLICATION: _write_deduplication}
     for role, write in writers.items():
         for names in exporter.index.names(queue, role.value):
-            if left := unwritten(queue, role, names):
-                write(exporter, queue, left)
+            if remaining := unwritten(queue, role, names):
+                write(exporter, queue, remaining)
     _write_metrics(exporter, queue)
     _write_settings(exporter, queue, exporter.majors[queue])
 
@@ -133,7 +136,9 @@ def _write_schedulers(exporter: JobExporter, queue: Queue, names: Sequence[bytes
     for attempts_left in reversed(range(SCHEDULER_ATTEMPTS)):
         before = due_times(link, queue, names)
         ids = {name: {*layout.next_job_ids(name, due)} for name, due in before.items()}
-        exporter.write_after_children(queue, [job for some in ids.values() for job in some])
+        exporter.write_after_children(
+            queue, [job for candidates in ids.values() for job in candidates]
+        )
         templates = ask(link, [("HGETALL", queue.key(layout.SCHEDULED + name)) for name in before])
         after = due_times(link, queue, names)
         names, lines = [], []
@@ -163,12 +168,12 @@ def due_times(link: Link, queue: Queue, names: Sequence[bytes]) -> dict[bytes, i
 
 
 def _write_deduplication(exporter: JobExporter, queue: Queue, suffixes: Sequence[bytes]) -> None:
-    """Write deduplication keys by themselves too: those with an expiry outlive their jobs."""
-    asked = [(verb, queue.key(suffix)) for suffix in suffixes for verb in ("PTTL", "GET")]
-    replies, common = iter(ask(exporter.link, asked)), exporter.common_fields(queue)
+    """Write deduplication keys as lines of their own, since those with a TTL outlive their jobs."""
+    commands = [(verb, queue.key(suffix)) for suffix in suffixes for verb in ("PTTL", "GET")]
+    replies, common = iter(ask(exporter.link, commands)), exporter.common_fields(queue)
     exporter.file.write([
-        KeyLine(kind="key", key=to_text(key), values=[to_text(job)], expires=expiry(left), **common)
-        for key, left, job in zip(suffixes, replies, replies, strict=True)
+        KeyLine(kind="key", key=to_text(key), values=[to_text(job)], expires=expiry(ttl), **common)
+        for key, ttl, job in zip(suffixes, replies, replies, strict=True)
         if isinstance(job, bytes)
     ])  # fmt: skip
 
@@ -186,7 +191,9 @@ def _write_metrics(exporter: JobExporter, queue: Queue) -> None:
 
 def _write_settings(exporter: JobExporter, queue: Queue, major: int) -> None:
     reads = (("HGETALL", "meta"), ("GET", "meta-paused"), ("GET", "id"))
-    meta, is_bull_paused, counter = ask(exporter.link, [(v, queue.key(key)) for v, key in reads])
+    meta, is_bull_paused, counter = ask(
+        exporter.link, [(verb, queue.key(key)) for verb, key in reads]
+    )
     settings = to_fields(meta)
     line = QueueLine(
         kind="queue",

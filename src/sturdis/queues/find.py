@@ -24,40 +24,40 @@ from sturdis.redis.client import Link
 from sturdis.redis.masters import Masters
 
 SEARCHED_AT_ONCE = 200
-"""Jobs that are read in one step, since other clients may wait for it: `python -m bench.find`."""
+"""Jobs read per step; small, so that other clients are not delayed. See `python -m bench.find`."""
 
 ALWAYS = (b"timestamp", b"finishedOn", b"name", b"failedReason", b"parentKey")
-"""Fields that are read of each job; `data` only if the condition needs it."""
+"""Hash fields that are always read. `data` is read only if a filter needs it."""
 
 
 class Search(Struct, frozen=True):
-    """What is searched for. A job must fulfil all of it."""
+    """The filters of a search. A job must match all of them."""
 
     states: Sequence[str]
-    """By their names in `STATES`."""
+    """The states to search, by their names in `STATES`."""
     where: Condition | None = None
     reason: str = ""
-    """Part of the error; upper and lower case are the same."""
+    """A case-insensitive substring of the job's error."""
     name: str = ""
     since: float | None = None
-    """Seconds since the job finished, or was added if it has not, at most."""
+    """Maximum seconds since the job finished, or since it was added if it is unfinished."""
     data: Sequence[DataFilter] = ()
     contains: Sequence[str] = ()
     """Texts in the keys or values of the job's data."""
     ids: Sequence[bytes] = ()
-    """The job is one of these; none: any."""
+    """Only jobs with these ids; empty matches any id."""
     signature: str = ""
     """The `signature_id` of the error."""
 
     @property
     def is_narrow(self) -> bool:
-        """Whether anything is asked for but a state."""
+        """Whether there is any filter besides the states."""
         filters = (self.where, self.reason, self.name, self.data, self.contains, self.ids)
         return any(filters) or bool(self.signature) or self.since is not None
 
     @property
     def parts(self) -> Sequence[str]:
-        """The states, with `paused`, where BullMQ 5 and older keep what waits in a paused queue."""
+        """The states to read. `waiting` implies `paused`, the list that BullMQ 5 and older use."""
         is_missing = "waiting" in self.states and "paused" not in self.states
         return (*self.states, "paused") if is_missing else self.states
 
@@ -68,17 +68,17 @@ class Search(Struct, frozen=True):
         return (*ALWAYS, *needed.union(self.where.fields if self.where else ()) - {*ALWAYS})
 
     def holds(self, job: Job, state: str, now_ms: int) -> bool:
-        """Return whether a job is searched for; False if that cannot be told."""
+        """Return whether a job matches; False if the filters cannot be evaluated on it."""
         try:
             return self.evaluate(job, state, now_ms)
         except UnevaluableError:
             return False
 
     def evaluate(self, job: Job, state: str, now_ms: int) -> bool:
-        """Return whether a job is searched for.
+        """Return whether a job matches all filters.
 
         Raises:
-            UnevaluableError: That cannot be told.
+            UnevaluableError: A filter cannot be evaluated on this job.
         """
         get = job.fields.get
         if (self.reason or self.signature) and not self._has_error(job):
@@ -86,13 +86,13 @@ class Search(Struct, frozen=True):
         if self.name and get(b"name", b"") != self.name.encode(errors="surrogateescape"):
             return False
         if self.since is not None:
-            at = get(b"finishedOn") or get(b"timestamp") or b""
-            if not at.isdigit() or now_ms - int(at) > 1000 * self.since:
+            time_ms = get(b"finishedOn") or get(b"timestamp") or b""
+            if not time_ms.isdigit() or now_ms - int(time_ms) > 1000 * self.since:
                 return False
         stored = get(b"data") or b"{}"
         if self.data:
             decoded = data_filter.loads("data", stored)
-            if not all(one.holds(decoded) for one in self.data):
+            if not all(condition.holds(decoded) for condition in self.data):
                 return False
         if not all(data_filter.contains(stored, text) for text in self.contains):
             return False
@@ -106,14 +106,14 @@ class Search(Struct, frozen=True):
 
 
 class Unevaluated(Struct):
-    """Jobs of which it could not be told whether they are searched for. They are never changed."""
+    """Jobs on which the filters could not be evaluated. They are never changed."""
 
     reasons: dict[bytes, str] = field(default_factory=dict)
     """Why, by id."""
 
 
 class Found(Struct, frozen=True):
-    """A job that was found with the fields that the search needs, and its state."""
+    """A matching job and its state. The job may have only the fields that the search needed."""
 
     state: str
     job: Job
@@ -126,12 +126,12 @@ def find(
     searched: Callable[[int], None],
     unevaluated: Unevaluated | None = None,
 ) -> Iterator[Found]:
-    """Yield each job that is searched for, once.
+    """Yield each matching job once.
 
     Args:
         link: The connection.
         queue: The queue.
-        search: What is searched for.
+        search: The filters.
         searched: Called at each step with the number of jobs that are read by then.
         unevaluated: Collects the jobs that the filters cannot be applied to.
 
@@ -156,23 +156,29 @@ def find_everywhere(
 
     Ids are not unique across queues, so `unevaluated` names jobs by their keys.
     """
-    found: list[tuple[Queue, Found]] = []
+    matches: list[tuple[Queue, Found]] = []
     total = before = 0
 
-    def count(own: int) -> None:
+    def count(in_queue: int) -> None:
         nonlocal total
-        total = before + own
+        total = before + in_queue
         searched(total)
 
     for queue in names:
-        if len(found) >= most:
+        if len(matches) >= most:
             break
-        before, unclear = total, Unevaluated()
+        before, queue_unevaluated = total, Unevaluated()
         with queues.selected(link := masters.link_of(queue), queue.db):
-            some = [*islice(_matching(link, queue, search, count, unclear), most - len(found))]
-            found += ((queue, one) for one in complete(link, queue, some))
-        unevaluated.reasons |= {queue.key(job): why for job, why in unclear.reasons.items()}
-    return found
+            batch = [
+                *islice(
+                    _matching(link, queue, search, count, queue_unevaluated), most - len(matches)
+                )
+            ]
+            matches += ((queue, match) for match in complete(link, queue, batch))
+        unevaluated.reasons |= {
+            queue.key(job): why for job, why in queue_unevaluated.reasons.items()
+        }
+    return matches
 
 
 def _matching(
@@ -182,26 +188,28 @@ def _matching(
     searched: Callable[[int], None],
     unevaluated: Unevaluated | None,
 ) -> Iterator[Found]:
-    now_ms, total, seen = time.time_ns() // 1_000_000, 0, set()
+    now_ms, total, yielded = time.time_ns() // 1_000_000, 0, set()
     fields = search.fields
     for state in search.parts:
         for places in _candidates(link, queue, state, search.ids):
             total += len(places)
             searched(total)
             for job in chain.from_iterable(reader.read_fields(link, queue, [*places], fields)):
-                if job.id in seen or not job.is_genuine:
+                if job.id in yielded or not job.is_genuine:
                     continue
                 try:
-                    if search.evaluate(_dated(job, state, places[job.id]), state, now_ms):
-                        seen.add(job.id)
+                    if search.evaluate(
+                        _with_failure_time(job, state, places[job.id]), state, now_ms
+                    ):
+                        yielded.add(job.id)
                         yield Found(state, replace(job, place=places[job.id]))
                 except UnevaluableError as error:
                     if unevaluated is not None:
                         unevaluated.reasons[job.id] = str(error)
 
 
-def _dated(job: Job, state: str, place: bytes) -> Job:
-    """Return a failed job with the time of its failure, even if only its score has that."""
+def _with_failure_time(job: Job, state: str, place: bytes) -> Job:
+    """Fill in a failed job's missing `finishedOn` from its score in the sorted set."""
     if state != "failed" or job.fields.get(b"finishedOn"):
         return job
     return replace(job, fields={**job.fields, b"finishedOn": lists.finished_on(place)})
@@ -221,18 +229,18 @@ def complete(link: Link, queue: Queue, found: Sequence[Found]) -> list[Found]:
     Raises:
         RefusedError: The user may not read them.
     """
-    read = reader.read_fields(link, queue, [one.job.id for one in found])
-    by_id = {job.id: job for job in chain.from_iterable(read)}
-    return [Found(one.state, by_id[one.job.id]) for one in found if one.job.id in by_id]
+    batches = reader.read_fields(link, queue, [match.job.id for match in found])
+    by_id = {job.id: job for job in chain.from_iterable(batches)}
+    return [Found(match.state, by_id[match.job.id]) for match in found if match.job.id in by_id]
 
 
 class Selection(Struct, frozen=True):
-    """The jobs that were found, to be changed once that is agreed."""
+    """The matching jobs, to be changed once the user confirms."""
 
     places: dict[str, dict[bytes, bytes]]
-    """By state and id, as `Job.place`."""
+    """Each job's position (see `Job.place`), by state and then by id."""
     reasons: Counter[str]
-    """How many failed with each signature, by the first such error."""
+    """Number of jobs per error signature, keyed by the headline of the first such error."""
 
     @property
     def count(self) -> int:
@@ -245,15 +253,15 @@ def select(found: Iterable[Found]) -> Selection:
     places: dict[str, dict[bytes, bytes]] = {}
     reasons: Counter[str] = Counter()
     examples: dict[str, str] = {}
-    for one in found:
-        places.setdefault(one.state, {})[one.job.id] = one.job.place
-        if error := error_of(one.job):
+    for match in found:
+        places.setdefault(match.state, {})[match.job.id] = match.job.place
+        if error := error_of(match.job):
             reasons[examples.setdefault(signature(error), headline(error))] += 1
     return Selection(places, reasons)
 
 
 def depend_on_release(link: Link, queue: Queue, selected: Selection) -> bool:
-    """Return whether releases of BullMQ would put any of these jobs in different places.
+    """Return whether retrying or promoting any of these jobs differs between BullMQ releases.
 
     Raises:
         RefusedError: The user may not read them.
@@ -261,28 +269,28 @@ def depend_on_release(link: Link, queue: Queue, selected: Selection) -> bool:
     if discovery.existing(link, queue).is_paused:
         return True
     ids = [job for places in selected.places.values() for job in places]
-    read = reader.read_fields(link, queue, ids, (b"priority", b"parentKey"))
+    batches = reader.read_fields(link, queue, ids, (b"priority", b"parentKey"))
     return any(
         job.fields.get(b"parentKey") or job.fields.get(b"priority", b"0") != b"0"
-        for job in chain.from_iterable(read)
+        for job in chain.from_iterable(batches)
     )
 
 
 def changeable(
     link: Link, queue: Queue, action: Action, found: Iterable[Found], stayed: dict[bytes, str]
 ) -> Iterator[Found]:
-    """Yield the jobs that an action would change, and add to `stayed` why each other must stay."""
-    for state, of_state in groupby(found, key=lambda one: one.state):
-        while some := [*islice(of_state, changes.AT_ONCE)]:
-            # Only a child or the job of a scheduler can be held, and most jobs are neither.
+    """Yield the jobs that an action can change; record the others in `stayed`, with the reason."""
+    for state, of_state in groupby(found, key=lambda match: match.state):
+        while batch := [*islice(of_state, changes.AT_ONCE)]:
+            # Only a flow's child or a scheduler's job can be blocked, and most jobs are neither.
             ids = [
-                one.job.id
-                for one in some
-                if b"parentKey" in one.job.fields or one.job.id.startswith(b"repeat:")
+                match.job.id
+                for match in batch
+                if b"parentKey" in match.job.fields or match.job.id.startswith(b"repeat:")
             ]
             if ids:
                 stayed |= changes.preview(link, action, queue, state, ids).reasons
-            yield from (one for one in some if one.job.id not in stayed)
+            yield from (match for match in batch if match.job.id not in stayed)
 
 
 def change(

@@ -16,13 +16,13 @@ def path() -> Path:
     """Return where the log is.
 
     Raises:
-        OSError: The user has no place for it.
+        OSError: The user has no state directory.
     """
     return running.state_folder() / "queues.log"
 
 
 def who() -> str:
-    """Return the user's name, or number where it has none, as in many containers."""
+    """Return the user name, or the uid if there is no name, as in many containers."""
     try:
         return getpass.getuser()
     except (KeyError, OSError):
@@ -56,7 +56,7 @@ def recording(
     details: Mapping[str, object],
     warn: Callable[[str], None] = lambda _message: None,
 ) -> Iterator[None]:
-    """Log the details as they are when the block ends, however it ends; `warn` if that fails."""
+    """Log `details` when the block exits, even on an error. Call `warn` if logging fails."""
     try:
         yield
     finally:

@@ -19,41 +19,41 @@ AT_ONCE = 2_000
 """Entries of a list that are read in one step. LPOS would block the server for the whole list."""
 
 ATTEMPTS = 3
-"""Looks at all states, since a job may move from one that comes later to one that came earlier."""
+"""Passes over all states, since a job may move into a state that was already searched."""
 
 
 def places_of(link: Link, queue: Queue, state: str, ids: Collection[bytes]) -> dict[bytes, bytes]:
-    """Return those of some jobs that are in a state, with their places as `Job.place`.
+    """Return the positions (see `Job.place`) of those `ids` that are in the state.
 
     Raises:
         RefusedError: The user may not read the queue.
     """
-    one = lists.BY_NAME[state]
-    if one.count == "ZCARD":
-        scores = ask(link, (("ZSCORE", queue.key(one.part), job) for job in ids))
+    kind = lists.BY_NAME[state]
+    if kind.count == "ZCARD":
+        scores = ask(link, (("ZSCORE", queue.key(kind.part), job) for job in ids))
         pairs = zip(ids, scores, strict=True)
         return {job: score for job, score in pairs if isinstance(score, bytes)}
-    wanted, found = set(ids), dict[bytes, bytes]()
+    wanted, located = set(ids), dict[bytes, bytes]()
     for places in lists.places(link, queue, state, AT_ONCE) if ids else ():
-        found |= {job: place for job, place in places.items() if job in wanted}
-        if len(found) == len(wanted):
+        located |= {job: place for job, place in places.items() if job in wanted}
+        if len(located) == len(wanted):
             break
-    return found
+    return located
 
 
 def states_of(link: Link, queue: Queue, ids: Collection[bytes]) -> dict[bytes, tuple[str, bytes]]:
-    """Return state and place of those of some jobs that are in a state; errors as `places_of`."""
-    found: dict[bytes, tuple[str, bytes]] = {}
-    for state in sorted(STATES, key=lambda one: one.count == "LLEN") * ATTEMPTS:
-        places = places_of(link, queue, state.name, [job for job in ids if job not in found])
-        found |= {job: (state.name, place) for job, place in places.items()}
-    return found
+    """Return the state and position of each id that is in a state. Errors as for `places_of`."""
+    located: dict[bytes, tuple[str, bytes]] = {}
+    for state in sorted(STATES, key=lambda state: state.count == "LLEN") * ATTEMPTS:
+        places = places_of(link, queue, state.name, [job for job in ids if job not in located])
+        located |= {job: (state.name, place) for job, place in places.items()}
+    return located
 
 
 def existing_ids(link: Link, queue: Queue, ids: Sequence[bytes]) -> set[bytes]:
-    """Return the ids that are those of jobs; errors as `places_of`."""
-    read = reader.read_fields(link, queue, ids, (b"timestamp",))
-    return {job.id for some in read for job in some if job.is_genuine}
+    """Return the ids that have a job hash. Errors as for `places_of`."""
+    batches = reader.read_fields(link, queue, ids, (b"timestamp",))
+    return {job.id for batch in batches for job in batch if job.is_genuine}
 
 
 class Child(Struct, frozen=True):
@@ -72,7 +72,7 @@ CHILDREN: Mapping[str, str] = {
     "failed": "ignored",
     "processed": "completed",
 }
-"""The status of a child, by the key of its parent that names it."""
+"""Maps the suffix of a parent's key to the status of the children listed in that key."""
 
 
 class JobDetail(Struct, frozen=True):
@@ -86,16 +86,16 @@ class JobDetail(Struct, frozen=True):
     @property
     def children(self) -> list[Child]:
         """Its children, first those that it waits for."""
-        found: list[Child] = []
+        children: list[Child] = []
         for part, status in CHILDREN.items():
             entries = self.job.more.get(part, ())
             if part in {"failed", "processed"}:
                 pairs = sorted(zip(entries[::2], entries[1::2], strict=True))
-                found += (Child(key, status, result) for key, result in pairs)
+                children += (Child(key, status, result) for key, result in pairs)
             else:
                 keys = entries if part == "dependencies" else entries[::2]
-                found += (Child(key, status) for key in sorted(keys))
-        return found
+                children += (Child(key, status) for key in sorted(keys))
+        return children
 
 
 def look(link: Link, queue: Queue, job: bytes) -> JobDetail:
@@ -108,9 +108,9 @@ def look(link: Link, queue: Queue, job: bytes) -> JobDetail:
     discovery.existing(link, queue)
     if existing_ids(link, queue, [job]):
         state, place = states_of(link, queue, [job]).get(job, (None, b""))
-        for some in reader.read(link, queue, {job: place}):
-            if some:
-                return JobDetail(queue, state, replace(some[0], place=place))
+        for jobs in reader.read(link, queue, {job: place}):
+            if jobs:
+                return JobDetail(queue, state, replace(jobs[0], place=place))
     raise UsageError(
         "usage",
         f"there is no job {printable(text(job))} in {queue}",

@@ -21,7 +21,7 @@ from sturdis.replies import count, counted_memory, number, text, texts
 from sturdis.units import human_bytes, printable
 
 ENOUGH_PERCENT = 70
-"""Share of maxmemory at which enough is free: `memory.used` warns above 80."""
+"""Cleaning may stop at this percentage of maxmemory; the check `memory.used` warns above 80."""
 
 
 class MemoryUse(Struct, frozen=True):
@@ -33,7 +33,7 @@ class MemoryUse(Struct, frozen=True):
 
     @property
     def is_low(self) -> bool:
-        """Whether nothing needs to be deleted."""
+        """Whether usage is at most `ENOUGH_PERCENT` of maxmemory, or there is no limit."""
         return 100 * self.used <= ENOUGH_PERCENT * self.limit or not self.limit
 
     def __str__(self) -> str:
@@ -72,10 +72,10 @@ WHOLE = 0
 overrates `data`, the largest."""
 
 OTHER_KEYS = tuple(part for part in keys.JOB_PARTS if part not in {"", ":lock"})
-"""Lasting keys of a job besides its hash."""
+"""Suffixes of a job's keys other than its hash and its lock."""
 
 MEASURED = 30
-"""States of queues that are measured in a database, those with the most jobs first."""
+"""Per database, this many (queue, state) pairs are measured: those with the most jobs."""
 
 NORMAL = 1.96
 """Half the width of a 95 % interval, in standard errors."""
@@ -89,30 +89,30 @@ def measure(
     Args:
         link: The connection.
         databases: The queues.
-        most: States of queues that are measured in a database.
-        by_prefix: Whether keys outside queues are told apart by the beginning of their names.
+        most: Maximum number of (queue, state) pairs measured per database.
+        by_prefix: Whether to group keys outside queues by the prefix of their names.
     """
     shares: list[MemoryShare] = []
-    for found in databases:
-        with queues.selected(link, found.db):
+    for database in databases:
+        with queues.selected(link, database.db):
             counts = [
                 (snapshot.queue, state, snapshot.counts.get(state.name, 0))
-                for snapshot in found.queues
+                for snapshot in database.queues
                 for state in STATES
             ]
             largest = sorted(counts, key=lambda entry: -entry[2])[:most]
             shares += [of_jobs(link, *entry) for entry in largest if entry[2]]
-            shares += _events(link, found.queues)
-            shares += _outside_queues(link, found, by_prefix=by_prefix)
+            shares += _events(link, database.queues)
+            shares += _outside_queues(link, database, by_prefix=by_prefix)
     return tuple(shares)
 
 
 def of_jobs(link: Link, queue: Queue, state: State, size: int) -> MemoryShare:
-    """Return what the jobs of a queue in a state use, estimated from a sample."""
+    """Estimate the memory of the `size` jobs in a state from a sample."""
     ids, key = _sample_ids(link, queue, state, size), queue.key
     hashes = key_sizes(link, [key(job) for job in ids], WHOLE)
     others = [key_sizes(link, [key(job + part) for job in ids]) for part in OTHER_KEYS]
-    (own,) = key_sizes(link, [key(state.part)])
+    (state_key_size,) = key_sizes(link, [key(state.part)])
     children = ask(link, [("HEXISTS", key(job), "parentKey") for job in ids])
     total, error = _estimated([sum(sizes) for sizes in zip(hashes, *others, strict=True)], size)
     return MemoryShare(
@@ -120,7 +120,7 @@ def of_jobs(link: Link, queue: Queue, state: State, size: int) -> MemoryShare:
         queue=queue,
         kind=state.name,
         count=size,
-        size=total + own,
+        size=total + state_key_size,
         error=error,
         children=sum(map(count, children)),
     )
@@ -128,20 +128,20 @@ def of_jobs(link: Link, queue: Queue, state: State, size: int) -> MemoryShare:
 
 def _sample_ids(link: Link, queue: Queue, state: State, size: int) -> Sequence[str]:
     """Return the ids of jobs in a state: all, or a random sample."""
-    key, most = queue.key(state.part), providers.sample_size(link.address, SAMPLE)
-    if size <= most:
+    key, sample_size = queue.key(state.part), providers.sample_size(link.address, SAMPLE)
+    if size <= sample_size:
         read = "LRANGE" if state.count == "LLEN" else "ZRANGE"
         (reply,) = ask(link, [(read, key, 0, -1)])
     elif state.count == "ZCARD":
-        (reply,) = ask(link, [("ZRANDMEMBER", key, most)])
+        (reply,) = ask(link, [("ZRANDMEMBER", key, sample_size)])
     else:
-        at = random.sample(range(size), most)
-        reply = tuple(ask(link, [("LINDEX", key, index) for index in at]))
+        indexes = random.sample(range(size), sample_size)
+        reply = tuple(ask(link, [("LINDEX", key, index) for index in indexes]))
     return texts(reply)
 
 
-def _events(link: Link, found: Sequence[QueueSnapshot]) -> Iterator[MemoryShare]:
-    for snapshot in queues.measure_events(link, found):
+def _events(link: Link, snapshots: Sequence[QueueSnapshot]) -> Iterator[MemoryShare]:
+    for snapshot in queues.measure_events(link, snapshots):
         if snapshot.events:
             what = f"events of {snapshot.queue}"
             yield MemoryShare(
@@ -149,23 +149,27 @@ def _events(link: Link, found: Sequence[QueueSnapshot]) -> Iterator[MemoryShare]
             )
 
 
-def _outside_queues(link: Link, found: FoundQueues, *, by_prefix: bool) -> Iterator[MemoryShare]:
+def _outside_queues(link: Link, database: FoundQueues, *, by_prefix: bool) -> Iterator[MemoryShare]:
     """Estimate the memory of keys that belong to no known queue."""
-    names = found.outside()
+    names = database.outside()
     if not names:
         return
-    some = random.sample(names, min(SAMPLE, len(names)))
-    sizes = queues.measure_keys(link, some)
-    total = max(round(found.total * len(names) / len(found.sample)), len(names))
+    sample = random.sample(names, min(SAMPLE, len(names)))
+    sizes = queues.measure_keys(link, sample)
+    total = max(round(database.total * len(names) / len(database.sample)), len(names))
     if not by_prefix:
         yield MemoryShare("keys outside queues", None, "keys", total, *_estimated(sizes, total))
         return
-    prefixes = [name.partition(b":")[0] if b":" in name else b"" for name in some]
+    prefixes = [name.partition(b":")[0] if b":" in name else b"" for name in sample]
     for prefix, times in Counter(prefixes).items():
-        own = [size if of == prefix else 0 for of, size in zip(prefixes, sizes, strict=True)]
+        prefix_sizes = [
+            size if other == prefix else 0 for other, size in zip(prefixes, sizes, strict=True)
+        ]
         what = f"{printable(text(prefix))}:*" if prefix else "without a colon"
-        share = round(total * times / len(some))
-        yield MemoryShare(f"other keys {what}", None, "keys", share, *_estimated(own, total))
+        share = round(total * times / len(sample))
+        yield MemoryShare(
+            f"other keys {what}", None, "keys", share, *_estimated(prefix_sizes, total)
+        )
 
 
 def _estimated(sizes: Sequence[int], total: int) -> tuple[int, int]:

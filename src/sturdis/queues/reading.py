@@ -1,4 +1,4 @@
-"""Reads all queues of a server: first their names, then again and again their figures."""
+"""Finds the names of all queues on a server, and reads their counts."""
 
 import math
 import time
@@ -21,14 +21,14 @@ from sturdis.replies import ErrorReply, count
 
 
 class Names(Struct, frozen=True):
-    """The possible queues of a server."""
+    """Candidate queue names, as found by scanning a server's keys."""
 
     by_db: tuple[tuple[int | None, tuple[Queue, ...]], ...]
-    """None: the database of the connection."""
+    """Pairs of a database and its queues; database None is that of the connection."""
     total: int
-    """Keys of the server."""
+    """Number of keys on the server."""
     searched: int
-    """Keys that there was time to search."""
+    """Number of keys scanned within the time limit."""
     coverage: Coverage = Coverage()
 
 
@@ -40,7 +40,7 @@ def find_on(
     progress: search.Progress | None = None,
 ) -> Names:
     """Search all databases and masters for names of queues, as `search.search_names` does."""
-    found = search.search_names(
+    result = search.search_names(
         masters,
         sample=SAMPLE,
         seconds=seconds,
@@ -48,51 +48,59 @@ def find_on(
         progress=progress,
         any_bytes=True,
     )
-    by_db = tuple((db, one.names) for db, one in found.databases.items())
-    return Names(by_db, found.coverage.keys, found.coverage.keys_searched, found.coverage)
+    by_db = tuple((db, database.names) for db, database in result.databases.items())
+    return Names(by_db, result.coverage.keys, result.coverage.keys_searched, result.coverage)
 
 
 def look_on(masters: Masters, names: Names) -> Sight:
-    """Return the figures of all queues now."""
+    """Read the current counts, pauses and workers of all queues."""
     now_ms = clock.now_ms()
-    found: dict[Queue, QueueFigures] = {}
+    by_queue: dict[Queue, QueueFigures] = {}
     pauses: dict[Queue, str] = {}
     started: dict[Queue, int] = {}
     unreadable = 0
-    for db, of_db in names.by_db:
-        for name, link, some in masters.with_queues(of_db):
+    for db, in_db in names.by_db:
+        for name, link, on_master in masters.with_queues(in_db):
             with masters.using(name), queues.selected(link, db):
-                for one in _figures(link, some, now_ms, is_cluster=masters.is_cluster):
-                    if isinstance(one, Queue):
+                for result in _figures(link, on_master, now_ms, is_cluster=masters.is_cluster):
+                    if isinstance(result, Queue):
                         unreadable += 1
                     else:
-                        found[one.queue] = one
-                held = [queue for queue in some if queue in found and found[queue].is_paused]
-                pauses |= _pauses(link, held)
-                busy = [q for q in some if q in found and found[q].counts.get("active")]
+                        by_queue[result.queue] = result
+                paused = [
+                    queue for queue in on_master if queue in by_queue and by_queue[queue].is_paused
+                ]
+                pauses |= _pauses(link, paused)
+                busy = [
+                    queue
+                    for queue in on_master
+                    if queue in by_queue and by_queue[queue].counts.get("active")
+                ]
                 started |= _oldest_starts(link, busy)
     connected = search.workers(masters)
-    workers = None if connected is None else Counter((one.name, one.db) for one in connected)
+    workers = (
+        None if connected is None else Counter((worker.name, worker.db) for worker in connected)
+    )
     coverage = search.updated(names.coverage, masters, unread=unreadable)
     at = time.monotonic()
     db = masters.entry.db
-    return Sight(at, now_ms, found, workers, db, pauses, unreadable, coverage, started)
+    return Sight(at, now_ms, by_queue, workers, db, pauses, unreadable, coverage, started)
 
 
 def _oldest_starts(link: Link, busy: Sequence[Queue]) -> dict[Queue, int]:
     tails = ask(link, (("LINDEX", queue.key("active"), -1) for queue in busy))
     oldest = {queue: job for queue, job in zip(busy, tails, strict=True) if isinstance(job, bytes)}
     starts = ask(link, (("HGET", queue.key(job), "processedOn") for queue, job in oldest.items()))
-    return {queue: count(at) for queue, at in zip(oldest, starts, strict=True) if count(at)}
+    return {queue: count(ms) for queue, ms in zip(oldest, starts, strict=True) if count(ms)}
 
 
-def _pauses(link: Link, held: Sequence[Queue]) -> dict[Queue, str]:
-    notes = ask(link, (("HGET", queue.key("meta"), PAUSE_FIELD) for queue in held))
-    pairs = zip(held, notes, strict=True)
+def _pauses(link: Link, paused: Sequence[Queue]) -> dict[Queue, str]:
+    notes = ask(link, (("HGET", queue.key("meta"), PAUSE_FIELD) for queue in paused))
+    pairs = zip(paused, notes, strict=True)
     return {
-        queue: shown
+        queue: description
         for queue, note in pairs
-        if (shown := paused_by(note)) and not queues.has_pause_ended(link, queue, note)
+        if (description := paused_by(note)) and not queues.has_pause_ended(link, queue, note)
     }
 
 
@@ -100,17 +108,20 @@ def _figures(
     link: Link, names: Sequence[Queue], now_ms: int, *, is_cluster: bool
 ) -> Iterable[QueueFigures | Queue]:
     try:
-        found = list(figures.look_at_all(link, names, now_ms))
-    except RefusedError:  # the user may not run scripts: plain commands tell almost as much
-        return _plainly(link, names)
+        results = list(figures.look_at_all(link, names, now_ms))
+    except RefusedError:  # scripts are forbidden; plain commands return most of the figures
+        return _read_without_script(link, names)
     if not is_cluster:
-        return found
+        return results
     # A script cannot follow keys to another master, as plain commands do.
-    unread = [one for one in found if isinstance(one, Queue)]
-    return [*(one for one in found if not isinstance(one, Queue)), *_plainly(link, unread)]
+    unread = [result for result in results if isinstance(result, Queue)]
+    return [
+        *(result for result in results if not isinstance(result, Queue)),
+        *_read_without_script(link, unread),
+    ]
 
 
-def _plainly(link: Link, names: Sequence[Queue]) -> Iterator[QueueFigures | Queue]:
+def _read_without_script(link: Link, names: Sequence[Queue]) -> Iterator[QueueFigures | Queue]:
     try:
         yield from map(_without_history, queues.look(link, names))
     except RefusedError as error:
@@ -123,10 +134,10 @@ def _plainly(link: Link, names: Sequence[Queue]) -> Iterator[QueueFigures | Queu
                 yield name
 
 
-def _without_history(one: QueueSnapshot) -> QueueFigures:
+def _without_history(snapshot: QueueSnapshot) -> QueueFigures:
     return QueueFigures(
-        one.queue, one.is_paused, one.events, one.due, one.added_ms or 0,
-        failed=0, completed=0, counter=one.counter, counts=dict(one.counts),
+        snapshot.queue, snapshot.is_paused, snapshot.events, snapshot.due, snapshot.added_ms or 0,
+        failed=0, completed=0, counter=snapshot.counter, counts=dict(snapshot.counts),
     )  # fmt: skip
 
 

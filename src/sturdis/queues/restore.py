@@ -35,18 +35,18 @@ def restore(
     source_db: int | None = None,
     batch: int = BATCH,
 ) -> Restored:
-    """Restore a file as `run.restore` does, with the choices of `Options`, and undo its fixes.
+    """Restore a file's jobs and undo the repairs that it records. `Options` explains the flags.
 
     Raises:
         SturdisError: As for `targets` and `run.restore`.
     """
     options = Options(again, release, new_ids, source_db)
     with Masters(link) as masters:
-        found = targets(masters, saved, options)
-        result = run.restore(path, saved, found, options, done, batch=batch)
+        by_queue = targets(masters, saved, options)
+        result = run.restore(path, saved, by_queue, options, done, batch=batch)
         if saved.fixes:
-            fixes = (fix for fix in _fixes(path, saved) if queue_of(fix) in found)
-            result.undone = repair_undo.undo(fixes, found, result.not_undone)
+            fixes = (fix for fix in _fixes(path, saved) if queue_of(fix) in by_queue)
+            result.undone = repair_undo.undo(fixes, by_queue, result.not_undone)
     return result
 
 
@@ -61,15 +61,15 @@ def write_new_ids(server: str, renamed: Sequence[Conflict], file: Path | None = 
         file = log.path().with_name(name)
         file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     with file.open("ab") as opened:
-        for one in renamed:
-            queue = {"prefix": one.queue.prefix, "queue": one.queue.name, "db": one.queue.db or 0}
-            ids = {"id": one.id, "new_id": one.new_id}
+        for job in renamed:
+            queue = {"prefix": job.queue.prefix, "queue": job.queue.name, "db": job.queue.db or 0}
+            ids = {"id": job.id, "new_id": job.new_id}
             opened.write(encode({"format": formats.FIRST, "target": server, **queue, **ids}))
     return file
 
 
 def _fixes(path: Path, saved: Saved) -> Iterator[FixLine]:
-    """Yield the fixes that were made, the last one first."""
+    """Yield the fixes that `queues repair` applied, newest first."""
     made = (
         offset
         for offset, line in restore_file.lines(path)

@@ -1,4 +1,4 @@
-"""`queues`: look at all queues of a server twice, so that rates are known, or again and again."""
+"""`queues`: polls all queues of a server. Rates come from two consecutive readings."""
 
 import time
 from collections.abc import Callable, Iterator
@@ -22,32 +22,32 @@ from sturdis.redis.search import Progress
 from sturdis.target import ResolvedTarget
 
 SEARCH_SECONDS = 10.0
-"""Longest search for queues: about ten million keys."""
+"""Time limit of the search for queues; enough for about ten million keys."""
 
 SEARCH_EVERY = 30.0
 """Seconds between two searches for new queues."""
 
 RETRY_SECONDS = 5.0
-"""The same while a master of a cluster does not answer."""
+"""Seconds between two searches while a master of a cluster does not answer."""
 
 REFUSAL = "the server refuses to show its queues"
 
 SHARE = 50
-"""Shortest pause, in the processor time that was used before it: so it uses 2 % of a core."""
+"""Sleep at least this many times as long as the work took, to use about 2 % of a core."""
 
 
 class Table(Struct, frozen=True):
     """All queues of a server."""
 
     rows: tuple[Row, ...]
-    """The queue that needs a look most comes first."""
+    """Sorted by urgency, the most urgent first."""
     seconds: float
-    """Over which the rates were measured."""
+    """The interval over which the rates were measured."""
     unreadable: int
-    """Names that may be those of queues, whose keys the user may not read."""
+    """Number of candidate queues whose keys the user may not read."""
     total: int
     searched: int
-    """Keys that there was time to search for queues, of how many."""
+    """Number of keys scanned within the time limit, out of `total`."""
     coverage: Coverage = Coverage()
     server: str = ""
     """The server that was read, which changes in a failover."""
@@ -58,7 +58,7 @@ def watch(address: Address, *, every: float) -> Iterator[Table]:
 
     Args:
         address: The server's address.
-        every: Shortest pause between two looks, in seconds.
+        every: Minimum interval between two readings, in seconds.
 
     Raises:
         TargetError: The server does not answer, or refuses to list its keys.
@@ -78,13 +78,13 @@ def watch_server(
 
     Args:
         server: The server.
-        every: Shortest pause between two looks, in seconds.
-        search_seconds: Longest search for queues.
-        progress: Is told how far a search is.
-        interrupted: Is told of each failed attempt during a failover.
+        every: Minimum interval between two readings, in seconds.
+        search_seconds: Time limit of a search for queues.
+        progress: Called with the progress of a search.
+        interrupted: Called with the error of each failed attempt during a failover.
 
     Raises:
-        TargetError: As for `watch`; after the first table, only where nothing can take over.
+        TargetError: As for `watch`; after the first table, only if no failover is possible.
     """
     watcher, address = _Watcher(every, search_seconds, progress), server.address
     while True:
@@ -116,26 +116,26 @@ class _Watcher:
             names = reading.find_on(masters, self.search_seconds, progress=self.progress)
             search_at = began + max(SEARCH_EVERY, SHARE * (time.monotonic() - began))
             while True:
-                used, before = time.process_time(), self.before
-                sight = self.before = reading.look_on(masters, names)
+                cpu_start, before = time.process_time(), self.before
+                snapshot = self.before = reading.look_on(masters, names)
                 if before is not None:
                     self.has_shown = True
-                    yield _table(sight, before, str(link.address))
-                costs_little = SHARE * (time.process_time() - used) if before else 0.0
-                clock.sleep(max(self.every, costs_little))
+                    yield _table(snapshot, before, str(link.address))
+                min_sleep = SHARE * (time.process_time() - cpu_start) if before else 0.0
+                clock.sleep(max(self.every, min_sleep))
                 if masters.failures:  # its replica may have taken over
                     search_at = min(search_at, began + RETRY_SECONDS)
                 if before is not None and time.monotonic() >= search_at:
                     return
 
 
-def _table(sight: Sight, before: Sight, server: str) -> Table:
+def _table(snapshot: Sight, before: Sight, server: str) -> Table:
     return Table(
-        tuple(table.rows(sight, before)),
-        seconds=sight.at - before.at,
-        unreadable=sight.unreadable,
-        total=sight.coverage.keys,
-        searched=sight.coverage.keys_searched,
-        coverage=sight.coverage,
+        tuple(table.rows(snapshot, before)),
+        seconds=snapshot.at - before.at,
+        unreadable=snapshot.unreadable,
+        total=snapshot.coverage.keys,
+        searched=snapshot.coverage.keys_searched,
+        coverage=snapshot.coverage,
         server=server,
     )

@@ -1,4 +1,4 @@
-"""Decides what the table of queues says, and which queues need a look first."""
+"""Builds the rows of the table of queues, and sorts them by urgency."""
 
 from collections.abc import Mapping, Sequence
 
@@ -8,7 +8,7 @@ from sturdis.bullmq.coverage import Coverage
 from sturdis.bullmq.queues import Queue, QueueFigures, unfinished
 
 SLOW_SECONDS = 60
-"""Age of the next job from which a queue is behind, if its workers do run."""
+"""A queue counts as `behind` once its next waiting job is this old."""
 
 
 class Row(Struct, frozen=True):
@@ -19,7 +19,7 @@ class Row(Struct, frozen=True):
     """Jobs that a worker could fetch, or could if the queue were not paused."""
     active: int
     delayed: int
-    """Those that are not due."""
+    """Delayed jobs that are not due yet."""
     failed: int
     failed_lately: int
     """Jobs that failed within the last 10 minutes, and are kept."""
@@ -41,7 +41,7 @@ class Row(Struct, frozen=True):
 
     @property
     def state(self) -> str:
-        """What needs a look, in a word or two; empty: nothing."""
+        """A short label for the queue's problem; empty if there is none."""
         if self.is_paused:
             return "paused"
         if self.waiting and not self.active and self.workers == 0:
@@ -52,7 +52,7 @@ class Row(Struct, frozen=True):
 
 
 ORDER = ("no workers", "failing", "paused", "behind", "")
-"""States of a row, those first that need a look first."""
+"""The values of `Row.state`, the most urgent first."""
 
 
 class Sight(Struct, frozen=True):
@@ -64,64 +64,70 @@ class Sight(Struct, frozen=True):
     """Unix time."""
     figures: Mapping[Queue, QueueFigures]
     workers: Mapping[tuple[str, int], int] | None
-    """Connections by name and database; None: they are not visible."""
+    """Number of workers by client name and database; None if connections cannot be listed."""
     db: int = 0
     """The database of the connection."""
     pauses: Mapping[Queue, str] = {}
-    """Who paused queues, and why, as far as Sturdis did it."""
+    """Who paused each queue and why, for pauses made by Sturdis."""
     unreadable: int = 0
-    """Names that may be those of queues, whose keys the user may not read."""
+    """Number of candidate queues whose keys the user may not read."""
     coverage: Coverage = Coverage()
     started_ms: Mapping[Queue, int] = {}
     """When the oldest active job of each queue was started, Unix time."""
 
 
 def rows(sight: Sight, before: Sight | None = None) -> list[Row]:
-    """Return the rows of the table, the queue that needs a look most first.
+    """Return the rows of the table, the most urgent first.
 
     Args:
         sight: The queues.
-        before: The same at an earlier moment, for the rates.
+        before: An earlier reading, from which the rates are computed.
     """
     earlier = {} if before is None else before.figures
     seconds = 0.0 if before is None else sight.at - before.at
-    found = [_row(sight, one, earlier.get(one.queue), seconds) for one in sight.figures.values()]
-    return sorted(found, key=_rank)
+    unsorted = [
+        _row(sight, figures, earlier.get(figures.queue), seconds)
+        for figures in sight.figures.values()
+    ]
+    return sorted(unsorted, key=_rank)
 
 
 def _rank(row: Row) -> tuple[int, int, int, int, str, str]:
-    place = ORDER.index(row.state)
-    matters = row.failed_lately if row.state == "failing" else row.waiting
-    return place, -matters, -row.active, -row.failed, row.queue.prefix, row.queue.name
+    urgency = ORDER.index(row.state)
+    affected_jobs = row.failed_lately if row.state == "failing" else row.waiting
+    return urgency, -affected_jobs, -row.active, -row.failed, row.queue.prefix, row.queue.name
 
 
-def _row(sight: Sight, one: QueueFigures, earlier: QueueFigures | None, seconds: float) -> Row:
-    counts = one.counts
+def _row(sight: Sight, figures: QueueFigures, earlier: QueueFigures | None, seconds: float) -> Row:
+    counts = figures.counts
     added = finished = None
     if earlier is not None and seconds > 0:
-        more = max(0, one.counter - earlier.counter)
-        ended = more - unfinished(counts) + unfinished(earlier.counts)
-        added, finished = more / seconds, max(0, ended) / seconds
+        new_jobs = max(0, figures.counter - earlier.counter)
+        ended = new_jobs - unfinished(counts) + unfinished(earlier.counts)
+        added, finished = new_jobs / seconds, max(0, ended) / seconds
     return Row(
-        one.queue,
-        waiting=_waiting(one),
+        figures.queue,
+        waiting=_waiting(figures),
         active=counts.get("active", 0),
-        delayed=max(0, counts.get("delayed", 0) - one.due),
+        delayed=max(0, counts.get("delayed", 0) - figures.due),
         failed=counts.get("failed", 0),
-        failed_lately=one.failed,
-        oldest=max(0, sight.now_ms - one.added_ms) / 1000 if one.added_ms else 0.0,
+        failed_lately=figures.failed,
+        oldest=max(0, sight.now_ms - figures.added_ms) / 1000 if figures.added_ms else 0.0,
         added=added,
         finished=finished,
-        workers=_workers(sight, one.queue),
-        is_paused=one.is_paused,
-        pause=sight.pauses.get(one.queue, ""),
-        running=max(0, sight.now_ms - sight.started_ms.get(one.queue, sight.now_ms)) / 1000,
+        workers=_workers(sight, figures.queue),
+        is_paused=figures.is_paused,
+        pause=sight.pauses.get(figures.queue, ""),
+        running=max(0, sight.now_ms - sight.started_ms.get(figures.queue, sight.now_ms)) / 1000,
         parents=counts.get("waiting-children", 0),
     )
 
 
-def _waiting(one: QueueFigures) -> int:
-    return sum(one.counts.get(state, 0) for state in ("waiting", "paused", "prioritized")) + one.due
+def _waiting(figures: QueueFigures) -> int:
+    return (
+        sum(figures.counts.get(state, 0) for state in ("waiting", "paused", "prioritized"))
+        + figures.due
+    )
 
 
 def _workers(sight: Sight, queue: Queue) -> int | None:
@@ -129,12 +135,12 @@ def _workers(sight: Sight, queue: Queue) -> int | None:
     if sight.workers is None:
         return None
     db = sight.db if queue.db is None else queue.db
-    found = sum(sight.workers.get((name, db), 0) for name in queue.worker_names)
-    return found or (None if sight.workers.get(("", db)) else 0)
+    named = sum(sight.workers.get((name, db), 0) for name in queue.worker_names)
+    return named or (None if sight.workers.get(("", db)) else 0)
 
 
 def abbreviated(names: Sequence[str], most: int) -> list[str]:
-    """Return names cut in the middle to `most` characters; whole, if two would then look alike."""
+    """Shorten names to `most` characters, unless that would make two of them equal."""
     head = (most - 1) // 2
     tail = most - 1 - head
     short = [name if len(name) <= most else f"{name[:head]}…{name[-tail:]}" for name in names]

@@ -42,12 +42,12 @@ class Export(contextlib.AbstractContextManager["Export"]):
             "reason": reason,
         }
         self.name = secrets.token_hex(6)
-        """By which a server knows the file, wherever it is moved."""
+        """A random id under which the server records this file, so that it can be renamed."""
         self._file: LineFile | None = None
-        self._valid = 0
-        """Bytes of the file that remain: jobs behind them were saved, but nothing was changed."""
-        self._is_named = False
-        """Whether the folder is on the disk with the new file."""
+        self._committed_size = 0
+        """The file is truncated to this size on exit. Later lines are of jobs not yet changed."""
+        self._is_folder_synced = False
+        """Whether the new file's directory entry has been fsynced."""
         if path is not None:
             with _reported(path):
                 self._file = LineFile(path)
@@ -76,7 +76,7 @@ class Export(contextlib.AbstractContextManager["Export"]):
             OutputError: `output.file`.
         """
         shared = {"format": WHOLE_FORMAT, "kind": FIX, "major": release, "file": self.name}
-        self._write(shared | _of(queue) | fix for fix in fixes)
+        self._write(shared | _queue_fields(queue) | fix for fix in fixes)
 
     def keep(self, queue: Queue, state: str, ids: Collection[bytes]) -> None:
         """Write which of the saved jobs were not changed, so that they are never put back.
@@ -85,8 +85,8 @@ class Export(contextlib.AbstractContextManager["Export"]):
             OutputError: `output.file`.
         """
         if ids:
-            self._write([_of(queue) | {"state": state, "kept": [*map(to_text, ids)]}])
-            self._keep_all()
+            self._write([_queue_fields(queue) | {"state": state, "kept": [*map(to_text, ids)]}])
+            self._commit()
 
     def _write(self, values: Iterable[dict[str, object]]) -> None:
         if self._file is None or self.path is None:
@@ -95,7 +95,7 @@ class Export(contextlib.AbstractContextManager["Export"]):
             self._file.append(encode(self._origin | value) for value in values)
 
     def sync(self) -> None:
-        """Return when all jobs are on the disk, and the file's name too: they may be changed.
+        """Fsync the file and its directory entry. Only then may the saved jobs be changed.
 
         Raises:
             OutputError: `output.file`.
@@ -104,14 +104,14 @@ class Export(contextlib.AbstractContextManager["Export"]):
             return
         with _reported(self.path):
             os.fsync(self._file.fileno())
-            if not self._is_named:
+            if not self._is_folder_synced:
                 sync_folder(self.path.absolute().parent)
-                self._is_named = True
-            self._keep_all()
+                self._is_folder_synced = True
+            self._commit()
 
-    def _keep_all(self) -> None:
+    def _commit(self) -> None:
         if self._file is not None:
-            self._valid = self._file.tell()
+            self._committed_size = self._file.tell()
 
     def __enter__(self) -> Self:
         return self
@@ -120,27 +120,27 @@ class Export(contextlib.AbstractContextManager["Export"]):
         if self._file is None or self.path is None:
             return
         with self._file:
-            self._file.truncate(self._valid)
-        if not self._valid:
+            self._file.truncate(self._committed_size)
+        if not self._committed_size:
             self.path.unlink(missing_ok=True)
 
 
-def _of(queue: Queue) -> dict[str, object]:
+def _queue_fields(queue: Queue) -> dict[str, object]:
     database = {} if queue.db is None else {"db": queue.db}
     return {"prefix": queue.prefix, "queue": queue.name, **database}
 
 
 def values(queue: Queue, state: str, job: Job) -> dict[str, object]:
     """Return a job for JSON. Bytes that are not UTF-8 become lone surrogates, as in file names."""
-    found: dict[str, object] = {
-        **_of(queue),
+    line: dict[str, object] = {
+        **_queue_fields(queue),
         "state": state,
         "id": to_text(job.id),
         "fields": {to_text(name): to_text(value) for name, value in job.fields.items()},
     }
     for name, strings in job.more.items():
-        found[name] = [*map(to_text, strings)]
-    return found
+        line[name] = [*map(to_text, strings)]
+    return line
 
 
 def _reported(path: Path) -> contextlib.AbstractContextManager[None]:

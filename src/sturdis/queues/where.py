@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from cel_expr_python import cel
 
 LONGEST = 1_000
-"""Characters of an expression."""
+"""Maximum length of an expression, in characters."""
 
 ENVIRONMENT = """\
 name: jobs
@@ -35,35 +35,35 @@ TEXTS, NUMBERS, VALUES = cel_values.TEXTS, cel_values.NUMBERS, cel_values.VALUES
 ATTEMPTS = cel_values.ATTEMPTS
 
 ABSENT = ("Key not found", "Applying SELECT", "Index error")
-"""CEL's errors for a job that lacks what the expression names, and so does not fulfil it."""
+"""CEL's errors for a missing field or index. They mean that the job does not match."""
 
 
 class Condition(Struct, frozen=True):
-    """A condition that a job in a state fulfils or not."""
+    """A compiled `--where` predicate over a job and its state."""
 
     holds: Callable[[Job, str], bool]
     names: tuple[str, ...]
-    """What the expression may name."""
+    """The variables that occur in the expression."""
     evaluate: Callable[[Job, str], bool] | None = None
-    """As `holds`, but raises `UnevaluableError` where that cannot tell and returns False."""
+    """Like `holds`, but raises `UnevaluableError` instead of returning False when undecidable."""
 
     @property
     def fields(self) -> frozenset[bytes]:
-        """Fields of a job that it needs."""
-        own = {name.encode() for name in self.names if name not in {"id", "state", "attempts"}}
-        return frozenset(own.union(ATTEMPTS if "attempts" in self.names else ()))
+        """The fields of the job's hash that the expression needs."""
+        stored = {name.encode() for name in self.names if name not in {"id", "state", "attempts"}}
+        return frozenset(stored.union(ATTEMPTS if "attempts" in self.names else ()))
 
     def __call__(self, job: Job, state: str) -> bool:
-        """Return whether a job in a state fulfils it."""
+        """Return whether the job matches."""
         return self.holds(job, state)
 
 
 def condition(expression: str) -> Condition:
-    """Return the condition that an expression states. A job without a value that it needs does not.
+    """Compile a CEL expression. A job that lacks a field used in the expression does not match.
 
     Raises:
-        UsageError: `usage`: the expression is not valid, or CEL is not installed. The condition
-            raises it, too, where only a job's value shows what is wrong.
+        UsageError: `usage`: the expression is not valid, or CEL is not installed. Calling the
+            condition can raise it too, for errors that only show on evaluation.
     """
     try:
         from cel_expr_python import cel
@@ -92,14 +92,15 @@ def condition(expression: str) -> Condition:
 
 
 class _Evaluator:
-    """A compiled expression, which sees the stand-ins of `cel_values`."""
+    """Evaluates an expression, with placeholders for the characters that CEL cannot take."""
 
     def __init__(self, environment: "cel.Env", expression: str, names: tuple[str, ...]) -> None:
         self._environment, self._expression, self._names = environment, expression, names
         self._literals = Substitution(DISTINCT)
         substituted = self._literals.in_expression(expression)
         self._program = self._compile(substituted)
-        # Stand-ins can change order and patterns: such a result must hold with others, too.
+        # Placeholders can affect comparisons and regular expressions. Such a result is trusted only
+        # if a second set of placeholders gives the same one.
         self._control = None
         if re.search(r"[<>]|matches|bytes", expression):
             self._control = self._compile(Substitution(NEAREST).in_expression(expression))
@@ -116,23 +117,23 @@ class _Evaluator:
 
     def evaluate(self, job: Job, state: str) -> bool:
         values, unreadable = self._read(job, state)
-        used = Substitution(DISTINCT)
-        substituted = {name: used.in_value(value) for name, value in values.items()}
+        distinct = Substitution(DISTINCT)
+        substituted = {name: distinct.in_value(value) for name, value in values.items()}
         result = self._run(self._program, substituted, unreadable)
-        if not (used.has_replaced or self._literals.has_replaced):
+        if not (distinct.has_replaced or self._literals.has_replaced):
             return result
-        is_ambiguous = used.has_met_stand_in or self._literals.has_met_stand_in
+        is_ambiguous = distinct.has_met_stand_in or self._literals.has_met_stand_in
         if is_ambiguous or self._has_code_in_pattern:
             raise UnevaluableError(_UNCERTAIN)
         if self._control is not None:
-            other = Substitution(NEAREST)
-            substituted = {name: other.in_value(value) for name, value in values.items()}
+            nearest = Substitution(NEAREST)
+            substituted = {name: nearest.in_value(value) for name, value in values.items()}
             if self._run(self._control, substituted, unreadable) != result:
                 raise UnevaluableError(_UNCERTAIN)
         return result
 
     def _read(self, job: Job, state: str) -> tuple[dict[str, object], str]:
-        """Return the values that can be read, and why another cannot, which may not matter."""
+        """Return the readable variables, and the error of an unreadable one (empty if none)."""
         values, unreadable = {}, ""
         for name in self._names:
             try:
@@ -145,10 +146,10 @@ class _Evaluator:
         self, program: "cel.Expression", values: Mapping[str, object], unreadable: str
     ) -> bool:
         try:
-            found = program.eval(data=values)
+            result = program.eval(data=values)
         except RuntimeError as error:
             raise _invalid(self._expression, str(error)) from error
-        kind, value = found.type().name(), found.value()
+        kind, value = result.type().name(), result.value()
         if kind == "BOOL":
             return bool(value)
         if kind != "ERROR":
@@ -162,29 +163,29 @@ class _Evaluator:
 
 
 _CODE = re.compile(r"\\(?:x|0|[pP]\{?\^?C)")
-"""Names a character in a pattern by its code or its class, which its stand-in does not have."""
+"""Regex escapes that match by code point or class, and so would miss a placeholder character."""
 
 _UNCERTAIN = "the result depends on a NUL or half a surrogate pair, which CEL cannot take"
 
 _TEXT = r"""(?:"(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*')"""
-_ELSEWHERE = re.compile(
+_OPERATOR_ALIAS = re.compile(
     rf"(?P<value>[\w.]+)\s*~\s*(?P<part>{_TEXT})|{_TEXT}|(?<![\w.])(?P<word>and|or)(?!\w)"
 )
 _OPERATORS = {"and": "&&", "or": "||"}
 
 
 def in_cel(expression: str) -> str:
-    """Return an expression with CEL's own form of `and`, `or`, and `~`: a text contains another.
+    """Translate the aliases `and`, `or` and `a ~ "b"` (contains) into CEL.
 
-    What stands in quotes stays as it is.
+    String literals are left unchanged.
     """
 
-    def translated(found: re.Match[str]) -> str:
-        if found["word"]:
-            return _OPERATORS[found["word"]]
-        return f"{found['value']}.contains({found['part']})" if found["value"] else found[0]
+    def translated(match: re.Match[str]) -> str:
+        if match["word"]:
+            return _OPERATORS[match["word"]]
+        return f"{match['value']}.contains({match['part']})" if match["value"] else match[0]
 
-    return _ELSEWHERE.sub(translated, expression)
+    return _OPERATOR_ALIAS.sub(translated, expression)
 
 
 EXAMPLE = 'data.customer == "42" && failedReason.contains("timeout")'

@@ -23,24 +23,27 @@ from sturdis.replies import count
 LAST_ROUND = 1
 
 ALWAYS_READ = 10
-"""Queues, the busiest first, that are read even if the budget is spent."""
+"""This many of the busiest queues are read even if the budget is spent."""
 
 KEYS_A_STEP = 500
-"""Other clients wait about 1 ms for the commands about so many keys."""
+"""Keys per SCAN page. The commands for one page delay other clients by about 1 ms."""
 
 SUSPECT_COST = 4
-"""The two looks at a suspect take about as long as scanning this many keys."""
+"""Inspecting a suspect twice takes about as long as scanning this many keys."""
 
 Progress = Callable[[str], None]
 
 
 class Budget(Struct, frozen=True):
-    """When a check stops reading. It always reads a first page of keys, and of each state."""
+    """Limits on a check's time and keys.
+
+    The first page of keys and of each state is always read.
+    """
 
     seconds: float = math.inf
     keys: float = math.inf
     settle_seconds: float = 1.0
-    """Pause between the two looks at a suspect: some clients need two calls for one change."""
+    """Pause between the two inspections of a suspect: some clients need two calls per change."""
     first_pages: bool = False
     """Whether no more than the first page of each state is read, however much time is left."""
 
@@ -57,9 +60,9 @@ class DatabaseCheck:
         db: The database; None: that of the connection.
         index: Receives suspects and findings.
         snapshots: All its queues.
-        possible: Other names with a counter or settings.
+        possible: Names that have an `id` or `meta` key but were not recognized as queues.
         names: The queues to check; none: all.
-        measure: Whether keys are measured.
+        measure: Whether to measure the memory of keys.
     """
 
     def __init__(
@@ -75,30 +78,34 @@ class DatabaseCheck:
     ) -> None:
         self.link, self.db, self.index = link, db, index
         self.measure, self.is_whole = measure, not names
-        busiest = sorted(snapshots, key=lambda one: -unfinished(one.counts))
-        self.queues = {one.queue: CheckedQueue(link, index, one) for one in busiest}
+        busiest = sorted(snapshots, key=lambda snapshot: -unfinished(snapshot.counts))
+        self.queues = {snapshot.queue: CheckedQueue(link, index, snapshot) for snapshot in busiest}
         bases = {name.base for name in names}
-        self.chosen = {q: one for q, one in self.queues.items() if not names or q.base in bases}
+        self.chosen = {
+            queue: checked
+            for queue, checked in self.queues.items()
+            if not names or queue.base in bases
+        }
         self.census = Census(link, db, self.queues, self.chosen, possible, measure=measure)
         self.total = self.scanned = 0
         self._owners = layout.Owners(self.queues)
-        users: dict[Queue, list[CheckedQueue]] = defaultdict(list)
+        by_hash_location: dict[Queue, list[CheckedQueue]] = defaultdict(list)
         for queue, checked in self.queues.items():
             for name in (queue, *invariants.unprefixed(queue)):
-                checked.rivals[name] = users[name]
-                users[name].append(checked)
+                checked.rivals[name] = by_hash_location[name]
+                by_hash_location[name].append(checked)
         for queue, checked in self.queues.items():
             checked.rivals = {
-                name: [one for one in same if one is not checked]
-                for name, same in checked.rivals.items()
-                if len(same) > 1
+                name: [other for other in sharers if other is not checked]
+                for name, sharers in checked.rivals.items()
+                if len(sharers) > 1
             }
             checked.hosts += [(other, b"") for other in checked.rivals.get(queue, ())]
             for outer in filter(None, map(self.queues.get, holding(queue.base_bytes, db))):
                 checked.hosts.append((outer, queue.key(b"").removeprefix(outer.queue.key(b""))))
 
     def run(self, budget: Budget, tell: Progress) -> None:
-        """Walk the states, scan the keys, and look at the suspects twice.
+        """Walk the states, scan the keys, and inspect each suspect twice.
 
         Raises:
             RefusedError: The user may not read a queue.
@@ -121,13 +128,13 @@ class DatabaseCheck:
             if checked.snapshot.counts or queue in shared or self.index.topics(queue, None):
                 yield queue
 
-    def _walk(self, deadline: float, pages_until: float, tell: Progress) -> None:
+    def _walk(self, deadline: float, pages_until: float, progress: Progress) -> None:
         entries = 0
 
         def step(more: int) -> None:
             nonlocal entries
             entries += more
-            tell(f"reading states: {entries:,} jobs")
+            progress(f"reading states: {entries:,} jobs")
 
         exists = ask(self.link, [("EXISTS", queue.key("repeat")) for queue in self.chosen])
         pairs = zip(self.chosen.items(), exists, strict=True)
@@ -145,7 +152,7 @@ class DatabaseCheck:
                 self.index.suspect(queue, Topic.OWN_KEY, [(b"paused", 0)])
 
     def _suspect_shared(self, deadline: float) -> None:
-        """Suspect the ids that lack a hash in a queue whose `keyPrefix` would put it here."""
+        """Mark as suspect the ids whose hashes another queue's `keyPrefix` may have put here."""
         walked = {*self.chosen}
         for queue, checked in self.chosen.items():
             for other in checked.rivals.get(queue, ()):
@@ -156,7 +163,7 @@ class DatabaseCheck:
                     checked.is_shared = True
                     self.index.suspect(queue, Topic.JOB, [(job, 0) for job in ids])
 
-    def _scan(self, budget: Budget, tell: Progress) -> None:
+    def _scan(self, budget: Budget, progress: Progress) -> None:
         self.total = count(ask(self.link, [("DBSIZE",)])[0])
         began, is_spent = time.monotonic(), False
         for keys in steps(self.link, at_once=int(min(KEYS_A_STEP, max(1, budget.keys)))):
@@ -165,37 +172,39 @@ class DatabaseCheck:
                 return
             self.census.add(keys, measure_outside=self.measure and self.is_whole)
             self.scanned += len(keys)
-            tell(f"checked {self.scanned:,} of {max(self.total, self.scanned):,} keys")
-            still_to_come = SUSPECT_COST * self.census.suspects / max(1, self.scanned)
-            seconds = (time.monotonic() - began) * (1 + still_to_come)
+            progress(f"checked {self.scanned:,} of {max(self.total, self.scanned):,} keys")
+            inspection_cost = SUSPECT_COST * self.census.suspects / max(1, self.scanned)
+            seconds = (time.monotonic() - began) * (1 + inspection_cost)
             is_spent = self.scanned >= budget.keys or seconds > budget.seconds / 2
         self.total = self.scanned
 
-    def _inspect(self, round_: int, budget: Budget, tell: Progress) -> int:
-        """Look at all suspects, or at those that the round before has found; return findings."""
-        found_in = round_ - 1 if round_ else None
+    def _inspect(self, round_: int, budget: Budget, progress: Progress) -> int:
+        """Inspect all suspects (round 0) or the previous round's findings; count the findings."""
+        previous_round = round_ - 1 if round_ else None
         deadline = 0 if budget.first_pages else time.monotonic() + budget.seconds / 8
-        is_sample, found, seen = budget.seconds < math.inf, 0, 0
+        is_sample, finding_count, inspected = budget.seconds < math.inf, 0, 0
         end = time.monotonic() + budget.seconds / 2
         for number, (queue, checked) in enumerate(self.chosen.items()):
-            for topic in self.index.topics(queue, found_in):
+            for topic in self.index.topics(queue, previous_round):
                 if not round_ and number >= ALWAYS_READ and time.monotonic() > end:
                     checked.is_covered, checked.is_skipped = False, True
                     break
                 if topic is Topic.JOB:
                     hosts = (host for host, _prefix in checked.hosts)
-                    near = (checked, *hosts, *chain(*checked.rivals.values()))
-                    for one in {one.queue: one for one in near}.values():
-                        one.refresh(deadline)
+                    neighbours = (checked, *hosts, *chain(*checked.rivals.values()))
+                    for neighbour in {
+                        neighbour.queue: neighbour for neighbour in neighbours
+                    }.values():
+                        neighbour.refresh(deadline)
                 elif checked.is_displaced:
                     checked.is_skipped = True
                     break  # half of its keys are elsewhere, so no reference can be followed
-                for names in self.index.suspects(queue, topic, found_in):
+                for names in self.index.suspects(queue, topic, previous_round):
                     findings = self._findings(checked, topic, names, is_sample=is_sample)
-                    found += self.index.record(round_, queue, topic, findings)
-                    seen += len(names)
-                    tell(f"{'confirming' if round_ else 'inspecting'} suspects: {seen:,}")
-        return found
+                    finding_count += self.index.record(round_, queue, topic, findings)
+                    inspected += len(names)
+                    progress(f"{'confirming' if round_ else 'inspecting'} suspects: {inspected:,}")
+        return finding_count
 
     def _findings(
         self, checked: CheckedQueue, topic: Topic, names: Sequence[bytes], *, is_sample: bool

@@ -1,4 +1,4 @@
-"""Reads the evidence that keys in no state were a job's; docs/decisions/queues.md#evidence."""
+"""Looks for proof that orphaned keys belonged to a job; docs/decisions/queues.md#evidence."""
 
 from collections.abc import Iterator, Sequence
 
@@ -10,7 +10,7 @@ from sturdis.redis.client import ask, ask_each
 from sturdis.replies import Command, count, strings
 
 EVENT_PAGES = 40
-"""Twice the 10,000 events that BullMQ keeps by default."""
+"""Pages of the events stream to read: twice the 10,000 events that BullMQ keeps by default."""
 
 _FIRST_MEMBER: dict[str, Command] = {
     "hash": ("HRANDFIELD", 1),
@@ -20,7 +20,7 @@ _FIRST_MEMBER: dict[str, Command] = {
 
 
 def weigh(checked: CheckedQueue, jobs: dict[bytes, JobFacts]) -> None:
-    """Add to the facts of apparent leaks what speaks against deleting them."""
+    """Flag apparent leaks that are unsafe to delete: unproven as jobs, or with foreign keys."""
     ids = [job for job, facts in jobs.items() if invariants.judge_job(facts) in invariants.LEAKS]
     if not ids:
         return
@@ -36,19 +36,19 @@ def weigh(checked: CheckedQueue, jobs: dict[bytes, JobFacts]) -> None:
 
 def known_ids(checked: CheckedQueue, ids: Sequence[bytes]) -> set[bytes]:
     """Return the ids that the queue's events, counter or schedulers show to have been jobs."""
-    last_unnamed = _read_events(checked)
+    counter_before_events = _read_events(checked)
     known = checked.index.named(checked.queue, ids)
-    known.update(job for job in ids if invariants.is_counted(job, last_unnamed))
+    known.update(job for job in ids if invariants.is_counted(job, counter_before_events))
     runs = {job: owner for job in ids if (owner := layout.scheduler_of(job))}
-    asked = [("ZSCORE", checked.queue.key("repeat"), owner) for owner in runs.values()]
-    for job, due in zip(runs, ask(checked.link, asked), strict=True):
+    commands = [("ZSCORE", checked.queue.key("repeat"), owner) for owner in runs.values()]
+    for job, due in zip(runs, ask(checked.link, commands), strict=True):
         if isinstance(due, bytes):
             known.add(job)
     return known
 
 
 def _read_events(checked: CheckedQueue) -> int:
-    """Index the names in the events, once; return the last counter value from before them.
+    """Index the ids in the events stream, once; return the id counter before its oldest event.
 
     Every add raises the counter, also one with a custom id. So a later number was an id only if
     an event names it.
@@ -67,7 +67,7 @@ def _read_events(checked: CheckedQueue) -> int:
 
 
 def _self_named(checked: CheckedQueue, ids: Sequence[bytes]) -> Iterator[bytes]:
-    """Yield the whole jobs that are stored under their own id, unlike a copy of one."""
+    """Yield the jobs whose options confirm the id in their key. A copied hash fails this test."""
     replies = ask(checked.link, [("HGET", checked.queue.key(job), "opts") for job in ids])
     for job, options in zip(ids, replies, strict=True):
         if isinstance(options, bytes) and invariants.is_own_id(job, options):
@@ -75,7 +75,7 @@ def _self_named(checked: CheckedQueue, ids: Sequence[bytes]) -> Iterator[bytes]:
 
 
 def _named_by_error(checked: CheckedQueue, ids: Sequence[bytes]) -> Iterator[bytes]:
-    """Yield the remnants in which a worker has stored that it could not finish this very job."""
+    """Yield the ids of partial hashes whose `failedReason` is a worker's error about that id."""
     replies = ask(checked.link, [("HGET", checked.queue.key(job), "failedReason") for job in ids])
     for job, reason in zip(ids, replies, strict=True):
         if isinstance(reason, bytes) and invariants.is_error_about(job, reason):
@@ -83,19 +83,19 @@ def _named_by_error(checked: CheckedQueue, ids: Sequence[bytes]) -> Iterator[byt
 
 
 def _with_foreign_keys(checked: CheckedQueue, ids: Sequence[bytes]) -> Iterator[bytes]:
-    """Yield the ids of which a key has an expiry, or content that no flow has written."""
+    """Yield the ids with a key that BullMQ did not write: it has a TTL, or unexpected members."""
     link, key = checked.link, checked.queue.key
     parts = {b":" + name.encode(): kind for name, kind in layout.JOB_PARTS.items()}
-    batches = ([("PTTL", key(job + end)) for end in (b"", *parts)] for job in ids)
+    batches = ([("PTTL", key(job + suffix)) for suffix in (b"", *parts)] for job in ids)
     flow_keys: list[tuple[bytes, Command]] = []
-    for job, (own, *others) in zip(ids, ask_each(link, batches), strict=True):
-        if any(isinstance(left, int) and left >= 0 for left in (own, *others)):
+    for job, (hash_ttl, *part_ttls) in zip(ids, ask_each(link, batches), strict=True):
+        if any(isinstance(ttl, int) and ttl >= 0 for ttl in (hash_ttl, *part_ttls)):
             yield job
             continue
-        for (end, kind), left in zip(parts.items(), others, strict=True):
-            if left == -1 and kind in _FIRST_MEMBER:
+        for (suffix, kind), ttl in zip(parts.items(), part_ttls, strict=True):
+            if ttl == -1 and kind in _FIRST_MEMBER:
                 verb, *rest = _FIRST_MEMBER[kind]
-                flow_keys.append((job, (verb, key(job + end), *rest)))
+                flow_keys.append((job, (verb, key(job + suffix), *rest)))
     replies = ask(link, [command for _job, command in flow_keys])
     for (job, _command), members in zip(flow_keys, replies, strict=True):
         if not all(map(layout.may_be_job_key, strings(members))):

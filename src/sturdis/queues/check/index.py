@@ -30,12 +30,15 @@ CREATE INDEX by_subject ON findings (round, queue, topic, subject);
 BATCH = 100
 """Suspects that are read together."""
 
-_VARIABLES = 900
+_MAX_SQL_VARIABLES = 900
 """Older SQLite allows 999 in one statement."""
 
 
 class Topic(IntEnum):
-    """What a suspect is the name of. Jobs come first: they show a queue with a `keyPrefix`."""
+    """The kinds of suspects, in order of inspection.
+
+    Jobs come first, since they reveal whether the queue uses ioredis's `keyPrefix`.
+    """
 
     JOB = 0
     HIGH_ID = 1
@@ -43,20 +46,23 @@ class Topic(IntEnum):
     DEDUPLICATION = 3
     OWN_KEY = 4
     SCHEDULERS = 5
-    """All of a queue together, under the empty name."""
+    """All schedulers of a queue form one suspect, whose name is empty."""
 
 
 class Finding(NamedTuple):
-    """One case of a problem. It is confirmed if a later reading gives the same stamp."""
+    """One instance of a problem.
+
+    `stamp` is a fingerprint of the data. A finding is confirmed if a later reading gives the same.
+    """
 
     kind: Kind
     name: bytes
     stamp: bytes = b""
     evidence: str = ""
     label: str = ""
-    """For people, if the name will not do."""
+    """Text to display instead of `name`; empty shows the name."""
     related: bytes = b""
-    """The base of another queue."""
+    """`prefix:name` of another queue that is involved; empty if there is none."""
     cases: int = 1
     child: bytes = b""
     """The id of a failed child in that queue."""
@@ -86,18 +92,18 @@ class Index:
         )
 
     def listed(self, queue: Queue, ids: Sequence[bytes]) -> dict[bytes, list[str]]:
-        """Return a state for each recorded entry of these ids."""
-        found: dict[bytes, list[str]] = defaultdict(list)
-        for start in range(0, len(ids), _VARIABLES):
-            some = ids[start : start + _VARIABLES]
+        """Return the lists that contain each id; a list is repeated for a duplicate entry."""
+        states: dict[bytes, list[str]] = defaultdict(list)
+        for start in range(0, len(ids), _MAX_SQL_VARIABLES):
+            batch = ids[start : start + _MAX_SQL_VARIABLES]
             rows = self._database.execute(
                 "SELECT id, state, times FROM listed"  # noqa: S608  only placeholders are added
-                f" WHERE queue = ? AND id IN ({','.join('?' * len(some))})",
-                (self._number(queue), *some),
+                f" WHERE queue = ? AND id IN ({','.join('?' * len(batch))})",
+                (self._number(queue), *batch),
             )
             for job, state, times in rows:
-                found[job] += [state] * times
-        return found
+                states[job] += [state] * times
+        return states
 
     def add_scheduled(self, queue: Queue, jobs: Iterable[tuple[int, bytes]]) -> None:
         """Record unfinished jobs of schedulers, each with the time in its id."""
@@ -121,7 +127,7 @@ class Index:
         return {job for job in ids if self._database.execute(query, (number, job)).fetchone()}
 
     def suspect(self, queue: Queue, topic: Topic, sizes: Iterable[tuple[bytes, int]]) -> int:
-        """Record names that need a closer look, with bytes that no state accounts for."""
+        """Record suspects, each with the bytes not attributed to a state; return their number."""
         rows = [(self._number(queue), topic, name, size) for name, size in sizes]
         self._database.executemany(
             "INSERT INTO suspects VALUES (?, ?, ?, ?)"
@@ -131,7 +137,7 @@ class Index:
         return len(rows)
 
     def topics(self, queue: Queue, found_in: int | None) -> list[Topic]:
-        """Return the topics that have suspects, or those with findings in a round."""
+        """Return the topics with findings in round `found_in`; if None, those with suspects."""
         table, values = self._source(queue, found_in)
         rows = self._database.execute(f"SELECT DISTINCT topic FROM {table}", values)  # noqa: S608
         return sorted(Topic(topic) for (topic,) in rows)
@@ -139,13 +145,13 @@ class Index:
     def suspects(self, queue: Queue, topic: Topic, found_in: int | None) -> Iterator[list[bytes]]:
         """Yield the suspects of a topic in batches: all, or those with findings in a round."""
         table, values = self._source(queue, found_in)
-        name = "name" if found_in is None else "subject"
-        query = f"SELECT DISTINCT {name} FROM {table} AND topic = ? AND {name} >= ?"  # noqa: S608
+        column = "name" if found_in is None else "subject"
+        query = f"SELECT DISTINCT {column} FROM {table} AND topic = ? AND {column} >= ?"  # noqa: S608
         start = b""
         while rows := self._database.execute(
-            f"{query} ORDER BY {name} LIMIT {BATCH}", (*values, topic, start)
+            f"{query} ORDER BY {column} LIMIT {BATCH}", (*values, topic, start)
         ).fetchall():
-            yield [one for (one,) in rows]
+            yield [suspect for (suspect,) in rows]
             start = rows[-1][0] + b"\0"
 
     def _source(self, queue: Queue, found_in: int | None) -> tuple[str, tuple[int, ...]]:
@@ -155,18 +161,21 @@ class Index:
         return table, (found_in, self._number(queue))
 
     def record(self, round_: int, queue: Queue, topic: Topic, found: Iterable[Finding]) -> int:
-        """Record findings and return how many; in a later round, only those that were repeated."""
+        """Record findings and return how many were given.
+
+        After round 0, only findings that the previous round also had are stored.
+        """
         number = self._number(queue)
         rows = [
             (
                 round_,
                 number,
-                one.kind.value,
-                *one[1:],
+                finding.kind.value,
+                *finding[1:],
                 topic,
-                b"" if topic is Topic.SCHEDULERS else one.name,
+                b"" if topic is Topic.SCHEDULERS else finding.name,
             )
-            for one in found
+            for finding in found
         ]
         self._database.executemany(
             "INSERT OR IGNORE INTO findings"
@@ -188,7 +197,7 @@ class Index:
         return ((Kind(kind), cases, int(size), int(square)) for kind, cases, size, square in rows)
 
     def suspected(self, queue: Queue) -> tuple[int, int]:
-        """Return how many suspects hold bytes, and how many bytes."""
+        """Return the number of suspects with unattributed memory, and its total in bytes."""
         query = "SELECT COUNT(*), TOTAL(size) FROM suspects WHERE queue = ? AND size > 0"
         number, size = self._database.execute(query, (self._number(queue),)).fetchone()
         return number, int(size)

@@ -1,4 +1,4 @@
-"""Takes a close look at suspect job ids, by plain read commands."""
+"""Inspects suspect job ids, with plain read commands."""
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -16,8 +16,8 @@ from sturdis.units import lasting, printable
 
 Jobs = dict[bytes, JobFacts]
 
-SPELLED_OUT = 2
-"""Entries of one id that are named one by one."""
+MAX_UNGROUPED_STATES = 2
+"""If an id has more state entries than this, repeated ones are summarized with a count."""
 
 
 def inspect(checked: CheckedQueue, ids: Sequence[bytes], now_ms: int) -> Iterator[Finding]:
@@ -44,12 +44,12 @@ def inspect(checked: CheckedQueue, ids: Sequence[bytes], now_ms: int) -> Iterato
 
 
 def fields_command(key: bytes) -> Command:
-    """Return the command for `to_fields`."""
+    """Return the HMGET whose reply `to_fields` parses."""
     return ("HMGET", key, *JobFields._fields)
 
 
 def to_fields(reply: Reply) -> JobFields:
-    """Return the short fields of a job; all None: there is no such hash."""
+    """Parse the reply to `fields_command`. All fields are None if the hash does not exist."""
     return JobFields(*reply) if isinstance(reply, tuple) else JobFields()
 
 
@@ -78,7 +78,7 @@ def _read_settled(checked: CheckedQueue, ids: Sequence[bytes]) -> Jobs:
 
 
 def _read_hashes(checked: CheckedQueue, jobs: Jobs) -> None:
-    """Tell jobs from remnants and foreign keys, and find the parts of ids without a job."""
+    """Classify each hash as a job, a partial hash or foreign; find leftover logs and flow keys."""
     link, key = checked.link, checked.queue.key
     batches = (
         [
@@ -98,7 +98,7 @@ def _read_hashes(checked: CheckedQueue, jobs: Jobs) -> None:
             jobs[job] = facts._replace(is_job=last == 1, is_foreign=last != 1)
             continue
         expected = zip(layout.JOB_PARTS.items(), types, strict=True)
-        parts = tuple(part for (part, kind), found in expected if found == kind.encode())
+        parts = tuple(part for (part, kind), actual in expected if actual == kind.encode())
         is_large = count(last) > len(invariants.REMNANT_FIELDS)
         jobs[job] = facts._replace(parts=parts, is_foreign=facts.is_foreign or is_large)
         if count(last) and not is_large:
@@ -115,11 +115,11 @@ def _read_hashes(checked: CheckedQueue, jobs: Jobs) -> None:
 
 def _read_parents(checked: CheckedQueue, jobs: Jobs) -> None:
     children = {job: parent for job, facts in jobs.items() if (parent := facts.fields.parentKey)}
-    asked: list[Command] = []
+    commands: list[Command] = []
     for job, parent in children.items():
         key = checked.queue.key(job)
-        asked += [("EXISTS", parent), ("HMGET", key, "parent", "finishedOn", "timestamp")]
-    replies = iter(checked.link.call_all(asked) if asked else ())  # a refusal proves nothing
+        commands += [("EXISTS", parent), ("HMGET", key, "parent", "finishedOn", "timestamp")]
+    replies = iter(checked.link.call_all(commands) if commands else ())  # a refusal proves nothing
     for job, exists, fields in zip(children, replies, replies, strict=True):
         if exists == 0 and isinstance(fields, tuple) and fields[2] and not fields[1]:
             is_lost = not invariants.may_outlive_parent(fields[0] or b"")
@@ -127,7 +127,7 @@ def _read_parents(checked: CheckedQueue, jobs: Jobs) -> None:
 
 
 def _read_outcomes(checked: CheckedQueue, jobs: Jobs) -> None:
-    """Tell failed jobs from completed ones, which keep the reason of an earlier attempt."""
+    """Determine which finished orphans failed. A completed job can have a `failedReason` too."""
     ended = [job for job, facts in jobs.items() if facts.fields.finishedOn and not facts.states]
     batches = (
         [("HEXISTS", checked.queue.key(job), name) for name in ("failedReason", "returnvalue")]
@@ -141,15 +141,18 @@ def _find_displaced(checked: CheckedQueue, jobs: Jobs) -> None:
     """Look for missing hashes where a `keyPrefix` would have put them."""
     missing = [job for job, facts in jobs.items() if facts.states and not facts.is_job]
     for other in invariants.unprefixed(checked.queue) if missing else ():
-        asked = [("HMGET", other.key(job), "timestamp", "opts") for job in missing]
-        for job, found in zip(missing, checked.link.call_all(asked), strict=True):
-            match found:
+        commands = [("HMGET", other.key(job), "timestamp", "opts") for job in missing]
+        for job, reply in zip(missing, checked.link.call_all(commands), strict=True):
+            match reply:
                 case (bytes() as added, bytes()) if not jobs[job].displaced_to:
                     jobs[job] = jobs[job]._replace(displaced_to=other, displaced_timestamp=added)
 
 
 def _find_rivals(checked: CheckedQueue, jobs: Jobs) -> None:
-    """Find other queues that claim the hashes of listed jobs: each counter starts at 1."""
+    """Find other queues that claim the same job hash, as happens with ioredis's `keyPrefix`.
+
+    Their ids collide because every queue's counter starts at 1.
+    """
     for name, rivals in checked.rivals.items():
         ids = [
             job
@@ -159,18 +162,18 @@ def _find_rivals(checked: CheckedQueue, jobs: Jobs) -> None:
         for rival in rivals if ids else ():
             exists = [("HEXISTS", rival.queue.key(job), "opts") for job in ids]
             before = ask(checked.link, exists)
-            held, is_known = rival.held(ids)
-            for job, *own in zip(ids, before, ask(checked.link, exists), strict=True):
-                if rival.queue != name and 1 in own:
+            listed, is_known = rival.held(ids)
+            for job, *has_own_hash in zip(ids, before, ask(checked.link, exists), strict=True):
+                if rival.queue != name and 1 in has_own_hash:
                     continue
-                if job in held:
+                if job in listed:
                     jobs[job] = jobs[job]._replace(rival=rival.queue)
                 elif not is_known:
                     jobs[job] = jobs[job]._replace(are_rivals_known=False)
 
 
 def _key_prefix_hint(checked: CheckedQueue) -> str:
-    """Return a further cause of a missing hash, if a queue has this one's name unprefixed."""
+    """Return a hint that `keyPrefix` may explain a missing hash; empty if it cannot."""
     for name, rivals in checked.rivals.items():
         if name != checked.queue and any(rival.queue == name for rival in rivals):
             return f" (with ioredis's keyPrefix, it was under {name}, which may have removed it)"
@@ -178,26 +181,28 @@ def _key_prefix_hint(checked: CheckedQueue) -> str:
 
 
 def _find_claims(checked: CheckedQueue, jobs: Jobs) -> None:
-    """Mark keys that are listed by another queue, or lie in a nested one that was not found."""
+    """Mark apparent orphans that another queue lists, or that belong to a nested queue name."""
     if not (unlisted := [job for job, facts in jobs.items() if not facts.states]):
         return
     claimed = set(unlisted if checked.is_displaced else ())
     for host, prefix in checked.hosts:
-        held, is_known = host.held([prefix + job for job in unlisted])
-        ids = [job for job in unlisted if prefix + job in held or not is_known]
-        own = ask(checked.link, [("HEXISTS", host.queue.key(job), "opts") for job in ids])
-        claimed.update(job for job, found in zip(ids, own, strict=True) if prefix or found != 1)
+        listed, is_known = host.held([prefix + job for job in unlisted])
+        ids = [job for job in unlisted if prefix + job in listed or not is_known]
+        host_hashes = ask(checked.link, [("HEXISTS", host.queue.key(job), "opts") for job in ids])
+        claimed.update(
+            job for job, exists in zip(ids, host_hashes, strict=True) if prefix or exists != 1
+        )
     nested = [job for job in unlisted if b":" in job and not job.startswith(layout.SCHEDULED)]
     stems = (checked.queue.key(job.rpartition(b":")[0]) for job in nested)
     counters = ask(checked.link, [("EXISTS", stem + b":id", stem + b":meta") for stem in stems])
-    claimed.update(job for job, found in zip(nested, counters, strict=True) if found != 0)
+    claimed.update(job for job, exists in zip(nested, counters, strict=True) if exists != 0)
     for job in claimed:
         jobs[job] = jobs[job]._replace(is_claimed=True)
 
 
 def _counted(states: Sequence[str]) -> list[str]:
     """Return the states of an id; a long run of the same one is named once."""
-    if len(states) <= SPELLED_OUT:
+    if len(states) <= MAX_UNGROUPED_STATES:
         return list(states)
     return [f"{state} {n} times" if n > 1 else state for state, n in Counter(states).items()]
 

@@ -1,4 +1,4 @@
-"""Accounts for every key of a database: whose it is, what it costs, and whether it is suspect."""
+"""Attributes every key of a database to its queue, measures it, and marks the suspect ones."""
 
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
@@ -22,10 +22,10 @@ SAMPLES = 64
 EXAMPLES = 5
 
 MOST_PREFIXES = 1_000
-"""Prefixes of keys outside queues that are told apart."""
+"""Maximum number of prefixes by which keys outside queues are grouped."""
 
 OTHER = "other"
-"""The share of a queue's locks, schedulers, deduplication keys and settings."""
+"""The memory category for a queue's locks, schedulers, deduplication keys and settings."""
 
 VITAL = (Role.STATE, Role.SETTINGS, Role.COUNTER, Role.SCHEDULERS, Role.EVENTS)
 """Roles of keys whose type BullMQ's scripts rely on."""
@@ -33,7 +33,7 @@ VITAL = (Role.STATE, Role.SETTINGS, Role.COUNTER, Role.SCHEDULERS, Role.EVENTS)
 
 @dataclass
 class Tally:
-    """Scanned keys of one share."""
+    """Count and bytes of the scanned keys in one memory category."""
 
     count: int = 0
     size: int = 0
@@ -43,7 +43,7 @@ class Tally:
     examples: list[bytes] = field(default_factory=list)
 
     def add(self, size: int, example: bytes | None = None) -> None:
-        """Count a key; of the examples the largest so far comes first."""
+        """Count a key. A key that clearly outweighs the earlier ones becomes the first example."""
         if example is not None:
             is_largest = size * size > self.squares
             self.examples.insert(0 if is_largest else len(self.examples), example)
@@ -59,7 +59,7 @@ class _Key(NamedTuple):
 
 
 class _Owned(NamedTuple):
-    """The hash of a job id, or one of its parts."""
+    """A key that belongs to a job id: its hash, its logs, or a flow key."""
 
     id: bytes
     size: int
@@ -70,15 +70,15 @@ class _Owned(NamedTuple):
 
 
 class Census:
-    """Sorts the pages of SCAN into shares and suspects.
+    """Sorts the keys from SCAN into memory categories (`shares`), and records the suspect ones.
 
     Args:
         link: The connection, with the database selected.
         db: The database; None: that of the connection.
         queues: All queues of the database.
-        chosen: Those that are checked.
-        possible: Other names with an id counter or settings.
-        measure: Whether keys are measured.
+        chosen: The queues to check.
+        possible: Names that have an `id` or `meta` key but were not recognized as queues.
+        measure: Whether to measure the memory of keys.
     """
 
     def __init__(
@@ -100,9 +100,9 @@ class Census:
         self._starts = {prefix.encode().partition(b":")[0] for prefix in bases}
         self.shares: dict[tuple[Queue, str], Tally] = defaultdict(Tally)
         self.remains: dict[Queue, Tally] = defaultdict(Tally)
-        """Jobs and logs under a name that is not that of a queue."""
+        """Job hashes and logs under a name that is not an existing queue."""
         self.former: set[Queue] = set()
-        """Those of these names that a whole job shows to have been a queue."""
+        """The names in `remains` that were provably queues, since they have a complete job."""
         self.outside: dict[bytes, Tally] = defaultdict(Tally)
         """Other keys, by their prefix with its colon."""
         self.suspects = 0
@@ -110,15 +110,15 @@ class Census:
     def add(self, keys: Sequence[bytes], *, measure_outside: bool) -> None:
         """Account for a page of keys."""
         places = [*map(self._owners.locate, keys)]
-        near = [
+        relevant = [
             (key, place, None if place else self._former_queue(key))
             for key, place in zip(keys, places, strict=True)
             if not place or place[0] in self._chosen
         ]
-        near = [one for one in near if measure_outside or one[1] or one[2]]
+        relevant = [entry for entry in relevant if measure_outside or entry[1] or entry[2]]
         by_queue: dict[Queue, list[_Key]] = defaultdict(list)
         former = []
-        for (key, place, queue), size in zip(near, self._sizes(near), strict=True):
+        for (key, place, queue), size in zip(relevant, self._sizes(relevant), strict=True):
             if place:
                 by_queue[place[0]].append(_Key(place[1], size))
             elif queue:
@@ -131,8 +131,8 @@ class Census:
     def _sizes(self, keys: Sequence[tuple[bytes, object, object]]) -> list[int]:
         if not self._measure:
             return [0] * len(keys)
-        asked = [(b"MEMORY", b"USAGE", key, b"SAMPLES", SAMPLES) for key, _place, _queue in keys]
-        sizes = _call(self._link, asked)
+        commands = [(b"MEMORY", b"USAGE", key, b"SAMPLES", SAMPLES) for key, _place, _queue in keys]
+        sizes = _call(self._link, commands)
         if sizes and fallbacks.lacks_command(sizes[0]):
             return fallbacks.estimated_sizes(self._link, [key for key, _place, _queue in keys])
         return [size if isinstance(size, int) else 0 for size in sizes]
@@ -141,7 +141,10 @@ class Census:
         if key.partition(b":")[0] not in self._starts:
             return None
         names = holding(key, self._db)
-        return next((n for n in names if n.prefix in self._prefixes or n in self._possible), None)
+        return next(
+            (name for name in names if name.prefix in self._prefixes or name in self._possible),
+            None,
+        )
 
     def _add_outside(self, key: bytes, size: int) -> None:
         prefix, colon, _rest = key.partition(b":")
@@ -150,19 +153,19 @@ class Census:
         self.outside[name if is_named else b"*"].add(size)
 
     def _add_former(self, keys: Sequence[tuple[bytes, Queue, int]]) -> None:
-        asked = [
+        commands = [
             command
             for key, _queue, _size in keys
             for command in (("HMGET", key, "timestamp", "opts"), ("TYPE", key), ("PTTL", key))
         ]
-        replies = iter(_call(self._link, asked))
-        for (key, queue, size), fields, kind, left in zip(
+        replies = iter(_call(self._link, commands))
+        for (key, queue, size), fields, kind, ttl in zip(
             keys, replies, replies, replies, strict=True
         ):
             suffix = key.removeprefix(queue.key(b""))
             is_job = isinstance(fields, tuple) and None not in fields
             is_log = kind == b"list" and suffix.endswith(b":logs") and suffix[:-5].isdigit()
-            if left != -1 or not (is_job or is_log):
+            if ttl != -1 or not (is_job or is_log):
                 self._add_outside(key, size)
                 continue
             self.remains[queue].add(size, suffix)
@@ -171,14 +174,14 @@ class Census:
 
     def _add_queues(self, by_queue: Mapping[Queue, Sequence[_Key]]) -> None:
         """Read the keys of all queues together, so that many small queues cost few round trips."""
-        keys = [(queue, key) for queue, some in by_queue.items() for key in some]
-        asked = [
+        keys = [(queue, key) for queue, queue_keys in by_queue.items() for key in queue_keys]
+        commands = [
             (b"HMGET", queue.key(key.suffix), b"timestamp", b"parentKey", b"finishedOn")
             for queue, key in keys
         ]
         owned: dict[Queue, list[_Owned]] = defaultdict(list)
         others = []
-        for (queue, key), fields in zip(keys, ask(self._link, asked), strict=True):
+        for (queue, key), fields in zip(keys, ask(self._link, commands), strict=True):
             if isinstance(fields, tuple) and fields[0] and key.suffix not in RESERVED:
                 owned[queue].append(
                     _Owned(*key, is_job=True, parent=fields[1], is_finished=bool(fields[2]))
@@ -189,46 +192,53 @@ class Census:
             (verb, queue.key(key.suffix)) for queue, key in others for verb in ("TYPE", "PTTL")
         ]
         replies = iter(ask(self._link, reads))
-        for (queue, key), meant, kind, left in zip(
+        for (queue, key), key_kind, kind, ttl in zip(
             others, self._classify(others), replies, replies, strict=True
         ):
             if kind == b"none":
                 continue
-            if one := self._add_other(queue, key, meant, kind, expires=left != -1):
-                owned[queue].append(one)
-        ids = {queue: [*{one.id: None for one in some}] for queue, some in owned.items()}
-        scores = ask_each(self._link, (self._queues[q].score_commands(ids[q]) for q in owned))
-        for (queue, some), reply in zip(owned.items(), scores, strict=True):
+            if job_key := self._add_other(queue, key, key_kind, kind, expires=ttl != -1):
+                owned[queue].append(job_key)
+        ids = {
+            queue: [*{key.id: None for key in queue_keys}] for queue, queue_keys in owned.items()
+        }
+        scores = ask_each(
+            self._link, (self._queues[queue].score_commands(ids[queue]) for queue in owned)
+        )
+        for (queue, queue_keys), reply in zip(owned.items(), scores, strict=True):
             states = scored_states(ids[queue], reply)
             for job, listed in self._queues[queue].index.listed(queue, ids[queue]).items():
                 states[job] += listed
-            self._add_owned(queue, some, states)
+            self._add_owned(queue, queue_keys, states)
 
     def _classify(self, keys: Sequence[tuple[Queue, _Key]]) -> list[KeyKind]:
-        """Return what keys are. Where a name has two readings, the queue's own keys decide."""
+        """Classify keys by name.
+
+        For an ambiguous name, check whether its job or scheduler exists.
+        """
         kinds = [layout.classify(key.suffix) for _queue, key in keys]
         questions: list[tuple[int, KeyKind, Command]] = []
-        for at, (queue, key) in enumerate(keys):
+        for index, (queue, key) in enumerate(keys):
             part = layout.as_job_key(key.suffix)
-            if part and part != kinds[at]:
-                questions.append((at, part, ("HEXISTS", queue.key(part.owner), "opts")))
+            if part and part != kinds[index]:
+                questions.append((index, part, ("HEXISTS", queue.key(part.owner), "opts")))
             if key.suffix.startswith(layout.SCHEDULED):
                 member = key.suffix.removeprefix(layout.SCHEDULED)
                 scheduler = KeyKind(Role.SCHEDULER, "hash", member)
-                questions.append((at, scheduler, ("ZSCORE", queue.key("repeat"), member)))
+                questions.append((index, scheduler, ("ZSCORE", queue.key("repeat"), member)))
                 if layout.scheduler_of(key.suffix):
-                    kinds[at] = KeyKind(Role.JOB, "hash", key.suffix)
+                    kinds[index] = KeyKind(Role.JOB, "hash", key.suffix)
         replies = ask(self._link, [command for _at, _kind, command in questions])
-        for (at, kind, _command), reply in zip(questions, replies, strict=True):
+        for (index, kind, _command), reply in zip(questions, replies, strict=True):
             if reply == 1 or isinstance(reply, bytes):
-                kinds[at] = kind
+                kinds[index] = kind
         return kinds
 
     def _add_other(
-        self, queue: Queue, key: _Key, meant: KeyKind, kind: Reply, *, expires: bool
+        self, queue: Queue, key: _Key, key_kind: KeyKind, kind: Reply, *, expires: bool
     ) -> _Owned | None:
         """Account for a key that is not a job's hash, or return it if it belongs to a job id."""
-        role, expected, owner = meant
+        role, expected, owner = key_kind
         is_expected = expected is None or kind == expected.encode()
         if key.suffix in layout.QUEUE_KEYS and (is_expected or role in VITAL):
             if not is_expected:
@@ -253,26 +263,26 @@ class Census:
     ) -> None:
         checked = self._queues[queue]
         counter, unread = checked.snapshot.counter, checked.unread_list
-        suspects, high = [], []
+        suspects, above_counter = [], []
         children: dict[bytes, list[bytes]] = defaultdict(list)
         for job, size, is_job, is_remnant, parent, is_finished in keys:
-            if not (held := states.get(job, unread if is_job and not is_finished else ())):
+            if not (job_states := states.get(job, unread if is_job and not is_finished else ())):
                 suspects.append((job, size))
                 continue
-            share = self.shares[queue, held[0]]
+            share = self.shares[queue, job_states[0]]
             share.add(size)
             share.children += parent is not None
-            if is_remnant or len(held) > 1:
+            if is_remnant or len(job_states) > 1:
                 suspects.append((job, 0))
-            if parent and held[0] not in FINISHED:
+            if parent and job_states[0] not in FINISHED:
                 children[parent].append(job)
             if is_job and job.isdigit() and len(job) <= ID_DIGITS and int(job) > counter:
-                high.append((job, 0))
+                above_counter.append((job, 0))
         exists = _call(self._link, [("EXISTS", parent) for parent in children])
-        for ids, found in zip(children.values(), exists, strict=True):
-            suspects += [(job, 0) for job in ids if found == 0]
+        for ids, parent_exists in zip(children.values(), exists, strict=True):
+            suspects += [(job, 0) for job in ids if parent_exists == 0]
         self._suspect(queue, Topic.JOB, suspects)
-        self._suspect(queue, Topic.HIGH_ID, high)
+        self._suspect(queue, Topic.HIGH_ID, above_counter)
 
     def _suspect(self, queue: Queue, topic: Topic, sizes: Sequence[tuple[bytes, int]]) -> None:
         if sizes:
@@ -280,5 +290,5 @@ class Census:
 
 
 def _call(link: Link, commands: Sequence[tuple[bytes | str | int, ...]]) -> Sequence[Reply]:
-    """Return replies and refusals alike: the user may be barred from keys outside the queues."""
+    """Run commands without raising on errors: an ACL may deny keys outside the queues."""
     return link.call_all(commands) if commands else ()

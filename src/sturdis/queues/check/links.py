@@ -1,4 +1,4 @@
-"""Takes a close look at what refers to jobs: flows, schedulers and deduplication keys."""
+"""Inspects the keys that refer to jobs: flows, schedulers and deduplication keys."""
 
 from collections.abc import Iterator, Sequence
 from itertools import islice
@@ -20,28 +20,30 @@ from sturdis.replies import count, strings, text
 from sturdis.units import lasting, printable, shortened
 
 SAMPLED_SCHEDULERS = 1_000
-"""Schedulers of a queue that a check with a budget reads."""
+"""Maximum number of schedulers read per queue when the check has a time limit."""
 
 EVENT_PAGES = 24
-"""Enough for the 10,000 events that BullMQ keeps by default."""
+"""Pages of the events stream to read: enough for the 10,000 that BullMQ keeps by default."""
 
 
 def inspect_parents(
     checked: CheckedQueue, ids: Sequence[bytes], owners: layout.Owners, *, is_sample: bool
 ) -> Iterator[Finding]:
     """Yield one finding for each stuck parent and kind."""
-    first: dict[tuple[bytes, Kind], bytes] = {}
-    for one in flows.dead_ends(checked.link, checked.queue, ids, first_page_only=is_sample):
-        first[one.parent, one.kind] = min(one.child, first.get((one.parent, one.kind), one.child))
+    first_child: dict[tuple[bytes, Kind], bytes] = {}
+    for dead_end in flows.dead_ends(checked.link, checked.queue, ids, first_page_only=is_sample):
+        first_child[dead_end.parent, dead_end.kind] = min(
+            dead_end.child, first_child.get((dead_end.parent, dead_end.kind), dead_end.child)
+        )
     batches = (
         [
             ("HGET", checked.queue.key(job), "timestamp"),
             ("HGET", child or checked.queue.key(job), "failedReason"),
         ]
-        for (job, _kind), child in first.items()
+        for (job, _kind), child in first_child.items()
     )
     replies = ask_each(checked.link, batches)
-    for ((job, kind), child), (added, reason) in zip(first.items(), replies, strict=True):
+    for ((job, kind), child), (added, reason) in zip(first_child.items(), replies, strict=True):
         if not isinstance(added, bytes):
             continue  # reported as a job without data
         evidence = f"it waits for {printable(text(child))}" if child else "it has no dependencies"
@@ -62,23 +64,25 @@ def inspect_deduplication(checked: CheckedQueue, names: Sequence[bytes]) -> Iter
         [
             fields_command(key(job)),
             ("HGET", key(job), "deid"),
-            ("GET", key(b"de:" + name)),  # after the job, which deletes it as it ends
+            ("GET", key(b"de:" + name)),  # read after the job, since finishing deletes this key
             ("PTTL", key(b"de:" + name)),
         ]
         for name, job in owners.items()
     )
-    for (name, job), (reply, deid, still, left) in zip(
+    for (name, job), (reply, deid, current_owner, ttl) in zip(
         owners.items(), ask_each(link, batches), strict=True
     ):
         fields = to_fields(reply)
-        its_name = deid if isinstance(deid, bytes) else None
-        if (still, left) == (job, -1) and invariants.is_deduplication_stale(name, fields, its_name):
+        stored_name = deid if isinstance(deid, bytes) else None
+        if (current_owner, ttl) == (job, -1) and invariants.is_deduplication_stale(
+            name, fields, stored_name
+        ):
             heals = releases.heals_deduplication(checked.snapshot.release)
             if heals and ask(link, [("EXISTS", key(job))])[0] == 0:
                 continue  # the next add replaces the key
             fate = "has finished" if fields.finishedOn else "is gone"
             evidence = f"its job {printable(text(job))} {fate}"
-            if its_name == name or _was_deduplicated(checked, name, job, fields):
+            if stored_name == name or _was_deduplicated(checked, name, job, fields):
                 yield Finding(Kind.DEDUPLICATION_STALE, name, job, evidence)
             else:
                 evidence = f"its value is {shortened(printable(text(job)))}"
@@ -87,7 +91,10 @@ def inspect_deduplication(checked: CheckedQueue, names: Sequence[bytes]) -> Iter
 
 
 def _was_deduplicated(checked: CheckedQueue, name: bytes, job: bytes, fields: JobFields) -> bool:
-    """Return whether an event names the key, or its value was a job that cannot deny owning it."""
+    """Return whether BullMQ provably wrote this deduplication key.
+
+    Either an event names the key, or its value is the id of a known job whose hash is gone.
+    """
     known = check_evidence.known_ids(checked, [b"de:" + name, job])
     return b"de:" + name in known or (job in known and not fields.timestamp)
 
@@ -96,9 +103,9 @@ def inspect_own_keys(checked: CheckedQueue, suffixes: Sequence[bytes]) -> Iterat
     """Yield keys of the wrong type, and a list `paused` that no resume will empty."""
     link, key = checked.link, checked.queue.key
     types = ask(link, [("TYPE", key(suffix)) for suffix in suffixes])
-    for suffix, found in zip(suffixes, map(text, types), strict=True):
-        if found not in ("none", expected := layout.QUEUE_KEYS[suffix].type):
-            yield Finding(Kind.KEY_TYPE, suffix, evidence=f"it is a {found}, not a {expected}")
+    for suffix, actual in zip(suffixes, map(text, types), strict=True):
+        if actual not in ("none", expected := layout.QUEUE_KEYS[suffix].type):
+            yield Finding(Kind.KEY_TYPE, suffix, evidence=f"it is a {actual}, not a {expected}")
         elif suffix == b"paused":
             flags = [("HEXISTS", key("meta"), "paused"), ("EXISTS", key("meta-paused"))]
             reads = [*flags, ("LLEN", key(suffix)), ("LINDEX", key(suffix), -1), *flags]
@@ -145,17 +152,17 @@ def inspect_schedulers(checked: CheckedQueue, now_ms: int, *, is_sample: bool) -
 def _read_schedulers(
     checked: CheckedQueue, *, is_sample: bool
 ) -> Iterator[tuple[Scheduler, ScheduledJob | None]]:
-    seen: set[bytes] = set()
+    visited: set[bytes] = set()
     runs = schedulers.Runs(checked.link, checked.queue, EVENT_PAGES)
     for page in scan_members(checked.link, checked.queue.key(b"repeat")):
-        if is_sample and len(seen) >= SAMPLED_SCHEDULERS:
+        if is_sample and len(visited) >= SAMPLED_SCHEDULERS:
             checked.is_covered = False
             return
-        members = [member for member in page if member not in seen]
-        seen.update(members)
+        members = [member for member in page if member not in visited]
+        visited.update(members)
         for start in range(0, len(members), BATCH):
-            some = members[start : start + BATCH]
-            for scheduler, job in schedulers.read(checked.link, checked.queue, some, runs):
+            batch = members[start : start + BATCH]
+            for scheduler, job in schedulers.read(checked.link, checked.queue, batch, runs):
                 if job and job.is_finished and job.id in _pending_at(checked, scheduler.due_ms):
                     yield scheduler, job.added_again()  # deeper in a list than `read` looks
                 else:
@@ -202,7 +209,7 @@ def _finding(kind: Kind, scheduler: Scheduler, evidence: str) -> Finding:
 
 
 def _stray_jobs(checked: CheckedQueue, taken: set[bytes], now_ms: int) -> Iterator[Finding]:
-    """Yield delayed jobs of the future whose time no scheduler has."""
+    """Yield future delayed jobs of schedulers that match no scheduler's next run time."""
     link, key = checked.link, checked.queue.key
     future = (job for job in checked.index.scheduled(checked.queue, now_ms) if job not in taken)
     while ids := [*islice(future, BATCH)]:

@@ -1,4 +1,4 @@
-"""Turns the findings and tallies of a database into problems and shares of memory."""
+"""Turns the findings and tallies of a database into problems and a memory breakdown."""
 
 import math
 from collections.abc import Iterable, Iterator, Sequence
@@ -25,7 +25,7 @@ from sturdis.units import lasting, printable
 ABANDONED_MS = 7 * 86_400_000
 
 MOVING = "moving"
-"""The share of jobs that changed during the check, or are in a list that was not read whole."""
+"""The memory category for jobs that moved during the check, or are in a partly read list."""
 
 _SHARES = {
     OTHER: "locks, schedulers and other keys",
@@ -48,19 +48,19 @@ def problems_of(
 ) -> Iterator[Problem]:
     """Yield the problems of a database; `connected` are the workers, None if not visible."""
     for queue in check.chosen:
-        found = {
+        by_kind = {
             kind: _confirmed(check, queue, kind, cases, size)
             for kind, cases, size, _squares in check.index.totals(LAST_ROUND, queue)
         }
         if unknown := check.census.shares.get((queue, Kind.UNKNOWN_KEYS.value)):
-            hashes = found.get(Kind.UNKNOWN_KEYS, Problem(Kind.UNKNOWN_KEYS, queue, 0))
-            found[Kind.UNKNOWN_KEYS] = replace(
+            hashes = by_kind.get(Kind.UNKNOWN_KEYS, Problem(Kind.UNKNOWN_KEYS, queue, 0))
+            by_kind[Kind.UNKNOWN_KEYS] = replace(
                 hashes,
                 count=hashes.count + unknown.count,
                 size=hashes.size + unknown.size,
                 examples=(*_names(unknown.examples), *hashes.examples)[:EXAMPLES],
             )
-        yield from found.values()
+        yield from by_kind.values()
     for queue, tally in _remains(check) if check.is_whole else ():
         examples = _names(tally.examples)
         yield Problem(_kind_of_remains(check, queue), queue, tally.count, examples, size=tally.size)
@@ -75,12 +75,14 @@ def _confirmed(check: DatabaseCheck, queue: Queue, kind: Kind, cases: int, size:
 
 def to_problem(queue: Queue, first: Sequence[Finding], cases: int, size: int = 0) -> Problem:
     """Return a problem with some of its findings as examples."""
-    one = first[0]
-    examples = tuple(each.label or escaped(text(each.name)) for each in first)
-    children = (each.child for each in first if each.child and each.related == one.related)
-    related, ids = at_base(one.related, queue.db), tuple(map(to_text, children))
-    name = to_text(one.name)
-    return Problem(one.kind, queue, cases, examples, one.evidence, size, related, ids, name)
+    leading = first[0]
+    examples = tuple(finding.label or escaped(text(finding.name)) for finding in first)
+    children = (
+        finding.child for finding in first if finding.child and finding.related == leading.related
+    )
+    related, ids = at_base(leading.related, queue.db), tuple(map(to_text, children))
+    name = to_text(leading.name)
+    return Problem(leading.kind, queue, cases, examples, leading.evidence, size, related, ids, name)
 
 
 def _names(suffixes: Iterable[bytes]) -> tuple[str, ...]:
@@ -92,10 +94,16 @@ def _remains(check: DatabaseCheck) -> list[tuple[Queue, Tally]]:
     if not check.census.remains:
         return []
     hosted = {other for queue in check.queues for other in invariants.unprefixed(queue)}
-    left = {queue: tally for queue, tally in check.census.remains.items() if queue not in hosted}
+    leftover = {
+        queue: tally for queue, tally in check.census.remains.items() if queue not in hosted
+    }
     parts = ("meta", "stalled-check", *(state.part for state in STATES))
-    exists = ask_each(check.link, ([("EXISTS", q.key(part)) for part in parts] for q in left))
-    return [one for one, found in zip(left.items(), exists, strict=True) if not any(found)]
+    exists = ask_each(
+        check.link, ([("EXISTS", queue.key(part)) for part in parts] for queue in leftover)
+    )
+    return [
+        entry for entry, replies in zip(leftover.items(), exists, strict=True) if not any(replies)
+    ]
 
 
 def _kind_of_remains(check: DatabaseCheck, queue: Queue) -> Kind:
@@ -104,7 +112,7 @@ def _kind_of_remains(check: DatabaseCheck, queue: Queue) -> Kind:
 
 def _abandoned(check: DatabaseCheck, connected: Sequence[WorkerConnection]) -> Iterator[Problem]:
     db = check.link.db if check.db is None else check.db
-    names = {one.name for one in connected if one.db == db}
+    names = {worker.name for worker in connected if worker.db == db}
     unshared = (queue for queue, checked in check.chosen.items() if not checked.is_shared)
     idle = [queue for queue in unshared if names.isdisjoint(queue.worker_names)]
     batches = (
@@ -173,12 +181,12 @@ def shares_of(check: DatabaseCheck) -> Iterator[MemoryShare]:
 
 
 def _own_keys(check: DatabaseCheck) -> Iterator[MemoryShare]:
-    """Measure the keys that each queue has once: a sample might miss a huge one."""
+    """Measure each queue's fixed keys (states, events, meta): a sample might miss a huge one."""
     keys = [queue.key(suffix) for queue in check.chosen for suffix in layout.QUEUE_KEYS]
     sizes = iter(key_sizes(check.link, keys, SAMPLES))
     for checked in check.chosen.values():
         counts = {**checked.snapshot.counts, "events": checked.snapshot.events}
-        for suffix, size in zip(layout.QUEUE_KEYS, sizes, strict=False):  # the next so many
+        for suffix, size in zip(layout.QUEUE_KEYS, sizes, strict=False):  # this queue's sizes
             if size:
                 kind = "events" if suffix == b"events" else _STATE_OF.get(suffix, OTHER)
                 yield _share(checked.queue, kind, Tally(counts.get(kind, 1), size), 1.0)

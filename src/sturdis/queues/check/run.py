@@ -1,7 +1,7 @@
-"""`queues check`: accounts for every key of the queues, by reading alone.
+"""`queues check`: accounts for every key of the queues, with read commands only.
 
-The states are walked and the keys are scanned once, which only yields suspects, since jobs move
-meanwhile. A suspect becomes a problem if two close looks, a pause apart, find it unchanged.
+One pass over the states and keys only yields suspects, since jobs move meanwhile. A suspect becomes
+a problem if two inspections, with a pause between them, find it unchanged.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -32,7 +32,7 @@ __all__ = ["Budget", "Checked", "Report", "can_measure", "check", "checking"]
 UNLIMITED = Budget()
 
 GAPS = "queues.keys"
-"""The id by which an incomplete check is accepted."""
+"""The id to give to `--ignore` to accept an incomplete check."""
 
 
 class Report(Struct, frozen=True):
@@ -41,12 +41,12 @@ class Report(Struct, frozen=True):
     problems: tuple[Problem, ...]
     """The worst first."""
     shares: tuple[MemoryShare, ...]
-    """The largest first; empty: nothing was measured."""
+    """The memory breakdown, largest first; empty if memory was not measured."""
     queues: tuple[Queue, ...]
     keys: int
     keys_checked: int
     coverage: Coverage
-    """Of the search for queues."""
+    """How complete the search for queues was."""
     partial: tuple[Queue, ...] = ()
     """Queues whose states were not read to their ends."""
     accepted: tuple[Problem, ...] = ()
@@ -58,7 +58,7 @@ class Report(Struct, frozen=True):
 
     @property
     def gaps(self) -> tuple[str, ...]:
-        """What was left out, for people."""
+        """Descriptions of whatever the check did not cover."""
         gaps = [*self.coverage.gaps]
         if self.keys_checked < self.keys:
             gaps.append(f"only {self.keys_checked:,} of {self.keys:,} keys were checked")
@@ -86,7 +86,7 @@ class Report(Struct, frozen=True):
 
 
 class Checked(Struct, frozen=True):
-    """A report with every single case, which is what a repair needs."""
+    """A report with access to every individual finding, as a repair needs."""
 
     report: Report
     masters: Masters
@@ -95,11 +95,11 @@ class Checked(Struct, frozen=True):
     """All queues, also those that were not checked."""
 
     def findings(self, problem: Problem) -> Iterator[Finding]:
-        """Yield the cases of a problem."""
+        """Yield the individual findings of a problem."""
         return self.index.findings(LAST_ROUND, problem.queue, problem.kind)
 
     def finding(self, problem: Problem, name: bytes) -> Finding | None:
-        """Return the case of this name."""
+        """Return a problem's finding for this job id or name; None if there is none."""
         return self.index.finding(LAST_ROUND, problem.queue, problem.kind, name)
 
 
@@ -128,7 +128,7 @@ def check(
         found: The queues, if they have just been searched for.
         one_node: The target is this node of a cluster alone.
         measure: Attribute memory too; without `names`, also that of keys outside queues.
-        progress: Is told after each step what is being done, for people.
+        progress: Called after each step with a progress message.
         ignore: Problems to accept, as `ID[:QUEUE]`; an id is a kind, or its id in `doctor`.
 
     Raises:
@@ -147,9 +147,9 @@ def check(
 def _accept(report: Report, rules: ignoring.Rules) -> Report:
     problems: list[Problem] = []
     accepted: list[Problem] = []
-    for one in report.problems:
-        is_accepted = rules.accept(one.ids, one.queue.name, one.queue.prefix)
-        (accepted if is_accepted else problems).append(one)
+    for problem in report.problems:
+        is_accepted = rules.accept(problem.ids, problem.queue.name, problem.queue.prefix)
+        (accepted if is_accepted else problems).append(problem)
     return replace(
         report,
         problems=tuple(problems),
@@ -169,11 +169,11 @@ def checking(
     measure: bool = False,
     progress: Progress | None = None,
 ) -> Iterator[Checked]:
-    """Check as `check` does, and keep the single cases until the block ends."""
-    tell: Callable[[str], None] = progress or (lambda _doing: None)
+    """Run `check`, and keep the individual findings available until the block ends."""
+    on_progress: Callable[[str], None] = progress or (lambda _doing: None)
     with Masters(link, one_node=one_node) as masters, spill(check_index.SCHEMA) as database:
         index = Index(database)
-        databases, coverage = _known(found) if found else _search(masters, budget, tell)
+        databases, coverage = _known(found) if found else _search(masters, budget, on_progress)
         _add_named(databases, names)
         parts = [(name, db) for db in databases for name in masters.links]
         connected = search.workers(masters)
@@ -184,31 +184,39 @@ def checking(
             if name not in masters.links:
                 continue
             snapshots, possible = databases[db]
-            here = [one for one in snapshots if masters.is_on(name, one.queue)]
+            on_master = [snapshot for snapshot in snapshots if masters.is_on(name, snapshot.queue)]
             with masters.using(name) as master, queues.selected(master, db):
-                one = DatabaseCheck(master, db, index, here, possible, names=names, measure=measure)
-                one.run(budget.share(len(parts)), tell)
-                problems += problems_of(one, connected)
-                shares += shares_of(one)
-                checks.append(one)
+                db_check = DatabaseCheck(
+                    master, db, index, on_master, possible, names=names, measure=measure
+                )
+                db_check.run(budget.share(len(parts)), on_progress)
+                problems += problems_of(db_check, connected)
+                shares += shares_of(db_check)
+                checks.append(db_check)
         _require_keys(link, names, checks)
         report = _report(checks, problems, shares, search.updated(coverage, masters))
-        yield Checked(report, masters, index, tuple(q for one in checks for q in one.queues))
+        yield Checked(
+            report, masters, index, tuple(queue for db_check in checks for queue in db_check.queues)
+        )
 
 
 _Databases = dict[int | None, tuple[list[QueueSnapshot], frozenset[Queue]]]
 """The queues of each database, and the other names that have a counter or settings."""
 
 
-def _known(found: QueueSearch) -> tuple[_Databases, Coverage]:
-    return {one.db: ([*one.queues], frozenset()) for one in found.databases}, found.coverage
+def _known(result: QueueSearch) -> tuple[_Databases, Coverage]:
+    return {
+        database.db: ([*database.queues], frozenset()) for database in result.databases
+    }, result.coverage
 
 
-def _search(masters: Masters, budget: Budget, tell: Progress) -> tuple[_Databases, Coverage]:
-    def searching(now: Coverage) -> None:
-        tell(f"looking for queues: searched {now.keys_searched:,} of {now.keys:,} keys")
+def _search(masters: Masters, budget: Budget, progress: Progress) -> tuple[_Databases, Coverage]:
+    def searching(coverage: Coverage) -> None:
+        progress(
+            f"looking for queues: searched {coverage.keys_searched:,} of {coverage.keys:,} keys"
+        )
 
-    found = search.search_names(
+    result = search.search_names(
         masters,
         sample=500,
         seconds=budget.seconds,
@@ -217,16 +225,19 @@ def _search(masters: Masters, budget: Budget, tell: Progress) -> tuple[_Database
     )
     databases: _Databases = {}
     unread: list[Queue] = []
-    for db, possible in found.databases.items():
+    for db, possible in result.databases.items():
         snapshots: list[QueueSnapshot] = []
-        for name, link, some in masters.with_queues(possible.names):
+        for name, link, on_master in masters.with_queues(possible.names):
             with masters.using(name), queues.selected(link, db):
-                snapshots += _look(link, some, unread)
-        databases[db] = snapshots, frozenset(possible.names) - {one.queue for one in snapshots}
-    return databases, search.updated(found.coverage, masters, unread=len(unread))
+                snapshots += _read_permitted(link, on_master, unread)
+        databases[db] = (
+            snapshots,
+            frozenset(possible.names) - {snapshot.queue for snapshot in snapshots},
+        )
+    return databases, search.updated(result.coverage, masters, unread=len(unread))
 
 
-def _look(link: Link, names: Sequence[Queue], unread: list[Queue]) -> list[QueueSnapshot]:
+def _read_permitted(link: Link, names: Sequence[Queue], unread: list[Queue]) -> list[QueueSnapshot]:
     """Return the queues that this user may read, and add the other names to `unread`."""
     try:
         return queues.look(link, names)
@@ -236,22 +247,22 @@ def _look(link: Link, names: Sequence[Queue], unread: list[Queue]) -> list[Queue
     if len(names) == 1:
         unread += names
         return []
-    return [snapshot for name in names for snapshot in _look(link, [name], unread)]
+    return [snapshot for name in names for snapshot in _read_permitted(link, [name], unread)]
 
 
 def _add_named(databases: _Databases, names: Sequence[Queue]) -> None:
-    """Treat a name that is no longer that of a queue as an empty queue, for what is left of it."""
+    """Add requested queues that no longer exist as empty ones, to check their leftover keys."""
     for db, (snapshots, _possible) in databases.items():
-        known = {one.queue.base for one in snapshots}
+        known = {snapshot.queue.base for snapshot in snapshots}
         for name in dict.fromkeys(names):
             if name.base not in known:
                 snapshots.append(QueueSnapshot(Queue(name.prefix, name.name, db)))
 
 
 def _require_keys(link: Link, names: Sequence[Queue], checks: Sequence[DatabaseCheck]) -> None:
-    seen = {queue.base for one in checks for queue in one.with_keys()}
+    existing = {queue.base for db_check in checks for queue in db_check.with_keys()}
     for name in names:
-        if name.base not in seen:
+        if name.base not in existing:
             discovery.existing(link, name)
 
 
@@ -262,13 +273,13 @@ def _report(
     coverage: Coverage,
 ) -> Report:
     order = [*Kind]
-    chosen = [checked for one in checks for checked in one.chosen.values()]
+    chosen = [checked for db_check in checks for checked in db_check.chosen.values()]
     return Report(
-        tuple(sorted(problems, key=lambda one: (order.index(one.kind), -one.count))),
+        tuple(sorted(problems, key=lambda problem: (order.index(problem.kind), -problem.count))),
         merge_shares(shares),
-        tuple(queue for one in checks for queue in one.with_keys()),
-        keys=sum(one.total for one in checks),
-        keys_checked=sum(one.scanned for one in checks),
+        tuple(queue for db_check in checks for queue in db_check.with_keys()),
+        keys=sum(db_check.total for db_check in checks),
+        keys_checked=sum(db_check.scanned for db_check in checks),
         coverage=coverage,
         partial=tuple(checked.queue for checked in chosen if not checked.is_covered),
         examined=tuple(checked.queue for checked in chosen if not checked.is_skipped),

@@ -18,10 +18,13 @@ from sturdis.redis.client import Link, ask
 from sturdis.replies import Command, Reply, strings
 
 SHORT = 1_000
-"""Entries of a list that one command reads beside a suspect; longer lists are walked."""
+"""List entries that one LRANGE reads when a suspect is inspected. Longer lists are paged."""
 
-SAMPLED = 100
-"""Entries of a list that will not be read to its end, of which a larger part proves no more."""
+SAMPLE_PAGE_SIZE = 100
+"""Page size for lists that are only sampled.
+
+A larger sample could not prove that a job is absent either.
+"""
 
 
 @dataclass
@@ -32,39 +35,39 @@ class CheckedQueue:
     index: Index
     snapshot: QueueSnapshot
     hosts: list[tuple["CheckedQueue", bytes]] = field(default_factory=list)
-    """Other queues that may list jobs whose keys are here, each with the prefix of their ids."""
+    """Other queues whose job hashes may lie under this queue's name, each with its id prefix."""
     rivals: dict[Queue, list["CheckedQueue"]] = field(default_factory=dict)
-    """For its name, and each that it would have without a `keyPrefix`: the other queues whose
+    """Maps this queue's name, with and without a possible `keyPrefix`, to the other queues whose
     hashes may lie there."""
     is_walked: bool = False
-    """Whether the index has its lists to their ends."""
+    """Whether its lists were indexed completely."""
     is_covered: bool = True
     """Whether every state was read to its end, and every suspect could be judged."""
     has_groups: bool = False
     is_displaced: bool = False
     is_shared: bool = False
-    """Whether its keys may be the hashes that another queue lacks."""
+    """Whether hashes under its name may belong to another queue that uses `keyPrefix`."""
     counter_before_events: int | None = None
     """The id counter at the oldest event that was read; None: the events are not read yet."""
     samples_long_lists: bool = False
-    """Whether a list that does not fit into one page is read in pages of `SAMPLED`."""
+    """Whether a list that does not fit into one page is read in pages of `SAMPLE_PAGE_SIZE`."""
     is_skipped: bool = False
     """Whether it has jobs or schedulers that were not read, or suspects that were not judged."""
 
     @property
     def queue(self) -> Queue:
-        """Its name."""
+        """The queue's prefix, name and database."""
         return self.snapshot.queue
 
     @property
     def unread_list(self) -> tuple[str, ...]:
-        """The state of unfinished jobs that the index lacks, if there was no time for the lists."""
+        """The state assumed for unindexed jobs: the longest list; empty if all lists were read."""
         counts = self.snapshot.counts
         longest = max(LISTS, key=lambda state: counts.get(state, 0))
         return () if self.is_walked or not counts.get(longest) else (longest,)
 
     def walk(self, deadline: float, step: Callable[[int], None]) -> None:
-        """Index the lists, and suspect ids without a hash and parents that are stuck."""
+        """Index the lists; record ids without a hash, and stuck parents, as suspects."""
         counts = self.snapshot.counts
         self.is_walked = True
         if any(counts.get(state) for state in LISTS):
@@ -83,16 +86,16 @@ class CheckedQueue:
                 if state == "waiting-children":
                     is_sample = deadline < float("inf")
                     stuck = flows.dead_ends(self.link, self.queue, ids, first_page_only=is_sample)
-                    parents = {one.parent: 0 for one in stuck}
+                    parents = {dead_end.parent: 0 for dead_end in stuck}
                     self.index.suspect(self.queue, Topic.PARENT, parents.items())
-                # Where the count shows a next page, it is not fetched just to be dropped.
+                # Past the deadline, do not fetch a second page only to discard it.
                 has_more = not page and reader.PAGE <= len(ids) < counts[state]
                 if has_more and time.monotonic() > deadline:
                     self.is_covered = False
                     break
 
     def refresh(self, deadline: float) -> None:
-        """Index the lists again, if one is too long to be read beside a suspect."""
+        """Index the lists again if one may be too long for a single LRANGE."""
         lengths = ask(self.link, [("LLEN", self.queue.key(part)) for part in LISTS.values()])
         self.is_walked = False
         if any(isinstance(length, int) and length >= SHORT // 2 for length in lengths):
@@ -105,7 +108,9 @@ class CheckedQueue:
         before, is_complete = ask(self.link, paused), True
         for state, part in LISTS.items():
             is_sampled = self.samples_long_lists and self.snapshot.counts.get(state, 0) >= PAGE
-            walk = ListWalk(self.link, self.queue.key(part), SAMPLED if is_sampled else PAGE)
+            walk = ListWalk(
+                self.link, self.queue.key(part), SAMPLE_PAGE_SIZE if is_sampled else PAGE
+            )
             for entries in walk:
                 self.index.add_listed(self.queue, state, entries)  # Bull allows the id `0:0`
                 is_of_bull = self.snapshot.is_of_bull
@@ -123,35 +128,39 @@ class CheckedQueue:
         (existing,) = ask(self.link, [("EXISTS", *keys)])
         if existing != len(keys):
             replies = zip(ids, ask(self.link, [("EXISTS", key) for key in keys]), strict=True)
-            self.index.suspect(self.queue, Topic.JOB, [(job, 0) for job, n in replies if n == 0])
+            self.index.suspect(
+                self.queue, Topic.JOB, [(job, 0) for job, exists in replies if exists == 0]
+            )
         if state not in FINISHED:
             scheduled = (job for job in ids if job.startswith(layout.SCHEDULED))
-            self.index.add_scheduled(self.queue, ((schedulers.time_of(j), j) for j in scheduled))
+            self.index.add_scheduled(
+                self.queue, ((schedulers.time_of(job), job) for job in scheduled)
+            )
 
     def score_commands(self, ids: Sequence[bytes]) -> list[Command]:
-        """Return the commands for `scored_states`."""
+        """Return the ZMSCORE commands whose replies `scored_states` parses."""
         return [("ZMSCORE", self.queue.key(state), *ids) for state in SCORED]
 
     def list_commands(self) -> list[Command]:
-        """Return the commands for `listed_states`."""
+        """Return the LRANGE commands whose replies `listed_states` parses."""
         return [("LRANGE", self.queue.key(part), 0, SHORT - 1) for part in LISTS.values()]
 
     def listed_states(
         self, ids: Sequence[bytes], heads: Sequence[Reply]
     ) -> tuple[dict[bytes, list[str]], bool]:
-        """Return a state for each list entry of these ids, and whether none can be missing."""
-        found: dict[bytes, list[str]] = defaultdict(list)
+        """Return the lists that contain each id, and whether all lists were read completely."""
+        states: dict[bytes, list[str]] = defaultdict(list)
         is_known = True
         for state, head in zip(LISTS, map(strings, heads), strict=True):
             times = Counter(head)
             walked = self.index.listed(self.queue, ids) if len(head) == SHORT else {}
             is_known &= len(head) < SHORT or self.is_walked
             for job in ids:
-                found[job] += [state] * max(times[job], walked.get(job, []).count(state))
-        return found, is_known
+                states[job] += [state] * max(times[job], walked.get(job, []).count(state))
+        return states, is_known
 
     def held(self, ids: Sequence[bytes]) -> tuple[set[bytes], bool]:
-        """Return those of these ids that a state has, and whether none can be missing."""
+        """Return the ids that are in any state, and whether all lists were read completely."""
         replies = ask(self.link, [*self.score_commands(ids), *self.list_commands()])
         scored = scored_states(ids, replies[: len(SCORED)])
         listed, is_known = self.listed_states(ids, replies[len(SCORED) :])
@@ -160,10 +169,10 @@ class CheckedQueue:
 
 def scored_states(ids: Sequence[bytes], replies: Sequence[Reply]) -> dict[bytes, list[str]]:
     """Return the sorted sets that have each id."""
-    found: dict[bytes, list[str]] = defaultdict(list)
+    states: dict[bytes, list[str]] = defaultdict(list)
     for state, scores in zip(SCORED, replies, strict=True):
         if isinstance(scores, tuple) and any(scores):
             for job, score in zip(ids, scores, strict=True):
                 if score is not None:
-                    found[job].append(state)
-    return found
+                    states[job].append(state)
+    return states

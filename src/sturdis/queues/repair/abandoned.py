@@ -15,18 +15,18 @@ from sturdis.redis.client import Link, ask, ask_each, steps
 from sturdis.replies import text
 
 AT_ONCE = 200
-"""Keys in a page of the scan; with the parts of their jobs, they are deleted together."""
+"""Keys per SCAN page. A page is deleted in one call, with its jobs' logs and flow keys."""
 
 
 def export_path(repair_export: Path | None, number: int) -> Path | None:
-    """Return the file for a deleted queue, beside that of the repair."""
+    """Return the export path for a deleted queue, next to the repair's own export."""
     if repair_export is None:
         return None
     return repair_export.with_name(f"{repair_export.stem}-queue-{number}.jsonl")
 
 
 def delete(checked: Checked, queue: Queue, export: Path | None) -> bool:
-    """Delete the keys that are provably the queue's; stop and return False if it comes to life.
+    """Delete the keys that are provably the queue's; stop and return False if it is used again.
 
     Raises:
         OutputError: The export cannot be written; nothing was deleted.
@@ -42,7 +42,7 @@ def delete(checked: Checked, queue: Queue, export: Path | None) -> bool:
     if export is not None:
         export_run.export(checked.masters.entry, export, [queue])
     with queues.selected(link, queue.db):
-        for suffixes in _understood_keys(link, queue, layout.Owners(others)):
+        for suffixes in _deletable_keys(link, queue, layout.Owners(others)):
             case: list[str | bytes | int] = ["", stamp, len(suffixes), *suffixes]
             if not all(scripts.run_cases(link, "repair", queue, 0, "delete", 0, *case)):
                 return False
@@ -51,26 +51,29 @@ def delete(checked: Checked, queue: Queue, export: Path | None) -> bool:
 
 def _activity(link: Link, queue: Queue) -> bytes:
     """Return the counter and the id of the last event, as fix.lua joins them."""
-    asked = [("GET", queue.key("id")), ("XREVRANGE", queue.key("events"), "+", "-", "COUNT", 1)]
-    counter, events = ask(link, asked)
+    commands = [("GET", queue.key("id")), ("XREVRANGE", queue.key("events"), "+", "-", "COUNT", 1)]
+    counter, events = ask(link, commands)
     last = events[0][0] if isinstance(events, tuple) and events else b""
     return b"%s|%s" % (counter if isinstance(counter, bytes) else b"", last)
 
 
-def _understood_keys(link: Link, queue: Queue, owners: layout.Owners) -> Iterator[Sequence[bytes]]:
-    """Yield suffixes; those of the queue's own keys last, since they show any new activity."""
+def _deletable_keys(link: Link, queue: Queue, owners: layout.Owners) -> Iterator[Sequence[bytes]]:
+    """Yield batches of key suffixes to delete.
+
+    The queue's fixed keys come last, since they are needed to detect new activity.
+    """
     pattern = re.sub(r"([*?\[\]\\])", r"\\\1", queue.key("")) + "*"
     for keys in steps(link, "MATCH", pattern, at_once=AT_ONCE):
         places = filter(None, map(owners.locate, keys))
-        suffixes = [one for owner, one in places if owner == queue and one not in RESERVED]
+        suffixes = [suffix for owner, suffix in places if owner == queue and suffix not in RESERVED]
         if owned := [*_of_jobs(link, queue, suffixes), *_of_schedulers(link, queue, suffixes)]:
             yield owned
-    yield [*_with_their_types(link, queue, layout.QUEUE_KEYS)]
+    yield [*_with_expected_type(link, queue, layout.QUEUE_KEYS)]
 
 
 def _of_jobs(link: Link, queue: Queue, suffixes: Sequence[bytes]) -> Iterator[bytes]:
     """Yield the hashes of jobs, and the keys that these refer to. A name alone proves nothing."""
-    batches = ([("HMGET", queue.key(one), "timestamp", "opts", "deid")] for one in suffixes)
+    batches = ([("HMGET", queue.key(suffix), "timestamp", "opts", "deid")] for suffix in suffixes)
     referred: dict[bytes, KeyKind] = {}
     for job, (fields,) in zip(suffixes, ask_each(link, batches), strict=True):
         match fields:
@@ -78,18 +81,31 @@ def _of_jobs(link: Link, queue: Queue, suffixes: Sequence[bytes]) -> Iterator[by
                 yield job
                 others = [b"%s:%s" % (job, part.encode()) for part in layout.JOB_PARTS]
                 others += [b"de:" + name, b"dn:" + name] if isinstance(name, bytes) else []
-                referred |= {one: layout.as_job_key(one) or layout.classify(one) for one in others}
-    yield from _with_their_types(link, queue, referred)
+                referred |= {
+                    suffix: layout.as_job_key(suffix) or layout.classify(suffix)
+                    for suffix in others
+                }
+    yield from _with_expected_type(link, queue, referred)
 
 
 def _of_schedulers(link: Link, queue: Queue, suffixes: Sequence[bytes]) -> Iterator[bytes]:
-    hashes = [one for one in suffixes if one.startswith(layout.SCHEDULED)]
-    asked = [("ZSCORE", queue.key("repeat"), one.removeprefix(layout.SCHEDULED)) for one in hashes]
+    hashes = [suffix for suffix in suffixes if suffix.startswith(layout.SCHEDULED)]
+    commands = [
+        ("ZSCORE", queue.key("repeat"), suffix.removeprefix(layout.SCHEDULED)) for suffix in hashes
+    ]
     return (
-        one for one, due in zip(hashes, ask(link, asked), strict=True) if isinstance(due, bytes)
+        suffix
+        for suffix, due in zip(hashes, ask(link, commands), strict=True)
+        if isinstance(due, bytes)
     )
 
 
-def _with_their_types(link: Link, queue: Queue, kinds: Mapping[bytes, KeyKind]) -> Iterator[bytes]:
+def _with_expected_type(
+    link: Link, queue: Queue, kinds: Mapping[bytes, KeyKind]
+) -> Iterator[bytes]:
     types = ask(link, [("TYPE", queue.key(suffix)) for suffix in kinds])
-    return (one for one, found in zip(kinds, types, strict=True) if text(found) == kinds[one].type)
+    return (
+        suffix
+        for suffix, actual in zip(kinds, types, strict=True)
+        if text(actual) == kinds[suffix].type
+    )

@@ -30,58 +30,60 @@ class Case(Struct):
     details: Sequence[bytes | int | str] = ()
     keys: list[SavedKey] = field(default_factory=list)
     entries: list[tuple[str, str]] = field(default_factory=list)
-    """The keys of states, each with the score; empty in a list."""
+    """The job's state entries as (key suffix, score); the score is empty for a list."""
     undo_details: Sequence[bytes] = ()
 
 
 def leftovers(link: Link, queue: Queue, found: Sequence[Finding]) -> list[Case]:
-    """Return ids without a job, with their remnants and parts."""
+    """Return cases for ids without a complete job, with their partial hashes and other keys."""
     cases = with_keys(link, queue, found)
     return [case for case in cases if _REMNANT_FIELDS.issuperset(_field_names(case))]
 
 
 def with_keys(link: Link, queue: Queue, found: Sequence[Finding]) -> list[Case]:
-    """Return ids with their hashes and parts, and with the details that `deletion` gives."""
-    cases = [Case(one.name, one.stamp) for one in found]
+    """Return a case per finding, with the job's hash, logs and flow keys saved in it."""
+    cases = [Case(finding.name, finding.stamp) for finding in found]
     _add_keys(link, queue, "hash", [(case, case.name) for case in cases])
     for part, kind in layout.JOB_PARTS.items():
         _add_keys(
             link, queue, kind, [(case, b"%s:%s" % (case.name, part.encode())) for case in cases]
         )
     for case in cases:
-        own = to_text(case.name)
-        case.keys = [key for key in case.keys if key.suffix == own or _is_part(key)]
-        parts = [key.suffix.rpartition(":")[2] for key in case.keys if key.suffix != own]
+        job_id = to_text(case.name)
+        case.keys = [key for key in case.keys if key.suffix == job_id or _is_part(key)]
+        parts = [key.suffix.rpartition(":")[2] for key in case.keys if key.suffix != job_id]
         case.details = deletion(len(_field_names(case)), parts)
     return cases
 
 
 def deletion(fields: int, parts: Iterable[str]) -> list[bytes | int | str]:
-    """Return the details that tell fix.lua what was exported of an id, so may be deleted."""
+    """Return the fix.lua arguments that limit a deletion to the exported fields and keys."""
     return [fields, "".join(f":{part}" for part in parts)]
 
 
 def _field_names(case: Case) -> Sequence[str]:
-    own = to_text(case.name)
-    return next((key.values[::2] for key in case.keys if key.suffix == own), ())
+    job_id = to_text(case.name)
+    return next((key.values[::2] for key in case.keys if key.suffix == job_id), ())
 
 
 def _is_part(key: SavedKey) -> bool:
-    """Return whether a key named like a part of a job has the content of one."""
+    """Return whether a key named like a job's log or flow key also has such content."""
     members = key.values if key.type == "set" else key.values[::2]
-    return key.type == "list" or all(layout.may_be_job_key(to_bytes(one)) for one in members)
+    return key.type == "list" or all(layout.may_be_job_key(to_bytes(member)) for member in members)
 
 
 def expiring(link: Link, queue: Queue, found: Sequence[Finding]) -> set[bytes]:
-    """Return the ids of which a key has an expiry."""
-    ends = [b"", *(b":" + part.encode() for part in layout.JOB_PARTS)]
-    batches = ([("PTTL", queue.key(one.name + end)) for end in ends] for one in found)
+    """Return the ids that have a key with a TTL."""
+    suffixes = [b"", *(b":" + part.encode() for part in layout.JOB_PARTS)]
+    batches = (
+        [("PTTL", queue.key(finding.name + suffix)) for suffix in suffixes] for finding in found
+    )
     pairs = zip(found, ask_each(link, batches), strict=True)
-    return {one.name for one, lefts in pairs if any(map(_expiry, lefts))}
+    return {finding.name for finding, ttls in pairs if any(map(_expiry, ttls))}
 
 
 def whole_jobs(link: Link, queue: Queue, found: Sequence[Finding]) -> list[Case]:
-    """Return jobs key by key, which unlike the line of a job keeps their expiries."""
+    """Return cases that save jobs key by key. Unlike an ordinary job line, that keeps TTLs."""
     cases = with_keys(link, queue, found)
     _add_deduplication(link, queue, cases)
     return cases
@@ -96,7 +98,9 @@ def _add_keys(
     link: Link, queue: Queue, kind: RedisType, wanted: Sequence[tuple[Case, bytes]]
 ) -> None:
     types = ask(link, [("TYPE", queue.key(suffix)) for _case, suffix in wanted])
-    present = [one for one, found in zip(wanted, types, strict=True) if found == kind.encode()]
+    present = [
+        entry for entry, actual in zip(wanted, types, strict=True) if actual == kind.encode()
+    ]
     keys = [queue.key(suffix) for _case, suffix in present]
     expiries = [*map(_expiry, ask(link, [("PTTL", key) for key in keys]))]
     contents = reader.read_keys(link, kind, keys)
@@ -106,7 +110,7 @@ def _add_keys(
 
 
 def add_entries(link: Link, queue: Queue, cases: Sequence[Case], parts: Sequence[str]) -> None:
-    """Add the entries that the cases have in some sorted sets."""
+    """Record in each case its job's scores in the sorted sets `parts`."""
     names = [case.name for case in cases]
     replies = ask(link, [("ZMSCORE", queue.key(part), *names) for part in parts if names])
     for part, scores in zip(parts, replies, strict=False):
@@ -116,31 +120,34 @@ def add_entries(link: Link, queue: Queue, cases: Sequence[Case], parts: Sequence
 
 
 def listed_twice(link: Link, queue: Queue, found: Sequence[Finding]) -> list[Case]:
-    """Return jobs with all their entries."""
-    cases = [Case(one.name, one.stamp) for one in found]
+    """Return cases for jobs that are listed more than once, with their state entries."""
+    cases = [Case(finding.name, finding.stamp) for finding in found]
     add_entries(link, queue, cases, SCORED)
     for part in ("wait", "paused"):
         places = ask(link, [("LPOS", queue.key(part), case.name, "COUNT", 0) for case in cases])
-        for case, at in zip(cases, places, strict=True):
-            case.entries += [(part, "")] * (len(at) if isinstance(at, tuple) else 0)
+        for case, positions in zip(cases, places, strict=True):
+            case.entries += [(part, "")] * (len(positions) if isinstance(positions, tuple) else 0)
     return cases
 
 
 def parents(link: Link, queue: Queue, found: Sequence[Finding], *, fails: bool) -> Iterator[Case]:
-    """Yield stuck parents, each with children of the finding's kind; one with many, repeatedly."""
-    children: dict[bytes, list[bytes]] = {one.name: [] for one in found}
-    for one in flows.dead_ends(link, queue, [*children]):
-        if one.child and one.kind is found[0].kind:
-            children[one.parent].append(one.child)
-    cases = [Case(one.name, one.stamp) for one in found]
+    """Yield cases for stuck parents and the children that block them.
+
+    A parent with many such children gets several cases.
+    """
+    children: dict[bytes, list[bytes]] = {finding.name: [] for finding in found}
+    for dead_end in flows.dead_ends(link, queue, [*children]):
+        if dead_end.child and dead_end.kind is found[0].kind:
+            children[dead_end.parent].append(dead_end.child)
+    cases = [Case(finding.name, finding.stamp) for finding in found]
     add_entries(link, queue, cases, ["waiting-children"])
     if fails:
         _add_deduplication(link, queue, cases)
     for case in cases:
-        some = children[case.name][: 1 if fails else None]
-        if case.entries and (some or found[0].kind is Kind.NO_CHILDREN):
-            for start in range(0, len(some) or 1, CHILDREN_AT_ONCE):
-                batch = some[start : start + CHILDREN_AT_ONCE]
+        blocking = children[case.name][: 1 if fails else None]
+        if case.entries and (blocking or found[0].kind is Kind.NO_CHILDREN):
+            for start in range(0, len(blocking) or 1, CHILDREN_AT_ONCE):
+                batch = blocking[start : start + CHILDREN_AT_ONCE]
                 yield Case(case.name, case.stamp, batch, case.keys, case.entries, batch)
 
 
@@ -160,14 +167,16 @@ def _deduplication_key(name: bytes, job: bytes) -> SavedKey:
 def deduplication_keys(found: Sequence[Finding]) -> list[Case]:
     """Return stale deduplication keys; the stamp of each is its value."""
     return [
-        Case(one.name, one.stamp, (), [_deduplication_key(one.name, one.stamp)]) for one in found
+        Case(finding.name, finding.stamp, (), [_deduplication_key(finding.name, finding.stamp)])
+        for finding in found
     ]
 
 
 def dead_schedulers(link: Link, queue: Queue, found: Sequence[Finding]) -> list[Case]:
     """Return schedulers with their hashes, and the ids that their next jobs could have."""
     cases = [
-        Case(one.name, one.stamp, [*layout.next_job_ids(one.name, int(one.stamp))]) for one in found
+        Case(finding.name, finding.stamp, [*layout.next_job_ids(finding.name, int(finding.stamp))])
+        for finding in found
     ]
     _add_keys(link, queue, "hash", [(case, layout.SCHEDULED + case.name) for case in cases])
     add_entries(link, queue, cases, ["repeat"])
@@ -175,23 +184,23 @@ def dead_schedulers(link: Link, queue: Queue, found: Sequence[Finding]) -> list[
 
 
 def restarts(link: Link, queue: Queue, found: Sequence[Finding], now_ms: int) -> Iterator[Case]:
-    """Yield next jobs for dead schedulers: like their last jobs, or else from their templates."""
+    """Yield a new next job per dead scheduler, copied from its last job or else its template."""
     (version,) = ask(link, [("HGET", queue.key("meta"), "version")])
-    for one in found:
-        ids = [*layout.next_job_ids(one.name, int(one.stamp))]
-        keys = (queue.key(suffix) for suffix in (layout.SCHEDULED + one.name, *ids))
+    for finding in found:
+        ids = [*layout.next_job_ids(finding.name, int(finding.stamp))]
+        keys = (queue.key(suffix) for suffix in (layout.SCHEDULED + finding.name, *ids))
         stored, *jobs = map(_mapping, ask(link, [("HGETALL", key) for key in keys]))
-        scheduler = schedulers.Scheduler.of(one.name, int(one.stamp), stored)
+        scheduler = schedulers.Scheduler.of(finding.name, int(finding.stamp), stored)
         template = schedulers.template_job(scheduler, stored, text(version).partition("bullmq:")[2])
         existing = ((job, fields) for job, fields in zip(ids, jobs, strict=True) if fields)
-        last_id, like = next(existing, (ids[0], template))
+        last_id, model = next(existing, (ids[0], template))
         stem = last_id.rpartition(b":")[0]
-        new_ids = [b"%s:%d" % (stem, at) for at in islice(schedulers.restart_times(scheduler), 100)]
+        new_ids = [b"%s:%d" % (stem, ms) for ms in islice(schedulers.restart_times(scheduler), 100)]
         taken = ask(link, [("EXISTS", queue.key(job)) for job in new_ids])
         new_id = next((job for job, exists in zip(new_ids, taken, strict=True) if not exists), b"")
-        if new_id and (fields := schedulers.next_job(like, new_id, now_ms)):
+        if new_id and (fields := schedulers.next_job(model, new_id, now_ms)):
             details = [new_id, last_id, *chain(*fields.items())]
-            yield Case(one.name, one.stamp, details, undo_details=[new_id])
+            yield Case(finding.name, finding.stamp, details, undo_details=[new_id])
 
 
 def _mapping(reply: Reply) -> dict[bytes, bytes]:
@@ -200,8 +209,8 @@ def _mapping(reply: Reply) -> dict[bytes, bytes]:
 
 
 def displaced(link: Link, queue: Queue, found: Sequence[Finding]) -> list[Case]:
-    """Return jobs under another name, with the remnants that their hashes will replace."""
-    bases = {one.name: one.related + b":" for one in found}
+    """Return cases for hashes that `keyPrefix` misplaced, saving any partial hash they replace."""
+    bases = {finding.name: finding.related + b":" for finding in found}
     cases = leftovers(link, queue, found)
     for case in cases:
         case.stamp, _space, timestamp = case.stamp.rpartition(b" ")

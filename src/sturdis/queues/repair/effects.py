@@ -17,10 +17,15 @@ from sturdis.redis import queues
 
 
 def stuck_parents(checked: Checked, outcomes: Sequence[Outcome]) -> Iterator[Problem]:
-    """Yield the problems that the parents of those children have now, in any queue."""
-    for db in {one.step.problem.queue.db for one in outcomes if one.parents}:
+    """Yield the current problems of parents whose children the repair failed or deleted."""
+    for db in {outcome.step.problem.queue.db for outcome in outcomes if outcome.parents}:
         owners = layout.Owners(queue for queue in checked.known if queue.db == db)
-        keys = {key for one in outcomes if one.step.problem.queue.db == db for key in one.parents}
+        keys = {
+            key
+            for outcome in outcomes
+            if outcome.step.problem.queue.db == db
+            for key in outcome.parents
+        }
         parents: dict[Queue, list[bytes]] = defaultdict(list)
         for queue, job in filter(None, map(owners.locate, sorted(keys))):
             parents[queue].append(job)
@@ -32,12 +37,14 @@ def _problems(
     checked: Checked, queue: Queue, ids: Sequence[bytes], owners: layout.Owners
 ) -> Iterator[Problem]:
     link = checked.masters.link_of(queue)
-    one = CheckedQueue(link, checked.index, QueueSnapshot(queue))
+    checked_queue = CheckedQueue(link, checked.index, QueueSnapshot(queue))
     by_kind: dict[Kind, list[Finding]] = defaultdict(list)
     with queues.selected(link, queue.db):
         for start in range(0, len(ids), BATCH):
-            some = ids[start : start + BATCH]
-            for finding in check_links.inspect_parents(one, some, owners, is_sample=False):
+            batch = ids[start : start + BATCH]
+            for finding in check_links.inspect_parents(
+                checked_queue, batch, owners, is_sample=False
+            ):
                 by_kind[finding.kind].append(finding)
-    for found in by_kind.values():
-        yield to_problem(queue, found[:EXAMPLES], len(found))
+    for findings in by_kind.values():
+        yield to_problem(queue, findings[:EXAMPLES], len(findings))

@@ -16,7 +16,7 @@ Action = Literal[
 
 
 class Choices(Struct, frozen=True):
-    """The decisions that are the user's; empty: such problems are left as they are."""
+    """The user's choice for each kind of problem; an empty choice leaves that kind unfixed."""
 
     lost_jobs: Literal["", "requeue", "drop"] = ""
     stuck_parents: Literal["", "release", "fail"] = ""
@@ -36,7 +36,7 @@ class Step(NamedTuple):
 
     @property
     def description(self) -> str:
-        """What is done to each case, for people."""
+        """A short description of the fix, for display."""
         return _DESCRIPTIONS[self.action]
 
 
@@ -46,7 +46,7 @@ class Plan(NamedTuple):
     steps: tuple[Step, ...]
     left: tuple[Problem, ...]
     stuck: tuple[Problem, ...] = ()
-    """Parents of the jobs that it has failed or deleted; known only afterwards."""
+    """Parents left stuck because the repair failed or deleted a child; filled in afterwards."""
 
 
 _DESCRIPTIONS: Mapping[Action, str] = {
@@ -71,10 +71,10 @@ _OPAQUE = (Kind.JOB_GROUPED, Kind.JOB_DISPLACED, Kind.JOB_CONFLICT, Kind.JOB_SHA
 
 
 def plan(problems: Iterable[Problem], choices: Choices, partial: Container[Queue] = ()) -> Plan:
-    """Return the fixes for some problems; none in `partial` queues, whose states are not known."""
+    """Plan the fixes. Queues in `partial` get none, since their states were not fully read."""
     parents = choices.stuck_parents or None
-    # In this order: the counter protects what follows, and a parent takes the result of a finished
-    # child before that is deleted.
+    # Order matters. The counter is raised first, so that new jobs cannot reuse a repaired id. A
+    # parent collects a finished child's result before that child is deleted.
     actions: Mapping[Kind, Action | None] = {
         Kind.COUNTER_BEHIND: "raise",
         Kind.JOB_DISPLACED: choices.displaced_jobs or None,
@@ -100,7 +100,7 @@ def plan(problems: Iterable[Problem], choices: Choices, partial: Container[Queue
         Kind.QUEUE_ABANDONED: "delete" if choices.abandoned else None,
     }
     problems = [*problems]
-    opaque = {one.queue for one in problems if one.kind in _OPAQUE}
+    opaque = {problem.queue for problem in problems if problem.kind in _OPAQUE}
     steps, left = [], []
     for problem in problems:
         action = actions.get(problem.kind)

@@ -28,22 +28,22 @@ from sturdis.redis.client import Link, ask
 from sturdis.replies import count
 
 SAVED_AT_ONCE = 100
-"""Cases that share one write to the disk."""
+"""Fixes that are exported per fsync."""
 
 AT_ONCE = 12
-"""Cases, or children, that one run of the script takes: other clients wait about 2 ms."""
+"""Fixes, or children of a parent, per script call. It blocks other clients for about 2 ms."""
 
 COMPARISONS = 100_000
-"""Most list entries that one run searches, unless a single case needs more."""
+"""Maximum list entries searched per script call, unless a single fix needs more."""
 
 SLACK = 200
-"""Jobs that workers may take between our look at a list and the script."""
+"""Margin around a job's list offset, since workers shift the list after it is read."""
 
 UNLISTED = (Kind.JOB_LOST, Kind.FAILED_ORPHAN, Kind.FINISHED_ORPHAN, Kind.UNPROVEN)
-"""Kinds with whole jobs in no state."""
+"""Kinds of problems in which a complete job hash may be in no state."""
 
 REPEATED = ("collect", "fail", "release", "unlist")
-"""Actions that may have several cases of one name, such as a parent with many children."""
+"""Actions that may need several fixes for one id, as for a parent with many children."""
 
 
 class Outcome(Struct):
@@ -52,13 +52,13 @@ class Outcome(Struct):
     step: Step
     fixed: int = 0
     export: Path | None = None
-    """The whole export of a deleted queue."""
+    """The file to which a deleted queue was exported."""
     parents: set[bytes] = field(default_factory=set)
-    """The keys of the parents of jobs that it was to fail or delete."""
+    """The parent keys of the jobs that this step tried to fail or delete."""
 
     @property
     def skipped(self) -> int:
-        """Cases that had changed, or that the fix does not apply to."""
+        """Number of findings not fixed: the data had changed, or the fix did not apply."""
         return max(0, self.step.problem.count - self.fixed)
 
 
@@ -73,7 +73,7 @@ def repair(
     """Carry out a plan.
 
     Args:
-        checked: The complete check that the plan was made of.
+        checked: The complete check on which the plan is based.
         plan: What to fix.
         export: Where each change is saved first.
         release: The major release of BullMQ, if the user names it.
@@ -93,30 +93,31 @@ def repair(
         if step.action == "delete":
             outcome.export = repair_abandoned.export_path(export.path, len(outcomes))
             outcome.fixed = repair_abandoned.delete(checked, queue, outcome.export)
-            done(sum(one.fixed for one in outcomes))
+            done(sum(result.fixed for result in outcomes))
             continue
         with queues.selected(link, queue.db):
             is_queue = bool(queues.look(link, [queue]))
-            known = releases.release_of(link, queue, release) if is_queue else release or 0
-            fixer = _Fixer(link, checked, step, export, known, now_ms, ledger)
+            major = releases.release_of(link, queue, release) if is_queue else release or 0
+            fixer = _Fixer(link, checked, step, export, major, now_ms, ledger)
             for fixed in fixer.run(outcome.parents):
                 outcome.fixed += fixed
-                done(sum(one.fixed for one in outcomes))
+                done(sum(result.fixed for result in outcomes))
     ledger.close()
     return outcomes
 
 
 def cases_per_script(link: Link, queue: Queue) -> int:
-    """Return how many cases may each search the wait list in one run of a script."""
+    """Return how many fixes fit into one script call, if each has to search the queue's lists."""
     lengths = ask(link, [("LLEN", queue.key(part)) for part in LISTS.values()])
     return max(1, min(AT_ONCE, COMPARISONS // max(1, sum(map(count, lengths)))))
 
 
 class _Ledger:
-    """Tells the export which saved fixes were not made, so that an undo skips them.
+    """Records in the export which saved fixes were not applied, so that an undo skips them.
 
-    That goes by name, and would hide a fix of the same name that was made; so where names repeat,
-    it waits for the end. After an error nothing is told, and the undo looks at what is there.
+    The record is by id, and would also hide an applied fix with the same id. So for actions that
+    repeat ids, it is written at the end. After an error it is not written, and the undo goes by the
+    server's data.
     """
 
     def __init__(self, export: Export) -> None:
@@ -154,7 +155,7 @@ class _Fixer(Struct, frozen=True):
         problem, action = self.step
         findings = self.checked.findings(problem)
         if action == "raise":
-            highest = max(int(one.name) for one in findings)
+            highest = max(int(finding.name) for finding in findings)
             case = Case(b"%d" % highest, b"", [highest + SPARE_IDS])
             yield problem.count if self._apply([case]) else 0
             return
@@ -163,38 +164,40 @@ class _Fixer(Struct, frozen=True):
                 yield from self._unlist_from(part)
         size = cases_per_script(self.link, self.queue) if action == "single" else SAVED_AT_ONCE
         lists = ListWatch(self.link, [self.queue.key(part) for part in LISTS.values()], self)
-        while found := [*islice(findings, size)]:
+        while batch := [*islice(findings, size)]:
             if problem.kind in UNLISTED:
                 listed = lists.seen()
-                found = [one for one in found if one.name not in listed]
+                batch = [finding for finding in batch if finding.name not in listed]
             if action == "fail" or (action == "drop" and problem.kind is Kind.JOB_LOST):
-                asked = [("HGET", self.queue.key(one.name), "parentKey") for one in found]
-                parents.update(key for key in ask(self.link, asked) if isinstance(key, bytes))
-            if found and action == "drop":
-                yield self._drop(found)
+                commands = [
+                    ("HGET", self.queue.key(finding.name), "parentKey") for finding in batch
+                ]
+                parents.update(key for key in ask(self.link, commands) if isinstance(key, bytes))
+            if batch and action == "drop":
+                yield self._drop(batch)
             else:
-                yield len(self._save_and_apply(self._cases(found)))
+                yield len(self._save_and_apply(self._cases(batch)))
 
-    def _cases(self, found: Sequence[Finding]) -> Sequence[Case]:
+    def _cases(self, findings: Sequence[Finding]) -> Sequence[Case]:
         link, queue, action = self.link, self.queue, self.step.action
         cases: Iterable[Case]
         match action:
             case "unlist":
-                cases = self._in_sorted_sets(repair_cases.leftovers(link, queue, found))
+                cases = self._in_sorted_sets(repair_cases.leftovers(link, queue, findings))
             case "single":
-                cases = repair_cases.listed_twice(link, queue, found)
+                cases = repair_cases.listed_twice(link, queue, findings)
             case "collect" | "release" | "fail":
-                cases = repair_cases.parents(link, queue, found, fails=action == "fail")
+                cases = repair_cases.parents(link, queue, findings, fails=action == "fail")
             case "forget":
-                cases = repair_cases.deduplication_keys(found)
+                cases = repair_cases.deduplication_keys(findings)
             case "unschedule":
-                cases = repair_cases.dead_schedulers(link, queue, found)
+                cases = repair_cases.dead_schedulers(link, queue, findings)
             case "restart":
-                cases = repair_cases.restarts(link, queue, found, self.now_ms)
+                cases = repair_cases.restarts(link, queue, findings, self.now_ms)
             case "move":
-                cases = repair_cases.displaced(link, queue, found)
+                cases = repair_cases.displaced(link, queue, findings)
             case _:
-                cases = (Case(one.name, one.stamp) for one in found)
+                cases = (Case(finding.name, finding.stamp) for finding in findings)
         return [*cases]
 
     def _in_sorted_sets(self, cases: Sequence[Case]) -> Iterator[Case]:
@@ -212,10 +215,12 @@ class _Fixer(Struct, frozen=True):
         cursor = ListCursor(self.link, self.queue.key(part))
         while not cursor.is_at_end:
             offsets = cursor.read(self, AT_ONCE)
-            found = [
-                one for job in offsets if (one := self.checked.finding(self.step.problem, job))
+            findings = [
+                finding
+                for job in offsets
+                if (finding := self.checked.finding(self.step.problem, job))
             ]
-            cases = repair_cases.leftovers(self.link, self.queue, found)
+            cases = repair_cases.leftovers(self.link, self.queue, findings)
             for case in cases:
                 window = max(0, min(offsets.values()) - SLACK), max(offsets.values()) + SLACK
                 case.details, case.entries = [*case.details, part, *window], [(part, "")]
@@ -223,24 +228,31 @@ class _Fixer(Struct, frozen=True):
             cursor.advance(fixed)
             yield len(fixed)
 
-    def _drop(self, found: Sequence[Finding]) -> int:
-        """Delete jobs and leftovers. What has got an expiry since the check is no leak any more."""
+    def _drop(self, findings: Sequence[Finding]) -> int:
+        """Delete jobs and leftover keys.
+
+        A leak that has gained a TTL since the check is skipped.
+        """
         link, queue = self.link, self.queue
-        expiring = repair_cases.expiring(link, queue, found)
-        lasting = [one for one in found if one.name not in expiring]
-        partial = [one for one in lasting if one.stamp.startswith(b"|")]  # it has no timestamp
+        expiring = repair_cases.expiring(link, queue, findings)
+        persistent = [finding for finding in findings if finding.name not in expiring]
+        partial = [
+            finding for finding in persistent if finding.stamp.startswith(b"|")
+        ]  # it has no timestamp
         cases = repair_cases.leftovers(link, queue, partial)
         if self.step.problem.kind not in (*LEAKS, Kind.UNPROVEN):
-            cases += repair_cases.whole_jobs(link, queue, [f for f in found if f.name in expiring])
-        whole = [one for one in lasting if not one.stamp.startswith(b"|")]
+            cases += repair_cases.whole_jobs(
+                link, queue, [finding for finding in findings if finding.name in expiring]
+            )
+        whole = [finding for finding in persistent if not finding.stamp.startswith(b"|")]
         return len(self._save_and_apply(cases)) + (self._drop_jobs(whole) if whole else 0)
 
-    def _drop_jobs(self, found: Sequence[Finding]) -> int:
-        """Save whole jobs as any export has them, and delete them."""
-        stamps, cases = {one.name: one.stamp for one in found}, []
-        for read in reader.read(self.link, self.queue, dict.fromkeys(stamps, b"")):
-            self.export.save(self.queue, ORPHANED, read, self.release)
-            for job in read:
+    def _drop_jobs(self, findings: Sequence[Finding]) -> int:
+        """Export complete jobs as ordinary job lines, and delete them."""
+        stamps, cases = {finding.name: finding.stamp for finding in findings}, []
+        for jobs in reader.read(self.link, self.queue, dict.fromkeys(stamps, b"")):
+            self.export.save(self.queue, ORPHANED, jobs, self.release)
+            for job in jobs:
                 details = repair_cases.deletion(len(job.fields), JOB_PARTS.keys() & job.more.keys())
                 cases.append(Case(job.id, stamps[job.id], details))
         self.export.sync()
@@ -272,11 +284,13 @@ class _Fixer(Struct, frozen=True):
     def _apply(self, cases: Sequence[Case]) -> set[bytes]:
         """Run the script, and return the names of the cases that it has fixed."""
         fixed: set[bytes] = set()
-        for some in _batches(cases):
-            arguments = chain(*((c.name, c.stamp, len(c.details), *c.details) for c in some))
+        for batch in _batches(cases):
+            arguments = chain(
+                *((case.name, case.stamp, len(case.details), *case.details) for case in batch)
+            )
             task = (self.step.action, self.now_ms, *arguments)
             applied = scripts.run_cases(self.link, "repair", self.queue, self.release, *task)
-            fixed.update(case.name for case, done in zip(some, applied, strict=True) if done)
+            fixed.update(case.name for case, done in zip(batch, applied, strict=True) if done)
         return fixed
 
 

@@ -27,25 +27,27 @@ def undo(
     Args:
         fixes: The fixes.
         targets: Where their queues are.
-        failed: Gets a line for people about each fix that could not be undone, or only in part.
+        failed: Collects a message for each fix that could not be fully undone.
 
     Raises:
         TargetError: `target.not_allowed`: the server refused it.
     """
     undone = 0
-    for (queue, action), same in groupby(fixes, key=lambda fix: (queue_of(fix), fix.action)):
-        to = targets[queue]
-        with queues.selected(to.link, to.queue.db), to.link.patient(REPLY_SECONDS):
+    for (queue, action), group in groupby(fixes, key=lambda fix: (queue_of(fix), fix.action)):
+        target = targets[queue]
+        with queues.selected(target.link, target.queue.db), target.link.patient(REPLY_SECONDS):
             is_large = action in ("drop", "release", "collect")  # logs or children
-            size = 5 if is_large else cases_per_script(to.link, to.queue)
-            while some := [*islice(same, size)]:
-                task = (action, *chain(*map(_arguments, some)))
-                flags = iter(scripts.run_cases(to.link, "undo", to.queue, to.release, *task))
-                for fix, has_written, is_whole in zip(some, flags, flags, strict=True):
+            size = 5 if is_large else cases_per_script(target.link, target.queue)
+            while batch := [*islice(group, size)]:
+                task = (action, *chain(*map(_arguments, batch)))
+                flags = iter(
+                    scripts.run_cases(target.link, "undo", target.queue, target.release, *task)
+                )
+                for fix, has_written, is_whole in zip(batch, flags, flags, strict=True):
                     undone += has_written and is_whole
                     if not is_whole and failed is not None:
                         why = _WHY_NOT.get(action, "the job has run since, or is gone")
-                        failed.append(f"{action} of {escaped(fix.id)} in {to.queue}: {why}")
+                        failed.append(f"{action} of {escaped(fix.id)} in {target.queue}: {why}")
     return undone
 
 
