@@ -25,22 +25,22 @@ RETRY_SECONDS = 0.5
 """Longest pause between two attempts to reconnect. BullMQ's own grows to 20 s."""
 
 CONNECT_SECONDS = 2
-"""Longest wait for a connection: a pod that has moved does not refuse at its old address."""
+"""Connect timeout. The old address of a pod that has moved drops packets instead of refusing."""
 
 SILENT_SECONDS = 15
-"""Longest wait for a reply: docs/decisions/clients.md#silent-connections."""
+"""Socket timeout for a reply: docs/decisions/clients.md#silent-connections."""
 
 SCRIPT_MARGIN = 5
-"""Seconds by which clients wait longer than the longest script that the sentinels allow."""
+"""Seconds that the socket timeout adds to the longest script that the sentinels tolerate."""
 
 COMPLETED_KEPT = 1_000
-"""Completed jobs that a queue keeps."""
+"""The `removeOnComplete` count in the generated code."""
 
 FAILED_KEPT_DAYS = 30
-"""Failed jobs are work that someone may still want: they are kept by their age."""
+"""The `removeOnFail` age in the generated code. Someone may still want to retry a failed job."""
 
 USERNAME_VARIABLE = "REDIS_USERNAME"
-"""Variable that the code reads the user from, if the word in the address may be a password."""
+"""The generated code reads the user name from this variable if it might really be a password."""
 
 
 class Login(Struct, frozen=True):
@@ -49,24 +49,24 @@ class Login(Struct, frozen=True):
     address: Address
     needs_password: bool = False
     secret: str = ""
-    """The Secret with the password, for a server in a cluster."""
+    """The Kubernetes Secret with the password; empty outside Kubernetes."""
     secret_key: str = ""
     sentinels: Sentinels | None = None
-    """Who names the server; `address` is then the one that they name now."""
+    """The sentinels, if any. `address` is then their current master."""
     open_sentinels: bool = False
     """Whether the sentinels were seen to need no login, whatever the master needs."""
     cluster: tuple[Address, ...] = ()
-    """Nodes to start from, if the server is a Redis Cluster."""
+    """Seed nodes, if the server is a Redis Cluster."""
     notes: tuple[str, ...] = ()
     """Warnings for the user, such as what could not be seen of the server."""
     is_assumed: bool = False
-    """Whether the server did not say what it is, and is taken for a single one."""
+    """Whether the topology could not be determined, so that a single server is assumed."""
     longest_script: int = 0
     """Seconds for which the deployment's sentinels let a master be busy; 0: none, or not known."""
 
     @property
     def silent_seconds(self) -> int:
-        """The longest wait for a reply. A client that gives up on a script sends it again."""
+        """The socket timeout. It must outlast a script, or the client would send it again."""
         return max(SILENT_SECONDS, self.longest_script + SCRIPT_MARGIN)
 
     @property
@@ -143,7 +143,7 @@ BY_SENTINELS = {
     "left": "no longer master, or no replica follows it yet: reconnect, and send it again",
     "is_left": "/READONLY|NOREPLICAS/.test(error.message)",
 }
-"""The same for a server that sentinels name: docs/workers.md#sentinel."""
+"""Parts of `TYPESCRIPT` for a master behind Sentinel: docs/workers.md#sentinel."""
 
 PYTHON = """\
 from bullmq import Queue, Worker
@@ -223,12 +223,12 @@ class MasterConnection({base}):
         await super().send_packed_command(*command, **options)
 
 """
-"""Python's part for a server that sentinels name: docs/workers.md#sentinel."""
+"""The connection class that `PYTHON` needs with Sentinel: docs/workers.md#sentinel."""
 
 
 def typescript(login: Login) -> str:
     """Return the connection for BullMQ 5 and 6 with ioredis: strict TypeScript and an ES module."""
-    figures = {
+    limits = {
         "retry": round(1000 * RETRY_SECONDS),
         "connect": 1000 * CONNECT_SECONDS,
         "silent": 1000 * login.silent_seconds,
@@ -239,23 +239,23 @@ def typescript(login: Login) -> str:
     tls = login.address.tls or NO_FILES
     reads_files = bool(tls.ca or tls.cert)
     head = "import { readFileSync } from 'node:fs';\n" if reads_files else ""
-    options = _place(login, _single) | credentials
+    options = _endpoint_options(login, _js_string) | credentials
     if login.address.family is not None:
         options["family"] = str(login.address.family)
     if login.address.tls:
         options["tls"] = _node_tls(login.address.tls)
     if login.cluster:
         return head + CLUSTER_TYPESCRIPT.format(
-            **figures,
+            **limits,
             releases=DIRECTLY["releases"],
-            nodes="\n".join(f"  {_node_endpoint(at)}," for at in login.cluster),
+            nodes="\n".join(f"  {_node_endpoint(node)}," for node in login.cluster),
             lookup=KEEP_HOST_NAMES if login.address.tls else "",
             login="".join(f"\n    {name}: {value}," for name, value in options.items()),
         )
     if login.sentinels:
-        options = _by_sentinels(login.sentinels, login, credentials) | options
+        options = _node_sentinel_options(login.sentinels, login, credentials) | options
     return head + TYPESCRIPT.format(
-        **figures,
+        **limits,
         **BY_SENTINELS if login.sentinels else DIRECTLY,
         place="\n".join(f"  {name}: {value}," for name, value in options.items()),
     )
@@ -272,15 +272,15 @@ def commonjs(login: Login) -> str:
     return imports.sub(r"const \1 = require(\2);", javascript(login))
 
 
-def _node_endpoint(at: Address) -> str:
-    return f"{{ host: {_single(at.host)}, port: {at.port} }}"
+def _node_endpoint(address: Address) -> str:
+    return f"{{ host: {_js_string(address.host)}, port: {address.port} }}"
 
 
 def _node_credentials(login: Login) -> dict[str, str]:
     options = {}
     if user := login.address.username:
         is_secret = login.address.lone_user
-        options["username"] = f"process.env.{USERNAME_VARIABLE}" if is_secret else _single(user)
+        options["username"] = f"process.env.{USERNAME_VARIABLE}" if is_secret else _js_string(user)
     if login.needs_password:
         options["password"] = f"process.env.{APPLICATION_PASSWORD_VARIABLE}"
     return options
@@ -288,30 +288,32 @@ def _node_credentials(login: Login) -> dict[str, str]:
 
 def _node_tls(tls: Tls) -> str:
     files = {"ca": tls.ca, "cert": tls.cert, "key": tls.key or tls.cert}
-    options = [f"{name}: readFileSync({_single(file)})" for name, file in files.items() if file]
+    options = [f"{name}: readFileSync({_js_string(file)})" for name, file in files.items() if file]
     if tls.server_name:
-        options.append(f"servername: {_single(tls.server_name)}")
+        options.append(f"servername: {_js_string(tls.server_name)}")
     if tls.insecure:
         options.append("rejectUnauthorized: false")
     return f"{{ {', '.join(options)} }}" if options else "{}"
 
 
-def _by_sentinels(
+def _node_sentinel_options(
     sentinels: Sentinels, login: Login, credentials: dict[str, str]
 ) -> dict[str, str]:
     """Return the options of ioredis that name the sentinels, as code."""
-    listed = "".join(f"    {_node_endpoint(at)},\n" for at in sentinels.addresses)
-    options = {"sentinels": f"[\n{listed}  ]", "name": _single(sentinels.master_name)}
+    listed = "".join(f"    {_node_endpoint(node)},\n" for node in sentinels.addresses)
+    options = {"sentinels": f"[\n{listed}  ]", "name": _js_string(sentinels.master_name)}
     if not login.open_sentinels:
         options |= {f"sentinel{name.title()}": value for name, value in credentials.items()}
     if login.address.tls:
         options |= {"enableTLSForSentinelMode": "true", "sentinelTLS": _node_tls(login.address.tls)}
-    longest = round(1000 * RETRY_SECONDS)
-    return options | {"sentinelRetryStrategy": f"(times = 1) => Math.min(times * 50, {longest})"}
+    max_delay_ms = round(1000 * RETRY_SECONDS)
+    return options | {
+        "sentinelRetryStrategy": f"(times = 1) => Math.min(times * 50, {max_delay_ms})"
+    }
 
 
 ERRORS = ("BusyLoadingError", "ConnectionError", "TimeoutError")
-"""After which redis-py repeats a command. With ReadOnlyError it does so at the same address, which
+"""Errors that redis-py retries. It would retry ReadOnlyError at the same address, which
 is wrong after a failover by sentinels: docs/workers.md#sentinel."""
 
 OF_PYTHON = {"path": "unix_socket_path"}
@@ -320,23 +322,30 @@ OF_PYTHON = {"path": "unix_socket_path"}
 
 def python(login: Login) -> str:
     """Return the connection for the Python BullMQ 3."""
-    figures = {
+    limits = {
         "retry": RETRY_SECONDS,
         "connect": CONNECT_SECONDS,
         "silent": login.silent_seconds,
         "completed": COMPLETED_KEPT,
         "failed": FAILED_KEPT_DAYS,
     }
-    options = _place(login, _double) | _python_credentials(login) | _python_tls(login.address.tls)
+    options = (
+        _endpoint_options(login, _py_string)
+        | _python_credentials(login)
+        | _python_tls(login.address.tls)
+    )
     if login.sentinels:
         options.pop("ssl", None)  # the class of the connection decides that
     lines = [f"        {OF_PYTHON.get(name, name)}={value}," for name, value in options.items()]
     if login.cluster:
-        nodes = (f"            ClusterNode({_double(at.host)}, {at.port})," for at in login.cluster)
-        own = "".join(f"\n{line}" for line in lines)
-        code = CLUSTER_PYTHON.format(**figures, nodes="\n".join(nodes), login=own)
+        nodes = (
+            f"            ClusterNode({_py_string(node.host)}, {node.port}),"
+            for node in login.cluster
+        )
+        login_lines = "".join(f"\n{line}" for line in lines)
+        code = CLUSTER_PYTHON.format(**limits, nodes="\n".join(nodes), login=login_lines)
     else:
-        code = PYTHON.format(**figures, **_python_client(login), place="\n".join(lines))
+        code = PYTHON.format(**limits, **_python_client(login), place="\n".join(lines))
     return f"import os\n\n{code}" if "os.environ" in code else code
 
 
@@ -364,7 +373,7 @@ def _python_credentials(login: Login) -> dict[str, str]:
     options = {}
     if user := login.address.username:
         variable = f'os.environ.get("{USERNAME_VARIABLE}")'
-        options["username"] = variable if login.address.lone_user else _double(user)
+        options["username"] = variable if login.address.lone_user else _py_string(user)
     if login.needs_password:
         options["password"] = f'os.environ["{APPLICATION_PASSWORD_VARIABLE}"]'
     return options
@@ -374,7 +383,7 @@ def _python_tls(tls: Tls | None) -> dict[str, str]:
     if tls is None:
         return {}
     files = {"ssl_ca_certs": tls.ca, "ssl_certfile": tls.cert, "ssl_keyfile": tls.key}
-    options = {"ssl": "True"} | {name: _double(file) for name, file in files.items() if file}
+    options = {"ssl": "True"} | {name: _py_string(file) for name, file in files.items() if file}
     if tls.insecure:
         options["ssl_cert_reqs"] = '"none"'
     if tls.insecure or tls.server_name:  # redis-py can only compare the host's name
@@ -383,8 +392,10 @@ def _python_tls(tls: Tls | None) -> dict[str, str]:
 
 
 def _sentinels_in_python(sentinels: Sentinels, login: Login) -> str:
-    """Return how the client is made, up to its own options."""
-    listed = "".join(f"        ({_double(at.host)}, {at.port}),\n" for at in sentinels.addresses)
+    """Return the Python code that creates a Sentinel client, up to the connection options."""
+    listed = "".join(
+        f"        ({_py_string(node.host)}, {node.port}),\n" for node in sentinels.addresses
+    )
     settings = {} if login.open_sentinels else _python_credentials(login)
     settings |= _python_tls(login.address.tls) | {"socket_timeout": str(CONNECT_SECONDS)}
     options = ", ".join(f'"{name}": {value}' for name, value in settings.items())
@@ -393,20 +404,20 @@ def _sentinels_in_python(sentinels: Sentinels, login: Login) -> str:
 {listed}    ]
     settings = {{{options}}}
     return Sentinel(sentinels, sentinel_kwargs=settings).master_for(
-        {_double(sentinels.master_name)},
+        {_py_string(sentinels.master_name)},
         connection_class=MasterConnection,"""
 
 
-def _place(login: Login, quoted: Callable[[str], str]) -> dict[str, str]:
+def _endpoint_options(login: Login, quoted: Callable[[str], str]) -> dict[str, str]:
     """Return the options of ioredis that name one server and its database, as code."""
-    at = login.address
+    address = login.address
     if login.sentinels or login.cluster:
-        place = {}
-    elif at.path:
-        place = {"path": quoted(at.path)}
+        endpoint = {}
+    elif address.path:
+        endpoint = {"path": quoted(address.path)}
     else:
-        place = {"host": quoted(at.host), "port": str(at.port)}
-    return place | ({"db": str(at.db)} if at.db else {})
+        endpoint = {"host": quoted(address.host), "port": str(address.port)}
+    return endpoint | ({"db": str(address.db)} if address.db else {})
 
 
 def variables(login: Login) -> str:
@@ -423,12 +434,12 @@ def variables(login: Login) -> str:
                 f'{APPLICATION_PASSWORD_VARIABLE}="$(cat FILE)"    # FILE has the password'
             )
         return "\n".join(lines) + "\n"
-    place = {URL_VARIABLE: str(login.address)}
+    endpoint = {URL_VARIABLE: str(login.address)}
     if login.sentinels:
-        place = {SENTINELS_VARIABLE: str(login.sentinels)}
-        place[MASTER_NAME_VARIABLE] = login.sentinels.master_name
+        endpoint = {SENTINELS_VARIABLE: str(login.sentinels)}
+        endpoint[MASTER_NAME_VARIABLE] = login.sentinels.master_name
     entries = "".join(
-        f"  - name: {name}\n    value: {_double(text)}\n" for name, text in place.items()
+        f"  - name: {name}\n    value: {_py_string(text)}\n" for name, text in endpoint.items()
     )
     return f"""\
 env:
@@ -438,11 +449,11 @@ env:
 """
 
 
-def _double(text: str) -> str:
-    """Return a text as a literal of Python."""
+def _py_string(text: str) -> str:
+    """Return text as a Python string literal."""
     return json.dumps(text, ensure_ascii=False)
 
 
-def _single(text: str) -> str:
-    """Return a text as a literal of TypeScript."""
-    return "'" + _double(text)[1:-1].replace("'", "\\'") + "'"
+def _js_string(text: str) -> str:
+    """Return text as a single-quoted JavaScript string literal."""
+    return "'" + _py_string(text)[1:-1].replace("'", "\\'") + "'"

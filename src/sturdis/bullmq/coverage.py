@@ -26,9 +26,9 @@ class Coverage(Struct, frozen=True):
     nodes_searched: int = 1
     """Nodes that answered throughout."""
     unread: int = 0
-    """Possible queues that were found but not read, for lack of time or of rights."""
+    """Number of candidate queues that were not read, for lack of time or permission."""
     failures: tuple[str, ...] = ()
-    """Why a node or database could not be searched, for people."""
+    """A message for each node or database that could not be searched."""
     has_unlisted_nodes: bool = False
     """Whether a part of a cluster is missing that `nodes` cannot count; `failures` says which."""
 
@@ -44,7 +44,7 @@ class Coverage(Struct, frozen=True):
 
     @property
     def gaps(self) -> tuple[str, ...]:
-        """What was left out, for people."""
+        """Descriptions of whatever the search did not cover."""
         masters = f"only {self.nodes_searched} of {self.nodes} masters were searched"
         keys = f"only {self.keys_searched:,} of {self.keys:,} keys were searched"
         names = (
@@ -87,20 +87,21 @@ WHOLE = Coverage()
 def of_nodes(
     searched: Sequence[Coverage], failures: Sequence[str] = (), *, unlisted: int = 0
 ) -> Coverage:
-    """Return the sum of the searches of single nodes.
+    """Combine the coverage of a cluster's nodes.
 
-    Each failure stands for one more node, except for `unlisted` of them.
+    Each failure counts as one unsearched node, except for `unlisted` of them, which describe parts
+    of the cluster whose nodes are unknown.
     """
-    databases = max(one.databases for one in searched)
-    unfinished = max(one.databases - one.databases_searched for one in searched)
+    databases = max(node.databases for node in searched)
+    unfinished = max(node.databases - node.databases_searched for node in searched)
     return Coverage(
-        keys=sum(one.keys for one in searched),
-        keys_searched=sum(one.keys_searched for one in searched),
+        keys=sum(node.keys for node in searched),
+        keys_searched=sum(node.keys_searched for node in searched),
         databases=databases,
         databases_searched=databases - unfinished,
         nodes=len(searched) + len(failures) - unlisted,
         nodes_searched=len(searched),
-        unread=sum(one.unread for one in searched),
-        failures=(*(failure for one in searched for failure in one.failures), *failures),
+        unread=sum(node.unread for node in searched),
+        failures=(*(failure for node in searched for failure in node.failures), *failures),
         has_unlisted_nodes=unlisted > 0,
     )

@@ -12,12 +12,12 @@ KNOWN = (3, 4, 5, 6)
 """Major releases whose scripts were compared with ours."""
 
 FIRST_TO_TELL = {3: 16, 4: 18, 5: 21}
-"""By major release, the first minor release for Node that writes its version. An earlier version in
+"""Per major release, the first minor release for Node that records its version. A lower one in
 a queue is therefore that of a port."""
 
 
 class Traces(Struct, frozen=True):
-    """What scripts have left in the keys of a queue."""
+    """Keys and fields that reveal which major release of BullMQ has worked on a queue."""
 
     has_marker: bool = False
     """The sorted set `marker`, since 5."""
@@ -26,9 +26,9 @@ class Traces(Struct, frozen=True):
     has_priority_counter: bool = False
     """The string `pc`, since 4."""
     has_short_fields: bool = False
-    """A job that finished last has `atm`, since 5."""
+    """A most recently finished job has the field `atm`, since 5."""
     has_long_fields: bool = False
-    """A job that finished last has `attemptsMade`, until 4."""
+    """A most recently finished job has the field `attemptsMade`, until 4."""
     has_paused_list: bool = False
     """Jobs are in `paused`, until 5."""
     waits_while_paused: bool = False
@@ -36,7 +36,7 @@ class Traces(Struct, frozen=True):
 
 
 def major_of(version: str) -> int:
-    """Return the major release in a version that BullMQ for Node may have written; else 0."""
+    """Return the major release of a version; 0 if BullMQ for Node cannot have written it."""
     major, minor, *_patch = (*version.split("."), "")
     if not major.isdecimal() or int(major) < KNOWN[0]:
         return 0
@@ -50,10 +50,10 @@ def possible_releases(version: str, traces: Traces) -> tuple[int, ...]:
         version: What follows `bullmq:` in the queue's `meta`.
         traces: What its keys show.
     """
-    told = major_of(version)
-    is_overruled = told in {3, 4} and traces.has_short_fields and not traces.has_long_fields
-    if told and not is_overruled:
-        return (told,)
+    recorded = major_of(version)
+    is_overruled = recorded in {3, 4} and traces.has_short_fields and not traces.has_long_fields
+    if recorded and not is_overruled:
+        return (recorded,)
     signs = (
         (traces.has_long_fields, {3, 4}),
         (traces.has_short_fields or traces.has_marker, {5, 6}),
@@ -67,12 +67,12 @@ def possible_releases(version: str, traces: Traces) -> tuple[int, ...]:
 
 
 def for_jobs(possible: Sequence[int], *, is_paused: bool) -> int:
-    """Return the release whose way of changing jobs suits all that are possible; 0: none does."""
+    """Return a release that changes jobs as all `possible` ones do; 0 if they differ."""
     if len(possible) == 1:
         return possible[0]
     return 6 if tuple(possible) == (5, 6) and not is_paused else 0
 
 
 def for_pausing(possible: Sequence[int]) -> int:
-    """Return the release whose way of pausing suits all that are possible; 0: none does."""
+    """Return a release that pauses queues as all `possible` ones do; 0 if they differ."""
     return possible[0] if len(possible) == 1 or KNOWN[-1] not in possible else 0

@@ -26,7 +26,7 @@ class Event(Struct, frozen=True, gc=False):
 
     @property
     def time_ms(self) -> int:
-        """When it happened."""
+        """The Unix time of the event, in ms."""
         return int(self.id.partition("-")[0])
 
     @property
@@ -44,7 +44,7 @@ def order(event: str) -> tuple[int, ...]:
 
 
 def just_before(event_id: str) -> str:
-    """Return the id after which XREAD yields an event first; for no event, the stream's start."""
+    """Return the stream id just before `event_id`, for XREAD; `0-0` if `event_id` is empty."""
     if not event_id:
         return "0-0"
     time_ms, number = order(event_id)
@@ -64,7 +64,7 @@ def parse(entries: Reply) -> list[Event]:
 
 
 def parse_published(event_id: str, channel: bytes, message: bytes) -> Event | None:
-    """Return the event of a message of Bull; `channel` is what follows `PREFIX:QUEUE:`.
+    """Parse a Pub/Sub message of Bull. `channel` is the part after `PREFIX:QUEUE:`.
 
     Bull publishes `waiting` for new, promoted and retried jobs alike, a delayed job without its
     id, and nothing for a removed one.
@@ -83,8 +83,8 @@ def parse_published(event_id: str, channel: bytes, message: bytes) -> Event | No
         job, value = values["jobId"], values.get("val")
     except (ValueError, TypeError, KeyError):
         # For a stalled job, Bull's script writes the id into the JSON without escaping it.
-        job, found, _rest = to_text(message).removeprefix('{"jobId":"').rpartition('", "val": ')
-        if not found:
+        job, separator, _rest = to_text(message).removeprefix('{"jobId":"').rpartition('", "val": ')
+        if not separator:
             return None
         value = "job stalled more than maxStalledCount"
     text = value if isinstance(value, str) else json.dumps(value)

@@ -27,7 +27,7 @@ _PLAIN = re.compile(r"(?P<queue>.+):(?P<key>[^:=]+)(?P<name>)=(?P<value>[^=]+)")
 
 
 class Expectation(Struct, frozen=True):
-    """All that is expected of one queue. Spans are seconds."""
+    """The combined expectations for one queue. Durations are in seconds."""
 
     max_wait: float | None = None
     workers: Literal["always", "on-demand", "none"] = "always"
@@ -37,7 +37,7 @@ class Expectation(Struct, frozen=True):
 
     @property
     def accepted_wait(self) -> float | None:
-        """The wait up to which nothing is wrong; None: nothing was said."""
+        """Seconds that a job may wait without a finding; None if the user set no limit."""
         if self.max_wait is not None or self.workers == "always":
             return self.max_wait
         return START_SECONDS if self.workers == "on-demand" else float("inf")
@@ -53,11 +53,11 @@ class Statement(Struct, frozen=True):
     job_name: str = ANY_NAME
 
     def is_about(self, queue: Queue) -> bool:
-        """Return whether it names a queue."""
+        """Return whether the statement's queue pattern matches this queue."""
         return Rule("*", self.queue).matches([self.key], queue.name, queue.prefix)
 
     def added_to(self, expected: Expectation) -> Expectation:
-        """Return an expectation with this statement; an unknown key changes nothing."""
+        """Return `expected` with this statement applied; an unknown key changes nothing."""
         match self.key:
             case "maxWait":
                 return replace(expected, max_wait=parse_duration(self.value))
@@ -85,14 +85,14 @@ class Expectations(Struct, frozen=True):
         return expected
 
     def unknown_keys(self) -> Iterator[str]:
-        """Yield a warning for each key that means nothing."""
+        """Yield a warning for each unknown key."""
         for key in dict.fromkeys(statement.key for statement in self.statements):
             if key not in KEYS:
                 hint = _did_you_mean(key, KEYS) or f"; the keys are {', '.join(KEYS)}"
                 yield f'the expectation "{printable(key)}" is unknown, and has no effect{hint}'
 
     def unknown_queues(self, queues: Collection[Queue]) -> Iterator[str]:
-        """Yield a warning for each queue that is named, but is not among these."""
+        """Yield a warning for each queue pattern that matches none of `queues`."""
         names = sorted({name for queue in queues for name in (queue.name, queue.base)})
         by_queue = {statement.queue: statement for statement in self.statements}
         for name, statement in by_queue.items():
@@ -107,7 +107,7 @@ def _did_you_mean(word: str, words: Collection[str]) -> str:
 
 
 def _statement(text: str) -> Statement:
-    """Return what a text states, or raise `ValueError` with the reason why it states nothing."""
+    """Parse one `QUEUE:KEY=VALUE`; raise `ValueError` with the reason if it is invalid."""
     parts = _WITH_JOB_NAME.fullmatch(text) or _PLAIN.fullmatch(text)
     if parts is None or "://" in text:
         raise ValueError("it is not of the form QUEUE:KEY=VALUE, such as mails:maxWait=10m")
@@ -121,7 +121,7 @@ def _statement(text: str) -> Statement:
 
 
 def objection(text: str) -> str:
-    """Return why a text is no statement; empty: it is one."""
+    """Return why a `QUEUE:KEY=VALUE` is invalid; empty if it is valid."""
     try:
         _statement(text)
     except ValueError as error:
@@ -130,10 +130,11 @@ def objection(text: str) -> str:
 
 
 def parse(texts: Iterable[str]) -> Expectations:
-    """Return the expectations that texts state; a lone text is one statement.
+    """Parse `QUEUE:KEY=VALUE` strings. A single string is accepted in place of a list.
 
     Raises:
-        UsageError: `usage`: a text is no statement. It is not repeated, as it may be an address.
+        UsageError: `usage`: one is invalid. It is not echoed, since it may be a URL with a
+            password.
     """
     try:
         return Expectations(tuple(map(_statement, [texts] if isinstance(texts, str) else texts)))

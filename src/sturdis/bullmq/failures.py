@@ -22,7 +22,7 @@ class FailedJob(NamedTuple):
     error: str
     name: str = ""
     signature: str = ""
-    """The `signature_id` of the whole error, of which `error` may be a part; empty: it is whole."""
+    """The `signature_id` of the full error, if `error` may be shortened; otherwise empty."""
 
 
 def failed_job(job: str, age: float, error: str, name: str = "") -> FailedJob:
@@ -34,14 +34,14 @@ class FailureGroup(Struct, frozen=True):
     """Jobs whose errors have the same signature."""
 
     reason: str
-    """The error of the newest."""
+    """The error of the job that failed last."""
     jobs: int
     newest: str
     """The id of the job that failed last."""
     seconds: float
-    """Since then."""
+    """Seconds since the last failure."""
     first_seconds: float = 0.0
-    """Since the first one failed."""
+    """Seconds since the first failure."""
     names: tuple[str, ...] = ()
     """The names of the jobs, the most frequent first."""
     signature: str = ""

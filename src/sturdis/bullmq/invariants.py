@@ -1,4 +1,4 @@
-"""The invariants that BullMQ's and Bull's Lua scripts keep, as judgements on plain facts.
+"""The invariants that BullMQ's and Bull's Lua scripts keep, as checks without I/O.
 
 Each script is atomic, so these hold between any two of them:
 
@@ -32,7 +32,7 @@ REMNANT_FIELDS = frozenset({
 _ID_IN_FLOW = re.compile(rb"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 LEAKS = (Kind.FINISHED_ORPHAN, Kind.REMNANT, Kind.JOB_PARTS)
-"""Keys in no state that a repair deletes without being asked to, so they need evidence."""
+"""Kinds of orphaned keys that a repair deletes by default. They must be proven to be a job's."""
 
 
 class JobFields(NamedTuple):
@@ -52,7 +52,7 @@ class JobFields(NamedTuple):
 
     @property
     def stamp(self) -> bytes:
-        """All values in one string, as fix.lua joins them."""
+        """A fingerprint of the job: all values joined, in the same way as in fix.lua."""
         return b"|".join(value or b"" for value in self)
 
 
@@ -61,13 +61,13 @@ class JobFacts(NamedTuple):
 
     fields: JobFields = JobFields()
     states: tuple[str, ...] = ()
-    """A state for each entry of the id."""
+    """The states that list the id; a state is repeated for a duplicate entry."""
     is_job: bool = False
     """Whether the hash has a timestamp and options."""
     names: frozenset[bytes] = frozenset()
-    """The field names of a hash that is no job."""
+    """The field names, if the hash is not a complete job."""
     is_foreign: bool = False
-    """Whether the key is of another type, or too large for a remnant."""
+    """Whether the key is not BullMQ's: it has the wrong type, or fields that fit no job."""
     parts: tuple[str, ...] = ()
     """The names in `layout.JOB_PARTS` that exist; read only where there is no job."""
     is_locked: bool = False
@@ -75,15 +75,15 @@ class JobFacts(NamedTuple):
     are_lists_known: bool = True
     """Whether the lists were read to their ends."""
     displaced_to: Queue | None = None
-    """Another name under which the hash of a listed id exists."""
+    """The queue name under which the job's hash was found instead, because of `keyPrefix`."""
     is_claimed: bool = False
     """Whether the keys may be those of a job of another queue."""
     has_groups: bool = False
     """Whether the queue has keys of BullMQ Pro."""
     displaced_timestamp: bytes = b""
-    """That of the hash under `displaced_to`."""
+    """The `timestamp` field of the hash under `displaced_to`."""
     rival: Queue | None = None
-    """Another queue that lists the id, and has no hash for it but the same one."""
+    """Another queue that lists the same id and would use the same hash."""
     are_rivals_known: bool = True
     """Whether the lists of all queues that could be a rival were read to their ends."""
     has_failed: bool = False
@@ -91,7 +91,7 @@ class JobFacts(NamedTuple):
     is_unproven: bool = False
     """Whether nothing shows that a job had this id; read only for what looks like a leak."""
     has_foreign_keys: bool = False
-    """Whether one of its keys has an expiry, or content that is not BullMQ's; read likewise."""
+    """Whether one of its keys has a TTL or foreign content; read only for an apparent leak."""
 
 
 def judge_job(job: JobFacts) -> Kind | None:
@@ -113,7 +113,7 @@ def is_counted(job_id: bytes, counter: int) -> bool:
 
 
 def is_own_id(job_id: bytes, options: bytes) -> bool:
-    """Return whether a job with these options got this id: its `jobId`, or one that BullMQ made."""
+    """Return whether an id fits a job's options: it is their `jobId`, or else auto-generated."""
     try:
         chosen = json.decode(options, type=dict[str, object]).get("jobId")
     except (DecodeError, UnicodeDecodeError):

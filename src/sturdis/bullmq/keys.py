@@ -11,10 +11,10 @@ JOB_FIELDS = ("opts", "timestamp")
 
 
 def is_marker(job_id: str | bytes) -> bool:
-    """Return whether an entry looks like the `0:…` by which BullMQ 3 to 5 wake workers.
+    """Return whether a list entry looks like a `0:…` marker, which wakes BullMQ 3 to 5's workers.
 
-    A marker has 0 or a time in ms there. Bull has none, and lets a job have any such id. So an
-    entry is a job all the same if its queue is Bull's, or if it has a hash.
+    In a marker, `0:` is followed by 0 or a time in ms. Bull has no markers and allows such job ids,
+    so the entry is still a job if the queue is Bull's or if the entry has a hash.
     """
     if job_id[:2] not in ("0:", b"0:"):
         return False
@@ -31,7 +31,7 @@ LONGEST_ID = 20
 
 
 class Numbers(NamedTuple):
-    """The highest numeric ids among some; 0: there is none."""
+    """The highest numeric job ids in a set of ids; 0 where there is none."""
 
     given: int
     """The highest that a counter may have assigned."""
@@ -40,7 +40,7 @@ class Numbers(NamedTuple):
 
     @classmethod
     def of(cls, ids: Iterable[bytes]) -> "Numbers":
-        """Return the highest of some ids."""
+        """Find the highest numeric ids among `ids`."""
         numbers = [int(job) for job in ids if job.isdigit() and len(job) <= LONGEST_ID]
         bound = 10**ID_DIGITS
         return cls(
@@ -100,7 +100,7 @@ class Role(Enum):
 
 
 class KeyKind(NamedTuple):
-    """The role of a key, its Redis type, and the job, scheduler or deduplication id it is of."""
+    """A key's role, its Redis type, and its owner: a job, scheduler or deduplication id."""
 
     role: Role
     type: RedisType | None
@@ -129,7 +129,7 @@ QUEUE_KEYS: Mapping[bytes, KeyKind] = {
     b"stalled": KeyKind(Role.TRANSIENT, "set"),
     b"stalled-check": KeyKind(Role.TRANSIENT, "string"),
 }
-"""The keys that a queue has once, by suffix."""
+"""The fixed keys of a queue, by suffix."""
 
 PART_TYPES: Mapping[str, RedisType] = {
     "logs": "list",
@@ -141,7 +141,7 @@ PART_TYPES: Mapping[str, RedisType] = {
 """The keys `<job id>:<name>`. A child moves from `dependencies` to one of the three after it."""
 
 RESERVED = frozenset(QUEUE_KEYS) - {b"delay", b"limiter", b"meta-paused", b"priority"}
-"""Suffixes that are never a job's id. The others work as one where the queue has no such key."""
+"""Suffixes that are never job ids. The four exceptions can be, if the queue lacks that key."""
 
 ONLY_OF_BULLMQ = frozenset(
     {b"events", b"marker", b"meta", b"pc", b"prioritized", b"waiting-children"}
@@ -166,7 +166,7 @@ def of_job(prefix: str, queue: str, job_id: str) -> tuple[str, ...]:
 
 
 def common_prefix(keys: Sequence[str]) -> str:
-    """Return what all keys begin with."""
+    """Return the longest common prefix of the keys."""
     first, last = min(keys, default=""), max(keys, default="")
-    differing = (at for at in range(len(first)) if first[at] != last[at])
+    differing = (index for index in range(len(first)) if first[index] != last[index])
     return first[: next(differing, len(first))]

@@ -19,7 +19,7 @@ __all__ = [
 JOB_PARTS = PART_TYPES
 
 ENDED_CHILDREN = ("processed", "failed", "unsuccessful")
-"""The parts of a parent that name children which it no longer waits for."""
+"""Suffixes of the keys in which a parent lists its finished children."""
 
 SCHEDULED = b"repeat:"
 """Prefix of the ids of jobs that a scheduler or repeatable has added."""
@@ -55,7 +55,7 @@ def classify(suffix: bytes) -> KeyKind:
 
 
 def as_job_key(suffix: bytes) -> KeyKind | None:
-    """Return what a key is if a job has the id before its last colon; None: no key of that job."""
+    """Classify `<job id>:<part>` as a job's lock, log or flow key; None if it is none of them."""
     job, _colon, last = suffix.rpartition(b":")
     part = _JOB_KEYS.get(last)
     return part._replace(owner=job) if part and job and suffix not in QUEUE_KEYS else None
@@ -63,8 +63,8 @@ def as_job_key(suffix: bytes) -> KeyKind | None:
 
 def scheduler_of(job_id: bytes) -> bytes:
     """Return the scheduler in an id of the form `repeat:<scheduler>:<time>`; else nothing."""
-    found = re.fullmatch(rb"repeat:(.+):[0-9]{13,}", job_id, re.DOTALL)
-    return found[1] if found else b""
+    match = re.fullmatch(rb"repeat:(.+):[0-9]{13,}", job_id, re.DOTALL)
+    return match[1] if match else b""
 
 
 def may_be_job_key(member: bytes) -> bool:
@@ -103,8 +103,8 @@ def next_job_ids(scheduler: bytes, due_ms: int) -> Iterator[bytes]:
     yield b"repeat:%s:%d" % (scheduler, due_ms)
     fields = scheduler.split(b":")
     for words in (fields[:-3], fields[:-2]):  # Bull has no `tz` before an interval
-        for at in range(1, len(words)):  # both name and jobId may contain colons
-            stem = b":".join(words[:at]) + b":".join(words[at:])
+        for split in range(1, len(words)):  # both name and jobId may contain colons
+            stem = b":".join(words[:split]) + b":".join(words[split:])
             for separator in (b"", b":"):  # BullMQ, Bull
                 yield b"repeat:%s:%d" % (_md5(stem + separator + _md5(scheduler)), due_ms)
 

@@ -91,7 +91,7 @@ FINDING_IDS: Mapping[Kind, str] = {
 
 
 class Cure(NamedTuple):
-    """One way to end a problem."""
+    """A suggested fix for a problem."""
 
     words: tuple[str, ...]
     """What follows `sturdis`, without the target; empty: the cure is in the application."""
@@ -99,7 +99,10 @@ class Cure(NamedTuple):
 
 
 class Description(NamedTuple):
-    """The texts of a kind. In `summary`, `a|b` is the singular and the plural of a word."""
+    """The messages for a kind of problem.
+
+    In `summary`, `a|b` gives a word's singular and plural.
+    """
 
     severity: Severity
     summary: str
@@ -364,7 +367,7 @@ DESCRIPTIONS: Mapping[Kind, Description] = {
 
 
 class Problem(Struct, frozen=True):
-    """All cases of one kind in one queue."""
+    """All findings of one kind in one queue."""
 
     kind: Kind
     queue: Queue
@@ -373,7 +376,7 @@ class Problem(Struct, frozen=True):
     examples: tuple[str, ...] = ()
     """Job ids, deduplication ids, key suffixes or schedulers, safe to print."""
     evidence: str = ""
-    """What was seen of the first example."""
+    """The observed details of the first example."""
     size: int = 0
     """Bytes that are held outside any state; 0: none, or not measured."""
     related: Queue | None = None
@@ -381,7 +384,7 @@ class Problem(Struct, frozen=True):
     children: tuple[str, ...] = ()
     """Ids of the failed children in `related` that the examples wait for."""
     first: str = ""
-    """The name of the first example as it is, which may not be safe to print."""
+    """The unescaped name of the first example, which may not be safe to print."""
 
     @property
     def ids(self) -> tuple[str, str]:
@@ -390,7 +393,7 @@ class Problem(Struct, frozen=True):
 
     @property
     def severity(self) -> Severity:
-        """How much it matters."""
+        """The severity of this kind of problem."""
         return DESCRIPTIONS[self.kind].severity
 
     @property
@@ -402,12 +405,12 @@ class Problem(Struct, frozen=True):
 
     @property
     def effect(self) -> str:
-        """What follows from it."""
+        """A description of the consequences for jobs or memory."""
         return DESCRIPTIONS[self.kind].effect
 
     @property
     def cure(self) -> tuple[Cure, ...]:
-        """The ways to end it."""
+        """The suggested fixes, with queue names and job ids filled in."""
         values = {
             "{queue}": [_argument(self.queue)],
             "{related}": [_argument(self.related or self.queue)],

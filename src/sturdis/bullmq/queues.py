@@ -27,7 +27,7 @@ PATTERN = "*:[im][de]*"
 """Pattern for SCAN that finds `:id` and `:meta` in one pass."""
 
 OURS = "sturdis:verify:"
-"""Beginning of the prefix of `verify`'s own queue:
+"""Key prefix of the test queue that `verify` creates, which is not listed as a queue:
 docs/decisions/checks.md#own-keys."""
 
 DELAY_UNIT = 0x1000
@@ -59,7 +59,7 @@ class Queue(Struct, frozen=True):
 
     @property
     def base_bytes(self) -> bytes:
-        """The same as the server has it."""
+        """`base` as the bytes that the server stores."""
         return to_bytes(self.base)
 
     def __str__(self) -> str:
@@ -73,13 +73,13 @@ class Queue(Struct, frozen=True):
         A worker may add `:w:` and a name of its own. Up to BullMQ 4 a queue's name may have colons.
         """
         parts = self.base.split(":")
-        splits = ((":".join(parts[:at]), ":".join(parts[at:])) for at in range(1, len(parts)))
-        of_node = (f"{prefix}:{b64encode(to_bytes(name)).decode()}" for prefix, name in splits)
-        return *of_node, self.base
+        splits = ((":".join(parts[:cut]), ":".join(parts[cut:])) for cut in range(1, len(parts)))
+        node_names = (f"{prefix}:{b64encode(to_bytes(name)).decode()}" for prefix, name in splits)
+        return *node_names, self.base
 
     @property
     def short(self) -> str:
-        """What people call it, without the usual prefix; `named` gives the same queue for it."""
+        """The name for display, without the default prefix `bull`. `named` parses it back."""
         rest = str(self).removeprefix("bull:")
         return str(self) if ":" in rest else rest
 
@@ -94,7 +94,7 @@ class Queue(Struct, frozen=True):
         return f"{self.base}:{part}"
 
     def counting(self) -> tuple[Command, ...]:
-        """Return the commands for `counted`."""
+        """Return the commands that count its jobs by state; `counted` parses the replies."""
         return (
             *((state.count, self.key(state.part)) for state in STATES),
             *(("LRANGE", self.key(part), -2, -1) for part in LINES),
@@ -105,9 +105,9 @@ class _KeywordFields(Struct, frozen=True, kw_only=True):
     """Fields of `QueueSnapshot` that must not shift the positional fields of its subclasses."""
 
     is_idle_bull: bool = False
-    """Whether it has what Bull keeps without any job: a pause, or a counter under its prefix."""
+    """Whether it looks like an empty Bull queue: `meta-paused`, or an id counter under `bull`."""
     pause_note: bytes = b""
-    """What `paused_by` was made of."""
+    """The raw value of `PAUSE_FIELD`; empty if the queue is not paused, or has none."""
 
 
 class QueueSnapshot(_KeywordFields, frozen=True):
@@ -115,7 +115,7 @@ class QueueSnapshot(_KeywordFields, frozen=True):
 
     queue: Queue
     counts: Mapping[str, int] = {}
-    """Jobs by the names of `STATES`, without keys of another type."""
+    """Job counts by state name. A state whose key has the wrong type is omitted."""
     has_settings: bool = True
     """Whether it has BullMQ's settings: Bull 3 and flows of BullMQ 3 write none."""
     release: str = ""
@@ -140,11 +140,11 @@ class QueueSnapshot(_KeywordFields, frozen=True):
     events_limit: int = EVENTS_LIMIT
     """Entries that BullMQ trims the stream to, approximately."""
     older: tuple[str, ...] = ()
-    """What older versions of BullMQ left, for people."""
+    """Descriptions of data that older releases of BullMQ or Bull left in the queue."""
 
     @property
     def major(self) -> int:
-        """The major release of BullMQ; 0: not known, as where a port of it adds the jobs."""
+        """The major release of BullMQ; 0 if unknown, as with BullMQ's ports to other languages."""
         return dialects.major_of(self.release)
 
     @property
@@ -163,7 +163,7 @@ RECENT_SECONDS = 600
 
 
 class QueueFigures(NamedTuple):
-    """A queue at one moment."""
+    """A queue's job counts and recent activity, for tables and metrics."""
 
     queue: Queue
     is_paused: bool
@@ -180,7 +180,7 @@ class QueueFigures(NamedTuple):
     counter: int
     """Jobs that were ever added."""
     counts: dict[str, int]
-    """Jobs by state, without keys of another type."""
+    """Job counts by state name. A state whose key has the wrong type is omitted."""
     late_schedulers: int = 0
     """Schedulers whose time has passed, which may be dead."""
     stuck_parents: int | None = None
@@ -239,7 +239,7 @@ def pause_of(field: Reply) -> Pause | None:
 
 
 def paused_by(field: Reply) -> str:
-    """Return for people what `PAUSE_FIELD` says, as one line; empty: nothing."""
+    """Describe the pause recorded in `PAUSE_FIELD` in one line; empty if there is none."""
     if isinstance(field, bytes) and formats.version_of(field) > formats.FIRST:
         return "by a newer Sturdis; upgrade to read its note"
     return str(pause_of(field) or "")
@@ -293,14 +293,14 @@ def named_by(key: bytes, db: int | None = None, *, any_bytes: bool = False) -> Q
 def of_connection(name: str, db: int | None = None) -> set[Queue]:
     """Return the queues that a connection's name may stand for; the inverse of `worker_names`.
 
-    `name` is without what a worker adds of its own. QueueEvents add `:qe`.
+    `name` must not include a worker's `:w:` suffix. The `:qe` of QueueEvents is removed here.
     """
     base = name.removesuffix(":qe")
     prefix, _colon, encoded = base.rpartition(":")
     bases = {name.encode(), base.encode()}
     with suppress(ValueError):  # not base64, as the names of Python's workers
         bases.add(f"{prefix}:".encode() + b64decode(encoded, validate=True))
-    return {queue for one in bases if ":" in base and (queue := at_base(one, db))}
+    return {queue for option in bases if ":" in base and (queue := at_base(option, db))}
 
 
 def holding(key: bytes, db: int | None = None) -> Iterator[Queue]:
@@ -312,7 +312,7 @@ def holding(key: bytes, db: int | None = None) -> Iterator[Queue]:
 
 
 def questions(queue: Queue, due_ms: int) -> tuple[Command, ...]:
-    """Return the commands for `snapshot`.
+    """Return the commands that read a queue; `snapshot` parses the replies.
 
     Args:
         queue: The queue.
@@ -337,7 +337,7 @@ def snapshot(queue: Queue, replies: Sequence[Reply]) -> QueueSnapshot:
     version, limit, paused, pause = meta if isinstance(meta, tuple) else (None,) * 4
     has_settings = limit is not None or text(version).startswith("bullmq")
     has_jobs_of_bull = count(counter) > 0 and not (has_settings or count(events))
-    counts, lines = counted(rest, has_markers=not has_jobs_of_bull)
+    counts, next_waiting = counted(rest, has_markers=not has_jobs_of_bull)
     paused_by_bull = isinstance(bull_pause, bytes)
     is_paused = paused is not None or paused_by_bull
     note = pause if is_paused and isinstance(pause, bytes) else b""
@@ -354,7 +354,7 @@ def snapshot(queue: Queue, replies: Sequence[Reply]) -> QueueSnapshot:
         paused_by=paused_by(note),
         is_limited=isinstance(limited, bytes),
         due=count(due),
-        next_jobs=(*lines, *texts(first)),
+        next_jobs=(*next_waiting, *texts(first)),
         counter=count(counter),
         events=count(events),
         events_limit=count(limit) or EVENTS_LIMIT,
@@ -386,7 +386,7 @@ class MemoryShare(Struct, frozen=True):
     """How much memory a part of the data uses. In bytes; estimated if `error` is not 0."""
 
     what: str
-    """`completed jobs of bull:mails`."""
+    """A label, such as `completed jobs of bull:mails`."""
     queue: Queue | None
     """None: keys that belong to no queue."""
     kind: str
@@ -394,7 +394,7 @@ class MemoryShare(Struct, frozen=True):
     count: int
     size: int
     error: int = 0
-    """Half the width of the 95 % interval."""
+    """Margin of error of `size` at 95 % confidence."""
     children: int = 0
     """How many of the sampled jobs are children in a flow."""
 

@@ -58,7 +58,7 @@ DEFECTS: Sequence[Defect] = (
     Defect((5, 81, 3), (5, 81, 5), "5.81.5", _RESET, "bullmq#4479"),
     Defect((5, 7, 14), (5, 81, 3), "5.81.5", _SENTINELS, "bullmq#4378", by_sentinels=True),
 )  # fmt: skip
-"""Those with `Symptom.STOPPED`, which any outage brings out, so that `verify` warns of them:
+"""Defects that stop workers. Any outage can trigger them, so `verify` warns of them:
 docs/decisions/checks.md#bullmq-releases."""
 
 _Row = tuple[Symptom, Version, Version, str, str]
@@ -144,21 +144,23 @@ def defects(release: str, *, by_sentinels: bool = True) -> tuple[Defect, ...]:
     """Return the known defects of a release such as `6.3.0` that stop its workers for good.
 
     Args:
-        release: The release; one that is no version has none.
+        release: The version; one that cannot be parsed has no known defects.
         by_sentinels: Whether clients may find the server through Sentinels.
     """
-    return tuple(one for one in _of(release, DEFECTS) if by_sentinels or not one.by_sentinels)
+    return tuple(
+        defect for defect in _of(release, DEFECTS) if by_sentinels or not defect.by_sentinels
+    )
 
 
 def with_symptom(release: str, symptom: Symptom) -> tuple[Defect, ...]:
     """Return the defects of a release of BullMQ that have a symptom."""
-    return tuple(one for one in _of(release, OF_BULLMQ) if one.symptom is symptom)
+    return tuple(defect for defect in _of(release, OF_BULLMQ) if defect.symptom is symptom)
 
 
 def unrecorded(symptom: Symptom, *, of_bull: bool) -> tuple[Defect, ...]:
-    """Return the defects with a symptom that a release which records no version may have."""
-    older = OF_BULL if of_bull else (one for one in OF_BULLMQ if one.first < RECORDED_FROM)
-    return tuple(one for one in older if one.symptom is symptom)
+    """Return the defects with this symptom in releases that do not record their version."""
+    older = OF_BULL if of_bull else (defect for defect in OF_BULLMQ if defect.first < RECORDED_FROM)
+    return tuple(defect for defect in older if defect.symptom is symptom)
 
 
 def heals_deduplication(release: str) -> bool:
@@ -168,4 +170,4 @@ def heals_deduplication(release: str) -> bool:
 
 def _of(release: str, known: Sequence[Defect]) -> list[Defect]:
     version = version_of(release)
-    return [one for one in known if version and one.first <= version < one.fixed]
+    return [defect for defect in known if version and defect.first <= version < defect.fixed]

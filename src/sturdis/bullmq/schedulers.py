@@ -1,8 +1,8 @@
 """Schedulers and legacy repeatables: what their keys say, and when one has stopped.
 
-`repeat` has each with the time of its next job. The worker that fetches that job adds the one after
-it, so a scheduler without it never fires again. One that has reached its limit or end date stays
-in `repeat` too.
+The sorted set `repeat` scores each scheduler by the time of its next job. The worker that fetches
+that job adds the following one, so a scheduler whose next job is lost never fires again. A
+scheduler that has reached its limit or end date also stays in `repeat`.
 """
 
 import itertools
@@ -18,7 +18,7 @@ from sturdis.bullmq.problems import Kind
 from sturdis.units import lasting, printable
 
 OVERDUE_MS = 60_000
-"""How late a next job may be fetched."""
+"""A scheduler is overdue if its next job is still not started this long after it was due."""
 
 STORES_TEMPLATES = (5, 34)
 """The oldest release that is known to keep the data of a scheduler's jobs in its hash."""
@@ -39,7 +39,7 @@ _RANDOM = re.compile(rb"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 
 class Scheduler(NamedTuple):
-    """A member of `repeat`."""
+    """A job scheduler or legacy repeatable: a member of the queue's sorted set `repeat`."""
 
     id: bytes
     due_ms: int
@@ -64,14 +64,14 @@ class Scheduler(NamedTuple):
         cls, member: bytes, due_ms: int, stored: Mapping[bytes, bytes], release: str = ""
     ) -> "Scheduler":
         """Return a scheduler from its hash, or from its legacy name `name:id:end:tz:pattern`."""
-        if not stored and (found := _LEGACY_EVERY.fullmatch(member) or _LEGACY.fullmatch(member)):
-            named = found.groupdict(b"")
+        if not stored and (legacy := _LEGACY_EVERY.fullmatch(member) or _LEGACY.fullmatch(member)):
+            named = legacy.groupdict(b"")
             stored = {
                 b"name": named["name"], b"endDate": named["end"], b"every": named["every"],
                 b"tz": named.get("tz", b""), b"pattern": named.get("cron", b""),
             }  # fmt: skip
         numbers = (stored.get(name, b"") for name in (b"every", b"endDate", b"limit", b"ic"))
-        every, end_ms, limit, count = (int(one[:18]) if one.isdigit() else 0 for one in numbers)
+        every, end_ms, limit, count = (int(raw[:18]) if raw.isdigit() else 0 for raw in numbers)
         name, pattern, tz, data = (
             stored.get(name, b"") for name in (b"name", b"pattern", b"tz", b"data")
         )
@@ -97,7 +97,7 @@ class Scheduler(NamedTuple):
 
 
 class ScheduledJob(NamedTuple):
-    """The job of a scheduler's current time."""
+    """The job for the run time that a scheduler currently has in `repeat`."""
 
     id: bytes
     is_finished: bool = False
@@ -107,7 +107,7 @@ class ScheduledJob(NamedTuple):
     data: bytes = b""
 
     def added_again(self) -> "ScheduledJob":
-        """Return the job as unfinished, since a state says so.
+        """Return the job marked as unfinished, for when it is listed in an unfinished state.
 
         An upsert reuses the hash of a finished job that was promoted, with its `finishedOn`.
         """
@@ -115,7 +115,7 @@ class ScheduledJob(NamedTuple):
 
 
 def judge(scheduler: Scheduler, job: ScheduledJob | None, now_ms: int) -> Kind | None:
-    """Return what is wrong with a scheduler whose current job is `job`; None: it has none."""
+    """Return a scheduler's problem, or None. `job` is its current job; None if that is missing."""
     if job and not job.is_finished:
         is_late = now_ms - max(scheduler.due_ms, job.runs_at_ms) > OVERDUE_MS
         return Kind.SCHEDULER_OVERDUE if is_late and not job.has_started else None
@@ -140,12 +140,12 @@ def duplicates(
 ) -> Iterator[tuple[Scheduler, Kind]]:
     """Yield the schedulers that do the same work as another one.
 
-    An id that the application chose is part of the work: a processor reads its tenant from it.
+    Schedulers with different custom ids are not duplicates: the id may name a tenant.
     """
     by_work: dict[tuple[bytes, int], list[tuple[bytes, Scheduler]]] = defaultdict(list)
     for scheduler, job in running:
-        one = _chosen_id(scheduler, job), scheduler._replace(data=b"")
-        by_work[scheduler.name, hash(job.data)].append(one)
+        entry = _chosen_id(scheduler, job), scheduler._replace(data=b"")
+        by_work[scheduler.name, hash(job.data)].append(entry)
     for same_work in by_work.values():
         by_schedule: dict[tuple[bytes, int, bytes], dict[bytes, list[Scheduler]]] = {}
         for name, scheduler in same_work:
@@ -156,14 +156,14 @@ def duplicates(
             # A repeatable without an id beside a single scheduler is left from an upgrade.
             is_leftover = b"" in by_id and len(by_id.keys() - {b""}) == 1
             random_ids = {name for name in by_id if _RANDOM.search(name)}
-            for name, same in by_id.items():
+            for name, group in by_id.items():
                 has_other_schedule = schedules_of[name] > 1 if name else len(by_schedule) > 1
-                if len(same) > 1 or is_leftover:
-                    yield from ((each, Kind.SCHEDULER_DUPLICATE) for each in same)
+                if len(group) > 1 or is_leftover:
+                    yield from ((duplicate, Kind.SCHEDULER_DUPLICATE) for duplicate in group)
                 elif name in random_ids and len(random_ids) > 1:
-                    yield same[0], Kind.SCHEDULER_RANDOM_IDS
-                elif has_other_schedule and not same[0].has_template:
-                    yield same[0], Kind.SCHEDULER_SIMILAR
+                    yield group[0], Kind.SCHEDULER_RANDOM_IDS
+                elif has_other_schedule and not group[0].has_template:
+                    yield group[0], Kind.SCHEDULER_SIMILAR
 
 
 def _chosen_id(scheduler: Scheduler, job: ScheduledJob) -> bytes:
@@ -172,8 +172,8 @@ def _chosen_id(scheduler: Scheduler, job: ScheduledJob) -> bytes:
         chosen = scheduler.id
     elif given := _repeat_options(job.options).get("jobId"):
         chosen = str(given).encode(errors="replace")
-    elif found := _LEGACY_EVERY.fullmatch(scheduler.id) or _LEGACY.fullmatch(scheduler.id):
-        chosen = found["id"]
+    elif legacy := _LEGACY_EVERY.fullmatch(scheduler.id) or _LEGACY.fullmatch(scheduler.id):
+        chosen = legacy["id"]
     else:
         chosen = b""
     return _TIME.sub(b"TIME", chosen)
@@ -201,14 +201,14 @@ def _number(value: object) -> int:
 
 
 def restart_times(scheduler: Scheduler) -> Iterator[int]:
-    """Yield times for the job that restarts a scheduler; finished jobs may have the first ids."""
+    """Yield candidate times for a restart job's id; finished jobs may occupy the first ones."""
     return itertools.count(scheduler.due_ms, scheduler.every or 1)
 
 
 def template_job(
     scheduler: Scheduler, stored: Mapping[bytes, bytes], release: str
 ) -> dict[bytes, bytes]:
-    """Return name, data and options of a scheduler's jobs; empty: its hash may lack some."""
+    """Build a job's name, data and options from a scheduler's hash; empty if that is incomplete."""
     is_whole = scheduler.runs or b"data" in stored or _version(release) >= STORES_TEMPLATES
     if not (scheduler.has_template and is_whole and (scheduler.every or scheduler.pattern)):
         return {}
@@ -227,7 +227,7 @@ def template_job(
 
 
 def next_job(like: Mapping[bytes, bytes], job_id: bytes, now_ms: int) -> dict[bytes, bytes]:
-    """Return the hash of a scheduled job that is like another; empty: that cannot be read."""
+    """Build a scheduler's next job hash from the hash `like`; empty if that is unreadable."""
     due_ms = time_of(job_id)
     delay = max(0, due_ms - now_ms)
     try:

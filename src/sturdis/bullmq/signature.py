@@ -10,7 +10,7 @@ from hashlib import sha256
 MASK = "*"
 
 MAX_HEADLINE, MAX_SIGNATURE = 1_000, 200
-"""Lengths in characters. The first is larger, so that its cut does not depend on an id's length."""
+"""Limits in characters. The first is larger, so that long ids do not change a signature."""
 
 ID_LENGTH = 8
 

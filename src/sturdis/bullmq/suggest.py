@@ -7,7 +7,7 @@ from sturdis.bullmq.queues import Queue
 from sturdis.units import printable
 
 LEAST_SIMILARITY = 0.7
-"""One wrong letter in four passes."""
+"""The minimum `SequenceMatcher` ratio for a suggestion; it allows one wrong letter in four."""
 
 
 def nearest(wanted: Queue, existing: Iterable[Queue]) -> Queue | None:
@@ -21,10 +21,10 @@ def nearest(wanted: Queue, existing: Iterable[Queue]) -> Queue | None:
     return best if best and rank(best)[0] >= LEAST_SIMILARITY else None
 
 
-def _similar(one: str, other: str) -> float:
+def _similar(wanted: str, candidate: str) -> float:
     """Return a similarity up to 1; case and the braces of a hash tag count for almost nothing."""
-    first, second = (name.casefold().strip("{}") for name in (one, other))
-    return 1.0 if one == other else 0.99 * SequenceMatcher(None, first, second).ratio()
+    first, second = (name.casefold().strip("{}") for name in (wanted, candidate))
+    return 1.0 if wanted == candidate else 0.99 * SequenceMatcher(None, first, second).ratio()
 
 
 def question(queue: Queue) -> str:

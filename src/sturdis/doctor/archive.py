@@ -31,11 +31,14 @@ if TYPE_CHECKING:
 NO_BACKUP = "there is no backup to restore deleted jobs from"
 
 SHOWN_LOSSES = 3
-"""The newest losses, which the finding describes; the restore lists all."""
+"""The finding describes this many of the newest losses; `restore` lists all."""
 
 
 def with_archive(found: Diagnoses, server: Reached, store: str | None = None) -> Diagnoses:
-    """Add what `archive status` finds in `store`, or in that of `up`, or else what INFO shows."""
+    """Add the backup's status to the diagnoses.
+
+    The store is `store`, or else the one that `up` uses. Without either, only INFO is checked.
+    """
     up = None if store else server.running
     address = store or (up.archive if up else "")
     with keys.in_advice(up.key_files, up.recipients) if up else keys.in_advice(()):
@@ -66,7 +69,7 @@ def with_deployed_archive(
     return with_status(found, result)
 
 
-def _with_store(found: Diagnoses, server: Reached, address: str) -> Diagnoses:
+def _with_store(diagnoses: Diagnoses, server: Reached, address: str) -> Diagnoses:
     key_files = server.running.key_files if server.running else ()
     try:
         result = open_backup(address, key_files).status(server, is_routine=is_repeating())
@@ -76,8 +79,8 @@ def _with_store(found: Diagnoses, server: Reached, address: str) -> Diagnoses:
         if error.code == "archive.store" and is_bucket(address):
             raise  # this shell may lack the archiver's credentials
         fault = f"{error.what}: {error.why}"
-        return _with_finding(found, _not_current([fault], Advice.of(address, server)))
-    return with_status(found, result)
+        return _with_finding(diagnoses, _not_current([fault], Advice.of(address, server)))
+    return with_status(diagnoses, result)
 
 
 def with_status(found: Diagnoses, result: Status) -> Diagnoses:
@@ -89,25 +92,27 @@ def with_status(found: Diagnoses, result: Status) -> Diagnoses:
         found = _with_finding(found, _not_current(result.faults, result.advice))
     uncertain = [loss for loss in result.losses if not loss.is_certain]
     if newest := result.suspected or next(reversed(uncertain), None):
-        look = list_losses(result.advice) or result.advice.archive("status")
-        found = _with_notes(found, f"unknown: {newest.description}; see {look}")
+        command = list_losses(result.advice) or result.advice.archive("status")
+        found = _with_notes(found, f"unknown: {newest.description}; see {command}")
     return _with_notes(found, *(f"the backup: {note}" for note in result.notes))
 
 
-def _with_info(found: Diagnoses, server: Reached) -> Diagnoses:
+def _with_info(diagnoses: Diagnoses, server: Reached) -> Diagnoses:
     advice = Advice.of("STORE", server)
     if server.kind == "cluster":  # only exports can back it up, and INFO does not show them
-        return _with_notes(found, _no_backup(server, advice))
+        return _with_notes(diagnoses, _no_backup(server, advice))
     with Link(server.address) as link:
         problems = _check_server(link)
         if problems:
-            return _with_finding(found, _not_current(problems, advice))
+            return _with_finding(diagnoses, _not_current(problems, advice))
         if is_repeating():  # `watch` has no use for notes
-            return found
+            return diagnoses
         if problems is None and not status.count_archivers(link):
-            return _with_notes(found, _no_backup(server, advice))
-    ask = advice.archive("status")
-    return _with_notes(found, f"an archiver follows the server; its store was not checked: {ask}")
+            return _with_notes(diagnoses, _no_backup(server, advice))
+    command = advice.archive("status")
+    return _with_notes(
+        diagnoses, f"an archiver follows the server; its store was not checked: {command}"
+    )
 
 
 def _no_backup(server: Reached, advice: Advice) -> str:
@@ -145,16 +150,18 @@ def _not_current(faults: Sequence[str], advice: Advice) -> Diagnosis:
     )
 
 
-def _with_finding(found: Diagnoses, finding: Diagnosis) -> Diagnoses:
-    return replace(found, found=ranked([*found.found, finding]))
+def _with_finding(diagnoses: Diagnoses, finding: Diagnosis) -> Diagnoses:
+    return replace(diagnoses, found=ranked([*diagnoses.found, finding]))
 
 
-def _with_notes(found: Diagnoses, *notes: str) -> Diagnoses:
-    return replace(found, notes=(*found.notes, *notes))
+def _with_notes(diagnoses: Diagnoses, *notes: str) -> Diagnoses:
+    return replace(diagnoses, notes=(*diagnoses.notes, *notes))
 
 
-def _with_unseen(found: Diagnoses, reason: str) -> Diagnoses:
-    return replace(found, unseen=(*found.unseen, Unseen(f"the archive: {reason}", ("archive",))))
+def _with_unseen(diagnoses: Diagnoses, reason: str) -> Diagnoses:
+    return replace(
+        diagnoses, unseen=(*diagnoses.unseen, Unseen(f"the archive: {reason}", ("archive",)))
+    )
 
 
 def _check_server(link: Link) -> tuple[str, ...] | None:
@@ -168,7 +175,7 @@ def _check_server(link: Link) -> tuple[str, ...] | None:
     seconds = status.STORED_WITHIN
     stored = status.await_stored(link, end, seconds)
     if stored is not None and stored < end and _is_heard_from(link):
-        # Only its store says how long this archiver may hold a write.
+        # The archiver's upload interval is recorded only in its store, so allow for the longest.
         stored = status.await_stored(link, end, status.LONGEST_EVERY)
         seconds += status.LONGEST_EVERY
     if stored is None or stored >= end:
@@ -179,5 +186,5 @@ def _check_server(link: Link) -> tuple[str, ...] | None:
 def _is_heard_from(link: Link) -> bool:
     """Return whether an archiver still sends acknowledgements, which it does every second."""
     info = client.info(link, "replication")
-    found = () if isinstance(info, Unseen) else replies.archivers(info)
-    return any(replies.number(one, "lag") < status.STORED_WITHIN - 1 for one in found)
+    archivers = () if isinstance(info, Unseen) else replies.archivers(info)
+    return any(replies.number(archiver, "lag") < status.STORED_WITHIN - 1 for archiver in archivers)

@@ -25,7 +25,7 @@ from sturdis.verify.masters import (
 )
 
 AT_ONCE = 16
-"""Masters that are sampled side by side, since each takes at least 2 s."""
+"""Masters that are sampled in parallel, since each takes at least 2 s."""
 
 Result = TypeVar("Result")
 
@@ -47,13 +47,15 @@ def observe(cluster: Reached, *, has_spec: bool) -> tuple[list[RunningServer], d
 
     masters = cluster.masters or (cluster.address,)
     with ThreadPoolExecutor(AT_ONCE) as pool:
-        tasks = {str(one): pool.submit(copy_context().run, sample, one) for one in masters}
+        tasks = {str(node): pool.submit(copy_context().run, sample, node) for node in masters}
         results = {name: task.result() for name, task in tasks.items()}
-    nodes = [one for one in results.values() if isinstance(one, RunningServer)]
-    failed = {at: one for at, one in results.items() if not isinstance(one, RunningServer)}
+    nodes = [result for result in results.values() if isinstance(result, RunningServer)]
+    failed = {
+        name: result for name, result in results.items() if not isinstance(result, RunningServer)
+    }
     if not nodes:
         raise next(iter(failed.values()))
-    unreached = {**cluster.unreached, **{at: error.why for at, error in failed.items()}}
+    unreached = {**cluster.unreached, **{name: error.why for name, error in failed.items()}}
     facts = share_facts([node.server for node in nodes], unreached)
     return [
         structs.replace(node, server=shared, activity=_with_workers(node.activity, nodes))
@@ -69,7 +71,7 @@ def _as_node(cluster: Reached, master: Address) -> Reached:
 def _with_workers(
     activity: ServerActivity | Unseen, nodes: Sequence[RunningServer]
 ) -> ServerActivity | Unseen:
-    """Add the workers that only other nodes list: CLIENT SETNAME has no key, and goes to any."""
+    """Add workers listed only by other nodes: a cluster client sends CLIENT SETNAME to any node."""
     if isinstance(activity, Unseen):
         return activity
     if isinstance(activity.clients, Unseen) or isinstance(activity.queues, Unseen):
@@ -88,20 +90,25 @@ def _with_workers(
 def merge(target: str, nodes: Sequence[Diagnoses], unreached: Mapping[str, str]) -> Diagnoses:
     """Return the problems of a cluster; each names its master, unless it concerns all."""
     named = [(node_name(node.target), node) for node in nodes]
-    shared = {one.id: one for node in nodes for one in node.found if one.id in OF_THE_CLUSTER}
-    own = [
-        structs.replace(one, node=name)
+    shared = {
+        finding.id: finding
+        for node in nodes
+        for finding in node.found
+        if finding.id in OF_THE_CLUSTER
+    }
+    per_node = [
+        structs.replace(finding, node=name)
         for name, node in named
-        for one in node.found
-        if one.id not in OF_THE_CLUSTER
+        for finding in node.found
+        if finding.id not in OF_THE_CLUSTER
     ]
     unseen = (
-        *(Unseen(f"{name}: {one.reason}", one.ids) for name, node in named for one in node.unseen),
+        *(Unseen(f"{name}: {gap.reason}", gap.ids) for name, node in named for gap in node.unseen),
         *(Unseen(f"{node_name(name)}: {why}", ("masters",)) for name, why in unreached.items()),
     )
     return Diagnoses(
         target,
-        ranked([*shared.values(), *own]),
+        ranked([*shared.values(), *per_node]),
         unseen,
         tuple(f"{name}: {note}" for name, node in named for note in node.notes),
         coverage=sum_coverage(

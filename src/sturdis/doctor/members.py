@@ -18,15 +18,17 @@ PUT_BACK = "docs/repair.md#jobs-that-only-a-copy-has"
 
 def examine(group: Path) -> Diagnoses:
     """Return what each server of the deployment in `group` holds, and what is wrong."""
-    held = [holdings.read(group / name) for name in members.SERVERS]
-    notes = members.describe(held).splitlines()
-    unseen = [Unseen(one.problem, ("files",)) for one in held if one.state == "unseen"]
-    found = Diagnoses(str(group), (), unseen, notes)
+    contents = [holdings.read(group / name) for name in members.SERVERS]
+    notes = members.describe(contents).splitlines()
+    unseen = [
+        Unseen(holding.problem, ("files",)) for holding in contents if holding.state == "unseen"
+    ]
+    diagnoses = Diagnoses(str(group), (), unseen, notes)
     if _runs(group):  # files that are being replaced may look damaged, and no election is due
-        return with_running(found, group)
-    problems = ranked(tuple(_of_stopped(group, held)))
+        return with_running(diagnoses, group)
+    problems = ranked(tuple(_of_stopped(group, contents)))
     return structs.replace(
-        found, found=problems, notes=(*notes, *_copies(group, PLAIN, "once `up` runs, "))
+        diagnoses, found=problems, notes=(*notes, *_copies(group, PLAIN, "once `up` runs, "))
     )
 
 
@@ -67,50 +69,54 @@ def _runs(group: Path) -> bool:
     return any(data_folder.is_held(group / name / data_folder.UP_LOCK) for name in members.SERVERS)
 
 
-def _of_stopped(group: Path, held: Sequence[Holding]) -> Iterator[Diagnosis]:
-    seen = "; ".join(members.describe(held).splitlines())
-    if election.elect(held, None) is None:
+def _of_stopped(group: Path, contents: Sequence[Holding]) -> Iterator[Diagnosis]:
+    evidence = "; ".join(members.describe(contents).splitlines())
+    if election.elect(contents, None) is None:
         yield Diagnosis(
             "member.undecided",
             Severity.CRITICAL,
             "it is not known which server has the newest data",
-            seen,
+            evidence,
             "a server whose files cannot be trusted may have been further than the others",
-            members.undecided(group, held).do,
+            members.undecided(group, contents).do,
         )
         return
-    yield from _lacking(group, held, seen)
-    for name, one in zip(members.SERVERS, held, strict=True):
-        if one.state == "damaged":
+    yield from _lacking(group, contents, evidence)
+    for name, holding in zip(members.SERVERS, contents, strict=True):
+        if holding.state == "damaged":
             yield Diagnosis(
                 "member.damaged",
                 Severity.SERIOUS,
                 f"the files of {name} are damaged",
-                seen,
+                evidence,
                 "they need no repair: another server becomes master, and these files are kept",
                 data_folder.group_start(group),
             )
 
 
-def _lacking(group: Path, held: Sequence[Holding], seen: str) -> Iterator[Diagnosis]:
+def _lacking(group: Path, contents: Sequence[Holding], evidence: str) -> Iterator[Diagnosis]:
     """Yield the members of a stopped deployment that have none of its data."""
     start = data_folder.group_start(group)
-    for number in election.foreign(held):
+    for number in election.foreign(contents):
         yield Diagnosis(
             "member.foreign",
             Severity.SERIOUS,
             f"{members.SERVERS[number]} has the data of another deployment",
-            seen,
+            evidence,
             "one of the other two becomes master, and these files are kept",
             start,
         )
-    empty = [name for name, one in zip(members.SERVERS, held, strict=True) if one.state == "empty"]
-    if 0 < len(empty) < len(held):
+    empty = [
+        name
+        for name, holding in zip(members.SERVERS, contents, strict=True)
+        if holding.state == "empty"
+    ]
+    if 0 < len(empty) < len(contents):
         yield Diagnosis(
             "member.empty",
             Severity.SERIOUS,
             f"there is no data in {' and '.join(empty)}",
-            seen,
+            evidence,
             "the next start copies what is left; later writes that only the missing files had are "
             "lost then",
             f"if the files were moved or are not mounted, put them back first; {start}",

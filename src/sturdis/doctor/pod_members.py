@@ -18,7 +18,7 @@ from sturdis.report import Severity
 from sturdis.spec import Spec
 
 SECONDS = 15.0
-"""Longest run of the script in a pod."""
+"""Timeout of the script that inspects a pod."""
 
 
 @dataclass(frozen=True)
@@ -27,31 +27,34 @@ class PodMember:
 
     holding: Holding
     role: str = "none"
-    """`master`, `slave`, `waiting` in its start script, or `none`."""
+    """`master`, `slave`, `waiting` (the start script has not started the server), or `none`."""
     copies: Sequence[str] = ()
     container: str = ""
 
 
 def observe(cluster: Cluster, spec: Spec) -> dict[str, PodMember]:
-    """Return each pod's server by the pod's name; one that cannot be asked is unseen."""
-    found = {}
+    """Return each pod's server by pod name.
+
+    A pod that cannot be queried gets the state `unseen`.
+    """
+    pods = {}
     for number in metadata.pod_numbers(spec):
         try:
             member = _ask(cluster, spec, number)
         except ClusterError as error:
             member = PodMember(Holding("unseen", problem=error.why))
-        found[metadata.pod_name(spec, number)] = member
-    return found
+        pods[metadata.pod_name(spec, number)] = member
+    return pods
 
 
 def _ask(cluster: Cluster, spec: Spec, number: int, *words: str) -> PodMember:
     place = objects.place(spec, number)
     command = ["sh", "-c", pod_scripts.member_script(), "sh", *words]
-    ran = streams.run_program(cluster, place.pod, place.container, command, seconds=SECONDS)
-    match ran.out.decode(errors="replace").splitlines():
+    result = streams.run_program(cluster, place.pod, place.container, command, seconds=SECONDS)
+    match result.out.decode(errors="replace").splitlines():
         case [role, holding, *copies]:
             return PodMember(election.parse_holding(holding), role, copies, place.container)
-    return PodMember(Holding("unseen", problem=ran.err.decode(errors="replace").strip()))
+    return PodMember(Holding("unseen", problem=result.err.decode(errors="replace").strip()))
 
 
 def with_members(found: Diagnoses, pods: Mapping[str, PodMember], commands: Commands) -> Diagnoses:
@@ -64,8 +67,8 @@ def with_members(found: Diagnoses, pods: Mapping[str, PodMember], commands: Comm
             compare = commands.sturdis("doctor", "--copies", folder)
             copies += [describe_copy(f"{name}:{path}"), f"{fetch} && {compare}    names those jobs"]
     problems = [*found.found]
-    if not any(pod.role == "master" for pod in pods.values()) and (chosen := _loadable(pods)):
-        best = max(chosen, key=lambda name: pods[name].holding.position)
+    if not any(pod.role == "master" for pod in pods.values()) and (candidates := _loadable(pods)):
+        best = max(candidates, key=lambda name: pods[name].holding.position)
         is_decided = election.elect([pod.holding for pod in pods.values()], None) is not None
         promote = f"{commands.sturdis('doctor', '--promote', best)}    or another pod"
         problems.append(

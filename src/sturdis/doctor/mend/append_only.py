@@ -1,4 +1,4 @@
-"""Decides how to turn a server's append-only file on without the loss of what that replaces."""
+"""Plans how to enable a server's AOF without losing the files that this overwrites."""
 
 from dataclasses import dataclass
 
@@ -10,7 +10,7 @@ from sturdis.units import human_bytes
 
 @dataclass(frozen=True)
 class OldFile:
-    """An append-only file from another time, where a server without one begins its own."""
+    """An old AOF that the server did not load, and that enabling the AOF would overwrite."""
 
     path: str
     size: int
@@ -23,24 +23,24 @@ class SwitchOnFacts:
     target: str
     is_on: bool
     place: str
-    """Where the server begins its file, and what was there is lost."""
+    """The path at which the server will create its AOF, replacing anything there."""
     data: int
     """Bytes of data in memory."""
     old: OldFile | None
-    """What is at that place; None: nothing."""
+    """The old AOF at `place`; None if there is none."""
     snapshot: OldSnapshot | None
-    """One that the present process did not write."""
+    """An RDB file that the running process did not write; None if there is none."""
     keys: int
-    """Keys in its first database."""
+    """Number of keys in the server's first non-empty database."""
     free: int | None
     """Free space on the disk; None: not known."""
     neighbours: tuple[Neighbour, ...] | NotVisible = ()
 
     @property
     def has_more(self) -> bool:
-        """Whether a restart would load less from a new snapshot than from the one that is there."""
-        known = 0 if self.snapshot is None else self.snapshot.keys
-        return known is None or known > self.keys
+        """Whether the old RDB file may hold more keys than the server does now."""
+        snapshot_keys = 0 if self.snapshot is None else self.snapshot.keys
+        return snapshot_keys is None or snapshot_keys > self.keys
 
 
 @dataclass(frozen=True)
@@ -49,7 +49,7 @@ class SwitchOnPlan:
 
     facts: SwitchOnFacts
     agreed: str
-    """The command that does it without asking."""
+    """The command line that runs this plan without confirmation."""
 
     @property
     def target(self) -> str:
@@ -58,28 +58,28 @@ class SwitchOnPlan:
 
     def __str__(self) -> str:
         """Return the plan as it is shown before it is confirmed."""
-        steps, seen = [], self.facts
-        if seen.old:
-            size = human_bytes(seen.old.size)
+        steps, facts = [], self.facts
+        if facts.old:
+            size = human_bytes(facts.old.size)
             steps.append(
-                f"copy {seen.old.path} ({size}), which the server did not load, and replaces"
+                f"copy {facts.old.path} ({size}), which the server did not load, and replaces"
             )
-        if seen.snapshot:
-            steps.append(f"keep {seen.snapshot.path} as {seen.snapshot.copy}")
-        if not seen.has_more:
+        if facts.snapshot:
+            steps.append(f"keep {facts.snapshot.path} as {facts.snapshot.copy}")
+        if not facts.has_more:
             steps.append("BGSAVE: a restart before the end loads this snapshot")
-        steps.append(f"CONFIG SET appendonly yes: the server writes all its data to {seen.place}")
-        lines = [f"doctor --append-only does this for {seen.target}:"]
+        steps.append(f"CONFIG SET appendonly yes: the server writes all its data to {facts.place}")
+        lines = [f"doctor --append-only does this for {facts.target}:"]
         lines += [f"  {number}. {step}" for number, step in enumerate(steps, 1)]
-        if isinstance(seen.neighbours, NotVisible):
+        if isinstance(facts.neighbours, NotVisible):
             lines.append(
-                f"See first that no other server uses this folder: {seen.neighbours.reason}."
+                f"See first that no other server uses this folder: {facts.neighbours.reason}."
             )
         return "\n".join((*lines, "Do not restart the server meanwhile; Ctrl-C takes it back."))
 
 
 def switch_on_plan(seen: SwitchOnFacts, commands: Commands) -> SwitchOnPlan | None:
-    """Return the plan; None: the file is on.
+    """Return the plan, or None if the AOF is already enabled.
 
     Raises:
         DataError: `data.locked` or `data.no_room`.
@@ -88,14 +88,14 @@ def switch_on_plan(seen: SwitchOnFacts, commands: Commands) -> SwitchOnPlan | No
     if seen.is_on:
         return None
     neighbours = () if isinstance(seen.neighbours, NotVisible) else seen.neighbours
-    if others := [one for one in neighbours if one.files != ()]:
+    if others := [neighbour for neighbour in neighbours if neighbour.files != ()]:
         raise DataError(
             "data.locked",
             f"{others[0].name} runs in the folder of {seen.target}",
             why="each would replace the other's files",
             do=f"{commands.sturdis('verify')}    says how to part them",
         )
-    # a rewrite may need as much again for what is written meanwhile
+    # The factor 2 leaves room for the writes that arrive during the rewrite.
     need = 2 * seen.data + (seen.old.size if seen.old else 0)
     if seen.free is not None and seen.free < need:
         raise DataError(

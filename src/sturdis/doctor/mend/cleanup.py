@@ -27,7 +27,7 @@ ALWAYS = 1 << 53
 """A time that is after any job's, in milliseconds."""
 
 SHOWN = 12
-"""Parts of a plan that are listed, the largest first."""
+"""Maximum number of entries that a plan lists, the largest first."""
 
 
 @dataclass(frozen=True)
@@ -38,7 +38,7 @@ class CleanupPlan:
     use: MemoryUse
     shares: Sequence[MemoryShare]
     agreed: str
-    """The command that does it without asking."""
+    """The command line that runs this plan without confirmation."""
 
     def __str__(self) -> str:
         """Return the plan as it is shown before it is confirmed."""
@@ -72,13 +72,13 @@ class Freed:
     jobs: int = 0
     events: int = 0
     coverage: Coverage = field(default_factory=Coverage)
-    """How much the search for queues has seen; none is made while memory is not full."""
+    """How complete the search for queues was. There is no search unless memory is full."""
     nodes: "tuple[Freed, ...]" = ()
     """Of a Redis Cluster, the result on each master; the other fields are then their sums."""
 
 
 def sum_freed(target: str, nodes: Sequence[Freed]) -> Freed:
-    """Return the result on a Redis Cluster."""
+    """Add up the results of a Redis Cluster's masters."""
 
     def total(uses: Sequence[MemoryUse]) -> MemoryUse:
         return MemoryUse(sum(use.used for use in uses), sum(use.limit for use in uses))
@@ -108,10 +108,10 @@ def free_memory(
 
     Args:
         address: The server's address.
-        name: Its name for people.
+        name: The server's name in messages.
         commands: Commands for that server.
         agree: Called with the plan first; if it raises, nothing is deleted.
-        searching: Is told how far the search for queues is, which reads all keys.
+        searching: Called with the progress of the search for queues, which scans all keys.
         deleted: Called after each step with the jobs and events deleted so far.
         origin: Where the target was named, for the log.
 
@@ -125,22 +125,22 @@ def free_memory(
         if before.is_low:
             return Freed(name, before, before)
         everything = Retention(completed=-ALWAYS / 1000)  # also where a worker's clock is ahead
-        wanted = clean.plan(link, (), everything, progress=searching, whole_node=True)
-        if wanted.size < memory.WORTH_CLEANING:
-            return Freed(name, before, before, coverage=wanted.coverage)
+        plan = clean.plan(link, (), everything, progress=searching, whole_node=True)
+        if plan.size < memory.WORTH_CLEANING:
+            return Freed(name, before, before, coverage=plan.coverage)
         agreed = commands.sturdis("doctor", "--free-memory", "--yes")
-        agree(CleanupPlan(name, before, [*map(_share, wanted.parts)], agreed))
+        agree(CleanupPlan(name, before, [*map(_share, plan.parts)], agreed))
         entry: dict[str, object] = {"jobs": 0, "events": 0, "export": None}
         entry |= {"command": "doctor --free-memory", "origin": origin}
 
-        def tell(cleaned: clean.Cleaned) -> None:
+        def record_progress(cleaned: clean.Cleaned) -> None:
             entry.update(jobs=cleaned.jobs, events=cleaned.events)
             deleted(cleaned.jobs, cleaned.events)
 
         with log.recording("clean", name, entry):
-            done = clean.clean(link, wanted, Export(None), done=tell, until_free=True)
-            tell(done)
-        return Freed(name, before, memory_use(link), done.jobs, done.events, wanted.coverage)
+            result = clean.clean(link, plan, Export(None), done=record_progress, until_free=True)
+            record_progress(result)
+        return Freed(name, before, memory_use(link), result.jobs, result.events, plan.coverage)
 
 
 def _share(part: Part) -> MemoryShare:

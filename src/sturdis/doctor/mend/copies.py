@@ -1,4 +1,7 @@
-"""`doctor --copies`: what kept copies hold that the master lacks; docs/repair.md#with-sentinels."""
+"""`doctor --copies`: finds data that only a kept copy has; docs/repair.md#with-sentinels.
+
+A kept copy is a server's old AOF, set aside before the server synced from a new master.
+"""
 
 import os
 import re
@@ -36,7 +39,7 @@ MOVING = (
 """Keys of a queue that change as its jobs move on. The jobs are compared instead."""
 
 EXPIRING = (b":lock", b":stalled-check", b":limiter")
-"""Endings of a queue's keys that only last for a moment."""
+"""Suffixes of a queue's short-lived keys, which are not compared."""
 
 ANY_RELEASE = 5
 """For queues that do not name their BullMQ: nothing is written, so any release will do."""
@@ -59,7 +62,7 @@ class Compared(Struct, frozen=True):
     keys: Sequence[bytes] = ()
     """The keys with something that the master lacks, those of `jobs` among them."""
     unknown: str = ""
-    """Why it may hold more than was compared."""
+    """Why the comparison is incomplete; empty if it is complete."""
 
     @property
     def is_redundant(self) -> bool:
@@ -86,14 +89,14 @@ def find(folder: Path) -> list[Path]:
 
 
 def is_kept_by(server: Reached, copy: Path) -> bool:
-    """Return whether a copy is one that the running deployment of this master keeps."""
+    """Return whether a copy belongs to the running local deployment of this master."""
     group = data_folder.group_of(Path(server.running.at.data)) if server.running else None
     places = [group / name / guard.KEPT_FOLDER for name in members.SERVERS] if group else []
     return any(copy.resolve().parent == place.resolve() for place in places)
 
 
 def remove(copy: Path) -> None:
-    """Remove a copy; if that is interrupted, what is left no longer counts as one.
+    """Delete a copy. It is renamed first, so that a half-deleted one is not taken for a copy.
 
     Raises:
         DataError: `data.not_writable`.
@@ -104,18 +107,18 @@ def remove(copy: Path) -> None:
 
 def compare(copy: Path, master: Link, work: Path) -> Compared:
     """Load a duplicate of a copy in the empty folder `work`, and compare it with the master."""
-    said = "no server is installed"
+    reason = "no server is installed"
     try:
         # A pod's copy does not say which release wrote it.
         for server in binaries.installed():
             try:
                 return _compare_with(server.path, copy, master, work / "data")
             except scratch.EndedError as error:
-                said = str(error).strip().rpartition("\n")[2]
+                reason = str(error).strip().rpartition("\n")[2]
                 shutil.rmtree(work / "data")
     except (SturdisError, RefusedError, OSError, ValueError) as error:
         return Compared(copy, unknown=str(error))
-    return Compared(copy, unknown=f"no server on this machine can load it: {said}")
+    return Compared(copy, unknown=f"no server on this machine can load it: {reason}")
 
 
 def _compare_with(program: str, copy: Path, master: Link, folder: Path) -> Compared:
@@ -129,7 +132,7 @@ def _compare_with(program: str, copy: Path, master: Link, folder: Path) -> Compa
 
 
 def _not_compared(copy: Path, link: Link) -> Iterator[str]:
-    """Yield what a copy has besides the keys that a server loads from it."""
+    """Yield a message for each part of a copy that is not compared: extra files and functions."""
     parts = copy / guard.FOLDER
     loaded = manifest.parse((parts / guard.MANIFEST).read_bytes()).loaded
     known = {parts, copy / data_folder.POSITION, copy / data_folder.RECORD, parts / guard.MANIFEST}
@@ -145,30 +148,32 @@ def _lacking_jobs(master: Link, file: Path) -> tuple[list[Conflict], list[str]]:
     saved = restore_file.read(file)
     options = Options(release=0 if all(saved.releases.values()) else ANY_RELEASE)
     with Masters(master) as masters:
-        found = targets(masters, saved, options)
-        looking = {queue: replace(to, is_plan=True) for queue, to in found.items()}
-        with surveyed(file, saved, looking) as survey:
+        by_queue = targets(masters, saved, options)
+        dry_run = {queue: replace(target, is_plan=True) for queue, target in by_queue.items()}
+        with surveyed(file, saved, dry_run) as survey:
             plan.decide(survey, options)
-            jobs = [Conflict.of(survey.job(at)) for at in survey.offsets("verdict != 'present'")]
+            jobs = [
+                Conflict.of(survey.job(offset)) for offset in survey.offsets("verdict != 'present'")
+            ]
     return jobs, [*saved.gaps, *saved.causes.values()]
 
 
-def _lacking_keys(copy: Link, master: Link, found: Sequence[Queue]) -> Iterator[bytes]:
+def _lacking_keys(copy: Link, master: Link, copy_queues: Sequence[Queue]) -> Iterator[bytes]:
     """Yield the keys of a copy whose content is not all in the same key of the master."""
     (keyspace,) = client.ask(copy, [("INFO", "keyspace")])
     for db in map(int, re.findall(r"^db(\d+):", text(keyspace), re.MULTILINE)):
-        own = [queue for queue in found if (queue.db or 0) == db]
-        moving = {to_bytes(queue.key(name)) for queue in own for name in MOVING}
-        prefixes = tuple(to_bytes(queue.key("")) for queue in own)
+        in_db = [queue for queue in copy_queues if (queue.db or 0) == db]
+        moving = {to_bytes(queue.key(name)) for queue in in_db for name in MOVING}
+        prefixes = tuple(to_bytes(queue.key("")) for queue in in_db)
         with queues.selected(copy, db), queues.selected(master, db):
-            for step in client.steps(copy):
-                times = client.ask(copy, (("PTTL", key) for key in step))
+            for page in client.steps(copy):
+                ttls = client.ask(copy, (("PTTL", key) for key in page))
                 locks = {
                     key
-                    for key, time in zip(step, times, strict=True)
-                    if time != -1 and key.startswith(prefixes) and key.endswith(EXPIRING)
+                    for key, ttl in zip(page, ttls, strict=True)
+                    if ttl != -1 and key.startswith(prefixes) and key.endswith(EXPIRING)
                 }
-                yield from _differing(copy, master, sorted({*step} - moving - locks))
+                yield from _differing(copy, master, sorted({*page} - moving - locks))
 
 
 def _differing(copy: Link, master: Link, keys: Sequence[bytes]) -> Iterator[bytes]:
@@ -187,12 +192,12 @@ def _differing(copy: Link, master: Link, keys: Sequence[bytes]) -> Iterator[byte
 
 
 def _questions(key: bytes, kind: Reply, value: Reply) -> Iterator[tuple[Command, object]]:
-    """Yield commands, each with the reply of a server that has all of this value."""
+    """Yield read commands, each with the reply expected if the master contains this value."""
     if isinstance(value, bytes) or not isinstance(value, Sequence):
         yield ("GET", key), value
         return
     for start in range(0, len(value), AT_ONCE):
-        part = tuple(one for one in value[start : start + AT_ONCE] if isinstance(one, bytes))
+        part = tuple(item for item in value[start : start + AT_ONCE] if isinstance(item, bytes))
         if kind == b"list":
             yield ("LRANGE", key, start, start + len(part) - 1), part
         elif kind == b"set":

@@ -20,10 +20,10 @@ from sturdis.verify import own_keys
 from sturdis.verify.own_keys import PREFIX
 
 SECONDS = 10.0
-"""Longest pause of writes if a rewrite takes less than half of this."""
+"""Time limit of the write pause. It is raised to twice a rewrite's duration if that is longer."""
 
 LONGEST_SECONDS = 120.0
-"""Longest pause of writes, however long a rewrite takes."""
+"""Upper bound on the write pause, however long a rewrite takes."""
 
 OF_THE_FILE = re.compile(r"MISCONF .*\bAOF\b")
 """The error after a failed write of the append-only file (Redis 7.0 to 8.0, Valkey 8.1 to 9.1);
@@ -67,7 +67,7 @@ class HealPlan:
     target: str
     seen: str
     agreed: str
-    """The command that does it without asking."""
+    """The command line that runs this plan without confirmation."""
     is_refusing: bool = True
     """Whether writes are refused; False: the file only needs a rewrite."""
 
@@ -95,7 +95,7 @@ class HealPlan:
 
 @dataclass(frozen=True)
 class Healed:
-    """What was done."""
+    """The result of `--heal`."""
 
     target: str
     steps: tuple[str, ...]
@@ -144,7 +144,7 @@ def is_stubborn(product: str, version: tuple[int, ...]) -> bool:
 
 
 def still_failing(seen: RefusedWrites, why: str, commands: Commands) -> TargetError:
-    """Return the error that the disk still fails. Nothing has become worse by then."""
+    """Return the error for a disk that still fails. The AOF is on, and no data was lost."""
     heal = commands.sturdis("doctor", "--heal")
     writes = "writes are accepted" if seen.state is WriteState.TAKES else "writes are still refused"
     return TargetError(
@@ -157,7 +157,7 @@ def still_failing(seen: RefusedWrites, why: str, commands: Commands) -> TargetEr
 
 
 def left_off(target: str, why: str, commands: Commands) -> TargetError:
-    """Return the error that the file stays off, the worst possible outcome."""
+    """Return the error for an AOF that could not be enabled again, the worst outcome."""
     switch_on = commands.redis("config", "set", "appendonly", "yes")
     return TargetError(
         "target.not_healed",
@@ -189,27 +189,27 @@ def heal_server(
             reason; or the server does not answer.
         AccessError: The server refuses the credentials.
     """
-    seen = server.refusing()
-    plan = heal_plan(seen, commands)
+    before = server.refusing()
+    plan = heal_plan(before, commands)
     if plan is None:
-        return Healed(seen.target, (), 0.0)
+        return Healed(before.target, (), 0.0)
     if why := server.still_fails():
-        raise still_failing(seen, f"nothing was changed; {why}", commands)
+        raise still_failing(before, f"nothing was changed; {why}", commands)
     agree(plan)
     start, steps = time.monotonic(), ["rewrote the append-only file"]
     if why := server.rewrite():
-        raise still_failing(seen, why, commands)
+        raise still_failing(before, why, commands)
     done(steps[0])
     after = server.refusing()
-    if after.state is not WriteState.TAKES and seen.is_stubborn:
+    if after.state is not WriteState.TAKES and before.is_stubborn:
         if why := server.toggle(longest_hold(time.monotonic() - start)):
-            raise left_off(seen.target, why, commands)
+            raise left_off(before.target, why, commands)
         steps.append("switched it off and on again, with writes paused")
         done(steps[1])
         after = server.refusing()
     if after.state is not WriteState.TAKES or not server.lasts():
-        raise still_failing(seen, server.refusing().reply, commands)
-    return Healed(seen.target, tuple(steps), time.monotonic() - start)
+        raise still_failing(before, server.refusing().reply, commands)
+    return Healed(before.target, tuple(steps), time.monotonic() - start)
 
 
 POLL_SECONDS = 0.05
@@ -229,11 +229,11 @@ NOTHING = f"{PREFIX}:heal:nothing"
 
 @dataclass(frozen=True)
 class HealTarget:
-    """A server at an address.
+    """The server operations that `--heal` needs.
 
     Args:
         address: Its address.
-        target: Its name for people.
+        target: The server's name in messages.
     """
 
     address: Address
@@ -243,7 +243,7 @@ class HealTarget:
         """Return how the server reacts to a write that changes nothing.
 
         Raises:
-            TargetError: It does not answer; so do the other methods.
+            TargetError: The server does not answer. The other methods raise this too.
             AccessError: The server refuses the credentials.
         """
         with Link(self.address) as link:
@@ -253,22 +253,24 @@ class HealTarget:
         if isinstance(reply, ErrorReply):
             state = WriteState.MISCONF if OF_THE_FILE.match(reply.text) else WriteState.OTHER
         is_on = info.get("aof_enabled") == "1"
-        likely = doctor_server.is_likely(info)
-        return RefusedWrites(self.target, state, text(reply), is_on, _is_stubborn(info), likely)
+        may_have_zeros = doctor_server.is_likely(info)
+        return RefusedWrites(
+            self.target, state, text(reply), is_on, _is_stubborn(info), may_have_zeros
+        )
 
     def still_fails(self) -> str:
         """Return why a failed write still fails when the server retries it, or an empty string.
 
         The server retries each second what it could not write. A failed fsync is not retried.
         """
-        until = time.monotonic() + RETRY_SECONDS
+        deadline = time.monotonic() + RETRY_SECONDS
         with Link(self.address) as link:
             while True:
                 info = self._info(link)
                 unwritten = info.get("aof_buffer_length", "0")
                 if info.get("aof_last_write_status") != "err" or unwritten == "0":
                     return ""
-                if time.monotonic() > until:
+                if time.monotonic() > deadline:
                     return f"{unwritten} bytes could not be written, though it retries each second"
                 threading.Event().wait(POLL_SECONDS)
 
@@ -278,8 +280,8 @@ class HealTarget:
             key = _own_key(link)
             link.call("SET", key, "1", "PX", round(FSYNC_SECONDS * 1000))
             link.call("DEL", key)
-            until = time.monotonic() + FSYNC_SECONDS
-            while time.monotonic() < until:
+            deadline = time.monotonic() + FSYNC_SECONDS
+            while time.monotonic() < deadline:
                 if isinstance(link.call("DEL", key), ErrorReply):
                     return False
                 threading.Event().wait(POLL_SECONDS)
@@ -295,35 +297,35 @@ class HealTarget:
         return ""
 
     def toggle(self, seconds: float) -> str:
-        """Switch the file off and on with writes paused; return why it is not on in time.
+        """Disable and enable the AOF with writes paused. Return why that failed; empty on success.
 
         If interrupted, it still switches the file on.
         """
         with Link(self.address) as link:
-            until = time.monotonic() + seconds
+            deadline = time.monotonic() + seconds
             self._allowed(link.call("CLIENT", "PAUSE", round(seconds * 1000), "WRITE"))
             try:
                 self._allowed(link.call("CONFIG", "SET", "appendonly", "no"))
                 try:
-                    self._await_rewrite(link, until)  # a running one would block the next
+                    self._await_rewrite(link, deadline)  # a running one would block the next
                 finally:
-                    on = self._switch_on(link, until)
-                return on or self._await_rewrite(link, until)
+                    failure = self._switch_on(link, deadline)
+                return failure or self._await_rewrite(link, deadline)
             finally:
                 link.call("CLIENT", "UNPAUSE")
 
-    def _switch_on(self, link: Link, until: float) -> str:
+    def _switch_on(self, link: Link, deadline: float) -> str:
         while True:
             reply = link.call("CONFIG", "SET", "appendonly", "yes")
             if not isinstance(reply, ErrorReply):
                 return ""
-            if time.monotonic() > until:
+            if time.monotonic() > deadline:
                 return reply.text
             threading.Event().wait(POLL_SECONDS)
 
-    def _await_rewrite(self, link: Link, until: float) -> str:
+    def _await_rewrite(self, link: Link, deadline: float) -> str:
         for _info in redis_rewrite.under_way(lambda: self._info(link)):
-            if time.monotonic() > until:
+            if time.monotonic() > deadline:
                 return "the rewrite is still running; the file is on again when it is done"
         return self._failure(link)
 
@@ -332,8 +334,8 @@ class HealTarget:
 
     def _settle(self) -> None:
         """Wait for at most `SETTLE_SECONDS` until writes are accepted."""
-        until = time.monotonic() + SETTLE_SECONDS
-        while self.refusing().state is WriteState.MISCONF and time.monotonic() < until:
+        deadline = time.monotonic() + SETTLE_SECONDS
+        while self.refusing().state is WriteState.MISCONF and time.monotonic() < deadline:
             threading.Event().wait(POLL_SECONDS)
 
     def _info(self, link: Link) -> dict[str, str]:

@@ -1,4 +1,4 @@
-"""`doctor --append-only`: turn the append-only file on, and keep what the server replaces."""
+"""`doctor --append-only`: enables the AOF, after copying the files that this would overwrite."""
 
 import errno
 import re
@@ -34,15 +34,15 @@ from sturdis.verify.neighbours import find_neighbours
 
 @dataclass(frozen=True)
 class SwitchedOn:
-    """What was done."""
+    """The result of `--append-only`."""
 
     facts: SwitchOnFacts
     kept: tuple[Path, ...]
     """Copies of what the server replaced."""
     seconds: float
-    """0: it was on."""
+    """Time taken to enable the AOF; 0 if it was already enabled."""
     next: str
-    """The command that says how it stays on."""
+    """The command to run next, which shows how to keep the AOF enabled after a restart."""
     nodes: "tuple[SwitchedOn, ...]" = ()
     """Of a Redis Cluster, the result on each node; `facts` are then those of the first."""
 
@@ -58,7 +58,7 @@ def switch_on(
 
     Args:
         address: The server.
-        target: Its name for people.
+        target: The server's name in messages.
         commands: Commands for that server.
         agree: Called with the plan first; if it raises, nothing is changed.
         done: Called after each step.
@@ -70,26 +70,26 @@ def switch_on(
         AccessError: The server refuses the credentials.
     """
     server = _Server(address, target, commands)
-    seen = server.look()
-    plan = switch_on_plan(seen, commands)
+    facts = server.look()
+    plan = switch_on_plan(facts, commands)
     verify = commands.sturdis("verify")
     if plan is None:
         server.await_file(failures=0)
-        return SwitchedOn(seen, (), 0.0, verify)
+        return SwitchedOn(facts, (), 0.0, verify)
     agree(plan)
     start = time.monotonic()
-    kept = tuple(_keep(seen, commands))
+    kept = tuple(_keep(facts, commands))
     for path in kept:
         done(f"kept      {path}")
-    if not seen.has_more:
+    if not facts.has_more:
         server.save()
         done("saved     a snapshot")
     server.turn_on()
-    return SwitchedOn(seen, kept, time.monotonic() - start, verify)
+    return SwitchedOn(facts, kept, time.monotonic() - start, verify)
 
 
 FAILURES = "aof_rewrites_consecutive_failures"
-"""The server begins anew at once, and again, if its first rewrite fails."""
+"""The INFO field that shows a failed first rewrite, which the server would retry for ever."""
 
 
 @dataclass(frozen=True)
@@ -119,48 +119,48 @@ class _Server:
                 why="it knows no such setting, as a Dragonfly",
                 do=f"{self.commands.sturdis('verify')}    says what that costs",
             )
-        place = Path(config["dir"], config.get("appenddirname", config["appendfilename"]))
+        aof_path = Path(config["dir"], config.get("appenddirname", config["appendfilename"]))
         if config["appendonly"] == "yes":  # nothing is replaced, so its folder need not be visible
             return SwitchOnFacts(
-                self.target, is_on=True, place=str(place), old=None, snapshot=None, free=None,
+                self.target, is_on=True, place=str(aof_path), old=None, snapshot=None, free=None,
                 data=replies.number(info, "used_memory_dataset"), keys=_keys(info),
             )  # fmt: skip
-        here = machine.of_server(info, config)
-        if isinstance(here, NotVisible):
-            raise self._elsewhere(place, here)
-        if isinstance(here.disk_free, NotVisible):
-            raise self._elsewhere(place, here.disk_free)
-        return self._facts(config, info, place, here)
+        host = machine.of_server(info, config)
+        if isinstance(host, NotVisible):
+            raise self._elsewhere(aof_path, host)
+        if isinstance(host.disk_free, NotVisible):
+            raise self._elsewhere(aof_path, host.disk_free)
+        return self._facts(config, info, aof_path, host)
 
     def _facts(
-        self, config: dict[str, str], info: dict[str, str], place: Path, here: Machine
+        self, config: dict[str, str], info: dict[str, str], aof_path: Path, host: Machine
     ) -> SwitchOnFacts:
         again = self.commands.sturdis("doctor", "--append-only")
         try:
-            old = _find(place)
-            if isinstance(here.old_snapshot, NotVisible):
-                raise PermissionError(errno.EPERM, here.old_snapshot.reason)
+            old = _find(aof_path)
+            if isinstance(host.old_snapshot, NotVisible):
+                raise PermissionError(errno.EPERM, host.old_snapshot.reason)
         except OSError as error:
             raise DataError(
                 "data.not_readable",
-                f"this user may not look into {place.parent}",
+                f"this user may not look into {aof_path.parent}",
                 why=f"{error.strerror}; what the server replaces there would be lost",
                 do=f"as root or as the server's user: {again}",
             ) from error
         return SwitchOnFacts(
             self.target,
             is_on=False,
-            place=str(place),
+            place=str(aof_path),
             data=replies.number(info, "used_memory_dataset"),
             old=old,
-            snapshot=None if wrote_snapshot(info) else here.old_snapshot,
+            snapshot=None if wrote_snapshot(info) else host.old_snapshot,
             keys=_keys(info),
-            free=here.disk_free if isinstance(here.disk_free, int) else None,
+            free=host.disk_free if isinstance(host.disk_free, int) else None,
             neighbours=find_neighbours(int(info["process_id"]), config, "", self.address),
         )
 
     def save(self) -> None:
-        """Take a snapshot: a server that is killed before its file is whole loads that."""
+        """Run BGSAVE and wait. A server that is killed before its AOF is complete loads this."""
         with Link(self.address) as link:
             while "in progress" in text(reply := link.call("BGSAVE")):
                 self._await_save(link)
@@ -176,7 +176,7 @@ class _Server:
         return info
 
     def turn_on(self) -> None:
-        """Turn the file on, and off again if it does not get all data, or on Ctrl-C."""
+        """Enable the AOF. Disable it again if the first rewrite fails, or on Ctrl-C."""
         try:
             with Link(self.address) as link:
                 failures = replies.number(self._info(link), FAILURES)
@@ -190,7 +190,7 @@ class _Server:
             raise
 
     def await_file(self, failures: int) -> None:
-        """Wait until the file holds all data, or a further rewrite has failed."""
+        """Wait for the rewrite; raise if it fails. `failures` is the failure count before it."""
         with Link(self.address) as link:
             for info in rewrite.under_way(lambda: self._info(link)):
                 # Redis 6.2 does not count failures; it schedules the next attempt after one.
@@ -216,12 +216,12 @@ class _Server:
             ),
         )
 
-    def _elsewhere(self, place: Path, here: NotVisible) -> TargetError:
+    def _elsewhere(self, aof_path: Path, host: NotVisible) -> TargetError:
         again = self.commands.sturdis("doctor", "--append-only")
         return TargetError(
             "target.files_elsewhere",
-            f"{place.parent} of {self.target} cannot be seen from here",
-            why=f"{here.reason}; if {place} is there from another time, the server replaces it",
+            f"{aof_path.parent} of {self.target} cannot be seen from here",
+            why=f"{host.reason}; if {aof_path} is there from another time, the server replaces it",
             do=f"{self.commands.sturdis('verify')}    prints the steps for a server in a container "
             f"or elsewhere; or, on the server's machine: {again}",
         )
@@ -237,56 +237,60 @@ class _Server:
 
 
 def _keys(info: dict[str, str]) -> int:
-    """Return the keys in the first database that has any."""
-    found = {int(name[2:]): value for name, value in info.items() if re.fullmatch(r"db\d+", name)}
-    return replies.number(replies.parts(found[min(found)]), "keys") if found else 0
+    """Return the number of keys in the first non-empty database."""
+    by_db = {int(name[2:]): value for name, value in info.items() if re.fullmatch(r"db\d+", name)}
+    return replies.number(replies.parts(by_db[min(by_db)]), "keys") if by_db else 0
 
 
-def _find(place: Path) -> OldFile | None:
-    """Return what is where a server begins its append-only file.
+def _find(aof_path: Path) -> OldFile | None:
+    """Return the existing AOF at this path, or None.
 
     Raises:
-        OSError: This user may not look.
+        OSError: The path cannot be read.
     """
     try:
-        place.stat()
+        aof_path.stat()
     except FileNotFoundError:
         return None
-    parts = _parts(place)
-    return OldFile(str(place), sum(path.stat().st_size for path in parts)) if parts else None
+    parts = _parts(aof_path)
+    return OldFile(str(aof_path), sum(path.stat().st_size for path in parts)) if parts else None
 
 
-def _parts(place: Path) -> list[Path]:
-    return [path for path in (place.iterdir() if place.is_dir() else (place,)) if path.is_file()]
+def _parts(aof_path: Path) -> list[Path]:
+    return [
+        path
+        for path in (aof_path.iterdir() if aof_path.is_dir() else (aof_path,))
+        if path.is_file()
+    ]
 
 
-def _keep(seen: SwitchOnFacts, commands: Commands) -> Iterator[Path]:
-    """Copy what the server replaces; yield where to.
+def _keep(facts: SwitchOnFacts, commands: Commands) -> Iterator[Path]:
+    """Copy the old AOF and RDB files, and yield the paths of the copies.
 
     Raises:
         DataError: `data.not_writable`.
     """
     try:
-        if seen.old:
-            yield _copy(Path(seen.old.path))
-        if seen.snapshot:  # it is replaced as a whole, so a link is a copy
-            keep = Path(seen.snapshot.copy)
-            keep.hardlink_to(seen.snapshot.path)
-            yield keep
+        if facts.old:
+            yield _copy(Path(facts.old.path))
+        if facts.snapshot:  # the server replaces it by a rename, so a hard link preserves it
+            backup = Path(facts.snapshot.copy)
+            backup.hardlink_to(facts.snapshot.path)
+            yield backup
     except OSError as error:
         again = commands.sturdis("doctor", "--append-only")
         raise DataError(
             "data.not_writable",
-            f"no copy can be made in {Path(seen.place).parent}",
+            f"no copy can be made in {Path(facts.place).parent}",
             why=f"{error.strerror}; nothing else was changed",
             do=f"make room there, or run it as the server's user: {again}",
         ) from error
 
 
 def _copy(old: Path) -> Path:
-    """Copy an append-only file to a free place beside it; the name comes last."""
-    keep = Path(free_copy(str(old)))
-    partial = keep.with_name(f"{keep.name}.partial")
+    """Copy an AOF to an unused name beside it. The copy gets that name only once it is complete."""
+    backup = Path(free_copy(str(old)))
+    partial = backup.with_name(f"{backup.name}.partial")
     shutil.rmtree(partial, ignore_errors=True)  # of a run that was killed
     partial.mkdir(mode=0o700)
     try:
@@ -295,8 +299,8 @@ def _copy(old: Path) -> Path:
                 copies.copy_verified(reader, partial / path.name)
         copies.give_to_owner(old, partial, *partial.iterdir())
         files.sync_folder(partial)
-        partial.rename(keep)
+        partial.rename(backup)
     finally:
         shutil.rmtree(partial, ignore_errors=True)
-    files.sync_folder(keep.parent)
-    return keep
+    files.sync_folder(backup.parent)
+    return backup
