@@ -40,7 +40,7 @@ def step(folder, option="", **files):
     return done.returncode, done.stdout, (folder / "ran").read_text().split()
 
 
-def test_noise_is_excused_by_the_whole_file_in_its_order(tmp_path):
+def test_flaky_failure_is_excused_by_rerunning_its_file(tmp_path):
     noisy = """
 def test_z(): note("z")
 def test_noisy(): note("noisy"); assert not is_first_run()
@@ -52,7 +52,7 @@ def test_a(): note("a")
     assert [name for name in ran if name != "other"] == ["z", "noisy", "a"] * 2
 
 
-def test_only_what_passed_in_full_is_left_out_of_the_next_run(tmp_path):
+def test_next_run_skips_only_fully_passed_files(tmp_path):
     tests = """
 def test_whole(): note("whole")
 def test_skipped(): note("skipped"); pytest.skip()

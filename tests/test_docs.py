@@ -63,7 +63,7 @@ def test_the_readme_has_examples_to_run():
         ("a\nx\n", "a\n…\nb", False),
     ],
 )
-def test_an_example_is_held_against_what_it_printed(printed, expected, same):
+def test_example_is_compared_with_its_output(printed, expected, same):
     assert documents.matches(printed, expected) is same
 
 
@@ -107,13 +107,13 @@ RUN = re.compile(
 
 
 @every_text
-def test_every_symbol_that_a_text_cites_is_there(path):
+def test_cited_symbols_exist(path):
     for cited in CITED.findall(path.read_text()):
         pkgutil.resolve_name("sturdis." + cited.replace("/", ".").removesuffix(".py"))
 
 
 @every_text
-def test_every_command_that_reproduces_a_figure_finds_what_it_runs(path):
+def test_cited_tests_and_modules_exist(path):
     for command in RUN.finditer(path.read_text()):
         if command["tests"]:
             place = ROOT / command["tests"]
@@ -140,7 +140,7 @@ def test_links_lead_to_a_file_and_a_heading(path):
             assert not anchor or anchor in anchors(target), f"{link}#{anchor}"
 
 
-def test_every_document_that_code_cites_is_there():
+def test_documents_cited_in_code_exist():
     folders = [ROOT / name for name in ("src", "tests", "bench", "record", "scripts")]
     files = [path for folder in folders for path in folder.rglob("*") if path.is_file()]
     for path in files:
@@ -156,7 +156,7 @@ def test_the_index_of_the_manual_has_every_page():
     assert linked == {path.name for path in (ROOT / "docs").glob("*.md")} - {"README.md"}
 
 
-def test_the_index_of_decisions_has_each():
+def test_index_lists_every_decision():
     index = text("docs/decisions/README.md")
     for path in DECISIONS:
         for anchor in anchors(path, level="##"):
@@ -172,7 +172,7 @@ def test_the_walkthrough_draws_the_layers_of_the_import_contract():
     ]
 
 
-def test_the_makefile_helps_with_every_target():
+def test_make_help_lists_every_target():
     makefile = text("Makefile")
     targets = re.findall(r"^\.PHONY: (.*)$", makefile, re.MULTILINE)[0].split()
     shown = subprocess.run(

@@ -12,12 +12,12 @@ from tests.repair import table
 KILLS = Batch("kill-9", "redis 7.0.15", 1, 50, Verdict.PASS, 1000, 0, 0, 0, 0)
 
 
-def test_the_page_is_what_the_record_makes_of_it():
+def test_page_matches_the_record():
     written = page.PAGE.read_text()
     assert page.render(written, results.read()) == written
 
 
-def test_the_repair_table_is_that_of_the_repair_record():
+def test_repair_table_matches_the_record():
     lines = table.decode(repair_record.LINES.read_bytes())
     assert "\n".join(table.for_page(lines)) in page.PAGE.read_text()
 
@@ -27,7 +27,7 @@ def test_a_page_without_its_markers_is_refused():
         page.render("# Nothing\n", [KILLS])
 
 
-def test_what_is_outside_the_markers_stays():
+def test_text_outside_the_markers_is_kept():
     written = page.PAGE.read_text()
     empty = page.render(written, [])
     assert page.render(empty, results.read()) == written
@@ -36,7 +36,7 @@ def test_what_is_outside_the_markers_stays():
     ]
 
 
-def test_a_batch_that_is_no_pass_is_told_with_its_reason():
+def test_failed_batch_is_shown_with_its_reason():
     bad = msgspec.structs.replace(
         KILLS, seed=2, verdict=Verdict.FAIL, reasons=("1 acknowledged job LOST",)
     )
@@ -45,7 +45,7 @@ def test_a_batch_that_is_no_pass_is_told_with_its_reason():
     assert "| kill-9 | 100 | 2,000 | 0 |" in made
 
 
-def test_a_batch_is_appended_whole_behind_a_line_that_was_torn(tmp_path):
+def test_batch_is_appended_intact_after_a_torn_line(tmp_path):
     path = tmp_path / "results.jsonl"
     results.append(KILLS, path)
     whole = path.read_bytes()
@@ -55,7 +55,7 @@ def test_a_batch_is_appended_whole_behind_a_line_that_was_torn(tmp_path):
     assert results.read(path) == [KILLS, later]
 
 
-def test_a_batch_taken_off_the_record_is_run_again_and_others_are_not(tmp_path):
+def test_only_removed_batches_are_rerun(tmp_path):
     path = tmp_path / "results.jsonl"
     later = msgspec.structs.replace(KILLS, seed=2)
     results.append(KILLS, path)
@@ -68,7 +68,7 @@ def test_there_is_no_record_before_the_first_batch(tmp_path):
     assert results.read(tmp_path / "none.jsonl") == []
 
 
-def test_the_record_is_a_thousand_kills_and_three_hundred_power_cuts():
+def test_record_has_1000_kills_and_300_power_cuts():
     assert {many.drill: many.rounds * many.batches for many in plan.RECORD} == {
         "kill-9": 1000, "power-cut": 300,
     }  # fmt: skip

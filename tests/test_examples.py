@@ -43,7 +43,7 @@ def test_an_example_leaves_no_keys_behind(example):
 
 
 @examples
-def test_an_example_asks_for_the_address_that_it_was_not_given(example):
+def test_example_requires_an_address(example):
     run = subprocess.run(example, capture_output=True, text=True, check=False)
     assert run.returncode == 2
     assert run.stderr.startswith("REDIS_URL is not set")

@@ -27,7 +27,7 @@ pytestmark = pytest.mark.pure
         ("no command\n\n  here", ["no command", "", "  here"]),
     ],
 )
-def test_prose_moves_off_the_line(advice, lines):
+def test_prose_and_commands_get_separate_lines(advice, lines):
     assert commands_last(advice).split("\n") == lines
 
 

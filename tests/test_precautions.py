@@ -101,7 +101,7 @@ def test_checks_and_findings_save_the_jobs_first(key):
 
 
 @pytest.mark.pure
-def test_a_server_that_loads_its_file_again_is_just_restarted():
+def test_server_that_reloads_its_file_needs_no_precaution():
     facts = replace(
         healthy_facts.configured(bind=""), info=healthy_facts.INFO | {"aof_rewrites": "0"}
     )
@@ -126,14 +126,14 @@ def test_advice_on_a_log_alone_does_not_guess_the_server():
 @pytest.mark.parametrize(
     "error", ["NOSCRIPT No matching script", "READONLY You can't write against a read only replica"]
 )
-def test_a_restore_comes_before_restarting_clients_of_a_new_server(error):
+def test_restore_precedes_client_restarts_on_a_new_server(error):
     (finding,) = findings.judge("app.log", scan([f"ReplyError: {error}.\n".encode()], None)).found
     before, _line_end, rest = finding.do.partition("\n")
     assert (before, "restart the" in rest) == (RESTORE_FIRST, True)
 
 
 @pytest.mark.pure
-def test_added_steps_are_enclosed_too():
+def test_added_steps_get_precautions_too():
     first = precautions.saving_first(f"look\nresize {MAY_EMPTY}", COMMANDS)
     both = precautions.saving_first(f"{first}\nrestart {MAY_EMPTY}\nverify", COMMANDS)
     steps = [f"resize {MAY_EMPTY}", f"restart {MAY_EMPTY}"]
@@ -141,7 +141,7 @@ def test_added_steps_are_enclosed_too():
 
 
 @pytest.mark.tier("embedded")
-def test_after_a_flush_the_restore_comes_before_every_restart_of_clients(tmp_path):
+def test_restore_precedes_client_restarts_after_a_flush(tmp_path):
     with start_server(tmp_path) as server:
         server.call_all([("FLUSHALL",), *waiting("mails", 3)])
         doctor = sturdis("doctor", url_of(server), "--json")
@@ -174,7 +174,7 @@ def test_jobs_of_all_databases_outlive_a_plan_that_empties_the_server(tmp_path):
     assert list(replies) == [20, b"OK", 5]
 
 
-def test_saves_the_jobs_in_a_file_that_does_not_exist_yet(tmp_path):
+def test_saves_jobs_to_a_new_file(tmp_path):
     (tmp_path / "saved-jobs.jsonl").touch()
     (tmp_path / "saved-jobs-2.jsonl").symlink_to("nowhere")
     with chdir(tmp_path):

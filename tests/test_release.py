@@ -17,7 +17,7 @@ def step(name: str) -> str:
     return run
 
 
-def test_wheel_source_archive_and_list_of_dependencies_are_built_twice_the_same(tmp_path):
+def test_release_build_is_reproducible(tmp_path):
     built: list[dict[str, bytes]] = []
     for name in ("one", "two"):
         clone = tmp_path / name

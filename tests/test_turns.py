@@ -13,7 +13,7 @@ def named(case, row):
 
 
 @given(st.dictionaries(CASES, st.sets(st.sampled_from(matrix.ROWS), min_size=1)))
-def test_each_case_runs_in_each_turn_and_no_test_waits_twice(servers):
+def test_each_case_runs_every_turn_and_each_test_at_least_once(servers):
     names = [named(case, row) for case, rows in servers.items() for row in rows]
     first, second = ({*turns.waiting(turn, names)} for turn in turns.TURNS)
     assert not first & second
@@ -24,6 +24,6 @@ def test_each_case_runs_in_each_turn_and_no_test_waits_twice(servers):
 
 
 @given(CASES, st.sampled_from(turns.TURNS))
-def test_a_case_of_all_servers_runs_on_a_redis_and_on_a_valkey(case, turn):
+def test_each_turn_has_a_redis_and_a_valkey(case, turn):
     products = {named(case, row): row.product for row in matrix.ROWS}
     assert sorted(products[name] for name in turns.waiting(turn, products)) == ["redis", "valkey"]

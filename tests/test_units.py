@@ -35,7 +35,7 @@ pytestmark = pytest.mark.pure
         ("9223372036854775807", 2**63 - 1),
     ],
 )
-def test_a_quantity_reads_as_kubernetes_reads_it(written, count):
+def test_parses_quantities_like_kubernetes(written, count):
     assert units.parse_bytes(written) == count
 
 
@@ -67,7 +67,7 @@ def test_a_quantity_reads_as_kubernetes_reads_it(written, count):
         "1e99",
     ],
 )
-def test_what_is_no_quantity_is_refused(written):
+def test_rejects_invalid_quantities(written):
     with pytest.raises(ValueError, match=re.escape(repr(written))):
         units.parse_bytes(written)
 
@@ -85,19 +85,19 @@ def test_what_is_no_quantity_is_refused(written):
         ("8Ei", "'8Ei' is more than 2^63 - 1 bytes"),
     ],
 )
-def test_a_refusal_says_what_may_have_been_meant(written, told):
+def test_invalid_quantity_gets_a_suggestion(written, told):
     with pytest.raises(ValueError, match=f"^{re.escape(told)}$"):
         units.parse_bytes(written)
 
 
-def test_a_quantity_of_a_million_digits_is_refused_in_few_words():
+def test_huge_quantity_gets_a_short_error():
     with pytest.raises(ValueError, match=r"^.{60} is not a quantity of bytes such as") as refusal:
         units.parse_bytes("9" * 1_000_000)
     assert len(str(refusal.value)) < 120
 
 
 @given(st.integers(min_value=0, max_value=2**63 - 1))
-def test_a_plain_number_is_itself(count):
+def test_parses_plain_numbers(count):
     assert units.parse_bytes(str(count)) == units.parse_bytes(count) == count
 
 
@@ -138,7 +138,7 @@ def test_the_human_form_takes_the_largest_unit_that_fits(count, shown):
         (900_000, "10 days"),
     ],
 )
-def test_how_long_something_lasts_is_told_as_people_do(seconds, told):
+def test_formats_durations(seconds, told):
     assert units.lasting(seconds) == told
 
 
@@ -152,7 +152,7 @@ def test_how_long_something_lasts_is_told_as_people_do(seconds, told):
         (".5s", 0.5), ("999999999s", 999_999_999),
     ],
 )  # fmt: skip
-def test_durations_are_read_as_people_type_them(text, seconds):
+def test_parses_durations(text, seconds):
     assert units.parse_duration(text) == seconds
 
 
@@ -171,7 +171,7 @@ def test_an_ambiguous_duration_is_refused_with_the_cause(text, cause):
         units.parse_duration(text)
 
 
-def test_a_bare_number_counts_the_given_unit():
+def test_bare_number_uses_the_default_unit():
     assert units.parse_duration("1.5", bare_unit=86_400) == 129_600
     assert units.parse_duration("1e-3", bare_unit=1) == 0.001
     assert units.parse_duration("2s", bare_unit=86_400) == 2
@@ -179,7 +179,7 @@ def test_a_bare_number_counts_the_given_unit():
 
 @seed(1)
 @given(st.floats(0, 1e9))
-def test_every_printed_duration_reads_back(seconds):
+def test_durations_round_trip(seconds):
     printed = units.lasting(seconds)
     assert units.parse_duration(printed) == pytest.approx(seconds, rel=0.25, abs=0.5)
     assert units.parse_duration(units.lasting(units.parse_duration(printed))) == (

@@ -64,7 +64,7 @@ def test_a_server_is_checked(server, tmp_path):
     assert on_windows(tmp_path, "cli", url(server), "LLEN", f"bull:{QUEUE}:wait").strip() == "3"
 
 
-def test_jobs_come_back_from_an_undo_file_and_from_an_export(server, tmp_path):
+def test_restores_from_undo_file_and_export(server, tmp_path):
     def queues(task, *words):
         on_windows(tmp_path, "queues", task, "--target", url(server), *words)
         return server.call("LLEN", f"bull:{QUEUE}:wait")
@@ -90,7 +90,7 @@ def test_one_watcher_holds_the_state(server, tmp_path):
     assert refused["error"]["code"] == "data.locked"
 
 
-def test_rendered_files_have_the_bytes_of_linux(tmp_path):
+def test_rendered_files_match_linux(tmp_path):
     (tmp_path / "sturdis.yaml").write_bytes(b"name: jobs\r\n")
     words = ("render", "--helm", "-o", "chart")
     on_windows(tmp_path, *words)

@@ -63,7 +63,7 @@ def test_jobs_between_the_samples_are_counted(tmp_path, program):
 
 
 @pytest.mark.tier("embedded")
-def test_it_only_reads_and_measures_on_a_server_of_its_own(tmp_path):
+def test_only_reads_the_target_and_benchmarks_a_scratch_server(tmp_path):
     with start_server(tmp_path / "data", *WELL) as server:
         asyncio.run(add(server, 1))
         keys, changes = server.call("DBSIZE"), server.info("persistence")
@@ -84,7 +84,7 @@ def test_it_only_reads_and_measures_on_a_server_of_its_own(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_a_user_who_may_not_see_the_load_is_told_what_to_allow(tmp_path):
+def test_names_the_missing_acl_permissions(tmp_path):
     with start_server(tmp_path) as server:
         server.call("ACL", "SETUSER", "shy", "on", ">any", "~*", "+ping", "+info")
         asked = sturdis(
@@ -95,7 +95,7 @@ def test_a_user_who_may_not_see_the_load_is_told_what_to_allow(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_a_server_that_was_restarted_meanwhile_has_no_load_to_tell(tmp_path):
+def test_restart_between_samples_gives_no_load_figures(tmp_path):
     with contextlib.ExitStack() as running:
         server = running.enter_context(start_server(tmp_path))
 

@@ -30,7 +30,7 @@ LOAD = Workload(
 )  # fmt: skip
 
 
-def test_jobs_that_left_no_trace_are_counted_as_finished():
+def test_removed_jobs_count_as_finished():
     first = sample(0, 1000, {"waiting": 50, "active": 5, "completed": 7})
     last = sample(10, 1200, {"waiting": 70, "active": 5, "completed": 7})
     load = between(first, last)
@@ -38,13 +38,13 @@ def test_jobs_that_left_no_trace_are_counted_as_finished():
 
 
 @given(st.integers(0, 10**6), st.integers(0, 10**6), st.integers(0, 10**4), st.integers(0, 10**4))
-def test_rates_are_never_negative_whatever_was_removed(before, after, waited, waits):
+def test_rates_are_never_negative(before, after, waited, waits):
     load = between(sample(0, before, {"waiting": waited}), sample(5, after, {"waiting": waits}))
     assert load.added >= 0
     assert load.finished >= 0
 
 
-def test_commands_are_ordered_by_the_time_that_they_took():
+def test_commands_are_sorted_by_total_time():
     before = {"cmdstat_get": "calls=10,usec=10", "cmdstat_evalsha": "calls=1,usec=100"}
     after = before | {
         "cmdstat_get": "calls=30,usec=20",
@@ -56,7 +56,7 @@ def test_commands_are_ordered_by_the_time_that_they_took():
     assert load.in_scripts == 0.5
 
 
-def test_the_processor_is_that_of_the_thread_that_runs_commands():
+def test_cpu_usage_is_that_of_the_main_thread():
     def seconds(own: int, other: int) -> dict[str, int]:
         threads = {"used_cpu_user_main_thread": own, "used_cpu_sys_main_thread": own}
         return threads | {"used_cpu_user": own + other, "used_cpu_sys": own}
@@ -71,31 +71,31 @@ def fits(load: Workload = LOAD, downtime: float = 60, **info: object) -> dict[st
     return {one.name: one.times for one in room.rooms(facts, load, downtime)}
 
 
-def test_what_ends_first_comes_first_and_the_unknown_last():
+def test_limits_are_sorted_by_headroom_with_unknown_last():
     found = fits(replace(LOAD, processor=None), used_memory=200 * MIB, used_memory_startup=MIB)
     assert next(iter(found)) == "memory"
     assert list(found)[-1] == "processor"
     assert found["memory"] == pytest.approx((0.8 * 614.4 - 1) / 199, rel=0.01)
 
 
-def test_the_processor_counts_what_the_server_used_since_its_start_if_that_is_more():
+def test_uses_average_cpu_since_start_if_higher():
     assert fits()["processor"] == pytest.approx(8)
     assert fits(replace(LOAD, lasting=0.4))["processor"] == pytest.approx(2)
 
 
-def test_a_restart_is_held_against_the_downtime_that_is_accepted():
+def test_restart_time_is_compared_with_allowed_downtime():
     assert fits(downtime=60, aof_current_size=10**9)["restart"] == pytest.approx(3)
     assert fits(downtime=10, aof_current_size=10**9)["restart"] == pytest.approx(0.5)
 
 
-def test_a_limit_that_nobody_set_and_nobody_sees_is_unknown():
+def test_unset_and_invisible_limit_is_unknown():
     hidden = replace(HEALTHY, machine=NotVisible("elsewhere"), info=INFO | {"maxmemory": "0"})
     found = {one.name: one.times for one in room.rooms(hidden, LOAD, 60)}
     assert found["memory"] is None
     assert found["disk"] is None
 
 
-def test_a_benchmark_says_how_many_jobs_there_could_be():
+def test_benchmark_estimates_maximum_throughput():
     measured = Benchmark("valkey 9.1.2", 3000, 150, processor=0.6)
     found = {one.name: one for one in room.rooms(HEALTHY, LOAD, 60, measured)}
     assert found["benchmark"].times == pytest.approx(40)
@@ -110,13 +110,13 @@ def test_a_healthy_server_has_nothing_to_tune():
     assert about(LOAD) == []
 
 
-def test_workers_are_the_limit_where_the_server_has_time():
+def test_workers_are_the_bottleneck_when_the_server_is_idle():
     behind = replace(LOAD, finished=50, waiting=1000)
     assert about(behind) == ["workers"]
     assert about(replace(behind, processor=0.9)) == []
 
 
-def test_a_server_that_waits_for_a_core_is_told_apart_from_a_busy_one():
+def test_distinguishes_cpu_starvation_from_a_busy_server():
     script = between(
         sample(0, 0, {}), sample(10, 0, {}, cmdstat_evalsha="calls=10000,usec=6000000")
     )
@@ -130,25 +130,25 @@ def judged(load: Workload = LOAD, *, is_replica: bool = False, **info: object) -
     return moves.judge(room.rooms(facts, load, 60), load, is_replica=is_replica)
 
 
-def test_a_server_with_room_is_left_alone():
+def test_server_with_headroom_needs_no_change():
     verdict = judged()
     assert verdict.stay is True
     assert "headroom is 8.0x, limited by the processor" in verdict.text
 
 
-def test_a_server_without_room_is_told_where_to_go():
+def test_server_without_headroom_gets_scaling_advice():
     verdict = judged(replace(LOAD, processor=0.5))
     assert verdict.stay is False
     assert "Cluster" in verdict.text
     assert "Dragonfly" not in verdict.text
 
 
-def test_nothing_is_concluded_from_a_server_at_rest_or_from_a_replica():
+def test_idle_server_or_replica_gives_no_verdict():
     assert judged(replace(LOAD, added=0, finished=0)).stay is None
     assert judged(is_replica=True).stay is None
 
 
-def test_every_thing_that_may_end_has_a_way_out():
+def test_every_limit_has_a_remedy():
     names = {one.name for one in room.rooms(HEALTHY, LOAD, 60, Benchmark("", 1, 1, 1))}
     names |= set(fits(latest_fork_usec=1000))
     assert names == frozenset().union(*(move.helps for move in moves.MOVES))

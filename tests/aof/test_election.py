@@ -19,7 +19,7 @@ pytestmark = pytest.mark.pure
 
 
 @pytest.mark.parametrize("case", election_table.ELECTIONS)
-def test_the_member_that_is_furthest_along_is_elected(case):
+def test_elects_the_most_up_to_date_member(case):
     lines, named, winner = election_table.ELECTIONS[case]
     assert elect([parse_holding(line) for line in lines], named) == winner
 
@@ -30,7 +30,7 @@ def test_data_is_replaced_without_a_copy_only_on_proof(case):
     assert covers(source, member) is is_covered
 
 
-def test_a_new_master_begins_a_greater_term_even_if_its_clock_is_behind():
+def test_new_master_increases_the_term_despite_a_slow_clock():
     first = stamps.advance(None, "a" * 40, now=1000)
     second = stamps.advance(first, "a" * 40, now=2000)
     third = stamps.advance(second, "b" * 40, now=5)
@@ -168,7 +168,7 @@ STEPS = {
 }  # fmt: skip
 
 
-def test_no_sequence_of_faults_replaces_writes_without_a_copy_or_elects_one_that_is_behind():
+def test_no_fault_sequence_discards_writes_or_elects_a_stale_member():
     seen = Counter()
     for seed in range(1000):
         dice = Random(seed)  # noqa: S311  a seed
@@ -189,7 +189,7 @@ def test_a_new_sentinel_conf_names_the_master(name, port):
     assert known_master(text, f"{name}x") is None
 
 
-def test_of_what_sentinels_recorded_the_latest_failover_counts():
+def test_latest_failover_recorded_by_sentinels_wins():
     earlier = 'sentinel monitor "q-1" 127.0.0.1 7001 2\nsentinel config-epoch "q-1" 9\n'
     later = "sentinel config-epoch q-1 10\nsentinel monitor q-1 127.0.0.1 7002 2\n"
     known = [master for text in (earlier, later) if (master := known_master(text, "q-1"))]

@@ -19,7 +19,7 @@ EMPTY = (
 
 
 @given(st.builds(Scan, *[st.integers(0, 3 * MAX_CUT)] * 2, st.sampled_from(Tail), st.just(0)))
-def test_only_what_an_interrupted_write_explains_is_cut(scan):
+def test_truncates_only_interrupted_writes(scan):
     if scan.tail is Tail.NONE:
         assert guard.decide("incr", scan, last=True) is None
     elif scan.tail is Tail.CORRUPT or scan.excess > MAX_CUT:
@@ -38,7 +38,7 @@ def test_an_earlier_file_is_never_cut(tail):
     assert refused.value.code == "data.torn_earlier"
 
 
-def test_temporary_files_of_servers_are_told_from_data():
+def test_recognises_temporary_files():
     temporary = {
         "temp-rewriteaof-12.aof",
         "temp-rewriteaof-bg-12.aof",
@@ -71,11 +71,11 @@ def test_the_format_of_a_base_is_read_from_its_first_bytes(head, format_):
     assert format_ is None or head.startswith(str(format_).encode())
 
 
-def test_a_base_without_keys_is_told_from_one_with():
+def test_detects_an_empty_base():
     assert servers.is_empty(EMPTY)
     assert not servers.is_empty(EMPTY.replace(b"\xff", b"\xfe\x00\xfb\x01\x00\x00\x01k\x01v\xff"))
 
 
 @given(st.integers(0, len(EMPTY) - 9))
-def test_a_base_that_breaks_off_is_not_taken_for_an_empty_one(length):
+def test_truncated_base_is_not_empty(length):
     assert not servers.is_empty(EMPTY[:length])

@@ -33,7 +33,7 @@ def test_units_are_found_where_they_were_written(written, stamped):
 
 
 @given(units, st.data())
-def test_a_unit_that_breaks_off_is_none(written, data):
+def test_truncated_unit_is_omitted(written, data):
     content = b"".join(written)
     cut = data.draw(st.integers(0, len(content)))
     whole = [one for one in layout(content).units if one.end <= cut]
@@ -41,7 +41,7 @@ def test_a_unit_that_breaks_off_is_none(written, data):
 
 
 @given(arguments)
-def test_what_is_no_argument_is_the_frame(words):
+def test_frame_is_all_bytes_except_arguments(words):
     content = command(words)
     framed = set(layout(content).frame_bytes(0))
     assert bytes(content[at] for at in range(len(content)) if at not in framed) == b"".join(words)

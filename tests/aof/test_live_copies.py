@@ -65,7 +65,7 @@ def write(parts: Path, files: Moment, *, with_times: bool) -> None:
 
 @pytest.mark.in_turns
 @pytest.mark.parametrize("server", SERVERS)
-def test_no_copy_is_started_that_lacks_what_was_there_when_it_began(server, tmp_path):
+def test_incomplete_live_copy_is_never_started(server, tmp_path):
     parts = tmp_path / "data/appendonlydir"
     with start_server(tmp_path / "data", *AOF, server=server) as run:
         seen, written = [], []

@@ -33,11 +33,11 @@ def manifests(draw: st.DrawFn) -> Manifest:
 
 
 @given(manifests())
-def test_what_is_written_is_read_back(written):
+def test_manifest_round_trips(written):
     assert manifest.parse(written.write()) == written
 
 
-def test_what_a_server_wrote_is_written_the_same():
+def test_server_manifest_round_trips_byte_for_byte():
     text = (
         b"file appendonly.aof.2.base.rdb seq 2 type b\n"
         b"file appendonly.aof.2.incr.aof seq 2 type h\n"
@@ -66,7 +66,7 @@ def test_what_a_server_wrote_is_written_the_same():
         b"file another seq 7 type b file appendonly.aof.1.incr.aof seq 1 type i\n",
     ],
 )
-def test_servers_read_more_than_they_write(text):
+def test_parses_all_forms_that_servers_accept(text):
     assert manifest.parse(text) == Manifest((ENTRY,))
 
 
@@ -98,11 +98,11 @@ def test_servers_read_more_than_they_write(text):
         (b"file a seq 1 type b\nfile b seq 2 type b\n", 2, "second base"),
     ],
 )  # fmt: skip
-def test_what_servers_refuse_is_refused_with_its_line(text, line, problem):
+def test_rejects_invalid_manifest_with_line_number(text, line, problem):
     with pytest.raises(ManifestError, match=f"line {line}: .*{problem}"):
         manifest.parse(text)
 
 
 @given(st.lists(st.binary(max_size=20), max_size=5))
-def test_words_that_were_quoted_are_split_again(some):
+def test_quoted_words_round_trip(some):
     assert manifest.split_words(b" ".join(map(manifest.quote_word, some))) == some

@@ -49,7 +49,7 @@ def accepted(data: Path) -> list[bytes]:
 @pytest.mark.in_turns
 @pytest.mark.parametrize("server", SERVERS)
 @pytest.mark.parametrize("rewrites", ["", "done", "done killed", "killed done"])
-def test_no_manifest_that_is_accepted_costs_data(rewrites, server, tmp_path):
+def test_accepted_manifest_never_loses_data(rewrites, server, tmp_path):
     data = tmp_path / "data"
     with start_server(data, *AOF, server=server) as run:
         run.call("SET", "first", "v")

@@ -30,7 +30,7 @@ def good_up_to(path: Path) -> int:
 
 
 @pytest.mark.parametrize("server", SERVERS)
-def test_the_safe_end_is_what_the_checker_calls_good(server, tmp_path):
+def test_safe_end_matches_redis_check_aof(server, tmp_path):
     data = tmp_path / "data"
     with running("--data", str(data), "--server", server) as up:
         for number in range(3):

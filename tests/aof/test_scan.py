@@ -26,7 +26,7 @@ def boundary(units: list[bytes], cut: int) -> int:
 
 
 @given(UNITS, st.data())
-def test_the_safe_end_of_a_cut_file_is_the_end_of_its_last_whole_unit(units, data):
+def test_safe_end_follows_the_last_complete_unit(units, data):
     whole = b"".join(units)
     cut = data.draw(st.integers(0, len(whole)))
     seen = scan([whole[:cut]])
@@ -36,7 +36,7 @@ def test_the_safe_end_of_a_cut_file_is_the_end_of_its_last_whole_unit(units, dat
 
 @given(UNITS, st.data())
 @settings(max_examples=30, deadline=None)
-def test_the_fast_expression_changes_no_answer(units, data):
+def test_fast_regex_gives_the_same_result(units, data):
     whole = b"".join(units)
     cut = data.draw(st.integers(0, len(whole)))
     slow, fast = scan([whole[:cut]]), scan([BIG, whole[:cut]])
@@ -46,13 +46,13 @@ def test_the_fast_expression_changes_no_answer(units, data):
 
 
 @given(UNITS, st.binary(max_size=30), CUTS)
-def test_how_a_file_is_parted_changes_no_answer(units, rest, cuts):
+def test_chunking_does_not_change_the_result(units, rest, cuts):
     whole = b"".join(units) + rest
     assert scan(pieces(whole, cuts)) == scan([whole])
 
 
 @given(UNITS, st.integers(1, 300), st.data())
-def test_zero_bytes_behind_any_cut_are_told_and_cut(units, count, data):
+def test_trailing_zeros_are_reported_and_truncated(units, count, data):
     whole = b"".join(units)
     cut = data.draw(st.integers(0, len(whole)))
     seen = scan([whole[:cut] + b"\0" * count])
@@ -62,14 +62,14 @@ def test_zero_bytes_behind_any_cut_are_told_and_cut(units, count, data):
 
 
 @given(UNITS, UNITS, st.sampled_from([b"*0\r\n", b"\r\n", b"$1\r\n", b"+OK\r\n", b"\0*"]))
-def test_what_is_no_command_is_found_where_it_stands(before, behind, odd):
+def test_locates_invalid_bytes(before, behind, odd):
     whole = b"".join(before)
     seen = scan([whole, odd, b"".join(behind), b"."])
     assert (seen.safe_end, seen.tail) == (len(whole), Tail.CORRUPT)
     assert len(whole) <= seen.fault < len(whole) + len(odd)
 
 
-def test_every_cut_of_a_transaction_is_told_by_its_kind():
+def test_classifies_every_truncation_of_a_transaction():
     block = MULTI + SET + EXEC
     for cut in range(1, len(block)):
         seen = scan([SET, block[:cut]])
@@ -103,7 +103,7 @@ def test_every_cut_of_a_transaction_is_told_by_its_kind():
         (command(b"multi") + SET, 0, Tail.OPEN_TRANSACTION, 42),
     ],
 )
-def test_an_end_is_named_for_what_it_is(text, safe_end, tail, fault):
+def test_classifies_the_tail(text, safe_end, tail, fault):
     assert scan([text], strict=True) == Scan(len(text), safe_end, tail, fault)
 
 
@@ -111,7 +111,7 @@ def test_an_end_is_named_for_what_it_is(text, safe_end, tail, fault):
     "wrong", [b"\r\n", b"x\n", b"\rx", b"\r\r", b"xx", b"x\r", b"\0\n", b"\r\0"]
 )
 @pytest.mark.parametrize("at", [len(SET) - 2, SET.index(b"k") + 1])
-def test_one_wrong_byte_behind_an_argument_is_passed_over_as_servers_do(wrong, at):
+def test_ignores_bad_byte_after_an_argument_as_servers_do(wrong, at):
     text = SET[:at] + wrong + SET[at + 2 :] + SET
     harmless = wrong in (b"\r\n", b"x\n", b"\rx", b"\r\r")
     for cut in range(len(text)):
@@ -119,7 +119,7 @@ def test_one_wrong_byte_behind_an_argument_is_passed_over_as_servers_do(wrong, a
     assert (scan([text], strict=True).tail is Tail.NONE) == (wrong == b"\r\n")
 
 
-def test_writes_behind_an_open_transaction_are_not_taken_for_a_part_of_it():
+def test_later_writes_are_not_part_of_an_open_transaction():
     torn = SET + MULTI + SET
     assert scan([torn]).tail is Tail.OPEN_TRANSACTION
     assert scan([torn, STAMP, SET]) == Scan(
@@ -127,14 +127,14 @@ def test_writes_behind_an_open_transaction_are_not_taken_for_a_part_of_it():
     )
 
 
-def test_a_length_that_swallows_the_commands_behind_it_is_not_taken_for_a_torn_one():
+def test_corrupt_length_is_not_mistaken_for_a_torn_write():
     damaged = SET + SET.replace(b"$1\r\nk", b"$991\r\nk")
     assert scan([damaged]).tail is Tail.TORN_COMMAND
     seen = scan([damaged, SET])
     assert (seen.safe_end, seen.tail, seen.fault) == (len(SET), Tail.CORRUPT, len(damaged))
 
 
-def test_a_long_argument_is_held_once_however_small_the_chunks():
+def test_long_argument_is_buffered_once():
     chunk = bytes(1 << 16)
     many = 512  # 32 MiB; joined at every chunk, 8 GiB would be copied
     head = b"*2\r\n$3\r\nSET\r\n$%d\r\n" % (many * len(chunk))

@@ -68,7 +68,7 @@ def parsed(store, *bases):
 
 
 @pytest.mark.tier("node")
-def test_the_index_finds_what_the_stream_shows_without_reading_it(site):
+def test_index_finds_accidents_without_reading_the_stream(site):
     with application(site) as app:
         app("for (let n = 0; n < 150; n++) await add('mails');")
         with archiving(site.server, site.store) as archiver:
@@ -103,7 +103,7 @@ def test_the_index_finds_what_the_stream_shows_without_reading_it(site):
     assert listed() == indexed
 
 
-def test_an_archive_without_an_index_gets_one_and_unusual_prefixes_are_found(site):
+def test_builds_missing_index_and_finds_unusual_prefixes(site):
     site.server.call("HSET", "app:idle:1", "timestamp", 1, "opts", "{}")
     with archiving(site.server, site.store) as archiver:
         archiver.next(Followed)
@@ -166,7 +166,7 @@ def test_parts_of_the_index_are_pruned_with_their_stream():
     assert retention.expired(names[:1], [chain], 2) == tuple(names[:1])
 
 
-def test_a_large_store_is_seldom_listed_but_at_once_after_a_flush(site, tmp_path):
+def test_large_store_is_listed_rarely_except_after_a_flush(site, tmp_path):
     plant(site.server, "mails", 3)
     segments.begin_archive(site.store)
     for number in range(900):

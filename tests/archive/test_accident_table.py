@@ -121,7 +121,7 @@ def test_only_unfinished_jobs_are_lost(site, accident, has_unfinished, lost):
 
 
 @pytest.mark.parametrize("package", ["bull", "bullmq-4", "bullmq-5"])
-def test_older_libraries_lose_the_same_jobs(site, package):
+def test_older_libraries_report_the_same_losses(site, package):
     calls = {"gone": obliterate, "drained": drain, "removed": remove, "cleaned": clean}
     code = [finished(name) + unfinished(name) + call(name) for name, call in calls.items()]
     with site.backed_up():
@@ -132,7 +132,7 @@ def test_older_libraries_lose_the_same_jobs(site, package):
 
 @pytest.mark.parametrize("site", KINDS, indirect=True)
 @pytest.mark.parametrize(("call", "lost"), [(drain, 5), (remove, 0), (clean, 0)])
-def test_the_same_holds_while_the_archiver_is_away(site, call, lost):
+def test_detects_losses_while_the_archiver_was_stopped(site, call, lost):
     with site.backed_up():
         site.app(unfinished("mails"))
     site.app(finish("mails", 1) + call("mails") + add("mails", 1))
@@ -155,7 +155,7 @@ def test_a_running_archiver_reports_a_drain_and_its_undo(site):
         wait_until(lambda: site.archiver.is_healthy, "the archiver has seen the jobs")
 
 
-def test_an_obliterate_that_is_reviewed_halfway_is_one_loss(site):
+def test_obliterate_reviewed_halfway_is_one_loss(site):
     step = "await queue('mails').scripts.obliterate({ force: false, count: 4 });"
     with site.backed_up():
         site.app(unfinished("mails") + "await queue('mails').pause();" + step, "bullmq-5")
@@ -169,7 +169,7 @@ def test_an_obliterate_that_is_reviewed_halfway_is_one_loss(site):
     assert (loss.cause, loss.position, loss.queues[0].jobs) == ("obliterate", accident.position, 6)
 
 
-def test_jobs_that_a_drain_has_left_do_not_stand_for_those_it_took(site):
+def test_surviving_jobs_do_not_hide_drained_ones(site):
     bulk = "[0, 0, 1e7, 1e7].map((delay) => ({ name: 'job', opts: { timestamp: now, delay } }))"
     with site.backed_up():
         site.app(f"const now = Date.now(); await queue('mails').addBulk({bulk});")
@@ -187,7 +187,7 @@ def test_restored_jobs_that_are_drained_again_are_lost_again(site):
     assert (site.prune(), site.losses()) == (1, [({"mails": 6}, False)])
 
 
-def test_a_snapshot_after_a_drain_does_not_replace_the_one_before(site):
+def test_keeps_the_snapshot_from_before_a_drain(site):
     with site.backed_up():
         site.app(unfinished("mails") + drain("mails"))
     (chain,) = segments.chains(site.store)

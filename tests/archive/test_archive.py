@@ -76,7 +76,7 @@ def write(server, number: int) -> None:
 
 
 @pytest.mark.parametrize("program", SERVERS)
-def test_any_moment_comes_back_exactly(program, store, tmp_path):
+def test_restores_any_point_in_time_exactly(program, store, tmp_path):
     moments = []
     with start_server(tmp_path / "live", *SETTINGS, server=program) as server:
         write(server, 0)
@@ -155,7 +155,7 @@ def test_a_restart_begins_a_chain_and_both_are_kept(store, tmp_path):
         assert digest(again) == before
 
 
-def test_an_archiver_goes_on_where_it_ended(store, tmp_path):
+def test_archiver_resumes_at_its_last_offset(store, tmp_path):
     with start_server(tmp_path / "live", *SETTINGS) as server:
         with archiving(server, store) as archiver:
             assert archiver.next(SnapshotBegun, Followed) == SnapshotBegun(
@@ -173,7 +173,7 @@ def test_an_archiver_goes_on_where_it_ended(store, tmp_path):
             assert digest(again) == digest(server)
 
 
-def test_a_client_that_waits_for_the_archive_waits_until_it_is_stored(store, tmp_path):
+def test_waiting_client_blocks_until_its_write_is_stored(store, tmp_path):
     live = start_server(tmp_path / "live", *SETTINGS)
     with live as server, archiving(server, store, every=60) as archiver:
         archiver.next(Followed)
@@ -187,7 +187,7 @@ def test_a_client_that_waits_for_the_archive_waits_until_it_is_stored(store, tmp
             assert again.call("GET", "durable") == b"yes"
 
 
-def test_what_was_flushed_comes_back(store, tmp_path):
+def test_restores_flushed_data(store, tmp_path):
     with start_server(tmp_path / "live", *SETTINGS) as server:
         with archiving(server, store) as archiver:
             archiver.next(Followed)
@@ -200,7 +200,7 @@ def test_what_was_flushed_comes_back(store, tmp_path):
             assert digest(again) == before
 
 
-def test_a_flush_that_nobody_archived_is_not_passed_over(store, tmp_path):
+def test_unarchived_flush_is_not_ignored(store, tmp_path):
     with start_server(tmp_path / "live", *SETTINGS) as server:
         with archiving(server, store) as archiver:
             archiver.next(Followed)
@@ -228,7 +228,7 @@ def test_a_flush_that_nobody_archived_is_not_passed_over(store, tmp_path):
     assert f"if the FLUSHALL was then, --to {layout.shown_time(second.end_ms)}" in shown
 
 
-def test_a_second_archiver_never_ends_the_first(store, tmp_path):
+def test_second_archiver_never_stops_the_first(store, tmp_path):
     with start_server(tmp_path / "live", *SETTINGS) as server:
         with archiving(server, store, every=0.01) as first:
             first.next(Followed)
@@ -275,7 +275,7 @@ def test_another_server_is_refused_unless_it_has_replaced_the_first(store, tmp_p
         assert again.call("GET", "a") == b"other"
 
 
-def test_a_copy_of_a_server_does_not_go_on_in_its_archive(store, tmp_path):
+def test_cloned_server_does_not_continue_the_archive(store, tmp_path):
     live, copy = (start_server(tmp_path / name, *SETTINGS) for name in ("live", "copy"))
     with live as server, copy as stage, archiving(server, store) as archiver:
         archiver.next(Followed)
@@ -291,7 +291,7 @@ def test_a_copy_of_a_server_does_not_go_on_in_its_archive(store, tmp_path):
         wait_until_stored(server)
 
 
-def test_a_server_that_was_moved_goes_on_at_its_new_address(store, tmp_path):
+def test_moved_server_continues_its_archive(store, tmp_path):
     with start_server(tmp_path / "old", *SETTINGS) as old:
         with archiving(old, store) as archiver:
             archiver.next(Followed)
@@ -305,7 +305,7 @@ def test_a_server_that_was_moved_goes_on_at_its_new_address(store, tmp_path):
                 assert archiver.next(Followed).anew
 
 
-def test_a_chain_is_ended_once_however_often_the_next_one_fails(store, tmp_path):
+def test_chain_is_closed_once_despite_repeated_failures(store, tmp_path):
     with start_server(tmp_path / "live", *SETTINGS) as server:
         with archiving(server, store) as archiver:
             archiver.next(Followed)
@@ -351,7 +351,7 @@ def test_every_flipped_bit_is_found(store, tmp_path):
         path.write_bytes(content)
 
 
-def test_a_first_snapshot_that_breaks_off_is_begun_anew(store, tmp_path):
+def test_interrupted_first_snapshot_is_retried(store, tmp_path):
     with start_server(tmp_path / "live", *SETTINGS, "--rdb-key-save-delay", "10000000") as server:
         write(server, 1)
         with archiving(server, store) as archiver:
@@ -412,7 +412,7 @@ STORED = (
 
 
 @pytest.mark.parametrize("example", STORED)
-def test_an_example_knows_when_its_job_is_stored_and_when_not(example, store, tmp_path):
+def test_example_detects_whether_its_job_is_archived(example, store, tmp_path):
     def run_example() -> subprocess.CompletedProcess[str]:
         environ = {**os.environ, "REDIS_URL": url(server)}
         return subprocess.run(
@@ -437,7 +437,7 @@ def test_an_example_knows_when_its_job_is_stored_and_when_not(example, store, tm
     assert "not in the archive within 10 s" in told.stderr
 
 
-def test_an_archiver_of_a_replica_goes_on_when_that_is_promoted(store, tmp_path):
+def test_archiver_continues_after_its_replica_is_promoted(store, tmp_path):
     with start_server(tmp_path / "live", *SETTINGS) as server:
         follows = ("--replicaof", f"{LOOPBACK} {server.port}")
         with start_server(tmp_path / "replica", *SETTINGS, *follows) as replica:
@@ -475,7 +475,7 @@ def test_a_server_is_followed_over_tls(store, tmp_path):
     assert restore(store, "latest", tmp_path / "back").keys == 1
 
 
-def test_a_clock_that_was_put_back_mixes_up_no_moments(store, tmp_path):
+def test_clock_set_back_keeps_restore_points_in_order(store, tmp_path):
     with start_server(tmp_path / "live", *SETTINGS) as server:
         with archiving(server, store) as archiver:
             archiver.next(Followed)
@@ -494,7 +494,7 @@ def test_a_clock_that_was_put_back_mixes_up_no_moments(store, tmp_path):
         assert digest(again) == expected
 
 
-def test_a_command_larger_than_what_is_held_is_stored(store, tmp_path):
+def test_stores_a_command_larger_than_the_buffer(store, tmp_path):
     """Even behind a PING of the server, which nothing is stored for."""
     live = start_server(tmp_path / "live", *SETTINGS, "--repl-ping-replica-period", "1")
     with live as server, archiving(server, store) as archiver:
@@ -509,7 +509,7 @@ def test_a_command_larger_than_what_is_held_is_stored(store, tmp_path):
         assert archiver.next(Stored).position.offset > MOST_PENDING
 
 
-def test_an_archive_that_was_removed_is_told_of_and_not_begun_anew_in_its_place(tmp_path):
+def test_deleted_archive_is_reported_and_not_recreated(tmp_path):
     folder = tmp_path / "mounted"
     store = open_store(folder.as_uri())
     with start_server(tmp_path / "live", *SETTINGS) as server, archiving(server, store) as archiver:

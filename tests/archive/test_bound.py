@@ -23,7 +23,7 @@ def accepts(server, key):
     return reply == b"OK"
 
 
-def test_writes_are_refused_until_the_store_takes_them_again(tmp_path):
+def test_writes_are_refused_until_the_store_recovers(tmp_path):
     place = tmp_path / "archive"
     store = open_store(place.as_uri())
     with start_server(tmp_path / "live", *BOUNDED) as server:
@@ -61,7 +61,7 @@ def test_writes_are_refused_until_the_store_takes_them_again(tmp_path):
         assert key in stored
 
 
-def test_a_server_that_would_not_refuse_writes_is_named(tmp_path):
+def test_reports_server_that_would_not_refuse_writes(tmp_path):
     with start_server(tmp_path / "live", *SETTINGS) as server:
         address, store = f"redis://{LOOPBACK}:{server.port}", (tmp_path / "archive").as_uri()
         answer = sturdis("archive", "run", "--max-loss", "5", address, store)
@@ -69,7 +69,7 @@ def test_a_server_that_would_not_refuse_writes_is_named(tmp_path):
     assert "min-replicas-to-write 1 and min-replicas-max-lag 1" in answer.stderr
 
 
-def test_up_begins_to_accept_writes_when_it_is_archived(tmp_path):
+def test_up_accepts_writes_once_archived(tmp_path):
     spec, store = tmp_path / "sturdis.yaml", (tmp_path / "archive").as_uri()
     spec.write_text("archive: {maxLoss: 5s}\n")
     write = f"until {shlex.join(STURDIS)} cli set greeting hello; do sleep 0.1; done"

@@ -51,7 +51,7 @@ def verify(site):
     return [*run.verify(str(site.store), lambda *_: None)]
 
 
-def test_failed_proofs_are_recorded_and_a_restarted_archiver_takes_a_snapshot(site):
+def test_failed_proof_is_recorded_and_restart_takes_a_snapshot(site):
     with archiving(site.server, site.store) as archiver:
         archiver.next(Followed)
         write(site, "a", "b")
@@ -129,7 +129,7 @@ def test_a_store_that_refuses_or_is_silent_gives_no_pass(site):
     assert damage.recheck(limited).advice == damage.NOT_RECORDED
 
 
-def test_a_number_like_a_time_of_day_is_an_offset_only_where_a_command_ends(site):
+def test_time_like_number_is_an_offset_only_at_a_command_boundary(site):
     with archiving(site.server, site.store) as archiver:
         archiver.next(Followed)
         end = 0
@@ -143,7 +143,7 @@ def test_a_number_like_a_time_of_day_is_an_offset_only_where_a_command_ends(site
     assert f"--to {(end - 1) // 100}:{(end - 1) % 100:02} " in refused.stderr
 
 
-def test_the_hint_to_resume_names_the_server_that_is_replaced(site):
+def test_resume_hint_names_the_replaced_server(site):
     with archiving(site.server, site.store) as archiver:
         archiver.next(Followed)
         site.server.call("HSET", "bull:mails:meta", "opts.maxLenEvents", 10000)

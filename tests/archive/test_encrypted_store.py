@@ -55,14 +55,14 @@ def code_of(call):
 
 
 @pytest.mark.parametrize("size", [0, 1, 64 << 10, MIB - 1, MIB, MIB + 1, 2 * MIB + (64 << 10)])
-def test_a_stream_of_any_size_comes_back_as_it_was(store, folder, size):
+def test_stream_of_any_size_round_trips(store, folder, size):
     content = os.urandom(size)
     store.upload(EARLY, (content[at : at + 70_001] for at in range(0, size, 70_001)))
     assert (folder / EARLY).read_bytes().startswith(MAGIC)
     assert read(store, EARLY) == content
 
 
-def test_a_large_object_needs_no_more_memory_than_a_small_one(store):
+def test_memory_does_not_grow_with_object_size(store):
     part = bytes(MIB)
     tracemalloc.start()
     try:
@@ -74,7 +74,7 @@ def test_a_large_object_needs_no_more_memory_than_a_small_one(store):
     assert (size, peak < 12 * MIB) == (32 * MIB, True)
 
 
-def test_a_source_that_fails_stores_nothing_and_a_reader_that_leaves_ends_its_thread(store):
+def test_failed_source_stores_nothing_and_closed_reader_stops_its_thread(store):
     def failing():
         yield bytes(3 * MIB)
         raise ConnectionResetError
@@ -99,7 +99,7 @@ def test_a_repeated_create_is_recognised_although_its_bytes_differ(store):
 
 
 @pytest.mark.parametrize("size", [100, MIB + 100])
-def test_damage_anywhere_is_damage_and_never_a_wrong_key(store, folder, size):
+def test_damage_is_never_reported_as_a_wrong_key(store, folder, size):
     content = b"".join(segments.SnapshotUpload((os.urandom(size),)))
     store.create(EARLY, content)
     whole = (folder / EARLY).read_bytes()
@@ -127,7 +127,7 @@ def test_a_missing_or_wrong_key_is_never_damage(store, folder, tmp_path, has_mar
             assert code_of(lambda: segments.begin_archive(other)) == "archive.key"  # noqa: B023
 
 
-def test_an_archiver_keeps_its_keys_whatever_happens_to_the_marker(store, folder, key):
+def test_archiver_keeps_its_keys_when_the_marker_changes(store, folder, key):
     assert not encryption.needs_new_chain(store, ())
     (folder / layout.MARKER).write_bytes(segments.packed_marker())
     segments.require_readable(store)
@@ -140,9 +140,7 @@ def test_an_archiver_keeps_its_keys_whatever_happens_to_the_marker(store, folder
     assert marker == {"format": 2, "server": "ours", "encryption": periods}
 
 
-def test_a_marker_cannot_take_away_the_encryption_or_a_given_recipient(
-    store, folder, key, tmp_path
-):
+def test_marker_cannot_remove_encryption_or_a_recipient(store, folder, key, tmp_path):
     store.create(EARLY, b"secret")
     safe = Key(tmp_path / "safe")
     opened(folder, key, recipients=[safe.public]).upload(LATE, (b"late",))
@@ -153,7 +151,7 @@ def test_a_marker_cannot_take_away_the_encryption_or_a_given_recipient(
     assert (folder / LATE).read_bytes().startswith(MAGIC)
 
 
-def test_a_key_in_the_environment_of_another_command_leaves_a_plain_store_plain(folder, key):
+def test_key_of_another_command_does_not_encrypt_a_plain_store(folder, key):
     segments.begin_archive(opened(folder))
     opened(folder, key).create(EARLY, b"plain")
     assert (folder / EARLY).read_bytes() == b"plain"
@@ -179,7 +177,7 @@ def test_a_new_key_replaces_the_old_one_in_any_order(store, folder, key, tmp_pat
     assert code_of(lambda: old.upload(layout.REVIEW, (b"",))) == "archive.key"
 
 
-def test_no_stored_name_confirms_a_guess_at_the_name_of_a_queue(store, folder, key):
+def test_object_names_do_not_reveal_queue_names(store, folder, key):
     name = f"{layout.compact(1000)}/accepted-0123456789abcdef"
     store.create(name, b"")
     store.create(name, b"")
@@ -205,7 +203,7 @@ def test_keys_come_from_files_and_from_a_variable(key, tmp_path):
     assert keys.load(os.environ) is None
 
 
-def test_a_key_that_cannot_be_used_is_refused_and_never_shown(key, tmp_path):
+def test_rejects_unusable_key_without_printing_it(key, tmp_path):
     os.mkfifo(tmp_path / "pipe")
     (tmp_path / "empty").write_text("# nothing\n")
     file, own = "STURDIS_KEY_FILE", {"STURDIS_KEY": key.secret}

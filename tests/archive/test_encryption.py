@@ -101,7 +101,7 @@ def restored_jobs(site, into, *options):
     return int(re.search(rf"{QUEUE}: (\d+) waiting", shown)[1])
 
 
-def test_every_command_works_with_the_key_and_no_object_shows_a_queue(site, tmp_path):
+def test_commands_work_with_the_key_and_objects_hide_queues(site, tmp_path):
     add_job(site)
     key, store = site.key.option, opened(site, site.key)
     with archiving(site.server, store) as archiver:
@@ -132,7 +132,7 @@ def test_every_command_works_with_the_key_and_no_object_shows_a_queue(site, tmp_
 
 
 @pytest.mark.parametrize("is_wrong", [False, True])
-def test_without_its_key_no_command_finds_damage_or_writes(site, is_wrong):
+def test_missing_key_causes_no_damage_report_or_write(site, is_wrong):
     archive_a_job(site, site.key)
     before, key = contents(site), site.new.option if is_wrong else ()
     for words in (
@@ -179,7 +179,7 @@ def test_a_plain_archive_is_continued_and_its_plain_objects_are_pruned(site):
     assert restored_jobs(site, "after", *key) == 3
 
 
-def test_after_a_rotation_each_key_alone_restores_the_points_of_its_time(site):
+def test_each_rotated_key_restores_its_own_period(site):
     _anew, early = archive_a_job(site, site.key)
     site.server.call("SET", "between", 1)  # or that point would also be the start of the next chain
     assert archive_a_job(site, site.key, site.new, recipients=[site.safe.public])[0]
@@ -222,7 +222,7 @@ def check_that_prune_keeps_the_first(site):
     assert not locked.keys() & contents(site).keys()
 
 
-def test_without_an_old_key_the_newer_chains_are_verified_and_restored_from(site):
+def test_newer_chains_work_without_the_old_key(site):
     archive_a_job(site, site.key)
     new = site.new.option
     site.server.call("SET", "between", 1)
@@ -252,7 +252,7 @@ def test_without_an_old_key_the_newer_chains_are_verified_and_restored_from(site
     check_that_prune_keeps_the_first(site)
 
 
-def test_nothing_is_encrypted_for_a_recipient_that_only_the_marker_names(site):
+def test_ignores_recipient_named_only_in_the_marker(site):
     key, stranger = site.key.option, site.safe
     with archiving(site.server, opened(site, site.key)) as archiver:
         archiver.next(notices.Followed)
@@ -274,7 +274,7 @@ def test_nothing_is_encrypted_for_a_recipient_that_only_the_marker_names(site):
                 [*theirs.read(name)]
 
 
-def test_a_key_in_a_safe_is_dropped_only_by_a_rotation_and_keeps_its_points(site):
+def test_offline_key_is_dropped_only_by_rotation_and_still_restores(site):
     _anew, point = archive_a_job(site, site.key, recipients=[site.safe.public])
     before, setting = contents(site), f"add --recipient {site.safe.public} "
     for words in (("run", site.url), ("snapshot",)):
@@ -290,7 +290,7 @@ def test_a_key_in_a_safe_is_dropped_only_by_a_rotation_and_keeps_its_points(site
     assert restored_jobs(site, "last", "--to", later, *site.safe.option) == 2
 
 
-def test_advice_names_the_recipients_and_what_it_writes_opens_with_the_key_in_the_safe(site):
+def test_advice_keeps_the_offline_key_as_a_recipient(site):
     key, safe = site.key.option, site.safe.public
     with archiving(site.server, opened(site, site.key, recipients=[safe])) as archiver:
         archiver.next(notices.Followed)
@@ -326,7 +326,7 @@ def export_a_job(site, *keys):
     Exporter(at_address(site.url), opened(site, *keys), tell).run(stop)
 
 
-def test_exports_are_continued_with_a_key_rotated_and_restored(site):
+def test_exports_can_be_encrypted_rotated_and_restored(site):
     add_job(site)
     plain_store = opened(site)
     first = taking.take(at_address(site.url), plain_store, 3_600_000)
@@ -349,7 +349,7 @@ def test_exports_are_continued_with_a_key_rotated_and_restored(site):
     assert site.server.call("LLEN", f"bull:{QUEUE}:wait") == 3
 
 
-def test_without_an_old_key_the_newer_exports_are_verified_and_restored_from(site):
+def test_newer_exports_work_without_the_old_key(site):
     export_a_job(site, site.key)
     new = site.new.option
     export_a_job(site, site.key, site.new)
@@ -364,7 +364,7 @@ def test_without_an_old_key_the_newer_exports_are_verified_and_restored_from(sit
     check_that_prune_keeps_the_first(site)
 
 
-def test_a_loss_in_one_queue_is_accepted_without_a_hash_of_its_name_in_the_store(site):
+def test_accepting_a_loss_stores_no_hash_of_the_queue_name(site):
     export_a_job(site, site.key)
     site.server.call("FLUSHALL")
     taking.take(at_address(site.url), opened(site, site.key), 3_600_000)
@@ -378,7 +378,7 @@ def test_a_loss_in_one_queue_is_accepted_without_a_hash_of_its_name_in_the_store
     assert readable(site) == []
 
 
-def test_up_lends_its_key_to_commands_beside_it_and_restores_a_lost_folder(tmp_path):
+def test_up_shares_its_key_and_restores_a_lost_folder(tmp_path):
     key, data, store = Key(tmp_path / "key"), tmp_path / "data", str(tmp_path / "store")
     options = ("--data", str(data), "--archive", store)
     safe = Key(tmp_path / "safe").public

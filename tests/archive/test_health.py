@@ -51,7 +51,7 @@ def write(server, *words):
     wait_until_stored(server)
 
 
-def test_an_old_copy_of_the_store_fails_although_its_counts_agree(server, store, tmp_path):
+def test_stale_store_fails_despite_matching_counts(server, store, tmp_path):
     with archiving(server, store) as archiver:
         archiver.next(Followed)
         write(server, "SET", "key", "old")
@@ -128,7 +128,7 @@ def test_a_write_is_acknowledged_only_when_it_can_be_restored(lost, server, stor
             assert again.call("MGET", "first", "durable") == (b"1", b"1")
 
 
-def test_a_lost_last_segment_is_noticed_while_nothing_is_written(server, store):
+def test_detects_lost_last_segment_while_idle(server, store):
     with archiving(server, store, watch=0.1) as archiver:
         archiver.next(Followed)
         write(server, "SET", "key", 1)
@@ -152,7 +152,7 @@ def last_count(store):
     return segments.end_of(store, segments.chains(store)[-1])[0].keys
 
 
-def test_a_server_that_came_back_nearly_empty_fails_until_that_is_accepted(server, store):
+def test_nearly_empty_restart_fails_until_accepted(server, store):
     come_back(server, store, 3)
     for _restart in range(2):
         server.call("DEBUG", "CHANGE-REPL-ID")
@@ -193,7 +193,7 @@ def test_keys_that_expire_in_a_gap_are_not_lost(server, store, has_expired):
         assert ("came back with 1 keys" in problems(store, server)) is not has_expired
 
 
-def test_keys_that_are_put_back_end_the_problem_for_good(server, store):
+def test_restoring_the_keys_clears_the_problem(server, store):
     come_back(server, store, 0)
     with archiving(server, store, known=True, watch=0.05) as archiver:
         archiver.next(Shrunk)
@@ -219,7 +219,7 @@ def test_keys_that_are_put_back_end_the_problem_for_good(server, store):
         (250, 500, False),
     ],
 )
-def test_far_less_is_none_or_under_half(after, before, expected):
+def test_shrinkage_means_empty_or_under_half(after, before, expected):
     assert shrinkage.is_far_less(after, before) is expected
 
 
@@ -241,7 +241,7 @@ def test_max_loss_is_refused_unless_the_server_enforces_it(settings, why, server
     assert why in caught.value.why
 
 
-def test_a_server_that_allows_no_replica_is_told_of_exports(server, store):
+def test_suggests_exports_when_replication_is_refused(server, store):
     server.call("ACL", "SETUSER", "default", "-psync")
     with pytest.raises(SturdisError) as caught:
         run.run(target(server), str(store), print, threading.Event())

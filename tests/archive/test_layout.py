@@ -16,7 +16,7 @@ HEAD = SegmentHead(7, "f" * 40, 100, 200, 3, 1_798_029_331_700, "a" * 64, 10)
 
 
 @given(PLACES, st.integers(1, 1_000))
-def test_a_name_says_all_of_its_place(place, count):
+def test_object_name_encodes_its_position(place, count):
     stored = SegmentObject(place, count, 5)
     (chain,) = layout.chains([(f"{CHAIN}/{stored}", 5)])
     assert (chain.name, chain.segments) == (CHAIN, (stored,))
@@ -32,12 +32,12 @@ def test_segments_that_were_merged_count_once():
 
 
 @given(st.lists(PLACES, min_size=2))
-def test_names_sort_as_their_places(places):
+def test_names_sort_by_position(places):
     usual = [place for place in places if place.number < 10**8 and place.offset < 10**15]
     assert [str(place) for place in sorted(usual)] == sorted(map(str, usual))
 
 
-def test_a_snapshot_counts_when_its_record_is_there():
+def test_snapshot_counts_only_with_its_record():
     begun = (f"{CHAIN}/{layout.BEGUN}", 0)
     place = Place(1, 0, 0)
     snapshot = (f"{CHAIN}/{place}{layout.SNAPSHOT}", 9)
@@ -50,17 +50,17 @@ def test_a_snapshot_counts_when_its_record_is_there():
     assert chain.begun_ms == 1_798_029_331_700
 
 
-def test_what_is_no_part_of_an_archive_is_passed_over():
+def test_ignores_unrelated_objects():
     assert layout.chains([("a/b", 1), (f"{CHAIN}/x", 1), (f"x/{Place(1, 0, 0)}.aof.zst", 1)]) == ()
 
 
-def test_missing_numbers_are_told():
+def test_reports_missing_sequence_numbers():
     names = (f"{CHAIN}/{Place(number, 0, 0)}{layout.SEGMENT}" for number in (1, 2, 5))
     (chain,) = layout.chains((name, 0) for name in names)
     assert chain.missing() == (3, 4)
 
 
-def test_a_head_is_a_line_that_servers_pass_over():
+def test_segment_header_fits_the_length_limit():
     longest = SegmentHead(10**12, "f" * 40, 2**63, 2**63, 2**31, 10**15, "f" * 64, 2**63)
     assert len(longest.line()) <= layout.LONGEST_HEAD
 
@@ -76,7 +76,7 @@ def test_an_object_is_split_into_its_segments():
 @pytest.mark.parametrize(
     "content", [b"", b"#STURDIS {}\r\n", b"*1\r\n", b"#STURDIS x", b"\xff", HEAD.line()]
 )
-def test_content_without_a_head_is_damaged(content):
+def test_content_without_a_header_is_damaged(content):
     with pytest.raises(ArchiveError) as caught:
         list(layout.split("name", content))
     assert caught.value.code == "archive.damaged"
@@ -86,7 +86,7 @@ def test_content_without_a_head_is_damaged(content):
     ("number", "before"),
     [(8, Link(100, "a" * 64)), (7, Link(101, "a" * 64)), (7, Link(100, "b" * 64))],
 )
-def test_a_segment_of_another_place_or_history_is_damage(number, before):
+def test_segment_with_wrong_position_or_history_is_damaged(number, before):
     layout.require_successor("name", HEAD, 7, Link(100, "a" * 64))
     with pytest.raises(ArchiveError):
         layout.require_successor("name", HEAD, number, before)

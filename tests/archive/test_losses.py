@@ -17,7 +17,7 @@ NOW = 1_800_000_000_000
 
 
 @given(st.lists(st.integers(0, 3), min_size=1, max_size=20), st.data())
-def test_a_queue_is_back_exactly_when_each_lost_job_is(delays, data):
+def test_queue_is_restored_only_when_every_lost_job_is(delays, data):
     jobs = [(b"%d" % number, NOW + delay) for number, delay in enumerate(delays)]
     lost, back = LostQueue(Queue("bull", "caf\udce9")), set()
     for job in jobs:
@@ -35,7 +35,7 @@ def test_a_queue_is_back_exactly_when_each_lost_job_is(delays, data):
         assert lost.jobs == len(jobs) - len(back)
 
 
-def test_a_staged_job_is_back_only_once_its_list_is_in_place():
+def test_staged_job_counts_as_restored_only_once_listed():
     lost, mark = LostQueue(MAILS), b"7@%d" % NOW
     lost.add(b"7", NOW)
     for value in (b"staged", b"merging abc"):
@@ -46,7 +46,7 @@ def test_a_staged_job_is_back_only_once_its_list_is_in_place():
     assert lost.jobs == 0
 
 
-def test_any_job_of_a_scheduler_stands_for_its_lost_one():
+def test_any_job_of_a_scheduler_replaces_its_lost_one():
     lost = LostQueue(MAILS)
     lost.add(b"repeat:nightly:100", NOW)
     lost.see(b"repeat:hourly:200", NOW)
@@ -57,7 +57,7 @@ def test_any_job_of_a_scheduler_stands_for_its_lost_one():
 
 @pytest.mark.parametrize("job", [b"7", b"ann@example.org", b"a@1", b"a@%d" % NOW])
 @pytest.mark.parametrize("file", [b"", b"@0123456789ab", b"@012345678901"])
-def test_a_mark_gives_its_job(job, file):
+def test_parses_job_id_and_time_from_a_mark(job, file):
     assert losses.marked_job(b"%b@%d%b" % (job, NOW, file)) == (job, NOW)
 
 
@@ -83,11 +83,11 @@ TRIMMED = Events(is_complete=False)
         (queue(survivors=1), queue(counter_fell=True), "unknown"),
     ],
 )
-def test_jobs_that_are_gone_after_a_restart_are_lost_only_with_evidence(mails, other, verdict):
+def test_loss_after_a_restart_requires_evidence(mails, other, verdict):
     assert losses.judge({MAILS: mails, OTHER: other}, is_same_history=False)[MAILS] == verdict
 
 
-def test_the_run_of_a_new_job_says_nothing_of_the_lost_one_with_its_id():
+def test_reused_id_does_not_resolve_a_lost_job():
     told = [(b"completed", b"1"), (b"added", b"2"), (b"completed", b"2"), (b"active", b"3")]
     entries = [((9, at), {b"event": kind, b"jobId": job}) for at, (kind, job) in enumerate(told)]
     assert losses.events_since((5, 0), entries, is_untrimmed=True).ran == {b"1"}

@@ -27,7 +27,7 @@ only_stream = pytest.mark.parametrize("site", [Stream], indirect=True)
 only_exports = pytest.mark.parametrize("site", [Exports], indirect=True)
 
 
-def test_the_advised_restore_ends_the_alarm_also_after_the_jobs_have_run(site):
+def test_advised_restore_clears_the_alarm_even_after_jobs_ran(site):
     with site.backed_up():
         site.app(add("mails", 30) + add("small", 1) + "await fill('mixed');")
     mixed = site.unfinished("mixed")
@@ -46,7 +46,7 @@ def test_the_advised_restore_ends_the_alarm_also_after_the_jobs_have_run(site):
     assert (site.losses(), site.prune()) == ([], 0)
 
 
-def test_each_queue_and_each_loss_waits_for_its_own_decision(site):
+def test_each_queue_and_loss_is_decided_separately(site):
     with site.backed_up():
         site.plant("large", 300)
         site.plant("small", 2)
@@ -93,7 +93,7 @@ def test_the_advice_to_accept_one_loss_keeps_the_other(site):
 
 
 @pytest.mark.parametrize("package", ["bullmq", "bull"])
-def test_older_data_is_a_loss_and_the_same_data_is_none(site, package):
+def test_older_data_is_a_loss_and_identical_data_is_not(site, package):
     delayed = f"{{ delay: {HOUR_MS} }}"
     with site.backed_up():
         site.app(add("large", 60) + add("mails", 5), package)
@@ -154,7 +154,7 @@ def test_a_flush_is_a_loss(site, flush, lost):
 
 
 @only_stream
-def test_a_snapshot_after_a_flush_does_not_replace_the_one_before(site):
+def test_keeps_the_snapshot_from_before_a_flush(site):
     with site.backed_up():
         site.plant("mails", 5)
         site.server.call("FLUSHALL")
@@ -165,7 +165,7 @@ def test_a_snapshot_after_a_flush_does_not_replace_the_one_before(site):
 
 
 @only_stream
-def test_a_whole_restore_ends_the_alarm_and_raises_none(site):
+def test_full_restore_clears_the_alarm(site):
     with site.backed_up():
         site.plant("mails", 5)
         site.server.call("FLUSHALL")
@@ -178,7 +178,7 @@ def test_a_whole_restore_ends_the_alarm_and_raises_none(site):
 
 
 @only_stream
-def test_jobs_of_bull_that_may_have_run_unseen_are_kept_without_an_alarm(site):
+def test_bull_jobs_that_may_have_run_are_kept_without_alarm(site):
     with site.backed_up():
         site.app(add("mails", 3), "bull")
     site.restart(site.save())
@@ -192,7 +192,7 @@ def test_jobs_of_bull_that_may_have_run_unseen_are_kept_without_an_alarm(site):
 
 
 @only_exports
-def test_a_queue_that_was_deleted_alone_is_a_loss(site):
+def test_deleting_one_queue_is_a_loss(site):
     with site.backed_up():
         site.plant("large", 100)
         site.plant("small", 2)
@@ -203,7 +203,7 @@ def test_a_queue_that_was_deleted_alone_is_a_loss(site):
 
 @only_stream
 @pytest.mark.parametrize(("added", "left"), [(100, [({"mails": 50}, False)]), (0, [])])
-def test_what_an_earlier_release_accepted_by_itself_is_still_lost(site, added, left):
+def test_loss_auto_accepted_by_an_earlier_release_still_counts(site, added, left):
     """It wrote the same object for the user, and when any keys had made up for the lost ones."""
     site.plant("mails", 50)
     with site.backed_up():
@@ -228,7 +228,7 @@ def test_what_an_earlier_release_accepted_by_itself_is_still_lost(site, added, l
 
 
 @only_stream
-def test_a_damaged_review_is_made_again(site):
+def test_damaged_review_is_rebuilt(site):
     with site.backed_up():
         site.plant("mails", 5)
         site.server.call("FLUSHDB")
@@ -238,7 +238,7 @@ def test_a_damaged_review_is_made_again(site):
 
 
 @only_exports
-def test_a_loss_that_an_earlier_release_took_for_made_up_raises_the_alarm(site):
+def test_loss_dismissed_by_an_earlier_release_raises_the_alarm(site):
     site.plant("mails", 20)
     with site.backed_up():
         site.server.call("FLUSHALL")
@@ -253,7 +253,7 @@ def test_a_loss_that_an_earlier_release_took_for_made_up_raises_the_alarm(site):
 
 
 @only_exports
-def test_a_queue_that_was_given_up_stays_so_for_a_running_exporter(site):
+def test_running_exporter_respects_an_accepted_loss(site):
     site.plant("mails", 20)
     record = site.export()
     site.server.call("FLUSHALL")

@@ -60,7 +60,7 @@ def test_a_running_archiver_proves_snapshots_and_prunes(server, store, tmp_path)
         assert digest(again) == expected
 
 
-def test_a_round_lists_the_store_once_to_prove_and_once_more_to_prune(server, store):
+def test_round_lists_the_store_once_each_for_proof_and_pruning(server, store):
     request = Round(str(store), Address(LOOPBACK, server.port), Policy(keep=0.001))
     with archiving(server, store) as archiver:
         archiver.next(Followed)
@@ -95,7 +95,7 @@ def test_nothing_is_pruned_without_a_retention_or_after_a_failed_proof(server, s
     assert outcome.renewed is None
 
 
-def test_damage_that_a_proof_finds_fails_status_and_asks_for_a_new_chain(server, store, tmp_path):
+def test_failed_proof_fails_status_and_requests_a_new_chain(server, store, tmp_path):
     with archiving(server, store) as archiver:
         archiver.next(Followed)
         (snapshot,) = (tmp_path / "archive").glob("*/*.rdb.zst")
@@ -107,7 +107,7 @@ def test_damage_that_a_proof_finds_fails_status_and_asks_for_a_new_chain(server,
     assert "is damaged" in run.status(str(store), None).problems[0]
 
 
-def test_a_user_who_may_only_replicate_is_told_the_rights_of_a_proof(server, store):
+def test_names_the_permissions_that_a_proof_needs(server, store):
     rights = ("+psync", "+replconf", "+ping", "+info")
     server.call("ACL", "SETUSER", "backup", "on", ">secret", *rights)
     with archiving(server, store) as archiver:

@@ -97,7 +97,7 @@ def test_an_upload_is_stored_whole(fault, size, link, store):
     assert b"".join(store.read("large")) == content
 
 
-def test_an_upload_that_is_slower_than_usual_gets_more_time(link, tmp_path):
+def test_slow_upload_gets_more_time(link, tmp_path):
     link.fault, link.rate = "slow", 100_000
     impatient = S3Store(buckets.BUCKET, tmp_path.name, silence=0.5)
     impatient.upload("slow", [LARGE[:200_000]])
@@ -113,7 +113,7 @@ def test_a_store_that_stays_silent_is_an_error(link, tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_backup_proof_and_restore_work_over_a_link_that_drops(link, store, tmp_path):
+def test_backup_proof_and_restore_survive_dropped_connections(link, store, tmp_path):
     link.fault, link.after = "dropping", 1_000_000
     with start_server(tmp_path / "live", *SETTINGS) as server:
         server.call("SET", "large", LARGE)

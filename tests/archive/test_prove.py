@@ -21,7 +21,7 @@ def store(tmp_path):
     return open_store((tmp_path / "archive").as_uri())
 
 
-def test_a_restore_is_compared_at_one_position_while_jobs_go_on(store, tmp_path):
+def test_proof_compares_at_one_offset_under_load(store, tmp_path):
     log = tmp_path / "log"
     with start_server(tmp_path / "live", *SETTINGS) as server:
         command = ("archive", "prove", f"redis://{LOOPBACK}:{server.port}", str(store), "--json")
@@ -37,7 +37,7 @@ def test_a_restore_is_compared_at_one_position_while_jobs_go_on(store, tmp_path)
     assert (status["proof"], status["problems"]) == (proof, [])
 
 
-def test_an_archive_that_lacks_something_is_no_longer_well(store, tmp_path):
+def test_incomplete_archive_is_unhealthy(store, tmp_path):
     live = start_server(tmp_path / "live", *SETTINGS)
     with live as server, archiving(server, store) as archiver:
         archiver.next(Followed)
@@ -54,7 +54,7 @@ def test_an_archive_that_lacks_something_is_no_longer_well(store, tmp_path):
     assert "the last restore was not what the server had" in answer.stdout
 
 
-def test_a_snapshot_from_the_archive_lets_older_moments_go(store, tmp_path):
+def test_snapshot_from_the_archive_allows_pruning(store, tmp_path):
     live = start_server(tmp_path / "live", *SETTINGS)
     with live as server, archiving(server, store) as archiver:
         archiver.next(Followed)

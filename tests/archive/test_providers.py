@@ -101,7 +101,7 @@ KEYS = {"AWS_ACCESS_KEY_ID": "of-variable", "AWS_SECRET_ACCESS_KEY": "s"}
         ("501", False), ("ignores", False),
     ],
 )  # fmt: skip
-def test_a_provider_stores_objects_and_is_known_to_be_atomic_or_not(provider, guarded):
+def test_stores_objects_and_detects_atomic_create(provider, guarded):
     with stand_in(provider) as server:
         os.environ.update(KEYS)
         for _start in range(2):
@@ -170,7 +170,7 @@ def test_a_profile_names_the_endpoint(tmp_path):
         ({"AWS_CA_BUNDLE": "/nowhere.pem"}, "/nowhere.pem cannot be read"),
     ],
 )
-def test_settings_that_cannot_be_used_are_named(environ, why, tmp_path):
+def test_reports_invalid_settings(environ, why, tmp_path):
     with stand_in() as server:
         write_profiles(tmp_path, server.url)
         os.environ.update(environ)

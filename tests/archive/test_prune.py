@@ -35,7 +35,7 @@ def now(server):
     return int(server.info("server")["server_time_usec"]) / 1e6
 
 
-def test_what_another_server_has_archived_there_stays(place, tmp_path):
+def test_keeps_the_data_of_another_server(place, tmp_path):
     store = open_store(place.as_uri())
     with start_server(tmp_path / "one", *SETTINGS) as one:
         written(one, store, "SET", "only", "here")
@@ -48,7 +48,7 @@ def test_what_another_server_has_archived_there_stays(place, tmp_path):
     assert kept <= dict(store.objects()).keys()
 
 
-def test_nothing_goes_if_the_snapshot_that_would_be_left_is_damaged(place, tmp_path):
+def test_prunes_nothing_if_the_remaining_snapshot_is_damaged(place, tmp_path):
     store = open_store(place.as_uri())
     with start_server(tmp_path / "data", *SETTINGS) as server:
         written(server, store, "MSET", "a", "1", "b", "2")
@@ -61,7 +61,7 @@ def test_nothing_goes_if_the_snapshot_that_would_be_left_is_damaged(place, tmp_p
     assert dict(store.objects()) == before
 
 
-def test_a_snapshot_from_the_archive_keeps_keys_that_lasted_after_all(place, tmp_path):
+def test_snapshot_from_the_archive_keeps_keys_that_did_not_expire(place, tmp_path):
     store = open_store(place.as_uri())
     with start_server(tmp_path / "data", *SETTINGS) as server:
         with archiving(server, store) as archiver:

@@ -50,7 +50,7 @@ def found(names, moment):
 
 
 @given(archives(), st.data())
-def test_every_kept_moment_is_restored_as_before_also_half_way(archive, data):
+def test_retained_points_restore_during_and_after_pruning(archive, data):
     names, now = archive
     until = data.draw(st.integers(0, now + STEP))
     chains = layout.chains((name, 0) for name in names)
@@ -62,7 +62,7 @@ def test_every_kept_moment_is_restored_as_before_also_half_way(archive, data):
         assert found(left, moment) == found(names, moment)
 
 
-def test_what_is_before_the_last_needed_snapshot_goes():
+def test_prunes_before_the_last_needed_snapshot():
     chain = layout.chain_name("0" * 8, 0)
     places = [Place(number, 0, STEP * number) for number in (1, 2, 3)]
     names = [f"{chain}/{place}{kind}" for place in places for kind in (SEGMENT, SNAPSHOT, RECORD)]

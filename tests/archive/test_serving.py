@@ -74,7 +74,7 @@ def pod(tmp_path):
 
 @pytest.mark.tier("redis-server")
 @pytest.mark.tier("s3")
-def test_a_lost_volume_comes_back_over_a_link_that_drops_connections(pod, tmp_path):
+def test_lost_volume_is_restored_despite_dropped_connections(pod, tmp_path):
     value, pod.bucket = os.urandom(2 << 20), f"s3://{buckets.BUCKET}/pod"
     with buckets.s3_server(tmp_path / "s3") as bucket, BadLink(bucket.port) as link:
         os.environ["AWS_ENDPOINT_URL"] = f"http://{LOOPBACK}:{link.port}"
@@ -94,7 +94,7 @@ def test_a_lost_volume_comes_back_over_a_link_that_drops_connections(pod, tmp_pa
 
 
 @pytest.mark.tier("redis-server")
-def test_queues_are_paused_if_the_server_wrote_more_than_the_archive_has(pod):
+def test_queues_are_paused_if_the_archive_lags(pod):
     with pod.archived() as notices:
         pod.restore()
         with pod.running() as link:
@@ -117,7 +117,7 @@ UNSEEN = "redis.set_repl(redis.REPL_NONE) return redis.call('SET', 'unseen', 1)"
 
 
 @pytest.mark.tier("redis-server")
-def test_a_trial_beside_the_server_proves_the_archive_or_fails(pod):
+def test_trial_restore_proves_the_archive_or_fails(pod):
     with pod.archived() as notices:
         pod.restore()
         with pod.running() as link:
@@ -136,9 +136,7 @@ def test_a_trial_beside_the_server_proves_the_archive_or_fails(pod):
 
 
 @pytest.mark.parametrize(("server", "shell_name"), IMAGES[::3])
-def test_a_proven_server_gives_the_next_snapshot_and_what_is_older_goes(
-    server, shell_name, tmp_path
-):
+def test_proof_creates_a_snapshot_and_prunes_older_data(server, shell_name, tmp_path):
     shell = shells.shell(shell_name, server, tmp_path / "image", client=True)
     pod = Pod(shell, tmp_path, Spec(archive=Archive(store="s3://any/place")))
     store = open_store(pod.store)

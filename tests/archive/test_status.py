@@ -64,7 +64,7 @@ def write(server, *words):
 
 
 @pytest.mark.pure
-def test_a_proof_is_overdue_after_two_intervals_however_often_the_archiver_restarts():
+def test_proof_is_overdue_after_two_intervals_despite_restarts():
     first = schedule.continued(None, 86_400, DAY_MS)
     again = schedule.continued(first, 86_400, 3 * DAY_MS)
     proof = Proof(2 * DAY_MS, "", 0, 0, 0, ())
@@ -120,7 +120,7 @@ def test_status_fails_without_a_scratch_server_and_its_advice_runs(server, store
 
 
 @embedded
-def test_status_waits_as_long_as_the_archiver_may_hold_a_write(server, store):
+def test_status_allows_for_the_archivers_write_delay(server, store):
     every = status.STORED_WITHIN + 2
     with archiving(server, store, every=every) as archiver:
         archiver.next(Followed)
@@ -144,7 +144,7 @@ def test_a_snapshot_inside_the_last_merged_object_hides_no_writes(server, store)
 
 
 @embedded
-def test_snapshots_go_on_after_a_loss_and_pruning_keeps_it(server, store):
+def test_snapshots_continue_after_a_loss_and_pruning_keeps_it(server, store):
     server.call("MSET", *range(100))
     for _start in range(2):
         with archiving(server, store, known=True) as archiver:
@@ -159,7 +159,7 @@ def test_snapshots_go_on_after_a_loss_and_pruning_keeps_it(server, store):
 
 
 @embedded
-def test_a_time_means_what_the_clock_read_after_it_was_ahead(server, store):
+def test_time_refers_to_the_corrected_clock(server, store):
     def moment():
         now = clock.now_ms()
         wait_until(lambda: clock.now_ms() > now + 1, "the clock has advanced")
@@ -203,7 +203,7 @@ def test_with_exports_only_a_queue_with_unfinished_jobs_is_lost(state, is_loss, 
 
 
 @embedded
-def test_with_exports_status_fails_until_its_advice_has_proven_one(server, store, tmp_path):
+def test_status_of_exports_fails_until_one_is_proven(server, store, tmp_path):
     stop, policy = Event(), Policy(server=str(tmp_path / "missing"))
 
     def notify(notice):
@@ -218,9 +218,7 @@ def test_with_exports_status_fails_until_its_advice_has_proven_one(server, store
 
 
 @embedded
-def test_an_export_that_a_restore_found_damaged_fails_status_until_the_next(
-    server, store, tmp_path
-):
+def test_damaged_export_fails_status_until_the_next_export(server, store, tmp_path):
     server.call("HSET", "bull:mails:meta", "opts.maxLenEvents", 10000)
     server.call("HSET", "bull:mails:1", "name", "a", "data", "{}", "opts", "{}", "timestamp", 1)
     server.call("ZADD", "bull:mails:delayed", 1, 1)
@@ -236,7 +234,7 @@ def test_an_export_that_a_restore_found_damaged_fails_status_until_the_next(
 
 
 @embedded
-def test_a_second_archiver_with_a_key_does_not_end_a_plain_one(server, store, tmp_path):
+def test_encrypted_archiver_does_not_stop_a_plain_one(server, store, tmp_path):
     (tmp_path / "key").write_text(f"{x25519.Identity.generate()}\n")
     with archiving(server, store) as first:
         first.next(Followed)

@@ -56,7 +56,7 @@ def content(store, name: str) -> bytes:
     return b"".join(store.read(name))
 
 
-def test_an_object_is_created_once_and_the_same_again_does_no_harm(store):
+def test_create_is_exclusive_and_idempotent(store):
     store.create("chain/one", b"first")
     store.create("chain/one", b"first")
     with pytest.raises(ExistsError):
@@ -65,7 +65,7 @@ def test_an_object_is_created_once_and_the_same_again_does_no_harm(store):
 
 
 @pytest.mark.tier("embedded")
-def test_an_encrypted_archive_with_a_snapshot_of_several_parts_is_restored(store, tmp_path):
+def test_restores_encrypted_multipart_snapshot(store, tmp_path):
     with using_keys(Key(tmp_path / "key")), start_server(tmp_path / "live", *SETTINGS) as server:
         server.call("SET", "large", os.urandom(9 << 20))
         with archiving(server, open_store(str(store))) as archiver:
@@ -78,7 +78,7 @@ def test_an_encrypted_archive_with_a_snapshot_of_several_parts_is_restored(store
     assert plain == [layout.MARKER]
 
 
-def test_of_many_that_create_the_same_object_one_wins(store):
+def test_one_concurrent_create_wins(store):
     together, won = threading.Barrier(8), []
 
     def create(number: int) -> None:
@@ -97,7 +97,7 @@ def test_of_many_that_create_the_same_object_one_wins(store):
     assert won == [content(store, "raced")]
 
 
-def test_a_store_that_replaces_what_is_to_be_created_is_told(store, tmp_path):
+def test_detects_store_that_overwrites_on_create(store, tmp_path):
     class Replacing(FolderStore):
         def create(self, name: str, content: bytes) -> None:
             self.upload(name, (content,))
@@ -109,7 +109,7 @@ def test_a_store_that_replaces_what_is_to_be_created_is_told(store, tmp_path):
     assert store.objects() == []
 
 
-def test_a_large_object_comes_back_as_it_was(store):
+def test_large_object_round_trips(store):
     parts = [bytes([number]) * 3_000_001 for number in range(10)]
     store.upload("chain/large", iter(parts))
     assert content(store, "chain/large") == b"".join(parts)
@@ -127,7 +127,7 @@ def test_an_upload_that_fails_leaves_nothing(store):
     assert store.objects() == []
 
 
-def test_objects_are_listed_in_order_below_any_beginning(store):
+def test_lists_objects_in_order_under_any_prefix(store):
     assert store.objects() == []
     for name in ("b/2", "b/1", "ba/1", "a", "b/10"):
         store.create(name, b"abc")
@@ -136,7 +136,7 @@ def test_objects_are_listed_in_order_below_any_beginning(store):
     assert store.objects("c") == []
 
 
-def test_what_is_missing_is_told_and_may_be_removed(store):
+def test_missing_object_is_reported_and_can_be_deleted(store):
     with pytest.raises(ArchiveError) as caught:
         content(store, "gone")
     assert caught.value.code == "archive.damaged"
@@ -154,7 +154,7 @@ def test_what_is_missing_is_told_and_may_be_removed(store):
      "file:relative", "file://host/a", "file:///", "s3://", "gs://", "s3://a b/c", "az://a:1/b",
      "s3://key:secret@bucket/a", "file:///a?b", "http://[::1"],
 )  # fmt: skip
-def test_an_address_that_is_no_store_is_refused(address):
+def test_rejects_invalid_store_address(address):
     with pytest.raises(UsageError) as caught:
         open_store(address)
     assert caught.value.code == "usage.store"
@@ -170,7 +170,7 @@ def test_an_address_that_is_no_store_is_refused(address):
         ("s3://jobs/a", {"AWS_ACCESS_KEY_ID": "nobody"}, "the credentials are refused"),
     ],
 )
-def test_a_bucket_that_cannot_be_used_says_why(place, environ, why, bucket):
+def test_explains_unusable_bucket(place, environ, why, bucket):
     os.environ.update(bucket.environ(**environ))
     with pytest.raises(ArchiveError) as caught:
         open_store(place).create("a", b"")
@@ -183,7 +183,7 @@ def test_a_bucket_that_cannot_be_used_says_why(place, environ, why, bucket):
     ("place", "key", "why"),
     [("az://missing/a", None, "ContainerNotFound"), ("az://jobs/a", "d3Jvbmc=", "are refused")],
 )
-def test_a_container_that_cannot_be_used_says_why(place, key, why, container):
+def test_explains_unusable_container(place, key, why, container):
     (connection,) = container.values()
     fields = dict(field.split("=", 1) for field in connection.split(";") if field)
     os.environ["AZURE_STORAGE_ACCOUNT"] = fields["AccountName"]
@@ -223,7 +223,7 @@ def test_a_google_bucket_that_breaks_the_contract_gets_no_data(bucket):
 
 @pytest.mark.tier("s3")
 @pytest.mark.tier("embedded")
-def test_a_bucket_with_object_lock_takes_an_archive_and_keeps_what_is_removed(bucket, tmp_path):
+def test_object_lock_bucket_works_and_retains_deleted_objects(bucket, tmp_path):
     curl = tiers.program("curl")
     rule = (
         "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled><Rule>"
@@ -262,7 +262,7 @@ def test_a_plain_path_is_a_folder(tmp_path):
             assert str(open_store(path)) == (tmp_path / "a #b").as_uri()
 
 
-def test_a_folder_that_cannot_be_used_says_why(tmp_path):
+def test_explains_unusable_folder(tmp_path):
     (tmp_path / "file").write_text("")
     store = open_store((tmp_path / "file").as_uri())
     for use in (lambda: store.create("a", b""), store.objects):
@@ -292,7 +292,7 @@ def _lose_a_segment(names):
 @pytest.mark.parametrize(
     "lose", [_lose_the_first, _lose_all_but_one, _lose_the_snapshot, _lose_a_segment]
 )
-def test_an_archive_that_lost_what_a_restore_needs_gets_a_new_snapshot(lose, store, tmp_path):
+def test_missing_required_object_triggers_a_new_snapshot(lose, store, tmp_path):
     live = start_server(tmp_path / "live", *SETTINGS)
     with live as server, archiving(server, store, watch=0.1) as archiver:
         archiver.next(Followed)
@@ -313,7 +313,7 @@ def test_an_archive_that_lost_what_a_restore_needs_gets_a_new_snapshot(lose, sto
 
 @pytest.mark.tier("embedded")
 @pytest.mark.parametrize("left", [None, b"", b'{"format'])
-def test_all_is_restored_where_only_the_first_object_is_lost_or_damaged(left, tmp_path):
+def test_restores_everything_without_the_first_object(left, tmp_path):
     store = open_store((tmp_path / "archive").as_uri())
     live = start_server(tmp_path / "live", *SETTINGS)
     with live as server, archiving(server, store) as archiver:

@@ -27,7 +27,7 @@ def fed(*chunks: bytes, db: int = 0) -> Pending:
 
 
 @given(UNITS, CUTS, st.integers(0, 10_000))
-def test_only_whole_units_are_taken_however_they_arrive(units, cuts, end):
+def test_takes_only_complete_units_for_any_chunking(units, cuts, end):
     whole = b"".join(units)[:end]
     pending = fed(*pieces(whole, cuts))
     safe = scan([whole]).safe_end
@@ -37,7 +37,7 @@ def test_only_whole_units_are_taken_however_they_arrive(units, cuts, end):
 
 
 @given(UNITS, CUTS)
-def test_taking_in_between_loses_nothing(units, cuts):
+def test_taking_between_chunks_loses_nothing(units, cuts):
     whole, pending, taken = b"".join(units), Pending(0, 0), b""
     for piece in pieces(whole, cuts):
         pending.feed(piece)
@@ -57,16 +57,16 @@ def test_taking_in_between_loses_nothing(units, cuts):
         (SET[:-1], False),
     ],
 )
-def test_what_changes_no_data_is_no_reason_for_a_segment(chunk, has_data):
+def test_commands_without_changes_create_no_segment(chunk, has_data):
     assert fed(chunk).has_data is has_data
 
 
-def test_a_client_that_waits_is_noticed_until_more_is_written():
+def test_ack_request_is_pending_until_the_next_write():
     assert fed(SET + GETACK).is_awaited
     assert not fed(SET + GETACK + SET).is_awaited
 
 
-def test_each_segment_knows_the_database_that_it_begins_and_ends_with():
+def test_segment_records_its_first_and_last_database():
     pending = fed(SET + stream.select(12) + SET, MULTI + stream.select(7), db=5)
     assert (pending.first_db, pending.db) == (5, 12), "the transaction is not whole"
     pending.take()
@@ -75,7 +75,7 @@ def test_each_segment_knows_the_database_that_it_begins_and_ends_with():
 
 
 @pytest.mark.parametrize("wrong", [b"x", b"*0\r\n", b"*1\r\n+OK\r\n", SET + b"\n"])
-def test_bytes_that_are_no_commands_are_refused(wrong):
+def test_rejects_malformed_commands(wrong):
     with pytest.raises(StreamError):
         fed(wrong)
 
@@ -90,7 +90,7 @@ def test_every_command_is_read_with_its_unit_and_database(units):
     } | {0}
 
 
-def test_the_last_flush_is_found_and_not_its_name_in_a_value():
+def test_finds_last_flush_and_ignores_its_name_in_values():
     flush = command(b"flushall", b"ASYNC")
     named = command(b"SET", b"k", b"\r\nFLUSHALL\r\n")
     assert stream.last_flush(SET + named) is None

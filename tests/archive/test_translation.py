@@ -119,7 +119,7 @@ def replayed(body, folder):
 
 
 @pytest.mark.tier("embedded")
-def test_a_field_whose_expiry_was_lifted_in_time_outlives_it(tmp_path):
+def test_persisted_field_outlives_its_old_expiry(tmp_path):
     body = packed(
         "HSET hash a 1 b 2",
         "HPEXPIREAT hash 1000 FIELDS 2 a b",
@@ -157,7 +157,7 @@ def stream_commands(seed, key):
 
 @pytest.mark.tier("embedded")
 @pytest.mark.tier(REDIS_88.tier)
-def test_random_commands_on_streams_have_the_effect_that_they_have_on_redis(tmp_path):
+def test_random_stream_commands_match_redis(tmp_path):
     settings = ("--appendonly", "yes", "--appendfsync", "always")
     with start_server(tmp_path / "redis", *settings, server=REDIS_88.server) as redis:
         for seed in range(60):

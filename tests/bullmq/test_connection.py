@@ -22,7 +22,7 @@ SETTINGS = re.compile(
 @pytest.mark.parametrize(
     "copy", ["examples/bullmq/roundtrip.mjs", "src/sturdis/drill/load/load.mjs"]
 )
-def test_programs_of_ours_connect_as_is_printed(copy):
+def test_our_programs_use_the_printed_connection(copy):
     printed = SETTINGS.findall(connection.javascript(Login(address.parse("redis://h"))))
     assert len(printed) == 5
     assert SETTINGS.findall((ROOT / copy).read_text())[:5] == printed
@@ -31,7 +31,7 @@ def test_programs_of_ours_connect_as_is_printed(copy):
 SENTINELS = Sentinels("redis-1", (address.parse("redis://h:1"), address.parse("redis://i:2")))
 
 
-def test_the_load_finds_sentinels_as_is_printed():
+def test_load_uses_the_printed_sentinel_connection():
     printed = connection.javascript(Login(address.parse("redis://h"), sentinels=SENTINELS))
     load = (ROOT / "src/sturdis/drill/load/load.mjs").read_text()
     for name in ("sentinelRetryStrategy", "reconnectOnError"):
@@ -39,7 +39,7 @@ def test_the_load_finds_sentinels_as_is_printed():
         assert line in load
 
 
-def test_a_printed_connection_by_sentinels_names_them_and_no_server():
+def test_sentinel_connection_names_only_sentinels():
     login = Login(address.parse("redis://master:3"), needs_password=True, sentinels=SENTINELS)
     assert connection.typescript(login).count("process.env.REDIS_PASSWORD") == 2
     code = connection.python(login)
@@ -50,7 +50,7 @@ def test_a_printed_connection_by_sentinels_names_them_and_no_server():
     assert "REDIS_SENTINELS=h:1,i:2\n" in connection.variables(login)
 
 
-def test_a_printed_address_is_a_literal_whatever_it_contains():
+def test_printed_address_is_escaped_as_a_literal():
     login = Login(address.parse("rediss://it's%22me%5C:pw@h:1/2"), needs_password=True)
     shown = connection.typescript(login)
     assert "  username: 'it\\'s\\\"me\\\\'," in shown

@@ -62,13 +62,13 @@ def test_every_gap_makes_a_coverage_incomplete_and_is_named():
         assert not of_nodes([Coverage(), Coverage(failures=coverage.gaps)]).is_complete
 
 
-def test_the_nodes_of_a_cluster_add_up():
+def test_coverage_sums_over_cluster_nodes():
     total = of_nodes([Coverage(10, 10), Coverage(90, 40, databases_searched=0)], ["c is down"])
     assert total == Coverage(100, 50, 1, 0, nodes=3, nodes_searched=2, failures=("c is down",))
 
 
 @pytest.mark.parametrize(("seconds", "keys"), [(0.0001, 1000), (0.002, 4000), (0.03, 10_000)])
-def test_a_far_server_gets_larger_steps(seconds, keys):
+def test_high_latency_increases_the_step_size(seconds, keys):
     assert keys_a_step(seconds) == keys
 
 
@@ -76,7 +76,7 @@ words = st.text(st.characters(codec="utf-8", exclude_characters=":"), min_size=1
 
 
 @given(words, words, st.sampled_from(["", ":qe"]))
-def test_a_connections_name_leads_back_to_its_queue(prefix, name, suffix):
+def test_connection_name_maps_to_its_queue(prefix, name, suffix):
     queue = Queue(prefix, name)
     assert queue in queues.of_connection(f"{prefix}:{b64encode(name.encode()).decode()}{suffix}")
     assert queue in queues.of_connection(queue.base)
@@ -105,7 +105,7 @@ def test_the_nearest_name_is_suggested(typed, asked):
     assert (nearest and suggest.question(nearest)) == asked
 
 
-def test_an_address_is_never_a_queue():
+def test_rejects_address_as_queue_name_without_leaking_its_password():
     with pytest.raises(UsageError) as raised:
         queues.named("redis://:secret@host:6379")
     assert "secret" not in f"{raised.value.what} {raised.value.why} {raised.value.do}"

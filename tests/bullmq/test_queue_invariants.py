@@ -30,7 +30,7 @@ facts = st.builds(
 
 @settings(derandomize=True, max_examples=300)
 @given(facts)
-def test_nothing_that_may_still_run_or_is_not_understood_is_a_leak(job):
+def test_runnable_or_unknown_keys_are_not_leaks(job):
     if judge_job(job) in DELETED:
         assert not job.is_job or (job.fields.finishedOn and not job.states)
         assert job.is_job or b"color" not in job.names
@@ -103,7 +103,7 @@ def hashed(digit: bytes, job_id: bytes = b"") -> tuple[Scheduler, ScheduledJob]:
         ),
     ],
 )
-def test_an_id_that_the_application_chose_tells_schedulers_apart(running, kind):
+def test_custom_id_distinguishes_schedulers(running, kind):
     assert [found for _one, found in duplicates(running)] == ([kind] * 2 if kind else [])
 
 

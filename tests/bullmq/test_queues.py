@@ -31,11 +31,11 @@ MAILS = Queue("bull", "mails")
         (b"sturdis:verify", None),
     ],
 )
-def test_a_key_names_a_queue_or_none(key, queue):
+def test_parses_queue_from_key(key, queue):
     assert queues.named_by(key) == queue
 
 
-def test_any_key_may_be_of_several_queues():
+def test_key_may_match_several_queues():
     assert list(queues.holding(b"a:b:c:7", 2)) == [Queue("a", "b", 2), Queue("a:b", "c", 2)]
     assert list(queues.holding(b"a:\xff:c:7")) == []
 
@@ -76,14 +76,14 @@ def test_a_key_of_another_type_is_not_counted():
     assert counts.keys().isdisjoint({"active", "failed"})
 
 
-def test_what_wakes_workers_is_no_job():
+def test_marker_is_not_a_job():
     idle = looked_at(waiting=1, wait_end=(b"0:1797508162983",))
     assert (idle.counts["waiting"], idle.next_jobs) == (0, ())
     busy = looked_at(waiting=3, wait_end=(b"7", b"0:0"), first=(b"9",))
     assert (busy.counts["waiting"], busy.next_jobs) == (2, ("7", "9"))
 
 
-def test_what_older_versions_left_is_named():
+def test_reports_leftovers_of_older_versions():
     seen = looked_at(paused=2, paused_by_bull=b"1", paused_end=(b"2", b"1"))
     assert seen.is_paused
     assert seen.next_jobs == ("1",)

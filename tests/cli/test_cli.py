@@ -22,7 +22,7 @@ def cli(up, *words: str, options: tuple[str, ...] = ()) -> subprocess.CompletedP
     return sturdis("cli", "--target", up.url, *options, *words)
 
 
-def test_a_pipe_gets_the_reply_alone(up):
+def test_pipe_gets_only_the_reply(up):
     assert cli(up, "set", "k", "v").stdout == "OK\n"
     assert cli(up, "get", "k").stdout == "v\n"
     assert cli(up, "rpush", "l", "a", "b").stdout == "2\n"
@@ -30,7 +30,7 @@ def test_a_pipe_gets_the_reply_alone(up):
     assert cli(up, "get", "none").stdout == "\n"
 
 
-def test_a_terminal_sees_what_redis_cli_shows(up):
+def test_terminal_output_matches_redis_cli(up):
     leader, follower = pty.openpty()
     command = [*STURDIS, "cli", "--target", up.url, "config", "get", "appendonly"]
     subprocess.run(command, stdout=follower, check=True)
@@ -39,7 +39,7 @@ def test_a_terminal_sees_what_redis_cli_shows(up):
     os.close(leader)
 
 
-def test_json_is_for_programs(up):
+def test_prints_reply_as_json(up):
     cli(up, "rpush", "j", "a", "b")
     assert json.loads(cli(up, "lrange", "j", "0", "-1", options=("--json",)).stdout) == ["a", "b"]
     refused = cli(up, "nonsense", options=("--json",))
@@ -47,7 +47,7 @@ def test_json_is_for_programs(up):
     assert "unknown command" in json.loads(refused.stdout)["error"]
 
 
-def test_an_error_reply_is_printed_whole_and_the_status_is_one(up):
+def test_error_reply_is_printed_and_exits_1(up):
     cli(up, "set", "s", "x")
     answer = cli(up, "lpush", "s", "y")
     assert (answer.returncode, answer.stdout.split()[0]) == (1, "WRONGTYPE")
@@ -68,7 +68,7 @@ def test_bytes_pass_unchanged_both_ways(up):
     assert answer.stdout == b"\xff\xfe\n"
 
 
-def test_a_command_that_waits_is_waited_for(up):
+def test_waits_for_a_blocking_command(up):
     with subprocess.Popen(
         [*STURDIS, "cli", "--target", up.url, "blpop", "later", "0"],
         stdout=subprocess.PIPE,
@@ -83,17 +83,17 @@ def test_a_command_that_waits_is_waited_for(up):
     "command",
     ["subscribe x", "MONITOR", "hello 3", "client reply off", "CLIENT Reply skip", "client reply"],
 )
-def test_a_command_without_one_reply_is_refused(up, command):
+def test_rejects_commands_without_exactly_one_reply(up, command):
     for words in (command.split(), [command]):  # the client sends one word with a space as two
         answer = cli(up, *words)
         assert (answer.returncode, error_code(answer)) == (2, "usage")
 
 
-def test_a_command_that_asks_for_its_reply_has_one(up):
+def test_client_reply_on_is_allowed(up):
     assert cli(up, "client", "reply", "on").stdout == "OK\n"
 
 
-def test_a_server_that_was_told_to_shut_down_did_what_was_asked(tmp_path):
+def test_shutdown_counts_as_success(tmp_path):
     with start_server(tmp_path) as server:
         answer = sturdis("cli", "--target", f"redis://127.0.0.1:{server.port}", "shutdown")
         assert (answer.returncode, answer.stdout, answer.stderr) == (0, "", "")
@@ -114,20 +114,20 @@ def test_a_closed_pipe_is_no_error(up):
     assert (answer.returncode, answer.stderr) == (0, "")
 
 
-def test_a_full_disk_behind_the_output_is_told_of(up):
+def test_reports_full_disk_on_stdout(up):
     line = f"{' '.join(STURDIS)} cli --target {up.url} ping > /dev/full"
     answer = subprocess.run(["sh", "-c", line], capture_output=True, text=True, check=False)
     assert (answer.returncode, error_code(answer)) == (15, "output.lost")
 
 
 @pytest.mark.parametrize("words", [("--help",), ("--version",), ("verify", "--help")])
-def test_a_full_disk_behind_the_help_is_told_of(words):
+def test_reports_full_disk_when_printing_help(words):
     line = f"{' '.join(STURDIS)} {' '.join(words)} > /dev/full"
     answer = subprocess.run(["sh", "-c", line], capture_output=True, text=True, check=False)
     assert (answer.returncode, error_code(answer)) == (15, "output.lost")
 
 
-def test_a_full_disk_behind_the_errors_leaves_the_status():
+def test_full_disk_on_stderr_keeps_the_exit_status():
     line = f"{' '.join(STURDIS)} 2> /dev/full"
     answer = subprocess.run(["sh", "-c", line], capture_output=True, check=False)
     assert (answer.returncode, answer.stdout) == (2, b"")
@@ -148,24 +148,24 @@ main()
 """
 
 
-def test_an_interrupt_while_the_command_line_is_loaded_is_quiet():
+def test_interrupt_during_startup_is_quiet():
     command = [STURDIS[0], "-c", INTERRUPTED_WHILE_LOADING]
     answer = subprocess.run(command, capture_output=True, text=True, check=False)
     assert (answer.returncode, answer.stdout, answer.stderr) == (130, "", "interrupted\n")
 
 
-def test_the_installed_command_begins_where_python_m_does():
+def test_installed_command_and_python_m_share_an_entry_point():
     (command,) = importlib.metadata.entry_points(group="console_scripts", name="sturdis")
     assert command.value == "sturdis.__main__:main"
 
 
 @pytest.mark.parametrize("words", [("verify", ""), ("cli", "--target", "", "ping")])
-def test_an_empty_target_is_refused_and_not_the_running_up(up, words):
+def test_empty_target_does_not_fall_back_to_up(up, words):
     answer = sturdis(*words)
     assert (answer.returncode, error_code(answer)) == (2, "usage.address")
 
 
-def test_several_up_are_told_apart_by_the_verb_that_was_used():
+def test_ambiguous_up_suggests_the_same_verb_with_a_target():
     ephemeral = ("--ephemeral", "--server", "embedded")
     with running(*ephemeral), running(*ephemeral):
         answer = sturdis("cli", "ping")

@@ -30,7 +30,7 @@ NOWHERE = {"KUBECONFIG": "/nonexistent/config"}
         (("grow", "--context="), "the context is empty"),
     ],
 )
-def test_what_does_not_go_together_is_refused_before_a_cluster_is_asked(words, told):
+def test_rejects_conflicting_options_before_connecting(words, told):
     answer = sturdis(*words, env=os.environ | NOWHERE)
     assert answer.returncode == 2
     assert error_code(answer).startswith("usage")
@@ -38,7 +38,7 @@ def test_what_does_not_go_together_is_refused_before_a_cluster_is_asked(words, t
 
 
 @pytest.mark.parametrize("verb", ["verify", "cli"])
-def test_an_environment_that_the_spec_does_not_have_is_refused_first(verb, tmp_path):
+def test_rejects_unknown_environment_first(verb, tmp_path):
     spec = tmp_path / "sturdis.yaml"
     spec.write_text("name: redis\n")
     where = ("--context", "c", "--spec", str(spec), "--env", "nope")
@@ -63,7 +63,7 @@ contexts: [{name: gone, context: {cluster: gone, user: nobody}}]
 """
 
 
-def test_an_api_server_that_is_not_there_is_told_of(tmp_path):
+def test_reports_unreachable_api_server(tmp_path):
     config = tmp_path / "config"
     config.write_text(GONE)
     for words in (("verify", "--context", "gone"), ("cli", "--context", "gone", "ping")):
@@ -89,7 +89,7 @@ def test_a_kubeconfig_may_come_through_a_pipe(tmp_path):
     ],
 )
 @pytest.mark.parametrize("words", [("apply", "--dry-run"), ("verify", "--context", "gone")])
-def test_a_current_context_that_is_no_name_is_told_of(tmp_path, words, text, told):
+def test_reports_invalid_current_context(tmp_path, words, text, told):
     config = tmp_path / "config"
     config.write_text(text)
     answer = sturdis(*words, env=os.environ | {"KUBECONFIG": str(config)})
@@ -108,7 +108,7 @@ def test_a_current_context_that_is_no_name_is_told_of(tmp_path, words, text, tol
         ("cluster: gone, user", "cluster: 5, user"),
     ],
 )
-def test_what_a_kubeconfig_says_wrongly_is_told_of(tmp_path, there, wrong):
+def test_reports_invalid_kubeconfig(tmp_path, there, wrong):
     config = tmp_path / "config"
     config.write_text(GONE.replace(there, wrong))
     answer = sturdis(
@@ -117,7 +117,7 @@ def test_what_a_kubeconfig_says_wrongly_is_told_of(tmp_path, there, wrong):
     assert (answer.returncode, error_code(answer)) == (18, "cluster.kubeconfig")
 
 
-def test_a_login_helper_that_cannot_be_run_is_told_of(tmp_path):
+def test_reports_login_helper_that_cannot_run(tmp_path):
     helper = tmp_path / "helper"
     helper.touch()  # without the right to run it
     called = f"{{apiVersion: client.authentication.k8s.io/v1, command: {helper}}}"
@@ -128,7 +128,7 @@ def test_a_login_helper_that_cannot_be_run_is_told_of(tmp_path):
     assert "logging in: " in answer.stderr
 
 
-def test_a_folder_in_place_of_a_kubeconfig_is_named(tmp_path):
+def test_reports_kubeconfig_that_is_a_folder(tmp_path):
     answer = sturdis("apply", "--dry-run", env=os.environ | {"KUBECONFIG": str(tmp_path)})
     assert (answer.returncode, error_code(answer)) == (18, "cluster.kubeconfig")
     assert f"{tmp_path}: Is a directory" in answer.stderr

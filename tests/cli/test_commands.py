@@ -63,7 +63,7 @@ def parsed(command: str) -> dict[str, object]:
     "verb", ["cli", "copy", "doctor", "probe", "queues", "render", "repair", "up", "verify"]
 )
 @given(commands=SERVERS)
-def test_each_verb_takes_what_is_suggested_about_a_server(verb, commands):
+def test_verbs_accept_suggested_server_options(verb, commands):
     found = parsed(commands.sturdis(verb, *REST.get(verb, ())))
     if verb in {"cli", "copy", "doctor", "probe", "verify"}:
         assert found["target"] == commands.address
@@ -73,7 +73,7 @@ def test_each_verb_takes_what_is_suggested_about_a_server(verb, commands):
 
 @pytest.mark.parametrize("verb", ["apply", "cli", "connect", "doctor", "grow", "render", "verify"])
 @given(commands=CLUSTERS)
-def test_each_verb_takes_what_is_suggested_about_a_deployment(verb, commands):
+def test_verbs_accept_suggested_deployment_options(verb, commands):
     found = parsed(commands.sturdis(verb, *REST.get(verb, ())))
     assert found["environment"] == commands.environment
     if verb != "render":
@@ -90,7 +90,7 @@ def test_a_namespace_is_named_only_if_it_differs_from_the_spec():
     assert " -n other " in elsewhere.sturdis("verify")
 
 
-def test_kubectl_looks_where_the_deployment_is():
+def test_kubectl_command_targets_the_deployment():
     assert IN_A_CLUSTER.kubectl("get", "pods") == "kubectl --context 'my ctx' -n redis get pods"
     nodes = IN_A_CLUSTER.kubectl("get", "nodes", namespace="")
     assert nodes == "kubectl --context 'my ctx' get nodes"
@@ -98,13 +98,13 @@ def test_kubectl_looks_where_the_deployment_is():
 
 
 @given(words=st.lists(WORD, min_size=1))
-def test_a_shell_reads_back_the_names_that_a_server_gave(words):
+def test_quoted_names_round_trip_through_a_shell(words):
     assert shlex.split(shell_command(*words)) == words
     assert shlex.split(PLAIN.redis(*words))[2:] == words
     assert shlex.split(PLAIN.kubectl(*words))[1:] == words
 
 
-def test_a_hostile_name_is_one_word_on_one_line_and_shows_all_that_is_in_it():
+def test_hostile_name_is_quoted_as_one_visible_word():
     names = [chr(code) for code in range(1, 0x250)]
     names += ["a;b", "$(x)", "`x`", "it's\n\\n", "\x1b[2J", "\u202eoj", "\udcff", "7\n7", "", "-n"]
     command = shell_command("printf", "%s\\0", *names)
@@ -141,7 +141,7 @@ def as_typed(commands: list[str]) -> list[dict[str, object]]:
 
 
 @pytest.mark.parametrize("name", ODD)
-def test_each_cure_names_its_queue_and_job_and_nothing_else(name):
+def test_each_fix_names_only_its_queue_and_job(name):
     plain = name.replace(":", "")
     for queue in (Queue("bull", plain), Queue(name, "mails")):
         if has_scheme(queue.base):
@@ -187,7 +187,7 @@ def test_a_suggested_path_stays_a_path(path):
     assert {*map(Path, (restore["file"], repair["data"], undo["data"], up["data"]))} == {Path(path)}
 
 
-def test_other_tools_get_no_path_as_an_option_and_no_name_is_cut_short():
+def test_paths_never_become_options_and_names_are_not_truncated():
     assert shell_command("cp", "-a", "-rf", "new") == "cp -a ./-rf new"
     assert shell_command("rm", "-rf") == "rm ./-rf"
     assert shlex.split(shell_command("echo", "7\0x")) == ["echo", "7\\x00x"]

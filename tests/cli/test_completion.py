@@ -15,7 +15,7 @@ def offered(*words: str, **variables: str) -> list[str]:
     return [line.partition(",")[2] for line in lines]
 
 
-def test_tab_knows_verbs_drills_environments_and_contexts(tmp_path):
+def test_completes_verbs_drills_environments_and_contexts(tmp_path):
     config = tmp_path / "config"
     contexts = [{"name": name, "context": {"cluster": "c"}} for name in ("prod", "stage")]
     config.write_text(json.dumps({"contexts": contexts}))
@@ -28,7 +28,7 @@ def test_tab_knows_verbs_drills_environments_and_contexts(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_tab_knows_the_queues_of_the_server():
+def test_completes_queue_names():
     with running("--ephemeral", "--server", "embedded") as up:
         up.cli("hset", "bull:mails:meta", "version", "bullmq:5.1.0")
         up.cli("set", "bull:mails:id", "3")

@@ -100,7 +100,7 @@ def test_help_and_version_are_commands_too(capsys, word, flag):
         ("docter", "sturdis doctor"),
     ],
 )
-def test_another_word_for_a_command_names_it_and_runs_nothing(capsys, word, hint):
+def test_synonym_suggests_the_command_and_runs_nothing(capsys, word, hint):
     status, out, err = printed(capsys, *word.split())
     assert (status, out) == (2, "")
     assert hint in err
@@ -117,7 +117,7 @@ def test_every_hint_names_a_command_and_options_that_exist():
             assert flags <= names(COMMANDS[path]), line
 
 
-def test_a_command_names_every_shared_option_and_the_topic_describes_it(capsys):
+def test_shared_options_are_listed_and_described_in_their_topic(capsys):
     topic = printed(capsys, "help", "targets")[1]
     for ctx in LEAVES.values():
         shown = re.findall(r"-[\w-]+", ctx.get_help())
@@ -136,7 +136,7 @@ COMPANIONS = {
 }
 
 
-def test_options_come_with_their_companions():
+def test_related_options_are_offered_together():
     missing = [
         (path, name)
         for path, ctx in LEAVES.items()
@@ -154,7 +154,7 @@ PLACEHOLDERS = {
 }  # fmt: skip
 
 
-def test_one_thing_has_one_placeholder():
+def test_placeholders_are_consistent():
     unknown = {
         (path, word)
         for path, ctx in LEAVES.items()
@@ -176,7 +176,7 @@ def test_every_option_has_a_sentence_with_its_default_in_parentheses():
     assert not odd
 
 
-def test_no_summary_in_a_list_of_subcommands_is_cut():
+def test_subcommand_summaries_are_not_truncated():
     groups = (ctx for path, ctx in COMMANDS.items() if path not in LEAVES and ctx.parent)
     lines = (line for ctx in groups for line in ctx.get_help().splitlines()[1:])
     assert not [line for line in lines if line.endswith("...")]

@@ -18,7 +18,7 @@ NO_THREADS = "ulimit -s 4000000; ulimit -v 2000000"
 """A thread's stack is as long as the limit of stacks: here longer than all memory allowed."""
 
 
-def test_a_signal_that_comes_twice_at_once_is_one_request():
+def test_simultaneous_signals_count_once():
     heard: list[StopRequested] = []
     moments = iter([10.0, 10.001, 12.0, 12.05])
     with host.emitted(heard.append, lambda: next(moments)):
@@ -28,7 +28,7 @@ def test_a_signal_that_comes_twice_at_once_is_one_request():
     assert heard == [terminate, terminate, interrupt]
 
 
-def test_the_second_hangup_of_a_closed_terminal_does_not_kill_the_server():
+def test_second_hangup_does_not_kill_the_server():
     heard: list[StopRequested] = []
     moments = iter([10.0, 11.0])
     with host.emitted(heard.append, lambda: next(moments)):
@@ -38,7 +38,7 @@ def test_the_second_hangup_of_a_closed_terminal_does_not_kill_the_server():
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems limit no address space")
-def test_a_machine_without_room_for_a_thread_is_no_bug_of_ours_and_nothing_is_left(tmp_path):
+def test_thread_limit_gives_a_clean_error_and_no_leftovers(tmp_path):
     answer = subprocess.run(
         ["sh", "-c", f'{NO_THREADS}; exec "$@"', "sh", *STURDIS, "up", "--ephemeral"],
         env={**os.environ, "TMPDIR": str(tmp_path)},
@@ -48,7 +48,7 @@ def test_a_machine_without_room_for_a_thread_is_no_bug_of_ours_and_nothing_is_le
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_sentinel_is_said_to_be_one(tmp_path):
+def test_recognises_a_sentinel(tmp_path):
     (tmp_path / "sentinel.conf").touch()
     as_sentinel = f'exec "$0" {tmp_path}/sentinel.conf "$@" --sentinel'
     with start_server(tmp_path / "data", before=("sh", "-c", as_sentinel)) as server:
@@ -58,14 +58,14 @@ def test_a_sentinel_is_said_to_be_one(tmp_path):
     assert f"{address} is a Sentinel that watches no master" in answer.stderr
 
 
-def test_a_folder_whose_name_has_two_lines_is_refused_before_it_is_made(tmp_path):
+def test_rejects_folder_name_with_a_newline(tmp_path):
     answer = sturdis("up", "--data", str(tmp_path / "two\nlines"))
     assert (answer.returncode, error_code(answer)) == (11, "data.not_writable")
     assert list(tmp_path.iterdir()) == []
 
 
 @pytest.mark.tier("mounts")
-def test_a_user_without_a_home_can_look_and_copy_and_is_asked_for_a_folder(tmp_path):
+def test_user_without_a_home_can_inspect_and_copy_but_must_name_a_folder(tmp_path):
     homeless = ("unshare", "--user", "--map-user=12345", "env", "-u", "HOME")
 
     def run(*words: str) -> subprocess.CompletedProcess[str]:

@@ -49,7 +49,7 @@ def test_an_older_file_is_replaced_when_nothing_could_be_checked(tmp_path):
     assert link.is_symlink()
 
 
-def test_a_link_that_waits_beside_a_file_is_not_written_through(tmp_path):
+def test_does_not_write_through_a_planted_symlink(tmp_path):
     precious = tmp_path / "precious"
     precious.write_text("mine")
     (tmp_path / f".v.xml.{os.getpid()}.new").symlink_to(precious)
@@ -58,7 +58,7 @@ def test_a_link_that_waits_beside_a_file_is_not_written_through(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["missing/v.xml", "", ".", "x\n" + "y" * 300])
-def test_a_file_that_cannot_be_written_leaves_the_verdict(tmp_path, name):
+def test_unwritable_file_keeps_the_verdict(tmp_path, name):
     with running("--ephemeral", "--server", "embedded"):
         answer = sturdis("verify", "--junit", name, cwd=tmp_path)
         assert (answer.returncode, error_code(answer)) == (15, "output.file")
@@ -69,14 +69,14 @@ def test_a_file_that_cannot_be_written_leaves_the_verdict(tmp_path, name):
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_folder_that_is_not_ours_is_told_of(tmp_path):
+def test_reports_unwritable_folder(tmp_path):
     tmp_path.chmod(0o500)
     answer = sturdis_of_an_ordinary_user("verify", NOWHERE, "--junit", str(tmp_path / "v.xml"))
     assert answer.returncode == 13
     assert "Permission denied" in answer.stderr
 
 
-def test_what_is_no_regular_file_is_written_to_and_stays(tmp_path):
+def test_special_file_is_written_to_and_not_replaced(tmp_path):
     answer = sturdis("verify", NOWHERE, "--junit", "/dev/stdout")
     assert answer.stdout.startswith("<?xml")
     sturdis("verify", NOWHERE, "--junit", "/dev/null")

@@ -71,7 +71,7 @@ def finding(verdict: Verdict) -> Finding:
     )
 
 
-def test_each_verdict_says_what_it_is():
+def test_each_verdict_appears_in_its_case():
     suite = suite_of(junit.of_report(Report("unix:///r?db=1", [finding(one) for one in Verdict])))
     told = {case.findtext("system-out", "").partition(":")[0]: case for case in suite[1:]}
     assert set(told) == {"pass", "warn", "unknown", "fail", "n/a"}
@@ -85,7 +85,7 @@ def test_each_verdict_says_what_it_is():
     assert properties == {"target": "unix:///r?db=1", "verdict": "fail"}
 
 
-def test_what_xml_cannot_hold_is_replaced():
+def test_replaces_characters_invalid_in_xml():
     seen = Finding("ping", "p", "a\x00b\x1b[31m\ud800\uffff\tc\nd", Verdict.FAIL, "w", "d")
     suite = suite_of(junit.of_report(Report("redis://h", [seen])))
     failure = suite.find("testcase/failure")

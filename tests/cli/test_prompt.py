@@ -23,7 +23,7 @@ from tests.support.servers import start_server
         ("get author", False),
     ],
 )
-def test_what_may_hold_a_password_is_known(line, secret):
+def test_recognises_commands_that_may_hold_a_password(line, secret):
     assert prompt.has_secret(line) is secret
 
 

@@ -64,7 +64,7 @@ def test_every_verb_takes_its_target_as_an_argument_and_as_an_option(verb):
         ("cli", "-h h -p 1 ping", None, {"host": "h", "port": 1, "words": ("ping",)}),
     ],
 )
-def test_only_what_can_be_nothing_else_is_the_target(verb, line, target, others):
+def test_only_an_unambiguous_argument_is_the_target(verb, line, target, others):
     assert parsed(verb, line).items() >= {"target": target, **others}.items()
 
 
@@ -82,13 +82,13 @@ def test_options_that_name_a_server_are_refused_after_a_redis_command(option):
     "word", ["127.0.0.1:6380", ":s3cr3t@h:6379", "redis:/:s3cr3t@h", "db.example:6379/2"]
 )
 @pytest.mark.parametrize(("verb", "rest"), [("probe", "mails"), ("copy", ""), ("cli", "ping")])
-def test_a_mistyped_address_is_no_name_for_the_default_server(verb, rest, word):
+def test_mistyped_address_does_not_select_the_default_server(verb, rest, word):
     with pytest.raises(UsageError, match="looks like an address") as refusal:
         parsed(verb, f"{word} {rest}")
     assert "s3cr3t" not in str(vars(refusal.value))
     assert parsed(verb, f"-- {word} {rest}")["target"] is None
 
 
-def test_an_address_is_not_one_more_key_to_delete():
+def test_address_is_not_treated_as_a_key_to_delete():
     with pytest.raises(UsageError, match="after the Redis command"):
         parsed("cli", f"del key {AT}")

@@ -30,7 +30,7 @@ def shown_on_a_terminal(*words: str, columns: int) -> str:
 
 
 @pytest.mark.tier("embedded")
-def test_doctor_says_that_it_looks_and_wraps_its_report(tmp_path):
+def test_doctor_shows_progress_and_wraps_its_report(tmp_path):
     with start_server(tmp_path) as server:
         url = f"redis://127.0.0.1:{server.port}"
         looking, _, report = shown_on_a_terminal("doctor", url, columns=60).rpartition("\r\x1b[K")

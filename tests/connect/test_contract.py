@@ -210,7 +210,7 @@ def test_the_typescript_connection_compiles_under_strict():
 
 
 @languages
-def test_jobs_flow_on_when_the_server_turns_read_only_and_the_service_moves(language, tmp_path):
+def test_jobs_continue_after_a_failover_behind_a_service(language, tmp_path):
     with (
         replicated(tmp_path) as (old, new),
         TcpProxy(old.port) as service,
@@ -233,7 +233,7 @@ def test_jobs_flow_on_when_the_server_turns_read_only_and_the_service_moves(lang
 
 
 @languages
-def test_without_it_the_same_move_leaves_the_producer_refused(language, tmp_path):
+def test_producer_without_reconnect_stays_on_the_read_only_server(language, tmp_path):
     with replicated(tmp_path) as (old, new), TcpProxy(old.port) as service:
         usual = without_leaving(printed(language, service.port))
         with pasted(language, usual, tmp_path) as program:
@@ -266,7 +266,7 @@ class CountingProxy(TcpProxy):
 
 
 @languages
-def test_an_add_made_while_the_server_is_down_is_processed_when_it_is_back(language, tmp_path):
+def test_job_added_during_an_outage_is_processed_afterwards(language, tmp_path):
     # everysec would hold writes back on a slow disk, and a job done before the kill be done again
     lasting = ("--appendonly", "yes", "--appendfsync", "always")
     with (
@@ -292,7 +292,7 @@ def test_an_add_made_while_the_server_is_down_is_processed_when_it_is_back(langu
 
 
 @languages
-def test_a_server_that_vanishes_without_closing_a_connection_is_left(language, tmp_path):
+def test_client_leaves_a_half_open_connection(language, tmp_path):
     with (
         start_server(tmp_path / "gone") as gone,
         start_server(tmp_path / "new") as new,

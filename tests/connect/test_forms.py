@@ -62,7 +62,7 @@ def folder(tmp_path):
     return tmp_path
 
 
-def test_a_server_with_client_certificates_from_commonjs_and_python(folder):
+def test_client_certificates_work_from_commonjs_and_python(folder):
     authority = Authority(folder / "authority")
     cert, key = files = authority.certificate("both", LOOPBACK)
     options = ("--tls-ca", authority.ca, "--tls-cert", cert, "--tls-key", key)
@@ -81,7 +81,7 @@ def test_a_node_of_a_cluster_gets_a_cluster_connection(folder):
     assert f"port: {servers[1].port} " in shown["text"]
 
 
-def test_an_open_sentinel_of_a_master_with_a_password(folder):
+def test_connects_through_open_sentinel_to_master_with_password(folder):
     port, conf = ports.free_port(), folder / "sentinel.conf"
     url = f"redis://{LOOPBACK}:{port}"
     with start_server(folder / "master") as master:

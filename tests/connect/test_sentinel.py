@@ -27,7 +27,7 @@ def go_on(log):
 
 @pytest.mark.tier("node")
 @pytest.mark.tier("embedded")
-def test_clients_outlive_their_sentinels_their_master_and_a_restart_of_all(tmp_path):
+def test_clients_survive_sentinel_loss_failover_and_full_restart(tmp_path):
     data, log = tmp_path / "data", tmp_path / "log"
     with deployment(data, "--server", "embedded") as deployed:
         by = {"sentinels": deployed.sentinels, **SHORT}
@@ -63,7 +63,7 @@ def test_the_connection_of_a_running_deployment_names_its_sentinels(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_the_python_connection_sends_a_command_that_meets_a_failover_to_the_new_master(tmp_path):
+def test_python_client_resends_a_command_after_failover(tmp_path):
     with deployment(tmp_path / "data", "--server", "embedded") as deployed:
         shown = sturdis("connect", "--python", deployed.up.url).stdout
         program = f"{shown.partition('async def process')[0]}{POP}"

@@ -52,7 +52,7 @@ def writing(target: str):
 
 
 @pytest.mark.parametrize("server", SERVERS)
-def test_a_copy_under_load_holds_all_that_was_acknowledged_before(server, tmp_path):
+def test_copy_under_load_has_all_acknowledged_writes(server, tmp_path):
     with running("--data", str(tmp_path / "data"), "--server", server) as up:
         with writing(up.url) as acknowledged:
             before = acknowledged()
@@ -70,7 +70,7 @@ def test_a_copy_under_load_holds_all_that_was_acknowledged_before(server, tmp_pa
 
 
 @pytest.mark.parametrize("program", SERVERS)
-def test_a_copy_of_a_server_at_rest_has_the_same_digest(program, tmp_path):
+def test_copy_of_idle_server_has_the_same_digest(program, tmp_path):
     with start_server(tmp_path / "data", *AOF, server=program) as server:
         for number in range(100):
             server.call("HSET", f"h{number % 7}", f"f{number}", "v" * number)
@@ -113,7 +113,7 @@ def end_rewrite(server: Server) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
-def test_a_copy_that_is_interrupted_leaves_nothing_and_puts_the_setting_back(number, tmp_path):
+def test_interrupted_copy_cleans_up_and_restores_the_setting(number, tmp_path):
     with slow_rewrite(tmp_path) as (server, process):
         assert keeps_history(server) == "yes"
         process.send_signal(number)
@@ -122,7 +122,7 @@ def test_a_copy_that_is_interrupted_leaves_nothing_and_puts_the_setting_back(num
         assert [path.name for path in tmp_path.iterdir()] == ["data"]
 
 
-def test_what_a_killed_copy_left_is_mended_by_the_next(tmp_path):
+def test_next_copy_cleans_up_after_a_killed_one(tmp_path):
     with slow_rewrite(tmp_path) as (server, process):
         process.kill()
         process.wait()
@@ -139,7 +139,7 @@ def test_what_a_killed_copy_left_is_mended_by_the_next(tmp_path):
 
 
 @pytest.mark.tier("mounts")
-def test_the_top_of_a_volume_takes_a_copy(tmp_path):
+def test_copies_into_the_root_of_a_volume(tmp_path):
     volume = tmp_path / "volume"
     volume.mkdir()
     script = """
@@ -160,7 +160,7 @@ def test_a_setting_that_was_on_stays_on(tmp_path):
         assert keeps_history(server) == "yes"
 
 
-def test_two_copies_to_one_folder_do_not_meet(tmp_path):
+def test_concurrent_copies_to_one_folder_do_not_collide(tmp_path):
     with slow_rewrite(tmp_path) as (server, process):
         answer = sturdis("copy", str(tmp_path / "copy"), "--target", url(server))
         assert (answer.returncode, error_code(answer)) == (11, "data.locked")
@@ -168,7 +168,7 @@ def test_two_copies_to_one_folder_do_not_meet(tmp_path):
         assert process.poll() is None
 
 
-def test_two_copies_of_one_server_do_not_meet(tmp_path):
+def test_concurrent_copies_of_one_server_do_not_collide(tmp_path):
     with slow_rewrite(tmp_path) as (server, process):
         answer = sturdis("copy", str(tmp_path / "other"), "--target", url(server))
         assert (answer.returncode, error_code(answer)) == (11, "data.locked")
@@ -177,7 +177,7 @@ def test_two_copies_of_one_server_do_not_meet(tmp_path):
         assert {path.name for path in tmp_path.iterdir()} == {"data", "copy"}
 
 
-def test_a_server_that_ends_under_a_copy_is_told_and_nothing_is_left(tmp_path):
+def test_reports_server_exit_during_copy_and_cleans_up(tmp_path):
     with slow_rewrite(tmp_path) as (server, process):
         server.process.kill()
         assert process.wait() == 13
@@ -185,7 +185,7 @@ def test_a_server_that_ends_under_a_copy_is_told_and_nothing_is_left(tmp_path):
         assert list((platformdirs.user_state_path("sturdis") / "copying").iterdir()) == []
 
 
-def test_a_rewrite_that_fails_is_told(tmp_path):
+def test_reports_failed_rewrite(tmp_path):
     with slow_rewrite(tmp_path) as (server, process):
         end_rewrite(server)
         assert process.wait() == 13
@@ -194,7 +194,7 @@ def test_a_rewrite_that_fails_is_told(tmp_path):
         assert keeps_history(server) == "no"
 
 
-def test_a_rewrite_between_reading_and_copying_takes_nothing_away(tmp_path):
+def test_concurrent_rewrite_loses_nothing(tmp_path):
     with start_server(tmp_path / "data", *AOF) as server:
         server.call("SET", "k", "v")
         rewriting = CopySource(address.parse(url(server)))
@@ -242,7 +242,7 @@ def copied_by_hand(data: Path) -> copying.Copied:
         return files.finish(of(data), manifest, left_out)
 
 
-def test_a_write_that_is_under_way_is_left_out(data):
+def test_omits_a_partial_write(data):
     whole = (data / INCREMENT).read_bytes()
     torn = MULTI + command(b"SET", b"x", b"y" * (2 << 20))
     (data / INCREMENT).write_bytes(whole + torn)
@@ -265,14 +265,14 @@ def test_damage_is_not_copied(name, right, data):
     assert {path.name for path in data.parent.iterdir()} == {"data"}
 
 
-def test_files_that_another_server_left_at_the_same_path_are_told(data):
+def test_detects_files_of_another_server_at_the_same_path(data):
     manifest = CopyFolder(data.parent / "copy").manifest(of(data))
     with pytest.raises(TargetError) as refused:
         copying.require_rewritten(of(data), manifest, manifest)
     assert refused.value.code == "target.files_elsewhere"
 
 
-def test_files_that_were_removed_while_they_were_copied_are_told(data):
+def test_reports_files_deleted_during_the_copy(data):
     manifest = CopyFolder(data.parent / "copy").manifest(of(data))
     with pytest.raises(DataError) as refused:
         copying.require_kept(manifest, Manifest(manifest.entries[1:]))

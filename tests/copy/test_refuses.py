@@ -11,7 +11,7 @@ from tests.support.servers import start_server
 pytestmark = pytest.mark.tier("embedded")
 
 
-def test_what_is_in_the_way_is_left_as_it_is(tmp_path):
+def test_leaves_existing_destination_untouched(tmp_path):
     (tmp_path / "copy").mkdir()
     (tmp_path / "copy/mine").write_text("mine")
     with start_server(tmp_path / "data", *AOF) as server:
@@ -21,14 +21,14 @@ def test_what_is_in_the_way_is_left_as_it_is(tmp_path):
         assert copy(url(server), tmp_path / "copy").returncode == 0, "an empty folder is none"
 
 
-def test_a_server_without_an_append_only_file_is_told(tmp_path):
+def test_rejects_server_without_aof(tmp_path):
     with start_server(tmp_path / "data") as server:
         answer = sturdis("copy", str(tmp_path / "copy"), "--target", url(server))
     assert (answer.returncode, error_code(answer)) == (13, "target.no_aof")
     assert f"sturdis verify {url(server)}\n       says how to turn it on" in answer.stderr
 
 
-def test_files_that_are_not_at_hand_are_told(tmp_path):
+def test_rejects_files_that_are_not_local(tmp_path):
     with start_server(tmp_path / "data", *AOF) as server:
         (tmp_path / "data/appendonlydir").rename(tmp_path / "moved")
         answer = sturdis("copy", str(tmp_path / "copy"), "--target", url(server))
@@ -36,7 +36,7 @@ def test_files_that_are_not_at_hand_are_told(tmp_path):
     assert not (tmp_path / "copy").exists()
 
 
-def test_files_that_may_not_be_read_are_told(tmp_path):
+def test_reports_unreadable_files(tmp_path):
     with start_server(tmp_path / "data", *AOF) as server:
         (tmp_path / "data/appendonlydir/appendonly.aof.manifest").chmod(0)
         answer = sturdis_of_an_ordinary_user(
@@ -46,21 +46,21 @@ def test_files_that_may_not_be_read_are_told(tmp_path):
     assert "Permission denied" in answer.stderr
 
 
-def test_a_user_who_may_not_configure_is_told(tmp_path):
+def test_reports_missing_config_permission(tmp_path):
     with start_server(tmp_path / "data", *AOF) as server:
         server.call("ACL", "SETUSER", "default", "-config")
         answer = sturdis("copy", str(tmp_path / "copy"), "--target", url(server))
     assert (answer.returncode, error_code(answer)) == (13, "target.not_allowed")
 
 
-def test_a_folder_that_cannot_be_written_is_told(tmp_path):
+def test_reports_unwritable_destination(tmp_path):
     (tmp_path / "file").write_text("mine")
     with start_server(tmp_path / "data", *AOF) as server:
         answer = sturdis("copy", str(tmp_path / "file/copy"), "--target", url(server))
     assert (answer.returncode, error_code(answer)) == (11, "data.not_writable")
 
 
-def test_a_folder_for_notes_that_cannot_be_written_is_told_before_anything_is_changed(tmp_path):
+def test_reports_unwritable_state_folder_before_any_change(tmp_path):
     (tmp_path / "file").write_text("mine")
     environ = {**os.environ, "XDG_STATE_HOME": str(tmp_path / "file/state")}
     with start_server(tmp_path / "data", *AOF) as server:

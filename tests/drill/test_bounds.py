@@ -26,31 +26,31 @@ def counted(seen: int, trials: int, share: Fraction) -> Fraction:
         (3, 300, 0.0256414), (0, 1, 0.95), (1, 1, 1.0),
     ],
 )  # fmt: skip
-def test_bounds_known_from_tables(seen, trials, bound):
+def test_bounds_match_known_values(seen, trials, bound):
     assert tables.upper_bound(seen, trials) == pytest.approx(bound, abs=5e-7)
 
 
-def test_none_of_a_thousand_is_below_three_in_a_thousand():
+def test_zero_in_1000_bounds_the_rate_below_3_in_1000():
     assert tables.upper_bound(0, 1000) < 0.003
     assert tables.percent(tables.upper_bound(0, 1000)) == "0.30 %"
 
 
 @given(st.integers(1, 150), st.data())
-def test_at_the_bound_so_few_are_seen_once_in_twenty(trials, data):
+def test_bound_has_95_percent_confidence(trials, data):
     seen = data.draw(st.integers(0, trials - 1))
     bound = Fraction(tables.upper_bound(seen, trials))
     assert float(counted(seen, trials, bound)) == pytest.approx(0.05, rel=1e-6)
 
 
 @given(st.integers(1, 2000))
-def test_without_one_seen_it_is_the_closed_form_and_below_the_rule_of_three(trials):
+def test_zero_failures_match_closed_form_and_rule_of_three(trials):
     bound = tables.upper_bound(0, trials)
     assert bound == pytest.approx(1 - 0.05 ** (1 / trials))
     assert bound < 3 / trials
 
 
 @given(st.integers(1, 300), st.data())
-def test_more_trials_tighten_it_and_more_seen_widen_it(trials, data):
+def test_trials_tighten_the_bound_and_failures_widen_it(trials, data):
     seen = data.draw(st.integers(0, trials - 1))
     bound = tables.upper_bound(seen, trials)
     assert seen / trials < bound <= 1
@@ -59,11 +59,11 @@ def test_more_trials_tighten_it_and_more_seen_widen_it(trials, data):
 
 
 @pytest.mark.parametrize(("seen", "trials"), [(0, 0), (2, 1), (-1, 5)])
-def test_what_is_no_trial_has_no_bound(seen, trials):
+def test_invalid_counts_have_no_bound(seen, trials):
     with pytest.raises(ValueError, match=f"{seen} of {trials}"):
         tables.upper_bound(seen, trials)
 
 
 @given(st.floats(0, 1))
-def test_a_bound_is_never_written_smaller_than_it_is(share):
+def test_printed_bound_is_rounded_up(share):
     assert float(tables.percent(share).removesuffix(" %")) >= share * 100 - 1e-9

@@ -44,7 +44,7 @@ def concluded(scenario: Scenario, ran: RunResult, left: drills.Drill | None = No
 
 
 @pytest.mark.parametrize(("scenario", "name"), FIGURES)
-def test_a_figure_that_is_not_as_expected_fails_the_drill(scenario, name):
+def test_unexpected_figure_fails_the_drill(scenario, name):
     expected = scenario.expect.figures
     fine: dict[str, float | None] = {one: met(what) for one, what in expected.items()}
     assert concluded(scenario, RunResult(None, fine)) is Verdict.PASS
@@ -78,7 +78,7 @@ WORSE: Mapping[AllowedLoss, drills.Drill] = {
 
 
 @pytest.mark.parametrize("scenario", [one for one in DRILLS if one.load], ids=lambda one: one.name)
-def test_a_loss_that_the_drill_does_not_allow_fails_it(scenario):
+def test_disallowed_loss_fails_the_drill(scenario):
     fine: dict[str, float | None] = {
         one: met(what) for one, what in scenario.expect.figures.items()
     }
@@ -113,12 +113,12 @@ def counted(of: type) -> Iterator[str]:
 
 
 @pytest.mark.parametrize(("scenario", "name"), FIGURES)
-def test_a_figure_that_is_expected_is_one_that_the_fault_or_the_ledger_counts(scenario, name):
+def test_every_expected_figure_is_counted(scenario, name):
     assert name in of_the_fault(scenario) | of_the_ledger()
 
 
 @pytest.mark.parametrize("scenario", [one for one in DRILLS if one.load], ids=lambda one: one.name)
-def test_no_figure_of_a_fault_has_the_name_of_one_of_the_ledger(scenario):
+def test_fault_and_ledger_figures_have_distinct_names(scenario):
     assert not of_the_fault(scenario) & of_the_ledger(), "the ledger's would be judged instead"
 
 
@@ -136,6 +136,6 @@ def of_the_ledger() -> set[str]:
     return set(ledger.figures(account(left.events, left.survey), left.events))
 
 
-def test_what_is_only_set_at_the_beginning_is_not_counted():
+def test_figure_that_is_only_initialised_is_not_counted():
     assert {"untold", "unmet"} <= {*counted(files.BitFlipFault)}
     assert "unmet" not in {*counted(files.NulTailFault)} | {*counted(files.TornFault)}

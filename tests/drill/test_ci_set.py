@@ -135,7 +135,7 @@ def test_each_server_has_ten_drills_or_more_and_each_drill_a_server():
         for row in rows(drill)
     ],
 )  # fmt: skip
-def test_a_fault_costs_no_more_than_its_drill_says(drill, row, tmp_path, tell):
+def test_each_fault_stays_within_its_allowed_loss(drill, row, tmp_path, tell):
     result = run(drill, row, tmp_path)
     wait_until(lambda: not running_in(tmp_path), "all that the drill started has ended")
     why = [f"{reason['verdict']}: {reason['what']}" for reason in result["reasons"]]

@@ -35,7 +35,7 @@ def needed(scenario: Scenario, spec: Spec) -> set[str]:
         ),
     ],
 )
-def test_each_drill_asks_for_what_it_does_and_no_more(fault, load, more):
+def test_each_drill_requests_only_needed_permissions(fault, load, more):
     scenario = msgspec.structs.replace(SCENARIO, fault=fault, load=load)
     assert needed(scenario, Spec()) == LOOK | more
 

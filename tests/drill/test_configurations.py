@@ -20,7 +20,7 @@ def setting(server: Server, name: str) -> str:
 
 
 @pytest.mark.parametrize("server", SERVERS)
-def test_what_the_deployment_sets_is_said_of_each_or_is_the_servers_default(server, tmp_path):
+def test_default_table_covers_every_deployment_setting(server, tmp_path):
     place = redis_conf.ServerSetup("/data", LOOPBACK, 6379)
     ours = {one.name: " ".join(one.arguments) for one in redis_conf.directives(Spec(), place)}
     with start_server(tmp_path, server=server) as bare:
@@ -29,7 +29,7 @@ def test_what_the_deployment_sets_is_said_of_each_or_is_the_servers_default(serv
 
 
 @pytest.mark.parametrize("server", SERVERS)
-def test_a_server_without_a_file_has_the_defaults_that_are_written_down(server, tmp_path):
+def test_default_table_matches_an_unconfigured_server(server, tmp_path):
     asked = {name: SERVER_DEFAULTS[name] for name in ("save", "appendonly")}
     words = [word for name, value in asked.items() for word in (f"--{name}", value)]
     with start_server(tmp_path, *words, server=server) as bare:
@@ -38,11 +38,11 @@ def test_a_server_without_a_file_has_the_defaults_that_are_written_down(server, 
 
 
 @pytest.mark.parametrize("name", sorted(CONFIGURATIONS.keys() - {DEPLOYMENT}))
-def test_every_other_configuration_undoes_all_that_ours_sets(name):
+def test_other_configurations_override_all_our_settings(name):
     assert CONFIGURATIONS[name].keys() >= SERVER_DEFAULTS.keys()
 
 
-def test_the_seed_is_the_three_arguments_and_no_more():
+def test_seed_configuration_has_exactly_three_arguments():
     seed = CONFIGURATIONS["seed"]
     differs = {name: value for name, value in seed.items() if SERVER_DEFAULTS.get(name) != value}
     assert differs == {"appendonly": "yes", "appendfsync": "everysec"}

@@ -14,7 +14,7 @@ UUID = "01234567-89ab-4def-8123-456789abcdef"
 OTHER = "11234567-89ab-4def-8123-456789abcdef"
 
 
-def test_jobs_are_named_by_their_data_as_both_languages_write_it():
+def test_finds_jobs_in_data_of_both_languages():
     content = f'$9\r\n{{"uuid":"{UUID}","failures":0}}\r\n{{"uuid": "{OTHER}"}}'.encode()
     assert rig_fault.jobs_in(content + content) == (UUID, OTHER)
 
@@ -23,7 +23,7 @@ def test_a_workers_token_is_no_job():
     assert rig_fault.jobs_in(f"bull:q:1:lock {UUID}:3".encode()) == ()
 
 
-def test_what_is_destroyed_has_its_size_and_its_jobs():
+def test_destroyed_event_has_size_and_jobs():
     gone = rig_fault.destroyed(2, f'{{"uuid":"{UUID}"}}'.encode())
     assert (gone.round, gone.size, gone.uuids) == (2, 47, (UUID,))
     assert not gone.everything
@@ -40,7 +40,7 @@ def test_the_last_whole_unit_ends_where_the_guard_would_cut(units, data):
     assert rig_fault.last_unit_end(left) == scan([left]).safe_end
 
 
-def test_behind_a_damage_that_nobody_mended_the_last_whole_unit_is_found_too():
+def test_finds_last_complete_unit_after_unrepaired_damage():
     torn = MULTI + INCR  # and no EXEC: later writes follow
     content = torn + MULTI + INCR + EXEC + INCR
     assert rig_fault.last_unit_end(content + INCR[:9]) == len(content)

@@ -42,7 +42,7 @@ rounds: 1
 """
 
 
-def test_a_drill_passes_is_kept_and_reported_in_every_form(tmp_path):
+def test_passing_drill_is_stored_and_reported_in_every_format(tmp_path):
     modules = [] if tiers.lacks("node") else ["--modules", str(tiers.ROOT / "examples/bullmq")]
     ran = drill("run", "kill-9", *SHORT, *modules)
     assert ran.returncode == 0, ran.stdout + ran.stderr
@@ -69,7 +69,7 @@ def test_a_drill_passes_is_kept_and_reported_in_every_form(tmp_path):
     assert error_code(drill("report")) == "drill.log_damaged"  # a pass beside an empty time line
 
 
-def test_several_drills_end_with_a_table_and_the_worst_decides(tmp_path):
+def test_several_drills_print_a_table_and_exit_with_the_worst_status(tmp_path):
     fails = QUICK.replace("at_least: 1}", "at_least: 99}")
     (tmp_path / "fails.yaml").write_text(fails.replace("name: quick", "name: fails"))
     lacks = QUICK.replace("[kill, restart]", "[node]").replace("name: quick", "name: lacks")
@@ -96,7 +96,7 @@ def test_unknown_alone_gives_its_own_exit_status_also_as_json(tmp_path):
     assert told["again"].startswith("sturdis drill run ")
 
 
-def test_without_a_steady_state_nothing_is_broken(tmp_path):
+def test_injects_no_fault_without_a_steady_state(tmp_path):
     never = "load: {rate: 1}\nsteady: {acknowledged: 1000000, within: 0.1}\n"
     text = QUICK.replace("load: null\n", never)
     ran = drill("run", written(tmp_path, text), "--seed", "1", "--server", "embedded")
@@ -107,7 +107,7 @@ def test_without_a_steady_state_nothing_is_broken(tmp_path):
     assert parts == [PhaseName.STEADY]
 
 
-def test_a_drill_after_which_too_few_adds_come_fails(tmp_path):
+def test_fails_with_too_few_adds_after_the_fault(tmp_path):
     rare = "load: {rate: 20}\nsteady: {again: 1000}\nserves_again_within: 1\n"
     text = QUICK.replace("load: null\n", rare)
     ran = drill("run", written(tmp_path, text), *SHORT)
@@ -151,7 +151,7 @@ def lives(step: EndProcess | ResumeProcess) -> bool:
     ],
     ids=["ctrl-c", "sigterm", "ctrl-c until it ends"],
 )
-def test_what_was_broken_is_mended_when_the_drill_is_told_to_end(numbers, statuses, tmp_path):
+def test_terminated_drill_undoes_its_fault(numbers, statuses, tmp_path):
     process, run = begun(tmp_path)
     left = servers(run)
     assert left
@@ -168,7 +168,7 @@ def test_what_was_broken_is_mended_when_the_drill_is_told_to_end(numbers, status
     assert drill("undo").stdout == "nothing to undo\n"
 
 
-def test_a_drill_that_is_killed_itself_is_undone_by_command(tmp_path):
+def test_undo_command_cleans_up_a_killed_drill(tmp_path):
     process, run = begun(tmp_path)
     left = servers(run)
     second = drill("run", "kill-9", *SHORT)
@@ -215,20 +215,20 @@ def test_a_drill_that_is_killed_itself_is_undone_by_command(tmp_path):
         (["kill-9", "--hooks", "hooks.yaml"], "usage", "--hooks needs --context"),
     ],
 )  # fmt: skip
-def test_what_cannot_be_run_is_refused_and_nothing_is_touched(arguments, code, says):
+def test_rejects_unrunnable_drill_without_changes(arguments, code, says):
     refused = drill("run", *arguments)
     assert error_code(refused) == code, refused.stderr
     assert says in refused.stderr
     assert runs() == []
 
 
-def test_the_line_of_what_is_wrong_in_a_file_is_told(tmp_path):
+def test_reports_line_of_an_error_in_the_drill_file(tmp_path):
     refused = drill("run", written(tmp_path, QUICK.replace("rounds", "ronds")))
     assert error_code(refused) == "drill.invalid"
     assert 'line 8: unknown key "ronds"; did you mean "rounds"?' in refused.stderr
 
 
-def test_an_up_that_is_not_marked_is_refused_and_lives(tmp_path):
+def test_unmarked_up_is_refused_and_keeps_running(tmp_path):
     with running("--ephemeral", "--server", "embedded") as up:
         before = up.server_pid
         refused = drill("run", "kill-9", "--target", up.url)
@@ -237,7 +237,7 @@ def test_an_up_that_is_not_marked_is_refused_and_lives(tmp_path):
         assert up.server_pid == before
 
 
-def test_list_says_what_is_lacking_here(tmp_path):
+def test_list_shows_missing_capabilities(tmp_path):
     bare = os.environ | {"PATH": str(tmp_path), "XDG_CACHE_HOME": str(tmp_path)}
     told = json.loads(drill("list", "--json", "--server", "embedded", env=bare).stdout)["drills"]
     by_name = {one["name"]: one for one in told}
@@ -246,14 +246,14 @@ def test_list_says_what_is_lacking_here(tmp_path):
     assert "power-cut" in drill("list", "--server", "embedded").stdout
 
 
-def test_a_user_without_roots_powers_lacks_a_disk_of_his_own():
+def test_non_root_user_lacks_the_disk_capability():
     answer = sturdis_of_an_ordinary_user("drill", "list", "--json", "--server", "embedded")
     by_name = {one["name"]: one["lacking"] for one in json.loads(answer.stdout)["drills"]}
     assert by_name["disk-full"] == ["small disk: only root may mount a disk"]
     assert by_name["kill-9"] == []
 
 
-def test_load_by_node_needs_a_node(tmp_path):
+def test_node_load_requires_node(tmp_path):
     bare = os.environ | {"PATH": str(tmp_path), "XDG_CACHE_HOME": str(tmp_path)}
     refused = drill("run", "kill-9", "--modules", str(tiers.ROOT / "examples/bullmq"), env=bare)
     assert error_code(refused) == "drill.load_failed"
@@ -269,6 +269,6 @@ def test_without_a_compiler_a_drill_that_needs_one_is_unknown(tmp_path):
 
 
 @pytest.mark.parametrize("name", [[], ["2026"]])
-def test_there_is_no_run_to_report(name):
+def test_report_without_runs_says_so(name):
     refused = drill("report", *name)
     assert (error_code(refused), refused.returncode) == ("drill.no_run", 16)

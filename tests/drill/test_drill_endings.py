@@ -50,7 +50,7 @@ class LeftBadly:
 
 
 @pytest.mark.parametrize(("kills", "verdict"), [(1, Verdict.UNKNOWN), (99, Verdict.FAIL)])
-def test_a_stage_that_cannot_be_taken_down_hides_no_failure(kills, verdict, tmp_path):
+def test_teardown_error_hides_no_failure(kills, verdict, tmp_path):
     scenario = drill_scenario.read(KILLS % kills, source="kills.yaml")
     run = DrillRun(scenario, 1, 1, tmp_path, "kills")
     outcome, _survey = drill_run.run_on(LeftBadly(), run)
@@ -59,7 +59,7 @@ def test_a_stage_that_cannot_be_taken_down_hides_no_failure(kills, verdict, tmp_
     assert outcome.figures["kills"] == 1
 
 
-def test_a_repair_that_is_too_slow_is_no_finding(tmp_path):
+def test_repair_timeout_is_not_a_finding(tmp_path):
     with faulty(tmp_path, Kill(), "embedded") as fault:
         fault.rig.end_all()
         with pytest.raises(DrillError) as slow:
@@ -75,7 +75,7 @@ def break_down(notice: Notice) -> None:
         raise ZeroDivisionError
 
 
-def test_a_defect_is_not_kept_as_an_interruption(tmp_path):
+def test_bug_is_not_recorded_as_an_interruption(tmp_path):
     path = tmp_path / "kills.yaml"
     path.write_text(KILLS % 1)
     with pytest.raises(ZeroDivisionError):

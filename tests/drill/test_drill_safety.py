@@ -11,7 +11,7 @@ SECRET = "geheim123"
 
 
 @pytest.mark.tier("embedded")
-def test_the_password_of_an_up_is_in_nothing_that_is_kept_or_printed(tmp_path):
+def test_password_is_never_stored_or_printed(tmp_path):
     (tmp_path / "password").write_text(SECRET)
     options = ("--drills", "--password-file", str(tmp_path / "password"))
     with running("--ephemeral", "--server", "embedded", *options) as up:
@@ -32,7 +32,7 @@ def test_the_password_of_an_up_is_in_nothing_that_is_kept_or_printed(tmp_path):
         assert path.stat().st_mode & 0o077 == 0, path
 
 
-def test_what_one_drill_left_that_cannot_be_undone_keeps_no_other_from_being_undone(tmp_path):
+def test_failed_undo_does_not_block_other_undos(tmp_path):
     made = [tmp_path / name for name in "ab"]
     steps: list[undo.Step] = [
         RemoveFolder(str(made[0])), RunCommand(("false",)), RemoveFolder(str(made[1])),

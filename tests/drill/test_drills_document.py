@@ -23,13 +23,13 @@ def named(title: str) -> str:
     return re.split(r"(?m)^#+ ", TEXT.partition(f"# {title}\n")[2])[0]
 
 
-def test_a_drill_is_in_the_file_of_its_name():
+def test_drill_name_matches_its_file_name():
     assert [one.name for one in DRILLS] == [
         path.stem for path in sorted(scenario_files.FOLDER.iterdir())
     ]
 
 
-def test_each_field_is_told():
+def test_each_field_is_documented():
     shown = named("A drill of your own")
     for kind in (Scenario, Expected, LoadSpec, SteadyState):
         for field in msgspec.structs.fields(kind):
@@ -46,7 +46,7 @@ def test_each_fault_is_listed_with_its_options():
     }
 
 
-def test_each_figure_of_the_ledger_is_told():
+def test_each_ledger_figure_is_documented():
     left = drills.drill(*drills.acknowledged("a"), drills.done("a"))
     for name in ledger.figures(account(left.events, left.survey), left.events):
         assert f"`{name}`" in named("Figures")
@@ -57,6 +57,6 @@ def test_each_ability_is_listed():
     assert sorted(re.findall(r"`(.*?)`", row)) == sorted(one.value for one in Ability)
 
 
-def test_the_example_of_a_file_is_the_one_that_is_run():
+def test_documented_example_matches_the_real_file():
     (shown,) = re.findall(r"(?s)```yaml\n(.*?)```", named("A drill of your own"))
     assert shown == (ROOT / "examples/drills/loading.yaml").read_text()

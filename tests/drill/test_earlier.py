@@ -45,7 +45,7 @@ def test_each_step_of_an_earlier_journal_can_be_undone():
     assert {type(one.step) for one in undo.still_open(journal)} == {*get_args(undo.Step)}
 
 
-def test_a_pass_with_a_loss_counts_it_and_omits_the_figures_that_are_as_expected():
+def test_pass_shows_its_loss_and_omits_expected_figures():
     stored = run.report_drill(str(EARLIER / "run")).run
     (met,) = judge_figures({"kills": 1}, {"kills": Expectation(at_least=1)})
     stored = replace(stored, reasons=(*stored.reasons, StoredReason(*met)))

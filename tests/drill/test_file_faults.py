@@ -58,7 +58,7 @@ def test_only_jobs_in_the_missing_bytes_are_lost(options, server, tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_a_file_without_a_unit_to_tear_or_to_hit_is_not_met(tmp_path):
+def test_fault_on_an_empty_file_is_unmet(tmp_path):
     for name, options in (("torn", TornTail()), ("flip", BitFlip())):
         with faulty(tmp_path / name, options, "embedded") as fault:
             fault.rig.increment().write_bytes(b"")
@@ -85,7 +85,7 @@ def test_without_the_guard_no_server_starts_on_zero_bytes(tmp_path):
 
 
 @pytest.mark.parametrize("server", SERVERS)
-def test_a_flipped_bit_of_the_frame_is_put_right(server, tmp_path):
+def test_flipped_frame_bit_is_corrected(server, tmp_path):
     with faulty(tmp_path, BitFlip(), server, seed=5) as fault:
         made = add(fault.rig)
         (_killed, hit), (*_cut, served) = broken(fault)
@@ -98,7 +98,7 @@ def test_a_flipped_bit_of_the_frame_is_put_right(server, tmp_path):
     assert told == [0, 1, 0, 0]
 
 
-def test_units_that_a_cut_took_beside_the_one_that_was_hit_are_counted():
+def test_counts_undamaged_units_lost_to_truncation():
     first, hit, last = (Span(at, at + 10) for at in (0, 10, 20))
     found = Layout((first, hit, last), ())
     assert [files.others_cut(found, hit, cut) for cut in (25, 10, 0)] == [1, 1, 2]
@@ -114,13 +114,13 @@ def test_units_that_a_cut_took_beside_the_one_that_was_hit_are_counted():
         ("drill.not_served", "not within 30 s", False),
     ],
 )
-def test_only_what_is_said_of_the_bytes_counts_as_told(code, why, speaks):
+def test_only_errors_about_damage_count_as_reported(code, why, speaks):
     kind = DataError if code.startswith("data") else DrillError
     assert files.is_about_damage(kind(code, "x", why=why, do="x")) is speaks
 
 
 @pytest.mark.tier("redis-server")
-def test_a_bit_that_flips_in_the_frame_is_told_or_changes_nothing(tmp_path):
+def test_flipped_frame_bit_is_reported_or_harmless(tmp_path):
     with faulty(tmp_path, BitFlips(trials=60), REDIS_7) as fault:
         broken(fault)
         assert figure(fault, "untold_in_frame") == 0

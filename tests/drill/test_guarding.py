@@ -18,20 +18,20 @@ def increment(tmp_path):
 
 
 @pytest.mark.parametrize("left", [WHOLE, WHOLE + TORN[:5], WHOLE + TORN + WHOLE])
-def test_what_is_torn_may_be_taken(increment, left):
+def test_guard_may_remove_torn_data(increment, left):
     before = rig.whole_units(increment.parent)
     increment.write_bytes(left)
     rig.require_whole_units(before)
 
 
-def test_a_file_that_is_of_no_use_may_be_removed(increment):
+def test_guard_may_remove_a_useless_file(increment):
     before = rig.whole_units(increment.parent)
     increment.unlink()
     rig.require_whole_units(before)
 
 
 @pytest.mark.parametrize("left", [WHOLE[:-1], WHOLE[: -len(EXEC)], b"", b"+" + WHOLE[1:]])
-def test_what_is_whole_may_not(increment, left):
+def test_guard_may_not_remove_intact_data(increment, left):
     before = rig.whole_units(increment.parent)
     increment.write_bytes(left)
     with pytest.raises(DrillError) as found:

@@ -6,7 +6,7 @@ from sturdis.drill.cluster import hooks
 from sturdis.errors import DrillError
 
 
-def test_a_program_named_by_a_path_is_taken_from_the_folder_of_its_file(tmp_path):
+def test_program_path_is_relative_to_the_hook_file(tmp_path):
     file = tmp_path / "hooks.yaml"
     file.write_text("kill: [./hand, kill]\nnode-crash: [ssh, a/b]\nnode-return: [/bin/true]\n")
     told = hooks.read(file)
@@ -14,12 +14,12 @@ def test_a_program_named_by_a_path_is_taken_from_the_folder_of_its_file(tmp_path
     assert (told.node_crash, told.node_return) == (("ssh", "a/b"), ("/bin/true",))
 
 
-def test_no_file_is_no_hooks():
+def test_no_file_means_no_hooks():
     assert hooks.read(None) == hooks.NONE
 
 
 @pytest.mark.parametrize("content", [None, b"\xc3\x28"], ids=["missing", "not text"])
-def test_a_file_that_cannot_be_read_is_told(content, tmp_path):
+def test_reports_unreadable_file(content, tmp_path):
     file = tmp_path / "hooks.yaml"
     if content is not None:
         file.write_bytes(content)

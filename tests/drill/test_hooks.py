@@ -15,14 +15,14 @@ pytestmark = pytest.mark.pure
 SERVER = NodeServer("node1", "redis", "redis-0", "a-uid", "an-id")
 
 
-def test_the_hooks_of_our_own_cluster_give_every_ability_on_a_node():
+def test_test_cluster_hooks_provide_all_node_abilities():
     told = hooks.parse_hooks(HOOKS.read_text(), str(HOOKS))
     needed = (Ability.KILL, Ability.NODE, Ability.FIREWALL, Ability.DELETE_POD)
     assert scenario.missing_abilities(needed, hooks.abilities(told)) == []
     assert told.images.node
 
 
-def test_without_hooks_a_pod_can_be_deleted_and_nothing_done_to_its_node():
+def test_without_hooks_only_pod_faults_are_possible():
     has = hooks.abilities(hooks.NONE)
     assert scenario.missing_abilities([Ability.DELETE_POD, Ability.RESTART], has) == []
     told = scenario.missing_abilities([Ability.KILL, Ability.NODE], has)
@@ -33,7 +33,7 @@ def test_without_hooks_a_pod_can_be_deleted_and_nothing_done_to_its_node():
     assert "never" in scenario.missing_abilities([Ability.PRELOAD], has)[0]
 
 
-def test_the_servers_words_stand_in_the_place_of_braces_and_no_shell_reads_them():
+def test_placeholders_are_filled_without_a_shell():
     command = ("ssh", "{node}", "kill {container-id} of {namespace}/{pod}", "{pod-uid}{pod-uid}")
     assert hooks.about(command, SERVER) == (
         "ssh",
@@ -43,7 +43,7 @@ def test_the_servers_words_stand_in_the_place_of_braces_and_no_shell_reads_them(
     )
 
 
-def test_a_name_that_looks_like_a_place_is_not_replaced_twice():
+def test_placeholders_are_not_expanded_twice():
     named = NodeServer("{pod}", "redis", "redis-0", "a-uid", "an-id")
     assert hooks.about(("{node}",), named) == ("{pod}",)
 
@@ -64,7 +64,7 @@ def test_a_name_that_looks_like_a_place_is_not_replaced_twice():
         ("images: {ruby: x}", "unknown field `ruby`"),
     ],
 )
-def test_what_is_not_understood_is_refused_with_its_reason(text, told):
+def test_rejects_invalid_hooks_with_a_reason(text, told):
     with pytest.raises(DrillError) as refusal:
         hooks.parse_hooks(text, "hooks.yaml")
     assert (refusal.value.code, told in refusal.value.why) == ("drill.invalid", True), (
@@ -72,7 +72,7 @@ def test_what_is_not_understood_is_refused_with_its_reason(text, told):
     )
 
 
-def test_an_empty_file_lets_nothing_be_done():
+def test_empty_file_provides_no_abilities():
     assert hooks.parse_hooks("", "hooks.yaml") == hooks.NONE
 
 
@@ -86,7 +86,7 @@ def test_an_empty_file_lets_nothing_be_done():
         (("end", "pod-uid", "{namespace}"), True),
     ],
 )
-def test_a_command_that_names_no_pod_strikes_the_node(command, is_of_node):
+def test_command_without_a_pod_targets_the_node(command, is_of_node):
     kill, cut = Hooks(kill=command), Hooks(partition=command, partition_end=("heal", "{pod-uid}"))
     for fault, told in ((Kill(), kill), (Partition(), cut)):
         assert target.affects_node(drill(fault), told) is is_of_node

@@ -76,7 +76,7 @@ SLOW_FSYNC = 700
 
 @pytest.mark.tier("redis-server")
 @pytest.mark.tier("compiler")
-def test_on_a_slow_disk_a_kill_costs_no_more_than_the_window(tmp_path, tell):
+def test_kill_on_slow_disk_loses_at_most_the_window(tmp_path, tell):
     redis = shutil.which("redis-server")
     assert redis is not None
     slow = slow_disk.library(tmp_path, "fdatasync", SLOW_FSYNC)
@@ -95,7 +95,7 @@ def test_on_a_slow_disk_a_kill_costs_no_more_than_the_window(tmp_path, tell):
 
 
 @pytest.mark.tier("embedded")
-def test_without_the_append_only_file_one_kill_loses_and_the_ledger_names_each_job(tmp_path, tell):
+def test_kill_without_aof_loses_jobs_and_the_ledger_lists_them(tmp_path, tell):
     data = str(tmp_path / "data")
     with running("--server", "embedded", "--drills", "--data", data) as up:
         up.cli("config", "set", "appendonly", "no")
@@ -120,7 +120,7 @@ def test_without_the_append_only_file_one_kill_loses_and_the_ledger_names_each_j
 
 
 @pytest.mark.tier("embedded")
-def test_a_second_drill_on_the_same_server_counts_its_own_jobs_alone(tmp_path):
+def test_second_drill_counts_only_its_own_jobs(tmp_path):
     data = str(tmp_path / "data")
     with running("--server", "embedded", "--drills", "--data", data) as up:
         outcomes = [drilled(up.url, 1) for _time in range(2)]
@@ -128,7 +128,7 @@ def test_a_second_drill_on_the_same_server_counts_its_own_jobs_alone(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_an_up_that_is_not_marked_for_drills_is_not_killed(tmp_path):
+def test_unmarked_up_is_not_killed(tmp_path):
     with running("--server", "embedded", "--data", str(tmp_path / "data")) as up:
         with pytest.raises(DrillError) as refused:
             drilled(up.url, 1)
@@ -137,7 +137,7 @@ def test_an_up_that_is_not_marked_for_drills_is_not_killed(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_a_server_that_no_up_runs_is_not_killed(tmp_path):
+def test_server_outside_up_is_not_killed(tmp_path):
     with start_server(tmp_path / "data") as server:
         with pytest.raises(DrillError) as refused:
             drilled(f"redis://{LOOPBACK}:{server.port}", 1)

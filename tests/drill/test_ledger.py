@@ -43,28 +43,28 @@ def test_every_acknowledged_job_has_exactly_one_fate(left):
 
 
 @given(drills)
-def test_every_job_asked_for_is_acknowledged_or_refused_or_in_doubt(left):
+def test_every_add_is_acknowledged_refused_or_in_doubt(left):
     told = account(left)
     assert told.asked == len(uuids(left, Intent))
     assert told.asked == len(told.entries) + told.unpromised.in_doubt + told.unpromised.rejected
 
 
 @given(drills)
-def test_lost_is_what_is_neither_done_nor_in_redis(left):
+def test_job_is_lost_if_neither_done_nor_in_redis(left):
     there = uuids(left, Done) | {job.uuid for job in left.survey.jobs}
     lost = {entry.uuid for entry in account(left).of(Fate.LOST)}
     assert lost == uuids(left, Acknowledged) - there
 
 
 @given(drills, st.randoms(use_true_random=False))
-def test_a_log_read_twice_or_in_another_order_changes_nothing(left, random):
+def test_ledger_ignores_event_order_and_repeats(left, random):
     again = [*left.events, *left.events]
     random.shuffle(again)
     assert ledger.account(again, left.survey) == account(left)
 
 
 @given(drills)
-def test_dropping_all_that_is_left_of_a_job_makes_it_lost(left):
+def test_job_without_any_trace_is_lost(left):
     for entry in account(left).entries:
         events_left = [
             event
@@ -79,7 +79,7 @@ def test_dropping_all_that_is_left_of_a_job_makes_it_lost(left):
 
 
 @given(drills)
-def test_a_done_makes_any_acknowledged_job_processed(left):
+def test_done_event_marks_a_job_processed(left):
     for entry in account(left).entries:
         now = ledger.account([*left.events, done(entry.uuid)], left.survey)
         assert entry.uuid in {one.uuid for one in now.of(Fate.PROCESSED)}
@@ -100,23 +100,23 @@ def test_a_done_makes_any_acknowledged_job_processed(left):
         (JobState.ORPHAN, "", Fate.ORPHAN, ""),
     ],
 )
-def test_the_state_in_redis_decides_of_a_job_that_no_processor_did(state, reason, fate, detail):
+def test_redis_state_decides_the_fate_of_an_unprocessed_job(state, reason, fate, detail):
     left = drill(*acknowledged("a"), Found("a", "1", state, reason))
     (entry,) = account(left).entries
     assert (entry.fate, entry.detail) == (fate, detail)
 
 
-def test_of_two_copies_the_one_that_will_run_counts():
+def test_runnable_copy_of_a_job_wins():
     copies = Found("a", "1", JobState.ORPHAN), Found("a", "2", JobState.WAIT)
     assert account(drill(*acknowledged("a"), *copies)).fates == {Fate.PENDING: 1}
 
 
-def test_a_job_is_known_by_its_uuid_and_not_by_its_job_id():
+def test_jobs_are_identified_by_uuid():
     taken_over = drill(*acknowledged("a", 10), *acknowledged("b", 20), done("b"))
     assert [entry.uuid for entry in account(taken_over).of(Fate.LOST)] == ["a"]
 
 
-def test_what_was_not_promised_is_counted_apart_and_never_lost():
+def test_unacknowledged_jobs_are_never_counted_as_lost():
     left = drill(
         Intent(1, "doubt", "queue", "plain"), InDoubt(2, "doubt", "Connection closed"),
         Intent(1, "doubt-there", "queue", "plain"), InDoubt(2, "doubt-there", "timeout"),
@@ -130,7 +130,7 @@ def test_what_was_not_promised_is_counted_apart_and_never_lost():
     assert (told.entries, told.asked) == ((), 5)
 
 
-def test_a_parent_that_started_before_its_children_were_done_is_named():
+def test_reports_parent_started_before_its_children():
     family = (
         *acknowledged("parent"),
         Intent(9, "child", "queue", "child", parent="parent"), Acknowledged(10, "child", "2"),
@@ -141,26 +141,26 @@ def test_a_parent_that_started_before_its_children_were_done_is_named():
     assert account(drill(*family)).parents_early == ("parent",)
 
 
-def test_a_delayed_job_that_started_before_it_was_due_is_named():
+def test_reports_delayed_job_started_early():
     asked = Intent(1000, "a", "queue", "delayed", 500), Acknowledged(1001, "a", "1")
     assert account(drill(*asked, started("a", 1499))).delayed_early == ()  # clients round
     assert account(drill(*asked, started("a", 1498))).delayed_early == ("a",)
     assert account(drill(*asked)).last_due == 1500
 
 
-def test_a_job_that_nobody_asked_for_is_named():
+def test_reports_unexpected_job():
     assert account(drill(done("ghost"), Found("ghost", "1", JobState.COMPLETED))).strangers == (
         "ghost",
     )
 
 
 @given(any_event)
-def test_an_event_is_the_same_after_the_log(event):
+def test_event_round_trips_through_the_log(event):
     assert events.decode(events.encode(event)) == event
 
 
 @given(any_event, st.data())
-def test_a_part_of_a_line_is_no_event(event, data):
+def test_partial_line_is_not_an_event(event, data):
     line = events.encode(event)
     assert events.decode(line[: data.draw(st.integers(0, len(line) - 2))]) is None
 
@@ -168,7 +168,7 @@ def test_a_part_of_a_line_is_no_event(event, data):
 @pytest.mark.parametrize(
     ("state", "fate"), [(JobState.FAILED, Fate.HELD), (JobState.ACTIVE, Fate.PENDING)]
 )
-def test_a_parent_is_held_by_a_child_that_failed_and_not_by_one_that_goes_on(state, fate):
+def test_only_a_failed_child_blocks_its_parent(state, fate):
     child = Intent(9, "child", "queue", "child", parent="parent")
     left = drill(
         *acknowledged("parent"), child, Acknowledged(10, "child", "2"), done("child", job_id="2"),
@@ -179,7 +179,7 @@ def test_a_parent_is_held_by_a_child_that_failed_and_not_by_one_that_goes_on(sta
     }  # fmt: skip
 
 
-def test_a_job_names_the_older_one_that_a_worker_took_it_for_after_a_kill():
+def test_records_older_job_confused_by_id_reuse_after_a_kill():
     left = drill(
         *acknowledged("old", 10), *killed(1, 50), *acknowledged("new", 200), started("old", 220)
     )
@@ -191,7 +191,7 @@ def test_a_job_names_the_older_one_that_a_worker_took_it_for_after_a_kill():
     ("hanging", "seconds", "idle"),
     [((), 20, 0), ((("a", "one"),), 20, 1), ((("a", "one"),), 5, None)],
 )
-def test_workers_that_take_no_more_jobs_after_a_kill_are_counted(hanging, seconds, idle):
+def test_counts_workers_stuck_after_a_kill(hanging, seconds, idle):
     workers = set(itertools.product("ab", ("one", "two")))
     served = (
         *((who, 10) for who in workers),

@@ -43,12 +43,12 @@ ONCE = started("a", 20)
         ),
     ],
 )
-def test_a_start_too_many_has_a_cause(again, causes):
+def test_duplicate_start_has_a_cause(again, causes):
     left = drill(*acknowledged("a"), ONCE, *again)
     assert ledger.account(left.events, left.survey).duplicates == Counter(causes)
 
 
-def test_a_job_done_twice_is_counted_once_however_often_it_started():
+def test_duplicated_job_is_counted_once():
     left = drill(
         *acknowledged("a"), ONCE, done("a", 30), started("a", 40, starts=2),
         started("a", 60, starts=3), done("a", 70, starts=3),

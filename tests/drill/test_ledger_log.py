@@ -24,7 +24,7 @@ def write(folder: Path, writer: str, told: list[Event]) -> Path:
     return folder / f"{writer}{SUFFIX}"
 
 
-def test_what_a_done_future_stands_for_is_in_the_file(tmp_path):
+def test_completed_future_means_events_are_written(tmp_path):
     with LedgerLog(tmp_path / "new", "one") as log:
         log.append(acknowledged(1)).result(10)
         assert load_log.read(tmp_path / "new") == (acknowledged(1),)
@@ -32,12 +32,12 @@ def test_what_a_done_future_stands_for_is_in_the_file(tmp_path):
     assert load_log.read(tmp_path / "new") == tuple(map(acknowledged, (1, 2, 3)))
 
 
-def test_no_events_are_waited_for_by_nobody(tmp_path):
+def test_empty_batch_does_not_wait(tmp_path):
     with LedgerLog(tmp_path, "one") as log:
         assert log.append().done()
 
 
-def test_threads_share_a_log_and_each_event_is_there_once(tmp_path):
+def test_concurrent_threads_write_each_event_once(tmp_path):
     with LedgerLog(tmp_path, "one") as log:
         threads = [
             threading.Thread(
@@ -59,7 +59,7 @@ def test_threads_share_a_log_and_each_event_is_there_once(tmp_path):
     ]
 
 
-def test_the_logs_of_all_writers_are_read_as_one(tmp_path):
+def test_merges_logs_of_all_writers(tmp_path):
     write(tmp_path, "one", [acknowledged(1)])
     write(tmp_path, "two", [acknowledged(2)])
     assert set(load_log.read(tmp_path)) == {acknowledged(1), acknowledged(2)}
@@ -72,7 +72,7 @@ def test_a_log_longer_than_a_chunk_is_read_whole(tmp_path):
     assert load_log.read(tmp_path) == tuple(told)
 
 
-def test_a_log_torn_anywhere_keeps_every_whole_line_and_tells_of_the_rest(tmp_path):
+def test_torn_log_keeps_complete_lines_and_reports_the_rest(tmp_path):
     told: list[Event] = [acknowledged(number) for number in range(3)]
     path = write(tmp_path, "one", told)
     content = path.read_bytes()
@@ -82,7 +82,7 @@ def test_a_log_torn_anywhere_keeps_every_whole_line_and_tells_of_the_rest(tmp_pa
         assert load_log.read(tmp_path) == tuple(told[:whole])
 
 
-def test_a_whole_line_that_is_no_event_is_refused_by_number(tmp_path):
+def test_rejects_invalid_event_with_line_number(tmp_path):
     path = write(tmp_path, "one", [acknowledged(1)])
     path.write_bytes(path.read_bytes() + b'{"event":"acknow\n' + events.encode(acknowledged(2)))
     with pytest.raises(DrillError, match="line 2") as refused:
@@ -114,7 +114,7 @@ with LedgerLog(Path(sys.argv[1]), "one") as log:
 """
 
 
-def test_what_cannot_be_written_is_never_said_to_be_on_disk(tmp_path):
+def test_failed_write_is_never_confirmed(tmp_path):
     run = subprocess.run(
         [sys.executable, "-c", FULL, str(tmp_path)], capture_output=True, text=True, check=True
     )

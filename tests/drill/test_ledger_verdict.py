@@ -31,7 +31,7 @@ def lost(at: int):
     return acknowledged("lost", at, "2")
 
 
-def test_all_processed_passes_with_the_number():
+def test_passes_with_a_count_when_all_jobs_are_processed():
     judgement = judge(*killed(1, 100))
     assert judgement.found == ((Verdict.PASS, "all 1 acknowledged jobs were processed"),)
 
@@ -62,9 +62,7 @@ def test_all_processed_passes_with_the_number():
         (2001, None, None, None, Verdict.FAIL),
     ],
 )
-def test_a_loss_is_judged_by_its_age_and_what_the_fsyncs_did(
-    age, delayed, pending, longest_fsync, expected
-):
+def test_loss_is_judged_by_age_and_fsyncs(age, delayed, pending, longest_fsync, expected):
     kill = killed(1, 10_000, delayed=delayed, pending=pending)
     timing = Timing(2000, 1000, longest_fsync)
     judgement = judge(*lost(10_000 - age), *kill, timing=timing)
@@ -86,7 +84,7 @@ def test_a_loss_belongs_to_the_first_kill_after_the_job_was_last_seen():
     assert judge(*lost(9_900), started("lost", 11_000), *slow, *fine).verdict is Verdict.FAIL
 
 
-def test_an_answer_read_while_the_server_is_down_belongs_to_the_kill_before_it():
+def test_reply_during_downtime_belongs_to_the_previous_kill():
     slow, fine = killed(1, 10_000, pending=True), killed(2, 90_000)
     assert judge(*lost(10_050), *slow, *fine).verdict is Verdict.PASS
     assert judge(*lost(10_150), *slow, *fine).verdict is Verdict.FAIL
@@ -97,7 +95,7 @@ def test_a_loss_without_a_kill_after_it_is_never_excused():
     assert judge(*lost(5000)).verdict is Verdict.FAIL
 
 
-def test_a_loss_is_excused_where_the_destroyed_bytes_named_the_job():
+def test_excuses_loss_of_jobs_in_the_destroyed_bytes():
     kill = killed(1, 10_000)
     named, others = Destroyed(10_010, 1, 99, ("lost",)), Destroyed(10_010, 1, 99, ("other",))
     assert judge(*lost(5000), *kill, named).found == (
@@ -108,7 +106,7 @@ def test_a_loss_is_excused_where_the_destroyed_bytes_named_the_job():
     assert judge(*lost(10_500), *kill, named).verdict is Verdict.PASS
 
 
-def test_where_all_data_was_destroyed_what_came_before_the_next_start_is_excused():
+def test_total_data_loss_excuses_jobs_before_the_next_start():
     kill, all_of_it = killed(1, 10_000), Destroyed(10_010, 1, 99, everything=True)
     assert judge(*lost(10_050), *kill, all_of_it).verdict is Verdict.PASS
     assert judge(*lost(10_150), *kill, all_of_it).verdict is Verdict.FAIL
@@ -116,7 +114,7 @@ def test_where_all_data_was_destroyed_what_came_before_the_next_start_is_excused
     assert judge(*lost(9_000), started("lost", 10_200), *kill, all_of_it).verdict is Verdict.PASS
 
 
-def test_a_verdict_is_not_given_before_every_stalled_job_is_on_its_way_again():
+def test_verdict_waits_for_stalled_jobs():
     kill = killed(1, 10_000)  # serves at 10 100; 2000 of the lock, 2 times 1000 of the checks
     assert judge(*kill, at=14_099).verdict is Verdict.UNKNOWN
     assert judge(*kill, at=14_100).verdict is Verdict.PASS
@@ -124,13 +122,13 @@ def test_a_verdict_is_not_given_before_every_stalled_job_is_on_its_way_again():
     assert judge(*kill, at=100_100, timing=Timing()).verdict is Verdict.PASS
 
 
-def test_a_verdict_is_not_given_before_the_last_delayed_job_is_due():
+def test_verdict_waits_for_delayed_jobs():
     late = Intent(10_000, "in-doubt", "queue", "delayed", 5000)
     assert judge(late, at=14_999).verdict is Verdict.UNKNOWN
     assert judge(late, at=15_000).verdict is Verdict.PASS
 
 
-def test_a_server_that_did_not_serve_again_leaves_the_verdict_unknown():
+def test_verdict_is_unknown_if_the_server_never_recovers():
     assert judge(Killed(10, 1, 7, 0, fsync_pending=False)).verdict is Verdict.UNKNOWN
 
 
@@ -145,7 +143,7 @@ def test_a_server_that_did_not_serve_again_leaves_the_verdict_unknown():
         (Found("ghost", "1", JobState.WAIT), Verdict.UNKNOWN),
     ],
 )
-def test_what_redis_holds_in_the_end_is_told_and_judged(found, expected):
+def test_final_redis_state_is_reported_and_judged(found, expected):
     judgement = judge(*acknowledged("a"), found, done("a")) if found.uuid == "ghost" else None
     judgement = judgement or judge(*acknowledged("a"), found)
     assert judgement.verdict is expected
@@ -166,7 +164,7 @@ def test_a_drill_without_acknowledged_jobs_proves_nothing():
 
 
 @given(drills)
-def test_a_pass_excuses_every_loss(left):
+def test_pass_requires_every_loss_to_be_excused(left):
     told = ledger.account(left.events, left.survey)
     judgement = judged(told, 2**50)
     if any(not one.taken_for for one in told.of(Fate.LOST)):
@@ -176,7 +174,7 @@ def test_a_pass_excuses_every_loss(left):
         assert set(others) <= {Fate.PROCESSED, Fate.STALLED, Fate.HELD}
 
 
-def test_the_record_names_the_lost_jobs_and_says_what_was_shortened():
+def test_record_lists_lost_jobs_and_notes_truncation():
     parts = [part for number in range(12) for part in acknowledged(f"uuid-{number}", 500 + number)]
     left = drill(*parts, *killed(1, 1000))
     told = ledger.account(left.events, left.survey)

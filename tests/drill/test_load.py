@@ -50,7 +50,7 @@ pairs = pytest.mark.parametrize(
 )
 
 
-def test_it_imports_nothing_of_the_current_folder(tmp_path):
+def test_imports_nothing_from_the_current_folder(tmp_path):
     for name in ("msgspec", "redis", "sturdis", "uuid"):
         (tmp_path / f"{name}.py").write_text("open('ran', 'w').close()")
     ended = subprocess.run(load_process.PYTHON, cwd=tmp_path, input=b"", check=False)
@@ -70,9 +70,7 @@ def address(server):
 
 
 @pairs
-def test_every_kind_of_job_of_one_language_is_processed_by_the_other(
-    producer, worker, server, address, tmp_path
-):
+def test_each_language_processes_jobs_of_the_other(producer, worker, server, address, tmp_path):
     log = tmp_path / "log"
     with (
         load(server, log, producer, writer="adds", workers=0, rate=200.0) as adds,
@@ -94,7 +92,7 @@ def test_every_kind_of_job_of_one_language_is_processed_by_the_other(
 
 
 @languages
-def test_a_load_adds_what_its_seed_says(language, server, tmp_path):
+def test_seed_determines_the_added_jobs(language, server, tmp_path):
     log = tmp_path / "log"
     with load(server, log, language, rate=200.0, workers=0, seed=7) as adds:
         wait_for_events(log, Acknowledged, 100)
@@ -114,9 +112,7 @@ def test_a_load_adds_what_its_seed_says(language, server, tmp_path):
 
 
 @languages
-def test_a_retried_job_fails_as_often_as_ordered_and_is_no_duplicate(
-    language, server, address, tmp_path
-):
+def test_planned_retries_are_not_duplicates(language, server, address, tmp_path):
     log = tmp_path / "log"
     with load(server, log, language, mix=(JobKind.RETRIED,), rate=100.0) as adds:
         wait_for_events(log, Done, 20)
@@ -132,9 +128,7 @@ def test_a_retried_job_fails_as_often_as_ordered_and_is_no_duplicate(
 
 
 @languages
-def test_a_refusal_at_maxmemory_is_definite_and_nothing_of_it_is_there(
-    language, server, address, tmp_path
-):
+def test_oom_rejection_is_definite_and_stores_nothing(language, server, address, tmp_path):
     log = tmp_path / "log"
     server.call("CONFIG", "SET", "maxmemory", "1")
     with load(server, log, language, mix=(JobKind.PLAIN,), workers=0) as adds:
@@ -149,7 +143,7 @@ def test_a_refusal_at_maxmemory_is_definite_and_nothing_of_it_is_there(
 
 
 @languages
-def test_adds_that_never_get_an_answer_are_in_doubt(language, server, tmp_path):
+def test_unanswered_adds_are_in_doubt(language, server, tmp_path):
     log = tmp_path / "log"
     with load(server, log, language, mix=(JobKind.PLAIN,), workers=0, settle=100) as adds:
         wait_for_events(log, Acknowledged, 5)
@@ -165,9 +159,7 @@ def test_adds_that_never_get_an_answer_are_in_doubt(language, server, tmp_path):
 
 
 @languages
-def test_a_load_that_is_killed_leaves_no_job_without_an_intent_and_no_done_untold(
-    language, server, address, tmp_path
-):
+def test_killed_load_has_logged_every_add_and_completion(language, server, address, tmp_path):
     log = tmp_path / "log"
     with load(server, log, language, rate=500.0, adds_at_once=200) as killed:
         wait_for_events(log, Done, 50)
@@ -180,9 +172,7 @@ def test_a_load_that_is_killed_leaves_no_job_without_an_intent_and_no_done_untol
 
 @pytest.mark.tier("compiler")
 @languages
-def test_no_add_is_sent_and_no_work_is_told_before_the_log_is_on_disk(
-    language, server, address, tmp_path
-):
+def test_log_is_synced_before_each_add_and_completion(language, server, address, tmp_path):
     log = tmp_path / "log"
     slow = slow_disk.library(tmp_path, "fsync", SLOW_FSYNC)
     command = ("env", f"LD_PRELOAD={slow}", *command_of(language))
@@ -217,7 +207,7 @@ def times_in_redis(server: Server, job_id: str, uuid: str) -> tuple[int, int]:
 
 
 @languages
-def test_a_load_ends_by_itself_when_who_started_it_is_gone(language, server, tmp_path):
+def test_load_exits_when_its_parent_dies(language, server, tmp_path):
     with load(server, tmp_path / "log", language) as adds:
         adds.end()  # closes its input, as the end of the other process does
     assert adds.status == 0
@@ -245,7 +235,7 @@ def test_a_load_reaches_a_server_at_a_socket(language, tmp_path):
 
 
 @languages
-def test_a_password_is_in_no_log_and_on_no_command_line(language, server, tmp_path):
+def test_password_stays_out_of_logs_and_arguments(language, server, tmp_path):
     log, word = tmp_path / "log", "not-to-be-seen"
     server.call("CONFIG", "SET", "requirepass", word)
     address = Address(LOOPBACK, server.port, password=word)
@@ -269,7 +259,7 @@ def test_a_load_that_cannot_write_its_log_says_why(language, server, tmp_path):
     assert "exist" in failed.value.why.lower()
 
 
-def test_a_folder_without_bullmq_is_told_with_what_to_type(tmp_path):
+def test_missing_bullmq_gets_an_install_hint(tmp_path):
     with pytest.raises(DrillError) as failed:
         load_process.node(tmp_path)
     assert failed.value.code == "drill.load_failed"
@@ -277,7 +267,7 @@ def test_a_folder_without_bullmq_is_told_with_what_to_type(tmp_path):
 
 
 @pytest.mark.parametrize("language", [PYTHON, NODE])
-def test_the_word_end_ends_a_load_as_the_end_of_its_input_does(language, server, tmp_path):
+def test_end_command_stops_the_load_like_eof(language, server, tmp_path):
     wanted = msgspec.json.encode(plan(server, tmp_path, language)) + b"\n"
     with subprocess.Popen(
         command_of(language), stdin=subprocess.PIPE, stdout=subprocess.PIPE

@@ -16,7 +16,7 @@ print(json.dumps([path.partition("library.zip/sturdis/")[2] for path in loaded])
 """
 
 
-def test_the_library_of_the_pods_holds_what_the_python_load_imports(tmp_path):
+def test_pod_library_has_all_imports_of_the_python_load(tmp_path):
     packed = load_pods.programs_config_map("name", "namespace", {})["binaryData"]
     library = tmp_path / load_pods.LIBRARY
     library.write_bytes(b64decode(packed[load_pods.LIBRARY]))

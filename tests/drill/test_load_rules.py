@@ -18,32 +18,32 @@ def orders(plan: LoadPlan) -> list[load_plan.JobOrder]:
     return [load_plan.order(plan, number) for number in range(500)]
 
 
-def test_the_same_seed_orders_the_same_and_another_does_not():
+def test_seed_determines_the_order():
     assert orders(PLAN) == orders(PLAN)
     assert orders(PLAN) != orders(msgspec.structs.replace(PLAN, seed=1))
 
 
-def test_all_kinds_and_queues_come_in_even_shares():
+def test_kinds_and_queues_are_evenly_distributed():
     kinds = Counter(one.kind for one in orders(PLAN))
     assert set(kinds) == set(JobKind)
     assert min(kinds.values()) > 70  # of 100 expected
     assert min(Counter(one.queue for one in orders(PLAN)).values()) > 200
 
 
-def test_a_kind_that_is_left_out_of_the_mix_does_not_come():
+def test_excluded_kind_is_never_generated():
     plan = msgspec.structs.replace(PLAN, mix=(JobKind.PLAIN, JobKind.PLAIN, JobKind.FLOW))
     kinds = Counter(one.kind for one in orders(plan))
     assert set(kinds) == {JobKind.PLAIN, JobKind.FLOW}
     assert kinds[JobKind.PLAIN] > kinds[JobKind.FLOW]
 
 
-def test_a_plan_is_the_same_after_its_way_to_the_process_and_keeps_its_password_to_itself():
+def test_plan_round_trips_and_hides_its_password():
     sent = msgspec.json.encode(PLAN)
     assert msgspec.json.decode(sent, type=LoadPlan) == PLAN
     assert "secret" not in repr(PLAN)
 
 
-def test_each_kind_has_what_makes_it_so():
+def test_each_job_kind_has_its_options():
     for one in orders(PLAN):
         assert (one.delay > 0) == (one.kind is JobKind.DELAYED)
         assert (one.priority > 0) == (one.kind is JobKind.PRIORITISED)

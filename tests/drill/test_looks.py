@@ -15,7 +15,7 @@ pytestmark = pytest.mark.tier("embedded")
 
 
 @pytest.mark.parametrize("appendonly", ["yes", "no"])
-def test_the_last_look_at_a_server_that_was_killed_is_told(tmp_path, appendonly):
+def test_reports_last_sample_before_a_kill(tmp_path, appendonly):
     with start_server(tmp_path, "--appendonly", appendonly) as server:
         began = time.time_ns() // 1_000_000
         looks = FsyncWatch(Address(LOOPBACK, server.port))
@@ -29,7 +29,7 @@ def test_the_last_look_at_a_server_that_was_killed_is_told(tmp_path, appendonly)
         assert began <= last.at <= time.time_ns() // 1_000_000
 
 
-def test_of_a_server_that_answers_nothing_nothing_is_seen(tmp_path):
+def test_unresponsive_server_gives_no_sample(tmp_path):
     with start_server(tmp_path) as server:
         port = server.port
         server.process.kill()

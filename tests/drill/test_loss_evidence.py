@@ -58,19 +58,19 @@ def lost(at: int, job_id: str = "1") -> tuple[Event, ...]:
 
 
 @pytest.mark.parametrize("pending", [False, True, None])
-def test_what_the_files_had_at_the_kill_may_not_be_lost_whatever_an_fsync_did(pending):
+def test_jobs_on_disk_at_the_kill_must_survive(pending):
     assert judge(*lost(9_999), *kill(pending=pending)).verdict is Verdict.FAIL
     assert judge(*lost(9_999), *kill("other", pending=pending)).verdict is Verdict.FAIL
 
 
 @pytest.mark.parametrize("pending", [False, True, None])
-def test_what_the_files_lacked_was_held_back_and_may_be_lost_within_the_window(pending):
+def test_buffered_jobs_may_be_lost_within_the_window(pending):
     assert judge(*lost(8_000), *kill("lost", pending=pending)).verdict is Verdict.PASS
     assert judge(*lost(7_999), *kill("lost", pending=pending)).verdict is Verdict.FAIL
 
 
 @pytest.mark.parametrize("unwritten", [("lost",), ()])
-def test_a_server_that_stands_still_before_the_kill_holds_back_for_longer(unwritten):
+def test_stall_before_the_kill_widens_the_window(unwritten):
     """Its 2 s are those in which it runs; a busy machine or a write may stop it."""
     killed, served = kill(*unwritten, read=bool(unwritten), pending=True)
     for answered_at, found in ((9_500, Verdict.UNKNOWN), (9_501, Verdict.FAIL)):
@@ -78,7 +78,7 @@ def test_a_server_that_stands_still_before_the_kill_holds_back_for_longer(unwrit
         assert judge(*lost(7_500), seen, served).verdict is found
 
 
-def test_an_fsync_that_was_late_in_the_servers_life_is_no_evidence():
+def test_earlier_delayed_fsync_is_not_evidence():
     killed, served = drills.killed(1, AT, delayed=1)
     assert judge(*lost(8_500), killed, served).verdict is Verdict.FAIL
     for rose, found in ((1, Verdict.PASS), (0, Verdict.FAIL)):
@@ -89,7 +89,7 @@ def test_an_fsync_that_was_late_in_the_servers_life_is_no_evidence():
 @pytest.mark.parametrize(
     ("acknowledged_at", "found"), [(9_995, Verdict.FAIL), (9_996, Verdict.UNKNOWN)]
 )
-def test_an_fsync_may_have_begun_after_the_last_look_at_them(acknowledged_at, found):
+def test_fsync_may_start_after_the_last_sample(acknowledged_at, found):
     killed, served = drills.killed(1, AT)
     seen = structs.replace(killed, fsyncs_seen_at=9_996)
     assert judge(*lost(acknowledged_at), seen, served).verdict is found
@@ -97,7 +97,7 @@ def test_an_fsync_may_have_begun_after_the_last_look_at_them(acknowledged_at, fo
 
 @pytest.mark.parametrize("pending", [False, True])
 @pytest.mark.parametrize("age", [1, 1_500])
-def test_a_power_cut_excuses_no_job_whose_bytes_it_left(age, pending):
+def test_power_cut_does_not_excuse_jobs_still_on_disk(age, pending):
     """A guard that cuts whole units beside what is torn loses these."""
     parts = (*lost(AT - age), *kill(pending=pending))
     assert judge(*parts, cut()).verdict is Verdict.FAIL
@@ -105,12 +105,12 @@ def test_a_power_cut_excuses_no_job_whose_bytes_it_left(age, pending):
     assert judge(*parts, cut("lost")).verdict is Verdict.PASS
 
 
-def test_nothing_may_be_lost_to_a_power_cut_that_took_no_byte_but_what_was_held_back():
+def test_power_cut_without_lost_bytes_excuses_only_buffered_jobs():
     assert judge(*lost(9_600), *kill(), cut(lost=0)).verdict is Verdict.FAIL
     assert judge(*lost(9_600), *kill("lost"), cut(lost=0)).verdict is Verdict.PASS
 
 
-def test_nothing_older_than_the_window_may_be_lost_to_a_power_cut():
+def test_power_cut_does_not_excuse_jobs_older_than_the_window():
     assert judge(*lost(8_000), *kill(), cut("lost")).verdict is Verdict.PASS
     assert judge(*lost(7_999), *kill(), cut("lost")).verdict is Verdict.FAIL
     assert judge(*lost(5_000), *kill(), cut("lost", longest=4_000)).verdict is Verdict.PASS
@@ -118,7 +118,7 @@ def test_nothing_older_than_the_window_may_be_lost_to_a_power_cut():
 
 
 @pytest.mark.parametrize(("took", "told"), [(("lost",), Verdict.PASS), ((), Verdict.FAIL)])
-def test_a_job_that_a_worker_starts_from_memory_was_lost_with_its_bytes(took, told):
+def test_job_with_destroyed_bytes_is_lost_even_if_a_worker_starts_it(took, told):
     parts = (
         *lost(9_600), *kill(), cut(*took), drills.started("lost", 10_500, starts=2),
         *kill(at=20_000, number=2), cut(at=20_000, number=2),
@@ -129,20 +129,20 @@ def test_a_job_that_a_worker_starts_from_memory_was_lost_with_its_bytes(took, to
     assert judge(*parts).verdict is told
 
 
-def test_a_job_that_only_the_memory_had_is_lost_to_that_kill_though_a_worker_went_on_with_it():
+def test_unwritten_job_is_lost_to_the_kill_even_if_a_worker_continues():
     late = drills.started("lost", AT + 500, starts=2)
     assert judge(*lost(9_600), *kill("lost"), late).verdict is Verdict.PASS
     assert judge(*lost(9_600), *kill(), late).verdict is Verdict.FAIL
 
 
-def test_what_one_kill_left_and_the_next_one_misses_was_not_held_back():
+def test_job_that_survived_one_kill_was_not_buffered():
     """Whatever mended the files in between took it."""
     again = kill("lost", at=AT + 1_000, number=2)
     assert judge(*lost(AT - 10), *kill(), *again).verdict is Verdict.FAIL
     assert judge(*lost(AT + 200), *kill(), *again).verdict is Verdict.PASS
 
 
-def test_a_run_that_a_worker_ends_after_the_kill_does_not_show_that_the_job_was_there():
+def test_finishing_after_the_kill_does_not_prove_the_job_survived():
     began = drills.started("lost", SERVED - 9)
     ended = FailedOnPurpose(SERVED + 1, "lost", "1", "worker", 1)
     parts = (*lost(AT - 10), *kill("lost"), began, ended, *kill(at=AT + 5_000, number=2))
@@ -155,7 +155,7 @@ def late_reply(at: int) -> tuple[Event, ...]:
     return Intent(AT - 1_100, "lost", "queue", "plain"), Acknowledged(at, "lost", "1")
 
 
-def test_a_reply_that_is_read_when_the_server_serves_again_belongs_to_the_cut_that_took_the_job():
+def test_late_reply_belongs_to_the_power_cut_that_lost_the_job():
     assert judge(*late_reply(SERVED + 155), *kill(), cut("lost")).verdict is Verdict.PASS
     assert judge(*late_reply(SERVED + 155), *kill(), cut("other")).verdict is Verdict.FAIL
     much_later = late_reply(SERVED + READ_WITHIN)
@@ -163,7 +163,7 @@ def test_a_reply_that_is_read_when_the_server_serves_again_belongs_to_the_cut_th
 
 
 @pytest.mark.parametrize("pending", [False, None])
-def test_without_evidence_it_is_unknown_of_which_side_a_late_reply_is(pending):
+def test_late_reply_without_evidence_is_unknown(pending):
     unread = kill(read=False, pending=pending)
     assert judge(*late_reply(SERVED + 155), *unread).verdict is Verdict.UNKNOWN
     assert judge(*late_reply(SERVED + READ_WITHIN), *unread).verdict is Verdict.FAIL
@@ -171,7 +171,7 @@ def test_without_evidence_it_is_unknown_of_which_side_a_late_reply_is(pending):
     assert judge(*asked_later, *unread).verdict is Verdict.FAIL
 
 
-def test_an_add_that_no_file_had_may_have_been_sent_again_before_its_late_reply():
+def test_unwritten_add_may_have_been_resent_before_its_late_reply():
     assert judge(*late_reply(SERVED + 155), *kill("lost")).verdict is Verdict.UNKNOWN
     assert judge(*late_reply(SERVED + 155), *kill()).verdict is Verdict.FAIL
 
@@ -184,7 +184,7 @@ def reused(*, went_on_at: int | None, add_at: int = SERVED + 100) -> tuple[Event
     )  # fmt: skip
 
 
-def test_a_job_that_a_worker_took_for_one_of_before_with_its_id_is_told_so():
+def test_reports_loss_caused_by_id_reuse():
     assert judge(*reused(went_on_at=SERVED + 120)).found == (
         (Verdict.PASS, f"1 acknowledged job LOST {verdict.REUSED}"),
     )
@@ -194,16 +194,16 @@ def test_a_job_that_a_worker_took_for_one_of_before_with_its_id_is_told_so():
 
 
 @pytest.mark.parametrize("went_on_at", [None, 9_700])
-def test_an_id_that_came_again_excuses_nothing_where_no_worker_went_on_with_it(went_on_at):
+def test_id_reuse_excuses_nothing_without_a_surviving_worker(went_on_at):
     assert judge(*reused(went_on_at=went_on_at)).verdict is Verdict.FAIL
 
 
-def test_a_worker_that_went_on_is_the_reason_also_where_another_kill_follows():
+def test_id_reuse_stays_the_cause_after_another_kill():
     parts = (*reused(went_on_at=SERVED + 120), *kill(at=50_000, number=2))
     assert judge(*parts).verdict is Verdict.PASS
 
 
-def test_after_a_lost_volume_the_ids_that_begin_again_excuse_nothing():
+def test_id_reuse_after_a_lost_volume_excuses_nothing():
     before = [
         one
         for number in range(1, 21)
@@ -221,11 +221,11 @@ def test_after_a_lost_volume_the_ids_that_begin_again_excuse_nothing():
     assert judge(*before, *kill(read=False), empty, *after).verdict is Verdict.FAIL
 
 
-def test_what_was_not_read_at_a_kill_is_not_taken_for_read():
+def test_files_unread_at_a_kill_are_not_evidence():
     assert not Killed(1, 1, 7, 0, fsync_pending=False).files_read
 
 
-def test_what_the_successor_of_a_master_lacked_may_be_lost_within_the_lag_of_a_replica():
+def test_failover_may_lose_jobs_within_the_replica_lag():
     def succeeded(*lacking: str) -> tuple[Event, ...]:
         killed, served = kill(*lacking)
         return structs.replace(killed, most_lag=5000), served

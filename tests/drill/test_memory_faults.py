@@ -10,7 +10,7 @@ pytestmark = pytest.mark.tier("embedded")
 
 @pytest.mark.tier("memory-limit")
 @pytest.mark.parametrize("maxmemory", [None, "0"], ids=["ours", "none"])
-def test_the_kernel_ends_a_server_without_maxmemory_and_none_with_ours(maxmemory, tmp_path):
+def test_maxmemory_prevents_the_oom_kill(maxmemory, tmp_path):
     settings = {} if maxmemory is None else {"maxmemory": maxmemory}
     with faulty(tmp_path, MemoryKernel(), "embedded", settings=settings) as fault:
         fault.inject(1)

@@ -43,14 +43,14 @@ def through(proxy, **options):
     return Link(Address("127.0.0.1", proxy.port), **options)
 
 
-def test_bytes_pass_both_ways_as_they_are(proxy):
+def test_proxy_forwards_bytes_unchanged(proxy):
     value = bytes(range(256)) * 40_000  # more than a socket holds
     with through(proxy) as link, through(proxy) as other:
         assert link.call("SET", "large", value) == b"OK"
         assert other.call("GET", "large") == value
 
 
-def test_what_is_sent_takes_longer_each_way(proxy):
+def test_latency_applies_in_both_directions(proxy):
     with through(proxy) as link:
         proxy.delay = DELAY
         began = time.monotonic()
@@ -58,7 +58,7 @@ def test_what_is_sent_takes_longer_each_way(proxy):
         assert time.monotonic() - began > 1.8 * DELAY
 
 
-def test_a_swallowed_reply_does_not_come_and_the_command_is_done(rig, proxy):
+def test_command_runs_although_its_reply_is_dropped(rig, proxy):
     link = through(proxy)
     proxy.swallow()
     link.send(("INCR", "n"))
@@ -72,7 +72,7 @@ def test_a_swallowed_reply_does_not_come_and_the_command_is_done(rig, proxy):
         assert again.call("GET", "n") == b"1"
 
 
-def test_the_end_of_either_side_is_the_end_of_the_other(rig, proxy):
+def test_closing_one_side_closes_the_other(rig, proxy):
     with through(proxy) as link:
         named = link.call("CLIENT", "ID")
         assert rig.call("CLIENT", "KILL", "ID", str(named)) == 1
@@ -83,7 +83,7 @@ def test_the_end_of_either_side_is_the_end_of_the_other(rig, proxy):
     assert wait_for(lambda: int(rig.info()["connected_clients"]) <= before, 5)
 
 
-def test_a_server_that_is_down_refuses_and_serves_again_by_the_same_proxy(rig, proxy):
+def test_proxy_works_again_after_a_server_restart(rig, proxy):
     rig.kill(1)
     with pytest.raises(TargetError):
         through(proxy)
@@ -92,7 +92,7 @@ def test_a_server_that_is_down_refuses_and_serves_again_by_the_same_proxy(rig, p
         assert link.call("PING") == b"PONG"
 
 
-def test_slow_links_and_cuts_are_met(tmp_path):
+def test_injects_latency_and_disconnects(tmp_path):
     for name, options in (("slow", SlowLink(seconds=0)), ("cut", CutConnections(cuts=1))):
         with faulty(tmp_path / name, options, "embedded") as fault:
             assert isinstance(fault, ProxyFault)
@@ -116,7 +116,7 @@ def ask(address, stop):
 
 
 @pytest.mark.tier("firewall")
-def test_dropped_packets_pass_again_also_when_only_the_journal_is_left(tmp_path):
+def test_journal_alone_undoes_packet_dropping(tmp_path):
     with rigged(tmp_path / "one", RigPlan(server="embedded")) as rig:
         journal = Journal(tmp_path)
         wall = Firewall(rig.address.port, journal)
@@ -131,7 +131,7 @@ def test_dropped_packets_pass_again_also_when_only_the_journal_is_left(tmp_path)
 
 
 @pytest.mark.tier("firewall")
-def test_a_rule_that_the_kernel_does_not_take_is_told_with_its_words(tmp_path):
+def test_reports_kernel_error_for_a_rejected_rule(tmp_path):
     with Journal(tmp_path) as journal, pytest.raises(DrillError) as refused:
         Firewall(70_000, journal).drop()
     assert refused.value.code == "drill.lacking"
@@ -139,7 +139,7 @@ def test_a_rule_that_the_kernel_does_not_take_is_told_with_its_words(tmp_path):
 
 
 @pytest.mark.tier("firewall")
-def test_a_partition_is_met_and_nothing_of_it_is_left(tmp_path):
+def test_partition_is_injected_and_cleaned_up(tmp_path):
     before = tables()
     with faulty(tmp_path, Partition(seconds=0.3), "embedded") as fault:
         asking = threading.Thread(target=fault.rig.info)
@@ -161,7 +161,7 @@ def test_a_partition_is_met_and_nothing_of_it_is_left(tmp_path):
         (b"", False, Answer.SILENT),
     ],
 )
-def test_a_client_that_hears_nothing_is_not_one_that_was_refused(sent, ends, told):
+def test_timeout_is_not_counted_as_a_refusal(sent, ends, told):
     client, server = socket.socketpair()
     with client, server:
         client.settimeout(0.05)
@@ -176,7 +176,7 @@ def tables():
     return told.stdout
 
 
-def test_a_storm_of_clients_is_turned_away_and_clients_of_before_go_on(tmp_path):
+def test_connection_storm_is_rejected_and_existing_clients_continue(tmp_path):
     storm = ClientStorm(files=64, more=5, seconds=0)
     with faulty(tmp_path, storm, "embedded") as fault, Link(fault.rig.address) as before:
         fault.inject(1)
@@ -192,7 +192,7 @@ def test_a_storm_of_clients_is_turned_away_and_clients_of_before_go_on(tmp_path)
 
 
 @pytest.mark.parametrize(("in_storm", "unserved"), [(True, 0), (False, 1)])
-def test_a_storm_in_which_no_client_of_before_is_served_is_counted(tmp_path, in_storm, unserved):
+def test_counts_storm_that_starves_existing_clients(tmp_path, in_storm, unserved):
     storm = ClientStorm(files=64, more=5, seconds=0.2)
     with faulty(tmp_path, storm, "embedded") as fault:
         with LedgerLog(tmp_path, "load") as log:
@@ -202,7 +202,7 @@ def test_a_storm_in_which_no_client_of_before_is_served_is_counted(tmp_path, in_
         assert figure(fault, "unserved") == unserved
 
 
-def test_a_storm_at_a_server_that_hangs_is_told_from_one_that_is_refused(tmp_path):
+def test_storm_distinguishes_a_hang_from_a_refusal(tmp_path):
     storm = ClientStorm(files=64, more=5, seconds=0)
     with faulty(tmp_path, storm, "embedded") as fault:
         entry = fault.rig.freeze()

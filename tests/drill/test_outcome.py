@@ -40,7 +40,7 @@ def destroyed(*, everything: bool = False):
     return (*drills.acknowledged("lost", 9_500), *drills.killed(1, 9_700), event)
 
 
-def test_all_processed_and_nothing_expected_beside_is_a_pass():
+def test_passes_when_all_jobs_are_processed():
     assert concluded().verdict is Verdict.PASS
 
 
@@ -58,11 +58,11 @@ def test_all_processed_and_nothing_expected_beside_is_a_pass():
         (AllowedLoss.ALL, (*drills.acknowledged("lost", 50), *drills.killed(1, 100)), Verdict.FAIL),
     ],
 )
-def test_a_loss_needs_evidence_and_the_drills_leave(allowed, parts, expected):
+def test_loss_must_be_explained_and_allowed(allowed, parts, expected):
     assert concluded(*parts, expected=Expected(allowed)).verdict is expected
 
 
-def test_losses_to_ids_that_came_again_need_a_drill_that_may_lose_jobs_or_names_their_figure():
+def test_id_reuse_losses_must_be_allowed_or_expected():
     parts = (
         *drills.acknowledged("old", 9_500, "7"), *drills.killed(1, 10_000, pending=True),
         *drills.acknowledged("new", 10_200, "7"), drills.done("old", 10_300, job_id="7"),
@@ -79,7 +79,7 @@ def test_losses_to_ids_that_came_again_need_a_drill_that_may_lose_jobs_or_names_
     ("figures", "verdict"),
     [({"kills": 3.0}, Verdict.PASS), ({"kills": 2.0}, Verdict.FAIL), ({}, Verdict.UNKNOWN)],
 )
-def test_figures_that_are_expected_join_the_verdict(figures, verdict):
+def test_expected_figures_affect_the_verdict(figures, verdict):
     expected = Expected(figures={"kills": Expectation(equals=3)})
     assert concluded(expected=expected, figures=figures).verdict is verdict
 
@@ -94,7 +94,7 @@ def test_the_ledgers_own_figures_can_be_expected():
     assert concluded(expected=expected).verdict is Verdict.PASS
 
 
-def test_what_ended_a_run_is_its_verdict_and_the_figures_of_a_part_are_not_judged():
+def test_aborted_run_is_judged_by_its_error_and_not_its_figures():
     expected = Expected(figures={"kills": Expectation(equals=3)})
     found = ((Verdict.FAIL, "after fault 1: it did not serve"),)
     told = concluded(expected=expected, figures={"kills": 1.0}, found=found)
@@ -110,21 +110,21 @@ def test_the_worst_reason_comes_first():
     assert told.verdict is Verdict.FAIL
 
 
-def test_the_longest_fsync_that_was_measured_widens_the_window():
+def test_longest_fsync_widens_the_window():
     told = concluded(figures={"longest_fsync": 3.0})
     assert told.timing.window == 4000
 
 
-def test_a_drill_that_nothing_was_seen_of_is_unknown():
+def test_drill_without_observations_is_unknown():
     told = drill_verdict.conclude(SCENARIO, (), RunResult(None))
     assert told.verdict is Verdict.UNKNOWN
 
 
-def test_phases_are_no_events_of_jobs():
+def test_phases_are_not_job_events():
     told = concluded(Phase(1, PhaseName.STEADY, 0, 4))
     assert told.verdict is Verdict.PASS
 
 
-def test_what_was_not_run_is_unknown_with_every_reason():
+def test_skipped_drill_is_unknown_with_all_reasons():
     told = drill_verdict.not_run(["preload: no cc", "node: none"])
     assert (told.verdict, told.reasons) == (Verdict.UNKNOWN, ("preload: no cc", "node: none"))

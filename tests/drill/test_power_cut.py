@@ -13,17 +13,17 @@ rolls = st.tuples(*[st.floats(0, 1, exclude_max=True)] * 3)
 
 
 @given(sizes, sizes, rolls)
-def test_what_an_fsync_covered_is_kept_and_no_byte_is_added(synced, size, rolled):
+def test_keeps_synced_bytes_and_adds_none(synced, size, rolled):
     left = remains(synced, size, rolled)
     assert min(synced, size) <= left.kept <= left.kept + left.zeros <= size
 
 
 @given(sizes, rolls)
-def test_where_an_fsync_covered_all_nothing_is_lost(size, rolled):
+def test_fully_synced_file_loses_nothing(size, rolled):
     assert remains(size, size, rolled).kept == size
 
 
 @given(sizes, st.integers(1, 5000), rolls)
-def test_zeros_follow_in_some_cuts_alone(synced, more, rolled):
+def test_only_some_cuts_leave_trailing_zeros(synced, more, rolled):
     left = remains(synced, synced + more, rolled)
     assert not left.zeros or rolled[1] < ZEROS_SHARE

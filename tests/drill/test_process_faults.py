@@ -86,7 +86,7 @@ def due(writer: Writer, killed: Killed) -> int:
 
 
 @pytest.mark.parametrize("moment", Moment)
-def test_a_kill_at_any_moment_loses_nothing_on_a_disk_that_keeps_up(moment, tmp_path):
+def test_kill_on_a_fast_disk_loses_nothing(moment, tmp_path):
     with faulty(tmp_path, fault_options.Kill(moment=moment), "embedded") as fault:
         with Link(fault.rig.address) as link:
             link.call_all([("SET", f"key:{number}", "x" * 100) for number in range(500)])
@@ -102,7 +102,7 @@ def test_a_kill_at_any_moment_loses_nothing_on_a_disk_that_keeps_up(moment, tmp_
         assert fault.undo(1, PATIENCE) == ()  # nothing is broken any more
 
 
-def test_what_a_rewrite_left_is_removed_and_its_chain_is_whole(tmp_path):
+def test_guard_removes_rewrite_leftovers_and_keeps_the_chain(tmp_path):
     with faulty(tmp_path, fault_options.Kill(moment=Moment.REWRITE), "embedded") as fault:
         with Link(fault.rig.address) as link:
             link.call_all([("SET", f"key:{number}", "x" * 100) for number in range(500)])
@@ -113,7 +113,7 @@ def test_what_a_rewrite_left_is_removed_and_its_chain_is_whole(tmp_path):
         assert (figures["temporary_files_left"], figures["broken_chains"]) == (0, 0)
 
 
-def test_without_the_guard_what_a_rewrite_left_stays(tmp_path):
+def test_rewrite_leftovers_stay_without_the_guard(tmp_path):
     options = fault_options.Kill(moment=Moment.REWRITE)
     with faulty(tmp_path, options, "embedded", guarded=False) as fault:
         with Link(fault.rig.address) as link:
@@ -124,7 +124,7 @@ def test_without_the_guard_what_a_rewrite_left_stays(tmp_path):
         assert figures["temporary_files"] == figures["temporary_files_left"] == 1
 
 
-def test_a_stopped_server_goes_on_where_it_was(tmp_path):
+def test_frozen_server_resumes(tmp_path):
     with faulty(tmp_path, fault_options.Stop(), "embedded") as fault:
         before = fault.rig.pid
         with Writer(fault.rig).running() as writer:
@@ -138,7 +138,7 @@ def test_a_stopped_server_goes_on_where_it_was(tmp_path):
 
 
 @preloaded
-def test_a_power_cut_costs_no_more_than_the_window_and_tells_what_it_took(tmp_path):
+def test_power_cut_loses_at_most_the_window_and_reports_it(tmp_path):
     lost = []
     with faulty(tmp_path, fault_options.PowerCut(), "embedded") as fault:
         for number in range(1, 5):
@@ -159,7 +159,7 @@ def test_a_power_cut_costs_no_more_than_the_window_and_tells_what_it_took(tmp_pa
 
 
 @preloaded
-def test_a_power_cut_without_fsyncs_costs_what_is_older_than_the_window(tmp_path):
+def test_power_cut_without_fsync_loses_more_than_the_window(tmp_path):
     never = {"appendfsync": "no"}
     # the seed keeps a fifteenth; of all writes two thirds are older than the window
     with faulty(tmp_path, fault_options.PowerCut(), "embedded", seed=3, settings=never) as fault:
@@ -172,7 +172,7 @@ def test_a_power_cut_without_fsyncs_costs_what_is_older_than_the_window(tmp_path
 
 
 @preloaded
-def test_a_power_cut_as_a_rewrite_begins_is_repaired_where_no_server_loads_what_is_left(tmp_path):
+def test_unloadable_files_after_a_power_cut_in_a_rewrite_are_repaired(tmp_path):
     options = fault_options.PowerCut(moment=Moment.REWRITE)
     with faulty(tmp_path, options, "embedded", seed=3) as fault:
         for number in range(1, 13):
@@ -190,7 +190,7 @@ def test_a_power_cut_as_a_rewrite_begins_is_repaired_where_no_server_loads_what_
 
 
 @preloaded
-def test_a_kill_in_a_slow_fsync_costs_what_was_held_back(tmp_path):
+def test_kill_during_slow_fsync_loses_buffered_writes(tmp_path):
     options = fault_options.SlowFsync(least=2.2, most=2.5)  # a server writes all the same after 2 s
     lost = []
     with faulty(tmp_path, options, "embedded") as fault:
@@ -212,7 +212,7 @@ def test_a_kill_in_a_slow_fsync_costs_what_was_held_back(tmp_path):
 
 @preloaded
 @pytest.mark.parametrize("number", [1, 2])
-def test_writes_come_back_after_failed_fsyncs_and_a_kill_loses_none(number, tmp_path):
+def test_writes_resume_after_failed_fsyncs_and_survive_a_kill(number, tmp_path):
     with faulty(tmp_path, fault_options.FailedFsync(), "embedded") as fault:
         with Writer(fault.rig).running() as writer:
             fault.inject(number)
@@ -230,7 +230,7 @@ INCR = len("*2\r\n$4\r\nINCR\r\n$1\r\nn\r\n")
 
 
 @as_root
-def test_a_full_disk_costs_what_the_server_could_not_write_and_names_the_jobs(tmp_path):
+def test_full_disk_loses_only_unwritten_jobs_and_lists_them(tmp_path):
     with faulty(tmp_path, fault_options.DiskFull(), "embedded") as fault:
         uuid = "00000000-0000-4000-8000-000000000000"
         add = "redis.call('hset', 'bull:q:1', 'data', ARGV[1]); redis.call('incr', 'bull:q:id')"
@@ -249,7 +249,7 @@ def test_a_full_disk_costs_what_the_server_could_not_write_and_names_the_jobs(tm
 
 
 @as_root
-def test_after_a_rewrite_a_write_that_was_cut_short_leaves_zeros_that_repair_takes_out(tmp_path):
+def test_repair_removes_zeros_of_a_short_write_after_a_rewrite(tmp_path):
     with (
         faulty(tmp_path, fault_options.DiskFull(), "embedded") as fault,
         Link(fault.rig.address) as link,
@@ -275,7 +275,7 @@ def test_after_a_rewrite_a_write_that_was_cut_short_leaves_zeros_that_repair_tak
 
 
 @as_root
-def test_a_rewrite_without_room_leaves_the_old_files_valid(tmp_path):
+def test_rewrite_on_a_full_disk_keeps_old_files_valid(tmp_path):
     with faulty(tmp_path, fault_options.DiskFullRewrite(), "embedded") as fault:
         with Writer(fault.rig).running() as writer:
             (killed,) = fault.inject(1)
@@ -289,7 +289,7 @@ def test_a_rewrite_without_room_leaves_the_old_files_valid(tmp_path):
 
 
 @preloaded
-def test_after_a_step_back_of_the_clock_no_fsync_comes_until_it_is_asked_for(tmp_path):
+def test_clock_set_back_stops_automatic_fsyncs(tmp_path):
     with faulty(tmp_path, fault_options.ClockStep(), "embedded") as fault:
         fault.rig.call("SET", "bull:q:stalled-check", 1, "PX", 3_700_000)
         with Writer(fault.rig).running():

@@ -30,7 +30,7 @@ def test_the_batches_of_a_drill_are_one_row():
     assert seen["verdicts"] == "20 pass"
 
 
-def test_a_round_that_cost_a_job_widens_the_bound_and_an_excused_one_is_told():
+def test_lossy_round_widens_the_bound_and_excused_loss_is_shown():
     bad = msgspec.structs.replace(
         KILLS, seed=2, verdict=Verdict.FAIL, lost=3, rounds_lost=1, excused=2, rounds_excused=1,
         oldest=1200, duplicates={"redelivery": 4, "replay": 1, "double add": 2},
@@ -55,7 +55,7 @@ def test_each_drill_has_one_row_for_all_servers_in_a_fixed_order():
     assert [cells(row)[:2] for row in rows] == [["kill-9", "100"], ["power-cut", "100"]]
 
 
-def test_configurations_stand_beside_each_other_and_what_was_not_run_is_said():
+def test_compares_configurations_and_marks_those_not_run():
     seed = msgspec.structs.replace(
         KILLS, configuration="seed", lost=5, excused=1, verdict=Verdict.FAIL
     )
@@ -94,14 +94,14 @@ BATCHES = st.builds(
 
 
 @given(st.lists(BATCHES))
-def test_a_log_of_batches_gives_the_last_of_each_back(some):
+def test_log_returns_the_latest_of_each_batch(some):
     read = results.decode(map(results.encode, some))
     assert {one.key: one for one in read} == {one.key: one for one in some}
     assert len(read) == len({one.key for one in some})
 
 
 @given(st.lists(BATCHES, min_size=1), st.data())
-def test_a_log_cut_anywhere_keeps_the_lines_before(some, data):
+def test_truncated_log_keeps_complete_lines(some, data):
     whole = b"".join(map(results.encode, some))
     cut = data.draw(st.integers(0, len(whole) - 1))
     lines = whole[:cut].splitlines(keepends=True)
@@ -110,7 +110,7 @@ def test_a_log_cut_anywhere_keeps_the_lines_before(some, data):
     assert {one.key for one in before} <= read <= {one.key for one in some}
 
 
-def test_what_is_no_batch_is_left_out():
+def test_ignores_invalid_batches():
     assert results.decode([b"", b"{}\n", b"\xff\n", b'{"drill": 1}\n']) == []
 
 
@@ -119,7 +119,7 @@ def test_a_server_is_known_by_its_release(server):
     assert re.fullmatch(r"(redis|valkey)-\d\.\d", tables.release_of(server))
 
 
-def test_the_downtime_is_the_longest_of_any_server_and_unknown_if_none_was_measured():
+def test_downtime_is_the_maximum_or_unknown():
     short = msgspec.structs.replace(KILLS, drill="failover", figures={"downtime": 3.44})
     long = msgspec.structs.replace(short, server="valkey 9.1.2", figures={"downtime": 6.0})
     assert tables.summary_rows([short, long, KILLS], ("servers", "downtime"))[2:] == [

@@ -70,7 +70,7 @@ def test_the_time_line_counts_in_steps_of_100_ms():
 
 
 @given(drills.drills)
-def test_all_that_happened_is_in_the_time_line_once(drill):
+def test_timeline_counts_each_event_once(drill):
     report = drill_report.report(RUN, drill.events, drill.survey, "/runs/x")
     assert report.account
     assert sum(one.acknowledged for one in report.buckets) == len(report.account.entries)
@@ -105,7 +105,7 @@ def rows(page: str, identity: str) -> list[list[str]]:
     return [["".join(cell.itertext()) for cell in row] for row in table.iter("tr")][1:]
 
 
-def test_the_page_is_whole_fetches_nothing_and_runs_nothing():
+def test_page_is_self_contained_without_scripts():
     page = report_html.page(one_lost_one_doubled())
     ET.fromstring(page.removeprefix("<!DOCTYPE html>"))  # noqa: S314  our own
     strict = Strict()
@@ -115,7 +115,7 @@ def test_the_page_is_whole_fetches_nothing_and_runs_nothing():
     assert not re.findall(r"url\(|@import|https?://(?!www\.w3\.org/2000/svg)", page)
 
 
-def test_the_pages_numbers_are_the_ledgers():
+def test_page_numbers_match_the_ledger():
     report = one_lost_one_doubled()
     assert report.account
     page = report_html.page(report)
@@ -142,7 +142,7 @@ def test_each_phase_is_shaded_and_named():
     assert "<title>fault 1: 10 ms</title>" in page
 
 
-def test_the_text_tells_the_same_and_how_to_run_it_again():
+def test_text_report_has_the_same_results_and_a_rerun_command():
     report = one_lost_one_doubled()
     text = "\n".join(drill_report.lines(report))
     assert "not done      lost" in text

@@ -92,7 +92,7 @@ def seen(page, tmp_path, width: int, *, dark: bool) -> Any:
 
 @pytest.mark.parametrize("dark", [False, True])
 @pytest.mark.parametrize("width", [NARROW, WIDE])
-def test_the_page_is_read_on_any_screen(page, tmp_path, width, dark):
+def test_page_fits_any_screen(page, tmp_path, width, dark):
     path, verdict = page
     told = seen(path, tmp_path, width, dark=dark)
     assert told["title"] == f"power-cut: {verdict}"

@@ -21,7 +21,7 @@ HALF = b"*1\r\n$5\r\nMULTI\r\n*3\r\n$3\r\nSET\r\n$1\r\nb\r\n$1\r\n1\r\n"
 
 
 @pytest.mark.parametrize("server", SERVERS)
-def test_what_was_written_is_there_after_a_kill_and_a_start(server, tmp_path):
+def test_data_survives_kill_and_restart(server, tmp_path):
     with rigged(tmp_path, RigPlan(server=server)) as rig:
         before = rig.pid
         rig.call("SET", "a", "b")
@@ -37,7 +37,7 @@ def test_what_was_written_is_there_after_a_kill_and_a_start(server, tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_it_runs_with_the_settings_of_a_deployment_and_those_laid_over(tmp_path):
+def test_uses_deployment_settings_with_overrides(tmp_path):
     plan = RigPlan(server="embedded", settings={"appendfsync": "always"})
     with rigged(tmp_path, plan) as rig:
         assert rig.call("CONFIG", "GET", "appendfsync") == (b"appendfsync", b"always")
@@ -51,7 +51,7 @@ def test_it_runs_with_the_settings_of_a_deployment_and_those_laid_over(tmp_path)
 
 @pytest.mark.tier("embedded")
 @pytest.mark.parametrize("guarded", [True, False])
-def test_the_guard_cuts_before_a_start_unless_it_is_left_out(guarded, tmp_path):
+def test_guard_truncates_before_start_unless_disabled(guarded, tmp_path):
     with rigged(tmp_path, RigPlan(server="embedded", guarded=guarded)) as rig:
         rig.call("SET", "a", "b")
         rig.kill(1)
@@ -64,7 +64,7 @@ def test_the_guard_cuts_before_a_start_unless_it_is_left_out(guarded, tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_what_the_guard_refuses_is_not_started(tmp_path):
+def test_does_not_start_when_the_guard_refuses(tmp_path):
     with rigged(tmp_path, EMBEDDED) as rig:
         rig.call("SET", "a", "b")
         rig.kill(1)
@@ -75,7 +75,7 @@ def test_what_the_guard_refuses_is_not_started(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_a_server_that_ends_by_itself_is_told_of_with_its_own_words(tmp_path):
+def test_reports_server_exit_with_its_log(tmp_path):
     plan = RigPlan(server="embedded", settings={"no-such-setting": "1"})
     with pytest.raises(DrillError) as ended, rigged(tmp_path, plan):
         pass
@@ -84,7 +84,7 @@ def test_a_server_that_ends_by_itself_is_told_of_with_its_own_words(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_a_server_that_does_not_serve_in_time_is_told_of(tmp_path):
+def test_reports_startup_timeout(tmp_path):
     with rigged(tmp_path, EMBEDDED) as rig:
         entry = rig.freeze()
         with pytest.raises(DrillError) as silent:
@@ -93,7 +93,7 @@ def test_a_server_that_does_not_serve_in_time_is_told_of(tmp_path):
         assert entry
 
 
-def test_a_server_that_is_not_there_is_refused(tmp_path):
+def test_rejects_missing_server(tmp_path):
     with pytest.raises(ServerError) as missing, rigged(tmp_path, RigPlan(server="/no/server")):
         pass
     assert missing.value.code == "server.missing"
@@ -101,7 +101,7 @@ def test_a_server_that_is_not_there_is_refused(tmp_path):
 
 @pytest.mark.tier("embedded")
 @pytest.mark.tier("redis-server")
-def test_a_server_that_cannot_read_the_data_is_refused_as_up_does(tmp_path):
+def test_rejects_server_that_cannot_read_the_data(tmp_path):
     redis = matrix.ROWS[0].server
     with rigged(tmp_path, EMBEDDED) as rig:
         rig.kill(1)
@@ -113,7 +113,7 @@ def test_a_server_that_cannot_read_the_data_is_refused_as_up_does(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_a_rig_that_was_left_is_ended_by_its_journal(tmp_path):
+def test_journal_stops_an_abandoned_rig(tmp_path):
     journal = Journal(tmp_path)
     rig = Rig(EMBEDDED, tmp_path / "rig", journal)
     rig.start()
@@ -129,7 +129,7 @@ def test_a_rig_that_was_left_is_ended_by_its_journal(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_two_rigs_run_beside_each_other(tmp_path):
+def test_two_rigs_run_concurrently(tmp_path):
     with rigged(tmp_path / "one", EMBEDDED) as one, rigged(tmp_path / "two", EMBEDDED) as two:
         one.call("SET", "a", "1")
         two.kill(1)
@@ -137,19 +137,19 @@ def test_two_rigs_run_beside_each_other(tmp_path):
         assert one.address != two.address
 
 
-def test_its_port_is_none_that_the_system_gives_to_connections():
+def test_port_is_outside_the_ephemeral_range():
     low = int(ports.PORT_RANGE.read_text().split()[0])
     assert all(ports.LOWEST_PORT <= ports.free_port() < low for _ in range(20))
 
 
-def test_a_port_is_given_once_though_its_server_has_not_started_yet():
+def test_port_is_never_allocated_twice():
     given = [ports.free_port() for _ in range(600)]  # by chance alone, ten would be there twice
     assert len({*given}) == len(given)
     socket.create_server((ports.LOOPBACK, given[0])).close()
 
 
 @pytest.mark.tier("embedded")
-def test_stopped_gently_it_ends_with_status_0(tmp_path):
+def test_graceful_stop_exits_0(tmp_path):
     with rigged(tmp_path, EMBEDDED) as rig:
         assert rig.stop() == 0
 
@@ -159,7 +159,7 @@ as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root mounts and lim
 
 @pytest.mark.tier("embedded")
 @as_root
-def test_a_small_disk_is_there_as_long_as_the_rig(tmp_path):
+def test_small_disk_lives_as_long_as_the_rig(tmp_path):
     with rigged(tmp_path, RigPlan(server="embedded", small_disk=8)) as rig:
         assert os.path.ismount(rig.data)
         size = os.statvfs(rig.data)
@@ -169,7 +169,7 @@ def test_a_small_disk_is_there_as_long_as_the_rig(tmp_path):
 
 @pytest.mark.tier("embedded")
 @as_root
-def test_what_was_on_a_small_disk_is_kept_with_the_servers_log(tmp_path):
+def test_small_disk_contents_are_saved_with_the_log(tmp_path):
     with rigged(tmp_path, RigPlan(server="embedded", small_disk=8)) as rig:
         rig.call("SET", "a", "b")
         rig.stop()
@@ -182,21 +182,21 @@ def test_what_was_on_a_small_disk_is_kept_with_the_servers_log(tmp_path):
 
 @pytest.mark.tier("embedded")
 @as_root
-def test_a_small_disk_whose_data_cannot_be_kept_is_taken_away_all_the_same(tmp_path):
+def test_small_disk_is_removed_even_if_saving_fails(tmp_path):
     with rigged(tmp_path, RigPlan(server="embedded", small_disk=8)) as rig:
         rig.data.with_name("data.kept").write_bytes(b"in the way")
     assert not os.path.ismount(rig.data)
 
 
 @pytest.mark.tier("embedded")
-def test_a_limit_of_files_is_one_that_the_server_cannot_raise(tmp_path):
+def test_server_cannot_raise_the_file_limit(tmp_path):
     with rigged(tmp_path, RigPlan(server="embedded", file_limit=256)) as rig:
         assert rig.call("CONFIG", "GET", "maxclients") == (b"maxclients", b"224")
 
 
 @pytest.mark.tier("embedded")
 @as_root
-def test_a_limit_of_memory_is_the_kernels(tmp_path):
+def test_kernel_enforces_the_memory_limit(tmp_path):
     limit = 64 << 20
     with rigged(tmp_path, RigPlan(server="embedded", memory_limit=limit)) as rig:
         assert rig.cgroup is not None

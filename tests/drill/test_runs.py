@@ -17,7 +17,7 @@ ONE = VerifyRun(str(UUID(int=1)), client=7, began=1000)
 
 
 @given(RUNS)
-def test_what_the_register_holds_reads_back(run):
+def test_register_entries_round_trip(run):
     assert own_keys.read_runs([(run.uuid, run.entry)]) == (run,)
 
 
@@ -36,7 +36,7 @@ def test_what_the_register_holds_reads_back(run):
         (ONE.uuid, "1 1\n"),
     ],
 )
-def test_what_no_run_wrote_is_left_alone(uuid, entry):
+def test_ignores_foreign_entries(uuid, entry):
     assert own_keys.read_runs([(uuid, entry)]) == ()
 
 
@@ -54,15 +54,13 @@ def test_what_no_run_wrote_is_left_alone(uuid, entry):
         (-5, None, False),
     ],
 )
-def test_a_run_is_over_when_its_connection_is_gone_or_it_began_too_long_ago(
-    age, connected, is_over
-):
+def test_run_is_over_when_disconnected_or_too_old(age, connected, is_over):
     found = own_keys.finished_runs([ONE], now=ONE.began + age, connected=connected)
     assert found == ((ONE,) if is_over else ())
 
 
 @given(st.lists(RUNS), st.integers(0, 2**40), st.none() | st.sets(st.integers(0, 20)))
-def test_a_run_that_stands_and_is_young_is_never_over(others, now, connected):
+def test_recent_connected_run_is_never_over(others, now, connected):
     young = VerifyRun(ONE.uuid, client=21, began=now)
     standing = None if connected is None else connected | {21}
     assert young not in own_keys.finished_runs([*others, young], now=now, connected=standing)

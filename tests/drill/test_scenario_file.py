@@ -29,7 +29,7 @@ def problems(text: str) -> str:
     return refused.value.why
 
 
-def test_a_file_says_what_is_not_at_its_default():
+def test_file_overrides_defaults():
     drill = scenario.read(KILL, source="mine.yaml")
     assert (drill.name, drill.rounds) == ("mine", 3)
     assert drill.fault == Kill(Moment.REWRITE)
@@ -87,7 +87,7 @@ def test_a_drill_without_load_expects_figures():
         (KILL.replace("nothing is lost", "''"), "line 2: hypothesis: it must be: a sentence"),
     ],
 )
-def test_what_is_wrong_is_told_with_its_line(text, expected):
+def test_reports_errors_with_line_numbers(text, expected):
     assert expected in problems(text)
 
 
@@ -133,10 +133,10 @@ def test_each_number_has_its_bounds(before, number, behind):
         "serves_again_within: 0",
     ],
 )
-def test_none_is_no_number_where_some_are_needed(nothing):
+def test_rejects_zero_for_required_counts(nothing):
     other = "\n".join(line for line in KILL.splitlines() if line[:5] != nothing[:5])
     assert "line " in problems(f"{other}\n{nothing}\n")
 
 
-def test_all_that_cannot_be_meant_is_told_at_once():
+def test_reports_all_errors_at_once():
     assert problems(f"{KILL}rounds: 0\nobserve: -1\n").count("line ") == 2

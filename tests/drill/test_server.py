@@ -18,7 +18,7 @@ pytestmark = pytest.mark.tier("embedded")
 
 
 @pytest.mark.parametrize("appendonly", ["yes", "no"])
-def test_a_kill_tells_what_the_fsyncs_did_before(appendonly, tmp_path):
+def test_kill_records_preceding_fsyncs(appendonly, tmp_path):
     with (
         start_server(tmp_path / "data", "--appendonly", appendonly) as server,
         LocalServer(Address(LOOPBACK, server.port), lambda: server.process.pid) as found,
@@ -29,7 +29,7 @@ def test_a_kill_tells_what_the_fsyncs_did_before(appendonly, tmp_path):
     assert (killed.delayed_fsyncs, killed.fsync_pending) == (0, False)
 
 
-def test_a_kill_of_a_server_that_does_not_answer_tells_that_nothing_was_seen(tmp_path):
+def test_kill_of_unresponsive_server_records_no_observation(tmp_path):
     with (
         start_server(tmp_path / "data", "--appendonly", "yes") as server,
         LocalServer(Address(LOOPBACK, server.port), lambda: server.process.pid) as found,
@@ -40,7 +40,7 @@ def test_a_kill_of_a_server_that_does_not_answer_tells_that_nothing_was_seen(tmp
     assert (killed.delayed_fsyncs, killed.fsync_pending) == (None, None)
 
 
-def test_a_server_that_another_process_serves_again_is_seen_to(tmp_path):
+def test_detects_restarted_server(tmp_path):
     with start_server(tmp_path / "data") as server:
         pids = [server.process.pid]
         with LocalServer(Address(LOOPBACK, server.port), lambda: pids[-1]) as found:
@@ -70,7 +70,7 @@ def test_a_server_that_does_not_come_back_ends_the_drill(tmp_path):
     assert dead.value.code == alive.value.code == gone.value.code == "drill.not_served"
 
 
-def test_a_server_that_was_replaced_unseen_is_not_killed(tmp_path):
+def test_silently_replaced_server_is_not_killed(tmp_path):
     with (
         start_server(tmp_path / "data") as server,
         LocalServer(Address(LOOPBACK, server.port), lambda: server.process.pid) as found,
@@ -83,7 +83,7 @@ def test_a_server_that_was_replaced_unseen_is_not_killed(tmp_path):
     assert replaced.value.code == "drill.not_served"
 
 
-def test_a_server_that_nobody_says_to_have_started_is_never_killed(tmp_path):
+def test_unowned_server_is_never_killed(tmp_path):
     says: list[int | None] = [None]
     with start_server(tmp_path / "data") as server:
         address = Address(LOOPBACK, server.port)
@@ -98,7 +98,7 @@ def test_a_server_that_nobody_says_to_have_started_is_never_killed(tmp_path):
     assert unknown.value.code == ended.value.code == "drill.not_ours"
 
 
-def test_a_process_that_a_server_only_names_is_no_proof(tmp_path):
+def test_pid_reported_by_the_server_is_not_trusted(tmp_path):
     with (
         subprocess.Popen(["sleep", "600"]) as victim,
         start_server(tmp_path / "data") as server,
@@ -109,7 +109,7 @@ def test_a_process_that_a_server_only_names_is_no_proof(tmp_path):
         victim.kill()
 
 
-def test_the_server_of_an_up_is_its_own_as_long_as_it_allows_drills():
+def test_up_server_is_owned_only_while_it_allows_drills():
     for options, allowed in (((), False), (("--drills",), True)):
         with running("--ephemeral", "--server", "embedded", *options) as up:
             found = local_server.server_of_up(addresses.parse(up.url))

@@ -65,7 +65,7 @@ os.write(file, bytes(600)); os.fdatasync(file); os.write(file, bytes(400))
 """
 
 
-def test_what_an_fsync_covered_is_known(preloaded):
+def test_tracks_synced_bytes(preloaded):
     before = time.time()
     preloaded.run(WRITE)
     assert preloaded.covered() == 600
@@ -76,24 +76,24 @@ def test_what_an_fsync_covered_is_known(preloaded):
     assert preloaded.shim.count(SwitchWord.COMPLETED) == 1
 
 
-def test_a_file_that_was_made_shorter_is_covered_no_further(preloaded):
+def test_truncation_lowers_the_synced_length(preloaded):
     preloaded.run(WRITE + "os.ftruncate(file, 100); os.write(file, bytes(900))")
     assert preloaded.covered() == 100
 
 
-def test_a_file_that_was_emptied_is_not_covered(preloaded):
+def test_emptied_file_has_no_synced_bytes(preloaded):
     preloaded.run(WRITE + "open(name, 'w').write('anew')")
     assert preloaded.covered() == 0
 
 
-def test_files_elsewhere_are_none_of_its_business(preloaded, tmp_path):
+def test_ignores_files_in_other_folders(preloaded, tmp_path):
     preloaded.shim.fail(1)
     preloaded.run(f"name = {str(tmp_path / 'x.incr.aof')!r}" + WRITE)
     assert not preloaded.shim.covered()
     assert preloaded.shim.count(SwitchWord.FAILURES) == 1
 
 
-def test_so_many_fsyncs_of_increments_fail_as_was_asked_for(preloaded):
+def test_fails_the_requested_number_of_fsyncs(preloaded):
     preloaded.shim.fail(2)
     told = preloaded.run("""
 for name in ("appendonlydir/appendonly.aof.1.base.rdb", name, name, name):
@@ -111,7 +111,7 @@ for name in ("appendonlydir/appendonly.aof.1.base.rdb", name, name, name):
     )
 
 
-def test_what_a_failed_fsync_was_to_cover_is_not_covered(preloaded):
+def test_failed_fsync_syncs_nothing(preloaded):
     preloaded.shim.fail(1)
     preloaded.run("""
 file = os.open(name, os.O_CREAT | os.O_WRONLY)
@@ -124,7 +124,7 @@ except OSError:
     assert preloaded.covered() == 0
 
 
-def test_an_fsync_takes_as_long_as_was_asked_for_and_is_seen_under_way(preloaded):
+def test_fsync_is_delayed_and_visible_in_progress(preloaded):
     preloaded.shim.slow_down(0.2, 0.3, seed=1)
     took = float(preloaded.run("began = time.time()" + WRITE + "print(time.time() - began)"))
     assert took >= 0.2
@@ -143,7 +143,7 @@ def test_a_slow_fsync_ends_when_the_disk_is_fast_again(preloaded):
     assert preloaded.covered() == 600
 
 
-def test_the_clock_is_another_and_the_monotonic_one_is_not(preloaded):
+def test_shifts_wall_clock_but_not_monotonic_clock(preloaded):
     asked = "print(time.time(), time.clock_gettime(time.CLOCK_REALTIME), time.monotonic())"
     preloaded.shim.set_clock(-3600)
     *clocks, monotonic = map(float, preloaded.run(asked).split())
@@ -151,7 +151,7 @@ def test_the_clock_is_another_and_the_monotonic_one_is_not(preloaded):
     assert abs(time.monotonic() - monotonic) < 60
 
 
-def test_what_a_killed_program_had_under_way_is_over(preloaded):
+def test_kill_clears_operations_in_progress(preloaded):
     preloaded.shim.slow_down(600, 600, seed=1)
     environ = {**os.environ, **preloaded.shim.environ()}
     command = [sys.executable, "-S", "-c", f"import os\nname = {INCREMENT!r}\n{WRITE}"]
@@ -174,7 +174,7 @@ os.unlink(name + ".new")
 """
 
 
-def test_changes_of_names_can_be_taken_back_until_their_folder_is_synced(preloaded):
+def test_renames_are_revertible_until_the_folder_is_synced(preloaded):
     (preloaded.data / INCREMENT).write_text("first")
     preloaded.run(RENAME)
     changes = preloaded.shim.changes()
@@ -191,7 +191,7 @@ def test_changes_of_names_can_be_taken_back_until_their_folder_is_synced(preload
     assert [path.name for path in (preloaded.data.parent / "shim").iterdir()] == ["shim"]
 
 
-def test_a_power_cut_takes_changes_of_names_back_in_their_order(tmp_path):
+def test_power_cut_reverts_renames_in_order(tmp_path):
     found = set()
     for seed in range(25):
         program = Program(tmp_path / str(seed))
@@ -214,7 +214,7 @@ def test_a_power_cut_takes_changes_of_names_back_in_their_order(tmp_path):
     }
 
 
-def test_a_power_cut_keeps_what_was_covered_and_any_part_of_the_rest(tmp_path):
+def test_power_cut_keeps_synced_bytes_and_part_of_the_rest(tmp_path):
     sizes, zeros = set(), 0
     for seed in range(12):
         program = Program(tmp_path / str(seed))
@@ -234,14 +234,14 @@ def test_a_power_cut_keeps_what_was_covered_and_any_part_of_the_rest(tmp_path):
     assert 0 < zeros < 12
 
 
-def test_what_no_fsync_ever_covered_is_counted_as_well(preloaded):
+def test_counts_never_synced_files(preloaded):
     preloaded.run("open(name, 'w').write('x' * 5000); os.fsync(os.open('.', 0))")
     took = power_cut.cut(preloaded.data, preloaded.shim, dice(1))
     assert took.unsynced == 5000
     assert took.lost == 5000 - len((preloaded.data / INCREMENT).read_bytes().rstrip(b"\0"))
 
 
-def test_jobs_are_at_stake_that_no_fsync_covered_and_gone_with_their_bytes(tmp_path):
+def test_unsynced_jobs_are_at_risk_and_lost_with_their_bytes(tmp_path):
     uuid = "00000000-0000-4000-8000-000000000000"
     seen: set[str] = set()
     for seed in range(8):
@@ -255,7 +255,7 @@ def test_jobs_are_at_stake_that_no_fsync_covered_and_gone_with_their_bytes(tmp_p
     assert seen == {uuid}
 
 
-def test_a_power_cut_right_after_another_takes_nothing_more(preloaded):
+def test_second_power_cut_loses_nothing_more(preloaded):
     preloaded.run(WRITE)
     power_cut.cut(preloaded.data, preloaded.shim, dice(1))
     left = [path.read_bytes() for path in (preloaded.data / PARTS).iterdir()]
@@ -266,7 +266,7 @@ def test_a_power_cut_right_after_another_takes_nothing_more(preloaded):
 
 
 @pytest.mark.parametrize("server", SERVERS)
-def test_it_is_in_every_server_of_the_matrix(server, tmp_path):
+def test_shim_loads_in_every_server(server, tmp_path):
     with rigged(tmp_path, RigPlan(server=server, preload=True)) as rig:
         assert rig.shim
         assert not shim.missing(rig.server.path)
@@ -279,13 +279,13 @@ def test_it_is_in_every_server_of_the_matrix(server, tmp_path):
         assert 3500 < ahead < 3700
 
 
-def test_a_program_that_is_not_there_lacks_it(tmp_path):
+def test_missing_program_cannot_use_the_shim(tmp_path):
     assert not shim.missing(sys.executable)
     assert "No such file" in shim.missing(str(tmp_path / "nothing"))
 
 
 @pytest.mark.tier("busybox")
-def test_a_program_without_a_dynamic_linker_lacks_it():
+def test_static_program_cannot_use_the_shim():
     busybox = shutil.which("busybox")
     assert busybox
     assert "linked statically" in shim.missing(busybox)

@@ -41,7 +41,7 @@ def stored(choices: Choices | None = None, verdict: Verdict = Verdict.PASS) -> S
         (Choices(configuration="seed", modules="m"), "--configuration seed --modules m"),
     ],
 )
-def test_the_command_that_runs_it_again_says_all_that_was_typed(choices, expected):
+def test_rerun_command_has_all_options(choices, expected):
     words = shlex.split(stored(choices).command)
     options = shlex.split(expected)
     assert words == ["sturdis", "drill", "run", "kill-9", *options, *_seeded()]
@@ -59,7 +59,7 @@ def _seeded() -> list[str]:
         ([Verdict.UNKNOWN, Verdict.FAIL, Verdict.PASS], 1),
     ],
 )
-def test_a_failure_decides_the_exit_status_before_what_is_unknown(verdicts, status):
+def test_failure_outranks_unknown_in_the_exit_status(verdicts, status):
     runs = [stored(verdict=verdict) for verdict in verdicts]
     assert exit_status(run.verdict for run in runs) == status
 
@@ -76,6 +76,6 @@ def test_a_failure_decides_the_exit_status_before_what_is_unknown(verdicts, stat
         (Choices(target="up", configuration="seed"), 1, 1),
     ],
 )
-def test_options_that_make_no_sense_are_refused(choices, seed, rounds):
+def test_rejects_invalid_options(choices, seed, rounds):
     with pytest.raises(UsageError):
         run.check_options(choices, seed, rounds)

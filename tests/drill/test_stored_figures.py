@@ -42,22 +42,22 @@ def run(verdict: Verdict = Verdict.PASS, **figures: float | None) -> StoredRun:
 OWN = run(acknowledged=2.0, processed=1.0, lost=1.0, kills=3.0)
 
 
-def test_a_run_that_is_whole_differs_in_nothing():
+def test_intact_run_matches_its_logs():
     assert report.differences(OWN, LEFT.events, ACCOUNT) == ""
 
 
 @pytest.mark.parametrize("name", report.LEDGER_FIGURES)
-def test_a_figure_that_the_logs_do_not_tell_is_named(name):
+def test_reports_figure_that_differs_from_the_logs(name):
     other = msgspec.structs.replace(OWN, figures={**OWN.figures, name: 463.0})
     assert f"{name}: 463.0" in report.differences(other, LEFT.events, ACCOUNT)
 
 
 @pytest.mark.parametrize("verdict", [Verdict.PASS, Verdict.FAIL])
-def test_a_verdict_without_logs_is_none(verdict):
+def test_verdict_without_logs_is_invalid(verdict):
     assert "no phase" in report.differences(run(verdict, kills=3.0), (), None)
 
 
-def test_a_survey_that_is_gone_is_told():
+def test_reports_missing_survey():
     assert "survey" in report.differences(OWN, LEFT.events, None)
 
 

@@ -40,7 +40,7 @@ def put(server, job_id: str, uuid: str, state: JobState, *fields: str) -> None:
             server.call("ZADD", f"{KEY}:{state.value}", 1, job_id)
 
 
-def test_every_state_is_found_and_a_hash_in_none_is_an_orphan(server, address):
+def test_finds_all_states_and_orphans(server, address):
     for number, state in enumerate(JobState):
         put(server, str(number), f"uuid-{state.value}", state)
     jobs = survey.take(address, PREFIX, [QUEUE]).jobs
@@ -75,7 +75,7 @@ def test_other_hashes_and_other_jobs_are_left_out(server, address):
     assert survey.take(address, PREFIX, [QUEUE]).jobs == ()
 
 
-def test_jobs_still_to_be_done_are_counted(server, address):
+def test_counts_unfinished_jobs(server, address):
     for number, state in enumerate(JobState):
         put(server, str(number), state.value, state)
     with Link(address) as link:
@@ -88,7 +88,7 @@ else redis.call('LREM', KEYS[2], 0, 'a'); redis.call('ZADD', KEYS[1], 1, 'a') en
 """
 
 
-def test_a_job_that_moves_while_jobs_are_counted_is_counted(server, address):
+def test_counts_job_that_moves_during_the_survey(server, address):
     server.call("ZADD", f"{KEY}:delayed", 1, "a")
     done = threading.Event()
 
@@ -105,7 +105,7 @@ def test_a_job_that_moves_while_jobs_are_counted_is_counted(server, address):
     assert counts == {1}
 
 
-def test_a_server_that_refuses_to_show_its_jobs_is_no_empty_one(server):
+def test_refused_read_is_not_an_empty_server(server):
     server.call("ACL", "SETUSER", "blind", "on", ">word", "~*", "+@all", "-scan")
     with pytest.raises(TargetError) as refused:
         survey.take(Address(LOOPBACK, server.port, 0, "blind", "word"), PREFIX, [QUEUE])

@@ -27,14 +27,14 @@ def journal(order: list[bool]) -> tuple[list[undo.Entry], list[int]]:
 
 
 @given(entries)
-def test_what_is_open_comes_last_first(order):
+def test_open_steps_are_listed_newest_first(order):
     written, open_ones = journal(order)
     left = undo.still_open(b"".join(map(undo.encode, written)))
     assert [one.number for one in left] == sorted(open_ones, reverse=True)
 
 
 @given(entries, st.integers(0, 40))
-def test_a_torn_last_line_was_never_done(order, cut):
+def test_torn_last_line_is_ignored(order, cut):
     written, open_ones = journal(order)
     whole = b"".join(map(undo.encode, written))
     torn = undo.encode(StepNoted(99, STEPS[0]))[: -1 - cut]
@@ -43,7 +43,7 @@ def test_a_torn_last_line_was_never_done(order, cut):
 
 @pytest.mark.parametrize("garbage", [b"{nonsense\n", b"\xff\n", b"\n", b'{"entry":"noted"}\n'])
 @given(order=entries, place=st.integers(0, 8))
-def test_a_line_that_is_no_entry_is_named_and_hides_no_other(garbage, order, place):
+def test_reports_invalid_line_and_reads_the_rest(garbage, order, place):
     written, open_ones = journal(order)
     lines = list(map(undo.encode, written))
     place = min(place, len(lines))
@@ -52,7 +52,7 @@ def test_a_line_that_is_no_entry_is_named_and_hides_no_other(garbage, order, pla
     assert undo.damaged(spoilt) == [place + 1]
 
 
-def test_a_step_reads_as_words():
+def test_step_has_a_readable_description():
     assert str(undo.EndProcess(4711, "99")) == "end process 4711"
     assert str(undo.SetConfiguration("redis://h:1", "maxmemory", "0")) == (
         "set configuration redis://h:1 maxmemory 0"

@@ -26,7 +26,7 @@ def open_steps(folder: Path) -> list[undo.Step]:
     return [one.step for one in left]
 
 
-def test_a_step_is_on_disk_before_it_is_done_and_undone_at_the_end(tmp_path, sleeper):
+def test_step_is_journaled_first_and_undone_at_the_end(tmp_path, sleeper):
     step = EndProcess(sleeper.pid, drill_journal.started(sleeper.pid))
     with Journal(tmp_path) as journal:
         journal.note(step)
@@ -36,7 +36,7 @@ def test_a_step_is_on_disk_before_it_is_done_and_undone_at_the_end(tmp_path, sle
     assert open_steps(tmp_path) == []
 
 
-def test_what_a_server_left_to_a_child_ends_with_it(tmp_path):
+def test_child_processes_are_killed_with_the_server(tmp_path):
     shell = ["sh", "-c", "sleep 600 & echo $!; wait"]
     with subprocess.Popen(shell, stdout=subprocess.PIPE, start_new_session=True) as server:
         assert server.stdout is not None
@@ -47,20 +47,20 @@ def test_what_a_server_left_to_a_child_ends_with_it(tmp_path):
     wait_until(lambda: drill_journal.started(child) == "", "its child has ended")
 
 
-def test_a_process_that_has_the_pid_by_now_is_left_alone(tmp_path, sleeper):
+def test_reused_pid_is_not_killed(tmp_path, sleeper):
     with Journal(tmp_path) as journal:
         journal.note(EndProcess(sleeper.pid, "another time"))
         journal.note(ResumeProcess(sleeper.pid, ""))
     assert sleeper.poll() is None
 
 
-def test_one_that_has_ended_and_was_not_waited_for_is_gone(sleeper):
+def test_zombie_counts_as_gone(sleeper):
     assert drill_journal.started(sleeper.pid)
     os.kill(sleeper.pid, 9)
     wait_until(lambda: drill_journal.started(sleeper.pid) == "", "it has ended")
 
 
-def test_a_step_that_fails_keeps_no_other_from_being_undone_and_stays_open(tmp_path):
+def test_failed_step_stays_open_and_others_are_undone(tmp_path):
     made = tmp_path / "made"
     made.mkdir()
     failing = RunCommand(("false",))
@@ -76,7 +76,7 @@ def test_a_step_that_fails_keeps_no_other_from_being_undone_and_stays_open(tmp_p
     assert drill_journal.left_behind(run.parent) == (run,)
 
 
-def test_a_line_that_nobody_understands_is_told_and_the_rest_is_undone(tmp_path):
+def test_reports_invalid_line_and_undoes_the_rest(tmp_path):
     run, made = tmp_path / "runs/one", [tmp_path / name for name in "ab"]
     for folder in made:
         folder.mkdir()
@@ -103,7 +103,7 @@ def test_undoing_twice_is_harmless(tmp_path):
     assert drill_journal.left_behind(run.parent) == ()
 
 
-def test_what_a_torn_line_said_was_not_done_and_the_next_line_is_whole(tmp_path):
+def test_torn_line_is_ignored_and_does_not_corrupt_the_next(tmp_path):
     with Journal(tmp_path) as journal:
         journal.note(RemoveFolder(str(tmp_path / "a")))
     path = tmp_path / drill_journal.NAME
@@ -114,7 +114,7 @@ def test_what_a_torn_line_said_was_not_done_and_the_next_line_is_whole(tmp_path)
         assert open_steps(tmp_path) == [step]
 
 
-def test_a_journal_is_of_one_process_at_a_time(tmp_path):
+def test_journal_is_locked_by_one_process(tmp_path):
     with Journal(tmp_path), pytest.raises(DrillError) as refused:
         Journal(tmp_path)
     assert refused.value.code == "drill.running"
@@ -122,7 +122,7 @@ def test_a_journal_is_of_one_process_at_a_time(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_a_setting_is_what_it_was(tmp_path):
+def test_undo_restores_a_setting(tmp_path):
     with start_server(tmp_path / "data") as server:
         server.call("CONFIG", "SET", "maxmemory", "1mb")
         address = f"redis://{LOOPBACK}:{server.port}"
@@ -131,7 +131,7 @@ def test_a_setting_is_what_it_was(tmp_path):
         assert server.call("CONFIG", "GET", "maxmemory") == (b"maxmemory", b"0")
 
 
-def test_the_last_runs_are_kept_and_those_with_something_to_undo():
+def test_keeps_recent_runs_and_those_with_pending_undo():
     left = store.new_folder("left", 0)
     with pytest.raises(DrillError), Journal(left) as journal:
         journal.note(RunCommand(("false",)))

@@ -25,7 +25,7 @@ pytestmark = [pytest.mark.tier(row.tier) for row in matrix.ROWS]
     [(REDIS_7, REDIS_8), (REDIS_7, VALKEY_8), (REDIS_7, VALKEY_9), (VALKEY_8, VALKEY_9)],
     ids=["7.0-8.0", "7.0-v8.1", "7.0-v9.1", "v8.1-v9.1"],
 )
-def test_a_newer_server_has_all_that_the_older_one_left(old, new, tmp_path):
+def test_upgrade_keeps_all_data(old, new, tmp_path):
     with faulty(tmp_path, ServerUpgrade(to=new), old) as fault:
         before = fault.rig.server
         fault.rig.call("SET", "a", "b")
@@ -38,7 +38,7 @@ def test_a_newer_server_has_all_that_the_older_one_left(old, new, tmp_path):
     assert (figures["moved"], figures["not_loaded"], figures["unmet"]) == (1, 0, 0)
 
 
-def test_a_newer_server_that_does_not_load_the_data_is_counted(tmp_path):
+def test_counts_upgrade_that_fails_to_load(tmp_path):
     with faulty(tmp_path, ServerUpgrade(to=VALKEY_9), VALKEY_8) as fault:
         fault.rig.call("SET", "a", "b")
         fault.rig.configure(no_such_setting="1")
@@ -66,7 +66,7 @@ def test_a_server_that_cannot_read_the_data_does_not_touch_it(new, old, tmp_path
     assert told == [2, 0, 0, 0]
 
 
-def test_a_server_that_is_let_at_the_data_is_counted_with_what_it_changed(tmp_path):
+def test_counts_changes_by_an_unguarded_server(tmp_path):
     with faulty(tmp_path, ServerDowngrade(to=VALKEY_8), VALKEY_9, guarded=False) as fault:
         fault.rig.call("SET", "a", "b")
         fault.inject(1)
@@ -81,7 +81,7 @@ def test_a_server_that_is_let_at_the_data_is_counted_with_what_it_changed(tmp_pa
     [(ServerUpgrade(to=VALKEY_9), REDIS_8), (ServerDowngrade(to=REDIS_8), REDIS_7)],
     ids=["up", "down"],
 )
-def test_where_no_such_server_is_here_that_is_said(options, server, tmp_path):
+def test_reports_missing_server_release(options, server, tmp_path):
     with pytest.raises(DrillError) as lacking, faulty(tmp_path, options, server):
         pass
     assert lacking.value.code == "drill.lacking"
@@ -94,9 +94,7 @@ def test_where_no_such_server_is_here_that_is_said(options, server, tmp_path):
     [(REDIS_8, REDIS_7), (VALKEY_9, VALKEY_8), (REDIS_8, VALKEY_9)],
     ids=["8.0-7.0", "v9.1-v8.1", "8.0-v9.1"],
 )
-def test_an_older_server_loads_what_bullmq_wrote_once_the_base_is_no_rdb(
-    new, old, preamble, tmp_path
-):
+def test_downgrade_works_with_no_rdb_base(new, old, preamble, tmp_path):
     settings = {"aof-use-rdb-preamble": preamble}
     with (
         tempfile.TemporaryDirectory(dir="/tmp") as home,

@@ -119,7 +119,7 @@ STEPS = (
 
 @node
 @pytest.mark.parametrize(("package", "seed"), [("bullmq", 1), ("bullmq-5", 2), ("bullmq-4", 3)])
-def test_after_every_step_of_an_application_it_equals_a_full_export(site, package, seed):
+def test_incremental_export_equals_full_export_after_every_step(site, package, seed):
     draw = random.Random(seed)  # noqa: S311  no secret
     with application(site, package) as app:
         app(HELPERS.replace("\n", " "))
@@ -151,7 +151,7 @@ def test_a_restore_brings_back_the_same_jobs_and_their_flow_completes(site):
 
 
 @node
-def test_while_workers_run_no_lasting_job_is_missed_and_flows_stay_consistent(site):
+def test_export_under_load_misses_no_job_and_keeps_flows_consistent(site):
     with application(site) as app:
         app("await fill('idle'); work('mails', 2); work('parts', 2); produce('mails');")
         for number in range(1, 9):
@@ -175,7 +175,7 @@ def test_bull_has_no_events_and_is_always_read(site):
     site.compare()
 
 
-def test_the_commands_follow_the_changes_and_the_estimate_holds(site):
+def test_command_count_follows_changes_and_matches_the_estimate(site):
     plant(site.server, "mails", 600)
     plant(site.server, "other", 5)
     full, first = site.commands(), site.last
@@ -222,7 +222,7 @@ def test_jobs_that_are_written_or_moved_without_an_event_are_exported(site):
     assert waiting(site.server) == ["4", "2"]
 
 
-def test_a_child_that_joins_an_idle_queue_during_the_export_is_in_it(site):
+def test_includes_child_added_to_an_idle_queue_during_export(site):
     plant(site.server, "mails", 1)
     plant(site.server, "parts", 1)
     site.export()

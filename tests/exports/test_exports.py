@@ -128,7 +128,7 @@ def test_the_advice_resumes_a_queue_of_another_database(site):
     assert (waiting(site.server), is_paused(site.server)) == (["1", "2"], False)
 
 
-def test_what_exports_cannot_do_is_refused(site, tmp_path):
+def test_rejects_unsupported_operations(site, tmp_path):
     plant(site.server, "mails", 3)
     site.export()
     for command in (("archive", "log"), ("archive", "snapshot"), ("restore", "--dry-run")):
@@ -152,7 +152,7 @@ def test_what_exports_cannot_do_is_refused(site, tmp_path):
 
 @node
 @pytest.mark.parametrize("package", ["bullmq-5", "bullmq"])
-def test_after_a_drain_the_events_say_what_has_run(site, package):
+def test_events_identify_finished_jobs_after_a_drain(site, package):
     with application(site, package) as app:
         app(add(10))
         site.export()
@@ -170,7 +170,7 @@ def test_after_a_drain_the_events_say_what_has_run(site, package):
 
 
 @node
-def test_drains_are_found_by_their_jobs_although_producers_refill_the_queue(site):
+def test_detects_drain_although_the_queue_is_refilled(site):
     with application(site) as app:
         app(add(8))
         site.export()
@@ -196,7 +196,7 @@ def test_drains_are_found_by_their_jobs_although_producers_refill_the_queue(site
 
 @node
 @pytest.mark.parametrize("which", [("--queue", "mails"), ("--all-queues", "--only")], ids=" ".join)
-def test_jobs_of_bull_that_left_in_a_gap_are_listed_and_can_be_restored(site, which):
+def test_bull_jobs_missing_after_a_gap_are_listed_and_restorable(site, which):
     with application(site, "bull") as app:
         app(add(4))
         before = site.export()
@@ -221,7 +221,7 @@ def test_jobs_of_bull_that_left_in_a_gap_are_listed_and_can_be_restored(site, wh
     assert is_paused(site.server) or site.server.call("EXISTS", "bull:mails:meta-paused")
 
 
-def test_an_export_that_is_only_compared_restores_no_setting_and_may_be_damaged(site):
+def test_comparison_export_restores_no_settings_and_may_be_damaged(site):
     plant(site.server, "mails", 2)
     site.server.call("HSET", "bull:mails:meta", "concurrency", 1)
     before = site.export()
@@ -236,7 +236,7 @@ def test_an_export_that_is_only_compared_restores_no_setting_and_may_be_damaged(
 
 
 @node
-def test_restored_jobs_that_are_lost_again_return_again(site):
+def test_jobs_lost_twice_are_restored_twice(site):
     with application(site) as app:
         app(add(5))
         site.export()
@@ -287,7 +287,7 @@ def test_after_an_obliterate_the_queue_returns_paused(site, package):
 
 
 @node
-def test_the_events_of_a_new_queue_are_not_taken_for_those_of_exported_jobs(site):
+def test_events_of_a_recreated_queue_do_not_apply_to_exported_jobs(site):
     with application(site) as app:
         app(add(3) + add(1, "{ jobId: 'order-7' }"))
         site.export()
@@ -301,7 +301,7 @@ def test_the_events_of_a_new_queue_are_not_taken_for_those_of_exported_jobs(site
 
 
 @node
-def test_a_job_that_was_added_again_under_its_deduplication_id_is_not_doubled(site):
+def test_readded_deduplicated_job_is_not_duplicated(site):
     once = add(1, "{ deduplication: { id: 'once' } }")
     with application(site) as app:
         app(once + add(1))
@@ -341,7 +341,7 @@ def test_a_parent_gets_the_result_of_a_child_that_ran_since(site):
     assert [*values.values()] == ["done", "done"]
 
 
-def test_the_last_export_before_the_server_came_back_empty_outlives_the_retention(site):
+def test_last_export_before_an_empty_restart_outlives_retention(site):
     plant(site.server, "mails", 20)
     site.export()
     good = site.export()

@@ -77,7 +77,7 @@ ACCIDENTS = {
 
 @pytest.mark.parametrize("app", ["bull", "bullmq-4", "bullmq"], indirect=True)
 @pytest.mark.parametrize("accident", ["flush", *ACCIDENTS])
-def test_new_jobs_return_and_finished_ones_do_not(server, site, app, accident):
+def test_restores_new_jobs_but_not_finished_ones(server, site, app, accident):
     app(add(4) + add(1, queue="other"))
     with site.running():
         app(add(8) + add(3, LATER) + finish(5) + add(1, "{ priority: 2 }"))
@@ -116,7 +116,7 @@ def test_a_rollback_loses_only_the_jobs_after_the_snapshot(tmp_path):
                     assert site.losses() == []
 
 
-def test_flows_schedulers_and_new_queues_return(server, site, app):
+def test_restores_flows_schedulers_and_new_queues(server, site, app):
     app(add(1, queue="other"))
     with site.running():
         app("await fill('mails'); await add('mails', { jobId: 'last' });")
@@ -134,7 +134,7 @@ def test_flows_schedulers_and_new_queues_return(server, site, app):
     assert sturdis("queues", "check", site.url).returncode == 0
 
 
-def test_a_queue_that_had_only_a_worker_is_followed_from_its_first_job(server, site, app):
+def test_follows_worker_only_queue_from_its_first_job(server, site, app):
     server.call("SET", "bull:mails:stalled-check", 1)  # all that a worker leaves
     with site.running():
         app(add(1, "{ priority: 2 }"))
@@ -146,7 +146,7 @@ def test_a_queue_that_had_only_a_worker_is_followed_from_its_first_job(server, s
 
 @pytest.mark.parametrize("app", ["bull", "bullmq"], indirect=True)
 @pytest.mark.parametrize(("before", "after"), [("pause", "resume"), ("resume", "pause")])
-def test_a_queue_returns_paused_only_if_it_last_was(server, site, app, before, after):
+def test_restores_the_last_pause_state(server, site, app, before, after):
     app(add(1, LATER) + f"await queue('mails').{before}();")
     with site.running():
         app(f"await queue('mails').{after}();" + add(1, LATER))
@@ -157,7 +157,7 @@ def test_a_queue_returns_paused_only_if_it_last_was(server, site, app, before, a
 
 
 @pytest.mark.parametrize("app", ["bull"], indirect=True)
-def test_a_queue_of_bull_stays_one_after_a_flush(server, site, app):
+def test_bull_queue_keeps_its_format_after_a_flush(server, site, app):
     app(add(1, LATER))
     with site.running():
         server.call("FLUSHALL")
@@ -182,7 +182,7 @@ def test_the_jobs_are_offered_to_a_replacement_server(server, site, app, tmp_pat
         assert new.call("ZCARD", "bull:mails:delayed") == 3
 
 
-def test_what_the_application_removes_is_no_loss(server, site, app):
+def test_removal_by_the_application_is_not_a_loss(server, site, app):
     app(add(3, LATER) + add(2) + "await schedule('mails', 3600000);")
     with site.running():
         app(add(2, LATER) + add(1, "{ jobId: 'same', removeOnComplete: true }"))
@@ -200,7 +200,7 @@ def test_what_the_application_removes_is_no_loss(server, site, app):
     assert site.restore("--queue", "mails", "--to", "before:clean")["jobs"] == 3
 
 
-def test_a_burst_is_a_recorded_gap_with_an_export_at_once(server, site, app):
+def test_burst_records_a_gap_and_triggers_an_export(server, site, app):
     app(add(1, LATER))
     server.call("HSET", "bull:mails:meta", "opts.maxLenEvents", 100)
     with site.running():
@@ -216,7 +216,7 @@ def test_a_burst_is_a_recorded_gap_with_an_export_at_once(server, site, app):
         assert site.restore("--all-queues")["jobs"] == 2001
 
 
-def test_jobs_that_may_have_run_while_the_archiver_was_away_are_named(server, site, app):
+def test_lists_jobs_that_may_have_run_during_archiver_downtime(server, site, app):
     app(add(2) + add(1, LATER))
     with site.running():
         pass
@@ -239,7 +239,7 @@ def test_a_new_archiver_continues_where_the_last_ended(server, site, app):
     assert numbers(app) == [4]
 
 
-def test_jobs_that_came_and_were_drained_while_the_archiver_was_away_are_a_gap(site, app):
+def test_jobs_added_and_drained_during_archiver_downtime_are_a_gap(site, app):
     app(add(1))
     with site.running():
         pass
@@ -251,7 +251,7 @@ def test_jobs_that_came_and_were_drained_while_the_archiver_was_away_are_a_gap(s
     assert "new jobs were deleted before they were read" in note
 
 
-def test_a_job_that_ran_after_its_restore_under_a_used_id_is_not_lost_again(server, site, app):
+def test_finished_job_restored_under_a_used_id_is_not_lost_again(server, site, app):
     app(add(3))
     with site.running():
         pass
@@ -275,9 +275,7 @@ class StoreWithoutExports(FolderStore):
 
 
 @pytest.mark.parametrize("ids", ["free", "taken"])
-def test_a_flush_right_after_a_restore_takes_only_the_jobs_that_have_not_run(
-    server, site, app, ids
-):
+def test_flush_after_a_restore_loses_only_unfinished_jobs(server, site, app, ids):
     app(add(5))
     store = StoreWithoutExports(site.address)
     with site.running(store):
@@ -311,7 +309,7 @@ def test_an_undone_loss_stays_undone_after_the_next_flush(server, site, app):
         assert site.losses() == [("flush", 1)]
 
 
-def test_an_eviction_is_told(tmp_path):
+def test_reports_eviction(tmp_path):
     with start_server(tmp_path / "live") as server, node_application(server.port) as app:
         site = Journaled(server.port, tmp_path / "store")
         app(add(3, LATER))
@@ -356,7 +354,7 @@ class StoreThatFails(FolderStore):
         super().create(name, content)
 
 
-def test_the_journal_catches_up_after_the_store_was_away(server, site, app):
+def test_journal_catches_up_after_a_store_outage(server, site, app):
     app(add(1, LATER))
     store = StoreThatFails(site.address)
     with site.running(store) as exporter:

@@ -43,12 +43,12 @@ def test_pruning_keeps_every_export_that_a_kept_time_needs(complete, unfinished,
         (Progress(90, "700-0", "900-0", 500, is_untrimmed=True), True),
     ],
 )
-def test_a_deleted_queue_is_told_from_one_that_went_on(after, is_deleted):
+def test_distinguishes_deleted_queue_from_active_queue(after, is_deleted):
     before = Progress(50, "100-0", "200-0", 100, is_untrimmed=True)
     assert retention.was_deleted(before, after) == is_deleted
 
 
-def test_a_slow_export_widens_the_loss_and_is_overdue_later():
+def test_slow_export_extends_loss_window_and_deadline():
     record = Record(
         time_ms=0, took_ms=50_000, every_ms=60_000, sources=(), masters=1, size=0, sha256="",
         queues=(),

@@ -38,7 +38,7 @@ def grow(world: World, wanted: Spec = WANTED) -> run.Grown:
     return run.grow_deployment(wanted, world, agree=lambda _growth: True)
 
 
-def test_the_claim_grows_is_waited_for_and_the_set_is_made_anew():
+def test_grows_claim_waits_and_recreates_the_statefulset():
     world = World(SMALL, "10Gi")
     growth = decided(WANTED, world.facts)
     assert (actions(growth), growth.waits) == ([Action.GROW, Action.RECREATE], True)
@@ -51,13 +51,13 @@ def test_the_claim_grows_is_waited_for_and_the_set_is_made_anew():
     assert (claim.changes[0].before, claim.changes[0].after) == ("10Gi", "20Gi")
 
 
-def test_where_all_has_the_size_nothing_is_done():
+def test_does_nothing_when_sizes_match():
     world = World(WANTED, "20Gi")
     assert decided(WANTED, world.facts).is_done
     assert grow(world).growth.is_done
 
 
-def test_what_the_api_server_wrote_otherwise_is_the_same_size():
+def test_equivalent_quantity_is_the_same_size():
     world = World(msgspec.structs.replace(WANTED, storage=Storage(size="20480Mi")), "20480Mi")
     assert decided(WANTED, world.facts).is_done
 
@@ -69,7 +69,7 @@ def test_what_the_api_server_wrote_otherwise_is_the_same_size():
     wanted=st.sampled_from([WANTED, MORE]),
     cuts=st.lists(st.integers(0, 16), max_size=8),
 )
-def test_a_run_cut_off_anywhere_any_number_of_times_is_completed_by_the_next(
+def test_next_run_completes_after_any_interruptions(
     capacity, storage_steps, restarted, wanted, cuts
 ):
     world = World(SMALL, capacity, storage_steps, restarted)
@@ -90,7 +90,7 @@ def test_a_run_cut_off_anywhere_any_number_of_times_is_completed_by_the_next(
     assert decided(wanted, world.facts).is_done
 
 
-def test_every_single_cut_leaves_something_that_the_next_run_begins_with():
+def test_every_interruption_is_resumable():
     """Walks through all the states a run passes, so that none of them is missed by chance."""
     begun = []
     for cut in range(16):
@@ -110,7 +110,7 @@ def test_every_single_cut_leaves_something_that_the_next_run_begins_with():
     ]
 
 
-def test_the_set_is_not_touched_before_the_volume_has_grown():
+def test_statefulset_is_untouched_until_the_volume_has_grown():
     world = World(SMALL, "10Gi", storage_steps=1000, requests_left=40)
     with pytest.raises(CutOffError):
         grow(world)
@@ -119,7 +119,7 @@ def test_the_set_is_not_touched_before_the_volume_has_grown():
     assert "deletionTimestamp" not in world.stateful_set["metadata"]
 
 
-def test_what_the_spec_changes_beside_is_left_to_apply_and_said():
+def test_other_spec_changes_are_reported_and_left_to_apply():
     world = World(SMALL, "10Gi")
     growth = decided(MORE, world.facts)
     assert growth.stateful_set is not None
@@ -132,7 +132,7 @@ def test_what_the_spec_changes_beside_is_left_to_apply_and_said():
     assert not decided(WANTED, world.facts).warnings
 
 
-def test_a_set_that_is_scaled_to_nothing_stays_so():
+def test_keeps_zero_replicas():
     world = World(SMALL, "10Gi")
     live = world.stateful_set
     assert live is not None
@@ -140,7 +140,7 @@ def test_a_set_that_is_scaled_to_nothing_stays_so():
     assert plan.grown_set(live, 20 * GI)["spec"]["replicas"] == 0
 
 
-def test_a_set_made_anew_says_nothing_that_the_api_server_keeps():
+def test_recreated_statefulset_omits_server_managed_fields():
     world = World(SMALL, "10Gi")
     live = world.stateful_set
     assert live is not None
@@ -156,7 +156,7 @@ def test_a_set_made_anew_says_nothing_that_the_api_server_keeps():
     assert template["spec"]["resources"]["requests"]["storage"] == "20Gi"
 
 
-def test_without_the_former_template_the_spec_is_taken_and_said():
+def test_missing_template_falls_back_to_the_spec_with_a_note():
     world = World(SMALL, "10Gi")
     gone = replace(world.facts, live={**world.facts.live, SET: None})
     growth = decided(WANTED, gone, Unseen("forbidden"))
@@ -164,7 +164,7 @@ def test_without_the_former_template_the_spec_is_taken_and_said():
     assert any("is unknown" in one for one in growth.warnings)
 
 
-def test_a_claim_alone_grows_and_apply_does_the_rest():
+def test_grows_claim_without_a_statefulset():
     world = World(SMALL, "10Gi")
     alone = replace(world.facts, live={**world.facts.live, SET: None}, pod=None)
     plan.refuse_growth(WANTED, alone)
@@ -173,7 +173,7 @@ def test_a_claim_alone_grows_and_apply_does_the_rest():
     assert any("sturdis apply" in one for one in growth.warnings)
 
 
-def test_a_volume_that_never_grows_ends_the_run_with_why_and_the_set_as_it_was():
+def test_stuck_resize_fails_with_reason_and_keeps_the_statefulset():
     class Stuck(World):
         def scenes(self, _seconds: float) -> Any:
             said = event("VolumeResizeFailed", "the pool is full")

@@ -35,7 +35,7 @@ def tracked(facts: Facts, kind: str = "StatefulSet") -> Facts:
 
 
 @pytest.mark.parametrize("kind", ["StatefulSet", "Service"])
-def test_where_argo_cd_keeps_anything_only_the_claim_is_written(kind):
+def test_changes_only_the_claim_under_argo_cd(kind):
     facts = tracked(World(SMALL, "10Gi").facts, kind)
     plan.refuse_growth(WANTED, facts)
     growth = decided(WANTED, facts)
@@ -43,7 +43,7 @@ def test_where_argo_cd_keeps_anything_only_the_claim_is_written(kind):
     assert growth.keeper == "Argo CD, Application cache"
 
 
-def test_what_is_to_be_committed_is_told_until_the_set_has_the_size():
+def test_shows_what_to_commit_until_the_size_matches():
     grown = World(WANTED, "20Gi")
     assert decided(WANTED, tracked(grown.facts)).keeper == ""
     live = {**grown.facts.live, SET: set_of(SMALL)}
@@ -52,7 +52,7 @@ def test_what_is_to_be_committed_is_told_until_the_set_has_the_size():
     assert (growth.is_done, growth.keeper) == (True, "Argo CD, Application cache")
 
 
-def test_a_set_that_argo_cd_has_to_make_anew_is_left_to_it():
+def test_leaves_recreating_the_statefulset_to_argo_cd():
     facts = tracked(World(WANTED, "20Gi").facts, "Service")
     gone = replace(facts, live={**facts.live, SET: None})
     growth = decided(WANTED, gone)
@@ -74,7 +74,7 @@ environments: {{stage: {{}}, prod: {{storage: {{size: {prod}}}}}}}
         (None, {"base": "10Gi", "prod": "20Gi"}, {"base": "15Gi", "prod": "20Gi"}),
     ],
 )
-def test_the_files_that_are_told_are_those_that_rendering_changes(environment, before, after):
+def test_lists_exactly_the_files_that_rendering_changes(environment, before, after):
     files = [
         file.read(SPEC_FILE.format(**sizes), source="sturdis.yaml") for sizes in (before, after)
     ]

@@ -26,7 +26,7 @@ def planned(*sizes):
     return plan.with_members(WANTED, decided(WANTED, FACTS), members)
 
 
-def test_an_interrupted_run_goes_on_with_the_claims_that_are_left():
+def test_interrupted_run_resumes_with_remaining_claims():
     growth = planned("20Gi", "10Gi", "10Gi")
     assert [step.ref.name for step in growth.changing] == ["data-redis-1", "data-redis-2", "redis"]
     assert growth.waits
@@ -37,12 +37,12 @@ def test_a_missing_claim_is_left_to_the_stateful_set():
     assert (growth.claims, growth.waits) == ([], False)
 
 
-def test_a_claim_that_is_too_large_is_named():
+def test_reports_oversized_claim():
     with pytest.raises(ClusterError, match="data-redis-2"):
         planned("10Gi", "10Gi", "30Gi")
 
 
-def test_the_plan_says_how_long_writes_wait_only_if_a_pod_may_restart():
+def test_plan_shows_downtime_only_if_a_pod_may_restart():
     assert not decided(WANTED, FACTS).downtime
     orphaned = replace(FACTS, live={**FACTS.live, SET: None})
     rendered = objects.deployment(WANTED)["statefulset.yaml"]

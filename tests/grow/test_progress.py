@@ -32,7 +32,7 @@ def condition(kind: str, message: str = "") -> dict[str, Any]:
         (condition("FileSystemResizePending"), "its node grows the file system"),
     ],
 )
-def test_what_is_waited_for_is_told(status, stage):
+def test_reports_the_current_stage(status, stage):
     assert stage in plan.growth_stage(DeploymentState(claim=claim_with(**status)), 20 * GI)
 
 
@@ -51,7 +51,7 @@ def test_what_is_waited_for_is_told(status, stage):
         ),
     ],
 )
-def test_what_keeps_a_volume_from_growing_is_told_in_the_words_of_who_saw_it(status, events, words):
+def test_reports_the_original_resize_error(status, events, words):
     pod = World(SMALL, "10Gi").facts.pod
     scene = DeploymentState(pod=pod, claim=claim_with(**status), events=events)
     (trouble,) = plan.growth_troubles(scene, COMMANDS)
@@ -59,12 +59,12 @@ def test_what_keeps_a_volume_from_growing_is_told_in_the_words_of_who_saw_it(sta
     assert trouble.do
 
 
-def test_a_storage_that_is_at_it_is_no_trouble():
+def test_resize_in_progress_is_not_a_problem():
     scene = DeploymentState(claim=claim_with(**condition("Resizing")))
     assert plan.growth_troubles(scene, COMMANDS) == ()
 
 
-def test_a_file_system_that_waits_for_a_pod_has_grown_only_where_there_is_none():
+def test_pending_file_system_resize_counts_as_done_only_without_a_pod():
     waiting, pod = claim_with(**condition("FileSystemResizePending")), World(SMALL, "1Gi").facts.pod
     assert plan.is_grown(waiting, None, 20 * GI)
     assert not plan.is_grown(waiting, pod, 20 * GI)

@@ -34,7 +34,7 @@ def of_a_claim(**changes: Any) -> Facts:
     return replace(facts, claim=claim)
 
 
-def test_nothing_stands_against_growing_or_against_what_has_grown():
+def test_accepts_growing_and_already_grown_claims():
     plan.refuse_growth(WANTED, World(SMALL, "10Gi").facts)
     plan.refuse_growth(WANTED, World(WANTED, "20Gi").facts)
 
@@ -50,13 +50,13 @@ def test_a_claim_of_another_class_is_refused():
     assert (error.code, "class: other" in error.do) == ("cluster.claim", True)
 
 
-def test_an_existing_claim_grows_and_its_set_stays_which_has_no_template():
+def test_existing_claim_grows_without_changing_the_statefulset():
     theirs = Spec(storage=Storage(size="20Gi", existing_claim="data-redis-0"))
     facts = replace(World(SMALL, "10Gi").facts, live=running(theirs).live)
     assert actions(plan.decide(theirs, {}, facts, None)) == [Action.GROW]
 
 
-def test_a_claim_that_is_not_there_is_left_to_apply():
+def test_missing_claim_is_left_to_apply():
     error = refusal(WANTED, replace(World(SMALL, "10Gi").facts, claim=None))
     assert error.code == "cluster.not_found"
     assert "sturdis apply" in error.do
@@ -69,7 +69,7 @@ def test_a_claim_without_a_volume_is_refused(phase):
 
 
 @pytest.mark.parametrize("said", [{}, {"allowVolumeExpansion": False}])
-def test_a_class_that_lets_nothing_grow_is_named_with_what_to_do(said):
+def test_rejects_class_without_expansion_and_gives_advice(said):
     stiff = {"metadata": {"name": "longhorn-replicated"}, "provisioner": "driver.x", **said}
     facts = replace(World(SMALL, "10Gi").facts, storage_class=stiff)
     error = refusal(WANTED, facts)
@@ -79,17 +79,17 @@ def test_a_class_that_lets_nothing_grow_is_named_with_what_to_do(said):
     assert '{"allowVolumeExpansion":true}' in error.do
 
 
-def test_a_class_is_not_asked_for_when_the_claim_asks_for_the_size_already():
+def test_skips_class_check_if_the_size_is_already_requested():
     facts = of_a_claim(spec={"resources": {"requests": {"storage": "20Gi"}}})
     plan.refuse_growth(WANTED, replace(facts, storage_class=None))
 
 
-def test_a_class_that_is_not_there_is_refused():
+def test_rejects_missing_class():
     error = refusal(WANTED, replace(World(SMALL, "10Gi").facts, storage_class=None))
     assert error.code == "cluster.storage_class"
 
 
-def test_a_class_that_may_not_be_looked_at_is_said():
+def test_reports_unreadable_class():
     facts = replace(World(SMALL, "10Gi").facts, storage_class=Unseen("forbidden"))
     plan.refuse_growth(WANTED, facts)
     assert any("no right to read" in one for one in decided(WANTED, facts).warnings)
@@ -102,20 +102,20 @@ def with_set(change: Manifest) -> Facts:
     return world.facts
 
 
-def test_a_set_that_others_wrote_is_not_made_anew():
+def test_foreign_statefulset_is_not_recreated():
     error = refusal(WANTED, with_set({"managedFields": [{"manager": "x", "operation": "Update"}]}))
     assert error.code == "cluster.foreign"
     assert f"{KUBECTL} patch pvc data-redis-0" in error.do
     assert error.do.endswith("sturdis apply --context test --adopt")
 
 
-def test_a_set_that_an_operator_keeps_is_not_made_anew():
+def test_operator_statefulset_is_not_recreated():
     owner = {"kind": "RedisReplication", "name": "cache", "controller": True}
     error = refusal(WANTED, with_set({"ownerReferences": [owner]}))
     assert (error.code, "redisreplication/cache" in error.do) == ("cluster.foreign", True)
 
 
-def test_rights_are_asked_for_what_is_done():
+def test_requests_only_needed_permissions():
     world = World(SMALL, "10Gi")
     growth = decided(WANTED, world.facts)
     needed = {str(one) for one in plan.rights(WANTED, growth)}

@@ -49,7 +49,7 @@ def test_each_event_is_read_once(server, masters):
     assert read(follower, masters) == [("", [b"3"])]
 
 
-def test_a_wait_ends_with_an_event_and_sends_nothing_before(server, masters):
+def test_wait_blocks_until_an_event_without_polling(server, masters):
     with Follower() as follower, Waiter() as waiter:
         follower.follow(MAILS, emit(server, 1))
         assert not waiter.wait(follower, masters, 0.01)
@@ -127,5 +127,5 @@ def test_messages_of_bull_become_events(channel, message, expected):
     assert (event.kind, event.job, event.detail[:16]) == expected
 
 
-def test_nothing_lies_between_an_id_and_the_one_before():
+def test_previous_id_is_adjacent():
     assert [*map(just_before, ("5-1", "5-0", ""))] == ["5-0", f"4-{2**64 - 1}", "0-0"]

@@ -56,7 +56,7 @@ def test_the_plan_counts_what_will_change(link, tmp_path):
     assert (unasked.returncode, "restores no jobs" in unasked.stdout) == (0, True)
 
 
-def test_a_hash_in_no_state_returns_each_time_that_it_is_lost(link, tmp_path):
+def test_orphan_hash_is_restored_after_each_loss(link, tmp_path):
     add(link, 1, 2, 3, 4, 5)
     file = exported(link, tmp_path)
     link.call("HSET", "bull:mails:1", "processedOn", 7, "finishedOn", 8, "returnvalue", "null")
@@ -82,7 +82,7 @@ def test_two_restores_place_a_hash_once(link, tmp_path):
     assert (others[-1], waiting(link)) == (2, [1, 2])
 
 
-def test_a_staged_job_that_another_has_listed_is_not_doubled(link, tmp_path):
+def test_staged_job_already_listed_is_not_duplicated(link, tmp_path):
     add(link, 1)
     link.call("HSET", "bull:mails:sturdis:removed", "1@1", "staged")
     assert (put_back(link, save(tmp_path / "jobs", [1])).back, waiting(link)) == (0, [1])
@@ -95,7 +95,7 @@ def add_deduplicated(link, job, name, timestamp, *expiry):
 
 @pytest.mark.parametrize("expiry", [(), ("PX", 3_600_000)], ids=["until it ends", "for a time"])
 @pytest.mark.parametrize("new_id", [1, 7], ids=["under its id", "under another id"])
-def test_a_job_that_was_added_again_is_not_doubled(link, tmp_path, new_id, expiry):
+def test_readded_job_is_not_duplicated(link, tmp_path, new_id, expiry):
     add_deduplicated(link, 1, "again", 1, *expiry)
     add_deduplicated(link, 2, "once", 1, *expiry)
     add(link, "order-7")
@@ -112,7 +112,7 @@ def test_a_job_that_was_added_again_is_not_doubled(link, tmp_path, new_id, expir
     assert put_back(link, file, new_ids=True).back == 2
 
 
-def test_generated_ids_that_were_reused_are_replaced_once_and_written_down(link, tmp_path):
+def test_reused_ids_are_replaced_once_and_recorded(link, tmp_path):
     add(link, 1)
     add(link, 2, listed=False, finishedOn=3)
     link.call("ZADD", "bull:mails:failed", 3, 2)
@@ -128,7 +128,7 @@ def test_generated_ids_that_were_reused_are_replaced_once_and_written_down(link,
     assert [put_back(link, file).back for file in (first, second)] == [0, 0]
 
 
-def test_two_jobs_with_one_id_in_joined_files_both_return_once(link, tmp_path):
+def test_restores_both_jobs_that_share_an_id_in_joined_files(link, tmp_path):
     content = b""
     for timestamp in (1, 2):
         add(link, 1, timestamp=timestamp)
@@ -198,7 +198,7 @@ def test_an_undo_finds_the_jobs_that_its_file_wrongly_calls_unchanged(link, tmp_
 
 
 @pytest.mark.parametrize(("reason", "state"), [("retry", "failed"), ("promote", "delayed")])
-def test_a_job_that_a_failed_task_left_in_no_state_returns(link, tmp_path, reason, state):
+def test_restores_job_orphaned_by_a_failed_task(link, tmp_path, reason, state):
     with Export(tmp_path / "jobs", db=0, reason=reason) as saved:
         saved.save(QUEUE, state, [Job(job, FIELDS, place=b"5") for job in (b"1", b"2")], 6)
         saved.sync()
@@ -208,7 +208,7 @@ def test_a_job_that_a_failed_task_left_in_no_state_returns(link, tmp_path, reaso
     assert (waiting(link), link.call("ZRANGE", f"bull:mails:{state}", 0, -1)) == ([1], (b"2",))
 
 
-def test_expiries_return_unless_they_have_passed(link, tmp_path):
+def test_restores_expiries_that_have_not_passed(link, tmp_path):
     more = {"logs": [b"x"], "expiries": [b"", b"99999999999999", b":logs", b"5"]}
     with Export(tmp_path / "jobs") as saved:
         saved.save(QUEUE, "waiting", [Job(b"1", FIELDS, more)], 6)
@@ -280,7 +280,7 @@ class Refusing(Link):
 
 
 @pytest.mark.parametrize("action", ["search", "head", "stage", "replace"])
-def test_a_refusal_at_any_write_loses_and_doubles_no_job(link, tmp_path, action):
+def test_rejected_write_never_loses_or_duplicates_a_job(link, tmp_path, action):
     for writes in range(100):
         link.call("FLUSHALL")
         add(link, 1, 2, 3, 4)

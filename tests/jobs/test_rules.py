@@ -14,23 +14,23 @@ KNOWN = [Knowledge(*one) for one in product(EXPLANATIONS, *[(False, True)] * 4)]
 POLICIES = [Policy(*one) for one in product((False, True), repeat=3)]
 
 
-def test_no_choice_returns_a_job_that_is_there_or_that_another_accident_took():
+def test_never_restores_existing_jobs_or_those_of_another_accident():
     for known, policy in product(KNOWN, POLICIES):
         if known.explained in ("present", "back", "later", "restored_before"):
             assert fate_of(known, policy) == known.explained
 
 
-def test_by_default_a_job_returns_as_it_was_only_if_nothing_speaks_against_it():
+def test_default_restores_only_jobs_without_doubt_unchanged():
     plain = [one for one in KNOWN if fate_of(one, Policy()) == "lost" and not one.drives_scheduler]
     assert plain == [Knowledge()]
 
 
-def test_a_choice_never_keeps_back_a_job_that_returns_without_it():
+def test_options_never_restore_fewer_jobs_than_the_default():
     for known, policy in product(KNOWN, POLICIES):
         assert fate_of(known, policy) in RESTORED or fate_of(known, Policy()) not in RESTORED
 
 
-def test_the_job_that_drives_a_scheduler_returns_to_run():
+def test_scheduler_job_is_restored_as_runnable():
     for explained, policy in product((None, "ran", "expired", "removed"), POLICIES):
         known = Knowledge(explained, was_running=True, drives_scheduler=True)
         assert fate_of(known, policy) in ("lost", "unknown")

@@ -46,7 +46,7 @@ current-context: there
 
 
 @pytest.mark.parametrize("words", VERBS, ids=lambda words: words[0])
-def test_a_page_for_people_is_no_api_server(environ, words):
+def test_rejects_html_response(environ, words):
     with answering("text/html", b"<html>Please log in</html>") as server:
         answer = sturdis(*words, env=environ(server))
     assert (answer.returncode, error_code(answer)) == (18, "cluster.unreachable")
@@ -55,7 +55,7 @@ def test_a_page_for_people_is_no_api_server(environ, words):
 
 
 @pytest.mark.parametrize(("body", "status"), [(b"[]", 200), (b"{}", 200), (b"{", 200), (b"", 302)])
-def test_what_is_no_object_of_kubernetes_is_not_taken_for_one(environ, body, status):
+def test_rejects_non_kubernetes_response(environ, body, status):
     with answering("application/json", body, status) as server:
         for words in (("apply", "--dry-run"), ("verify", "--context", "there")):
             answer = sturdis(*words, env=environ(server))
@@ -81,7 +81,7 @@ WATCH = "next(cluster.watch(POD, 'redis', seconds=10))['kind']"
     ("ask", "busy", "printed"),
     [(READ, "1", "Pod"), (WATCH, "1", "Pod"), (READ, "3600", "cluster.refused")],
 )
-def test_a_busy_api_server_is_asked_again_if_that_is_soon(environ, ask, busy, printed):
+def test_retries_busy_api_server_after_a_short_delay(environ, ask, busy, printed):
     body = b'{"kind": "Pod", "type": "ADDED", "object": {"kind": "Pod"}}'
     with answering("application/json", body, busy=busy) as server:
         answer = subprocess.run(
@@ -91,7 +91,7 @@ def test_a_busy_api_server_is_asked_again_if_that_is_soon(environ, ask, busy, pr
     assert answer.stdout == f"{printed}\n"
 
 
-def test_an_interrupt_while_modules_load_is_one(tmp_path):
+def test_interrupt_during_imports_stays_an_interrupt(tmp_path):
     (tmp_path / "hiredis.py").write_text(
         "import signal\n"
         "class Interrupted:\n"
@@ -108,7 +108,7 @@ def test_an_interrupt_while_modules_load_is_one(tmp_path):
 
 
 @pytest.mark.parametrize("manager", ["sturdis", "argocd-controller"])
-def test_the_connection_to_a_deployment_names_the_secret_that_it_runs_with(environ, manager):
+def test_connection_names_the_deployed_secret(environ, manager):
     spec = Spec(access=Access(password_secret="of-the-team"))
     objects_of_spec = objects.deployment(spec).values()
     (running,) = (one for one in objects_of_spec if one["kind"] == "StatefulSet")
@@ -120,7 +120,7 @@ def test_the_connection_to_a_deployment_names_the_secret_that_it_runs_with(envir
     assert "secretKeyRef: {name: of-the-team, key: password}" in answer.stdout
 
 
-def test_the_connection_to_a_deployment_that_does_not_exist_is_not_guessed(environ):
+def test_connection_to_a_missing_deployment_is_not_guessed(environ):
     missing = b'{"kind": "Status", "reason": "NotFound", "code": 404}'
     with answering("application/json", missing, 404) as server:
         answer = sturdis("connect", "--context", "there", env=environ(server))
@@ -135,7 +135,7 @@ def test_the_connection_to_a_deployment_that_does_not_exist_is_not_guessed(envir
         ("grow", "Not_A_Label", "not a valid name"),
     ],
 )
-def test_a_namespace_that_the_spec_could_not_name_is_refused(environ, verb, namespace, why):
+def test_rejects_invalid_namespace(environ, verb, namespace, why):
     with answering("text/html", b"") as server:
         answer = sturdis(verb, "-n", namespace, "--dry-run", env=environ(server))
     assert (answer.returncode, error_code(answer)) == (2, "usage")

@@ -82,7 +82,7 @@ current-context: there
         thread.join()
 
 
-def test_nothing_is_written_into_files_opened_after_a_watched_connection_was_closed(api_server):
+def test_closed_watch_never_writes_to_a_reused_descriptor(api_server):
     seen = threading.Semaphore(0)
     errors: list[str] = []
 

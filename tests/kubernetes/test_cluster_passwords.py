@@ -22,7 +22,7 @@ CLOSED = Spec(access=Access(password_secret="logins"))
         (CLOSED, CLOSED, False, "another password than secret/logins", "delete pod redis-0"),
     ],
 )
-def test_a_refused_password_is_explained_by_what_the_pod_was_started_with(
+def test_rejected_password_is_explained_by_the_pods_configuration(
     spec, started_by, given, what, do
 ):
     place = objects.place(spec)

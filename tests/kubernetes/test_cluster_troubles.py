@@ -43,12 +43,12 @@ def unscheduled(message: str, **other: Any) -> DeploymentState:
     return found
 
 
-def test_nothing_troubles_a_deployment_that_serves():
+def test_healthy_deployment_has_no_problems():
     well = scene(container(ready=True, started=True), container("redis-exporter", ready=True))
     assert troubles(well, COMMANDS) == ()
 
 
-def test_a_claim_without_a_class_of_that_name_says_so():
+def test_reports_missing_storage_class():
     words = 'storageclass.storage.k8s.io "longhorn-replicated" not found'
     events = [event("ProvisioningFailed", words, "uid-of-claim")]
     trouble = only(unscheduled("pod has unbound immediate claims", claim=PENDING, events=events))
@@ -56,22 +56,22 @@ def test_a_claim_without_a_class_of_that_name_says_so():
     assert "kubectl --context test get storageclass" in trouble.do
 
 
-def test_a_claim_whose_provisioner_says_nothing_names_its_class():
+def test_silent_provisioner_names_the_storage_class():
     trouble = only(scene(claim=PENDING))
     assert "longhorn-replicated" in trouble.why
 
 
-def test_a_claim_that_waits_for_its_pod_is_as_it_should_be():
+def test_claim_waiting_for_its_pod_is_normal():
     events = [event("WaitForFirstConsumer", "waiting for first consumer", "uid-of-claim")]
     assert troubles(scene(claim=PENDING, events=events), COMMANDS) == ()
 
 
-def test_a_lost_claim_is_told_with_care_for_the_data():
+def test_lost_claim_gets_advice_that_protects_data():
     trouble = only(scene(claim=claim() | {"status": {"phase": "Lost"}}))
     assert "do not delete the claim" in trouble.do
 
 
-def test_the_newest_word_counts():
+def test_newest_event_wins():
     events = [
         event("ProvisioningFailed", "old", "uid-of-claim"),
         event("ProvisioningFailed", "new", "uid-of-claim", lastTimestamp="2026-11-25T12:00:09Z"),
@@ -79,7 +79,7 @@ def test_the_newest_word_counts():
     assert only(scene(claim=PENDING, events=events)).why == "new"
 
 
-def test_words_on_a_former_pod_are_not_heard():
+def test_ignores_events_of_a_previous_pod():
     failed = event("FailedMount", "old pod", "uid-of-the-pod-before")
     waiting = container(state={"waiting": {"reason": "ContainerCreating"}})
     assert troubles(scene(waiting, events=[failed]), COMMANDS) == ()
@@ -94,21 +94,21 @@ def test_words_on_a_former_pod_are_not_heard():
         ("something new", "describe nodes"),
     ],
 )
-def test_a_pod_that_no_node_takes_says_why(words, do):
+def test_explains_unschedulable_pod(words, do):
     trouble = only(unscheduled(words))
     assert trouble.why == words
     assert do in trouble.do
 
 
 @pytest.mark.parametrize("reason", ["ErrImagePull", "ImagePullBackOff", "InvalidImageName"])
-def test_an_image_that_is_not_pulled_is_named(reason):
+def test_reports_image_pull_failure(reason):
     waiting = container(state={"waiting": {"reason": reason, "message": "no such host"}})
     trouble = only(scene(waiting))
     assert "redis:8.2.10" in trouble.what
     assert trouble.why == "no such host"
 
 
-def test_the_registrys_own_words_say_more_than_a_back_off():
+def test_prefers_registry_error_to_back_off():
     waiting = container(state={"waiting": {"reason": "ImagePullBackOff", "message": "Back-off"}})
     words = 'Failed to pull image "redis:8.2.10": not found'
     failed = event("Failed", words, part="spec.containers{redis}")
@@ -119,7 +119,7 @@ def test_the_registrys_own_words_say_more_than_a_back_off():
     assert only(scene(waiting, events=[failed, other])).why == words
 
 
-def test_a_secret_that_is_missing_is_named():
+def test_reports_missing_secret():
     words = 'secret "redis-access" not found'
     state = {"waiting": {"reason": "CreateContainerConfigError", "message": words}}
     trouble = only(scene(container(state=state)))
@@ -138,19 +138,19 @@ def crashed(
     return scene(status, logs={"redis": log})
 
 
-def test_a_crash_is_told_with_its_status_and_last_lines():
+def test_reports_crash_with_status_and_log():
     trouble = only(crashed("one\ntwo\n"))
     assert "status 1, 3 restarts" in trouble.what
     assert trouble.why == "one\ntwo"
     assert "logs redis-0 -c redis --previous" in trouble.do
 
 
-def test_the_same_crash_stays_the_same_trouble():
+def test_repeated_crash_is_one_problem():
     first, later = only(crashed("x", restarts=1)), only(crashed("y", restarts=9))
     assert first.about == later.about
 
 
-def test_a_refusal_of_the_start_script_is_told_in_its_own_words():
+def test_quotes_the_start_scripts_refusal():
     log = (
         "starting\nerror[data.corrupt]: the append-only file is damaged\n"
         "why: byte 4711 of appendonly.aof.2.incr.aof\ndo:  sturdis repair\n"
@@ -160,23 +160,23 @@ def test_a_refusal_of_the_start_script_is_told_in_its_own_words():
     assert trouble.do == "sturdis repair"
 
 
-def test_want_of_memory_is_told_as_such():
+def test_reports_oom_kill():
     trouble = only(crashed("x", code=137, reason="OOMKilled"))
     assert "memory.limit" in trouble.do
 
 
-def test_a_killed_server_without_words_says_what_kills():
+def test_kill_without_a_log_lists_possible_causes():
     assert "probe" in only(crashed("", code=137)).why
 
 
-def test_a_pod_that_cannot_be_made_says_who_refuses():
+def test_reports_who_rejected_pod_creation():
     words = 'pods "redis-0" is forbidden: violates PodSecurity "restricted:latest"'
     refused = event("FailedCreate", words, "uid-of-set")
     found = replace(scene(events=[refused]), pod=None)
     assert only(found).why == words
 
 
-def test_a_pod_that_its_set_cannot_take_over_is_told_with_the_reason():
+def test_explains_pod_that_cannot_be_adopted():
     words = (
         "update Pod redis-0 in StatefulSet redis failed error: pod updates may not change fields"
     )
@@ -188,20 +188,20 @@ def test_a_pod_that_its_set_cannot_take_over_is_told_with_the_reason():
     assert troubles(failed, COMMANDS) == ()  # that is over
 
 
-def test_a_volume_that_another_node_holds_is_told():
+def test_reports_volume_attached_to_another_node():
     waiting = container(state={"waiting": {"reason": "ContainerCreating"}})
     held = event("FailedAttachVolume", "Multi-Attach error for volume pvc-1")
     assert "out-of-service" in only(scene(waiting, events=[held])).do
 
 
-def test_a_server_that_is_not_ready_says_what_its_probe_heard():
+def test_unready_server_shows_probe_output():
     running = container(started=True, state={"running": {}})
     words = "Readiness probe failed: NOAUTH Authentication required."
     heard = event("Unhealthy", words, part="spec.containers{redis}")
     assert only(scene(running, events=[heard])).why == words
 
 
-def test_a_server_that_loads_is_no_trouble_and_the_stage_says_so():
+def test_loading_is_a_stage_and_not_a_problem():
     loading = container(started=False, state={"running": {}})
     words = "Startup probe failed: LOADING Redis is loading"
     found = scene(loading, events=[event("Unhealthy", words, part="spec.containers{redis}")])
@@ -234,7 +234,7 @@ STATUSES = st.builds(
     has_pod=st.booleans(),
     log=st.text(max_size=40),
 )
-def test_whatever_is_there_can_be_told(statuses, phase, has_pod, log):
+def test_any_state_can_be_described(statuses, phase, has_pod, log):
     found = scene(*statuses, claim=claim() | {"status": {"phase": phase}}, logs={"redis": log})
     found = found if has_pod else replace(found, pod=None)
     for trouble in troubles(found, COMMANDS):

@@ -204,7 +204,7 @@ def test_a_rotated_token_file_is_read_again(api, configure, tmp_path):
     assert tokens(api) == ["Bearer fallback", "Bearer stale", "Bearer stale", "Bearer new"]
 
 
-def test_a_client_certificate_comes_before_a_plugin(api, configure, authority, tmp_path):
+def test_client_certificate_takes_precedence_over_a_plugin(api, configure, authority, tmp_path):
     certificate, _ = authority.certificate("ann", "ann")
     data = base64.encodebytes(Path(certificate).read_bytes()).decode()
     user = {"client-certificate-data": data, "client-key": "pki/ann.key"}
@@ -291,7 +291,7 @@ def test_the_failure_of_a_plugin_is_named(configure, tmp_path, script, cause):
         ({}, {"certificate_authority": "config"}, "certificate-authority"),
     ],
 )
-def test_a_key_that_cannot_be_honoured_is_refused_by_name(api, configure, user, cluster, named):
+def test_rejects_unsupported_key_by_name(api, configure, user, cluster, named):
     configure(user, **cluster)
     assert named in refusal_of("cluster.kubeconfig")
     assert not api.seen

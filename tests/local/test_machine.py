@@ -51,7 +51,7 @@ def look(root: Path, pid: str = "42", age: str = "100", folder: str | None = "/"
 
 
 @pytest.mark.tier("embedded")
-def test_a_server_of_this_machine_is_known_by_number_and_age(tmp_path):
+def test_identifies_local_server_by_pid_and_uptime(tmp_path):
     with start_server(tmp_path) as server:
         info = server.info("server")
         seen = machine.of_server(info, {"dir": str(tmp_path)})
@@ -74,14 +74,14 @@ def test_a_server_of_this_machine_is_known_by_number_and_age(tmp_path):
         assert seen.huge_pages in {"always", "madvise", "never"}
 
 
-def test_without_sys_the_huge_pages_are_not_visible_from_here(laid_out):
+def test_huge_pages_are_invisible_without_sysfs(laid_out):
     shutil.rmtree(laid_out / "sys")
     seen = look(laid_out)
     assert isinstance(seen, Machine)
     assert isinstance(seen.huge_pages, NotVisible)
 
 
-def test_what_linux_shows_is_read(laid_out):
+def test_reads_linux_settings(laid_out):
     seen = look(laid_out)
     assert isinstance(seen, Machine)
     assert (seen.memory_limit, seen.limited_by) == (256 * MIB, "its cgroup")
@@ -114,11 +114,11 @@ def test_the_smallest_limit_counts_in_both_versions_of_cgroups(laid_out, cgroup,
     ("pid", "age"),
     [("43", "100"), ("42", "120"), ("", "100"), ("x", "100"), ("42", ""), ("../42", "100")],
 )
-def test_another_process_or_another_age_is_another_machine(laid_out, pid, age):
+def test_different_process_or_uptime_means_a_remote_server(laid_out, pid, age):
     assert isinstance(look(laid_out, pid, age), NotVisible)
 
 
-def test_what_is_missing_is_unseen_and_the_rest_is_seen(laid_out):
+def test_missing_facts_are_unseen_and_the_rest_is_read(laid_out):
     (laid_out / "proc/meminfo").write_text("MemTotal: 1 kB\n")
     (laid_out / "proc/sys/vm/overcommit_memory").unlink()
     (laid_out / "sys/kernel/mm/transparent_hugepage/enabled").write_text("nothing")

@@ -20,7 +20,7 @@ def heard():
 
 
 @pytest.mark.parametrize("number", signals.STOP_SIGNALS)
-def test_what_a_clean_up_ignored_is_heard_again_as_before(number):
+def test_handlers_are_restored_after_cleanup(number):
     before = signal.getsignal(number)
     with signals.unwinding():
         signals.ignore()
@@ -30,7 +30,7 @@ def test_what_a_clean_up_ignored_is_heard_again_as_before(number):
     assert signal.getsignal(number) == before
 
 
-def test_a_programs_own_way_to_hear_a_signal_is_left_to_it(heard):
+def test_keeps_custom_signal_handler(heard):
     with signals.unwinding():
         os.kill(os.getpid(), signal.SIGTERM)
         signals.ignore()
@@ -39,13 +39,13 @@ def test_a_programs_own_way_to_hear_a_signal_is_left_to_it(heard):
     assert heard == [signal.SIGTERM, signal.SIGTERM]
 
 
-def test_a_request_to_end_unwinds_the_block_as_ctrl_c_does():
+def test_termination_unwinds_like_ctrl_c():
     with pytest.raises(KeyboardInterrupt), signals.unwinding():
         os.kill(os.getpid(), signal.SIGTERM)
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_a_request_that_is_deferred_ends_what_follows_the_block(number):
+def test_deferred_signal_is_raised_after_the_block(number):
     done = []
 
     def asked_meanwhile() -> None:
@@ -61,14 +61,14 @@ def test_a_request_that_is_deferred_ends_what_follows_the_block(number):
     assert done == ["inner", "outer"]
 
 
-def test_what_is_started_while_requests_are_deferred_hears_them():
+def test_child_started_while_deferring_still_receives_signals():
     script = "import signal; print(signal.getsignal(signal.SIGTERM) == signal.SIG_DFL)"
     with signals.deferred():
         told = subprocess.run([sys.executable, "-c", script], capture_output=True, check=True)
     assert told.stdout == b"True\n"
 
 
-def test_without_a_request_nothing_follows_a_block():
+def test_block_without_a_signal_raises_nothing():
     before = signal.getsignal(signal.SIGINT)
     with signals.deferred():
         pass

@@ -136,7 +136,7 @@ def differences(before: Scraped, ours: Scraped, after: Scraped) -> list[str]:
 
 @pytest.mark.tier("exporter")
 @pytest.mark.parametrize("server_path", SERVERS)
-def test_every_value_is_the_exporters(server_path, tmp_path):
+def test_values_match_redis_exporter(server_path, tmp_path):
     with (
         running("--ephemeral", "--server", server_path) as up,
         Link(address.parse(up.url)) as link,
@@ -175,7 +175,7 @@ def client_list(link: Link) -> bytes:
     return reply
 
 
-def test_a_value_that_differs_is_named():
+def test_reports_differing_value():
     name = ("redis_db_keys", frozenset({("db", "db0")}))
     one, two = Scraped({}, {name: 1}), Scraped({}, {name: 2})
     assert differences(one, one, one) == []

@@ -27,7 +27,7 @@ def endpoint(address: Address) -> Iterator[str]:
 
 @pytest.mark.in_turns
 @pytest.mark.parametrize("server", SERVERS)
-def test_each_scrape_asks_the_server_anew(server):
+def test_each_scrape_queries_the_server(server):
     with running("--ephemeral", "--server", server) as up:
         before = scrape(up.ready["metrics"])
         up.cli("ping")
@@ -42,7 +42,7 @@ def test_each_scrape_asks_the_server_anew(server):
 
 
 @pytest.mark.tier("embedded")
-def test_the_head_of_the_answer_can_be_asked_for_alone():
+def test_supports_head_requests():
     with running("--ephemeral", "--server", "embedded") as up:
         place = up.ready["metrics"].removeprefix("http://").removesuffix("/metrics")
         with closing(http.client.HTTPConnection(place)) as connection:
@@ -65,7 +65,7 @@ def test_the_head_of_the_answer_can_be_asked_for_alone():
         ("127.0.0.1.evil.example", False), ("localhost.evil.example:80", False),
     ],
 )  # fmt: skip
-def test_a_page_that_leads_its_own_name_here_reads_no_metrics(host, is_ours):
+def test_rejects_dns_rebinding(host, is_ours):
     with endpoint(Address(LOOPBACK, 1)) as url:
         place = url.removeprefix("http://").removesuffix("/metrics")
         with closing(http.client.HTTPConnection(place)) as connection:
@@ -74,7 +74,7 @@ def test_a_page_that_leads_its_own_name_here_reads_no_metrics(host, is_ours):
 
 
 @pytest.mark.tier("embedded")
-def test_a_server_that_hangs_is_down_until_it_goes_on():
+def test_frozen_server_is_down_until_it_resumes():
     with running("--ephemeral", "--server", "embedded") as up:
         pid = int(next(x for x in up.cli("info", "server").splitlines() if "process_id" in x)[11:])
         os.kill(pid, signal.SIGSTOP)
@@ -89,7 +89,7 @@ def test_a_server_that_hangs_is_down_until_it_goes_on():
 
 
 @pytest.mark.tier("embedded")
-def test_a_server_that_is_gone_is_down_until_it_is_back(tmp_path):
+def test_stopped_server_is_down_until_restarted(tmp_path):
     with start_server(tmp_path / "data") as server, endpoint(Address(LOOPBACK, server.port)) as url:
         assert scrape(url).value("redis_up") == 1
         server.kill()
@@ -102,7 +102,7 @@ def test_a_server_that_is_gone_is_down_until_it_is_back(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_a_server_that_was_started_again_between_two_scrapes_was_never_down(tmp_path):
+def test_restart_between_scrapes_is_not_reported_as_down(tmp_path):
     with start_server(tmp_path / "data") as server, endpoint(Address(LOOPBACK, server.port)) as url:
         assert scrape(url).value("redis_up") == 1
         server.kill()
@@ -111,7 +111,7 @@ def test_a_server_that_was_started_again_between_two_scrapes_was_never_down(tmp_
 
 
 @pytest.mark.tier("embedded")
-def test_the_password_opens_the_server_and_is_shown_nowhere(tmp_path):
+def test_password_is_used_and_never_shown(tmp_path):
     with start_server(tmp_path / "data") as server:
         server.call("CONFIG", "SET", "requirepass", "a-secret")
         at = Address(LOOPBACK, server.port)
@@ -131,7 +131,7 @@ def test_the_password_opens_the_server_and_is_shown_nowhere(tmp_path):
     ("may", "up", "databases", "error"),
     [("+info +ping", 1, 16, ""), ("+info +ping +config|get", 1, 3, ""), ("+ping", 0, 0, "NOPERM")],
 )
-def test_what_an_acl_refuses_is_left_out(may, up, databases, error, tmp_path):
+def test_omits_metrics_denied_by_acl(may, up, databases, error, tmp_path):
     with start_server(tmp_path / "data", "--databases", "3") as server:
         server.call("ACL", "SETUSER", "scraper", "on", ">a-secret", "~*", *may.split())
         address = Address(LOOPBACK, server.port, username="scraper", password="a-secret")
@@ -143,7 +143,7 @@ def test_what_an_acl_refuses_is_left_out(may, up, databases, error, tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_a_server_that_loads_its_data_is_up_and_says_so(tmp_path):
+def test_loading_server_is_up_and_marked_loading(tmp_path):
     with start_server(tmp_path / "data", "--appendonly", "yes") as server:
         for number in range(100):
             server.call("SET", f"key:{number}", os.urandom(2000).hex())

@@ -28,7 +28,7 @@ def told(samples):
     return {(one.metric.name, *one.labels): one.value for one in samples}
 
 
-def test_a_server_that_answers_gives_its_values_under_the_exporters_names():
+def test_uses_redis_exporter_metric_names():
     found = told(server.samples(replies.parse(INFO), databases=4))
     expected = {
         ("redis_up",): 1,
@@ -54,7 +54,7 @@ def test_a_server_that_answers_gives_its_values_under_the_exporters_names():
     assert ("redis_db_keys", "db4") not in found
 
 
-def test_every_metric_has_a_name_of_its_own():
+def test_metric_names_are_unique():
     names = [one.name for one in (*server.METRICS, *metrics_samples.QUEUE_METRICS)]
     assert len(set(names)) == len(names)
 
@@ -65,7 +65,7 @@ MAILS = QueueFigures(
 )  # fmt: skip
 
 
-def test_a_queue_is_told_of_with_its_jobs_by_state():
+def test_reports_queue_jobs_by_state():
     found = told(metrics_samples.queue_samples([MAILS], 3500, left_out=7, is_searched=True))
     assert found == {
         ("bullmq_job_count", "bull", "mails", "active"): 4,
@@ -82,7 +82,7 @@ def test_a_queue_is_told_of_with_its_jobs_by_state():
     }
 
 
-def test_of_too_many_queues_those_with_most_to_do_are_told_of():
+def test_reports_busiest_queues_when_over_the_limit():
     idle = [
         MAILS._replace(queue=Queue("bull", str(number)), counts={"completed": 99}, failed=0)
         for number in range(MOST_QUEUES)
@@ -99,7 +99,7 @@ TEXT = strategies.text(strategies.characters(codec="utf-8"))
     labels=strategies.tuples(TEXT, TEXT),
     meaning=TEXT,
 )
-def test_what_is_written_is_read_back_by_prometheus_own_reader(value, labels, meaning):
+def test_prometheus_parser_reads_the_output(value, labels, meaning):
     metric = Metric("a_metric", "gauge", meaning, ("one", "other"))
     written = exposition([Sample(metric, value, labels)]).decode()
     (family,) = text_string_to_metric_families(written)
@@ -109,7 +109,7 @@ def test_what_is_written_is_read_back_by_prometheus_own_reader(value, labels, me
     assert math.isclose(sample.value, value, rel_tol=0)
 
 
-def test_samples_of_one_metric_stand_together_below_one_head():
+def test_samples_are_grouped_under_one_header():
     one, other = Metric("one", "counter", "1.", ("l",)), Metric("other", "gauge", "2.")
     assert exposition([one(1, "a"), other(0.5), one(2, "b")]) == (
         b'# HELP one 1.\n# TYPE one counter\none{l="a"} 1\none{l="b"} 2\n'

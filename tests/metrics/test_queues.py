@@ -53,7 +53,7 @@ async def fill(url: str, prefix: str, name: str) -> dict[str, int]:
 
 
 @pytest.mark.parametrize("server", SERVERS)
-def test_the_counts_are_those_of_python_bullmq(server):
+def test_counts_match_python_bullmq(server):
     with running("--ephemeral", "--server", server) as up:
         expected = {
             prefix: asyncio.run(fill(up.url, prefix, name))
@@ -110,7 +110,7 @@ def exported_by_node(url: str, name: str, folder: Path) -> Scraped:
 @pytest.mark.in_turns
 @pytest.mark.tier("node")
 @pytest.mark.parametrize("server", SERVERS)
-def test_names_labels_and_values_are_those_that_node_bullmq_exports(server, tmp_path):
+def test_metrics_match_node_bullmq(server, tmp_path):
     with running("--ephemeral", "--server", server) as up:
         theirs = exported_by_node(up.url, ODD_NAME, tmp_path)
         ours = scrape(up.ready["metrics"])
@@ -137,7 +137,7 @@ SETTINGS = ("HSET", "bull:mails:meta", "opts.maxLenEvents", "10000")
 
 
 @pytest.mark.tier("embedded")
-def test_what_older_releases_keep_in_paused_is_counted(tmp_path):
+def test_counts_legacy_paused_list(tmp_path):
     with start_server(tmp_path / "data") as server, source(server) as reader:
         server.call("HSET", "bull:mails:meta", "paused", 1, "version", "bullmq:5.81.5")
         server.call("RPUSH", "bull:mails:paused", "2", "1")
@@ -149,7 +149,7 @@ def test_what_older_releases_keep_in_paused_is_counted(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_what_is_overdue_and_how_long_the_events_are_is_told(tmp_path):
+def test_reports_overdue_jobs_and_event_stream_length(tmp_path):
     with start_server(tmp_path / "data") as server, source(server) as reader:
         server.call(*SETTINGS)
         just_now = (int(time.time() * 1000) - 1) * 4096
@@ -164,7 +164,7 @@ def test_what_is_overdue_and_how_long_the_events_are_is_told(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_keys_of_other_kinds_under_a_queues_names_break_nothing(tmp_path):
+def test_tolerates_queue_keys_of_the_wrong_type(tmp_path):
     with start_server(tmp_path / "data") as server, source(server) as reader:
         for part in ("meta", "wait", "events", "delayed", "paused"):
             server.call("SET", f"bull:mails:{part}", "x")
@@ -183,7 +183,7 @@ def test_keys_of_other_kinds_under_a_queues_names_break_nothing(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_a_queue_that_comes_or_goes_is_seen_by_the_next_search(tmp_path):
+def test_next_search_sees_added_and_removed_queues(tmp_path):
     with start_server(tmp_path / "data") as server, source(server, search_seconds=0.05) as reader:
         assert scraped(reader).states(**MAILS) == {}
         server.call(*SETTINGS)
@@ -196,7 +196,7 @@ def test_a_queue_that_comes_or_goes_is_seen_by_the_next_search(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_scrapes_do_not_walk_over_the_keys(tmp_path):
+def test_scrapes_do_not_scan_keys(tmp_path):
     with start_server(tmp_path / "data") as server, source(server, search_seconds=600) as reader:
         with Link(Address(LOOPBACK, server.port)) as link:
             link.call_all([("SET", f"key:{number}", "x") for number in range(20_000)])
@@ -231,7 +231,7 @@ def test_queues_are_shown_while_the_first_search_is_under_way(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_the_queue_of_a_running_verify_is_not_told_of():
+def test_omits_the_test_queue_of_verify():
     with running("--ephemeral", "--server", "embedded") as up:
         up.cli("HSET", "sturdis:verify:5f1c:probe:meta", "version", "bullmq:6.7.0")
         up.cli("HSET", "bull:mails:meta", "version", "bullmq:6.7.0")

@@ -7,7 +7,7 @@ from tests.support.in_cluster import LIVE, PLACE, POD_SEEN, changed, put
 pytestmark = pytest.mark.pure
 
 
-def test_the_guard_is_there_where_the_start_script_of_the_spec_runs():
+def test_detects_the_guard_by_the_start_script():
     config = LIVE[PLACE.config]
     other = changed(config, put("data", "start.sh", value="exec redis-server\n"))
     bare = changed(POD_SEEN, put("spec", "containers", 0, "command", value=["redis-server"]))

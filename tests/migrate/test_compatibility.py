@@ -64,7 +64,7 @@ def test_a_hash_whose_last_expiry_has_passed_is_still_copied(tmp_path):
 
 
 @pytest.mark.tier(REDIS_88.tier)
-def test_all_that_cannot_arrive_is_named_at_once(tmp_path):
+def test_lists_all_incompatible_data_at_once(tmp_path):
     with (
         start_server(tmp_path / "old", server=REDIS_88.server) as old,
         start_server(tmp_path / "new", "--databases", "2", "--rename-command", "CONFIG", "") as new,

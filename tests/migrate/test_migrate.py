@@ -55,7 +55,7 @@ def pair(source: str, target: str, language: str):
         pair("valkey-9.1", "valkey-8.1", "python"),
     ],
 )
-def test_no_job_is_lost_or_done_twice_on_the_way_there_and_back(source, target, language, tmp_path):
+def test_migration_and_rollback_lose_and_duplicate_no_job(source, target, language, tmp_path):
     log = tmp_path / "log"
     with (
         two_servers(tmp_path, source, target) as (old, new),
@@ -110,7 +110,7 @@ def test_clients_with_a_fixed_address_are_waited_for(source, target, language, t
 
 
 @pytest.mark.parametrize("slow", ["source", "target"])
-def test_a_server_that_stands_still_before_the_data_is_sent_is_waited_for(slow, tmp_path):
+def test_waits_for_server_frozen_before_the_sync(slow, tmp_path):
     """As a large source does that forks, or a target whose first DNS query is lost."""
     debug = ("--enable-debug-command", "yes")
     with (
@@ -128,7 +128,7 @@ def test_a_server_that_stands_still_before_the_data_is_sent_is_waited_for(slow, 
         assert new.call("LLEN", "bull:mails:wait") == 1
 
 
-def test_a_source_that_stands_still_while_its_clients_leave_is_waited_for(tmp_path):
+def test_waits_for_source_frozen_while_clients_leave(tmp_path):
     with (
         start_server(tmp_path / "source", "--enable-debug-command", "yes", *AT_ONCE) as old,
         start_server(tmp_path / "target") as new,
@@ -176,7 +176,7 @@ def test_a_managed_server_is_copied_on_request(tmp_path):
 
 
 @pytest.mark.tier("redis-server")
-def test_the_way_back_from_an_older_release_keeps_the_old_copy_until_it_is_there(tmp_path):
+def test_rollback_from_an_older_release_keeps_old_data_until_done(tmp_path):
     older = ROWS["redis-7.0"].server
     with two_servers(tmp_path, target=older) as (old, new), ThreadPoolExecutor() as background:
         add_job(old)
@@ -198,7 +198,7 @@ def test_the_way_back_from_an_older_release_keeps_the_old_copy_until_it_is_there
         assert add_job(new).startswith("READONLY")
 
 
-def test_what_expires_while_it_is_copied_never_lasts(tmp_path):
+def test_key_expiring_during_the_copy_never_becomes_permanent(tmp_path):
     with two_servers(tmp_path) as (old, new):
         with (
             Link(Address(LOOPBACK, old.port)) as source,
@@ -222,7 +222,7 @@ def test_what_expires_while_it_is_copied_never_lasts(tmp_path):
         assert contents.lasting_keys(new.info("keyspace")) == {"db0": 1}
 
 
-def test_a_lock_that_ends_while_keys_are_copied_is_no_client(tmp_path):
+def test_lock_expiring_during_the_copy_is_not_a_client_write(tmp_path):
     with two_servers(tmp_path) as (old, new):
         with Link(Address(LOOPBACK, old.port)) as source:
             source.call_all([("SET", f"lock:{at}", 1, "EX", 1_000) for at in range(5_000)])
@@ -333,7 +333,7 @@ def test_a_closed_server_stays_closed_when_it_is_restarted(tmp_path):
             assert migrate(old, new).returncode == 0
 
 
-def test_jobs_that_a_forgetful_server_accepts_are_reported(tmp_path):
+def test_reports_jobs_accepted_by_a_server_that_forgot_the_migration(tmp_path):
     with start_server(tmp_path / "target", *DURABLE) as new:
         with start_server(tmp_path / "source", *AT_ONCE, *DURABLE) as old:
             add_job(old)

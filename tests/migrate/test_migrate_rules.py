@@ -51,7 +51,7 @@ def test_a_move_closes_the_source_before_the_target_accepts_writes():
     assert [step.act for step in world.steps] == [Act.RELEASE]
 
 
-def test_a_move_is_taken_back_with_all_that_was_written_since():
+def test_rollback_keeps_later_writes():
     world = World()
     assert world.run(Goal.MOVE)
     written = len(world.acknowledged)
@@ -68,7 +68,7 @@ def moving(goal: Goal, *, loads: bool = True) -> World:
     return world
 
 
-def test_keys_are_copied_from_a_closed_source_to_a_target_that_cannot_replicate_it():
+def test_copies_keys_when_the_target_cannot_replicate():
     world = World(loads=False)
     assert world.run(Goal.MOVE)
     require_reached(world, Goal.MOVE)
@@ -81,7 +81,7 @@ def test_keys_are_copied_from_a_closed_source_to_a_target_that_cannot_replicate_
 
 @pytest.mark.parametrize("then", GOALS)
 @pytest.mark.parametrize("restarted", RESTARTS)
-def test_an_interrupted_copy_is_completed_or_taken_back(then, restarted):
+def test_interrupted_copy_is_completed_or_rolled_back(then, restarted):
     for first, second in itertools.product(range(COPYING), (0, 5, 11)):
         world = moving(Goal.MOVE, loads=False)
         world.run(Goal.MOVE, first)
@@ -99,7 +99,7 @@ def test_an_interrupted_copy_is_completed_or_taken_back(then, restarted):
 
 @pytest.mark.parametrize("goal", GOALS)
 @pytest.mark.parametrize("then", GOALS)
-def test_an_interrupted_run_is_completed_or_taken_back(goal, then):
+def test_interrupted_run_is_completed_or_rolled_back(goal, then):
     for first, second in itertools.product(range(REQUESTS), repeat=2):
         world = moving(goal)
         world.run(goal, first)
@@ -117,7 +117,7 @@ def test_an_interrupted_run_is_completed_or_taken_back(goal, then):
 @pytest.mark.parametrize("goal", GOALS)
 @pytest.mark.parametrize("then", GOALS)
 @pytest.mark.parametrize("restarted", RESTARTS)
-def test_no_job_is_lost_or_forgotten_when_servers_restart_as_well(goal, then, restarted):
+def test_server_restarts_lose_no_job(goal, then, restarted):
     for requests in range(REQUESTS):
         world = moving(goal)
         world.run(goal, requests)
@@ -140,7 +140,7 @@ def test_a_target_with_data_is_left_alone():
     assert (world.target.writes, world.source.note) == ([7], None)
 
 
-def test_the_way_back_is_open_until_the_move_is_confirmed():
+def test_rollback_is_possible_until_confirmed():
     world = World()
     with pytest.raises(MigrateError, match="no finished move"):
         world.run(Goal.CONFIRM)
@@ -152,13 +152,13 @@ def test_the_way_back_is_open_until_the_move_is_confirmed():
     assert world.target.writes == world.acknowledged
 
 
-def test_an_old_server_without_any_data_is_still_the_one_that_clients_use():
+def test_empty_source_still_counts_as_the_active_server():
     left = Standing(Role.CLOSED, replace(NOTE, turn=1, writer=Side.TARGET))
     assert Pair(Standing(Role.PRIMARY, is_empty=True), left).writer is Side.SOURCE
 
 
 @pytest.mark.parametrize("loads", [True, False])
-def test_an_old_server_that_was_emptied_can_be_returned_to(loads):
+def test_rolls_back_to_an_emptied_source(loads):
     world = World(loads=loads)
     assert world.run(Goal.MOVE)
     world.restart(Side.SOURCE)
@@ -169,7 +169,7 @@ def test_an_old_server_that_was_emptied_can_be_returned_to(loads):
     require_reached(world, Goal.ABORT)
 
 
-def test_an_old_copy_is_kept_until_the_way_back_has_loaded_what_is_new():
+def test_old_data_is_kept_until_rollback_has_loaded():
     world = World()
     assert world.run(Goal.MOVE)
     world.source.can_resume = False  # more was written since than the target keeps
@@ -182,7 +182,7 @@ def test_an_old_copy_is_kept_until_the_way_back_has_loaded_what_is_new():
 
 
 @pytest.mark.parametrize("goal", GOALS)
-def test_the_only_copy_is_never_called_needless(goal):
+def test_only_copy_is_never_called_redundant(goal):
     """The old server was emptied as advised, and then got a job or kept a function."""
     moved = replace(NOTE, turn=1, writer=Side.TARGET)
     full = Standing(Role.PRIMARY, moved)
@@ -192,14 +192,14 @@ def test_the_only_copy_is_never_called_needless(goal):
 
 @pytest.mark.parametrize("goal", [Goal.MOVE, Goal.ABORT])
 @pytest.mark.parametrize("side", Side)
-def test_a_replica_that_no_move_made_stays_one(goal, side):
+def test_unrelated_replica_is_not_promoted(goal, side):
     world = World()
     world.of(side).role = Role.FOLLOWER
     with pytest.raises(MigrateError, match="already replicates"):
         next_step(goal, world.look())
 
 
-def test_a_part_of_a_copy_is_not_completed_from_a_server_that_was_written_to_since():
+def test_partial_copy_is_not_resumed_after_new_writes():
     copying = replace(NOTE, copying=True)
     left = Standing(Role.CLOSED, NOTE, is_open=True)
     assert next_step(Goal.MOVE, Pair(left, Standing(Role.PRIMARY, copying, is_empty=True))) == Step(

@@ -34,18 +34,18 @@ def observed(place: tuple[str, int] = THERE, **fields: str) -> Observed:
         ),
     ],
 )
-def test_what_would_fail_is_refused(survey, why):
+def test_rejects_migration_that_would_fail(survey, why):
     with pytest.raises(MigrateError) as refused:
         preflight.refuse_unsuited(survey)
     assert why in refused.value.why
 
 
-def test_what_a_move_needs_is_enough():
+def test_accepts_minimum_requirements():
     preflight.refuse_unsuited(Survey(observed(), observed()))
     preflight.refuse_unsuited(Survey(observed(HERE), observed(), asked_to_copy=True))
 
 
-def test_who_watches_is_no_client():
+def test_monitoring_connections_are_not_clients():
     lines = (
         "id=1 addr=10.0.0.1:1 name=sturdis-migrate flags=N cmd=client|list",
         "id=2 addr=10.0.0.2:1 name= flags=N cmd=info",
@@ -60,7 +60,7 @@ def test_who_watches_is_no_client():
     assert [client.address for client in found] == ["10.0.0.4:1", "10.0.0.5:1", "10.0.0.6:1"]
 
 
-def test_a_provider_without_an_append_only_file_is_warned_of_and_not_refused():
+def test_provider_without_aof_only_warns():
     def moving_to(key):
         source = observed(aof_enabled="1")
         return Survey(source, observed(), asked_to_copy=True, provider=providers.BY_KEY[key])
@@ -89,7 +89,7 @@ def keeping(file: str, save: str, fsync: str) -> tuple[Observed, dict[str, str]]
         (keeping("1", "3600 1", "everysec"), keeping("1", "", "always"), ""),
     ],
 )
-def test_a_target_that_keeps_less_is_refused(before, after, why):
+def test_rejects_less_durable_target(before, after, why):
     (source, here), (target, there) = before, after
     survey = Survey(source, target, saving=(here, there))
     if not why:
@@ -100,7 +100,7 @@ def test_a_target_that_keeps_less_is_refused(before, after, why):
     assert why in refused.value.why
 
 
-def test_what_valkey_sends_of_fields_that_expire_only_a_valkey_9_loads():
+def test_valkey_field_expiry_requires_valkey_9():
     fields = {"valkey_version": "9.1.2", "db0": "keys=1,keys_with_volatile_items=1"}
     for version, copies in {"redis": "8.0.0", "valkey": "9.0.0"}.items():
         target = observed(THERE, **{f"{version}_version": copies})
@@ -108,7 +108,7 @@ def test_what_valkey_sends_of_fields_that_expire_only_a_valkey_9_loads():
         assert not Survey(observed(THERE, **fields | {"db0": "keys=1"}), target).copies
 
 
-def test_a_server_with_nothing_but_a_note_is_empty():
+def test_server_with_only_a_marker_is_empty():
     found = observed(db0="keys=1,expires=0", db0_distrib_strings_sizes="256=1")
     assert replace(found, note=Note("one", "redis://old", "redis://new", begun=0)).is_empty
     assert not found.is_empty
@@ -128,7 +128,7 @@ REDIS_8 = {"ReJSON": 80200, "bf": 80200, "search": 80201, "timeseries": 80200, "
         ({"modules": {"lua": 1}}, {}, False),
     ],
 )
-def test_keys_are_copied_if_module_data_would_end_the_target(source, target, copies):
+def test_copies_keys_if_module_data_would_crash_the_target(source, target, copies):
     survey = Survey(replace(observed(), **source), replace(observed(), **target))
     assert survey.copies == copies
 

@@ -62,7 +62,7 @@ def require_refused(source: Server, target: Server, code: str, words: str) -> No
     assert {server.info("replication")["role"] for server in (source, target)} == {"master"}
 
 
-def test_a_target_with_data(source, target):
+def test_rejects_target_with_data(source, target):
     target.call("SELECT", 3)
     with Link(Address(LOOPBACK, target.port, db=3)) as link:
         link.call("SET", "theirs", 1)
@@ -72,7 +72,7 @@ def test_a_target_with_data(source, target):
 @pytest.mark.parametrize(
     ("side", "options"), [(0, ()), (1, ()), (0, ("--abort",)), (1, ("--confirm",))]
 )
-def test_the_marker_of_a_newer_sturdis(side, options, source, target):
+def test_rejects_marker_of_a_newer_sturdis(side, options, source, target):
     marked, marker = (source, target)[side], '{"format": 2, "legs": []}'
     marked.call("SET", NOTE_KEY, marker)
     try:
@@ -84,7 +84,7 @@ def test_the_marker_of_a_newer_sturdis(side, options, source, target):
         marked.call("DEL", NOTE_KEY)
 
 
-def test_the_marker_has_a_format_version_and_is_read_without_one(target):
+def test_marker_is_versioned_and_readable_without_a_version(target):
     note = Note("id", "redis://old", "redis://new", begun=1)
     with MovingServer(Address(LOOPBACK, target.port)) as server:
         server.write_note(note)
@@ -95,7 +95,7 @@ def test_the_marker_has_a_format_version_and_is_read_without_one(target):
         assert server.look().note == note
 
 
-def test_the_same_server_under_another_name(source):
+def test_rejects_same_server_under_another_name(source):
     ended = migrate(source, source)
     assert "error[migrate.not_suited]" in ended.stderr
     assert "are the same server" in ended.stderr
@@ -109,7 +109,7 @@ def test_the_same_server_under_another_name(source):
         ("replica-serve-stale-data", "no", "would answer no reads once it is closed"),
     ],
 )
-def test_a_target_that_is_worse_or_too_small(setting, value, words, source, target):
+def test_rejects_worse_or_too_small_target(setting, value, words, source, target):
     before = target.call("CONFIG", "GET", setting)
     target.call("CONFIG", "SET", setting, value)
     try:
@@ -118,7 +118,7 @@ def test_a_target_that_is_worse_or_too_small(setting, value, words, source, targ
         target.call("CONFIG", "SET", setting, before[1])
 
 
-def test_a_target_on_which_a_job_is_added_but_not_processed(source, target):
+def test_rejects_target_that_cannot_process_a_job(source, target):
     target.call("ACL", "SETUSER", "default", "-rpoplpush")
     try:
         require_refused(source, target, "migrate.not_suited", "a BullMQ job does not run")
@@ -132,7 +132,7 @@ def test_a_dry_run_runs_no_job(source, target):
     assert target.info("persistence")["rdb_changes_since_last_save"] == changes
 
 
-def test_the_keys_of_a_killed_trial_job_are_not_taken_for_data(tmp_path):
+def test_ignores_leftover_keys_of_a_trial_job(tmp_path):
     left = (*bullmq_job.left_by(trial_job.TAGGED), *bullmq_job.left_by(trial_job.UNTAGGED))
     assert left == trial_job.KEYS
     with two_servers(tmp_path) as (old, new):
@@ -141,7 +141,7 @@ def test_the_keys_of_a_killed_trial_job_are_not_taken_for_data(tmp_path):
         assert new.call("KEYS", "*") == (NOTE_KEY.encode(),)
 
 
-def test_a_target_without_an_append_only_file(source, target):
+def test_rejects_target_without_aof(source, target):
     source.call("CONFIG", "SET", "appendonly", "yes")
     try:
         require_refused(source, target, "migrate.not_suited", "a crash would lose jobs")
@@ -150,7 +150,7 @@ def test_a_target_without_an_append_only_file(source, target):
 
 
 @pytest.mark.parametrize("options", [(), ("--abort",)])
-def test_a_replica_that_no_move_made(options, source, target):
+def test_rejects_unrelated_replica(options, source, target):
     target.call("REPLICAOF", LOOPBACK, source.port)
     is_up = ("master_link_status", "up")
     wait_until(lambda: is_up in target.info("replication").items(), "it replicates")
@@ -158,13 +158,13 @@ def test_a_replica_that_no_move_made(options, source, target):
     assert is_up in target.info("replication").items()
 
 
-def test_a_second_move_at_once(source, target):
+def test_rejects_concurrent_migration(source, target):
     with Link(Address(LOOPBACK, target.port)) as first:
         first.call("CLIENT", "SETNAME", CLIENT_NAME)
         require_refused(source, target, "migrate.running", "another run is moving data")
 
 
-def test_a_source_that_a_sentinel_watches(source, target, tmp_path):
+def test_rejects_source_monitored_by_a_sentinel(source, target, tmp_path):
     conf, program = tmp_path / "sentinel.conf", binaries.find_embedded()
     assert program is not None
     port = ports.free_port()
@@ -181,7 +181,7 @@ def test_a_source_that_a_sentinel_watches(source, target, tmp_path):
             process.kill()
 
 
-def test_a_source_that_cannot_keep_what_is_written_meanwhile(tmp_path):
+def test_rejects_source_that_cannot_buffer_writes(tmp_path):
     little = ("--client-output-buffer-limit", "replica 1 1 1", "--repl-backlog-size", "16384")
     slowly = ("--repl-diskless-sync", "no", "--rdb-key-save-delay", "2000")
     with (
@@ -198,7 +198,7 @@ def test_a_source_that_cannot_keep_what_is_written_meanwhile(tmp_path):
         assert old.call("SET", "later", 1) == b"OK"
 
 
-def test_a_user_that_may_not_close_the_source(source, target):
+def test_rejects_user_who_cannot_close_the_source(source, target):
     source.call("ACL", "SETUSER", "weak", "on", "nopass", "~*", "&*", "+@all", "-replicaof")
     ended = migrate(source, target, user="weak")
     assert "error[target.not_allowed]" in ended.stderr
@@ -206,7 +206,7 @@ def test_a_user_that_may_not_close_the_source(source, target):
     assert (source.call("EXISTS", NOTE_KEY), target.call("DBSIZE")) == (0, 0)
 
 
-def test_a_user_that_may_not_read_all_keys_while_they_are_copied(tmp_path):
+def test_rejects_user_who_cannot_read_all_keys(tmp_path):
     with two_servers(tmp_path) as (old, new):
         old.call("ACL", "SETUSER", "weak", "on", "nopass", "~*", "&*", "+@all", "-sscan")
         old.call("SADD", "set", "a")
@@ -217,7 +217,7 @@ def test_a_user_that_may_not_read_all_keys_while_they_are_copied(tmp_path):
         assert migrate(old, new, "--abort").returncode == 0
 
 
-def test_clients_that_write_to_the_target_before_all_is_copied(tmp_path):
+def test_detects_writes_to_the_target_during_the_copy(tmp_path):
     with two_servers(tmp_path) as (old, new):
         old.call("MSET", *(word for key in range(5_000) for word in (f"key:{key}", key)))
         told = []
@@ -238,7 +238,7 @@ def test_clients_that_write_to_the_target_before_all_is_copied(tmp_path):
             assert "error[migrate.clients]" in migrate(old, new, "--copy", "--wait", "0").stderr
 
 
-def test_ctrl_c_while_keys_are_copied_lets_the_source_accept_writes(tmp_path):
+def test_ctrl_c_during_the_copy_reopens_the_source(tmp_path):
     with two_servers(tmp_path) as (old, new):
         old.call("MSET", *(word for key in range(40_000) for word in (f"key:{key}", key)))
         sending = threading.Thread(target=os.kill, args=(os.getpid(), signal.SIGINT))
@@ -254,7 +254,7 @@ def test_ctrl_c_while_keys_are_copied_lets_the_source_accept_writes(tmp_path):
         assert old.call("SET", "later", 1) == b"OK"
 
 
-def test_a_target_that_dies_while_writes_wait(tmp_path):
+def test_handles_target_crash_while_writes_are_paused(tmp_path):
     with two_servers(tmp_path) as (old, new), Service(old) as service:
         old.call("SET", "kept", 1)
         service.at_hold = new.kill
@@ -264,7 +264,7 @@ def test_a_target_that_dies_while_writes_wait(tmp_path):
         assert service.target == old.port
 
 
-def test_a_target_that_dies_when_the_source_is_closed(tmp_path):
+def test_handles_target_crash_after_the_source_is_closed(tmp_path):
     class Dying(Handover):
         def do(self, step: Step) -> None:
             super().do(step)
@@ -282,7 +282,7 @@ def test_a_target_that_dies_when_the_source_is_closed(tmp_path):
         assert service.target == old.port
 
 
-def test_a_move_to_another_server_while_one_is_under_way(source, target, tmp_path):
+def test_rejects_another_target_during_a_migration(source, target, tmp_path):
     with contextlib.ExitStack() as third, Service(source) as service:
         service.at_hold = _give_up
         with pytest.raises(MigrateError):

@@ -83,7 +83,7 @@ def test_no_job_is_lost_under_load_nor_by_a_failover_afterwards(servers, tmp_pat
     assert confirmed.returncode == 0, confirmed.stderr
 
 
-def test_a_killed_run_is_taken_back_and_a_copy_goes_there_and_back(servers):
+def test_killed_run_rolls_back_and_copy_works_both_ways(servers):
     old, group = servers
     command = ("migrate", "--from", url(old), "--to", str(group.master), "--yes")
     with Link(Address(LOOPBACK, old.port)) as client:

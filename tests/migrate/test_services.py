@@ -43,7 +43,7 @@ def merged(service: dict[str, Any], change: dict[str, Any] | None) -> dict[str, 
 
 
 @given(made(), LABELS, st.sampled_from(("redis", CLOSED)))
-def test_a_service_is_led_on_and_back(service, labels, target):
+def test_service_is_redirected_and_restored(service, labels, target):
     before = services.former(service, None)
     pod = {"metadata": {"labels": {services.POD_NAME: "queue-0"}}, "spec": {"containers": []}}
     keeper = services.keeper(REF, before, pod, 6379)
@@ -60,7 +60,7 @@ def test_a_service_is_led_on_and_back(service, labels, target):
     ("host", "namespace"),
     [("queue", "here"), ("queue.shop", "shop"), ("queue.shop.svc.cluster.local", "shop")],
 )
-def test_a_host_names_a_service(host, namespace):
+def test_parses_service_from_host_name(host, namespace):
     assert services.ref_of_host(host, "here") == Ref(SERVICE, "queue", namespace)
 
 
@@ -77,14 +77,14 @@ def test_another_host_is_refused():
         ({"selector": {"app": "queue"}, "clusterIP": "None"}, "shop", "it is headless"),
     ],
 )
-def test_a_service_that_cannot_lead_clients_is_refused(service, new, why):
+def test_rejects_service_that_cannot_be_redirected(service, new, why):
     found = {"metadata": {"name": "queue"}, "spec": service}
     with pytest.raises(ClusterError) as refused:
         services.refuse_unmovable(found, REF, Ref(POD, "redis-0", new))
     assert why in refused.value.why
 
 
-def test_the_annotation_has_a_format_version_and_a_newer_one_is_refused():
+def test_annotation_is_versioned_and_newer_is_rejected():
     before = services.Former({"app": "queue"}, [{"port": 6379}])
     keeper = services.keeper(REF, before, {"metadata": {}}, 6379)
     annotations = keeper["metadata"]["annotations"]

@@ -74,7 +74,7 @@ def test_the_server_stops_cleanly_when_npm_is_killed(project, command, kill):
     assert said.endswith("bye bye...\n"), said
 
 
-def test_a_script_may_leave_it_in_the_background(project):
+def test_script_can_leave_the_server_in_the_background(project):
     command = npm_test(f"{UP} > ~/log 2>&1 & {READY}")
     assert run(project, f"{command}; {SERVES}").endswith("PONG\n")
 
@@ -105,5 +105,5 @@ def test_a_closed_terminal_stops_the_server_cleanly(project):
         pytest.param(f"(npx {UP} >> ~/log 2>&1 &)", id="orphan"),
     ],
 )
-def test_what_was_put_into_the_background_outlives_the_terminal(project, typed):
+def test_background_server_outlives_the_terminal(project, typed):
     assert at_a_terminal(project, typed, SERVES).endswith("PONG\n")

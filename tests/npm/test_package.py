@@ -125,7 +125,7 @@ def test_statuses_and_pipes_pass_through(project):
     assert project.run(script).stdout.split() == ["in", "42", "2", "0"]
 
 
-def test_where_needs_nothing_more(project):
+def test_where_filter_needs_no_extra_install(project):
     where = 'data.to.startsWith("b")'
     inside = f"node examples/bullmq/mails.mjs add && {STURDIS} queues find --where '{where}'"
     done = project.run(f'{STURDIS} up --ephemeral -- sh -c "$INSIDE"', "--setenv", "INSIDE", inside)
@@ -133,7 +133,7 @@ def test_where_needs_nothing_more(project):
 
 
 @pytest.mark.tier("redis-server")
-def test_tls_trusts_the_authorities_of_the_system_and_no_others(project, tmp_path):
+def test_tls_trusts_only_system_cas(project, tmp_path):
     authority = Authority(tmp_path / "authority")
     files = authority.certificate("server", "127.0.0.1")
     with start_tls_server(tmp_path, authority, files) as server:
@@ -146,14 +146,14 @@ def test_tls_trusts_the_authorities_of_the_system_and_no_others(project, tmp_pat
 @pytest.mark.parametrize(
     ("processor", "said"), [("s390x", "no build for linux s390x"), ("arm64", "is missing")]
 )
-def test_another_platform_is_told_what_works(project, processor, said):
+def test_unsupported_platform_gets_alternatives(project, processor, said):
     other = f"Object.defineProperty(process, 'arch', {{value: '{processor}'}})"
     done = launched(project, other)
     assert done.returncode == 2
     assert said in done.stdout
 
 
-def test_alpine_is_told_what_works(project):
+def test_alpine_gets_alternatives(project):
     """A stand-in for musl: Node reports no glibc, and the kernel finds no loader for Python."""
     python = "/project/node_modules/sturdis-linux-x64/python/bin"
     script = "process.report.getReport = () => ({header: {}}); require('sturdis/sturdis.js')"

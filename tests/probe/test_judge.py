@@ -16,17 +16,17 @@ def waiting(next_job: str = "7", release: str = "") -> Sample:
     return Sample(QueueSnapshot(MAILS, counts, next_jobs=(next_job,), release=release))
 
 
-def test_a_queue_whose_next_job_changes_is_well():
+def test_moving_queue_is_healthy():
     assert judge.reason(waiting(), waiting()) == ""
     assert judge.reason(waiting(), waiting("8")) == "jobs are taken, 2 waiting"
 
 
-def test_prioritized_and_overdue_jobs_wait_too():
+def test_prioritized_and_overdue_jobs_count_as_waiting():
     for queue in (QueueSnapshot(MAILS, {"prioritized": 1}), QueueSnapshot(MAILS, due=1)):
         assert judge.reason(Sample(queue), Sample(queue)) == ""
 
 
-def test_workers_are_not_to_be_restarted_while_the_server_refuses_writes():
+def test_no_worker_restart_while_the_server_refuses_writes():
     verdict = judge.conclude("bull:mails", waiting(), {"OOM": 9}, 30)
     assert verdict.state is State.UNKNOWN
     assert "refuses writes (OOM)" in verdict.why

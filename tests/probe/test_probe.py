@@ -30,7 +30,7 @@ class Stop(threading.Event):
         return super().wait(timeout)
 
 
-def test_probes_without_a_reply_follow_each_other_as_closely_as_others(tmp_path):
+def test_unanswered_probes_keep_the_same_interval(tmp_path):
     conf = tmp_path / "redis.conf"
     conf.touch()
     events: SimpleQueue[Event] = SimpleQueue()

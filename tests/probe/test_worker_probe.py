@@ -50,7 +50,7 @@ def judged(server: Server, name: str, seconds: float = 1) -> tuple[State, str]:
     return verdict.state, verdict.why
 
 
-def test_jobs_that_nobody_takes_fail_the_probe_which_writes_nothing(server):
+def test_stuck_jobs_fail_the_read_only_probe(server):
     asyncio.run(add(server, "left"))
     before = server.info("persistence")["rdb_changes_since_last_save"]
     target = f"redis://{LOOPBACK}:{server.port}"
@@ -63,7 +63,7 @@ def test_jobs_that_nobody_takes_fail_the_probe_which_writes_nothing(server):
     assert server.info("persistence")["rdb_changes_since_last_save"] == before
 
 
-def test_a_paused_and_a_limited_queue_are_well(server):
+def test_paused_and_rate_limited_queues_are_healthy(server):
     asyncio.run(add(server, "paused", paused=True))
     asyncio.run(add(server, "limited"))
     server.call("SET", "bull:limited:limiter", 1, "PX", 600_000)  # as a worker at its limit does
@@ -71,7 +71,7 @@ def test_a_paused_and_a_limited_queue_are_well(server):
     assert judged(server, "limited") == (State.TAKEN, "its rate limit holds 1 job back")
 
 
-def test_workers_are_well_while_one_works_on_a_long_job(server):
+def test_worker_on_a_long_job_is_healthy(server):
     async def work() -> list[tuple[State, str]]:
         taken, done = asyncio.Event(), asyncio.Event()
 
@@ -104,7 +104,7 @@ def keys_of_locks(server: Server) -> tuple[bytes, ...]:
     return tuple(key for key in keys if isinstance(key, bytes))
 
 
-def test_a_server_that_is_away_fails_only_a_strict_probe():
+def test_unreachable_server_fails_only_a_strict_probe():
     target = ("--target", f"redis://{LOOPBACK}:{ports.free_port()}")
     probed = sturdis("probe", *target, "mails")
     assert probed.returncode == 0
@@ -113,7 +113,7 @@ def test_a_server_that_is_away_fails_only_a_strict_probe():
 
 
 @pytest.mark.parametrize("language", [pytest.param("js", marks=pytest.mark.tier("node")), "python"])
-def test_the_lines_for_pods_without_sturdis_judge_alike(language, tmp_path):
+def test_snippet_without_sturdis_gives_the_same_verdict(language, tmp_path):
     text = (ROOT / "docs/workers.md").read_text()
     file, program = LANGUAGES[language]
     (lines,) = re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL)

@@ -34,7 +34,7 @@ def test_the_example_of_71b5e86_runs_unchanged(tmp_path):
     assert "DeprecationWarning: sturdis.wiring.drill is deprecated" in done.stderr
 
 
-def test_a_user_of_the_library_of_71b5e86_gets_what_it_got_then():
+def test_library_calls_of_71b5e86_return_the_same_results():
     program = Path(__file__).with_name("library_user.py")
     done = subprocess.run([sys.executable, program], capture_output=True, text=True, check=False)
     assert done.stdout.splitlines() == [
@@ -43,7 +43,7 @@ def test_a_user_of_the_library_of_71b5e86_gets_what_it_got_then():
     ], done.stderr  # fmt: skip
 
 
-def test_each_moved_name_is_todays_object_and_warns_its_user():
+def test_moved_names_resolve_and_warn():
     for module, names in former.moved().items():
         imported = importlib.import_module(module)  # without a warning: those are errors here
         for name in names.keys() - {former.ALL}:
@@ -56,7 +56,7 @@ def test_each_moved_name_is_todays_object_and_warns_its_user():
             ]
 
 
-def test_a_former_module_gives_all_its_names_to_an_import_of_everything():
+def test_former_modules_support_star_import():
     program = "from sturdis.core.errors import *; print(SturdisError.__module__)"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True)
     assert done.stdout == b"sturdis.errors\n"
@@ -67,7 +67,7 @@ def test_the_warning_names_the_new_place():
         old("core.errors:SturdisError")
 
 
-def test_what_never_existed_is_not_found():
+def test_unknown_names_are_not_found():
     with pytest.raises(ModuleNotFoundError):
         importlib.import_module("sturdis.core.wings")
     with pytest.raises(AttributeError, match="has no attribute 'fly'"):
@@ -131,7 +131,7 @@ def test_drills_are_listed_run_and_reported_with_the_former_request():
 
 
 @quiet
-def test_a_drill_is_never_aimed_at_another_deployment_than_the_requested_one():
+def test_drill_targets_only_the_requested_deployment():
     cluster = old("core.cluster_aim:ClusterRequest")("some-context")
     request = old("core.drill.asking:DrillRequest")(cluster=cluster, spec=Spec(name="other"))
     with pytest.raises(UsageError, match="the file of its spec"):

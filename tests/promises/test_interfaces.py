@@ -51,7 +51,7 @@ def test_every_json_field_is_still_there(release, present_fields):
     hold(release, tour.lost(releases.read(release, "json"), present_fields))
 
 
-def test_json_has_the_common_spelling_of_a_server_and_a_queue_beside_any_other(present_fields):
+def test_json_has_standard_keys_for_server_and_queue(present_fields):
     paths = {field.rpartition(" ")[0] for field in present_fields}
     servers = (re.fullmatch(r"(.* (?:\.\[\])?)\.(?:url|address|ended)", path) for path in paths)
     queues = (re.fullmatch(r"(.*)\.queue", path) for path in paths)
@@ -71,7 +71,7 @@ def test_every_python_name_can_be_used_as_before(release):
     hold(release, python_api.lost(releases.read(release, "python")))
 
 
-def test_a_new_record_has_only_what_the_manual_offers():
+def test_new_record_has_only_documented_names():
     recorded = [*python_api.entries(ROOT / "docs")]
     names = {entry.partition("(")[0] for entry in recorded}
     assert names >= {

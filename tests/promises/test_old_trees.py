@@ -71,7 +71,7 @@ def test_apply_warns_of_an_old_policy_only():
     assert "metrics" in metrics
 
 
-def test_a_policy_that_is_removed_shuts_nobody_out():
+def test_removed_policy_blocks_no_client():
     assert list(narrowing_warnings(Spec(), old_policy())) == []
 
 
@@ -102,7 +102,7 @@ def test_a_newer_tree_is_refused_and_left_alone(build, options):
     assert contents() == before
 
 
-def test_a_tree_without_a_version_is_up_to_date_and_gets_it_with_its_next_change(build):
+def test_unversioned_tree_is_current_and_gets_a_version_on_change(build):
     build.run(*RENDER)
     sums = build.folder / "tree" / ROOT / tree.SUMS
     sums.write_text(sums.read_text().removeprefix(tree.FORMAT_LINE))

@@ -121,7 +121,7 @@ def test_a_repair_of_a_queue_is_undone(stored):
 
 
 @having("undo-retry.jsonl")
-def test_the_jobs_that_a_retry_and_a_promotion_saved_are_restored_as_they_were(stored):
+def test_restores_undo_files_of_retry_and_promote(stored):
     with stored.up("--ephemeral", *EMBEDDED) as variables:
         for task in ("retry", "promote"):
             stored.run(
@@ -185,7 +185,7 @@ def test_the_marker_of_a_migration_is_respected(stored):
 
 
 @having("spec.yaml")
-def test_a_spec_means_what_it_did(stored):
+def test_old_spec_keeps_its_meaning(stored):
     expected = stored.expected("spec")
     stored.hold(missing(expected, stored.json("spec", "show", "--spec", "shown.yaml"), "shown"))
     del expected["monitoring"]["exporter"]["image"]  # a default that follows security fixes
@@ -201,10 +201,10 @@ def render_over(stored, *options):
 
 
 @having("tree")
-def test_a_rendered_tree_is_rendered_over(stored):
+def test_old_tree_can_be_rendered_again(stored):
     render_over(stored, "-o", "tree")
 
 
 @having("chart")
-def test_a_helm_chart_is_rendered_over(stored):
+def test_old_helm_chart_can_be_rendered_again(stored):
     render_over(stored, "-o", "chart", "--helm")

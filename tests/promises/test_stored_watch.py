@@ -22,7 +22,7 @@ def readdress(stored, url, webhook_url):
 
 
 @having("watch")
-def test_watch_delivers_what_was_left_and_repeats_no_finding(stored):
+def test_watch_sends_pending_messages_without_repeats(stored):
     with stored.up("--ephemeral", *EMBEDDED) as variables, hook() as webhook:
         url = variables["REDIS_URL"]
         with redis.Redis.from_url(url) as client:

@@ -54,7 +54,7 @@ def server(tmp_path_factory):
         yield server
 
 
-def test_at_a_sentinel_it_follows_a_failover(tmp_path):
+def test_follows_sentinel_failover(tmp_path):
     with watched(tmp_path) as group:
         group.master.call("HSET", "bull:mails:meta", "version", "bullmq:6.7.0")
         with page_of(group.url) as url:
@@ -64,7 +64,7 @@ def test_at_a_sentinel_it_follows_a_failover(tmp_path):
             wait_until(lambda: '"waiting":7' in asked(f"{url}api/queues")[1], "the new master")
 
 
-def test_in_a_cluster_it_shows_the_queues_of_all_masters_or_refuses(tmp_path):
+def test_shows_queues_of_all_cluster_masters_or_refuses(tmp_path):
     with clustered(tmp_path, binaries.find_embedded()) as servers:
         at, names = f"redis://{LOOPBACK}:{servers[0].port}", ("{a}", "{b}")
         for name in names:
@@ -76,7 +76,7 @@ def test_in_a_cluster_it_shows_the_queues_of_all_masters_or_refuses(tmp_path):
         assert error_code(refused) == "target.cluster"
 
 
-def test_it_shows_the_queues_and_changes_nothing(server):
+def test_shows_queues_read_only(server):
     with page_of(f"redis://{LOOPBACK}:{server.port}") as url:
         wait_until(lambda: "reports" in asked(f"{url}api/queues")[1], "the queues")
         assert asked(f"{url}api/queues/bull%3Amails/pause", "PUT")[0] == 405
@@ -86,7 +86,7 @@ def test_it_shows_the_queues_and_changes_nothing(server):
     assert meta == (b"version", b"bullmq:5.1.0"), "what the application wrote"
 
 
-def test_with_write_it_can_pause_a_queue(server):
+def test_write_mode_can_pause_a_queue(server):
     with page_of(f"redis://{LOOPBACK}:{server.port}", "--write") as url:
         wait_until(lambda: "reports" in asked(f"{url}api/queues")[1], "the queues")
         assert asked(f"{url}api/queues/%7Bb%7D%3Areports/pause", "PUT")[0] == 200
@@ -99,7 +99,7 @@ def in_a_pod(redis: dict[str, Any], passwords: Path) -> dict[str, str]:
     return {**os.environ, "STURDIS_BOARD": json.dumps(settings)}
 
 
-def test_in_a_pod_it_asks_for_the_password_and_serves_below_its_path(server, tmp_path):
+def test_pod_requires_password_and_serves_under_its_path(server, tmp_path):
     (tmp_path / "page").write_text("right\n")
     redis = {"host": LOOPBACK, "port": server.port}
     process = subprocess.Popen(
@@ -118,7 +118,7 @@ def test_in_a_pod_it_asks_for_the_password_and_serves_below_its_path(server, tmp
     assert process.returncode == 0
 
 
-def test_with_an_old_password_of_the_server_it_ends_to_read_the_new_one(tmp_path):
+def test_exits_on_a_stale_server_password(tmp_path):
     with start_server(tmp_path / "data", "--requirepass", "new", ready="") as server:
         (tmp_path / "redis").write_text("outdated")
         redis = {"host": LOOPBACK, "port": server.port, "hasPassword": True}
@@ -152,7 +152,7 @@ def fill(server: Server) -> None:
 
 
 @pytest.mark.tier("browser")
-def test_a_browser_draws_what_the_picture_in_the_docs_shows(tmp_path):
+def test_browser_draws_the_docs_picture(tmp_path):
     """`make picture` keeps what it draws."""
     picture = os.environ.get("BOARD_PICTURE") or tmp_path / "board.png"
     with start_server(tmp_path / "data") as server:
@@ -168,7 +168,7 @@ def test_a_browser_draws_what_the_picture_in_the_docs_shows(tmp_path):
     assert re.search(r"\bthumbnails No workers Active 2 90 Jobs\b", read), read
 
 
-def test_up_serves_it_or_says_what_is_missing(tmp_path):
+def test_up_serves_the_board_or_says_what_is_missing(tmp_path):
     folder = Path.cwd()
     missing = sturdis("up", "--ephemeral", "--board", cwd=tmp_path)
     assert error_code(missing) == "machine.no_board"

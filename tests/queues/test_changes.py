@@ -76,7 +76,7 @@ CASES = [(change, found) for change in CHANGED for found in ("open", "paused")]
 
 
 @pytest.mark.parametrize(("change", "found"), [*CASES, ("pause", "open"), ("resume", "paused")])
-def test_a_change_leaves_what_bullmq_leaves(changed, change, found):
+def test_changes_match_bullmq(changed, change, found):
     link, release = changed
     ours, theirs = pair(change, found)
     if change == "pause":
@@ -99,7 +99,7 @@ def test_a_change_leaves_what_bullmq_leaves(changed, change, found):
 
 @pytest.mark.parametrize("is_lost", [False, True], ids=["removed", "lost"])
 @pytest.mark.parametrize("found", ["open", "paused"])
-def test_what_was_removed_is_put_back_as_it_was(changed, found, is_lost, tmp_path):
+def test_removed_jobs_are_restored_unchanged(changed, found, is_lost, tmp_path):
     """Also on a server that has lost the queue, and whose application has not opened it again."""
     link, release = changed
     _ours, queue = pair("pause", "paused") if found == "paused" else pair("resume", "open")
@@ -145,7 +145,7 @@ def test_a_queue_is_not_paused_or_resumed_twice(changed):
     assert state(link, resumed) == before
 
 
-def test_a_child_that_its_parent_waits_for_stays(changed):
+def test_keeps_child_of_a_waiting_parent(changed):
     link, release = changed
     if release == releases.BULL:
         pytest.skip("Bull 3 has no flows")
@@ -179,7 +179,7 @@ def line(link: Link, queue: Queue) -> list[str]:
     return [*texts(link.call("LRANGE", queue.key("wait"), 0, -1))]
 
 
-def test_keys_of_a_queue_stay_that_are_named_like_those_of_a_job(link):
+def test_keeps_queue_keys_named_like_job_keys(link):
     """The job `b` of the queue `a`, and the queue `b` with the prefix `bull:a`."""
     queue, other = Queue("bull", "a"), Queue("bull:a", "b")
     fail(link, queue, "b")
@@ -190,7 +190,7 @@ def test_keys_of_a_queue_stay_that_are_named_like_those_of_a_job(link):
     assert state(link, other) == before
 
 
-def test_children_that_failed_come_back_with_their_parent(link, tmp_path):
+def test_failed_children_are_restored_with_their_parent(link, tmp_path):
     queue = Queue("bull", "parents")
     fail(link, queue, "1")
     link.call("ZADD", queue.key("1:unsuccessful"), 3, "bull:children:7", 4, "bull:children:8")
@@ -205,7 +205,7 @@ def test_children_that_failed_come_back_with_their_parent(link, tmp_path):
     assert link.call("ZSCORE", queue.key("1:unsuccessful"), "bull:children:8") == b"4"
 
 
-def test_no_new_job_gets_the_id_of_one_that_came_back(link, tmp_path):
+def test_new_jobs_never_reuse_restored_ids(link, tmp_path):
     queue = Queue("bull", "anew")
     fail(link, queue, "7", "b-9")
     with Export(tmp_path / "jobs") as export:
@@ -218,7 +218,7 @@ def test_no_new_job_gets_the_id_of_one_that_came_back(link, tmp_path):
 
 
 @pytest.mark.parametrize("depends", ["priority", "parentKey", "paused"])
-def test_a_job_is_not_put_where_an_older_bullmq_would_not_find_it(server, link, depends):
+def test_jobs_stay_visible_to_older_bullmq(server, link, depends):
     """Before 3.16, 4.18 and 5.21 BullMQ did not write which release it is."""
     queue = Queue("bull", "mails")
     fail(link, queue, "1", "2")
@@ -235,9 +235,7 @@ def test_a_job_is_not_put_where_an_older_bullmq_would_not_find_it(server, link, 
     assert link.call("ZCARD", queue.key("failed")) == 0
 
 
-def test_a_job_with_a_priority_is_not_put_back_where_an_older_bullmq_has_no_order(
-    server, link, tmp_path
-):
+def test_prioritized_job_is_not_restored_unordered_on_older_bullmq(server, link, tmp_path):
     queue, file = Queue("bull", "mails"), tmp_path / "jobs"
     link.call("HSET", queue.key("meta"), "opts.maxLenEvents", 10_000)
     link.call("HSET", queue.key("1"), "opts", "{}", "timestamp", 1, "priority", 7, "name", "x")
@@ -277,7 +275,7 @@ def test_jobs_that_waited_before_a_pause_are_next_after_it(link, waiting):
     assert link.call("EXISTS", queue.key("paused")) == 0
 
 
-def test_a_job_of_bull_whose_id_looks_like_a_marker_is_not_lost(link):
+def test_keeps_bull_job_with_marker_like_id(link):
     queue = Queue("bull", "shard")
     link.call("HSET", queue.key("later"), "name", "x", "opts", "{}", "timestamp", 1)
     link.call("ZADD", queue.key("delayed"), 4_000_000_000_000 * 0x1000, "later")
@@ -286,7 +284,7 @@ def test_a_job_of_bull_whose_id_looks_like_a_marker_is_not_lost(link):
     assert line(link, queue) == ["later", "0:orders:41"]
 
 
-def test_an_address_with_a_database_has_only_that_one_cleaned(tmp_path):
+def test_cleans_only_the_addressed_database(tmp_path):
     with start_server(tmp_path / "data") as server:
         for db in (0, 1, 2):
             with Link(Address(LOOPBACK, server.port, db=db)) as link:
@@ -340,7 +338,7 @@ def saved_jobs(link: Link, file: Path) -> list[bytes]:
     return file.read_bytes().splitlines(keepends=True)
 
 
-def test_a_file_whose_end_is_cut_off_gives_back_the_others(server, tmp_path):
+def test_truncated_file_restores_its_complete_jobs(server, tmp_path):
     with Link(Address(LOOPBACK, server.port)) as link:
         lines = saved_jobs(link, tmp_path / "jobs")
         (tmp_path / "jobs").write_bytes(b"".join(lines)[:-9])
@@ -351,7 +349,7 @@ def test_a_file_whose_end_is_cut_off_gives_back_the_others(server, tmp_path):
         assert count(link.call("ZCARD", "bull:mails:failed")) == 2
 
 
-def test_a_damaged_line_is_named_and_left_out_only_if_that_is_asked_for(server, tmp_path):
+def test_damaged_line_is_reported_and_skipped_only_on_request(server, tmp_path):
     with Link(Address(LOOPBACK, server.port)) as link:
         first, second, third = saved_jobs(link, tmp_path / "jobs")
         (tmp_path / "jobs").write_bytes(first + second[9:] + third)
@@ -364,7 +362,7 @@ def test_a_damaged_line_is_named_and_left_out_only_if_that_is_asked_for(server, 
         assert "restored 2 jobs" in sturdis(*shlex.split(advice[1]), "--yes", cwd=tmp_path).stdout
 
 
-def test_a_job_that_was_saved_but_not_removed_is_never_put_back(link, tmp_path):
+def test_saved_but_unremoved_job_is_never_restored(link, tmp_path):
     """A worker took it before it could be removed, and it is done by now."""
     queue = Queue("bull", "mails")
     fail(link, queue, "1", "2", "3")
@@ -386,7 +384,7 @@ def wait(link: Link, queue: Queue, count: int) -> dict[bytes, bytes]:
     return dict(places)
 
 
-def test_a_waiting_job_is_put_back_once_whatever_ended_the_restore(link, tmp_path):
+def test_interrupted_restore_adds_a_waiting_job_once(link, tmp_path):
     """Those that are back may be done before it is repeated."""
     queue, file = Queue("bull", "mails"), tmp_path / "jobs"
     with Export(file) as export:
@@ -408,7 +406,7 @@ def test_a_waiting_job_is_put_back_once_whatever_ended_the_restore(link, tmp_pat
     assert put_back(link, file) == 3, "on a server that has lost them"
 
 
-def test_a_job_that_a_killed_remove_had_only_saved_is_not_put_back(link, tmp_path):
+def test_job_only_saved_by_a_killed_remove_is_not_restored(link, tmp_path):
     """A worker has done it by then."""
     queue, file = Queue("bull", "mails"), tmp_path / "jobs"
     with Export(file) as export:
@@ -424,7 +422,7 @@ def test_a_job_that_a_killed_remove_had_only_saved_is_not_put_back(link, tmp_pat
     assert put_back(link, file.with_name("killed")) == removed
 
 
-def test_a_parent_that_comes_back_has_the_result_of_a_child_that_ended_meanwhile(link, tmp_path):
+def test_restored_parent_gets_result_of_a_finished_child(link, tmp_path):
     queue, file = Queue("bull", "parents"), tmp_path / "jobs"
     fail(link, queue, "1")
     for child in ("7", "8"):

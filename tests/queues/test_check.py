@@ -132,14 +132,14 @@ def test_jobs_under_a_key_prefix_are_intact_and_only_moved_on_request(link, tmp_
     assert contents(link) == before
 
 
-def test_the_jobs_of_a_queue_with_a_shorter_name_are_not_taken_for_displaced(link):
+def test_jobs_of_a_shorter_named_queue_are_not_displaced(link):
     add(link, 1, base="shop:bull:q")
     add(link, 1)
     link.call("DEL", "shop:bull:q:1")
     assert found(link) == {(Kind.JOB_CONFLICT, "q"): 1, (Kind.JOB_SHARED, "q"): 1}
 
 
-def test_what_may_belong_to_somebody_else_is_no_leak(link, tmp_path):
+def test_possibly_foreign_keys_are_not_leaks(link, tmp_path):
     add(link, "b:7")
     add(link, 1, base="bull:q:b")
     add(link, "order:7:logs")
@@ -153,7 +153,7 @@ def test_what_may_belong_to_somebody_else_is_no_leak(link, tmp_path):
     assert fix(link, tmp_path / "none", Choices("drop")) == {}
 
 
-def test_a_child_that_this_user_may_not_read_is_unknown(link):
+def test_unreadable_child_is_unknown(link):
     add(link, "parent", "waiting-children")
     link.call("SADD", "bull:q:parent:dependencies", "secret:parts:1")
     assert found(link) == {(Kind.CHILD_GONE, "q"): 1}
@@ -226,7 +226,7 @@ def test_long_lists_are_walked_and_repaired_on_a_full_server(link, tmp_path):
     assert (sample.problems, sample.is_complete, len(sample.gaps) >= 2) == ((), False, True)
 
 
-def test_schedulers_that_have_ended_are_not_dead_and_duplicates_are_named(link):
+def test_finished_schedulers_are_not_dead_and_duplicates_are_reported(link):
     add(link, 1)
     soon = now_ms() + 3_600_000
     for name, due, fields in (
@@ -302,7 +302,7 @@ def test_the_commands_show_a_plan_attribute_leaks_and_print_a_working_undo(link,
     assert link.call("DBSIZE") == 304
 
 
-def test_the_table_shows_how_long_the_oldest_active_job_has_run(link):
+def test_table_shows_age_of_the_oldest_active_job(link):
     now = now_ms()
     add(link, 1, "active", processedOn=now - 7_200_000)
     add(link, 2, "active", processedOn=now)

@@ -57,7 +57,7 @@ def work_until(link, package, wanted):
 @pytest.mark.tier("node")
 @pytest.mark.tier("older-bullmq")
 @pytest.mark.parametrize("package", PACKAGES)
-def test_queues_come_back_key_for_key_and_work(link, package, tmp_path):
+def test_restored_queues_are_identical_and_work(link, package, tmp_path):
     with node(link, package, "fill") as filling:
         assert filling.wait() == 0
     before = contents(link)
@@ -115,7 +115,7 @@ def test_every_job_is_exported_once_while_workers_move_it(link, package, tmp_pat
             ticks += line.startswith("tick")
 
 
-def test_a_walk_skips_nothing_while_the_list_shifts(link):
+def test_paging_skips_nothing_while_the_list_shifts(link):
     link.call("RPUSH", "list", *range(1000))
     walk, seen = ListWalk(link, "list", page=50), []
     for step, page in enumerate(walk):
@@ -128,7 +128,7 @@ def test_a_walk_skips_nothing_while_the_list_shifts(link):
     assert seen == [*range(1000)]
 
 
-def test_orphans_and_bytes_come_back_as_they_were(link, tmp_path):
+def test_orphans_and_binary_data_round_trip(link, tmp_path):
     add(link, 1, data=b"\xff\x00")
     add(link, 2, listed=False)
     link.call("RPUSH", "bull:mails:1:logs", *range(1200))
@@ -180,7 +180,7 @@ def test_a_periodic_export_has_a_queue_whose_name_is_not_utf8(link, tmp_path):
     assert [job for some in lists for job in some] == [b"2", b"1"]
 
 
-def test_ids_that_are_words_of_the_library_are_jobs_and_make_no_queue(link, tmp_path):
+def test_reserved_words_as_ids_are_jobs_and_not_queues(link, tmp_path):
     link.call("FLUSHALL")
     add_to(link, b"bull:mails", b"limiter", b"delay", b"priority", b"meta-paused")
     for name in ("id", "stalled-check", "meta-paused"):
@@ -192,7 +192,7 @@ def test_ids_that_are_words_of_the_library_are_jobs_and_make_no_queue(link, tmp_
     assert contents(link) == before
 
 
-def test_keys_that_a_user_may_not_read_stop_an_export_only_if_they_name_a_queue(link, tmp_path):
+def test_unreadable_keys_stop_an_export_only_if_they_name_a_queue(link, tmp_path):
     add(link, 1)
     link.call("SET", "cache:user:1", "x")
     link.call("ACL", "SETUSER", "app", "on", ">x", "~bull:*", "+@read", "+info", "+ping")
@@ -203,7 +203,7 @@ def test_keys_that_a_user_may_not_read_stop_an_export_only_if_they_name_a_queue(
             export(app, tmp_path / "part")
 
 
-def test_a_reader_exports_from_a_full_replica(link, tmp_path):
+def test_read_only_user_exports_from_a_full_replica(link, tmp_path):
     add(link, 1, 2)
     link.call("ACL", "SETUSER", "reader", "on", ">x", "~*", "+@read", "+info", "+ping")
     link.call("CONFIG", "SET", "maxmemory", 1)
@@ -216,7 +216,7 @@ def test_a_reader_exports_from_a_full_replica(link, tmp_path):
         link.call("CONFIG", "SET", "maxmemory", 0)
 
 
-def test_an_export_is_whole_or_absent_and_overwrites_nothing(link, tmp_path):
+def test_export_is_atomic_and_never_overwrites(link, tmp_path):
     add(link, 1)
     folder = tmp_path / "exports"
     folder.mkdir()
@@ -233,7 +233,7 @@ def test_an_export_is_whole_or_absent_and_overwrites_nothing(link, tmp_path):
 
 
 @pytest.mark.parametrize("missing", [1, -1], ids=["a job", "the end"])
-def test_a_partial_export_is_restored_only_if_that_is_asked_for(link, tmp_path, missing):
+def test_partial_export_is_restored_only_on_request(link, tmp_path, missing):
     add(link, 1, 2)
     export(link, tmp_path / "all")
     lines = (tmp_path / "all").read_bytes().splitlines()
@@ -246,7 +246,7 @@ def test_a_partial_export_is_restored_only_if_that_is_asked_for(link, tmp_path, 
     assert link.call("LINDEX", "bull:mails:wait", 0) == b"2"
 
 
-def test_queues_return_to_their_databases_or_go_to_the_named_one(link, tmp_path):
+def test_restores_to_the_original_or_named_database(link, tmp_path):
     add(link, 1)
     link.call("SELECT", 2)
     add(link, 2)
@@ -264,7 +264,7 @@ def test_queues_return_to_their_databases_or_go_to_the_named_one(link, tmp_path)
         assert link.call("LRANGE", "bull:mails:wait", 0, -1) == (job,)
 
 
-def test_a_flow_whose_ids_are_in_use_is_reported_and_restored_under_new_ids(link, tmp_path):
+def test_flow_with_conflicting_ids_is_restored_under_new_ids(link, tmp_path):
     parent = json.dumps({"id": "1", "queueKey": "bull:mails"})
     add(link, 1, listed=False, opts='{"jobId":"1"}')
     add(link, 2, 3, parentKey="bull:mails:1", parent=parent)

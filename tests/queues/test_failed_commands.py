@@ -92,7 +92,7 @@ def error_of(link, action, state, release, export):
 @pytest.mark.parametrize("fault", ["refused", "full"])
 @pytest.mark.parametrize("release", [3, 4, 6])
 @pytest.mark.parametrize(("action", "part"), [("retry", "failed"), ("promote", "delayed")])
-def test_a_job_moves_as_a_whole_or_not_at_all(link, action, part, release, fault):
+def test_job_moves_atomically(link, action, part, release, fault):
     for failing in each_failure(link, fault, part):
         error = error_of(failing, action, part, release, Export(None))
         assert whole_jobs(link) == ["1", "2", "3"]
@@ -105,7 +105,7 @@ def test_a_job_moves_as_a_whole_or_not_at_all(link, action, part, release, fault
 
 @pytest.mark.parametrize("fault", ["refused", "full", "broken"])
 @pytest.mark.parametrize("state", ["waiting", "delayed", "failed"])
-def test_the_undo_returns_whatever_a_failed_removal_has_deleted(link, state, fault, tmp_path):
+def test_undo_restores_jobs_of_a_failed_removal(link, state, fault, tmp_path):
     part = state.removesuffix("ing")
     for number, failing in enumerate(each_failure(link, fault, part)):
         file, before = tmp_path / str(number), states(link)
@@ -132,7 +132,7 @@ def test_cleaning_by_rank_says_what_it_has_deleted(link, fault):
         assert len(whole_jobs(link)) == 3 - len(deleted)
 
 
-def test_the_full_stand_in_for_dragonfly_refuses_a_retry_but_can_be_emptied(tmp_path):
+def test_full_dragonfly_stand_in_refuses_retry_but_allows_removal(tmp_path):
     with (
         dragonfly.with_backend(tmp_path / "data", dragonfly.UNDECLARED) as (url, backend),
         Link(Address(LOOPBACK, backend.port)) as link,

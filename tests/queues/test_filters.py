@@ -86,7 +86,7 @@ def test_data_selects_exactly_the_jobs_with_the_value(samples):
 
 
 @pytest.mark.parametrize("text", ["\0", "\ud83d", "😀", "é", "\\", "\n", "u0000"])
-def test_contains_sees_through_escapes(samples, text):
+def test_contains_matches_escaped_text(samples, text):
     for value, job in samples:
         assert passes(job, contains=[text]) is any(text in one for one in texts_in(value))
 
@@ -136,12 +136,12 @@ def test_where_does_not_guess(expression, data):
         (r"a\.b=007", '{"a.b": "007"}', True),
     ],
 )
-def test_a_value_is_a_number_or_the_same_text(typed, data, holds):
+def test_value_matches_as_number_or_text(typed, data, holds):
     assert passes(job_with(data.encode()), data=[data_filter(typed)]) is holds
 
 
 @pytest.mark.parametrize("typed", ["a", "a=", "=1", "a..b=1", "a==1", "a!=1", "a>=1", "a = 1"])
-def test_what_is_not_path_and_value_is_refused(typed):
+def test_rejects_malformed_data_filter(typed):
     with pytest.raises(UsageError):
         data_filter(typed)
 
@@ -165,7 +165,7 @@ def test_the_release_follows_from_version_and_keys(version, traces, for_jobs, fo
     assert dialects.for_pausing(possible) == for_pausing
 
 
-def test_names_are_only_cut_while_they_stay_apart():
+def test_truncated_names_stay_distinct():
     assert table.abbreviated(["notify-email", "notify-sms"], 10) == ["noti…email", "notify-sms"]
     alike = ["notify-eu-email", "notify-us-email"]
     assert table.abbreviated(alike, 10) == alike

@@ -55,7 +55,7 @@ def add(link, job, state, data="{}", *fields):
     link.call(*(("LPUSH", key, job) if state == "wait" else ("ZADD", key, 2, job)))
 
 
-def test_a_job_is_shown_with_its_flow_and_starts_no_line(link, run):
+def test_shows_job_with_its_flow_and_escapes_newlines(link, run):
     failure = ("failedReason", FORGED, "stacktrace", json.dumps([FORGED]), "atm", 2)
     add(link, "42", "failed", '{"to": "ann"}', "parentKey", "bull:orders:1", *failure)
     link.call("RPUSH", QUEUE.key("42:logs"), "began", FORGED)
@@ -166,7 +166,7 @@ def test_all_queues_of_all_databases_are_searched(link, run):
     assert last.endswith("in 3 queues, and there may be more: --limit")
 
 
-def test_the_table_has_a_column_for_parents_once_any_wait(link, run):
+def test_table_shows_parents_column_only_when_needed(link, run):
     add(link, "1", "waiting-children")
     head, row, sums = run("list").stdout.splitlines()
     assert dict(zip(head.split(), row.split(), strict=True))["parents"] == "1"
@@ -234,7 +234,7 @@ def test_the_list_is_whole_and_in_order_after_every_step(link, share):
 
 
 @pytest.mark.parametrize("leaving", [1, 150, 2_500, 5_000])
-def test_no_job_is_passed_over_while_others_enter_and_leave(link, leaving):
+def test_concurrent_changes_skip_no_job(link, leaving):
     """Between pages, jobs come at the head, and so many leave around the last one that was read."""
     draw = random.Random(leaving)  # noqa: S311
     link.call("RPUSH", QUEUE.key("wait"), *range(1, 14_001))
@@ -263,7 +263,7 @@ new Worker('mails', async (job) => console.log(job.id), { connection });
 
 
 @pytest.mark.tier("older-bullmq")
-def test_beside_a_worker_each_job_is_removed_or_runs_once_and_in_order(server, link, tmp_path):
+def test_with_a_worker_each_job_is_removed_or_runs_once_in_order(server, link, tmp_path):
     link.call("EVAL", FILL, 0, 1_501)
     every = waiting(link)
     wanted = dict.fromkeys(every[1::2], b"")
@@ -285,7 +285,7 @@ def test_beside_a_worker_each_job_is_removed_or_runs_once_and_in_order(server, l
     assert removed <= wanted.keys()
 
 
-def test_clean_without_an_export_goes_past_jobs_that_must_stay(link, run):
+def test_clean_without_export_skips_protected_jobs(link, run):
     link.call(
         "EVAL",
         FILL.replace('"LPUSH", "bull:mails:wait"', '"ZADD", "bull:mails:completed", job'),
@@ -302,7 +302,7 @@ def test_clean_without_an_export_goes_past_jobs_that_must_stay(link, run):
     assert link.call("EXISTS", QUEUE.key("700"), QUEUE.key("700:logs")) == 0
 
 
-def test_a_failure_without_finished_on_is_as_old_as_its_score(link, run):
+def test_failure_age_falls_back_to_its_score(link, run):
     add(link, "7", "failed", "{}", "failedReason", "unknown outcome", "parentKey", "bull:a:1")
     link.call("ZADD", QUEUE.key("failed"), int(1000 * (time.time() - 7200)), "7")
     (failure,) = json.loads(run("show", "mails", "--json").stdout)["failures"]

@@ -103,7 +103,7 @@ def is_wake_up(link, key, entry):
 
 
 @pytest.mark.parametrize("package", ["bullmq", "bullmq-5", "bullmq-4", "bullmq-3", "bull"])
-def test_no_name_makes_a_healthy_queue_look_broken_or_lose_a_key(link, package, tmp_path):
+def test_odd_names_cause_no_false_damage_or_lost_keys(link, package, tmp_path):
     command = [
         tiers.program("node"),
         SUPPORT / "naming.mjs",

@@ -35,14 +35,14 @@ def found(link: Link, *, sample: int = 500, seconds: float = 60) -> dict[str, di
     }
 
 
-def test_queues_of_every_release_are_found_and_counted_as_it_does(server):
+def test_counts_match_every_library_release(server):
     for line in RECORDED:
         server.call(*shlex.split(line))
     with link(server) as connection:
         assert found(connection) == {f"bull:{name}": jobs for name, jobs in COUNTS.items()}
 
 
-def test_what_others_call_alike_is_no_queue(server):
+def test_similar_foreign_keys_are_not_queues(server):
     server.call("SET", "cart:42:id", "17")
     server.call("HSET", "cart:42:7", "data", "{}", "amount", "3")
     server.call("RPUSH", "cart:42:wait", "7", "8")
@@ -68,7 +68,7 @@ def test_a_queue_with_many_jobs_is_found_without_a_search(server):
         assert found(connection, seconds=0) == {"bull:mails": {"waiting": 20_000}}
 
 
-def test_queues_of_one_name_in_two_databases_are_two(server):
+def test_same_name_in_two_databases_is_two_queues(server):
     with link(server) as connection:
         for db, jobs in ((0, "1"), (2, "1 2 3")):
             with queues.selected(connection, db):
@@ -83,7 +83,7 @@ def test_queues_of_one_name_in_two_databases_are_two(server):
     }
 
 
-def test_keys_of_no_queue_are_measured_whole_where_one_field_has_most_of_it(server):
+def test_measures_foreign_key_with_one_huge_field_in_full(server):
     for number in range(20):
         fields = [word for field in range(40) for word in (f"field:{field}", "x")]
         server.call("HSET", f"cache:{number}", *fields, "large", "x" * 100_000)

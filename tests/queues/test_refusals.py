@@ -90,7 +90,7 @@ def jobs(link: Link) -> list[str]:
 
 @pytest.mark.in_turns
 @pytest.mark.parametrize("task", TASKS)
-def test_a_user_who_lacks_a_right_loses_no_job_and_learns_which(server, task, tmp_path):
+def test_missing_permission_is_named_and_loses_no_job(server, task, tmp_path):
     """The advice is then typed as it is printed."""
     running, release = server
     refusals = {
@@ -127,7 +127,7 @@ def try_without(lacking: str, task: str, server: Server, release: int, file: Pat
     return refusal
 
 
-def test_a_user_of_one_queue_learns_that_a_parent_is_in_another(server, tmp_path):
+def test_restricted_user_is_informed_of_a_parent_in_another_queue(server, tmp_path):
     running, _release = server
     with Link(Address(LOOPBACK, running.port)) as admin:
         fill(admin)
@@ -143,7 +143,7 @@ def test_a_user_of_one_queue_learns_that_a_parent_is_in_another(server, tmp_path
 
 
 @pytest.mark.parametrize("part", ["marker", "prioritized", "events", "failed", "wait"])
-def test_a_key_of_another_program_stops_a_change_before_it_begins(server, part, tmp_path):
+def test_foreign_key_aborts_a_change_before_it_starts(server, part, tmp_path):
     running, _release = server
     with Link(Address(LOOPBACK, running.port)) as link:
         fill(link)
@@ -159,7 +159,7 @@ def test_a_key_of_another_program_stops_a_change_before_it_begins(server, part, 
                 assert state(link, QUEUE) == before
 
 
-def test_a_full_server_pauses_and_retries_but_takes_nothing_back(server, tmp_path):
+def test_full_server_allows_pause_and_retry_but_not_restore(server, tmp_path):
     running, release = server
     with Link(Address(LOOPBACK, running.port)) as link:
         fill(link)
@@ -179,7 +179,7 @@ def test_a_full_server_pauses_and_retries_but_takes_nothing_back(server, tmp_pat
         link.call("CONFIG", "SET", "maxmemory", 0)
 
 
-def test_a_replica_is_told_apart_and_left_as_it_is(server, tmp_path):
+def test_replica_is_detected_and_not_changed(server, tmp_path):
     running, release = server
     with Link(Address(LOOPBACK, running.port)) as link:
         fill(link)
@@ -193,7 +193,7 @@ def test_a_replica_is_told_apart_and_left_as_it_is(server, tmp_path):
         assert state(link, QUEUE) == before
 
 
-def test_what_is_no_job_stays_is_named_and_holds_nothing_up(server, tmp_path):
+def test_non_job_entries_are_reported_and_skipped(server, tmp_path):
     running, _release = server
     with Link(Address(LOOPBACK, running.port)) as link:
         fill(link)
@@ -213,7 +213,7 @@ def test_what_is_no_job_stays_is_named_and_holds_nothing_up(server, tmp_path):
         assert [link.call("DUMP", QUEUE.key(entry)) for entry in others] == kept
 
 
-def test_a_user_of_all_keys_can_be_given_the_advised_right(server):
+def test_advised_permission_works_for_an_allkeys_user(server):
     running, _release = server
     with Link(Address(LOOPBACK, running.port)) as admin:
         admin.call("ACL", "SETUSER", "backup", "reset", "on", ">x", "~*", "+@read", "+ping")

@@ -110,7 +110,7 @@ def test_failing_a_parent_reports_the_grandparent_that_is_stuck_now(link, tmp_pa
 
 @pytest.mark.parametrize("choice", ["requeue", "drop"])
 @pytest.mark.parametrize("others", [600, 3_000])
-def test_a_lost_job_that_is_deep_in_a_list_by_now_is_left_alone(link, tmp_path, choice, others):
+def test_lost_job_that_moved_deep_into_a_list_is_left_alone(link, tmp_path, choice, others):
     add(link, "lost", state="")
 
     def bury():
@@ -121,7 +121,7 @@ def test_a_lost_job_that_is_deep_in_a_list_by_now_is_left_alone(link, tmp_path, 
     assert link.call("EXISTS", "bull:q:lost") == 1
 
 
-def test_a_legacy_duplicate_is_named_by_its_key_and_a_lost_next_job_is_not_promised(link):
+def test_names_legacy_duplicate_by_key_and_promises_no_lost_next_job(link):
     due, legacy = now_ms() + 3_600_000, "ab" * 16
     for name in ("digest", legacy):
         link.call("ZADD", "bull:q:repeat", due, name)

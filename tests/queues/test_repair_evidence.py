@@ -39,7 +39,7 @@ def not_undone(link, path):
     return failed
 
 
-def test_keys_of_the_application_are_notes_and_stay(link, tmp_path):
+def test_application_keys_are_noted_and_kept(link, tmp_path):
     add(link, 1)
     finished = ("timestamp", 1, "finishedOn", 2, "opts")
     link.call_all([
@@ -91,7 +91,7 @@ def test_events_the_counter_and_schedulers_prove_a_leak(link, tmp_path):
     assert sorted(link.call("KEYS", "*:logs")) == [b"bull:q:3:logs", b"bull:q:order-2:logs"]
 
 
-def test_an_id_without_data_takes_no_key_of_another_owner_along(link, tmp_path):
+def test_removing_a_dangling_id_keeps_foreign_keys(link, tmp_path):
     add(link, 1)
     link.call("ZADD", "bull:q:completed", 5, "metrics", 5, "stats")
     link.call("HSET", "bull:q:metrics:failed", "count", 3)
@@ -130,7 +130,7 @@ def test_an_undo_restores_expiries(link, tmp_path):
     assert all(HOUR_MS / 2 < link.call("PTTL", key) < HOUR_MS * 1.1 for key in keys)
 
 
-def test_an_undo_puts_back_what_it_can_and_names_the_rest(link, tmp_path):
+def test_partial_undo_lists_what_it_could_not_restore(link, tmp_path):
     add(link, "lost", state="")
     link.call_all([("RPUSH", f"bull:q:{job}:logs", "old", "older") for job in (7, 8)])
     link.call("SET", "bull:q:de:user", 9)
@@ -146,7 +146,7 @@ def test_an_undo_puts_back_what_it_can_and_names_the_rest(link, tmp_path):
     assert queues(link, "restore", path, "--yes").returncode == 1
 
 
-def test_the_advised_repair_of_a_queue_called_yes_asks_and_covers_no_other(link):
+def test_advised_repair_of_queue_named_yes_still_prompts_and_is_scoped(link):
     for name in ("--yes", "other"):
         add(link, 1, base=f"bull:{name}")
         link.call("RPUSH", f"bull:{name}:7:logs", "line")
@@ -179,7 +179,7 @@ def test_the_error_of_a_worker_proves_the_remnant_that_it_names(link, tmp_path):
     assert link.call("KEYS", "bull:q:order*") == (b"bull:q:order",)
 
 
-def test_many_entries_of_an_id_are_counted(link):
+def test_counts_duplicate_entries_of_an_id(link):
     add(link, 1)
     link.call("RPUSH", "bull:q:active", *["gone"] * 9)
     assert "it is in active 9 times," in " ".join(queues(link, "check").stdout.split())

@@ -90,7 +90,7 @@ def snapshot(link):
 
 @pytest.mark.parametrize("fault", ["refused", "full", "broken"])
 @pytest.mark.parametrize("scene", SCENES)
-def test_a_fix_and_its_undo_happen_as_a_whole_or_not_at_all(link, tmp_path, scene, fault):
+def test_fix_and_undo_are_atomic(link, tmp_path, scene, fault):
     fill, choices = SCENES[scene]
     fill(link)
     reset, before, outlines = snapshot(link), contents(link), [outline(link)]

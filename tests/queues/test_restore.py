@@ -123,7 +123,7 @@ def test_removed_jobs_return_to_their_database(link, tmp_path):
     assert waiting(link) == [1]
 
 
-def test_bad_lines_are_named_with_their_causes_before_anything_is_written(link, tmp_path):
+def test_reports_bad_lines_before_writing(link, tmp_path):
     good = json.loads(save(tmp_path / "good", [1]).read_text())
     bad = {
         "nested too deeply": '{"a":' + "[" * 200_000,
@@ -169,7 +169,7 @@ def test_a_scheduler_that_was_registered_again_keeps_one_next_job(link, tmp_path
     assert link.call("ZRANGE", "bull:mails:delayed", 0, -1) == (b"repeat:tick:2000",)
 
 
-def test_a_second_restore_brings_no_parent_back_without_its_child(link, tmp_path):
+def test_second_restore_adds_no_parent_without_its_child(link, tmp_path):
     add(link, "child", parentKey="bull:mails:parent")
     add(link, "parent", listed=False)
     link.call("SADD", "bull:mails:parent:dependencies", "bull:mails:child")

@@ -41,7 +41,7 @@ def test_small_queues_beside_a_cache_are_found_in_every_database(server):
 
 
 @pytest.mark.parametrize("name", [f"bull:{b64encode(b'mails').decode()}:w:a", "bull:mails"])
-def test_a_search_without_time_says_so_and_finds_the_queues_of_workers(server, name):
+def test_timed_out_search_says_so_and_finds_queues_with_workers(server, name):
     add_cache(server)
     add_queue(server, "mails")
     with Link(Address(LOOPBACK, server.port)) as worker:
@@ -53,7 +53,7 @@ def test_a_search_without_time_says_so_and_finds_the_queues_of_workers(server, n
     assert str(coverage).endswith(" of 100,003 keys were searched")
 
 
-def test_the_name_of_another_programs_connection_needs_no_rights(server):
+def test_foreign_connection_name_needs_no_permissions(server):
     add_cache(server, 30_000)
     server.call("ACL", "SETUSER", "app", "on", "nopass", "+@all", "~bull:*")
     with Link(Address(LOOPBACK, server.port)) as other:
@@ -65,7 +65,7 @@ def test_the_name_of_another_programs_connection_needs_no_rights(server):
 @pytest.mark.parametrize(
     ("right", "gap"), [("-select", "database 2: SELECT is"), ("-info", "other databases are not")]
 )
-def test_a_database_that_the_user_cannot_see_is_a_gap(server, right, gap):
+def test_inaccessible_database_is_a_gap(server, right, gap):
     add_queue(server, "near")
     add_queue(server, "far", 2)
     server.call("ACL", "SETUSER", "app", "on", "nopass", "+@all", right, "~*")
@@ -75,13 +75,13 @@ def test_a_database_that_the_user_cannot_see_is_a_gap(server, right, gap):
     assert not coverage.values()["complete"]
 
 
-def test_names_that_there_was_no_time_to_read_are_a_gap(server):
+def test_names_unread_at_timeout_are_a_gap(server):
     add_queue(server, "mails")
     names, coverage = search(server, look_seconds=0)
     assert (names, coverage.gaps) == ([], ("1 possible queue was not read",))
 
 
-def test_any_node_of_a_cluster_gives_all_queues_and_a_dead_master_is_a_gap(tmp_path):
+def test_any_cluster_node_finds_all_queues_and_a_dead_master_is_a_gap(tmp_path):
     with clustered(tmp_path, binaries.find_embedded(), replicas=1) as servers:
         for name in ("{a}", "{b}"):
             add_queue(owner(servers, name), name)

@@ -39,7 +39,7 @@ def listed(*arguments: str) -> dict[str, dict[str, Any]]:
     return {one["queue"]: one for one in json.loads(done.stdout)["queues"]}
 
 
-def test_queues_of_every_release_are_in_the_table_and_nothing_else(server):
+def test_table_lists_exactly_the_queues_of_every_release(server):
     found = listed(url(server))
     assert found.keys() == COUNTS.keys()
     for name, counts in COUNTS.items():
@@ -50,7 +50,7 @@ def test_queues_of_every_release_are_in_the_table_and_nothing_else(server):
         assert found[name]["paused"] == name.endswith("paused")
 
 
-def test_a_user_who_may_read_little_is_told_what_is_unknown(server):
+def test_restricted_user_sees_what_is_unknown(server):
     readable = "~bull:bullmq6-waiting:*"
     server.call("ACL", "SETUSER", "some", "on", ">x", readable, "+@read", "+@connection", "+eval")
     server.call("ACL", "SETUSER", "plain", "on", ">x", readable, "+@read", "+ping", "+select")
@@ -66,7 +66,7 @@ def test_a_user_who_may_read_little_is_told_what_is_unknown(server):
     assert error_code(sturdis("queues", url(server, "blind:x@"))) == "target.not_allowed"
 
 
-def test_a_long_name_is_whole_in_a_pipe_and_widens_no_other_row(server):
+def test_long_name_is_not_truncated_in_a_pipe_and_widens_no_other_row(server):
     name = "a" * 300 + "\x1b[2J\n"
     server.call("HSET", f"bull:{name}:meta", "version", "bullmq:6.7.0")
     try:

@@ -26,7 +26,7 @@ def sight(*found: QueueFigures, at: float = 0, workers=None) -> Sight:
     return Sight(at, 1_000_000, {one.queue: one for one in found}, workers)
 
 
-def test_rates_are_those_between_two_looks():
+def test_rates_come_from_two_samples():
     before = sight(figures(counter=100, waiting=50))
     after = sight(figures(counter=120, waiting=30), at=10)
     (row,) = table.rows(after, before)
@@ -36,7 +36,7 @@ def test_rates_are_those_between_two_looks():
 
 
 @given(st.integers(0, 9), st.integers(0, 9), st.integers(0, 9), st.integers(0, 9))
-def test_no_rate_is_below_zero_whatever_was_removed_or_set_back(one, two, three, four):
+def test_rates_are_never_negative(one, two, three, four):
     before = sight(figures(counter=one, waiting=two))
     (row,) = table.rows(sight(figures(counter=three, waiting=four), at=1), before)
     assert row.added is not None
@@ -44,7 +44,7 @@ def test_no_rate_is_below_zero_whatever_was_removed_or_set_back(one, two, three,
     assert min(row.added, row.finished) >= 0
 
 
-def test_queues_that_need_a_look_come_first():
+def test_queues_with_problems_come_first():
     names = {
         "idle": figures,
         "late": lambda queue: figures(queue, waiting=1, added_ms=1, active=1),

@@ -109,7 +109,7 @@ def test_probe_and_advise_cover_all_masters(cluster):
     assert (advice["complete"], advice["coverage"]["nodes_searched"]) == (True, 2)
 
 
-def test_a_user_who_may_not_list_the_nodes_is_told_that_others_are_missing(cluster):
+def test_reports_partial_result_when_nodes_cannot_be_listed(cluster):
     for node in cluster:
         node.call("ACL", "SETUSER", "app", "on", "nopass", "+@all", "-cluster", "~*")
     table = told("queues", url(cluster[0]).replace("//", "//app@"), status=3)
@@ -169,7 +169,7 @@ class FarProxy(TcpProxy):
         threading.Event().wait(0.03)
 
 
-def test_clean_finds_every_queue_beside_a_far_cache_in_few_round_trips(tmp_path):
+def test_clean_finds_all_queues_beside_a_cache_in_few_round_trips(tmp_path):
     with start_server(tmp_path / "data") as server, FarProxy(server.port) as proxy:
         add_cache(server, 200_000)
         for name in ("a", "b", "c"):
@@ -182,7 +182,7 @@ def test_clean_finds_every_queue_beside_a_far_cache_in_few_round_trips(tmp_path)
     assert proxy.requests < 70
 
 
-def test_a_replica_is_named_as_one_and_not_changed(tmp_path):
+def test_replica_is_reported_and_not_changed(tmp_path):
     with replicated(tmp_path) as (master, replica):
         add_queue(master, "mails")
         wait_until(lambda: replica.call("LLEN", "bull:mails:wait") == 1, "the job")
@@ -210,12 +210,12 @@ def test_the_table_follows_a_failover(tmp_path):
     assert (after.rows[0].waiting, failures[0].code) == (2, "target.lost")
 
 
-def test_probe_takes_a_context_and_fails_if_there_is_none(tmp_path):
+def test_probe_rejects_an_unknown_context(tmp_path):
     env = {**os.environ, "KUBECONFIG": str(tmp_path / "missing")}
     assert error_code(sturdis("probe", "mails", "--context", "prod", env=env)) == "cluster.none"
 
 
-def test_probe_says_that_a_queue_does_not_exist_and_where_it_may_be(tmp_path):
+def test_probe_reports_missing_queue_with_a_hint(tmp_path):
     with start_server(tmp_path / "data") as server:
         add_queue(server, "mails", db=2)
         server.call("SET", "bull:drained:id", 7)  # all that Bull 3 leaves

@@ -107,7 +107,7 @@ def clean_full(server: Server, tmp_path: Path) -> None:
     assert server.call("ZCARD", "bull:kept:failed") == 5
 
 
-def test_a_clean_that_is_interrupted_has_saved_what_it_deleted(server, tmp_path):
+def test_interrupted_clean_has_saved_all_deleted_jobs(server, tmp_path):
     finish(server, "mails", 3000, size=100)
     export = tmp_path / "jobs.jsonl"
     arguments = ("queues", "clean", "--yes", "--export", str(export), "--target", url(server))
@@ -123,7 +123,7 @@ def test_a_clean_that_is_interrupted_has_saved_what_it_deleted(server, tmp_path)
     assert all_there(server, left)
 
 
-def test_two_people_who_clean_at_once_leave_nothing_and_save_each_job_once(server, tmp_path):
+def test_concurrent_cleans_remove_all_and_save_each_job_once(server, tmp_path):
     finish(server, "mails", 3000)
     commands = [
         ("queues", "clean", "--yes", "--export", name, "--target", url(server)) for name in "ab"
@@ -136,7 +136,7 @@ def test_two_people_who_clean_at_once_leave_nothing_and_save_each_job_once(serve
     assert sum(restore.read(file).jobs.total() for file in files) == 3000
 
 
-def test_a_server_that_dies_in_the_middle_leaves_all_jobs_in_one_place(tmp_path):
+def test_server_crash_leaves_each_job_in_one_place(tmp_path):
     settings = ("--appendonly", "yes", "--appendfsync", "always")
     export = tmp_path / "jobs.jsonl"
     arguments = ("clean", "--yes", "--export", str(export), "--json")
@@ -193,7 +193,7 @@ def test_jobs_are_found_by_their_data_and_retried_or_removed(server, tmp_path):
     assert refusal(tmp_path, "restore", "other", "--yes", "--target", url(server)) == "usage"
 
 
-def test_jobs_are_put_back_into_the_database_that_they_were_in(server, tmp_path):
+def test_jobs_are_restored_to_their_database(server, tmp_path):
     finish(server, "mails", 12)
     keys = server.call("KEYS", "*")
     assert isinstance(keys, tuple)
@@ -207,7 +207,7 @@ def test_jobs_are_put_back_into_the_database_that_they_were_in(server, tmp_path)
             assert link.call("ZCARD", "bull:mails:completed") == jobs
 
 
-def test_large_jobs_are_not_read_at_once_behind_small_ones(server):
+def test_large_jobs_after_small_ones_are_read_in_batches(server):
     """The server would hold up its other clients, and need memory that it may not have."""
     finish(server, "mails", 20)
     large = "x" * (READ_BYTES * 2 // 5)
@@ -222,7 +222,7 @@ def test_large_jobs_are_not_read_at_once_behind_small_ones(server):
             assert len(read[-1]) == at_once, names
 
 
-def test_jobs_retried_beside_workers_and_another_retry_run_once_each(server, tmp_path):
+def test_concurrent_retries_run_each_job_once(server, tmp_path):
     done: Counter[str] = Counter()
 
     async def work() -> None:
@@ -275,7 +275,7 @@ def test_a_queue_of_bull_3_is_paused_and_its_jobs_are_retried(server, tmp_path):
     assert server.call("EXISTS", "bull:old:meta-paused", "bull:old:events", "bull:old:marker") == 0
 
 
-def test_memory_is_told_by_queue_and_state_and_by_prefix_for_the_rest(server, tmp_path):
+def test_reports_memory_by_queue_state_and_prefix(server, tmp_path):
     finish(server, "mails", 300, size=5000)
     for key in range(50):
         server.call("SET", f"cache:{key}", "x" * 10_000)

@@ -42,7 +42,7 @@ JOB = Job(
         ("data.to ~ '@example.com' or data.n ~ \"3\"", False),
     ],
 )
-def test_a_condition_names_the_parts_of_a_job(expression, holds):
+def test_condition_can_use_job_fields(expression, holds):
     assert where.condition(expression)(JOB, "failed") is holds
 
 
@@ -58,7 +58,7 @@ def test_a_condition_names_the_parts_of_a_job(expression, holds):
         '__import__("os")',
     ],
 )
-def test_what_is_no_condition_is_refused_with_its_reason(expression):
+def test_rejects_invalid_condition_with_a_reason(expression):
     with pytest.raises(UsageError) as refused:
         where.condition(expression)(JOB, "failed")
     assert refused.value.why
@@ -72,7 +72,7 @@ JSON = st.recursive(
 
 
 @given(data=st.binary() | JSON.map(lambda value: repr(value).replace("'", '"').encode()))
-def test_whatever_a_job_holds_it_can_be_judged(data):
+def test_evaluates_any_job_content(data):
     job = Job(b"\xff", {b"data": data, b"timestamp": data, b"failedReason": data})
     assert where.condition('data.x == "y" || timestamp != timestamp')(job, "failed") is False
 
@@ -88,7 +88,7 @@ HOSTILE = (
 )
 
 
-def test_what_stands_in_quotes_is_not_translated():
+def test_quoted_text_is_not_translated():
     written = """data.title ~ "this ~ \\"or\\" that" or data.or ~ 'rock and roll'"""
     contained = (
         """data.title.contains("this ~ \\"or\\" that") || data.or.contains('rock and roll')"""
@@ -97,11 +97,11 @@ def test_what_stands_in_quotes_is_not_translated():
 
 
 @given(st.text(st.sampled_from("aor nd~.\\'\"=&|"), max_size=40))
-def test_what_is_translated_is_in_cel_from_then_on(written):
+def test_translation_to_cel_is_idempotent(written):
     assert where.in_cel(where.in_cel(written)) == where.in_cel(written)
 
 
-def test_no_condition_hangs_or_eats_memory():
+def test_conditions_have_bounded_time_and_memory():
     """In a process of its own with few resources, on a job whose values are large."""
     script = """
 import sys

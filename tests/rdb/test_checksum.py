@@ -9,13 +9,13 @@ from tests.support.rdb_samples import COMMANDS, ONE
 from tests.support.running import SERVERS
 
 
-def test_the_checksum_is_that_of_redis():
+def test_checksum_matches_redis():
     assert checksum.crc64(b"123456789") == 0xE9C6D914C4B8D9CA  # as crc64.c of Redis says
     assert checksum.crc64(b"6789", checksum.crc64(b"12345")) == 0xE9C6D914C4B8D9CA
 
 
 @pytest.mark.parametrize("server", bases.RELEASES)
-def test_what_a_server_writes_is_intact(server):
+def test_server_written_rdb_is_intact(server):
     data = bases.write(server).data
     verdict = verify(data)
     assert verdict.intact
@@ -34,7 +34,7 @@ def test_one_wrong_bit_anywhere_is_found(server):
 
 
 @pytest.mark.parametrize("server", SERVERS)
-def test_a_base_of_redis_6_has_commands_behind_it(server):
+def test_redis_6_base_has_trailing_commands(server):
     data = bases.write(server).jobs
     verdict = verify(data + COMMANDS)
     assert verdict.intact
@@ -64,11 +64,11 @@ def test_an_unknown_type_is_not_called_damaged(server):
 
 @pytest.mark.parametrize("server", ONE)
 @pytest.mark.parametrize("behind", [b"\0" * 100, b"rubbish"])
-def test_other_data_behind_an_rdb_is_a_problem(server, behind):
+def test_reports_trailing_garbage(server, behind):
     data = bases.write(server).jobs
     assert verify(data + behind).problem.endswith("data follows the end of the RDB")
 
 
-def test_other_files_are_no_rdb():
+def test_rejects_non_rdb_files():
     assert verify(COMMANDS).format is None
     assert not verify(COMMANDS).intact

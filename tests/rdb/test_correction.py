@@ -57,7 +57,7 @@ def test_other_damage_is_left_as_it_is(server, kind):
 
 
 @pytest.mark.parametrize("server", ONE)
-def test_an_explanation_that_leaves_the_records_unreadable_is_rejected(server):
+def test_rejects_correction_that_leaves_records_unreadable(server):
     """The checksum is made to fit one byte, while the first string is longer than the file."""
     data = bases.write(server).jobs
     broken = data[:10] + b"\x80\xff\xff\xff\xff" + data[15:-8]
@@ -68,7 +68,7 @@ def test_an_explanation_that_leaves_the_records_unreadable_is_rejected(server):
     assert file[:] == broken + crc
 
 
-def test_none_of_several_explanations_is_taken():
+def test_rejects_ambiguous_corrections():
     """A value looks like the end of an RDB and commands: one wrong byte explains each checksum."""
     value = 0x60
     text = b"REDIS0011\xfe\x00\x00\x03key\x40" + bytes((value,)) + b"v" * 20 + b"\xff"

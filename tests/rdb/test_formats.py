@@ -91,7 +91,7 @@ def test_formats_below_5_end_without_a_checksum(version, commands):
     assert not verify(data[:-3]).intact
 
 
-def test_what_is_kept_of_an_old_format_gets_a_checksum():
+def test_salvaged_old_format_gets_a_checksum():
     data = with_damage(b"REDIS0003" + SELECT_0 + jobs(range(100)) + b"\xff")
     written = b"".join(writer.write(data, salvage(data)))
     assert verify(written, by_records=True).checksum is Checksum.RIGHT
@@ -113,7 +113,7 @@ def with_unknown(name: str, every: int = 50, **options) -> bytes:
 
 @pytest.mark.parametrize("has_checksum", [True, False])
 @pytest.mark.parametrize("name", UNKNOWN)
-def test_an_unknown_record_is_of_a_newer_server(name, has_checksum):
+def test_unknown_record_means_a_newer_server(name, has_checksum):
     data = with_unknown(name, checksum=has_checksum)
     for content in (data, data + COMMANDS):
         verdict = verify(content, by_records=True)
@@ -128,7 +128,7 @@ def test_unknown_records_are_found_where_reading_never_resumes():
 
 @pytest.mark.parametrize("header", [b"REDIS0016", b"VALKEY081"])
 @pytest.mark.parametrize("end", [b"", b"another checksum"])
-def test_a_newer_format_is_never_damaged(header, end):
+def test_newer_format_is_never_called_damaged(header, end):
     data = rdb(header, SELECT_0, record(0, b"k", b"\xc4 a new compression")) + end
     verdict = verify(data, by_records=True)
     assert verdict.intact
@@ -137,7 +137,7 @@ def test_a_newer_format_is_never_damaged(header, end):
 
 
 @pytest.mark.parametrize("filler", ["random", "text"])
-def test_damage_does_not_pass_for_a_newer_server(filler):
+def test_damage_is_not_mistaken_for_a_newer_format(filler):
     data = rdb(b"REDIS0014", SELECT_0, jobs(range(100)))
     rnd = dice(filler)
     text = b'{"to":"someone@example.com","items":[12,345,6789]} ' * 40

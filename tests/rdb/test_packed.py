@@ -38,7 +38,7 @@ def test_literals_and_references_are_decompressed(parts):
 
 
 @given(st.binary(max_size=100), st.integers(0, 200))
-def test_damaged_data_is_refused_or_has_the_size_that_was_stated(data, size):
+def test_damaged_data_is_rejected_or_has_the_stated_size(data, size):
     try:
         plain = lzf.decompress(data, size)
     except ValueError:

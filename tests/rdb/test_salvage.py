@@ -66,7 +66,7 @@ def _hashes_with_expiring_fields(data: bytes) -> list[tuple[int, int]]:
 
 
 @pytest.mark.parametrize("server", bases.RELEASES)
-def test_a_server_loads_what_is_kept(server):
+def test_server_loads_the_salvaged_rdb(server):
     base = bases.write(server)
     # If the page in which a database begins is lost, its keys are taken for the one before.
     begins = {found.start() // PAGE for found in re.finditer(rb"\xfe.\xfb", base.data, re.DOTALL)}
@@ -83,7 +83,7 @@ def test_a_server_loads_what_is_kept(server):
 
 @pytest.mark.xfail(raises=AssertionError, reason="a known limit: docs/repair.md#what-it-cannot-do")
 @pytest.mark.parametrize("server", [one for one in SERVERS if one.id == "redis-8.0"])
-def test_fields_of_a_damaged_hash_in_which_some_expire_become_no_keys(server):
+def test_expiring_fields_of_a_damaged_hash_do_not_become_keys(server):
     data = bases.write(server).data
     (start, _end), *_others = _hashes_with_expiring_fields(data)
     damaged = data[:start] + b"\xff" * SECTOR + data[start + SECTOR :]
@@ -119,7 +119,7 @@ def test_a_job_with_damaged_text_is_lost_rather_than_changed(server):
 
 
 @pytest.mark.parametrize("server", ONE)
-def test_a_type_that_may_be_the_last_byte_of_a_damaged_sector_is_not_trusted(server):
+def test_distrusts_type_byte_at_the_end_of_a_damaged_sector(server):
     data = bases.write(server).jobs
     scores = next(at for at, text in records(data).values() if text[0] == ZSET_LISTPACK)
     moved = _moved(data, SECTOR - 1 - scores % SECTOR)
@@ -129,7 +129,7 @@ def test_a_type_that_may_be_the_last_byte_of_a_damaged_sector_is_not_trusted(ser
 
 
 @pytest.mark.parametrize("server", ONE)
-def test_a_string_that_swallows_the_keys_behind_a_gap_gives_them_back(server):
+def test_recovers_keys_swallowed_by_a_damaged_string(server):
     data = bases.write(server).jobs
     truth = records(data)
     places = sorted(at for at, _text in truth.values())
@@ -199,7 +199,7 @@ def test_records_that_were_written_twice_are_kept_once(server):
 
 
 @pytest.mark.parametrize("server", ONE)
-def test_commands_behind_the_rdb_are_left_to_the_caller(server):
+def test_trailing_commands_are_left_to_the_caller(server):
     data = bases.write(server).jobs
     damaged = KINDS["a page of zeros"](data, dice(5)) + COMMANDS
     assert salvage(damaged).end == len(data)
@@ -210,7 +210,7 @@ def test_commands_behind_the_rdb_are_left_to_the_caller(server):
 
 
 @pytest.mark.parametrize("server", ONE)
-def test_all_keys_are_kept_if_only_the_checksum_is_cut_off_or_followed_by_other_bytes(server):
+def test_truncated_checksum_or_trailing_bytes_lose_no_key(server):
     data = bases.write(server).jobs
     truth = records(data).keys()
     for cut in (1, 7, 8, 9):
@@ -223,7 +223,7 @@ def test_all_keys_are_kept_if_only_the_checksum_is_cut_off_or_followed_by_other_
 
 
 @pytest.mark.parametrize("server", ONE)
-def test_a_file_that_ends_inside_a_key_keeps_the_keys_before_it(server):
+def test_truncated_file_keeps_earlier_keys(server):
     data = bases.write(server).jobs
     places = sorted(records(data).values())
     index, start = next(
@@ -236,7 +236,7 @@ def test_a_file_that_ends_inside_a_key_keeps_the_keys_before_it(server):
 
 
 @pytest.mark.parametrize("server", ONE)
-def test_without_its_first_page_an_rdb_gets_a_format_that_the_server_reads(server):
+def test_rdb_without_its_first_page_gets_a_loadable_version(server):
     data = bytes(PAGE) + bases.write(server).jobs[PAGE:]
     found = salvage(data)
     written = b"".join(writer.write(data, found))

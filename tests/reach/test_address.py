@@ -56,7 +56,7 @@ pytestmark = pytest.mark.pure
         ("redis+unix:///r.sock?password=pw", Address("", password="pw", path="/r.sock")),
     ],
 )
-def test_an_address_is_read(text, address):
+def test_parses_addresses(text, address):
     assert addresses.parse(text) == address
 
 
@@ -71,7 +71,7 @@ def test_an_address_is_read(text, address):
         "redis://%FF@h", "redis://\udcff@h", "rediss://", "rediss://h:0", "redis+tls://h",
     ],
 )  # fmt: skip
-def test_what_is_no_address_is_refused(text):
+def test_rejects_invalid_addresses(text):
     with pytest.raises(UsageError) as refusal:
         addresses.parse(text)
     assert refusal.value.code == "usage.address"
@@ -101,7 +101,7 @@ def test_a_refusal_names_the_cause_and_the_origin(text, cause):
     assert cause in refusal.value.why
 
 
-def test_a_lone_word_is_secret_until_it_is_confirmed_as_the_user():
+def test_lone_userinfo_is_masked_until_known_to_be_the_user():
     address = addresses.parse("redis://word@h")
     assert (address.username, address.lone_user) == ("word", True)
     assert "word@" not in str(address)
@@ -136,13 +136,13 @@ def test_host_and_port_variables_make_an_address(host, port, url):
 
 
 @pytest.mark.parametrize(("host", "port", "name"), [("h", "x", "PORT"), ("a b", "1", "HOST")])
-def test_the_wrong_one_of_host_and_port_is_named(host, port, name):
+def test_error_names_the_invalid_host_or_port(host, port, name):
     with pytest.raises(UsageError) as refusal:
         addresses.from_host_and_port(host, port)
     assert refusal.value.what.startswith(f"REDIS_{name} ")
 
 
-def test_no_text_of_an_address_shows_its_password():
+def test_formatted_address_hides_its_password():
     for text in ("redis://app:s3cr3t@h", "rediss://:s3cr3t@h", "unix://app:s3cr3t@/r.sock"):
         address = addresses.parse(text)
         assert address.password == "s3cr3t"
@@ -153,7 +153,7 @@ def test_no_text_of_an_address_shows_its_password():
         assert "s3cr3t" not in told.what + told.why + told.do
 
 
-def test_who_asks_without_a_login_asks_at_the_same_place():
+def test_anonymous_address_keeps_the_endpoint():
     address = addresses.parse("rediss://app:s3cr3t@h:7/3")
     assert address.without_login() == Address("h", 7, tls=Tls())
 
@@ -179,7 +179,7 @@ TEXT = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\0")
         path=TEXT.map("/{}".format),
     )
 )
-def test_the_text_of_an_address_reads_back(address):
+def test_address_round_trips(address):
     assert addresses.parse(str(address)) == address
 
 

@@ -39,7 +39,7 @@ def ping(url: str, *options: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.parametrize("end", ["", "\n", "\r\n\r\n"])
-def test_a_password_file_holds_the_password_and_perhaps_the_end_of_a_line(closed, tmp_path, end):
+def test_password_file_may_end_in_a_newline(closed, tmp_path, end):
     path = password_file(tmp_path, f"{SECRET}{end}".encode())
     answer = ping(closed, "--password-file", path)
     assert (answer.stdout, answer.stderr) == ("PONG\n", "")
@@ -67,7 +67,7 @@ def test_a_password_comes_through_a_pipe(closed, path):
     assert (answer.stdout, answer.stderr) == ("PONG\n", "")
 
 
-def test_a_terminal_is_asked_without_showing_what_is_typed(closed):
+def test_password_prompt_does_not_echo(closed):
     leader, follower = pty.openpty()
     with subprocess.Popen(
         ["setsid", "--ctty", *STURDIS, "cli", "--target", closed, "--password-file", "-", "ping"],
@@ -89,7 +89,7 @@ def test_a_terminal_is_asked_without_showing_what_is_typed(closed):
     os.close(follower)
 
 
-def test_a_file_that_everybody_can_read_is_warned_of(closed, tmp_path):
+def test_warns_of_world_readable_password_file(closed, tmp_path):
     path = password_file(tmp_path, SECRET.encode(), mode=0o644)
     answer = ping(closed, "--password-file", path)
     assert answer.stdout == "PONG\n"
@@ -97,7 +97,7 @@ def test_a_file_that_everybody_can_read_is_warned_of(closed, tmp_path):
     assert path in answer.stderr
 
 
-def test_a_password_in_the_address_works_and_is_warned_of(closed):
+def test_password_in_the_address_works_with_a_warning(closed):
     answer = ping(closed.replace("//", "//:s3cr3t%20%C3%BC@"))
     assert answer.stdout == "PONG\n"
     assert answer.stderr.startswith(
@@ -108,7 +108,7 @@ def test_a_password_in_the_address_works_and_is_warned_of(closed):
     assert (quiet.stdout, quiet.stderr) == ("PONG\n", "")
 
 
-def test_a_file_without_a_password_is_told_of(closed, tmp_path):
+def test_rejects_empty_password_file(closed, tmp_path):
     for path in (
         str(tmp_path / "missing"),
         str(tmp_path),
@@ -120,13 +120,13 @@ def test_a_file_without_a_password_is_told_of(closed, tmp_path):
         assert (answer.returncode, error_code(answer)) == (14, "access.unreadable"), path
 
 
-def test_two_passwords_are_one_too_many(closed, tmp_path):
+def test_rejects_two_passwords(closed, tmp_path):
     path = password_file(tmp_path, SECRET.encode())
     answer = ping(closed.replace("//", "//:x@"), "--password-file", path)
     assert (answer.returncode, error_code(answer)) == (2, "usage")
 
 
-def test_what_a_report_says_to_type_asks_for_the_password_again(closed, tmp_path):
+def test_suggested_commands_prompt_for_the_password_again(closed, tmp_path):
     path = password_file(tmp_path, SECRET.encode())
     asked = sturdis("verify", closed.replace("//", "//:s3cr3t%20%C3%BC@")).stdout
     assert f"do:   sturdis cli --target {closed} --password-file - config set " in asked

@@ -37,7 +37,7 @@ def other(tmp_path):
         yield started
 
 
-def test_a_lone_word_is_the_password_unless_one_comes_from_elsewhere(server):
+def test_lone_userinfo_is_the_password_unless_another_is_given(server):
     server.call("ACL", "SETUSER", "app", "on", ">its", "~*", "+@all")
     server.call("ACL", "SETUSER", "open", "on", "nopass", "~*", "+@all")
     server.call("CONFIG", "SET", "requirepass", SECRET)
@@ -52,7 +52,7 @@ def test_a_lone_word_is_the_password_unless_one_comes_from_elsewhere(server):
     assert "mistyped" not in str(vars(refusal.value))
 
 
-def test_a_refused_password_with_a_space_at_its_end_gets_a_hint(server):
+def test_hints_at_trailing_space_in_a_rejected_password(server):
     server.call("CONFIG", "SET", "requirepass", SECRET)
     with pytest.raises(AccessError) as refusal:
         at_address(TargetRequest(url(server), f"{SECRET} "))
@@ -60,14 +60,14 @@ def test_a_refused_password_with_a_space_at_its_end_gets_a_hint(server):
 
 
 @pytest.mark.parametrize("denied", [(), ("-info",)])
-def test_a_replica_is_known_and_refused_for_changes(server, other, denied):
+def test_replica_is_detected_and_refused_for_changes(server, other, denied):
     other.call("REPLICAOF", LOOPBACK, server.port)
     other.call("ACL", "SETUSER", "default", *denied)
     assert (at_address(url(server)).kind, at_address(url(other)).kind) == ("single", "replica")
     assert error_code(sturdis("queues", "pause", url(other), "mails")) == "target.replica"
 
 
-def test_the_options_of_redis_cli_name_the_server_and_a_failed_check_does_not_pass(server, other):
+def test_accepts_redis_cli_options_and_still_fails_bad_checks(server, other):
     env = os.environ | {"STURDIS_TARGET": url(other)}
     ported = ("cli", "-h", LOOPBACK, "-p", str(server.port))
     assert sturdis(*ported, "-n", "2", "set", "k", "v", env=env).stdout == "OK\n"
@@ -95,7 +95,7 @@ def test_a_sentinel_is_followed_with_login_and_database(server, tmp_path, protec
     )
 
 
-def test_of_several_masters_one_must_be_named(server, other, tmp_path):
+def test_several_masters_require_a_name(server, other, tmp_path):
     with sentinel(tmp_path / "sentinel", jobs=server.port, cache=other.port) as watching:
         at = url(watching)
         for words in ((), ("--master-name", "job")):
@@ -107,7 +107,7 @@ def test_of_several_masters_one_must_be_named(server, other, tmp_path):
     assert (server.call("GET", "k"), other.call("GET", "k")) == (b"1", b"2")
 
 
-def test_what_a_sentinel_answers_itself_never_reaches_its_master(server, tmp_path):
+def test_sentinel_commands_are_not_sent_to_the_master(server, tmp_path):
     with sentinel(tmp_path / "sentinel", jobs=server.port) as watching:
         assert sturdis("cli", url(watching), "role").stdout.startswith("sentinel")
         assert sturdis("cli", url(watching), "shutdown").returncode == 0
@@ -115,7 +115,7 @@ def test_what_a_sentinel_answers_itself_never_reaches_its_master(server, tmp_pat
     assert server.call("PING") == b"PONG"
 
 
-def test_another_server_at_the_address_that_a_sentinel_names_is_refused(server, tmp_path):
+def test_rejects_wrong_server_at_the_sentinels_master_address(server, tmp_path):
     """As through a tunnel to the sentinel: here a password keeps it out of the other server."""
     with sentinel(tmp_path / "sentinel", jobs=server.port) as watching:
         run_id = server.info("server")["run_id"].encode()
@@ -132,7 +132,7 @@ def test_another_server_at_the_address_that_a_sentinel_names_is_refused(server, 
             assert at_address(url(watching)).kind == "sentinel"
 
 
-def test_a_link_follows_a_slot_that_moves_and_a_lost_master_is_named(tmp_path):
+def test_follows_moved_slot_and_reports_lost_master(tmp_path):
     with clustered(tmp_path, binaries.find_embedded(), masters=3) as (first, second, third):
         reached = at_address(url(second))
         assert [at.port for at in reached.masters] == [first.port, second.port, third.port]

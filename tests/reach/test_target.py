@@ -24,14 +24,14 @@ def up(port: int, *, ephemeral: bool = False) -> RunningUp:
     return RunningUp(serving, Spec())
 
 
-def test_the_one_named_goes_before_the_variable_and_that_before_a_running_up():
+def test_precedence_is_argument_then_variable_then_up():
     environ = {"STURDIS_TARGET": "redis://b"}
     assert target.choose(TargetRequest("redis://a"), environ, [up(1)]).address.host == "a"
     assert target.choose(TargetRequest(), environ, [up(1)]).address.host == "b"
     assert target.choose(TargetRequest(), {}, [up(1)]).address == Address("127.0.0.1", 1)
 
 
-def test_the_password_of_the_application_is_for_its_own_server():
+def test_application_password_is_used_only_for_its_server():
     environ = {"REDIS_URL": "redis://app", "REDIS_PASSWORD": "its"}
     assert target.choose(TargetRequest(), environ, []).address.password == "its"
     assert target.choose(TargetRequest("redis://a"), environ, []).address.password is None
@@ -42,13 +42,13 @@ def test_the_password_of_the_application_is_for_its_own_server():
 @pytest.mark.parametrize(
     ("request_", "environ"), [(TargetRequest(""), {}), (TargetRequest(), {"STURDIS_TARGET": ""})]
 )
-def test_an_empty_target_is_not_the_running_up(request_, environ):
+def test_empty_target_does_not_fall_back_to_up(request_, environ):
     with pytest.raises(UsageError) as refusal:
         target.choose(request_, environ, [up(1)])
     assert refusal.value.code == "usage.address"
 
 
-def test_what_changes_data_does_not_take_the_server_of_the_application():
+def test_changing_commands_do_not_default_to_the_application_server():
     environ = {"REDIS_URL": "redis://app"}
     for verb in ("cli", "queues clean", "queues remove"):
         with pytest.raises(TargetError) as refusal:
@@ -78,13 +78,13 @@ APP = {"REDIS_URL": "redis://user:secret@app"}
         (TargetRequest(), {"REDIS_URL": "redis://:secret@localhost:1"}, [up(1)], ""),
     ],
 )
-def test_it_is_said_why_the_server_of_the_application_is_not_used(request_, environ, ups, why):
+def test_explains_why_the_application_server_is_not_used(request_, environ, ups, why):
     said = unused_url.explain(request_, environ, ups)
     assert (f"is set, but not used: {why}" in said) if why else not said
     assert "secret" not in said
 
 
-def test_host_and_port_serve_verbs_that_only_read_and_get_the_password():
+def test_read_only_verbs_use_host_port_and_password_variables():
     environ = {"REDIS_HOST": "app", "REDIS_PORT": "tcp://10.0.0.1:7000", "REDIS_PASSWORD": "its"}
     reading = TargetRequest(fallbacks=target.APPLICATION_VARIABLES)
     chosen = target.choose(reading, environ, [])
@@ -103,7 +103,7 @@ def test_an_invalid_address_names_its_variable(variable):
     assert refusal.value.what == f"{variable} is not a valid address"
 
 
-def test_the_command_of_a_sentinel_up_follows_a_failover_unless_it_names_another_server():
+def test_child_of_sentinel_up_follows_failover_unless_retargeted():
     sentinels = Sentinels("jobs", (Address("127.0.0.1", 9),))
     at = structs.replace(up(2).at, sentinels=sentinels, first_url="redis://127.0.0.1:1")
     found = [RunningUp(at, Spec()), up(3)]
@@ -115,12 +115,12 @@ def test_the_command_of_a_sentinel_up_follows_a_failover_unless_it_names_another
     assert target.choose(TargetRequest("redis://localhost:9"), {}, found).running == found[0]
 
 
-def test_the_up_that_serves_an_address_is_known():
+def test_finds_the_up_for_an_address():
     assert target.choose(TargetRequest("redis://localhost:2"), {}, [up(1), up(2)]).running == up(2)
     assert target.choose(TargetRequest("unix:///r.sock"), {}, [up(6379)]).running is None
 
 
-def test_among_several_the_verb_that_was_used_is_named():
+def test_ambiguous_target_error_names_the_verb():
     several = [up(1, ephemeral=True), up(2, ephemeral=True)]
     with pytest.raises(TargetError) as told:
         target.choose(TargetRequest(verb=("copy", "my dir")), {}, several)
@@ -140,7 +140,7 @@ def test_among_several_the_verb_that_was_used_is_named():
         ("redis://h", None, "", None, False),
     ],
 )
-def test_the_password_nearest_to_the_address_counts(address, file, variable, password, offered):
+def test_most_specific_password_wins(address, file, variable, password, offered):
     chosen = target.choose(TargetRequest(address, file), {"REDISCLI_AUTH": variable}, []).address
     assert (chosen.password, chosen.password_offered) == (password, offered)
 
@@ -170,7 +170,7 @@ FILE = st.none() | st.text(
     st.sampled_from(["redis://u:s3cr3t@[::1]:1/2", "rediss://h", "unix://:s3cr3t@/a%20%27b?db=1"]),
     st.builds(Tls, ca=FILE),
 )
-def test_the_words_that_reach_it_again_are_whole_and_hold_no_password(named, tls):
+def test_target_arguments_are_complete_without_the_password(named, tls):
     request = TargetRequest(named, tls=tls if named.startswith("rediss") else Tls())
     chosen = target.choose(request, {}, [])
     command = chosen.commands.redis()

@@ -89,7 +89,7 @@ def test_the_table_has_every_verb_that_takes_a_target():
     assert set(targets.table()) == {(v, kind) for v in targets.VERBS for kind in (*KINDS, "pod")}
 
 
-def test_the_position_stamp_of_a_sentinel_deployment_is_neither_data_nor_restored(tmp_path):
+def test_sentinel_position_stamp_is_not_counted_or_restored(tmp_path):
     own, archived = (Stamp(term, 1, "0" * HISTORY_DIGITS) for term in (1, 2))
     with single(tmp_path) as (named, homes):
         site = Site([str(named)], homes, os.environ, tmp_path)

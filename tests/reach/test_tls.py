@@ -45,7 +45,7 @@ def test_every_check_is_made_over_tls(good, authority):
     assert sturdis(*shlex.split(do)[1:]).stdout == "OK\n", do
 
 
-def test_tls_holds_without_a_password_every_time(good, authority):
+def test_tls_without_a_password_works_repeatedly(good, authority):
     assert {ping(good.url, "--tls-ca", authority.ca).stdout for _ in range(10)} == {"PONG\n"}
 
 
@@ -54,7 +54,7 @@ def test_the_target_variable_names_a_target_with_tls(good, authority):
     assert sturdis("cli", "--tls-ca", authority.ca, "ping", env=environ).stdout == "PONG\n"
 
 
-def test_whether_a_password_is_required_is_found_out_over_tls(tmp_path, authority):
+def test_detects_password_requirement_over_tls(tmp_path, authority):
     files = authority.certificate("closed", "127.0.0.1")
     secret = tmp_path / "secret"
     secret.write_text("s3cr3t\n")
@@ -109,7 +109,7 @@ def test_an_expired_certificate_is_not_trusted(tmp_path, authority):
 
 
 @pytest.mark.parametrize("protocols", ["TLSv1.2", "TLSv1.3"])
-def test_a_server_that_demands_a_certificate_is_shown_one(tmp_path, authority, protocols):
+def test_sends_client_certificate(tmp_path, authority, protocols):
     files = authority.certificate("server", "127.0.0.1")
     cert, key = authority.certificate("client", "someone")
     alien = Authority(tmp_path / "alien").certificate("client", "someone")
@@ -127,21 +127,21 @@ def test_a_server_that_demands_a_certificate_is_shown_one(tmp_path, authority, p
     assert f"the client sent {alien[0]}" in wrong.stderr
 
 
-def test_tls_spoken_to_a_plain_port_is_told_of(good, authority):
+def test_reports_tls_to_a_plain_port(good, authority):
     answer = ping(f"rediss://{LOOPBACK}:{good.plain_port}", "--tls-ca", authority.ca)
     assert (answer.returncode, error_code(answer)) == (13, "target.tls")
     assert "does not use TLS" in answer.stderr
     assert "use redis://" in answer.stderr
 
 
-def test_a_port_with_tls_that_is_spoken_to_plainly_is_told_of(good):
+def test_reports_plain_connection_to_a_tls_port(good):
     for url in (good.url, good.url.replace("//", "//:password@")):
         answer = ping(url.replace("rediss", "redis"))
         assert (answer.returncode, error_code(answer)) == (13, "target.tls")
         assert "use rediss://" in answer.stderr
 
 
-def test_files_that_cannot_be_used_are_refused_before_anybody_is_spoken_to(tmp_path, authority):
+def test_rejects_unusable_tls_files_before_connecting(tmp_path, authority):
     cert, _key = authority.certificate("one", "someone")
     _cert, other_key = authority.certificate("two", "someone")
     nonsense = tmp_path / "nonsense.pem"
@@ -186,7 +186,7 @@ def subprocess_of_a_shell(line: str) -> str:
     ).stdout
 
 
-def test_a_socket_that_is_not_there_is_unreachable(tmp_path):
+def test_missing_socket_is_unreachable(tmp_path):
     answer = ping(f"unix://{tmp_path}/none.sock")
     assert (answer.returncode, error_code(answer)) == (13, "target.unreachable")
     assert "No such file" in answer.stderr

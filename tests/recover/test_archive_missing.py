@@ -79,7 +79,7 @@ def missing(server, store, *options):
     return {(one["queue"], one["state"]): (one["ids"], one["ran"]) for one in found}
 
 
-def test_jobs_that_a_power_cut_took_are_listed_and_put_back_once(tmp_path):
+def test_jobs_lost_to_a_power_cut_are_listed_and_restored_once(tmp_path):
     store, live = open_store((tmp_path / "archive").as_uri()), tmp_path / "live"
     with start_server(live, *ON_DISK) as server, archiving(server, store) as archiver:
         archiver.next(Followed)
@@ -116,7 +116,7 @@ def test_jobs_that_a_power_cut_took_are_listed_and_put_back_once(tmp_path):
 
 
 @pytest.mark.parametrize("flush", ["FLUSHALL", "FLUSHDB"])
-def test_jobs_that_a_flush_took_are_missing_until_they_are_back(tmp_path, flush):
+def test_flushed_jobs_are_missing_until_restored(tmp_path, flush):
     store, saved = open_store((tmp_path / "archive").as_uri()), tmp_path / "saved.jsonl"
     with start_server(tmp_path / "live", *SETTINGS) as server, archiving(server, store) as archiver:
         archiver.next(Followed)
@@ -156,7 +156,7 @@ def test_a_parent_waits_again_for_its_children(tmp_path):
             assert done.index("child") < done.index("parent")
 
 
-def test_what_was_finished_while_nobody_archived_is_not_missing(tmp_path):
+def test_jobs_finished_during_an_archive_gap_are_not_missing(tmp_path):
     store, live = open_store((tmp_path / "archive").as_uri()), tmp_path / "live"
     with start_server(live, *ON_DISK) as server:
         with archiving(server, store) as archiver:

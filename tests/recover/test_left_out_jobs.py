@@ -106,7 +106,7 @@ def test_archiver_advises_with_its_login_and_a_proof_names_the_loss(tmp_path, st
     assert "lacks 20 jobs of mails" in proof.stderr
 
 
-def test_jobs_of_bull_that_are_named_like_keys_of_bullmq_are_reported(tmp_path, stack):
+def test_reports_bull_jobs_named_like_bullmq_keys(tmp_path, stack):
     site = Stream(tmp_path, stack)
     with site.backed_up():
         site.app(

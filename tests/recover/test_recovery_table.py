@@ -179,7 +179,7 @@ def succeed(*words, status=0):
 
 
 @pytest.mark.parametrize(("accident", "source"), TABLE)
-def test_the_queues_return_as_on_a_twin_without_the_accident(twins, tmp_path, accident, source):
+def test_restored_queues_match_a_server_without_the_accident(twins, tmp_path, accident, source):
     twins.begin()
     twins.run(BEFORE)
     twins.copy_to_twin()
@@ -231,7 +231,7 @@ each_store = pytest.mark.parametrize("source", ["stream", "exports"])
 
 
 @each_store
-def test_a_time_undoes_all_after_it_and_a_named_accident_only_itself(newest, tmp_path, source):
+def test_time_undoes_all_later_accidents_and_name_only_one(newest, tmp_path, source):
     newest.begin()
     mails = f"mails{newest.number}"
     newest.run(adding(1))
@@ -274,7 +274,7 @@ def test_a_name_is_looked_up_in_the_store_whatever_its_prefix(newest, tmp_path, 
 
 
 @each_store
-def test_all_queues_return_from_the_last_flush_once_and_others_are_left(newest, tmp_path, source):
+def test_restores_queues_of_the_last_flush_once_and_no_others(newest, tmp_path, source):
     newest.begin()
     mails, reports = (f"bull:{one}{newest.number}" for one in ("mails", "reports"))
     newest.run(adding(*range(20)))
@@ -293,7 +293,7 @@ def test_all_queues_return_from_the_last_flush_once_and_others_are_left(newest, 
     assert sorted(waiting(newest.live, mails)) == [*range(20), 21, 23]
 
 
-def test_all_queues_return_although_the_archiver_went_down_with_the_server(newest, tmp_path):
+def test_restores_all_queues_after_server_and_archiver_crash(newest, tmp_path):
     newest.begin()
     newest.run(adding(1, 2) + adding(3, queue="reports"))
     with backed_up(newest, tmp_path, "stream") as backup:
@@ -313,7 +313,7 @@ def test_all_queues_return_although_the_archiver_went_down_with_the_server(newes
         ("stream", "release", "waiting"),
     ],
 )
-def test_a_parent_whose_running_child_returns_as_failed_is_named(
+def test_reports_parent_whose_active_child_is_restored_as_failed(
     newest, tmp_path, source, cure, state
 ):
     newest.begin()
@@ -343,7 +343,7 @@ def test_a_parent_whose_running_child_returns_as_failed_is_named(
     succeed("queues", "check", newest.url)
 
 
-def test_the_plan_says_when_the_exports_begin_if_the_time_is_earlier(newest, tmp_path):
+def test_plan_notes_a_time_before_the_first_export(newest, tmp_path):
     newest.begin()
     mails = ("--queue", f"mails{newest.number}", "--dry-run")
     newest.run(adding(1))

@@ -136,7 +136,7 @@ def follow(stream, policy):
 
 
 @pytest.mark.parametrize("first_seed", [0, 100])
-def test_exactly_the_lost_jobs_return_each_once_and_in_its_last_state(first_seed):
+def test_restores_exactly_the_lost_jobs_in_their_last_state(first_seed):
     weights = {"add": 30, "start": 14, "finish": 12, "remove": 3, "restore": 6}
     weights |= {"drain": 1, "clean": 1, "obliterate": 1, "flush": 1}
     for seed in range(first_seed, first_seed + 100):
@@ -163,7 +163,7 @@ def test_drained_jobs_return_in_their_order():
     assert [(line.place, line.id) for line in lines] == [*zip(["", *order], order, strict=False)]
 
 
-def test_units_have_the_offsets_that_a_restore_takes():
+def test_unit_offsets_are_valid_restore_points():
     value = b"*1\r\n$4\r\nEXEC\r\n" * 2_000
     select = packed(("SELECT", 3))
     stream = [("PING",), ("SET", "a", value), ("MULTI",), ("SELECT", 1), ("DEL", "a"), ("EXEC",)]
@@ -190,6 +190,6 @@ def test_units_have_the_offsets_that_a_restore_takes():
         ("HSET bull:mails:order:25 name a", False),
     ],
 )
-def test_a_command_names_a_job_by_key_or_member_and_never_by_value(command, names_it):
+def test_matches_jobs_by_key_or_member_and_never_by_value(command, names_it):
     found = StreamCommand(0, 0, tuple(command.encode().split()))
     assert found.names_job(b"25", b"mails") is names_it

@@ -113,7 +113,7 @@ def test_each_accident_is_found_by_its_effects_and_undone(tmp_path, package):
         assert [json.loads(line)["accident"] for line in listed] == [*accidents, "flushdb"]
 
 
-def test_one_of_three_busy_queues_is_obliterated_and_nothing_is_lost_or_run_twice(site):
+def test_undoes_obliterate_under_load_without_loss_or_duplicates(site):
     names = ("mails", "images", "reports")
     site.app(
         f"for (const one of {[*names]}) {{ produce(one); work(one, one == 'mails' ? 60 : 0) }}"
@@ -153,7 +153,7 @@ def test_one_of_three_busy_queues_is_obliterated_and_nothing_is_lost_or_run_twic
     assert not any("bull:mails:delay " in line for line in lines)  # one of its commands
 
 
-def test_five_busy_queues_are_flushed_and_nothing_is_lost_or_run_twice(site):
+def test_undoes_flush_under_load_without_loss_or_duplicates(site):
     names = [*"abcde"]
     site.app(f"for (const one of {names}) {{ produce(one); work(one, 100) }}")
     lists = [("LLEN", f"bull:{one}:wait") for one in names]
@@ -173,7 +173,7 @@ def test_five_busy_queues_are_flushed_and_nothing_is_lost_or_run_twice(site):
 
 
 @pytest.mark.parametrize("keys", ["*", "wait", "[0-9]*", "[cd][oe][ml]*ed"])
-def test_keys_that_were_deleted_by_hand_return(site, keys):
+def test_restores_manually_deleted_keys(site, keys):
     site.app("await fill('mails')")
     before = site.content()
     for key in sorted(site.server.call("KEYS", f"bull:mails:{keys}"), reverse=True):
@@ -206,7 +206,7 @@ def test_removed_jobs_are_listed_and_return_only_on_request(site):
     assert site.restore("--to", since, "--include-removed")["counts"] == {"waiting": 1}
 
 
-def test_a_deduplicated_job_that_was_added_again_returns_only_on_request(site):
+def test_readded_deduplicated_job_is_restored_only_on_request(site):
     add = "await add('mails', { deduplication: { id: '%s' } });"
     site.app(add % "again" + add % "once" + "await queue('mails').drain();" + add % "again")
     for restored in (1, 0):
@@ -243,7 +243,7 @@ def test_a_parent_in_another_queue_waits_for_its_children_again(site):
     assert (site.content("reports"), site.content()) == before
 
 
-def test_a_running_job_returns_as_failed_and_a_paused_queue_as_paused(site):
+def test_restores_active_job_as_failed_and_keeps_the_pause(site):
     site.app("await add('mails'); await add('mails')")
     site.app("await new library.Worker('mails', null, { connection }).getNextJob('token')")
     site.app("await queue('mails').pause(); await queue('mails').obliterate({ force: true })")
@@ -255,7 +255,7 @@ def test_a_running_job_returns_as_failed_and_a_paused_queue_as_paused(site):
     )
 
 
-def test_several_accidents_that_fit_are_listed_and_none_is_chosen(site):
+def test_ambiguous_accidents_are_listed_and_none_is_chosen(site):
     site.app("await add('mails')")
     site.server.call("FLUSHALL")
     site.server.call_all([("SELECT", 1), ("SET", "cache", 1), ("FLUSHDB",)] * 2)
@@ -266,7 +266,7 @@ def test_several_accidents_that_fit_are_listed_and_none_is_chosen(site):
     assert (answer.returncode, answer.stderr.count("FLUSHDB of database 1")) == (2, 2)
 
 
-def test_a_restore_names_an_earlier_chain_that_holds_far_more(tmp_path):
+def test_restore_points_to_a_much_larger_earlier_chain(tmp_path):
     store = open_store(f"file://{tmp_path}/store")
     with start_server(tmp_path / "live", *SETTINGS) as server:
         server.call_all([("SET", number, 1) for number in range(50)])
@@ -281,7 +281,7 @@ def test_a_restore_names_an_earlier_chain_that_holds_far_more(tmp_path):
     assert (json.loads(earlier.stdout)["keys"], earlier.stderr) == (50, "")
 
 
-def test_a_job_that_came_back_in_a_gap_and_ran_is_not_restored_again(tmp_path):
+def test_job_restored_and_run_during_a_gap_is_not_restored_again(tmp_path):
     store, file = open_store(f"file://{tmp_path}/store"), str(tmp_path / "saved.jsonl")
     with start_server(tmp_path / "live", *SETTINGS) as server:
         url = f"redis://{LOOPBACK}:{server.port}"

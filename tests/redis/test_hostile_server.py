@@ -28,7 +28,7 @@ EVIL = ";touch owned;$(touch owned)`touch owned`'\"\\\n\x1b]0;owned\x07\x1b[2J -
 
 @pytest.mark.parametrize("verb", ["cli", "verify", "doctor", "copy"])
 @pytest.mark.parametrize("answer", [liars.endless_bulk, liars.huge_array, liars.nested_arrays])
-def test_a_hostile_reply_has_an_end(verb, answer, tmp_path):
+def test_endless_reply_is_cut_off(verb, answer, tmp_path):
     with liars.lying(answer) as address:
         words = {
             "cli": ("--target", address, "get", "k"),
@@ -42,14 +42,14 @@ def test_a_hostile_reply_has_an_end(verb, answer, tmp_path):
 
 @pytest.mark.parametrize("words", [("verify", "--write"), ("doctor",)])
 @pytest.mark.parametrize("reply", [b"$5\r\nhello\r\n", b":5\r\n", b"*0\r\n", b"$-1\r\n"])
-def test_hostile_nonsense_is_no_bug_of_ours(words, reply):
+def test_malformed_reply_is_not_an_internal_error(words, reply):
     with liars.lying(liars.saying(reply)) as address:
         answer = sturdis(*words, address)
     assert answer.returncode in {1, 3, 13}, answer.stderr
     assert "Traceback" not in answer.stderr
 
 
-def test_a_hostile_server_names_no_file_that_a_copy_writes_or_removes(tmp_path):
+def test_server_cannot_choose_files_that_copy_writes_or_removes(tmp_path):
     precious = tmp_path / "precious"
     precious.write_text("mine")
     said = f"redis_version:8.0.2\r\nrun_id:{precious}\r\n".encode()
@@ -61,7 +61,7 @@ def test_a_hostile_server_names_no_file_that_a_copy_writes_or_removes(tmp_path):
     assert precious.read_text() == "mine"
 
 
-def test_a_reply_of_a_byte_now_and_then_has_an_end():
+def test_trickling_reply_times_out():
     ours, theirs = socket.socketpair()
     with ours, theirs:
         over = threading.Event()
@@ -81,7 +81,7 @@ def test_a_reply_of_a_byte_now_and_then_has_an_end():
             dripping.join()
 
 
-def test_the_wait_for_a_reply_that_has_not_begun_is_the_commands_own():
+def test_command_timeout_applies_until_the_reply_starts():
     ours, theirs = socket.socketpair()
     with ours, theirs:
         bounded = BoundedSocket(ours, seconds=0)
@@ -89,7 +89,7 @@ def test_the_wait_for_a_reply_that_has_not_begun_is_the_commands_own():
         assert bounded.recv_into(bytearray(10)) == 5
 
 
-def test_what_a_hostile_server_says_commands_no_terminal():
+def test_server_output_cannot_control_the_terminal():
     with liars.lying(liars.escapes) as address:
         leader, follower = pty.openpty()
         command = [*STURDIS, "cli", "--target", address, "get", "k"]
@@ -116,7 +116,7 @@ def _read(terminal: int) -> bytes:
 
 
 @pytest.mark.tier("embedded")
-def test_no_hostile_name_gets_out_of_a_command_that_is_printed(tmp_path):
+def test_hostile_names_cannot_escape_printed_commands(tmp_path):
     queue = f"bull:mail{EVIL}"
     with running("--ephemeral", "--server", "embedded") as up:
         up.cli("hset", f"{queue}:meta", "version", "bullmq:5.1.0")
@@ -144,7 +144,7 @@ def test_no_hostile_name_gets_out_of_a_command_that_is_printed(tmp_path):
     assert not (tmp_path / "owned").exists()
 
 
-def test_a_server_that_announces_too_much_is_said_to():
+def test_reports_oversized_reply():
     with liars.lying(liars.endless_bulk) as address:
         port = int(address.rpartition(":")[2])
         with Link(Address("127.0.0.1", port)) as link, pytest.raises(TargetError) as refused:

@@ -115,7 +115,7 @@ def test_dump_and_replication_work_wherever_the_tables_say_so(source, tmp_path):
 
 
 @pytest.mark.parametrize("row", matrix.params())
-def test_an_archive_goes_into_its_own_release_with_the_embedded_server_alone(row, tmp_path):
+def test_embedded_server_suffices_to_restore_into_the_same_release(row, tmp_path):
     has_functions = row.can_run_up
     store, before = archive_of(row, tmp_path, *[("FUNCTION", "LOAD", LIBRARY)] * has_functions)
     program = row.server
@@ -149,7 +149,7 @@ def test_archiving_warns_if_no_server_is_known_to_load_the_archive(archived, ins
     ],
 )
 @pytest.mark.tier(REDIS_88.tier)
-def test_what_an_older_target_cannot_hold_is_refused_before_the_question(write, why, tmp_path):
+def test_rejects_incompatible_data_before_the_prompt(write, why, tmp_path):
     store, _before = archive_of(REDIS_88, tmp_path, write)
     request = RestoreRequest(store, Latest(), REDIS_88.server)
     with start_server(tmp_path / "target", server=REDIS_62.server) as target:
@@ -160,7 +160,7 @@ def test_what_an_older_target_cannot_hold_is_refused_before_the_question(write, 
 
 
 @pytest.mark.tier(REDIS_72.tier)
-def test_a_copy_by_value_that_is_refused_leaves_the_target_empty(tmp_path):
+def test_rejected_copy_by_value_leaves_the_target_empty(tmp_path):
     store, _before = archive_of(REDIS_72, tmp_path)
     os.environ["PATH"] = ""
     with start_server(tmp_path / "target", server=REDIS_72.server) as target:

@@ -36,13 +36,13 @@ def test_a_terminal_shows_replies_as_redis_cli_does(reply, shown):
     assert replies.for_people(reply) == shown
 
 
-def test_prose_is_shown_as_it_is():
+def test_text_replies_are_shown_verbatim():
     info = b"# Server\r\nredis_version:7.0.15\r\n"
     assert replies.for_people(info, prose=True) == "# Server\nredis_version:7.0.15"
     assert replies.for_people(b"one line", prose=True) == '"one line"'
 
 
-def test_a_pipe_gets_the_bytes_alone():
+def test_pipe_gets_raw_bytes():
     assert (
         replies.bare((b"a\xff", 1, None, (b"b",), ErrorReply("ERR no"))) == b"a\xff\n1\n\nb\nERR no"
     )

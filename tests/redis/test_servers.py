@@ -37,24 +37,24 @@ def as_version(parts: tuple[int, ...]) -> Version:
         ("", None),
     ],
 )
-def test_a_version_line_tells_product_and_version(line, server):
+def test_parses_product_and_version(line, server):
     found = servers.parse_version_line(line, server.path if server else "/bin/x")
     assert found == server
 
 
-def test_a_server_asked_for_runs_even_when_untested():
+def test_requested_server_runs_even_if_untested():
     offer = Offer(OfferOrigin.ASKED, redis(8, 4, 4))
     assert servers.choose([offer]) is offer
     assert not offer.server.tested
 
 
 @pytest.mark.parametrize("on_path", [redis(8, 4, 4), redis(6, 2, 6)])
-def test_an_untested_or_too_old_server_on_path_gives_way_to_the_embedded_one(on_path):
+def test_untested_or_old_server_on_path_falls_back_to_embedded(on_path):
     embedded = Offer(OfferOrigin.EMBEDDED, valkey(9, 1, 2))
     assert servers.choose([Offer(OfferOrigin.ON_PATH, on_path), embedded]) is embedded
 
 
-def test_a_tested_server_on_path_is_taken_and_no_later_offer_is_looked_at():
+def test_first_tested_server_on_path_wins():
     def offers():
         yield Offer(OfferOrigin.ON_PATH, redis(7, 0, 15))
         raise AssertionError("looked further than needed")
@@ -69,7 +69,7 @@ def test_a_server_before_seven_is_refused(origin):
     assert refusal.value.code == "server.too_old"
 
 
-def test_when_none_may_run_it_is_said_which_were_passed_over():
+def test_lists_skipped_servers_when_none_is_usable():
     with pytest.raises(ServerError) as refusal:
         servers.choose(
             [Offer(OfferOrigin.ON_PATH, redis(6, 0)), Offer(OfferOrigin.ON_PATH, valkey(8, 0))]
@@ -99,7 +99,7 @@ def test_data_goes_to_the_same_or_a_newer_server_of_its_format(reader, writer, r
     assert servers.can_read(reader, writer) is readable
 
 
-def test_unreadable_data_is_refused_with_the_way_back():
+def test_unreadable_data_is_refused_with_a_remedy():
     record = ServerRecord(valkey(9, 1), embedded=True)
     with pytest.raises(DataError) as refusal:
         servers.refuse_unreadable(redis(7, 0), record)
@@ -130,13 +130,13 @@ def test_a_server_reads_bases_up_to_its_own_format(product, version, magic, newe
     assert not servers.reads(server, Format(magic, newest + 1))
 
 
-def test_a_release_that_is_not_known_may_try():
+def test_unknown_release_is_allowed_to_load():
     assert servers.reads(Server("redis", (9, 0, 0), "/server"), Format("REDIS", 16))
     assert servers.reads(Server("valkey", (10, 0, 0), "/server"), Format("VALKEY", 81))
 
 
 @pytest.mark.parametrize(("product", "version"), [("redis", (9, 0, 0)), ("valkey", (8, 1, 8))])
-def test_a_base_of_valkey_nine_is_for_valkey_nine(product, version):
+def test_valkey_9_base_requires_valkey_9(product, version):
     assert not servers.reads(Server(product, version, "/server"), Format("VALKEY", 80))
 
 
@@ -157,7 +157,7 @@ RELEASES = (
         (RELEASES[3], RELEASES[1:]),
     ],
 )
-def test_who_can_replicate_whom_is_as_measured(leader, followers):
+def test_replication_compatibility_matches_measurements(leader, followers):
     found = tuple(one for one in RELEASES if servers.can_follow(one, leader))
     assert found == followers
     relaxed = {one for one in RELEASES if servers.can_follow(one, leader, relaxed=True)}

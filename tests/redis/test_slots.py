@@ -19,7 +19,7 @@ e7d1 127.0.0.1:30001@31001 myself,master - 0 0 1 connected 0-5460 [93-<-292f]
     ("key", "slot"),
     [("123456789", 12739), ("foo", 12182), ("{user1000}.following", 3443), ("bar{foo}{x}", 12182)],
 )
-def test_slots_are_those_of_the_specification(key, slot):
+def test_slots_match_the_specification(key, slot):
     assert slot_of(key) == slot
 
 
@@ -31,14 +31,14 @@ def test_the_first_braces_make_the_tag(key, tag):
     assert tag_of(key) == tag
 
 
-def test_what_a_node_knows_of_the_others():
+def test_parses_cluster_nodes():
     found = parse(NODES)
     assert found.served == 10923
     assert [node.id for node in found.alone] == ["67ed", "292f"]
     assert found.own == [range(5461)]
 
 
-def test_a_run_writes_only_what_the_node_serves():
+def test_run_writes_only_to_the_nodes_slots():
     found = parse(NODES)
     for _ in range(10):
         assert found.is_here(own_keys.mark(own_keys.new_uuid(found)))

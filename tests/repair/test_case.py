@@ -12,7 +12,7 @@ ROW = matrix.ROWS[0]
 
 
 @pytest.mark.tier(ROW.tier)
-def test_a_case_says_what_each_keeps_and_leaves_its_folders(tmp_path):
+def test_case_reports_what_each_tool_keeps_and_leaves_its_folders(tmp_path):
     command = [sys.executable, "-m", "tests.repair.case", "20:garbage:1", "--server", str(ROW)]
     shown = subprocess.run(
         command, cwd=tiers.ROOT, env={**os.environ, "TMPDIR": str(tmp_path)},

@@ -34,7 +34,7 @@ def loaded(found: FileSet) -> list[str]:
     return [one.name.decode() for one in found.loaded]
 
 
-def test_a_manifest_that_fits_its_files_is_believed():
+def test_trusts_manifest_that_matches_its_files():
     found = find(MANIFEST, *ALL, stored("appendonly.aof.9.incr.aof", size=0))
     assert (loaded(found), found.problem) == (list(ALL), "")
 
@@ -48,26 +48,26 @@ def test_a_manifest_that_fits_its_files_is_believed():
         MANIFEST[MANIFEST.index(b"\n") + 1 :],
     ],
 )  # fmt: skip
-def test_a_manifest_that_is_lost_or_damaged_is_made_from_the_names(text):
+def test_rebuilds_lost_or_damaged_manifest_from_file_names(text):
     found = find(text, *ALL, FIRST, FIRST_BASE)
     assert loaded(found) == list(ALL)
     assert found.problem
 
 
-def test_one_that_gives_up_an_increment_which_follows_its_base_is_not_believed():
+def test_distrusts_manifest_that_drops_a_needed_increment():
     text = MANIFEST.replace(b"seq 2 type i", b"seq 2 type h")
     after = stored(SECOND, first=BEGAN + 1, last=BEGAN + 9)
     found = find(text, stored(BASE, first=BEGAN, last=BEGAN), after, THIRD)
     assert loaded(found) == list(ALL)
 
 
-def test_a_copy_with_files_of_before_a_rewrite_and_the_manifest_of_after_is_read_by_its_files():
+def test_files_win_over_a_manifest_from_after_the_rewrite():
     found = find(MANIFEST, FIRST_BASE, FIRST)
     assert loaded(found) == [FIRST_BASE, FIRST]
     assert f"missing: {SECOND}, {THIRD}" in found.problem
 
 
-def test_a_copy_with_files_of_after_a_rewrite_and_the_manifest_of_before_is_read_by_its_files():
+def test_files_win_over_a_manifest_from_before_the_rewrite():
     old = MANIFEST.replace(b".2.", b".1.").replace(b"seq 2", b"seq 1")
     old = old[: old.rindex(b"file")]
     assert loaded(find(old, BASE, SECOND)) == [BASE, SECOND]
@@ -76,14 +76,14 @@ def test_a_copy_with_files_of_after_a_rewrite_and_the_manifest_of_before_is_read
     assert "it leaves out appendonly.aof.2" in found.problem
 
 
-def test_a_whole_base_and_what_follows_it_is_better_than_a_damaged_one():
+def test_prefers_intact_base_to_damaged_base():
     damaged = StoredFile(BASE.encode(), is_whole=False)
     found = find(MANIFEST, FIRST_BASE, FIRST, damaged, SECOND, THIRD)
     assert loaded(found) == [FIRST_BASE, FIRST, SECOND, THIRD]
     assert loaded(find(MANIFEST, damaged, SECOND, THIRD)) == list(ALL)
 
 
-def test_what_a_base_may_not_hold_is_not_given_up_for_a_gap_in_it():
+def test_keeps_increments_the_base_may_lack_despite_a_gap():
     times = {"first": BEGAN, "last": BEGAN}
     files = [stored(name, **times) for name in ALL]
     for text in (MANIFEST, None):
@@ -92,19 +92,19 @@ def test_what_a_base_may_not_hold_is_not_given_up_for_a_gap_in_it():
         assert found[0].rank < found[-1].rank
 
 
-def test_a_base_that_is_not_there_is_lost():
+def test_missing_base_is_lost():
     found = find(MANIFEST, SECOND, THIRD)
     assert (loaded(found), found.base_lost) == ([SECOND, THIRD], True)
 
 
-def test_an_increment_that_is_not_there_is_a_gap_before_the_next():
+def test_missing_increment_is_a_gap():
     found = find(MANIFEST, BASE, THIRD)
     assert loaded(found) == [BASE, THIRD]
     assert found.gap_before == frozenset({THIRD.encode()})
     assert SECOND in found.problem
 
 
-def test_the_one_file_that_redis_7_took_over_is_the_first_base():
+def test_legacy_aof_adopted_by_redis_7_is_the_first_base():
     text = (
         b"file appendonly.aof seq 1 type b\n" + MANIFEST.splitlines(keepends=True)[1]
     ).replace(b"2", b"1")  # fmt: skip
@@ -113,11 +113,11 @@ def test_the_one_file_that_redis_7_took_over_is_the_first_base():
     assert loaded(find(None, "appendonly.aof", FIRST)) == ["appendonly.aof", FIRST]
 
 
-def test_a_folder_of_something_else_is_none():
+def test_unrelated_folder_has_no_file_set():
     assert filesets.find(None, [stored("notes.txt"), stored("dump.rdb")]) == ()
 
 
-def test_from_the_first_changed_increment_on_names_are_new():
+def test_renames_increments_from_the_first_changed_one():
     found = find(MANIFEST, *ALL)
     present = [name.encode() for name in (*ALL, "appendonly.aof.8.incr.aof")]
     entries = filesets.renamed(found, {THIRD.encode()}, present)
@@ -127,14 +127,14 @@ def test_from_the_first_changed_increment_on_names_are_new():
     assert [entry.sequence for entry in entries.values()] == [2, 4, 5]
 
 
-def test_a_base_that_changes_is_named_for_what_it_is():
+def test_changed_base_is_named_by_its_format():
     found = find(MANIFEST, *ALL)
     for rdbs, name in (({BASE.encode()}, "4.base.rdb"), (set(), "4.base.aof")):
         entries = filesets.renamed(found, {BASE.encode()}, [BASE.encode()], rdbs)
         assert entries[BASE.encode()].name.decode() == f"appendonly.aof.{name}"
 
 
-def test_the_times_of_writes_are_those_of_annotations_and_events():
+def test_write_times_come_from_annotations_and_events():
     text = b"#TS:1795631983\r\n" + b"x" * 50 + b"\r\n1795631999123-0\r\n"
     assert filesets.write_times(FIRST.encode(), text) == (1_795_631_983, 1_795_631_999)
     assert filesets.write_times(FIRST.encode(), b"*1") == (None, None)
@@ -144,7 +144,7 @@ def test_the_times_of_writes_are_those_of_annotations_and_events():
 
 
 @pytest.mark.parametrize(("has_times", "left"), [(True, (FIRST_BASE, FIRST)), (False, ())])
-def test_whatever_is_wrong_with_a_manifest_no_file_is_lost(has_times, left):
+def test_manifest_damage_never_loses_a_file(has_times, left):
     def file(name: str, first: float, last: float) -> StoredFile:
         known = {"first": int(first), "last": int(last)} if has_times else {}
         return stored(name, modified=last, **known)

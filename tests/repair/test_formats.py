@@ -70,7 +70,7 @@ def test_every_command_after_damage_is_kept(row, tmp_path):
 
 @embedded
 @pytest.mark.tier("redis-6.2")
-def test_the_single_file_of_redis_6_is_refused_and_repaired_once_converted(tmp_path):
+def test_redis_6_aof_is_refused_until_converted(tmp_path):
     data = tmp_path / "data"
     with start_server(
         data, "--appendonly", "yes", server=matrix.BY_NAME["redis-6.2"].server
@@ -108,7 +108,7 @@ def test_an_empty_base_is_lost(tmp_path):
 
 @embedded
 @pytest.mark.parametrize("first", [b"*", b"#"])
-def test_a_base_that_begins_as_a_command_by_one_wrong_byte_is_corrected(first, tmp_path):
+def test_corrects_byte_that_makes_a_base_look_like_a_command(first, tmp_path):
     base = first + rdb(b"REDIS0011", SELECT_0, jobs(range(9)))[1:]
     plan = damaged.repair(folder(tmp_path / "data", base), EMBEDDED).plan
     assert (plan.base, plan.keys_after) == (BaseState.CORRECTED, {0: 10})
@@ -163,7 +163,7 @@ def test_repair_changes_nothing_that_a_newer_server_wrote(base, tmp_path):
 
 
 @pytest.mark.parametrize("name", NEWER)
-def test_doctor_and_up_say_that_a_newer_server_wrote_it(name, tmp_path):
+def test_doctor_and_up_report_data_of_a_newer_server(name, tmp_path):
     data = folder(tmp_path, NEWER[name])
     found = observe_files.look_into(data)
     assert not found.problems
@@ -194,7 +194,7 @@ NOT_REPAIRED = (
 
 @embedded
 @pytest.mark.parametrize("case", REFUSED_BY_UP, ids=str)
-def test_repair_never_sends_the_user_back_to_an_up_that_refuses(case, tmp_path):
+def test_repair_never_suggests_an_up_that_would_refuse(case, tmp_path):
     data = tmp_path / "data"
     write(data, case.files)
     refusal = ""

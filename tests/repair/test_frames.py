@@ -18,7 +18,7 @@ def part(text: bytes) -> tuple[regions.Regions, bytes]:
     return regions.part(mapped, units.KNOWN), mapped[:]  # type: ignore[arg-type]
 
 
-def test_most_single_wrong_bytes_of_a_frame_are_put_right_and_none_wrongly():
+def test_corrects_most_single_frame_bytes_and_none_wrongly():
     right = shown = 0
     for at in range(len(TEXT)):
         text = TEXT[:at] + bytes((TEXT[at] ^ 0x04,)) + TEXT[at + 1 :]

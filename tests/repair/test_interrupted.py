@@ -27,7 +27,7 @@ def copies(data: Path) -> list[Path]:
     return list(data.parent.glob("data.before-repair-*"))
 
 
-def test_killed_at_any_change_it_leaves_the_old_or_the_new_and_the_next_ends_it(tmp_path):
+def test_killed_repair_is_atomic_and_resumable(tmp_path):
     hurt = tmp_path / "hurt/data"
     hurt.parent.mkdir()
     damaged.damaged(hurt, EMBEDDED)
@@ -62,7 +62,7 @@ def require_one_of(data: Path, *sets: Path) -> None:
 
 
 @pytest.mark.parametrize("number", [2, 15])
-def test_ctrl_c_leaves_the_old_or_the_new_as_well(number, tmp_path):
+def test_interrupted_repair_is_atomic(number, tmp_path):
     data = damaged.damaged(tmp_path / "data", EMBEDDED)
     assert "KeyboardInterrupt" in child(data, number, signal.SIGINT).stderr
     damaged.repair(data, EMBEDDED)

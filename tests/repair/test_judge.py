@@ -26,7 +26,7 @@ def some():
     return running.sources(ROW.server, SEED, ("aof-1", "rdb-3"))
 
 
-def test_a_folder_holds_jobs_of_every_state_in_several_queues_and_files(some):
+def test_sample_has_all_job_states_in_several_queues_and_files(some):
     whole = some["rdb-3"]
     states = serving.states_of(whole.held)
     assert set(states) == {*serving.LISTS, *serving.SETS} - {"paused"}
@@ -37,7 +37,7 @@ def test_a_folder_holds_jobs_of_every_state_in_several_queues_and_files(some):
     assert not whole.held.strays
 
 
-def test_units_are_where_the_scanner_sees_them_end(some):
+def test_unit_boundaries_match_the_scanner(some):
     whole = some["aof-1"].files[some["aof-1"].increments[0]]
     all_ = list(units(whole))
     assert all_[0].start == 0
@@ -48,7 +48,7 @@ def test_units_are_where_the_scanner_sees_them_end(some):
 
 
 @pytest.mark.parametrize("kind", damage.KINDS)
-def test_a_case_is_drawn_from_its_name_alone_and_damages_the_file_that_it_says(some, kind):
+def test_case_is_seeded_by_its_name_and_damages_the_stated_file(some, kind):
     shape = "rdb-3" if kind == "earlier-cut" else "aof-1"
     whole = some[shape]
     for number in range(20):
@@ -102,14 +102,14 @@ def broken(some, tmp_path, mend, kind="byte", number=1):
     return judge(case, some[case.shape], tmp_path, mend)
 
 
-def test_a_repair_that_keeps_less_than_fix_is_seen(some, tmp_path):
+def test_detects_repair_that_keeps_less_than_fix(some, tmp_path):
     for mend in (emptying, refusing):
         outcome = broken(some, tmp_path, mend)
         assert len(outcome.by_fix) > len(outcome.by_repair) == 0
         assert outcome.broken[0].startswith("fewer: 0 jobs")
 
 
-def test_a_repair_that_only_fixes_loses_what_follows_the_damage_and_is_seen(some, tmp_path):
+def test_detects_repair_that_only_truncates(some, tmp_path):
     outcomes = [broken(some, tmp_path, fixing_alone, number=number) for number in (1, 6, 11)]
     assert any(outcome.more_is_due for outcome in outcomes)
     for outcome in outcomes:
@@ -118,12 +118,12 @@ def test_a_repair_that_only_fixes_loses_what_follows_the_damage_and_is_seen(some
         assert bool(more) == outcome.more_is_due
 
 
-def test_a_repair_after_which_no_server_starts_is_seen(some, tmp_path):
+def test_detects_unloadable_result(some, tmp_path):
     outcome = broken(some, tmp_path, nothing, kind="base-lost")
     assert any(rule.startswith("does not load: ") for rule in outcome.broken)
 
 
-def test_a_job_in_two_states_an_id_without_a_hash_and_a_stray_key_are_seen(some, tmp_path):
+def test_detects_double_state_dangling_id_and_stray_key(some, tmp_path):
     whole = some["aof-1"]
     queue, job_id = next(
         key for key, job in whole.held.jobs.items()
@@ -138,12 +138,12 @@ def test_a_job_in_two_states_an_id_without_a_hash_and_a_stray_key_are_seen(some,
     assert any(rule.startswith("strays: 1") for rule in stray.broken)
 
 
-def test_an_id_that_is_given_again_is_seen(some, tmp_path):
+def test_detects_id_reuse(some, tmp_path):
     outcome = broken(some, tmp_path, adding("SET", "bull:mails:id", "3"), kind="bit")
     assert any(rule.startswith("id: mails gave 4 again") for rule in outcome.broken)
 
 
-def test_what_no_byte_shows_is_counted_by_itself(some, tmp_path):
+def test_undetectable_damage_is_counted_separately(some, tmp_path):
     outcomes = [broken(some, tmp_path, nothing, "skipped", number) for number in range(1, 60, 5)]
     limits = [one for one in outcomes if one.limits]
     assert limits

@@ -28,24 +28,24 @@ NEW: dict[str, Any] = {"first": BEGAN, "last": BEGAN + 99}
 UNKNOWN: dict[str, Any] = {}
 
 
-def test_increments_that_were_begun_before_the_base_are_left_out():
+def test_omits_increments_older_than_the_base():
     assert found(OLD, OLD, NEW) == (NAMES[2:], ())
     assert found(OLD, NEW, NEW) == (NAMES[1:], ())
     assert found({"modified": BEGAN - 9}, NEW) == (NAMES[1:2], ())
 
 
-def test_what_is_older_than_one_that_is_left_out_goes_with_it():
+def test_omits_increments_older_than_an_omitted_one():
     assert found(UNKNOWN, OLD, UNKNOWN) == (NAMES[2:], ())
 
 
 @pytest.mark.parametrize("one", [UNKNOWN, {"first": BEGAN, "last": BEGAN + 1}])
-def test_what_cannot_be_known_is_kept_and_said(one):
+def test_uncertain_increment_is_kept_and_reported(one):
     kept, undecided = found(one, NEW, UNKNOWN)
     assert kept == NAMES
     assert undecided == (f"{NAMES[0]}: kept, although the base may already contain it",)
 
 
-def test_what_follows_one_that_is_newer_than_the_base_is_newer_too():
+def test_keeps_increments_after_one_newer_than_the_base():
     assert found(NEW, UNKNOWN, UNKNOWN) == (NAMES, ())
 
 

@@ -32,7 +32,7 @@ def test_without_damage_nothing_is_changed():
     assert not mend(HEAD + LOST + REST).damaged
 
 
-def test_behind_a_gap_a_blind_command_takes_the_job_that_its_unit_names():
+def test_pop_after_a_gap_takes_the_job_named_in_its_unit():
     text = flipped(HEAD + LOST + REST, len(HEAD) + 5)
     mended = mend(text)
     after = written(mended, text)
@@ -44,7 +44,7 @@ def test_behind_a_gap_a_blind_command_takes_the_job_that_its_unit_names():
     assert scan([after]).excess == 0
 
 
-def test_a_blind_command_whose_job_nothing_names_is_left_out_and_told_of():
+def test_pop_of_an_unknown_job_is_dropped_and_reported():
     blind = command(b"RPOPLPUSH", BASE + b":wait", BASE + b":active")
     text = flipped(HEAD + LOST, len(HEAD) + 5) + blind + add(4)
     mended = mend(text)
@@ -54,14 +54,14 @@ def test_a_blind_command_whose_job_nothing_names_is_left_out_and_told_of():
     assert "which job it popped" in note.why
 
 
-def test_lists_that_are_only_named_like_those_of_a_queue_are_left_alone():
+def test_ignores_lists_only_named_like_queue_keys():
     moved = command(b"RPOPLPUSH", b"cart:wait", b"cart:active")
     counted = command(b"INCR", b"cart:42:id")
     text = flipped(HEAD + LOST, len(HEAD) + 5) + moved + counted + add(4)
     assert moved + counted in written(mend(text), text)
 
 
-def test_a_command_that_edits_a_value_that_lost_bytes_name_is_left_out():
+def test_drops_edits_of_values_touched_by_lost_bytes():
     broken = flipped(command(b"SET", b"text", b"a"), 0)
     edits = command(b"APPEND", b"text", b"b"), command(b"APPEND", b"other", b"b")
     text = HEAD + broken + b"".join(edits) + add(4)
@@ -72,7 +72,7 @@ def test_a_command_that_edits_a_value_that_lost_bytes_name_is_left_out():
     assert [note.command for note in mended.notes] == ["APPEND text b"]
 
 
-def test_counters_and_lists_go_on_behind_a_gap_that_names_them():
+def test_counters_and_lists_continue_after_a_gap():
     """Otherwise each task that a worker took since would be done again, and ids be given again."""
     lost = flipped(command(b"LPUSH", b"celery", b"{}") + command(b"INCR", b"cart:42:id"), 0)
     one = command(b"LPUSH", b"celery", b"{}") + command(b"RPOP", b"celery")
@@ -82,14 +82,14 @@ def test_counters_and_lists_go_on_behind_a_gap_that_names_them():
     assert not mended.notes
 
 
-def test_what_follows_a_gap_is_written_for_the_database_of_its_keys():
+def test_infers_database_from_keys_after_a_gap():
     two = command(b"SELECT", b"2")
     text = HEAD + two + command(b"SET", b"cache:1", b"v") + flipped(LOST, 5) + REST
     after = written(mend(text), text)
     assert after.index(SELECT, len(HEAD)) < after.index(complete(2))
 
 
-def test_units_whose_database_cannot_be_known_are_left_out_and_told_of():
+def test_units_of_unknown_database_are_dropped_and_reported():
     text = (
         HEAD + command(b"SELECT", b"2") + command(b"SET", b"a", b"v")
         + command(b"SELECT", b"3") + flipped(LOST, 5) + command(b"SET", b"new", b"v") + add(4)
@@ -102,20 +102,20 @@ def test_units_whose_database_cannot_be_known_are_left_out_and_told_of():
 
 
 @pytest.mark.parametrize("odd", [b"q", b"\xb2", b"-"])
-def test_a_select_that_a_server_does_not_take_changes_no_database(odd):
+def test_invalid_select_keeps_the_database(odd):
     text = HEAD + flipped(LOST, 5) + REST + command(b"SELECT", odd) + fetch(3) + complete(3)
     mended = mend(text)
     assert command(b"SELECT", odd) in written(mended, text)
     assert mended.told[Job(0, BASE, b"3")].state == b"completed"
 
 
-def test_what_is_loaded_behind_a_lost_file_is_taken_in_context():
+def test_commands_after_a_lost_file_are_treated_as_after_a_gap():
     files = [Increment("2.incr.aof", SELECT + REST, lost_before=True)]
     mended = mending.mend(files, units.KNOWN)
     assert mended.explicit == 1
 
 
-def test_whole_units_that_stand_there_twice_are_found_when_all_are_read():
+def test_full_read_finds_duplicated_units():
     once = [add(4), fetch(1), complete(1)]
     text = HEAD + b"".join(once) + b"".join(once) + add(5)
     mended = mend(text, deep=True)
@@ -124,7 +124,7 @@ def test_whole_units_that_stand_there_twice_are_found_when_all_are_read():
 
 
 @given(st.data())
-def test_what_is_written_is_whole_and_invents_no_unit(data):
+def test_output_has_only_complete_original_units(data):
     steps = [step(n) for n in range(1, 12) for step in (add, fetch, complete)]
     text = SELECT + b"".join(steps)
     at = data.draw(st.integers(0, len(text) - 1))

@@ -35,7 +35,7 @@ def jobs_of(server):
     return len(ids)
 
 
-def test_a_damaged_snapshot_is_repaired_in_its_own_format_and_can_be_put_back(tmp_path):
+def test_snapshot_repair_keeps_the_format_and_is_undoable(tmp_path):
     data, dump = tmp_path / "data", tmp_path / "data/dump.rdb"
     with start_server(data, "--rdbcompression", "no") as server:
         add_jobs(server)

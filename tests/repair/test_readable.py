@@ -25,13 +25,13 @@ def missing(held: set[bytes], *commands: bytes, gap: bool = False) -> list[bytes
     return [key for _db, key in found]
 
 
-def test_a_result_without_a_key_that_was_written_last_is_noticed():
+def test_detects_missing_written_key():
     written = command(b"SET", b"new", b"1")
     assert missing({b"old", b"gone", b"new"}, written) == []
     assert missing({b"gone"}, written) == [b"new", b"old"]
 
 
-def test_a_result_with_a_key_that_was_deleted_last_is_noticed():
+def test_detects_resurrected_deleted_key():
     deleted = command(b"DEL", b"x", b"gone")
     assert missing({b"old"}, deleted) == []
     assert missing({b"old", b"gone"}, deleted) == [b"gone"]
@@ -44,11 +44,11 @@ def test_a_result_with_a_key_that_was_deleted_last_is_noticed():
         (b"RENAME", b"old", b"other"), (b"SREM", b"old", b"a"), (b"FLUSHALL",),
     ],
 )  # fmt: skip
-def test_what_may_be_gone_by_itself_is_not_asked_for(words):
+def test_does_not_require_keys_that_may_vanish_by_themselves(words):
     assert missing({b"gone"} if words[0] != b"FLUSHALL" else set(), command(*words)) == []
 
 
-def test_a_command_whose_database_is_unknown_says_nothing():
+def test_ignores_command_of_unknown_database():
     assert missing({b"gone"}, command(b"DEL", b"a", b"b", b"old"), gap=True) == []
 
 

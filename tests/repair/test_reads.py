@@ -48,7 +48,7 @@ def link() -> Iterator[Link]:
 
 @settings(max_examples=400)
 @given(written=st.lists(st.sampled_from(COMMANDS), max_size=12))
-def test_nothing_that_a_server_holds_or_lacks_is_called_wrong(link, written):
+def test_real_server_state_raises_no_false_alarm(link, written):
     link.call("FLUSHALL")
     done = [
         words

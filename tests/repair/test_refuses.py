@@ -41,16 +41,16 @@ def refused(path: Path, *options: str) -> str:
     return error_code(answer)
 
 
-def test_a_folder_that_is_not_there(tmp_path):
+def test_rejects_missing_folder(tmp_path):
     assert refused(tmp_path / "nowhere") == "data.no_folder"
 
 
-def test_a_file_in_place_of_a_folder(tmp_path):
+def test_rejects_file_as_folder(tmp_path):
     (tmp_path / "file").write_text("mine")
     assert refused(tmp_path / "file") == "data.no_folder"
 
 
-def test_a_folder_of_another_program(tmp_path):
+def test_rejects_folder_of_another_program(tmp_path):
     (tmp_path / "data").mkdir()
     (tmp_path / "data/postgresql.conf").write_text("mine")
     assert refused(tmp_path / "data") == "data.no_aof"
@@ -59,13 +59,13 @@ def test_a_folder_of_another_program(tmp_path):
     assert refused(tmp_path / "data") == "data.no_aof"
 
 
-def test_the_folder_of_the_files_alone_is_told_which_one_is_meant(data):
+def test_appendonlydir_points_to_the_data_folder(data):
     answer = sturdis("repair", str(data / PARTS))
     assert error_code(answer) == "data.no_aof"
     assert f"sturdis repair {data}\n" in answer.stderr
 
 
-def test_the_folder_of_a_sentinel_deployment_is_told_to_name_a_server(data, tmp_path):
+def test_sentinel_folder_requires_choosing_a_server(data, tmp_path):
     group = tmp_path / "group"
     (group / "sentinel-1").mkdir(parents=True)
     data.rename(group / "server-1")
@@ -86,38 +86,38 @@ def test_the_advice_keeps_the_server_and_the_backup_that_were_named(data, tmp_pa
 @pytest.mark.parametrize(
     ("name", "code"), [("dump.rdb", "rdb_only"), ("appendonly.aof", "single_file")]
 )
-def test_data_in_another_form(name, code, tmp_path):
+def test_rejects_data_in_another_format(name, code, tmp_path):
     (tmp_path / "data").mkdir()
     (tmp_path / "data" / name).write_bytes(b"REDIS0011")
     assert refused(tmp_path / "data") == f"data.{code}"
 
 
-def test_a_folder_whose_server_names_its_files_otherwise(data):
+def test_rejects_custom_file_names(data):
     (data / damaged.MANIFEST).rename(data / PARTS / "queue.aof.manifest")
     assert refused(data) == "data.manifest"
 
 
-def test_a_folder_that_a_running_up_uses(tmp_path):
+def test_rejects_folder_used_by_up(tmp_path):
     with running("--data", str(tmp_path / "data")):
         answer = sturdis("repair", str(tmp_path / "data"), "--yes")
     assert (answer.returncode, error_code(answer)) == (11, "data.locked")
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems do not tell who has a file open")
-def test_a_folder_that_a_server_of_somebody_else_uses(tmp_path):
+def test_rejects_folder_used_by_another_server(tmp_path):
     with start_server(tmp_path / "data", "--appendonly", "yes"):
         answer = sturdis("repair", str(tmp_path / "data"), "--yes")
     assert (answer.returncode, error_code(answer)) == (11, "data.locked")
     assert "why: process " in answer.stderr
 
 
-def test_a_folder_that_may_not_be_read(data):
+def test_rejects_unreadable_folder(data):
     (data / INCREMENT).chmod(0)
     answer = sturdis_of_an_ordinary_user("repair", str(data), "--yes")
     assert (answer.returncode, error_code(answer)) == (11, "data.not_readable")
 
 
-def test_a_folder_that_may_not_be_written_shows_its_plan_all_the_same(data):
+def test_read_only_folder_still_shows_the_plan(data):
     (data / PARTS).chmod(0o500)
     answer = sturdis_of_an_ordinary_user("repair", str(data), "--yes")
     assert (answer.returncode, error_code(answer)) == (11, "data.not_writable")
@@ -126,21 +126,21 @@ def test_a_folder_that_may_not_be_written_shows_its_plan_all_the_same(data):
     (data / PARTS).chmod(0o700)
 
 
-def test_a_place_for_the_copy_that_is_taken(data, tmp_path):
+def test_rejects_existing_backup_path(data, tmp_path):
     (tmp_path / "kept").mkdir()
     assert refused(data, "--keep", str(tmp_path / "kept")) == "data.not_empty"
 
 
-def test_a_server_that_is_not_there(data):
+def test_rejects_missing_server(data):
     assert refused(data, "--server", "/nowhere/redis-server") == "server.missing"
 
 
-def test_a_program_that_is_no_server(data):
+def test_rejects_program_that_is_not_a_server(data):
     assert refused(data, "--server", "/bin/sh") == "server.unknown"
 
 
 @pytest.mark.tier("redis-server")
-def test_a_server_that_is_too_old_for_the_base(data):
+def test_rejects_server_too_old_for_the_base(data):
     (data / BASE).write_bytes(b"VALKEY080" + (data / BASE).read_bytes()[9:])
     assert refused(data, "--server", matrix.ROWS[0].server) == "data.newer_server"
 
@@ -154,7 +154,7 @@ def _in_a_small_disk(folder: Path, size: str, script: str) -> subprocess.Complet
 
 
 @pytest.mark.tier("mounts")
-def test_a_disk_without_room_for_the_copy(data, tmp_path):
+def test_rejects_disk_too_full_for_the_backup(data, tmp_path):
     disk = tmp_path / "disk"
     disk.mkdir()
     repair = '"$PYTHON" -m sturdis repair "$1/data" --yes; code=$?; ls "$1"; exit $code'
@@ -165,7 +165,7 @@ def test_a_disk_without_room_for_the_copy(data, tmp_path):
 
 
 @pytest.mark.tier("mounts")
-def test_a_disk_without_room_to_prove_it(data, tmp_path):
+def test_rejects_disk_too_full_for_the_proof(data, tmp_path):
     disk = tmp_path / "disk"
     disk.mkdir()
     increment = data / INCREMENT

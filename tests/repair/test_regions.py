@@ -37,13 +37,13 @@ def kept(text: bytes) -> bytes:
 
 
 @given(WHOLE)
-def test_a_whole_file_is_kept_whole(units):
+def test_intact_file_is_kept_entirely(units):
     text = b"".join(units)
     assert part(text).kept == (Span(0, len(text)),)
 
 
 @given(WHOLE, st.data())
-def test_whatever_is_damaged_what_is_kept_is_whole_and_begins_with_the_safe_part(units, data):
+def test_kept_data_is_valid_and_starts_with_the_safe_prefix(units, data):
     text = b"".join(units)
     at = data.draw(st.integers(0, len(text)))
     gone = data.draw(st.integers(0, 60))
@@ -64,7 +64,7 @@ def test_whatever_is_damaged_what_is_kept_is_whole_and_begins_with_the_safe_part
 
 
 @given(st.integers(2, 9), st.data())
-def test_one_flipped_bit_in_what_frames_a_unit_costs_that_unit_alone(count, data):
+def test_flipped_frame_bit_loses_only_its_unit(count, data):
     units = [add(number) for number in range(1, count + 1)]
     hurt = data.draw(st.integers(0, count - 1))
     start = sum(map(len, units[:hurt]))
@@ -73,7 +73,7 @@ def test_one_flipped_bit_in_what_frames_a_unit_costs_that_unit_alone(count, data
     assert kept(text) == b"".join(units[:hurt] + units[hurt + 1 :])
 
 
-def test_a_command_in_a_jobs_data_is_never_taken_for_one_of_the_file():
+def test_ignores_commands_inside_job_data():
     evil = add(2, command(b"FLUSHALL", b"x") * 9 + SELECT)
     units = [add(1), evil, add(3)]
     text = b"".join(units)
@@ -82,13 +82,13 @@ def test_a_command_in_a_jobs_data_is_never_taken_for_one_of_the_file():
 
 
 @pytest.mark.parametrize("odd", [b"SEU", b"MUKTI", b"HMSES"])
-def test_a_name_that_no_server_knows_is_damage(odd):
+def test_invalid_command_name_is_damage(odd):
     whole = command(b"SET", b"k", b"v")
     assert kept(whole + command(odd, b"k", b"v") + whole) == whole + whole
 
 
 @pytest.mark.parametrize("name", [b"JSON.SET", b"json.set", b"XNEWDEL", b"CF.RESERVE" * 3])
-def test_a_command_that_no_table_names_is_no_damage(name):
+def test_unlisted_command_is_not_damage(name):
     other = command(name, b"doc", b"$", b"1")
     text = add(1) + other + MULTI + other + EXEC + add(2)
     assert part(text).kept == (Span(0, len(text)),)
@@ -96,53 +96,53 @@ def test_a_command_that_no_table_names_is_no_damage(name):
     assert kept(hurt) == add(1) + other + add(3)
 
 
-def test_a_name_that_stands_there_again_is_no_damage_though_it_is_like_a_known_one():
+def test_repeated_lookalike_command_is_not_damage():
     one, other = command(b"HMSES", b"k", b"v"), command(b"HMSES", b"l", b"w")
     assert kept(add(1) + one + add(2) + other) == add(1) + one + add(2) + other
 
 
-def test_a_name_that_the_server_has_is_no_damage_though_it_is_like_another():
+def test_lookalike_command_known_to_the_server_is_not_damage():
     text = add(1) + command(b"SEU", b"k", b"v") + add(2)
     found = regions.part(text, repair_units.KNOWN | {b"SEU": 3})
     assert found.kept == (Span(0, len(text)),)
 
 
-def test_a_name_that_is_made_of_two_places_goes_with_the_bytes_behind_it():
+def test_spliced_command_name_is_dropped_with_following_bytes():
     multi, rest = b"*1\r\n$5\r\nMU", b"ats\r\n$1\r\n1\r\n"
     assert kept(add(1) + multi + rest + EXEC + add(2)) == add(1) + add(2)
     of_another = b"ats\r\n" + command(b"SET", b"k", b"v") + EXEC
     assert kept(add(1) + multi + of_another + add(2)) == add(1) + add(2)
 
 
-def test_a_command_that_no_table_names_is_kept_before_damage_where_it_is_a_modules():
+def test_keeps_module_command_before_damage():
     for name, times in [(b"JSON.SET", 1), (b"XNEWDEL", 2)]:
         other = command(name, b"doc", b"1") * times
         assert kept(add(1) + other + b"garbage" + add(2)) == add(1) + other + add(2)
 
 
-def test_a_command_that_no_table_names_is_kept_where_whole_units_stand_before_the_damage():
+def test_keeps_unlisted_command_followed_by_intact_units():
     text = add(1) + command(b"XNEWDEL", b"doc") + add(2)
     assert kept(text + b"garbage" + add(3)) == text + add(3)
     assert kept(text + EXEC + add(3)) == text + add(3)
 
 
-def test_a_command_with_too_few_words_is_damage():
+def test_command_with_too_few_arguments_is_damage():
     whole = command(b"SET", b"k", b"v")
     assert kept(whole + command(b"LREM", b"k") + whole) == whole + whole
 
 
-def test_the_rest_of_a_transaction_whose_multi_is_lost_goes_with_it():
+def test_drops_transaction_whose_multi_is_lost():
     units = [add(1), add(2), add(3)]
     text = flipped(b"".join(units), len(units[0]) + 9)  # in MULTI's name
     assert kept(text) == units[0] + units[2]
 
 
-def test_an_exec_alone_goes_and_nothing_else():
+def test_drops_only_a_stray_exec():
     plain = command(b"SET", b"k", b"v")
     assert kept(plain + EXEC + plain) == plain + plain
 
 
-def test_a_transaction_that_never_ends_goes_and_the_next_stays():
+def test_drops_unfinished_transaction_and_keeps_the_next():
     opened = MULTI + command(b"SET", b"a", b"1") + command(b"SET", b"b", b"1")
     assert kept(add(1) + opened + add(2)) == add(1) + add(2)
 
@@ -156,12 +156,12 @@ def test_a_transaction_that_never_ends_goes_and_the_next_stays():
         (add(1) + b"garbage" * 9, GapKind.CORRUPT),
     ],
 )
-def test_what_stands_at_the_end_is_told_by_its_kind(text, kind):
+def test_classifies_the_tail(text, kind):
     (gap,) = part(text).gaps
     assert (gap.start, gap.end, gap.kind) == (len(add(1)), len(text), kind)
 
 
-def test_a_region_that_stands_there_twice_is_kept_once():
+def test_duplicated_region_is_kept_once():
     units = [step(number) for number in range(1, 9) for step in (add, fetch, complete)]
     text = b"".join(units)
     start, end = len(b"".join(units[:7])) + 50, len(b"".join(units[:15])) + 30
@@ -180,7 +180,7 @@ def test_commands_of_other_clients_between_two_damages_are_kept():
     assert kept(text).count(b"LPUSH") > 940
 
 
-def test_several_damages_in_one_file_are_all_passed():
+def test_skips_several_damaged_regions():
     units = [add(number) for number in range(1, 40)]
     text = b"".join(units)
     size = len(units[0])
@@ -189,7 +189,7 @@ def test_several_damages_in_one_file_are_all_passed():
     assert kept(text).count(b"HMSET") == 36, size
 
 
-def test_plain_commands_between_two_damages_are_kept_where_an_exec_ends_the_hurt_transaction():
+def test_keeps_commands_after_the_exec_of_a_damaged_transaction():
     plain = command(b"SET", b"k", b"v") + command(b"SET", b"l", b"v")
     broken = flipped(add(3), 5)
     for at in range(len(MULTI) + 1, len(add(2)) - len(EXEC)):
@@ -198,17 +198,17 @@ def test_plain_commands_between_two_damages_are_kept_where_an_exec_ends_the_hurt
             assert kept(text) == add(1) + plain + add(4), at
 
 
-def test_commands_between_two_damages_go_where_they_may_belong_to_a_hurt_transaction():
+def test_drops_commands_that_may_belong_to_a_damaged_transaction():
     plain = command(b"SET", b"k", b"v") + command(b"SET", b"l", b"v")
     opened = flipped(MULTI, 8) + plain
     assert kept(add(1) + opened + flipped(plain, 0)[:9] + EXEC + add(4)) == add(1) + add(4)
 
 
-def test_a_length_beyond_all_reason_is_not_waited_for():
+def test_does_not_wait_for_an_absurd_length():
     text = add(1) + b"*3\r\n$3\r\nSET\r\n$9999999999\r\nx\r\n" + add(2)
     assert kept(text) == add(1) + add(2)
 
 
-def test_damage_that_takes_a_line_of_a_repeated_unit_for_its_own_costs_that_unit_alone():
+def test_damage_overlapping_a_repeated_unit_loses_only_that_unit():
     unit = command(b"SET", b"key", command(b"SET", b"a", b"b"))
     assert kept(b"#" + unit * 3) == b"#*3\r\n" + unit * 2

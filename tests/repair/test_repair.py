@@ -34,7 +34,7 @@ def rewrite(life: Server) -> None:
 
 
 @pytest.mark.parametrize("server", SERVERS)
-def test_units_behind_a_damage_are_kept_and_no_job_is_in_two_states(server, tmp_path):
+def test_keeps_units_after_damage_with_consistent_job_states(server, tmp_path):
     data = damaged.damaged(tmp_path / "data", server)
     before = damaged.contents(data)
     done = damaged.repair(data, server)
@@ -66,7 +66,7 @@ def with_base(path: Path, server: str, *, keys: int = 300) -> Path:
 
 
 @pytest.mark.parametrize("server", ONE)
-def test_one_wrong_byte_of_a_command_is_put_right(server, tmp_path):
+def test_corrects_one_wrong_command_byte(server, tmp_path):
     data = damaged.folder(tmp_path / "data", server, flipped(WHOLE, len(HEAD) + 20))
     plan = damaged.repair(data, server).plan
     assert plan.after["bull:mails"] == {"active": 1, "completed": 2, "wait": 4}
@@ -74,7 +74,7 @@ def test_one_wrong_byte_of_a_command_is_put_right(server, tmp_path):
 
 
 @pytest.mark.parametrize("server", SERVERS)
-def test_one_wrong_bit_of_the_base_is_put_right(server, tmp_path):
+def test_corrects_one_wrong_base_bit(server, tmp_path):
     base = with_base(tmp_path / "data", server)
     whole = base.read_bytes()
     base.write_bytes(flipped(whole, len(whole) // 2))
@@ -84,7 +84,7 @@ def test_one_wrong_bit_of_the_base_is_put_right(server, tmp_path):
 
 
 @pytest.mark.parametrize("server", ONE)
-def test_the_records_around_a_damage_of_the_base_are_kept_and_the_loss_is_named(server, tmp_path):
+def test_keeps_records_around_base_damage_and_reports_the_loss(server, tmp_path):
     base = with_base(tmp_path / "data", server)
     whole = base.read_bytes()
     middle = len(whole) // 2
@@ -98,7 +98,7 @@ def test_the_records_around_a_damage_of_the_base_are_kept_and_the_loss_is_named(
 
 
 @pytest.mark.parametrize("server", SERVERS)
-def test_commands_behind_the_rdb_of_an_older_release_belong_to_the_base(server, tmp_path):
+def test_commands_after_a_legacy_rdb_belong_to_the_base(server, tmp_path):
     data = tmp_path / "data"
     base = with_base(data, server)
     first = data / PARTS / "appendonly.aof"
@@ -117,7 +117,7 @@ def test_commands_behind_the_rdb_of_an_older_release_belong_to_the_base(server, 
 
 
 @pytest.mark.parametrize("server", ONE)
-def test_a_copy_made_while_the_server_rewrote_keeps_all_that_is_in_its_files(server, tmp_path):
+def test_copy_made_during_a_rewrite_keeps_all_data(server, tmp_path):
     data = tmp_path / "data"
     with_base(data, server)
     old = damaged.contents(data)
@@ -134,7 +134,7 @@ def test_a_copy_made_while_the_server_rewrote_keeps_all_that_is_in_its_files(ser
 
 
 @pytest.mark.parametrize("server", ONE)
-def test_what_is_only_named_like_a_queue_is_left_byte_for_byte(server, tmp_path):
+def test_keys_only_named_like_a_queue_are_unchanged(server, tmp_path):
     keys = (
         command(b"SET", b"cart:42:id", b"17")
         + command(b"HSET", b"cart:42:7", b"data", b"apples")
@@ -165,7 +165,7 @@ def test_the_plan_of_many_queues_fits_on_a_screen(server, tmp_path):
 
 
 @pytest.mark.parametrize("server", ONE)
-def test_a_lost_manifest_is_written_anew(server, tmp_path):
+def test_rebuilds_lost_manifest(server, tmp_path):
     data = damaged.folder(tmp_path / "data", server)
     (data / MANIFEST).unlink()
     assert "is missing" in damaged.told(data, "--yes")["manifest"]
@@ -174,7 +174,7 @@ def test_a_lost_manifest_is_written_anew(server, tmp_path):
 
 
 @pytest.mark.parametrize("server", ONE)
-def test_a_lost_base_is_told(server, tmp_path):
+def test_reports_lost_base(server, tmp_path):
     data = damaged.folder(tmp_path / "data", server)
     (data / BASE).unlink()
     assert damaged.told(data, "--yes")["base"] == "lost"
@@ -183,7 +183,7 @@ def test_a_lost_base_is_told(server, tmp_path):
 
 
 @pytest.mark.parametrize("server", ONE)
-def test_an_increment_torn_before_another_one_is_mended(server, tmp_path):
+def test_repairs_torn_earlier_increment(server, tmp_path):
     data = damaged.folder(tmp_path / "data", server, HEAD + LOST[:-4])
     second = "appendonly.aof.2.incr.aof"
     (data / PARTS / second).write_bytes(HEAD[:23] + REST)
@@ -194,7 +194,7 @@ def test_an_increment_torn_before_another_one_is_mended(server, tmp_path):
 
 
 @pytest.mark.parametrize("server", ONE)
-def test_increments_behind_a_damaged_one_are_files_of_their_own(server, tmp_path):
+def test_increments_after_a_damaged_one_stay_separate_files(server, tmp_path):
     data = damaged.folder(tmp_path / "data", server, SELECT + command(b"SET", b"a", b"1") + b"X")
     for number, key in ((2, b"b"), (3, b"c"), (4, b"d")):
         name = f"appendonly.aof.{number}.incr.aof"
@@ -208,7 +208,7 @@ def test_increments_behind_a_damaged_one_are_files_of_their_own(server, tmp_path
 
 
 @pytest.mark.parametrize("server", ONE)
-def test_an_intact_folder_needs_nothing_and_is_not_touched(server, tmp_path):
+def test_intact_folder_is_untouched(server, tmp_path):
     data = damaged.folder(tmp_path / "data", server)
     before = {one: one.stat() for one in data.rglob("*") if one.is_file()}
     answer = sturdis("repair", str(data))
@@ -233,7 +233,7 @@ def test_a_dry_run_shows_the_plan_and_touches_nothing(server, tmp_path):
 
 
 @pytest.mark.parametrize("server", ONE)
-def test_nothing_is_changed_without_agreement(server, tmp_path):
+def test_changes_nothing_without_confirmation(server, tmp_path):
     data = damaged.damaged(tmp_path / "data", server)
     before = damaged.contents(tmp_path)
     assert sturdis("repair", str(data)).returncode == 2
@@ -242,7 +242,7 @@ def test_nothing_is_changed_without_agreement(server, tmp_path):
 
 
 @pytest.mark.parametrize("server", ONE)
-def test_units_that_stand_twice_without_a_broken_byte_are_seen_by_the_jobs(server, tmp_path):
+def test_job_states_reveal_cleanly_duplicated_units(server, tmp_path):
     once = fetch(1) + complete(1)
     data = damaged.folder(tmp_path / "data", server, HEAD + once + once)
     done = damaged.repair(data, server)
@@ -251,7 +251,7 @@ def test_units_that_stand_twice_without_a_broken_byte_are_seen_by_the_jobs(serve
 
 
 @pytest.mark.parametrize("server", ONE)
-def test_up_runs_on_what_was_repaired(server, tmp_path):
+def test_up_starts_on_repaired_data(server, tmp_path):
     with running("--data", str(tmp_path / "data")) as up:
         for number in range(5):
             up.cli("set", f"key{number}", "v" * 50)
@@ -265,7 +265,7 @@ def test_up_runs_on_what_was_repaired(server, tmp_path):
 
 
 @pytest.mark.parametrize("server", ONE)
-def test_a_job_whose_payload_is_lost_is_given_to_nobody(server, tmp_path):
+def test_job_without_payload_reaches_no_worker(server, tmp_path):
     lost = add(7)
     late = unit(command(b"HSET", b"bull:mails:7", b"priority", b"0"), add(8)[15:-14])
     back = unit(command(b"LPUSH", b"bull:mails:wait", b"7"), command(b"SET", b"x", b"1"))
@@ -287,7 +287,7 @@ def test_the_copy_can_be_kept_elsewhere(server, tmp_path):
 
 
 @pytest.mark.parametrize("server", ONE)
-def test_an_intact_folder_whose_increment_is_empty_needs_nothing(server, tmp_path):
+def test_empty_increment_needs_no_repair(server, tmp_path):
     data = damaged.folder(tmp_path / "data", server)
     with start_server(data, "--appendonly", "yes", server=server) as life:
         rewrite(life)
@@ -297,7 +297,7 @@ def test_an_intact_folder_whose_increment_is_empty_needs_nothing(server, tmp_pat
 
 
 @pytest.mark.parametrize("server", SERVERS)
-def test_a_lost_manifest_leaves_out_an_increment_that_the_base_holds_already(server, tmp_path):
+def test_rebuilt_manifest_omits_increment_already_in_the_base(server, tmp_path):
     data = tmp_path / "data"
     words = ("--appendonly", "yes", "--aof-timestamp-enabled", "yes")
     with start_server(data, *words, server=server) as life:
@@ -318,7 +318,7 @@ def test_a_lost_manifest_leaves_out_an_increment_that_the_base_holds_already(ser
 
 
 @pytest.mark.parametrize("server", ONE)
-def test_an_increment_of_which_it_is_not_known_whether_the_base_holds_it_is_named(server, tmp_path):
+def test_reports_increment_that_may_be_in_the_base(server, tmp_path):
     data = damaged.folder(tmp_path / "data", server, SELECT + command(b"SET", b"a", b"1"))
     base, first = data / BASE, data / INCREMENT
     base.rename(base.with_name("appendonly.aof.2.base.rdb"))
@@ -330,7 +330,7 @@ def test_an_increment_of_which_it_is_not_known_whether_the_base_holds_it_is_name
 
 
 @pytest.mark.parametrize("server", ONE)
-def test_what_a_server_passes_over_costs_no_unit(server, tmp_path):
+def test_bytes_that_servers_ignore_lose_no_unit(server, tmp_path):
     """It reads a number and ignores what follows it in the line: a plain start loses nothing."""
     at = HEAD.rindex(b"\r\n$5\r\nHMSET")
     data = damaged.folder(tmp_path / "data", server, HEAD[:at] + b"\xffxyz" + HEAD[at:])

@@ -49,7 +49,7 @@ def commands(found: Resolved) -> list[str]:
     return [str(one).replace("bull:mails:", "") for one in found.commands]
 
 
-def test_the_counter_is_raised_above_every_id_that_any_byte_names():
+def test_counter_is_raised_above_every_id_found():
     assert commands(resolved(queue(5, wait="7"))) == [f"INCRBY id {SPARE_IDS + 2}"]
     for lost in (b"XX$12\r\nbull:mails:40\r\nXX", b"bull:mails:40:lock", b'{"k":"bull:mails:40"}'):
         assert commands(resolved(queue(5), lost=lost)) == [f"INCRBY id {SPARE_IDS + 35}"]
@@ -60,11 +60,11 @@ def test_the_counter_is_raised_above_every_id_that_any_byte_names():
     [b"$43\r\nbull:mails:366082767759454c8e61f2ab9d0c7713\r\n", b"bull:mails:3660827\0\0",
      b"bull:mails:366082", b"bull:others:40\r\n", b"bull:mails:40-x\r\n"],
 )  # fmt: skip
-def test_digits_that_are_no_whole_id_do_not_raise_the_counter(lost):
+def test_partial_id_does_not_raise_the_counter(lost):
     assert resolved(queue(5), lost=lost) == resolved(queue(5))
 
 
-def test_a_number_that_no_counter_reaches_does_not_raise_it_and_is_told_of():
+def test_implausible_id_is_reported_and_ignored():
     below, beyond = 10**13 - 1, 10**13
     high = QueueJobs(0, BASE, {}, frozenset((b"%d" % beyond,)), frozenset(), {}, 5)
     for found in (
@@ -78,30 +78,30 @@ def test_a_number_that_no_counter_reaches_does_not_raise_it_and_is_told_of():
     assert (commands(found), found.undecided) == ([f"INCRBY id {below - 5 + SPARE_IDS}"], ())
 
 
-def test_a_job_in_two_states_stays_where_the_last_unit_puts_it():
+def test_job_in_two_states_follows_its_last_unit():
     found = resolved(queue(wait="a", active="a"), {"a": JobLastSeen(b"wait")})
     assert commands(found)[:-1] == ["LREM active 1 a"]
 
 
-def test_a_job_in_two_states_that_no_unit_names_stays_in_the_later_one():
+def test_job_in_two_states_defaults_to_the_later_state():
     assert commands(resolved(queue(wait="a", completed="a")))[:-1] == ["LREM wait 1 a"]
 
 
 @pytest.mark.parametrize("finished", ["completed", "failed"])
 @pytest.mark.parametrize("pending", ["wait", "active", "delayed"])
 @pytest.mark.parametrize("told", [b"wait", b"active", b"delayed"])
-def test_a_finished_job_stays_finished_whatever_a_later_unit_says(finished, pending, told):
+def test_finished_job_stays_finished(finished, pending, told):
     found = resolved(queue(**{finished: "a", pending: "a"}), {"a": JobLastSeen(told, b"7")})
     removal = "ZREM delayed a" if pending == "delayed" else f"LREM {pending} 1 a"
     assert commands(found)[:-1] == [removal]
     assert found.undecided[0].startswith(f"bull:mails:a: it stays in {finished}")
 
 
-def test_a_job_that_is_twice_in_a_list_is_left_there_once():
+def test_removes_duplicate_list_entry():
     assert commands(resolved(queue(wait="aba")))[:-1] == ["LREM wait 1 a"]
 
 
-def test_a_job_is_moved_to_where_the_last_unit_puts_it():
+def test_job_moves_to_the_state_of_its_last_unit():
     found = resolved(queue(wait="a"), {"a": JobLastSeen(b"delayed", b"77")})
     assert commands(found)[:-1] == ["LREM wait 1 a", "ZADD delayed 77 a"]
 
@@ -115,28 +115,28 @@ def test_a_job_that_was_removed_leaves_its_state():
     assert commands(found)[:-1] == ["ZREM completed a"]
 
 
-def test_an_id_without_its_hash_leaves_its_state():
+def test_removes_id_without_a_hash():
     assert commands(resolved(queue(hashes="none", wait="ab")))[:-1] == [
         "LREM wait 1 a", "LREM wait 1 b",
     ]  # fmt: skip
 
 
-def test_what_wakes_workers_is_no_job():
+def test_marker_is_not_a_job():
     now = QueueJobs(0, BASE, {b"wait": (b"0:0",)}, frozenset(), frozenset(), {}, 9)
     assert commands(resolved(now))[:-1] == []
 
 
-def test_a_job_without_what_it_has_to_do_is_not_given_to_a_worker():
+def test_job_without_payload_reaches_no_worker():
     found = resolved(queue(wait="a", without="a"))
     assert commands(found)[:-1] == ["LREM wait 1 a"]
     assert found.undecided == ("bull:mails:a: its data is lost",)
 
 
-def test_a_job_in_no_state_that_never_began_waits_again():
+def test_unstarted_orphan_becomes_waiting():
     assert commands(resolved(queue(hashes="a")))[:-1] == ["LPUSH wait a"]
 
 
-def test_a_job_in_no_state_that_had_begun_is_active_until_a_worker_takes_it_up():
+def test_started_orphan_becomes_active():
     assert commands(resolved(queue(hashes="a", started="a")))[:-1] == ["LPUSH active a"]
 
 
@@ -152,18 +152,18 @@ def test_a_job_in_no_state_that_had_begun_is_active_until_a_worker_takes_it_up()
         ({"finishedOn": b"10", "returnvalue": b"0"}, {}, JobLastSeen(b"completed", b"10")),
     ],
 )  # fmt: skip
-def test_a_jobs_hash_speaks_for_its_state(fields, options, state):
+def test_infers_state_from_the_job_hash(fields, options, state):
     known = {b"timestamp": b"1000", **{name.encode(): value for name, value in fields.items()}}
     values = [known.get(name) for name in HASH_FIELDS]
     assert state_by_hash(values, **{"waits": False, "has_priorities": False, **options}) == state
 
 
-def test_a_job_that_was_in_no_state_before_the_damage_is_left_alone():
+def test_ignores_job_orphaned_before_the_damage():
     assert commands(resolved(queue(hashes="a"), before=queue(hashes="a")))[:-1] == []
 
 
 @pytest.mark.parametrize("job_id", [b"7", b"repeat:tick:1700000000000", b"order:7:wait"])
-def test_commands_tell_of_a_job_whatever_its_id(job_id):
+def test_tracks_jobs_with_any_id(job_id):
     key, job = BASE + b":" + job_id, Job(0, BASE, job_id)
     fetched = [(b"SET", key + b":lock", b"token"), (b"HSET", key, b"processedOn", b"5")]
     assert dict(jobs.told(0, fetched))[job].state == b"active"

@@ -40,13 +40,13 @@ def kept(text: bytes, seen: tuple[int, ...]) -> dict[tuple[int, str], int]:
     return counted
 
 
-def test_keys_go_to_the_one_database_that_is_not_there_otherwise():
+def test_unplaced_keys_go_to_the_only_missing_database():
     found = kept(damaged(others="bull:orders"), (0, 2))
     assert found == {(0, "A"): 20, (2, "B"): found[2, "B"]}
     assert found[2, "B"] > 20
 
 
-def test_a_queue_is_never_mixed_up_with_one_of_its_name():
+def test_queues_of_the_same_name_are_not_mixed():
     text = damaged(others="bull:orders")
     for unknown in (text, text.replace(b"\xfb\x14\0", b"")):
         for seen in ((0,), (0, 2), (0, 2, 3)):
@@ -54,7 +54,7 @@ def test_a_queue_is_never_mixed_up_with_one_of_its_name():
             assert kept(unknown, seen)[0, "A"] >= 19
 
 
-def test_a_whole_one_stays():
+def test_intact_snapshot_is_unchanged():
     text = b"REDIS0010" + keys(0, "of A", "a", "b") + END
 
     found = snapshots.examine(text, checksum.verify(text))

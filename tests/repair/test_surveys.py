@@ -12,15 +12,15 @@ def survey(*ids: bytes, counter: int = 7) -> QueueSurvey:
     return QueueSurvey((queue,), {0: 1})
 
 
-def test_a_job_that_is_in_one_state_is_no_sign_of_damage():
+def test_job_in_one_state_is_not_damage():
     assert list(survey(b"7", b"6").doubled()) == []
     assert list(survey(b"90001", counter=1).doubled()) == [], "an id of its own"
 
 
-def test_an_id_that_would_be_given_again_is_named():
+def test_reports_id_that_would_be_reused():
     assert list(survey(b"7", b"8").taken()) == ["the next new job would overwrite bull:mails:8"]
     assert list(survey(b"7", b"90001").taken()) == []
 
 
-def test_a_job_that_is_twice_in_its_queue_is_one():
+def test_job_listed_twice_is_one_job():
     assert list(survey(b"7", b"7").doubled()) == ["bull:mails:7 (wait, wait)"]

@@ -24,7 +24,7 @@ def of_server(path):
 
 
 @pytest.mark.parametrize("has_manifest", [True, False])
-def test_it_puts_back_every_byte_and_does_nothing_the_second_time(has_manifest, tmp_path):
+def test_undo_restores_every_byte_and_is_idempotent(has_manifest, tmp_path):
     data = damaged.damaged(tmp_path / "data", EMBEDDED)
     if not has_manifest:
         (data / MANIFEST).unlink()
@@ -42,7 +42,7 @@ def test_it_puts_back_every_byte_and_does_nothing_the_second_time(has_manifest, 
     assert damaged.repair(data, EMBEDDED).done, "it can be repaired again"
 
 
-def test_what_a_server_wrote_since_is_kept_beside(tmp_path):
+def test_later_writes_are_set_aside(tmp_path):
     data = damaged.damaged(tmp_path / "data", EMBEDDED)
     before = of_server(data)
     damaged.repair(data, EMBEDDED)
@@ -56,7 +56,7 @@ def test_what_a_server_wrote_since_is_kept_beside(tmp_path):
         assert life.call("GET", "since") == b"1"
 
 
-def test_a_repair_that_was_killed_behind_its_last_change_can_be_undone(tmp_path):
+def test_undoes_repair_killed_after_its_last_change(tmp_path):
     data = damaged.damaged(tmp_path / "data", EMBEDDED)
     before = of_server(data)
     damaged.repair(data, EMBEDDED)
@@ -77,7 +77,7 @@ def test_files_on_another_disk_are_copied_and_not_linked(tmp_path):
     assert {path.name: path.read_bytes() for path in (tmp_path / "disk").iterdir()} == before
 
 
-def test_without_its_copy_nothing_is_touched(tmp_path):
+def test_changes_nothing_without_the_backup(tmp_path):
     data = damaged.damaged(tmp_path / "data", EMBEDDED)
     damaged.repair(data, EMBEDDED)
     (copy,) = tmp_path.glob("data.before-repair-*")

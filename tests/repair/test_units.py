@@ -20,7 +20,7 @@ COMMANDS = st.lists(st.tuples(st.sampled_from([b"SET", b"hset"]), ARGUMENTS, ARG
 
 
 @given(COMMANDS, st.booleans())
-def test_each_command_is_given_as_it_stands_with_its_place(some, is_stamped):
+def test_yields_raw_commands_with_offsets(some, is_stamped):
     stamp = b"#TS:1795458415\r\n" if is_stamped else b""
     texts = [command(*words) for words in some]
     text = b"".join(stamp + one for one in texts)

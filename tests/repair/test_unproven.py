@@ -27,7 +27,7 @@ def of_a_module(path: Path, server: str) -> Path:
 
 
 @pytest.mark.parametrize("server", SERVERS)
-def test_a_command_that_the_server_does_not_know_is_not_cut_but_not_proven(server, tmp_path):
+def test_unknown_command_is_kept_but_unproven(server, tmp_path):
     data = of_a_module(tmp_path / "data", server)
     before = damaged.contents(tmp_path)
     answer = sturdis("repair", str(data), "--yes", "--server", server)
@@ -61,7 +61,7 @@ AFTER_ONE_MORE_WRITE = f"last=$(grep -ls {scratch_server.MARK} appendonlydir/*.i
         ),
     ],
 )  # fmt: skip
-def test_a_server_that_makes_something_else_of_it_proves_nothing(tmp_path, options, before, why):
+def test_proof_fails_if_the_server_loads_different_data(tmp_path, options, before, why):
     data = damaged.damaged(tmp_path / "data", EMBEDDED)
     server = of_its_own(tmp_path / "server", options, before)
     all_before = damaged.contents(tmp_path)
@@ -125,7 +125,7 @@ def test_a_folder_that_changes_while_it_is_copied_is_left_alone(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_a_command_is_left_out_whose_correction_the_server_refuses(tmp_path):
+def test_drops_corrected_command_that_the_server_rejects(tmp_path):
     """Cut behind a field's name, an HSET looks like one whose number of arguments is wrong."""
     cut = command(b"HSET", b"user", b"name", b"Ada", b"city", b"Turin").removesuffix(
         b"$5\r\nTurin\r\n"
@@ -157,7 +157,7 @@ run.repair(data, agree=lambda _plan: True, server=sys.argv[2])
 
 
 @pytest.mark.tier("embedded")
-def test_a_copy_that_is_read_back_otherwise_ends_the_repair(tmp_path):
+def test_backup_mismatch_aborts_the_repair(tmp_path):
     data = damaged.damaged(tmp_path / "data", EMBEDDED)
     before = damaged.contents(data)
     words = [sys.executable, "-c", SPOILED, str(data), EMBEDDED, INCREMENT]

@@ -29,7 +29,7 @@ def truncate_segment(archive, key):
             path.write_bytes(path.read_bytes()[:-4])
 
 
-def test_up_names_the_restore_that_brings_a_lost_volume_back(tmp_path):
+def test_up_suggests_the_restore_for_a_lost_volume(tmp_path):
     data, archive = tmp_path / "data", tmp_path / "archive"
     up = ("up", "--port", "0", "--metrics-port", "0", "--data", data, "--archive", archive, "--")
     script = 'set -e; "$0" cli wait 1 0; "$0" cli set lost 1'

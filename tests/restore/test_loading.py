@@ -73,7 +73,7 @@ def archived(tmp_path_factory):
         (layout.SEGMENT, "fetching later writes", "archive.moment"),
     ],
 )
-def test_damage_that_is_found_while_a_server_loads_ends_it(archived, tmp_path, kind, doing, code):
+def test_damage_found_while_loading_stops_the_server(archived, tmp_path, kind, doing, code):
     store, place, _digest = archived
     *_others, last = (name for name, _size in store.objects() if name.endswith(kind))
     whole = (place / last).read_bytes()
@@ -97,7 +97,7 @@ def test_an_interrupt_while_a_server_loads_leaves_nothing(archived, tmp_path, do
     assert restoring.left_nothing()
 
 
-def test_a_server_begins_when_the_rest_will_be_there_in_time():
+def test_server_starts_once_the_download_will_finish_in_time():
     size = 10 * HEAD_START
     loading = size / FASTEST
     assert not is_ahead(HEAD_START - 1, size, 0), "the speed is not known yet"
@@ -107,7 +107,7 @@ def test_a_server_begins_when_the_rest_will_be_there_in_time():
     assert is_ahead(size, size, 1_000 * loading)
 
 
-def test_a_server_that_is_faster_than_its_snapshot_loads_it_again(archived, tmp_path):
+def test_server_that_outruns_the_download_loads_again(archived, tmp_path):
     store, _place, expected = archived
     restoring = Restoring(store, tmp_path / "back")
 

@@ -231,7 +231,7 @@ def test_the_archiver_proves_and_gets_its_next_snapshot_from_the_server(tmp_path
 
 
 @pytest.mark.tier(NEWER[1].tier)
-def test_a_server_on_path_that_lacks_a_module_does_not_stop_the_queues(tmp_path):
+def test_server_on_path_without_a_module_still_restores_queues(tmp_path):
     """The stream of a server with RedisJSON is stood in for by a renamed command."""
     row, store = NEWER[1], open_store(f"file://{tmp_path}/store")
     renamed = ("--rename-command", "HSET", "JSON.SET")

@@ -60,7 +60,7 @@ def chosen(chains, wanted):
         (UpTo(20, ("c", "a")), ("a", [1, 2], False)),
     ],
 )
-def test_a_moment_is_made_up_of_what_ended_before_it(wanted, expected):
+def test_point_includes_segments_that_ended_before_it(wanted, expected):
     assert chosen(BOTH, wanted) == expected
 
 
@@ -86,19 +86,19 @@ def test_the_last_snapshot_before_a_moment_is_used():
         ((chain("a", 0, 6, 4),), AtTime(450), "--to 1970-01-01T00:00:00.200Z"),
     ],
 )
-def test_a_moment_that_is_not_there_names_the_nearest(chains, wanted, nearest):
+def test_unavailable_point_names_the_nearest(chains, wanted, nearest):
     with pytest.raises(ArchiveError) as caught:
         plan.select(chains, wanted, end_of, histories_at)
     assert caught.value.code == "archive.moment"
     assert nearest in caught.value.do
 
 
-def test_an_offset_that_one_history_has_twice_is_not_ambiguous():
+def test_repeated_offset_in_one_history_is_not_ambiguous():
     again = chain("x-a", 9_000, 3)
     assert chosen((FIRST, again), AtOffset(20)) == ("x-a", [1, 2], False)
 
 
-def test_what_is_behind_a_gap_is_there_from_the_next_snapshot_on():
+def test_points_after_a_gap_start_at_the_next_snapshot():
     several = chain("a", 0, 6, 2, snapshots=(1, 4))
     assert chosen((several,), Latest()) == ("a", [4, 5, 6], True)
 
@@ -115,7 +115,7 @@ def test_what_is_behind_a_gap_is_there_from_the_next_snapshot_on():
         ("1970-01-01T01:00:00+01:00", AtTime(0)),
     ],
 )
-def test_moments_are_understood(text, expected):
+def test_parses_restore_points(text, expected):
     assert plan.parse_moment(text) == expected
 
 
@@ -125,7 +125,7 @@ def test_a_time_without_a_zone_is_local():
 
 
 @pytest.mark.parametrize("text", ["", "yesterday", "-5", "2026-13-01", "before:noon", "1e3"])
-def test_other_texts_are_refused(text):
+def test_rejects_invalid_restore_points(text):
     with pytest.raises(UsageError) as caught:
         plan.parse_moment(text)
     assert caught.value.code == "usage.moment"
@@ -148,7 +148,7 @@ def test_an_age_is_counted_back_from_now(text):
 @pytest.mark.parametrize(
     "text", ["14.02", "2026-12-17 14.02", "25:00", "14:02 XYZ", "13pm", "3 fortnights ago", "ago"]
 )
-def test_what_is_neither_a_time_nor_an_age_is_refused(text):
+def test_rejects_invalid_time_or_age(text):
     with pytest.raises(UsageError, match="cannot read"):
         plan.parse_moment(text, 10**7)
 
@@ -163,7 +163,7 @@ def test_what_is_neither_a_time_nor_an_age_is_refused(text):
         ("valkey 8.1.8", "redis 7.2.11", "valkey 9.1.2"),
     ],
 )
-def test_the_scratch_server_knows_the_archive_and_suits_the_target(archived, target, chosen):
+def test_scratch_server_is_compatible_with_archive_and_target(archived, target, chosen):
     names = ("redis 8.0.2", "valkey 9.1.2", "redis 7.2.4", "redis 7.0.15")
     able = [Server(one.product, one.version, "/server") for one in map(parse_release, names)]
     found = plan.scratch_server(able, parse_release(archived), parse_release(target or ""))
@@ -186,7 +186,7 @@ NOW = "2026-12-17T00:10:00Z"
         ("10m ago", "2026-12-17T00:00Z"),
     ],
 )
-def test_times_are_read_as_people_type_them(text, expected):
+def test_parses_human_time_formats(text, expected):
     assert plan.parse_moment(text, plan.parse_moment(NOW).time_ms) == plan.parse_moment(expected)
 
 
@@ -204,7 +204,7 @@ def test_times_are_read_as_people_type_them(text, expected):
         ("1796565731123.5", "14:02:11.123"),
     ],
 )
-def test_times_are_read_as_programs_print_them(text, expected):
+def test_parses_machine_time_formats(text, expected):
     assert plan.parse_moment(text) == plan.parse_moment(f"2026-12-06T{expected}Z")
 
 
@@ -216,13 +216,13 @@ def test_a_leading_zero_is_refused_unless_the_number_is_clearly_an_offset():
     assert offsets == [0, 601, 601]
 
 
-def test_a_time_that_occurred_twice_is_refused():
+def test_rejects_ambiguous_local_time():
     with pytest.raises(UsageError) as caught:
         plan.parse_moment("2026-10-25 02:30 Europe/Berlin")
     assert "add the offset" in caught.value.why
 
 
-def test_a_number_is_an_offset_if_the_archive_holds_it_and_else_a_time():
+def test_number_is_an_offset_if_archived_and_otherwise_a_time():
     time_ms = 1_800_000_000_000
     covered, earlier = range(time_ms - 1, time_ms + 1), range(time_ms - 9, time_ms)
     for number in (time_ms, time_ms // 1000):

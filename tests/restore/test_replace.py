@@ -57,7 +57,7 @@ def store(tmp_path):
     return open_store((tmp_path / "archive").as_uri())
 
 
-def test_all_databases_and_functions_are_replaced_and_a_second_restore_undoes_it(store, tmp_path):
+def test_replaces_databases_and_functions_and_can_be_undone(store, tmp_path):
     with serving(tmp_path / "live") as (server, link), followed(server, store):
         link.call("FUNCTION", "LOAD", LIBRARY % ("old", "old"))
         link.call_all([("SET", "a", 1), ("SELECT", 15), ("SET", "b", 1, "EX", 9999)])
@@ -89,7 +89,7 @@ def test_a_full_server_is_emptied_first_and_its_queues_come_back_paused(store, t
         assert link.call("HGET", "bull:q:meta", "paused") == b"1"
 
 
-def test_a_user_who_may_not_swap_databases_is_refused_before_the_plan(store, tmp_path):
+def test_missing_swapdb_permission_fails_before_the_plan(store, tmp_path):
     with serving(tmp_path / "live") as (server, link), followed(server, store):
         link.call_all([("SET", "kept", 1), ("ACL", "SETUSER", "default", "-swapdb")])
         wait_until_stored(server)
@@ -145,7 +145,7 @@ class Lingering(TcpProxy):
             threading.Event().wait(0.3)
 
 
-def test_connections_of_our_own_that_linger_are_not_other_clients(store, tmp_path):
+def test_own_lingering_connections_are_not_clients(store, tmp_path):
     with serving(tmp_path / "live") as (server, link), followed(server, store):
         link.call("SET", "a", 1)
         wait_until_stored(server)

@@ -208,7 +208,7 @@ def test_every_change_survives_a_restart_of_the_pod(server, shell_name, tmp_path
 
 @pytest.mark.in_turns
 @pytest.mark.parametrize(("server", "shell_name"), IMAGES)
-def test_a_file_and_an_archive_with_a_restore_of_0_1_load(server, shell_name, tmp_path):
+def test_loads_aof_and_archive_with_a_restore_by_release_0_1(server, shell_name, tmp_path):
     pod = pod_of(server, shell_name, tmp_path)
     with pod.archived() as notices:
         with running(pod) as link:
@@ -253,7 +253,7 @@ def own_server(folder, default, *settings, server=CHECKING.server, port=0):
 
 @pytest.mark.in_turns
 @pytest.mark.parametrize("row", matrix.params(matrix.ROWS))
-def test_a_restore_lasts_on_a_master_a_replica_and_a_folder_without_a_default_user(row, tmp_path):
+def test_restore_persists_on_master_replica_and_disk_without_default_user(row, tmp_path):
     def serving(name, *settings, port=0):
         return own_server(tmp_path / name, "off", *settings, server=row.server, port=port)
 
@@ -286,7 +286,7 @@ def test_a_restore_lasts_on_a_master_a_replica_and_a_folder_without_a_default_us
             assert everything(link) == expected, name
 
 
-def test_only_real_transactions_of_the_stream_are_taken_apart():
+def test_splits_only_real_transactions():
     writes = [packed(("SET", "MULTI", LOOKALIKE * 999)), packed(("PING",)), packed(("DEL", "EXEC"))]
     body = b"".join([packed(("MULTI",)), *writes[:2], packed(("exec",)), writes[2]])
     assert without_transactions(body) == b"".join(writes)
@@ -309,7 +309,7 @@ def waiting(link):
 
 @pytest.mark.tier(CHECKING.tier)
 @pytest.mark.parametrize("has_address", [True, False], ids=["address", "deployment"])
-def test_doctor_finds_an_undone_restore_and_its_advice_brings_the_jobs_back(has_address, tmp_path):
+def test_doctor_finds_a_reverted_restore_and_advice_recovers_jobs(has_address, tmp_path):
     with own_server(tmp_path, APPLICATION) as link:
         restore_as_in_0_1(link, 30)
     with own_server(tmp_path, APPLICATION) as link:
@@ -334,7 +334,7 @@ def test_doctor_finds_an_undone_restore_and_its_advice_brings_the_jobs_back(has_
 
 @pytest.mark.tier(CHECKING.tier)
 @pytest.mark.parametrize("shell_name", shells.SHELLS)
-def test_a_pod_that_went_on_without_the_restore_starts_as_it_last_ran(shell_name, tmp_path):
+def test_pod_that_ran_without_the_restore_keeps_its_state(shell_name, tmp_path):
     def as_in_0_1():
         return own_server(tmp_path / "data", APPLICATION, "--aof-timestamp-enabled", "yes")
 
@@ -349,7 +349,7 @@ def test_a_pod_that_went_on_without_the_restore_starts_as_it_last_ran(shell_name
 
 
 @pytest.mark.tier(CHECKING.tier)
-def test_doctor_warns_of_a_default_user_that_is_off_and_its_advice_brings_jobs_back(tmp_path):
+def test_doctor_warns_of_disabled_default_user_and_advice_recovers_jobs(tmp_path):
     with own_server(tmp_path, "off") as link:
         add_jobs(link, 30)
         assert "do not restart" in diagnosed(link, "aof.skipped").what

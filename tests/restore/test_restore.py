@@ -79,7 +79,7 @@ def store(tmp_path):
 @pytest.mark.tier("node")
 @pytest.mark.tier("older-bullmq")
 @pytest.mark.parametrize("modules", ["examples/bullmq", "tests/bullmq"])
-def test_an_earlier_moment_waits_until_its_queues_are_resumed(modules, store, tmp_path):
+def test_restore_to_an_earlier_point_pauses_queues(modules, store, tmp_path):
     live = start_server(tmp_path / "live", *SETTINGS)
     with live as server, archiving(server, store) as archiver:
         archiver.next(Followed)
@@ -105,7 +105,7 @@ def test_an_earlier_moment_waits_until_its_queues_are_resumed(modules, store, tm
         assert bullmq(modules, again.port, script).split() == ["true", "true", "true", "6"]
 
 
-def test_the_last_moment_waits_too_if_more_is_known_to_have_been_written(store, tmp_path):
+def test_latest_restore_pauses_queues_if_writes_are_missing(store, tmp_path):
     with start_server(tmp_path / "live", *SETTINGS) as server, archiving(server, store) as archiver:
         archiver.next(Followed)
         server.call("SET", "a", 1)
@@ -118,7 +118,7 @@ def test_the_last_moment_waits_too_if_more_is_known_to_have_been_written(store, 
     assert restored.unfinished_ms == 4_102_444_800_000
 
 
-def test_nothing_is_touched_where_a_restore_is_refused(store, tmp_path):
+def test_refused_restore_changes_nothing(store, tmp_path):
     live = start_server(tmp_path / "live", *SETTINGS)
     with live as server, archiving(server, store) as archiver:
         archiver.next(Followed)
@@ -146,7 +146,7 @@ def test_nothing_is_touched_where_a_restore_is_refused(store, tmp_path):
     assert restore(store, nearest, tmp_path / "back").time_ms
 
 
-def test_up_comes_back_from_its_archive_when_its_data_is_gone(store, tmp_path):
+def test_up_restores_lost_data_from_its_archive(store, tmp_path):
     arguments = ("--data", str(tmp_path / "data"), "--archive", str(store))
     with running(*arguments) as up:
         assert up.next_event("archive-following")["anew"]
@@ -204,7 +204,7 @@ def test_a_server_with_its_data_never_depends_on_the_archive(tmp_path):
         assert up.next_event("archive-following")
 
 
-def test_the_command_line_tells_what_is_in_an_archive(store, tmp_path):
+def test_cli_shows_archive_contents(store, tmp_path):
     with start_server(tmp_path / "live", *SETTINGS) as server:
         target = f"redis://{LOOPBACK}:{server.port}"
         assert error_code(sturdis("archive", "status", str(store))) == "archive.none"
@@ -236,7 +236,7 @@ def test_the_command_line_tells_what_is_in_an_archive(store, tmp_path):
     assert sturdis("archive", "status", str(store)).returncode == 1
 
 
-def test_a_moment_comes_back_into_a_running_server_that_nobody_uses(store, tmp_path):
+def test_restores_into_an_idle_running_server(store, tmp_path):
     live = start_server(tmp_path / "live", *SETTINGS)
     with live as server, archiving(server, store) as archiver:
         archiver.next(Followed)
@@ -269,7 +269,7 @@ def test_a_moment_comes_back_into_a_running_server_that_nobody_uses(store, tmp_p
         assert "it has functions" in sturdis(*command, "--yes").stdout
 
 
-def test_a_key_that_another_client_has_changed_outlives_a_failed_restore(store, tmp_path):
+def test_failed_restore_keeps_keys_changed_by_other_clients(store, tmp_path):
     live = start_server(tmp_path / "live", *SETTINGS)
     with live as server, archiving(server, store) as archiver:
         archiver.next(Followed)
@@ -293,7 +293,7 @@ def test_a_key_that_another_client_has_changed_outlives_a_failed_restore(store, 
         assert server.call("KEYS", "*") == (theirs[0].encode(),)
 
 
-def test_a_restore_that_ends_half_way_leaves_nothing(store, tmp_path):
+def test_aborted_restore_leaves_nothing(store, tmp_path):
     live = start_server(tmp_path / "live", *SETTINGS)
     with live as server, archiving(server, store) as archiver:
         archiver.next(Followed)
@@ -342,7 +342,7 @@ def test_an_older_server_gets_the_keys_by_value(store, tmp_path):
 
 
 @pytest.mark.tier("s3")
-def test_what_a_bucket_did_not_take_is_there_when_it_is_back(tmp_path):
+def test_writes_are_archived_after_a_bucket_outage(tmp_path):
     with buckets.s3_server(tmp_path / "s3") as bucket, start_server(
         tmp_path / "live", *SETTINGS
     ) as server:  # fmt: skip
