@@ -29,7 +29,7 @@ def said(capsys):
     return text
 
 
-def test_a_store_that_is_refused_is_named_until_it_works(said):
+def test_reports_rejected_store_until_it_works(said):
     behind = Interrupted(REFUSED.what, REFUSED.why)
     assert not judge(SPEC, pod(SPEC), "", COMMANDS).is_known
     found = judge(SPEC, pod(SPEC), said(behind), COMMANDS)
@@ -40,13 +40,13 @@ def test_a_store_that_is_refused_is_named_until_it_works(said):
         assert (found.trouble is None) == isinstance(later, Recovered)
 
 
-def test_an_archiver_that_waits_for_its_server_is_well(said):
+def test_archiver_waiting_for_its_server_is_healthy(said):
     waits = Interrupted("nothing accepts connections at redis://redis-0:6379", "refused")
     found = judge(SPEC, pod(SPEC), said(waits), COMMANDS)
     assert (found.is_known, found.trouble) == (True, None)
 
 
-def test_a_secret_that_is_missing_is_named():
+def test_reports_missing_secret():
     found = pod(SPEC, ready=False)
     waiting = {"reason": "CreateContainerConfigError", "message": 'secret "bucket" not found'}
     found["status"]["containerStatuses"] = [

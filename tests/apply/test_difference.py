@@ -34,29 +34,29 @@ def test_an_object_does_not_differ_from_itself(one):
 
 
 @given(one=OBJECT, other=OBJECT)
-def test_objects_that_are_not_the_same_differ_somewhere(one, other):
+def test_unequal_objects_have_a_difference(one, other):
     assert bool(readable_differences(one, other)) == (one != other)
 
 
-def test_items_of_a_list_are_told_apart_by_their_name():
+def test_list_items_are_matched_by_name():
     before = {"containers": [{"name": "a", "image": "x:1"}, {"name": "b", "image": "y:1"}]}
     after = {"containers": [{"name": "b", "image": "y:2"}, {"name": "a", "image": "x:1"}]}
     assert shown(before, after) == ["spec.containers[b].image: y:1 → y:2"]
 
 
-def test_of_a_text_the_lines_that_change_are_shown():
+def test_shows_changed_lines_of_a_text():
     before, after = {"redis.conf": "a 1\nb 2\n"}, {"redis.conf": "a 1\nb 3\n"}
     assert shown(before, after, "data") == ["data[redis.conf]:\n  - b 2\n  + b 3"]
 
 
-def test_a_long_text_is_cut_and_says_by_how_much():
+def test_long_text_is_truncated_with_a_count():
     after = "".join(f"{number}\n" for number in range(50))
     (told,) = shown({"a": "\n"}, {"a": after}, "data")
     assert told.endswith("more lines")
     assert len(told.splitlines()) < 20
 
 
-def test_what_the_api_server_keeps_is_no_difference():
+def test_ignores_server_managed_fields():
     before = {"metadata": {"name": "a", "uid": "1", "generation": 1, "managedFields": []}}
     after = {"metadata": {"name": "a", "resourceVersion": "9"}, "status": {"replicas": 1}}
     assert readable_differences(before, after) == ()
@@ -122,7 +122,7 @@ OURS = {
 }
 
 
-def test_nothing_that_others_wrote_into_arguments_variables_or_texts_is_shown():
+def test_hides_foreign_arguments_variables_and_texts():
     told = "\n".join(map(str, readable_differences(FOREIGN, OURS, foreign=True)))
     assert SECRET not in told
     assert "6379" not in told
@@ -137,7 +137,7 @@ def test_nothing_that_others_wrote_into_arguments_variables_or_texts_is_shown():
 @given(
     secret=st.text("abcdefghijklmnop", min_size=12), other=VALUE, keys=st.lists(TEXT, max_size=3)
 )
-def test_no_text_of_a_config_map_of_others_is_shown(secret, other, keys):
+def test_hides_foreign_config_map_contents(secret, other, keys):
     before = {"metadata": {}, "data": {key: f"{key} {secret}\n" for key in keys}}
     after = {"metadata": {}, "data": other}
     assert secret not in "\n".join(map(str, readable_differences(before, after, foreign=True)))
@@ -147,7 +147,7 @@ def test_no_text_of_a_config_map_of_others_is_shown(secret, other, keys):
     "line",
     ["requirepass x", "  user default on >x", "rename-command CONFIG x", "a redis://:x@host:1"],
 )
-def test_of_what_is_ours_all_is_shown_but_what_may_hold_a_password(line):
+def test_shows_our_values_except_possible_passwords(line):
     (told,) = shown({"a": f"port 1\n{line}\n"}, {"a": "port 2\n"}, "data")
     assert "- port 1" in told
     assert HIDDEN in told

@@ -49,13 +49,13 @@ def changed(facts: Facts, ref: Ref, change: Callable[[Manifest], Any]) -> Facts:
 
 
 @pytest.mark.parametrize("adopt", [True, False])
-def test_nothing_stands_against_an_empty_cluster_or_our_own_deployment(adopt):
+def test_accepts_empty_cluster_and_own_deployment(adopt):
     objections.refuse(SPEC, nothing(SPEC), adopt=adopt)
     objections.refuse(SPEC, running(SPEC), adopt=adopt)
 
 
 @pytest.mark.parametrize(("version", "taken"), [((1, 26), False), ((1, 27), True), ((1, 40), True)])
-def test_an_api_server_is_refused_that_would_drop_fields(version, taken):
+def test_rejects_api_server_that_would_drop_fields(version, taken):
     if taken:
         rights.refuse_old(version)
         return
@@ -74,7 +74,7 @@ def test_every_missing_right_is_named_with_verb_and_kind():
     rights.refuse_unallowed([], COMMANDS)
 
 
-def test_rights_are_asked_only_for_what_is_done():
+def test_requests_only_needed_permissions():
     fresh = {str(one) for one in required_rights(SPEC, nothing(SPEC))}
     assert {"create namespaces", "create statefulsets.apps in namespace redis"} <= fresh
     again = {str(one) for one in required_rights(SPEC, running(SPEC))}
@@ -83,7 +83,7 @@ def test_rights_are_asked_only_for_what_is_done():
     assert Right("get", STORAGE_CLASS, "") in optional_rights(SPEC)
 
 
-def test_what_others_made_is_refused_and_they_are_named():
+def test_rejects_foreign_objects_and_names_their_owner():
     error = refusal(SPEC, running(SPEC, **FOREIGN))
     assert error.code == "cluster.foreign"
     assert "kubectl-client-side-apply" in error.why
@@ -91,7 +91,7 @@ def test_what_others_made_is_refused_and_they_are_named():
     objections.refuse(SPEC, running(SPEC, **FOREIGN), adopt=True)
 
 
-def test_a_release_of_helm_is_named_and_warned_of():
+def test_warns_of_a_helm_release():
     def release(found: Manifest) -> None:
         found["metadata"]["annotations"] = {"meta.helm.sh/release-name": "cache"}
 
@@ -110,7 +110,7 @@ def test_a_release_of_helm_is_named_and_warned_of():
         ({"managedFields": [{"manager": "argocd-controller", "operation": "Apply"}]}, "Argo CD"),
     ],
 )
-def test_what_is_kept_in_git_is_refused_whoever_asks(adopt, change, keeper):
+def test_always_rejects_objects_managed_by_gitops(adopt, change, keeper):
     facts = running(SPEC, applications=frozenset({"cache"}))
     error = refusal(
         SPEC, changed(facts, CLIENTS, lambda found: found["metadata"].update(change)), adopt=adopt
@@ -120,13 +120,13 @@ def test_what_is_kept_in_git_is_refused_whoever_asks(adopt, change, keeper):
     assert "sturdis render" in error.do
 
 
-def test_a_label_that_names_no_application_is_no_sign_of_argo_cd():
+def test_label_without_an_application_is_not_argo_cd():
     labels = {"labels": {"app.kubernetes.io/instance": "cache"}}
     facts = changed(running(SPEC), CLIENTS, lambda found: found["metadata"].update(labels))
     objections.refuse(SPEC, facts, adopt=False)
 
 
-def test_what_an_operator_keeps_is_refused_even_to_adopt():
+def test_never_adopts_objects_of_an_operator():
     owner = {"ownerReferences": [{"kind": "RedisReplication", "name": "cache", "controller": True}]}
     facts = changed(running(SPEC, **FOREIGN), SET, lambda found: found["metadata"].update(owner))
     error = refusal(SPEC, facts, adopt=True)
@@ -134,7 +134,7 @@ def test_what_an_operator_keeps_is_refused_even_to_adopt():
     assert "redisreplication/cache --cascade=orphan" in error.do
 
 
-def test_a_claim_that_is_smaller_is_refused_with_the_command_that_grows_it():
+def test_smaller_claim_suggests_grow():
     wanted = Spec(storage=Storage(size="20Gi"))
     error = refusal(wanted, running(SPEC))
     assert (error.code, "sturdis grow" in error.do) == ("cluster.claim", True)
@@ -143,18 +143,18 @@ def test_a_claim_that_is_smaller_is_refused_with_the_command_that_grows_it():
     assert '"storage":"20Gi"' in of_others.do
 
 
-def test_a_claim_that_is_larger_is_refused_with_what_to_write():
+def test_larger_claim_suggests_a_spec_change():
     error = refusal(SPEC, running(SPEC, claim=claim(size="20Gi")))
     assert error.code == "cluster.claim"
     assert "size: 20Gi" in error.do
 
 
-def test_a_size_written_otherwise_is_the_same_size():
+def test_equivalent_quantity_is_the_same_size():
     objections.refuse(SPEC, running(SPEC, claim=claim(size="10240Mi")), adopt=False)
 
 
 @pytest.mark.parametrize("adopt", [True, False])
-def test_a_claim_on_its_way_out_is_not_let_go_of_by_ending_its_pod(adopt):
+def test_terminating_claim_is_not_released_by_a_pod_restart(adopt):
     leaving = claim()
     leaving["metadata"]["deletionTimestamp"] = "2026-11-25T12:00:00Z"
     error = refusal(SPEC, running(SPEC, claim=leaving), adopt=adopt)
@@ -168,19 +168,19 @@ def test_a_claim_of_another_class_is_refused():
     assert "class: gp3" in error.do
 
 
-def test_a_storage_class_that_is_not_there_matters_only_for_a_new_claim():
+def test_missing_storage_class_matters_only_for_a_new_claim():
     error = refusal(SPEC, nothing(SPEC, storage_class=None))
     assert error.code == "cluster.storage_class"
     objections.refuse(SPEC, running(SPEC, storage_class=None), adopt=False)
     objections.refuse(SPEC, nothing(SPEC, storage_class=Unseen("forbidden")), adopt=False)
 
 
-def test_a_claim_of_any_class_will_do_where_the_cluster_chooses():
+def test_default_storage_class_accepts_any_claim():
     anything = Spec(storage=Storage(storage_class=None))
     objections.refuse(anything, running(anything, claim=claim(storage_class="gp3")), adopt=False)
 
 
-def test_an_existing_claim_must_be_there_whatever_its_class():
+def test_existing_claim_must_exist_in_any_class():
     theirs = Spec(storage=Storage(existing_claim="jobs"))
     error = refusal(theirs, nothing(theirs))
     assert (error.code, error.what) == ("cluster.claim", "claim jobs is not there")
@@ -197,7 +197,7 @@ SECURED = Spec(access=Access(password_secret="redis-access"))
         (frozenset({"password"}), "lacks exporter-password, sturdis-password"),
     ],
 )
-def test_a_secret_that_is_missing_is_refused_with_how_to_make_it(keys, said):
+def test_missing_secret_gets_a_create_command(keys, said):
     error = refusal(SECURED, nothing(SECURED, secret_keys=keys))
     assert error.code == "cluster.secret"
     assert said in error.what
@@ -205,13 +205,13 @@ def test_a_secret_that_is_missing_is_refused_with_how_to_make_it(keys, said):
     assert "--from-literal" not in error.do  # every user could read that in the process list
 
 
-def test_a_secret_that_may_not_be_looked_at_or_is_whole_stands_against_nothing():
+def test_accepts_complete_or_unreadable_secret():
     whole = frozenset({"password", "exporter-password", "sturdis-password", "more"})
     for keys in (whole, Unseen("forbidden")):
         objections.refuse(SECURED, nothing(SECURED, secret_keys=keys), adopt=False)
 
 
-def test_a_page_without_its_password_is_refused_before_it_waits_for_it():
+def test_rejects_page_without_its_password_early():
     spec = Spec(monitoring=Monitoring(board=Board(image="board:1", password_secret="page")))
     error = refusal(spec, nothing(spec))
     assert error.code == "cluster.secret"
@@ -220,7 +220,7 @@ def test_a_page_without_its_password_is_refused_before_it_waits_for_it():
         objections.refuse(spec, nothing(spec, page_secret_keys=keys), adopt=False)
 
 
-def test_watch_is_not_deployed_without_an_address_for_its_messages():
+def test_watch_requires_a_notification_url():
     spec = Spec(monitoring=Monitoring(watch=Watch(secret="urls")), tools=Tools(image="sturdis:1"))
     assert "create secret generic urls --from-env-file" in refusal(spec, nothing(spec)).do
     only_beats = nothing(spec, watch_secret_keys=frozenset({"STURDIS_HEARTBEAT"}))
@@ -229,14 +229,14 @@ def test_watch_is_not_deployed_without_an_address_for_its_messages():
         objections.refuse(spec, nothing(spec, watch_secret_keys=keys), adopt=False)
 
 
-def test_a_namespace_that_is_being_deleted_is_waited_for_by_hand():
+def test_terminating_namespace_gets_a_wait_command():
     namespace = {"metadata": {"name": "redis", "deletionTimestamp": "2026-11-25T12:00:00Z"}}
     error = refusal(SPEC, nothing(SPEC, namespace=namespace))
     assert error.code == "cluster.refused"
     assert "wait --for=delete namespace/redis" in error.do
 
 
-def test_a_pod_of_that_name_that_no_set_keeps_is_refused():
+def test_rejects_bare_pod_with_the_same_name():
     foreign = pod(SPEC)
     foreign["metadata"]["labels"] = {"run": "redis"}
     error = refusal(SPEC, nothing(SPEC, pod=foreign))
@@ -248,7 +248,7 @@ def test_a_pod_of_that_name_that_no_set_keeps_is_refused():
 
 
 @pytest.mark.parametrize("adopt", [True, False])
-def test_a_pod_that_another_owner_keeps_is_never_taken(adopt):
+def test_never_adopts_pod_of_another_owner(adopt):
     foreign = pod(SPEC)
     owner = {"kind": "ReplicaSet", "name": "other", "controller": True}
     foreign["metadata"]["ownerReferences"] = [owner]
@@ -283,7 +283,7 @@ def _mount(found: Manifest, **more: str) -> None:
         (lambda found: _mount(found, subPath="redis"), "in redis of the volume"),
     ],
 )
-def test_a_set_is_not_adopted_whose_data_would_not_be_found(change, said):
+def test_does_not_adopt_statefulset_with_data_elsewhere(change, said):
     error = refusal(SPEC, foreign_set(change), adopt=True)
     assert error.code == "cluster.claim"
     assert said in error.why
@@ -292,12 +292,12 @@ def test_a_set_is_not_adopted_whose_data_would_not_be_found(change, said):
 @pytest.mark.parametrize(
     "words", [("--dir", "/data"), ("--dir", "/data/"), ("--appendonly", "yes")]
 )
-def test_a_set_whose_data_is_where_ours_is_looked_for_is_adopted(words):
+def test_adopts_statefulset_with_matching_data_path(words):
     facts = foreign_set(lambda found: _arguments(found, *words))
     objections.refuse(SPEC, facts, adopt=True)
 
 
-def test_adopting_a_server_with_a_password_into_an_open_one_is_warned_of():
+def test_warns_when_adoption_removes_the_password():
     facts = foreign_set(lambda found: _arguments(found, "--requirepass", "hunter2"))
     (warning,) = takeover.takeover_warnings(SPEC, facts)
     assert "password" in warning
@@ -305,7 +305,7 @@ def test_adopting_a_server_with_a_password_into_an_open_one_is_warned_of():
     assert list(takeover.takeover_warnings(SECURED, facts)) == []
 
 
-def test_any_object_that_others_made_is_named():
+def test_reports_every_foreign_object():
     """A foreign ConfigMap alone is named as well."""
     facts = changed(
         running(SPEC),
@@ -315,7 +315,7 @@ def test_any_object_that_others_made_is_named():
     assert "configmap/redis-config (by someone)" in refusal(SPEC, facts).why
 
 
-def test_a_secret_that_is_lost_is_taken_from_the_server_that_runs():
+def test_lost_secret_is_recovered_from_the_running_server():
     """Its clients know these passwords."""
     error = refusal(SECURED, running(SECURED, secret_keys=None))
     assert error.code == "cluster.secret"
@@ -325,7 +325,7 @@ def test_a_secret_that_is_lost_is_taken_from_the_server_that_runs():
     assert "openssl rand" in refusal(SECURED, broken).do
 
 
-def test_a_pod_that_gets_its_data_from_an_archive_is_not_started_without_it():
+def test_pod_that_restores_from_an_archive_requires_it():
     waiting = pod(SPEC, ready=False)
     waiting["status"]["initContainerStatuses"] = [{"name": "restore", "state": {"running": {}}}]
     error = refusal(SPEC, running(SPEC, pod=waiting))

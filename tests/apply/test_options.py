@@ -11,14 +11,14 @@ NOWHERE = {"KUBECONFIG": "/nonexistent/config"}
 
 @pytest.mark.parametrize("verb", ["apply", "grow"])
 @pytest.mark.parametrize("seconds", ["nan", "inf", "-inf", "-1", "soon"])
-def test_a_wait_that_is_no_time_is_refused(verb, seconds):
+def test_rejects_invalid_wait_time(verb, seconds):
     answer = sturdis(verb, f"--wait={seconds}", env=os.environ | NOWHERE)
     assert (answer.returncode, error_code(answer)) == (2, "usage")
     assert "--wait" in answer.stderr
 
 
 @pytest.mark.parametrize("verb", ["apply", "grow"])
-def test_what_is_suggested_names_the_spec_and_the_context(verb, tmp_path):
+def test_suggestions_include_spec_and_context(verb, tmp_path):
     """An API server that is not there refuses at once."""
     config = tmp_path / "config"
     config.write_text(

@@ -50,7 +50,7 @@ def refusal(found: Facts, *, adopt: bool = True) -> ClusterError:
     return caught.value
 
 
-def test_a_server_whose_append_only_file_is_whole_is_taken_over_without_a_word():
+def test_adopts_server_with_intact_aof_without_warning():
     objections.refuse(SPEC, facts(parse(WHOLE)), adopt=True)
     assert list(takeover.persistence_warnings(SPEC, facts(parse(WHOLE)))) == []
 
@@ -68,7 +68,7 @@ def test_a_server_whose_append_only_file_is_whole_is_taken_over_without_a_word()
         ("databases:16", "databases:32", "32 databases", "start it with databases 16"),
     ],
 )
-def test_a_server_whose_data_ours_would_not_load_is_not_taken_over(before, after, said, do):
+def test_does_not_adopt_unloadable_data(before, after, said, do):
     assert WHOLE.count(before) == 1
     told = parse(WHOLE.replace(before, after))
     for found in (facts(told), facts(told, "--appendonly", "yes")):
@@ -85,7 +85,7 @@ def test_a_server_whose_data_ours_would_not_load_is_not_taken_over(before, after
     "words",
     [(), ("--appendonly", "no"), ("--appendonly", "yes", "--appendonly", "no"), ("a.conf",)],
 )
-def test_a_server_of_which_nothing_is_known_is_not_taken_over(told, words):
+def test_does_not_adopt_server_of_unknown_persistence(told, words):
     error = refusal(facts(told, *words))
     assert error.code == "cluster.claim"
     assert "REDISCLI_AUTH" in error.do
@@ -95,7 +95,7 @@ def test_a_server_of_which_nothing_is_known_is_not_taken_over(told, words):
 @pytest.mark.parametrize(
     "words", [("--appendonly", "yes"), ("-c", "redis-server --appendonly yes --port 6379")]
 )
-def test_a_server_that_cannot_be_asked_is_taken_at_its_arguments_word_and_that_is_said(words):
+def test_unreachable_server_is_judged_by_its_arguments_with_a_warning(words):
     found = facts(Unseen("you may not create pods/exec"), *words)
     objections.refuse(SPEC, found, adopt=True)
     (warning,) = takeover.persistence_warnings(SPEC, found)
@@ -103,7 +103,7 @@ def test_a_server_that_cannot_be_asked_is_taken_at_its_arguments_word_and_that_i
 
 
 @pytest.mark.parametrize("is_asked", [True, False])
-def test_one_file_of_an_older_redis_is_converted_first_by_one_that_can(is_asked):
+def test_legacy_aof_must_be_converted_first(is_asked):
     told = parse(WHOLE.replace("redis_version:7.2.4", "redis_version:6.2.14"))
     found = facts(told if is_asked else Unseen("no"), "--appendonly", "yes")
     if not is_asked:
@@ -115,24 +115,24 @@ def test_one_file_of_an_older_redis_is_converted_first_by_one_that_can(is_asked)
     assert "set image statefulset/redis redis=redis:7.0" in error.do
 
 
-def test_what_a_server_answers_without_its_password_is_no_answer():
+def test_authentication_error_is_not_an_answer():
     told = parse("NOAUTH Authentication required.\n\nconfig-dir:\n")
     assert isinstance(told, Unseen)
     assert "NOAUTH" in told.reason
 
 
-def test_settings_that_a_server_keeps_to_itself_stand_against_nothing():
+def test_hidden_settings_do_not_block_adoption():
     told = parse(WHOLE.replace(FILES, "config-dir:\nconfig-appendfilename:\n"))
     assert isinstance(told, Persistence)
     assert told.settings == {}
     objections.refuse(SPEC, facts(told), adopt=True)
 
 
-def test_a_set_that_never_had_a_pod_or_a_claim_has_no_data_to_lose():
+def test_statefulset_without_pod_or_claim_has_no_data_to_lose():
     objections.refuse(SPEC, facts(None, pod=None, claim=None), adopt=True)
 
 
-def test_a_set_of_others_that_was_scaled_away_is_not_taken_over_unasked():
+def test_scaled_down_foreign_statefulset_is_not_adopted_unchecked():
     found = facts(None, pod=None)
     live = copy.deepcopy(dict(found.live))
     stateful_set = live[Ref(STATEFUL_SET, "redis", "redis")]
@@ -159,7 +159,7 @@ def test_our_own_server_need_not_be_asked():
         ([{"name": "data", "persistentVolumeClaim": {"claimName": "mine"}}], "in claim mine"),
     ],
 )
-def test_a_bare_pod_without_the_claim_of_a_set_is_never_offered_to_be_taken(adopt, volumes, said):
+def test_bare_pod_without_a_claim_is_not_offered_for_adoption(adopt, volumes, said):
     bare = by_hand()
     bare["metadata"]["labels"] = {"run": "redis"}
     bare["spec"]["volumes"] = volumes
@@ -182,17 +182,17 @@ def _service(found: Facts, change: Callable[[Manifest], Any]) -> Facts:
     ("others", "said"),
     [(("redis-6d4cf-x2x7k",), "redis-6d4cf-x2x7k"), (Unseen("you may not list pods"), "list pods")],
 )
-def test_a_service_that_leads_to_other_pods_is_not_taken_over(others, said):
+def test_does_not_adopt_service_of_other_pods(others, said):
     error = refusal(facts(parse(WHOLE), service_pods={CLIENTS: others}))
     assert error.code == "cluster.foreign"
     assert said in error.why
 
 
-def test_a_service_that_is_led_by_hand_is_not_taken_over():
+def test_does_not_adopt_service_with_manual_endpoints():
     found = _service(facts(parse(WHOLE)), lambda spec: spec.pop("selector"))
     assert "by hand" in refusal(found).why
 
 
-def test_our_own_service_and_one_that_leads_nowhere_else_stand_against_nothing():
+def test_accepts_own_service_and_one_without_other_endpoints():
     objections.refuse(SPEC, running(SPEC, service_pods={}), adopt=True)
     objections.refuse(SPEC, facts(parse(WHOLE), service_pods={CLIENTS: ()}), adopt=True)

@@ -33,18 +33,18 @@ def actions(steps: tuple[Step, ...]) -> dict[Ref, Action]:
     return {step.ref: step.action for step in steps}
 
 
-def test_on_an_empty_cluster_everything_is_created_in_the_order_of_its_files():
+def test_empty_cluster_creates_everything_in_file_order():
     steps = planned(SPEC, nothing(SPEC))
     assert [step.ref for step in steps] == [ref_of(one) for one in rendered(SPEC)]
     assert {step.action for step in steps} == {Action.CREATE}
 
 
-def test_where_all_is_as_the_spec_says_nothing_changes():
+def test_matching_cluster_needs_no_change():
     steps = planned(SPEC, running(SPEC))
     assert {step.action for step in steps if step.ref.kind != NAMESPACE} == {Action.UNCHANGED}
 
 
-def test_a_change_of_the_spec_changes_only_what_it_is_in():
+def test_spec_change_touches_only_affected_objects():
     wanted = Spec(memory=Memory(limit="2Gi"))
     steps = planned(wanted, running(SPEC))
     changed = {str(step.ref) for step in steps if step.action is Action.CHANGE}
@@ -56,25 +56,25 @@ def test_a_change_of_the_spec_changes_only_what_it_is_in():
     assert paths[limit] == ("1Gi", "2Gi")
 
 
-def test_what_a_cluster_does_not_know_is_skipped_and_said():
+def test_unsupported_kinds_are_skipped_with_a_note():
     facts = nothing(SPEC, unserved=frozenset({SERVICE_MONITOR}))
     (skipped,) = (one for one in planned(SPEC, facts) if one.action is Action.SKIP)
     assert skipped.ref.kind == SERVICE_MONITOR
     assert "ServiceMonitor" in skipped.note
 
 
-def test_a_namespace_that_others_made_is_left_as_it_is():
+def test_foreign_namespace_is_unchanged():
     facts = nothing(SPEC, namespace=alive({"metadata": {"name": "redis"}}, by="kubectl-create"))
     (first, *_rest) = planned(SPEC, facts)
     assert (first.ref.kind, first.action) == (NAMESPACE, Action.KEEP)
 
 
-def test_a_namespace_that_may_not_be_looked_at_is_taken_to_be_there():
+def test_unreadable_namespace_is_assumed_to_exist():
     (first, *_rest) = planned(SPEC, nothing(SPEC, namespace=Unseen("forbidden")))
     assert (first.ref.kind, first.action) == (NAMESPACE, Action.KEEP)
 
 
-def test_a_set_with_another_claim_template_is_made_anew_and_its_pod_runs_on():
+def test_new_claim_template_recreates_statefulset_and_keeps_the_pod():
     wanted = Spec(storage=Storage(size="20Gi"))
     facts = running(SPEC)
     (step,) = (one for one in planned(wanted, facts) if one.ref == SET)
@@ -83,7 +83,7 @@ def test_a_set_with_another_claim_template_is_made_anew_and_its_pod_runs_on():
     assert "volumeClaimTemplates" in step.note
 
 
-def test_a_set_that_is_on_its_way_out_is_made_anew():
+def test_recreates_terminating_statefulset():
     """As it stands when adopt_command was cut short behind its deletion."""
     facts = running(SPEC)
     live = copy.deepcopy(dict(facts.live))
@@ -92,7 +92,7 @@ def test_a_set_that_is_on_its_way_out_is_made_anew():
     assert step.action is Action.RECREATE
 
 
-def test_what_the_api_server_fills_in_makes_no_set_anew():
+def test_server_defaults_do_not_recreate_the_statefulset():
     facts = running(SPEC)
     live = copy.deepcopy(facts.live[SET])
     assert live is not None
@@ -105,7 +105,7 @@ def test_what_the_api_server_fills_in_makes_no_set_anew():
 
 
 @pytest.mark.parametrize("storage", [Storage(storage_class=None), Storage(existing_claim="jobs")])
-def test_another_way_to_a_volume_makes_the_set_anew(storage):
+def test_changed_volume_source_recreates_the_statefulset(storage):
     (live,) = (one for one in rendered(SPEC) if one["kind"] == "StatefulSet")
     (wanted,) = (one for one in rendered(Spec(storage=storage)) if one["kind"] == "StatefulSet")
     assert plan.immutable_changes(wanted, live) == ["volumeClaimTemplates"]
@@ -113,14 +113,14 @@ def test_another_way_to_a_volume_makes_the_set_anew(storage):
 
 
 @pytest.mark.parametrize("field", ["selector", "serviceName"])
-def test_every_field_that_cannot_be_changed_is_named(field):
+def test_names_every_immutable_field(field):
     (wanted,) = (one for one in rendered(SPEC) if one["kind"] == "StatefulSet")
     live = alive(wanted)
     live["spec"][field] = {"matchLabels": {"app": "redis"}} if field == "selector" else "redis"
     assert plan.immutable_changes(wanted, live) == [field]
 
 
-def test_adopting_labels_the_pod_before_anything_else_and_makes_the_set_anew():
+def test_adoption_labels_the_pod_first_and_recreates_the_statefulset():
     facts = running(SPEC, by="kubectl-client-side-apply", operation="Update")
     foreign = pod(SPEC)
     foreign["metadata"]["labels"] = {"app": "redis"}
@@ -133,7 +133,7 @@ def test_adopting_labels_the_pod_before_anything_else_and_makes_the_set_anew():
     assert all(step.force for step in steps if step.action is Action.CHANGE)
 
 
-def test_after_adopting_was_cut_short_the_rest_is_done():
+def test_resumes_interrupted_adoption():
     """The set is gone, its pod runs on with our labels: only the set is created."""
     facts = running(SPEC)
     live = {**facts.live, SET: None}
@@ -142,7 +142,7 @@ def test_after_adopting_was_cut_short_the_rest_is_done():
     assert [(step.ref, step.action) for step in changing] == [(SET, Action.CREATE)]
 
 
-def test_a_service_without_an_address_is_made_anew_with_one():
+def test_recreates_headless_service_with_a_cluster_ip():
     facts = running(SPEC, by="helm", operation="Update")
     live = copy.deepcopy(dict(facts.live))
     live[CLIENTS]["spec"]["clusterIP"] = "None"  # type: ignore[index]
@@ -150,32 +150,32 @@ def test_a_service_without_an_address_is_made_anew_with_one():
     assert actions(steps)[CLIENTS] is Action.RECREATE
 
 
-def test_a_pod_that_does_not_serve_is_replaced_when_the_set_is_mended():
+def test_replaces_unready_pod_when_the_statefulset_is_fixed():
     broken = running(SPEC, pod=pod(SPEC, ready=False))
     wanted = msgspec.structs.replace(SPEC, memory=Memory(limit="2Gi"))
     last = planned(wanted, broken)[-1]
     assert (last.ref.kind, last.action, last.uid) == (POD, Action.REPLACE, "uid-of-pod")
 
 
-def test_a_pod_of_a_former_revision_that_does_not_serve_is_replaced():
+def test_replaces_unready_pod_of_an_old_revision():
     """As it stands when the mending was cut short behind the change of the set."""
     last = planned(SPEC, running(SPEC, pod=pod(SPEC, ready=False, revision="redis-0")))[-1]
     assert last.action is Action.REPLACE
 
 
 @pytest.mark.parametrize("ready", [True, False])
-def test_a_pod_of_the_revision_that_is_wanted_is_left_to_start(ready):
+def test_pod_of_the_current_revision_is_left_to_start(ready):
     steps = planned(SPEC, running(SPEC, pod=pod(SPEC, ready=ready)))
     assert all(step.action is not Action.REPLACE for step in steps)
 
 
-def test_a_pod_that_is_ending_already_is_not_replaced_once_more():
+def test_terminating_pod_is_not_replaced_again():
     ending = pod(SPEC, ready=False, revision="redis-0")
     ending["metadata"]["deletionTimestamp"] = "2026-11-25T12:00:00Z"
     assert POD not in {step.ref.kind for step in planned(SPEC, running(SPEC, pod=ending))}
 
 
-def test_what_only_changes_hands_is_said():
+def test_notes_ownership_only_change():
     facts = running(SPEC, by="kubectl", operation="Apply")
     (step,) = (one for one in planned(SPEC, facts, adopt=True) if one.ref == CLIENTS)
     assert step.action is Action.CHANGE
@@ -183,7 +183,7 @@ def test_what_only_changes_hands_is_said():
     assert step.note
 
 
-def test_rights_are_asked_for_what_is_deleted_and_labelled():
+def test_requests_permissions_to_delete_and_label():
     wanted = Spec(storage=Storage(size="20Gi"), memory=Memory(limit="2Gi"))
     steps = planned(wanted, running(SPEC, pod=pod(SPEC, ready=False)))
     assert {"delete statefulsets.apps in namespace redis", "delete pods in namespace redis"} <= {
@@ -197,7 +197,7 @@ def refused(code: str, why: str = "because") -> ClusterError:
 
 
 @pytest.mark.parametrize("code", ["cluster.refused", "cluster.forbidden"])
-def test_a_trial_in_another_namespace_forbids_nothing_in_this_one(code):
+def test_dry_run_in_another_namespace_blocks_nothing(code):
     (step,) = (one for one in planned(SPEC, nothing(SPEC)) if one.ref == SET)
     found = plan.untried(step, None, refused(code, "policy 7"), has_namespace=False)
     assert found is not None
@@ -207,7 +207,7 @@ def test_a_trial_in_another_namespace_forbids_nothing_in_this_one(code):
     assert plan.untried(step, None, refused("cluster.lost"), has_namespace=False) is None
 
 
-def test_a_namespace_that_may_not_be_changed_is_kept_and_what_differs_is_said():
+def test_read_only_namespace_is_kept_and_differences_are_noted():
     (manifest,) = (one for one in rendered(SPEC) if one["kind"] == "Namespace")
     step, forbidden = Step(Action.CHANGE, ref_of(manifest), manifest), refused("cluster.forbidden")
     same = plan.untried(step, alive(manifest), forbidden, has_namespace=True)

@@ -16,18 +16,18 @@ def serving() -> DeploymentState:
     return found
 
 
-def test_it_serves_when_the_pod_of_the_last_revision_is_ready():
+def test_ready_when_the_latest_pod_is_ready():
     assert progress.serves(serving())
 
 
-def test_it_does_not_serve_before_the_set_was_looked_at():
+def test_not_ready_before_the_generation_is_observed():
     found = serving()
     assert found.stateful_set is not None
     found.stateful_set["metadata"]["generation"] = 3
     assert not progress.serves(found)
 
 
-def test_it_does_not_serve_by_the_pod_before():
+def test_old_pod_does_not_count_as_ready():
     found = serving()
     assert found.pod is not None
     found.pod["metadata"]["labels"]["controller-revision-hash"] = "redis-0"
@@ -49,7 +49,7 @@ def test_several_pods_are_waited_for_until_sentinels_know_them():
     assert progress.is_available(found)
 
 
-def test_a_trouble_is_told_of_when_it_has_lasted():
+def test_reports_problem_once_it_persists():
     patience = progress.TroubleTimer()
     one = Trouble("claim", "a", "b", "c")
     assert patience.lasting([one], 0.0) == ()

@@ -30,7 +30,7 @@ pytestmark = pytest.mark.pure
         ("registry.local:5000/mirror/redis:v8.0.2", "redis", (8, 0, 2)),
     ],
 )
-def test_an_image_tells_its_server_by_name_and_tag(image, product, version):
+def test_infers_server_from_image_name_and_tag(image, product, version):
     found = servers.server_of(image)
     assert found is not None
     assert (found.product, found.version) == (product, version)
@@ -43,7 +43,7 @@ def test_an_image_tells_its_server_by_name_and_tag(image, product, version):
         "redis/redis-stack-server:7.2.0", "registry.local:5000/redis", "cache:8.0.2", "redis:8.0x",
     ],
 )  # fmt: skip
-def test_an_image_that_does_not_tell_is_not_guessed(image):
+def test_unknown_image_is_not_guessed(image):
     assert servers.server_of(image) is None
     assert servers.judge(image, "redis:8.0.2").verdict is MoveVerdict.UNKNOWN
     move = servers.judge("redis:8.0.2", image)
@@ -67,7 +67,7 @@ def test_an_image_that_does_not_tell_is_not_guessed(image):
         ("valkey/valkey:9.1.2", "valkey/valkey:8.1.8", MoveVerdict.FORBIDDEN, False),
     ],
 )
-def test_moves_are_allowed_forbidden_or_without_a_way_back(old, new, verdict, one_way):
+def test_upgrades_are_allowed_forbidden_or_irreversible(old, new, verdict, one_way):
     move = servers.judge(old, new)
     assert (move.verdict, move.one_way) == (verdict, one_way)
     assert bool(move.why) is (one_way or verdict is MoveVerdict.FORBIDDEN)
@@ -79,7 +79,7 @@ RELEASES = st.sampled_from(
 
 
 @given(RELEASES, RELEASES)
-def test_no_move_is_allowed_whose_base_the_next_server_would_refuse(old, new):
+def test_forbids_upgrade_with_an_unreadable_base(old, new):
     """The same tables as `up` and the start script go by, from the other side: the format."""
     (product, release), (next_product, next_release) = old, new
     prefix = {"redis": "redis:", "valkey": "valkey/valkey:"}
@@ -95,7 +95,7 @@ def test_no_move_is_allowed_whose_base_the_next_server_would_refuse(old, new):
         assert servers.reads(after, Format(magic, newest))
 
 
-def test_what_a_server_says_counts_more_than_its_tag():
+def test_reported_version_overrides_the_tag():
     says = Server("redis", (8, 0, 2), "redis:stable")
     assert (
         servers.judge("redis:stable", "redis:7.0.15", running=says).verdict is MoveVerdict.FORBIDDEN
@@ -141,20 +141,20 @@ def test_a_server_that_cannot_read_the_data_is_refused():
         ("redis:stable", "the pod does not start on data that it cannot read"),
     ],
 )
-def test_a_move_without_a_way_back_or_of_an_unknown_server_is_told(new, words):
+def test_warns_of_irreversible_or_unknown_upgrade(new, words):
     facts = serving("redis:7.0.15")
     objections.refuse(on(new), facts, adopt=False)
     (told,) = takeover.server_warnings(on(new), facts)
     assert words in told
 
 
-def test_what_the_server_says_is_believed_before_its_image():
+def test_running_server_overrides_its_image():
     facts = replace(serving("redis:7.0.15"), server=Server("redis", (8, 0, 2), ""))
     with pytest.raises(DataError):
         objections.refuse(on("redis:7.2.4"), facts, adopt=False)
 
 
-def test_an_image_that_never_served_forbids_nothing():
+def test_image_that_never_ran_blocks_nothing():
     """As it stands when a mistaken image is mended: it does not even start."""
     facts = serving("redis:8.4.0", started=False)
     objections.refuse(on("redis:8.0.2"), facts, adopt=False)
@@ -163,6 +163,6 @@ def test_an_image_that_never_served_forbids_nothing():
 
 
 @pytest.mark.parametrize("facts", [serving("redis:8.0.2"), nothing(Spec())])
-def test_the_same_server_and_none_at_all_are_nothing_to_tell(facts):
+def test_unchanged_or_absent_server_gives_no_warning(facts):
     objections.refuse(on("redis:8.0.2"), facts, adopt=False)
     assert list(takeover.server_warnings(on("redis:8.0.2"), facts)) == []

@@ -133,7 +133,7 @@ def typed(advice, option):
 
 @pytest.mark.xdist_group("crashes")
 @pytest.mark.sentinels
-def test_the_seeds_client_outlasts_a_lost_node_and_doctors_advice_brings_the_pod_back(
+def test_plain_client_survives_lost_node_and_advice_recovers_the_pod(
     cluster, machine, namespace, tmp_path, tell
 ):
     allow_all_nodes(cluster, namespace)
@@ -264,9 +264,7 @@ if os.environ.get("THOROUGH"):  # minutes each: docs/cluster-tier.md
 
 
 @pytest.mark.xdist_group("crashes")
-def test_a_single_server_behind_a_policy_is_asked_from_inside_before_it_is_moved(
-    cluster, machine, tmp_path
-):
+def test_server_behind_a_policy_is_probed_from_inside_before_moving(cluster, machine, tmp_path):
     with deployments.deployed(on_nodes_to_crash(cluster), tmp_path, password=True) as deployed:
         assert redis(deployed, "set", "job", "1") == "OK"
         pod = deployed.get("pod", PODS[0])

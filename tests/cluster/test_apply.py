@@ -21,7 +21,7 @@ def applying(cluster, tmp_path) -> Iterator[Applying]:
         yield found
 
 
-def test_the_first_apply_creates_all_and_serves_and_the_second_changes_nothing(applying):
+def test_apply_deploys_and_is_idempotent(applying):
     first = applying.apply()
     assert first["serves"]
     assert set(changed(first).values()) == {"create"}
@@ -47,7 +47,7 @@ def test_a_change_is_shown_rolls_the_pod_and_keeps_the_data(applying):
     assert applying.redis("get", "kept") == "yes"
 
 
-def test_without_a_terminal_new_objects_are_made_and_others_changed_only_when_agreed(applying):
+def test_without_a_terminal_only_changes_require_confirmation(applying):
     made = applying.run()
     assert made.returncode == 0, made.stderr
     assert "create     statefulset/redis" in made.stderr
@@ -59,7 +59,7 @@ def test_without_a_terminal_new_objects_are_made_and_others_changed_only_when_ag
     assert applying.get("statefulset", "redis")["metadata"]["generation"] == 1
 
 
-def test_what_someone_changed_by_hand_is_named_and_taken_back_when_agreed(applying):
+def test_manual_change_is_reported_and_reverted_on_confirmation(applying):
     applying.apply()
     label = "app.kubernetes.io/managed-by"
     patch = {"spec": {"selector": {label: "someone"}}}
@@ -95,7 +95,7 @@ def test_a_deployment_with_passwords_serves_and_shows_none(applying):
     assert "NOAUTH" in unknown
 
 
-def test_what_was_cut_short_while_it_waits_is_applied_and_says_how_to_look_on(applying):
+def test_interrupted_wait_keeps_the_change_and_gives_a_next_step(applying):
     status, told = applying.interrupted("create configmap/redis-dashboard")
     assert status == 130
     assert "everything is applied" in told
@@ -103,7 +103,7 @@ def test_what_was_cut_short_while_it_waits_is_applied_and_says_how_to_look_on(ap
     assert changed(applying.apply()) == {}
 
 
-def test_a_broken_change_is_mended_by_the_next(applying):
+def test_next_apply_fixes_a_broken_change(applying):
     """A set waits for a pod that never becomes ready: the pod has to go with the mending."""
     applying.apply()
     applying.redis("set", "kept", "yes")
@@ -117,7 +117,7 @@ def test_a_broken_change_is_mended_by_the_next(applying):
     assert applying.redis("get", "kept") == "yes"
 
 
-def test_nobody_waits_who_does_not_want_to(applying):
+def test_waiting_can_be_skipped(applying):
     told = applying.apply(wait="0")
     assert not told["serves"]
     assert changed(told)["statefulset/redis"] == "create"

@@ -69,7 +69,7 @@ def grow(applying: Applying) -> None:
     applying.kubectl("patch", "pvc", "data-redis-0", "--type=merge", f"--patch={json.dumps(patch)}")
 
 
-def test_a_bare_set_is_taken_over_with_its_claim_and_its_data(applying):
+def test_adopts_statefulset_with_claim_and_data(applying):
     by_hand(applying)
     assert applying.refused()["code"] == "cluster.foreign"
     small = applying.refused("--adopt")
@@ -87,7 +87,7 @@ def test_a_bare_set_is_taken_over_with_its_claim_and_its_data(applying):
     assert changed(applying.apply()) == {}
 
 
-def test_adopting_that_was_cut_short_behind_the_deletion_is_completed(applying):
+def test_adoption_resumes_after_the_deletion(applying):
     by_hand(applying)
     grow(applying)
     label = ("app.kubernetes.io/name=redis", "app.kubernetes.io/managed-by=sturdis")
@@ -101,7 +101,7 @@ def test_adopting_that_was_cut_short_behind_the_deletion_is_completed(applying):
     assert changed(applying.apply()) == {}
 
 
-def test_adopting_that_is_cut_short_behind_every_step_goes_on_from_there(applying):
+def test_adoption_resumes_after_any_step(applying):
     by_hand(applying)
     grow(applying)
     done: list[str] = []
@@ -125,14 +125,14 @@ def test_adopting_that_is_cut_short_behind_every_step_goes_on_from_there(applyin
     assert applying.redis("get", "kept") == "yes"
 
 
-def test_a_headless_service_of_that_name_gets_an_address(applying):
+def test_headless_service_gets_a_cluster_ip(applying):
     by_hand(applying, clusterIP="None")
     grow(applying)
     assert changed(applying.apply("--adopt"))["service/redis"] == "re-create"
     assert applying.get("service", "redis")["spec"]["clusterIP"] != "None"
 
 
-def test_ctrl_c_in_a_step_names_it_and_what_does_the_rest(applying):
+def test_ctrl_c_names_the_step_and_how_to_resume(applying):
     by_hand(applying, size="2Gi", clusterIP="None")
     finalizers = json.dumps({"metadata": {"finalizers": ["example.com/kept"]}})
     applying.kubectl("patch", "service", "redis", f"--patch={finalizers}")
@@ -151,7 +151,7 @@ def test_ctrl_c_in_a_step_names_it_and_what_does_the_rest(applying):
     assert applying.redis("get", "kept") == "yes"
 
 
-def test_a_set_whose_claim_has_another_name_is_not_taken_over(applying):
+def test_does_not_adopt_statefulset_with_another_claim_name(applying):
     by_hand(applying, volume="redis-data")
     error = applying.refused("--adopt")
     assert error["code"] == "cluster.claim"
@@ -162,9 +162,7 @@ def test_a_set_whose_claim_has_another_name_is_not_taken_over(applying):
 @pytest.mark.parametrize(
     "arguments", [("--save", ""), ("--save", "3600 1")], ids=["memory", "snapshots"]
 )
-def test_a_server_without_an_append_only_file_is_taken_over_only_once_it_has_one(
-    applying, arguments
-):
+def test_adoption_requires_aof(applying, arguments):
     by_hand(applying, *arguments, size="2Gi")
     before = applying.get("statefulset", "redis")["metadata"]["uid"]
     error = applying.refused("--adopt")
@@ -184,7 +182,7 @@ def until_rewritten(applying: Applying) -> None:
     wait_until(lambda: done in applying.redis("info", "persistence"), "the rewrite's end")
 
 
-def test_a_server_that_asks_for_a_password_is_not_taken_over_unasked(applying):
+def test_password_protected_server_is_not_adopted_unchecked(applying):
     by_hand(applying, "--save", "", size="2Gi")
     applying.redis("config", "set", "requirepass", "hunter2")
     error = applying.refused("--adopt")
@@ -193,7 +191,7 @@ def test_a_server_that_asks_for_a_password_is_not_taken_over_unasked(applying):
     assert "hunter2" not in json.dumps(error)
 
 
-def test_a_service_of_a_deployment_does_not_lose_its_clients_to_an_empty_server(applying):
+def test_foreign_service_is_not_redirected_to_an_empty_server(applying):
     server = server_of("--save", "")
     spec = pods.spec(server) | {"volumes": [{"name": "data", "emptyDir": {}}]}
     deployment = {
@@ -216,7 +214,7 @@ def test_a_service_of_a_deployment_does_not_lose_its_clients_to_an_empty_server(
 
 
 @pytest.mark.parametrize("words", [(), ("--adopt",)])
-def test_a_bare_pod_whose_data_is_in_no_claim_is_not_offered_to_be_taken(applying, words):
+def test_bare_pod_without_a_claim_is_not_offered_for_adoption(applying, words):
     server = server_of("--save", "")
     spec = pods.spec(server) | {"volumes": [{"name": "data", "emptyDir": {}}]}
     bare = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "redis-0"}, "spec": spec}
@@ -229,7 +227,7 @@ def test_a_bare_pod_whose_data_is_in_no_claim_is_not_offered_to_be_taken(applyin
     assert not applying.get("pod", "redis-0")["metadata"].get("labels")
 
 
-def test_a_claim_grown_by_hand_makes_our_own_set_anew_without_its_pod(applying):
+def test_manually_grown_claim_recreates_statefulset_and_keeps_the_pod(applying):
     applying.spec()
     applying.apply()
     applying.redis("set", "kept", "yes")

@@ -22,7 +22,7 @@ def explained(applying: Applying) -> dict[str, str]:
     return error
 
 
-def test_a_claim_that_nobody_provisions_names_the_provisioner(applying):
+def test_unprovisioned_claim_names_the_provisioner(applying):
     name = f"silent-{uuid.uuid4().hex[:8]}"
     silent = {
         "apiVersion": "storage.k8s.io/v1",
@@ -41,7 +41,7 @@ def test_a_claim_that_nobody_provisions_names_the_provisioner(applying):
     assert name in error["do"]
 
 
-def test_an_image_that_cannot_be_pulled_is_named_with_the_registrys_words(applying):
+def test_pull_failure_quotes_the_registry(applying):
     applying.spec(engine={"image": "registry.invalid/redis:8.0.99"})
     error = explained(applying)
     assert (
@@ -51,14 +51,14 @@ def test_an_image_that_cannot_be_pulled_is_named_with_the_registrys_words(applyi
     assert "registry.invalid" in error["why"]
 
 
-def test_a_pod_that_fits_on_no_node_says_what_is_short(applying):
+def test_pod_that_fits_no_node_names_the_resource(applying):
     applying.spec(memory={"limit": "900Gi"}, storage={"size": "2Ti"})
     error = explained(applying)
     assert "Insufficient memory" in error["why"]
     assert "memory.limit" in error["do"]
 
 
-def test_a_quota_that_lets_no_pod_be_made_is_told_in_its_words(applying):
+def test_quotes_quota_error(applying):
     quota = {
         "apiVersion": "v1",
         "kind": "ResourceQuota",
@@ -73,7 +73,7 @@ def test_a_quota_that_lets_no_pod_be_made_is_told_in_its_words(applying):
 
 
 @pytest.mark.usefixtures("machine")
-def test_a_secret_that_who_applies_may_not_see_is_missed_by_the_kubelet_and_named(applying):
+def test_reports_missing_secret_without_permission_to_read_secrets(applying):
     kinds = ("configmaps", "services", "statefulsets", "pods", "persistentvolumeclaims")
     rights = {kind: ["get", "list", "watch", "create", "patch"] for kind in kinds}
     grant(applying.cluster, applying.namespace, LIMITED, rights)
@@ -87,7 +87,7 @@ def test_a_secret_that_who_applies_may_not_see_is_missed_by_the_kubelet_and_name
     assert "access.passwordSecret" in error["do"]
 
 
-def test_a_damaged_file_is_a_crash_loop_that_is_told_with_its_meaning(applying):
+def test_explains_crash_loop_from_a_damaged_file(applying):
     applying.spec()
     applying.apply()
     value = "x" * 100
@@ -107,7 +107,7 @@ def test_a_damaged_file_is_a_crash_loop_that_is_told_with_its_meaning(applying):
     assert error["do"]
 
 
-def test_a_tools_image_that_cannot_be_pulled_is_named_before_a_server_waits_for_it(applying):
+def test_reports_tools_image_pull_failure_early(applying):
     image = "registry.invalid/sturdis:1"
     applying.spec(archive={"store": "s3://jobs/redis"}, tools={"image": image})
     not_pulled = f"the image {image} of container archive cannot be pulled"

@@ -25,7 +25,7 @@ def applying(cluster, namespace, tmp_path) -> Iterator[Applying]:
 
 
 @pytest.mark.usefixtures("machine")
-def test_who_may_not_change_the_namespace_applies_what_is_in_it(applying):
+def test_applies_without_permission_to_change_the_namespace(applying):
     """As with the ClusterRole admin: all in a namespace, and not the namespace."""
     applying.apply()
     rights = dict.fromkeys(KINDS, EVERYTHING) | {"namespaces": ["get"]}
@@ -76,7 +76,7 @@ def strict(applying) -> Iterator[str]:
         applying.cluster.kubectl("delete", kind, name)
 
 
-def test_a_policy_of_another_namespace_does_not_forbid_the_first_apply(applying, strict):
+def test_policy_of_another_namespace_does_not_block_apply(applying, strict):
     name = applying.namespace[:40]
     applying.spec(name=name, **PLAIN)
     wait_until(lambda: strict in applying.run("--dry-run").stdout, "the policy is enforced")
@@ -104,7 +104,7 @@ def blind(applying) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("machine", "blind")
-def test_a_namespace_that_is_not_there_and_may_not_be_seen_is_named(applying):
+def test_reports_missing_namespace_without_permission_to_read_it(applying):
     error = applying.refused(context=LIMITED)
     assert error["code"] == "cluster.not_found"
     assert error["what"].startswith(f"namespace {applying.namespace} does not exist")

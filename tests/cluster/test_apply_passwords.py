@@ -40,20 +40,20 @@ def as_client(applying: Applying, word: str) -> str:
     return applying.kubectl("exec", "redis-0", "-c", "redis", "--", "sh", "-c", command)
 
 
-def test_only_who_knows_the_password_is_let_in_and_the_containers_client_does(applying):
+def test_password_is_enforced_and_the_containers_client_has_it(applying):
     assert applying.redis("ping") == "PONG"
     assert "NOAUTH" in as_client(applying, "")
     assert "PONG" in as_client(applying, password(applying))
 
 
-def test_a_second_apply_finds_the_secret_in_use_and_changes_nothing(applying):
+def test_second_apply_reuses_the_secret(applying):
     before = password(applying)
     told = applying.apply()
     assert (changed(told), told["warnings"]) == ({}, [])
     assert password(applying) == before
 
 
-def test_verify_logs_in_without_a_line_in_the_spec(applying):
+def test_verify_finds_the_secret_without_the_spec(applying):
     where = ("--context", applying.cluster.context, "--spec", str(applying.folder / "sturdis.yaml"))
     answer = applying.sturdis("verify", *where, "--json")
     checks = {one["id"]: one for one in json.loads(answer.stdout)["checks"]}
@@ -61,7 +61,7 @@ def test_verify_logs_in_without_a_line_in_the_spec(applying):
     assert checks["cluster.drift"]["verdict"] == "pass"
 
 
-def test_a_new_password_is_learnt_without_a_restart_and_both_are_valid(applying):
+def test_both_passwords_work_without_a_restart(applying):
     old, new = password(applying), secrets.token_hex(12)
     pod = applying.get("pod", "redis-0")["metadata"]["uid"]
     patch = {"stringData": {"password": new, "previous-password": old}}
@@ -76,7 +76,7 @@ def test_a_new_password_is_learnt_without_a_restart_and_both_are_valid(applying)
     assert [as_client(applying, word).strip() for word in (old, new)] == ["PONG", "PONG"]
 
 
-def test_a_deployment_that_runs_open_is_not_closed_unasked(cluster, tmp_path):
+def test_open_deployment_gets_no_password_unless_requested(cluster, tmp_path):
     with cluster.namespace(f"sturdis-{uuid.uuid4().hex[:8]}", create=False) as name:
         found = Applying(cluster, name, tmp_path)
         found.spec()

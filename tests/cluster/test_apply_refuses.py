@@ -27,12 +27,12 @@ def is_empty(applying: Applying) -> bool:
     return applying.kubectl("get", "all,pvc,networkpolicy", "-o", "name") == ""
 
 
-def test_no_cluster_is_named(applying):
+def test_reports_missing_cluster(applying):
     error = applying.refused(kubeconfig=applying.folder / "none")
     assert error["code"] == "cluster.none"
 
 
-def test_an_unknown_context_is_told_with_the_one_that_may_be_meant(applying):
+def test_unknown_context_gets_a_suggestion(applying):
     context = applying.cluster.context
     error = applying.refused(context=f"{context}x")
     assert error["code"] == "cluster.unknown_context"
@@ -47,7 +47,7 @@ def test_an_unknown_context_is_told_with_the_one_that_may_be_meant(applying):
         (None, "wrong", "cluster.denied"),
     ],
 )
-def test_a_cluster_that_does_not_let_us_in_says_so(applying, server, token, code):
+def test_reports_rejected_credentials(applying, server, token, code):
     content = yaml.safe_load(applying.cluster.kubeconfig.read_text())
     for one in content["clusters"]:
         one["cluster"]["server"] = server or one["cluster"]["server"]
@@ -60,7 +60,7 @@ def test_a_cluster_that_does_not_let_us_in_says_so(applying, server, token, code
     assert token not in error["why"] or token == "x"
 
 
-def test_a_cluster_whose_certificate_is_not_trusted_is_not_talked_to(applying):
+def test_rejects_untrusted_certificate(applying):
     content = yaml.safe_load(applying.cluster.kubeconfig.read_text())
     for one in content["clusters"]:
         one["cluster"].pop("certificate-authority-data", None)
@@ -73,7 +73,7 @@ def test_a_cluster_whose_certificate_is_not_trusted_is_not_talked_to(applying):
 
 
 @pytest.mark.usefixtures("machine")
-def test_a_right_that_is_missing_is_named_with_its_verb(applying):
+def test_names_missing_permission(applying):
     error = applying.refused(context=LIMITED)
     assert error["code"] == "cluster.forbidden"
     assert "may not get" in error["what"]
@@ -109,7 +109,7 @@ def foreign_service(applying: Applying, **meta: object) -> None:
     )
 
 
-def test_a_service_that_others_made_is_not_touched(applying):
+def test_foreign_service_is_untouched(applying):
     foreign_service(applying)
     error = applying.refused()
     assert error["code"] == "cluster.foreign"
@@ -122,7 +122,7 @@ def test_a_service_that_others_made_is_not_touched(applying):
 
 
 @pytest.mark.parametrize("words", [(), ("--adopt",)])
-def test_what_argo_cd_tracks_is_left_to_it(applying, words):
+def test_rejects_objects_tracked_by_argo_cd(applying, words):
     tracking = {"argocd.argoproj.io/tracking-id": "cache:/Service:x/redis"}
     foreign_service(applying, annotations=tracking)
     error = applying.refused(*words)
@@ -131,7 +131,7 @@ def test_what_argo_cd_tracks_is_left_to_it(applying, words):
     assert "sturdis render" in error["do"]
 
 
-def test_what_an_application_of_that_name_labels_is_left_to_argo_cd(applying):
+def test_rejects_objects_labelled_by_an_argo_cd_application(applying):
     application = {
         "apiVersion": "argoproj.io/v1alpha1",
         "kind": "Application",
@@ -179,13 +179,13 @@ def test_a_claim_of_another_size_or_class_is_refused(applying, size, storage_cla
     assert "statefulset" not in applying.kubectl("get", "all", "-o", "name")
 
 
-def test_a_storage_class_that_is_not_there_is_refused(applying):
+def test_rejects_missing_storage_class(applying):
     applying.spec(storage={"size": "1Gi", "class": "no-such-class"})
     assert applying.refused()["code"] == "cluster.storage_class"
     assert is_empty(applying)
 
 
-def test_a_secret_with_an_empty_password_is_refused_as_one_without(applying):
+def test_rejects_secret_with_an_empty_password(applying):
     applying.spec(access={"passwordSecret": "redis-access"})
     applying.kubectl(
         "create", "secret", "generic", "redis-access", "--from-literal=password=",
@@ -236,7 +236,7 @@ def policy(applying) -> Iterator[str]:
         applying.cluster.kubectl("delete", kind, name)
 
 
-def test_what_a_policy_refuses_is_told_in_its_words_before_anything_is_changed(applying, policy):
+def test_quotes_policy_denial_before_any_change(applying, policy):
     error = applying.refused()
     assert error["code"] == "cluster.refused"
     assert policy in error["why"]
@@ -252,7 +252,7 @@ def test_what_a_policy_refuses_is_told_in_its_words_before_anything_is_changed(a
         (("--env", "nowhere"), {}),
     ],
 )
-def test_what_the_spec_itself_forbids_is_never_asked_of_a_cluster(applying, words, keys):
+def test_invalid_spec_never_reaches_the_cluster(applying, words, keys):
     applying.spec(**keys)
     assert applying.refused(*words)["exit"] == 2
     assert is_empty(applying)
@@ -275,7 +275,7 @@ def serve(applying: Applying, *, is_served: bool) -> None:
 
 @pytest.mark.alone
 @pytest.mark.usefixtures("machine")
-def test_a_cluster_without_the_operators_kinds_gets_the_rest_and_it_is_said(applying):
+def test_missing_crds_are_skipped_with_a_note(applying):
     serve(applying, is_served=False)
     try:
         told = applying.apply()

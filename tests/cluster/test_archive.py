@@ -47,7 +47,7 @@ def archived(
         yield found
 
 
-def test_a_server_whose_claim_is_deleted_comes_back_with_its_jobs(archived: Deployed):
+def test_restores_jobs_after_the_claim_is_deleted(archived: Deployed):
     store = archived.spec.archive.store
     assert store
 

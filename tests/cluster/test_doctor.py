@@ -59,7 +59,7 @@ def test_nothing_is_wrong_with_a_healthy_deployment(running):
     assert "passed, no problems" in answer.stdout or "persistence.fsync" in answer.stdout
 
 
-def test_what_was_set_by_hand_is_named_with_the_command_that_undoes_it(changed):
+def test_manual_setting_is_reported_with_an_undo_command(changed):
     redis(changed, "config", "set", "maxmemory-policy", "allkeys-lru", "timeout", "600")
     redis(changed, "config", "set", "appendonly", "no")
     found = doctor(changed)
@@ -79,7 +79,7 @@ def test_what_was_set_by_hand_is_named_with_the_command_that_undoes_it(changed):
     assert doctor(changed).ids == set()
 
 
-def test_evicted_keys_are_counted_though_the_policy_is_right_again(changed):
+def test_counts_evictions_after_the_policy_is_fixed(changed):
     redis(changed, "config", "set", "maxmemory-policy", "allkeys-lru", "maxmemory", "5mb")
     filled(changed, 200, 100_000)
     redis(changed, "config", "set", "maxmemory-policy", "noeviction", "maxmemory", "80530636")
@@ -88,7 +88,7 @@ def test_evicted_keys_are_counted_though_the_policy_is_right_again(changed):
     assert "evicted_keys 0" not in found["seen"]
 
 
-def test_memory_at_its_limit_is_told_before_it_is_killed(changed):
+def test_reports_full_memory_before_an_oom_kill(changed):
     for number in range(15):  # a script's writes are held once more until they are on the disk
         redis(
             changed, "eval", FILL.replace("set', i", f"set', '{number}:' .. i"), "0", "50", "100000"
@@ -98,7 +98,7 @@ def test_memory_at_its_limit_is_told_before_it_is_killed(changed):
 
 
 @pytest.mark.parametrize(("limit", "told"), [(25, "of 25 connections"), (20, "max number of")])
-def test_clients_at_the_limit_are_told_even_where_no_one_more_gets_in(changed, limit, told):
+def test_reports_maxclients_even_when_locked_out(changed, limit, told):
     redis(changed, "config", "set", "maxclients", str(limit))
     changed.kubectl("exec", POD, "-c", "redis", "--", "sh", "-c", IDLE)
     found = doctor(changed)
@@ -107,7 +107,7 @@ def test_clients_at_the_limit_are_told_even_where_no_one_more_gets_in(changed, l
     assert found.find("clients")["severity"] == "critical"
 
 
-def test_an_object_that_was_changed_by_hand_is_drift_and_one_that_leads_nowhere_is_worse(changed):
+def test_manual_edit_is_drift_and_broken_routing_is_worse(changed):
     patch = '{"spec": {"selector": {"app.kubernetes.io/name": "other"}}}'
     changed.kubectl("patch", "service/redis", "--type=merge", "-p", patch)
     found = doctor(changed)
@@ -115,7 +115,7 @@ def test_an_object_that_was_changed_by_hand_is_drift_and_one_that_leads_nowhere_
     assert found.findings[0]["severity"] == "critical", "the worst first"
 
 
-def test_a_password_that_was_changed_under_the_server_is_told_and_not_shown(cluster, tmp_path):
+def test_reports_changed_password_without_showing_it(cluster, tmp_path):
     with deployments.deployed(cluster, tmp_path, password=True) as found:
         assert doctor(found).ids == set()
         word = secrets.token_hex(12)
@@ -137,7 +137,7 @@ def test_a_password_that_was_changed_under_the_server_is_told_and_not_shown(clus
 
 
 @pytest.mark.usefixtures("machine")
-def test_a_volume_that_fills_is_told_and_one_that_is_full_with_what_it_stops(cluster, tmp_path):
+def test_reports_filling_and_full_volumes(cluster, tmp_path):
     with deployments.deployed(cluster, tmp_path) as found:
         scale(found, 0)
         assert doctor(found).ids == {"set.scaled_down"}
@@ -152,7 +152,7 @@ def test_a_volume_that_fills_is_told_and_one_that_is_full_with_what_it_stops(clu
             scale(found, 0)
 
 
-def test_a_container_that_was_killed_for_memory_is_told_when_it_serves_again(cluster, tmp_path):
+def test_reports_oom_kill_after_recovery(cluster, tmp_path):
     with deployments.deployed(cluster, tmp_path) as found:
         redis(found, "config", "set", "maxmemory", "0", "appendonly", "no")
         words = ("redis-cli", "eval", FILL, "0", "2000", "100000")
@@ -169,7 +169,7 @@ def test_a_container_that_was_killed_for_memory_is_told_when_it_serves_again(clu
 
 
 @pytest.mark.usefixtures("machine")
-def test_who_may_see_the_pod_alone_is_told_what_was_not_seen(running):
+def test_user_with_only_pod_access_sees_what_was_skipped(running):
     deployments.grant(running.cluster, running.namespace, LIMITED, {"pods": ["get"]})
     found = doctor(running, context=LIMITED)
     assert found.ids == set()
@@ -182,6 +182,6 @@ def assert_unseen(found: Diagnosed, *words: str) -> None:
     assert not [word for word in words if word not in told], told
 
 
-def test_what_is_not_there_at_all_is_an_error_with_what_to_type(running):
+def test_missing_deployment_is_an_error_with_advice(running):
     absent = running.sturdis("doctor", "-n", "no-such-namespace")
     assert (absent.returncode, error_code(absent)) == (18, "cluster.no_pod")

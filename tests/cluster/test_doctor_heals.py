@@ -42,7 +42,7 @@ def is_traced(pid: int) -> bool:
 
 
 @pytest.mark.parametrize("release", ["7.0.15", "8.0.2"])
-def test_a_failed_fsync_in_a_pod_is_told_and_healed(cluster, tmp_path, release):
+def test_failed_fsync_in_a_pod_is_reported_and_healed(cluster, tmp_path, release):
     engine = f'engine: {{image: "redis:{release}"}}\n'
     with deployments.deployed(cluster, tmp_path, lines=engine) as found:
         assert redis(found, "set", "kept", "value") == "OK"

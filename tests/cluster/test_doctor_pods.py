@@ -27,7 +27,7 @@ def waits(deployed: Deployed, *reasons: str) -> None:
         deployed.kubectl("wait", f"pod/{POD}", told, "--timeout=120s")
 
 
-def test_a_claim_that_nobody_provides_for_names_its_class(cluster, tmp_path):
+def test_unprovisioned_claim_names_its_class(cluster, tmp_path):
     name = f"silent-{uuid.uuid4().hex[:8]}"
     cluster.apply(
         {
@@ -53,7 +53,7 @@ def test_a_claim_that_nobody_provides_for_names_its_class(cluster, tmp_path):
     assert name in told["seen"] + told["do"]
 
 
-def test_an_image_that_is_not_pulled_is_told_in_the_words_of_who_tried(cluster, tmp_path):
+def test_quotes_image_pull_error(cluster, tmp_path):
     engine = 'engine: {image: "redis:8.0.99"}\n'
     with deployments.deployed(cluster, tmp_path, lines=engine, ready=False) as found:
         waits(found, "ErrImagePull")
@@ -62,7 +62,7 @@ def test_an_image_that_is_not_pulled_is_told_in_the_words_of_who_tried(cluster, 
         assert answer.findings[0]["id"] == "pod.image"
 
 
-def test_a_damaged_file_is_told_with_the_start_scripts_own_reason(cluster, tmp_path):
+def test_damaged_file_quotes_the_start_script(cluster, tmp_path):
     with deployments.deployed(cluster, tmp_path) as found:
         for number in range(50):
             redis(found, "set", f"key:{number}", "x" * 100)
@@ -76,7 +76,7 @@ def test_a_damaged_file_is_told_with_the_start_scripts_own_reason(cluster, tmp_p
 
 
 @pytest.mark.usefixtures("machine")
-def test_files_that_the_server_may_not_read_are_told_as_such(cluster, tmp_path):
+def test_reports_unreadable_files(cluster, tmp_path):
     with deployments.deployed(cluster, tmp_path) as found:
         redis(found, "set", "key", "value")
         scale(found, 0)
@@ -90,7 +90,7 @@ def test_files_that_the_server_may_not_read_are_told_as_such(cluster, tmp_path):
 
 
 @pytest.mark.usefixtures("machine")
-def test_a_server_that_was_killed_for_its_silence_is_told_when_it_serves_again(cluster, tmp_path):
+def test_reports_liveness_kill_after_recovery(cluster, tmp_path):
     with deployments.deployed(cluster, tmp_path) as found:
         patched(found, ("livenessProbe/failureThreshold", 1))
         os.kill(server(found), signal.SIGSTOP)
@@ -101,7 +101,7 @@ def test_a_server_that_was_killed_for_its_silence_is_told_when_it_serves_again(c
         assert "1 times within the last hour" in told["seen"]
 
 
-def test_a_start_budget_that_the_data_exceed_is_told_with_the_budget(cluster, tmp_path):
+def test_reports_exceeded_startup_timeout(cluster, tmp_path):
     with deployments.deployed(cluster, tmp_path) as found:
         redis(found, "eval", "for i = 1, 1000 do redis.call('set', i, i) end", "0")
         redis(found, "bgrewriteaof")
@@ -117,7 +117,7 @@ def test_a_start_budget_that_the_data_exceed_is_told_with_the_budget(cluster, tm
         assert "pod.crash" not in answer.ids
 
 
-def test_a_pod_that_no_node_has_room_for_says_what_is_short(cluster, tmp_path):
+def test_pod_that_fits_no_node_names_the_resource(cluster, tmp_path):
     with deployments.deployed(cluster, tmp_path) as found:
         patched(
             found, ("resources/limits/memory", "900Gi"), ("resources/requests/memory", "900Gi"),

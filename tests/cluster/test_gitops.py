@@ -66,7 +66,7 @@ def base(environments: dict[str, Kept]) -> Kept:
 
 
 @pytest.mark.parametrize("environment", SIZES)
-def test_each_environment_serves_with_the_volume_of_its_own_size(environment, environments):
+def test_each_environment_gets_its_volume_size(environment, environments):
     one = environments[environment]
     claim = one.get("persistentvolumeclaim", f"data-{one.pod}")
     assert claim["spec"]["resources"]["requests"]["storage"] == SIZES[environment]
@@ -86,7 +86,7 @@ def test_nothing_drifts_over_a_minute_of_comparisons(environments):
         assert len({one["operationState"]["finishedAt"] for one in seen}) == 1, name
 
 
-def test_what_can_be_asked_for_beside_the_defaults_drifts_no_more(controllers, cluster, tmp_path):
+def test_optional_features_cause_no_drift(controllers, cluster, tmp_path):
     with kept(cluster, tmp_path, "base", "redis-everything", EVERYTHING) as one:
         one.application.until(lambda status: gitops.last_synced(status) != "")
         one.application.until(lambda status: gitops.state(status)[0] == "Synced")
@@ -96,14 +96,14 @@ def test_what_can_be_asked_for_beside_the_defaults_drifts_no_more(controllers, c
 
 
 @pytest.mark.parametrize("environment", SIZES)
-def test_verify_finds_nothing_wrong_with_what_argo_cd_deployed(environment, environments):
+def test_argo_cd_deployment_passes_verify(environment, environments):
     one = environments[environment]
     assert one.deployed.verify(*one.chosen).not_passed == {"access": "warn"}
     if environment == "prod":
         assert one.deployed.verify().not_passed == {"access": "warn"}
 
 
-def test_apply_leaves_what_argo_cd_keeps_to_git(base):
+def test_apply_refuses_argo_cd_deployment(base):
     refused = base.deployed.sturdis("apply", "--yes", "--json")
     error = json.loads(refused.stdout)["error"]
     assert error["code"] == "cluster.gitops"
@@ -117,7 +117,7 @@ def test_a_changed_spec_rolls_out_and_keeps_the_data(base):
     assert base.redis("get", "before") == "value"
 
 
-def test_a_commit_mends_a_pod_that_another_kept_from_starting(base):
+def test_next_commit_fixes_a_broken_pod(base):
     base.write("stuck")
     text = base.text().replace(IMAGE, ABSENT_IMAGE)
     base.repository.commit(text)
@@ -151,14 +151,14 @@ def test_a_commit_mends_a_pod_that_another_kept_from_starting(base):
     ],
     ids=["scaled", "deleted", "patched"],
 )
-def test_what_was_edited_by_hand_is_healed(edit, healed, base):
+def test_manual_edits_are_reverted(edit, healed, base):
     base.kubectl(*edit)
     base.kubectl("wait", *healed, WAIT)
     base.application.until(lambda status: gitops.state(status) == ("Synced", "Healthy"))
     processes.wait("it serves", base.serves)  # the pod may have to come back
 
 
-def test_an_object_that_left_the_spec_is_pruned_and_the_data_stays(base):
+def test_removed_object_is_pruned_and_data_stays(base):
     base.write("pruned")
     claim = base.get("persistentvolumeclaim", "data-redis-0")["metadata"]["uid"]
     assert base.get("servicemonitor", "redis")

@@ -32,7 +32,7 @@ def growing(cluster, tmp_path) -> Iterator[Growing]:
         yield found
 
 
-def test_a_volume_grows_under_a_writer_and_nothing_restarts(growing, capsys):
+def test_volume_grows_under_load_without_a_restart(growing, capsys):
     pod, run_id = growing.pod(), growing.run_id()
     with growing.written_to() as writer:
         writer.writes(50)
@@ -54,7 +54,7 @@ def test_a_volume_grows_under_a_writer_and_nothing_restarts(growing, capsys):
     assert owner["uid"] == growing.stateful_set()["metadata"]["uid"]
 
 
-def test_what_has_grown_is_left_alone_by_grow_and_by_apply(growing):
+def test_grow_and_apply_leave_a_grown_volume_alone(growing):
     growing.sized("2Gi")
     growing.grow()
     made = growing.stateful_set()["metadata"]["uid"]
@@ -64,7 +64,7 @@ def test_what_has_grown_is_left_alone_by_grow_and_by_apply(growing):
     assert growing.stateful_set()["metadata"]["uid"] == made
 
 
-def test_without_an_agreement_nothing_is_changed(growing):
+def test_changes_nothing_without_confirmation(growing):
     growing.sized("2Gi")
     done = growing.try_grow()
     assert done.returncode == 2
@@ -72,7 +72,7 @@ def test_without_an_agreement_nothing_is_changed(growing):
     assert growing.sizes() == ("1Gi", "1Gi", "1Gi")
 
 
-def test_what_the_spec_changes_beside_waits_for_apply(growing):
+def test_other_spec_changes_wait_for_apply(growing):
     pod = growing.pod()
     growing.sized("2Gi", memory={"limit": "192Mi"})
     told = growing.grow()
@@ -84,7 +84,7 @@ def test_what_the_spec_changes_beside_waits_for_apply(growing):
     assert growing.sizes() == ("2Gi", "2Gi", "2Gi")
 
 
-def test_what_others_wrote_into_the_template_stays(growing):
+def test_keeps_foreign_template_fields(growing):
     growing.kubectl("rollout", "restart", "statefulset/redis")
     growing.settle()
     pod = growing.pod()
@@ -165,7 +165,7 @@ def cut_off(growing: Growing, behind: str) -> None:
         ("the set is made", []),
     ],
 )
-def test_a_run_cut_off_is_completed_by_the_next_and_nothing_restarts(growing, behind, rest):
+def test_interrupted_run_resumes_without_a_restart(growing, behind, rest):
     pod, run_id = growing.pod(), growing.run_id()
     growing.sized("2Gi", memory={"limit": "192Mi"})  # for which apply would restart it
     cut_off(growing, behind)
@@ -185,7 +185,7 @@ def kept_by_argo_cd(growing: Growing) -> None:
     growing.kubectl("annotate", "statefulset", "redis", tracking)
 
 
-def test_what_argo_cd_keeps_is_not_written_and_what_to_commit_is_told(growing):
+def test_argo_cd_objects_are_untouched_and_the_commit_is_described(growing):
     kept_by_argo_cd(growing)
     pod, before = growing.pod(), growing.stateful_set()["metadata"]
     growing.sized("2Gi")

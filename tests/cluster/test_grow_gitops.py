@@ -26,7 +26,7 @@ def fails_at_the_set(status: Status) -> bool:
     return "updates to statefulset spec" in status.get("operationState", {}).get("message", "")
 
 
-def test_the_claim_grows_the_commit_fails_at_the_set_and_the_next_attempt_makes_it_anew(deployed):
+def test_argo_cd_recreates_the_statefulset_after_the_claim_grows(deployed):
     deployed.write("kept")
     pod = deployed.get("pod", deployed.pod)["metadata"]["uid"]
     made = deployed.get("statefulset", deployed.name)["metadata"]["uid"]

@@ -30,18 +30,18 @@ def stiff(growing) -> Iterator[str]:
     growing.cluster.kubectl("delete", "storageclass", name)
 
 
-def test_no_claim_is_made_by_growing(growing):
+def test_grow_never_creates_a_claim(growing):
     error = growing.not_grown()
     assert error["code"] == "cluster.not_found"
     assert growing.kubectl("get", "all,pvc", "-o", "name") == ""
 
 
-def test_an_unknown_cluster_is_told(growing):
+def test_reports_unknown_cluster(growing):
     error = growing.not_grown(context=f"{growing.cluster.context}x")
     assert error["code"] == "cluster.unknown_context"
 
 
-def test_a_class_that_lets_nothing_grow_is_named(growing, stiff):
+def test_reports_class_without_expansion(growing, stiff):
     growing.sized("1Gi", storage_class=stiff)
     growing.apply()
     growing.sized("2Gi", storage_class=stiff)
@@ -55,7 +55,7 @@ def test_a_class_that_lets_nothing_grow_is_named(growing, stiff):
     assert growing.grow()["podRanOn"]
 
 
-def test_a_smaller_size_another_class_and_a_quota_are_refused_and_change_nothing(growing):
+def test_rejects_smaller_size_other_class_and_exceeded_quota(growing):
     growing.sized("2Gi")
     growing.apply()
     growing.sized("1Gi")
@@ -72,7 +72,7 @@ def test_a_smaller_size_another_class_and_a_quota_are_refused_and_change_nothing
 
 
 @pytest.mark.usefixtures("machine")
-def test_a_right_that_is_missing_is_named_with_its_verb(growing):
+def test_names_missing_permission(growing):
     monitoring = {"serviceMonitor": False, "rules": False}
     growing.sized("1Gi", monitoring=monitoring)
     growing.apply()
@@ -92,7 +92,7 @@ def test_a_right_that_is_missing_is_named_with_its_verb(growing):
     assert any("StorageClass" in one for one in told["warnings"])
 
 
-def test_a_storage_that_does_not_grow_is_waited_for_and_what_it_says_is_told(growing, stiff):
+def test_stuck_resize_is_awaited_and_its_error_reported(growing, stiff):
     """The class lets volumes grow, and nobody is there to do it."""
     growing.sized("1Gi", storage_class=stiff)
     growing.apply()

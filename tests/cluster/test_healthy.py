@@ -32,9 +32,7 @@ def create_secret(applying, name, values):
 
 @pytest.mark.xdist_group("archive")  # these need the image of Sturdis
 @pytest.mark.parametrize("keys", DEPLOYMENTS)
-def test_doctor_finds_nothing_from_outside_or_from_the_pod_of_watch(
-    cluster, namespace, tmp_path, keys
-):
+def test_doctor_finds_nothing_from_outside_or_inside(cluster, namespace, tmp_path, keys):
     applying = Applying(cluster, namespace, tmp_path)
     if "topology" in keys:  # three servers need three nodes
         allow_all_nodes(cluster, namespace)
@@ -57,7 +55,7 @@ def test_doctor_finds_nothing_from_outside_or_from_the_pod_of_watch(
 
 @pytest.mark.tier("s3")
 @pytest.mark.xdist_group("archive")
-def test_apply_has_a_new_archive_proven_once(cluster, bucket, namespace, tmp_path):
+def test_apply_proves_a_new_archive_once(cluster, bucket, namespace, tmp_path):
     applying, store = Applying(cluster, namespace, tmp_path), f"s3://{BUCKET}/{namespace}"
     create_secret(applying, "bucket", bucket.environ())
     file = applying.spec(archive={"store": store, "secret": "bucket"}, tools={"image": STURDIS})

@@ -12,7 +12,7 @@ USER = {"runAsNonRoot": True, "seccompProfile": {"type": "RuntimeDefault"}}
 """Without a number: the image names its user."""
 
 
-def test_it_verifies_a_deployment_from_inside_the_cluster(cluster: Cluster, tmp_path: Path):
+def test_image_verifies_from_inside_the_cluster(cluster: Cluster, tmp_path: Path):
     with deployments.deployed(cluster, tmp_path) as found:
         host = f"redis.{found.namespace}.svc"
         cluster.wait_routed(found.namespace, deployments.POD, host)

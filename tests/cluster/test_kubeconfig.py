@@ -48,7 +48,7 @@ def write(path: Path, content: dict[str, Any]) -> Path:
     return path
 
 
-def test_several_files_are_one_and_the_first_to_name_a_thing_wins(cluster, parts, tmp_path):
+def test_merges_files_and_first_definition_wins(cluster, parts, tmp_path):
     contexts = {key: parts[key] for key in ("apiVersion", "kind", "contexts")}
     wrong = {"name": one["name"], "user": {"token": "wrong"}} if (one := parts["users"][0]) else {}
     files = (
@@ -88,7 +88,7 @@ def test_a_login_helper_is_run_for_a_token(cluster, parts, tmp_path, version):
 
 
 @pytest.mark.parametrize("text", ["{", "[]", "clusters: 1", "contexts: [{}]", "\x00"])
-def test_what_is_no_kubeconfig_is_told_without_what_is_in_it(tmp_path, text):
+def test_reports_invalid_kubeconfig_without_its_contents(tmp_path, text):
     file = tmp_path / "config"
     file.write_text(f"users: [{{name: a, user: {{token: a-secret}}}}]\n{text}")
     told = asked(file)

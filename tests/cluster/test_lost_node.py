@@ -50,7 +50,7 @@ def moved_by_longhorn(deployed):
         machines.reset_node_down_policy()
 
 
-def test_the_seeds_client_resumes_within_two_minutes_of_a_crash_and_loses_no_job(
+def test_plain_client_resumes_within_two_minutes_without_loss(
     cluster, machine, namespace, tmp_path, tell
 ):
     deployed = deploy(cluster, namespace, tmp_path, **UNATTENDED)

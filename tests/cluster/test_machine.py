@@ -27,7 +27,7 @@ def test_the_nodes_are_ready(cluster):
         assert told["Ready"] == "True"
 
 
-def test_a_pod_reaches_another_by_the_name_of_its_service(cluster, namespace):
+def test_pods_reach_each_other_by_service_name(cluster, namespace):
     server = pods.container("redis", REDIS, "redis-server", "--protected-mode", "no")
     cluster.apply(
         pods.pod("redis", server), pods.service("redis", 6379), pods.client(), namespace=namespace
@@ -43,7 +43,7 @@ def test_a_pod_reaches_another_by_the_name_of_its_service(cluster, namespace):
     ("image", "program"),
     [(REDIS, "redis-server"), (OLD_REDIS, "redis-server"), (VALKEY, "valkey-server")],
 )
-def test_a_server_image_is_the_version_that_its_tag_says(cluster, namespace, image, program):
+def test_server_version_matches_the_image_tag(cluster, namespace, image, program):
     cluster.apply(pods.pod("server", pods.container("server", image)), namespace=namespace)
     cluster.wait_ready(namespace, "server")
     version = image.rpartition(":")[2]
@@ -55,7 +55,7 @@ def test_a_server_image_is_the_version_that_its_tag_says(cluster, namespace, ima
     execute(cluster, namespace, "server", "sh", "-c", f"{script} command -v $one || exit 1; done")
 
 
-def test_an_exporter_without_a_shell_is_read_through_the_api_server(cluster, namespace):
+def test_reads_shell_less_exporter_through_the_api_server(cluster, namespace):
     cluster.apply(
         pods.pod(
             "server", pods.container("redis", REDIS), pods.container("exporter", RELEASED_EXPORTER)
@@ -85,7 +85,7 @@ def test_the_node_image_adds_a_job_with_bullmq(cluster, namespace):
     assert cluster.kubectl("logs", "-n", namespace, "job", "-c", "job") == "added 1\n"
 
 
-def test_exec_gives_the_exit_status_and_logs_what_was_said(cluster, namespace):
+def test_exec_returns_status_and_logs_return_output(cluster, namespace):
     says = pods.container("client", pods.CLIENT, "sh", "-c", "echo said; exec sleep infinity")
     cluster.apply(pods.pod("client", says), namespace=namespace)
     cluster.wait_ready(namespace, "client")
@@ -147,7 +147,7 @@ def test_a_volume_outlives_its_claim_if_its_policy_says_so(cluster, namespace, p
     assert (VOLUMES / volume / "lost+found").exists() == (policy == "Retain")
 
 
-def test_an_image_that_is_nowhere_is_told_at_once(cluster, namespace):
+def test_missing_image_is_reported_at_once(cluster, namespace):
     cluster.apply(
         pods.pod("none", pods.container("none", "cluster.test/none:1")), namespace=namespace
     )
@@ -182,7 +182,7 @@ def test_a_pod_over_its_memory_limit_is_killed(cluster, namespace):
     )
 
 
-def test_the_limited_user_may_do_what_is_granted_and_no_more(cluster, namespace):
+def test_limited_user_has_only_granted_permissions(cluster, namespace):
     asked = ("get", "pods", "-n", namespace)
     refused = cluster.try_kubectl(*asked, context=LIMITED)
     assert 'User "limited" cannot list resource "pods"' in refused.stderr
@@ -192,7 +192,7 @@ def test_the_limited_user_may_do_what_is_granted_and_no_more(cluster, namespace)
     assert cluster.try_kubectl(*asked, context=LIMITED).returncode == 0
 
 
-def test_the_spec_for_this_cluster_names_an_image_that_it_has():
+def test_cluster_spec_names_an_available_image():
     spec = load.load_spec(ROOT / "tests/cluster/sturdis.yaml")
     assert f"docker.io/library/{spec.engine.image}" == REDIS
 

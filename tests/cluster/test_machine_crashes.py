@@ -33,7 +33,7 @@ def test_a_pod_moves_with_its_data_once_its_crashed_node_is_tainted(cluster, nam
     assert "taints" not in cluster.get("node", node)["spec"]
 
 
-def test_what_is_on_a_node_that_is_cut_off_runs_on(cluster, namespace, machine):
+def test_pods_keep_running_on_a_partitioned_node(cluster, namespace, machine):
     node = redis_with_a_key(cluster, namespace)
     machine.cut(node)
     cluster.kubectl("wait", f"node/{node}", "--for=condition=Ready=Unknown", GONE)

@@ -170,7 +170,7 @@ def hand_written(applying):
     return Moving(applying, Address(f"queue.{applying.namespace}.svc"))
 
 
-def test_clients_are_led_to_another_server_and_back(hand_written, tmp_path, tell):
+def test_clients_are_redirected_and_back(hand_written, tmp_path, tell):
     applying = hand_written.applying
     with hand_written.under_load(tmp_path) as log:
         for words in (("--forward",), ("--abort",), ("--forward",)):
@@ -188,7 +188,7 @@ def test_clients_are_led_to_another_server_and_back(hand_written, tmp_path, tell
     assert services == {"queue", "redis", "redis-headless"}
 
 
-def test_who_empties_the_old_server_is_told_of_its_pod_and_not_of_a_service(hand_written):
+def test_advice_to_empty_the_old_server_names_its_pod(hand_written):
     applying = hand_written.applying
     headless = pods.service("queue-headless", 6379)
     headless["spec"]["selector"] = {"app": "queue"}
@@ -207,7 +207,7 @@ def test_who_empties_the_old_server_is_told_of_its_pod_and_not_of_a_service(hand
     assert "redis://queue" not in refused.partition("empty it yourself")[2]
 
 
-def test_a_run_that_is_killed_while_clients_have_no_server_is_completed(hand_written, tmp_path):
+def test_resumes_run_killed_during_cutover(hand_written, tmp_path):
     with hand_written.under_load(tmp_path) as log:
         told = hand_written.struck(signal.SIGINT, tmp_path / "interrupted")
         assert "continues" in told
@@ -218,7 +218,7 @@ def test_a_run_that_is_killed_while_clients_have_no_server_is_completed(hand_wri
 
 
 @pytest.mark.sentinels
-def test_clients_are_led_to_a_deployment_with_sentinels(applying, tmp_path, tell):
+def test_clients_are_redirected_to_a_sentinel_deployment(applying, tmp_path, tell):
     applying.cluster.apply(
         pods.service("queue", 6379),
         pods.stateful_redis("queue", REDIS, "1Gi"),
@@ -290,7 +290,7 @@ def test_bitnamis_chart_with_password_and_tls_is_taken_over(applying, tmp_path, 
     tell(f"migrate, bitnami with TLS: no add for {longest_wait(log):.2f} s")
 
 
-def test_the_default_of_redis_ha_is_copied_once_its_clients_are_stopped(applying, tmp_path):
+def test_copies_default_redis_ha_once_clients_stop(applying, tmp_path):
     applying.cluster.apply(*charts.redis_ha(), namespace=applying.namespace)
     applying.spec()
     applying.apply()

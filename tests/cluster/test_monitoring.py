@@ -70,7 +70,7 @@ def server(deployed: Deployed, tmp_path_factory: pytest.TempPathFactory) -> Iter
         monitoring.stop()
 
 
-def test_the_operator_makes_rule_files_that_prometheus_takes(deployed, server):
+def test_prometheus_accepts_the_operators_rule_files(deployed, server):
     (text,) = prometheus.rules(deployed.cluster, deployed.namespace).values()
     (server.folder / "as-made.yaml").write_text(text)
     checked = promtool.run("check", "rules", "as-made.yaml", folder=server.folder)
@@ -92,7 +92,7 @@ def test_the_pod_is_scraped_every_30_s_under_the_deployments_name(deployed, serv
     assert [(one["health"], one["scrapeInterval"]) for one in ours] == [("up", "30s")]
 
 
-def test_nothing_is_wrong_with_a_deployment_that_is_well(server):
+def test_healthy_deployment_fires_no_alert(server):
     # How full the disk is, is this machine's matter; a job of this module waits for nobody.
     mine = {"RedisVolumeFilling", "RedisQueueNotServed", "RedisQueueBehind"}
     # The rules may have been evaluated last before the first scrape.
@@ -145,9 +145,7 @@ def test_every_query_of_the_dashboard_has_data(deployed, server):
     ],
     ids=["pod", "exporter", "server"],
 )
-def test_redis_down_is_pending_then_fires_when_it_is_gone_and_ends_when_it_is_back(
-    gone, back, deployed, server
-):
+def test_redis_down_alert_is_pending_fires_and_resolves(gone, back, deployed, server):
     assert "RedisDown" not in server.alerts()
     deployed.kubectl(*gone)
     try:

@@ -40,7 +40,7 @@ def taints(cluster: Cluster, node: str) -> set[str]:
     return {one["key"] for one in cluster.get("node", node)["spec"].get("taints", ())}
 
 
-def test_a_node_that_is_well_or_not_there_or_anothers_cannot_be_declared_off(cluster, deployed):
+def test_healthy_missing_or_unrelated_node_cannot_be_declared_off(cluster, deployed):
     here = node_of(deployed)
     for node, told in ((here, "is not off"), ("node9", "no node node9")):
         refused = deployed.sturdis("doctor", "--node-is-off", node, "--yes")
@@ -52,7 +52,7 @@ def test_a_node_that_is_well_or_not_there_or_anothers_cannot_be_declared_off(clu
     assert OUT_OF_SERVICE not in taints(cluster, here)
 
 
-def test_a_node_whose_kubelet_alone_is_gone_is_not_taken_for_off(cluster, deployed):
+def test_node_with_a_dead_kubelet_is_not_considered_off(cluster, deployed):
     node, before = node_of(deployed), uid_of(deployed)
     with stopped(kubelet(node)):
         lost(cluster, node)
@@ -66,7 +66,7 @@ def test_a_node_whose_kubelet_alone_is_gone_is_not_taken_for_off(cluster, deploy
     assert OUT_OF_SERVICE not in taints(cluster, node)
 
 
-def test_two_servers_on_one_volume_lose_what_either_acknowledged_and_nobody_guesses(
+def test_two_servers_on_one_volume_lose_acknowledged_writes(
     cluster: Cluster, deployed: Deployed, machine: Machine, tell: Callable[[str], None]
 ) -> None:
     """The danger that the word of a person is there for, made on purpose."""

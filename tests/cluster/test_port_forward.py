@@ -84,7 +84,7 @@ def test_many_connections_are_carried_at_once(forward):
     assert sorted(replies) == sorted(f"{n}.{t}" for n in range(12) for t in range(20))
 
 
-def test_a_reader_that_is_slow_gets_all_and_holds_the_others_up_as_little(forward):
+def test_slow_reader_gets_all_data_without_blocking_others(forward):
     with Link(at(forward), reply_seconds=SECONDS) as link:
         link.call("SET", "large", b"x" * (8 * MEBI))
         with socket.socket(socket.AF_UNIX) as slow:
@@ -97,7 +97,7 @@ def test_a_reader_that_is_slow_gets_all_and_holds_the_others_up_as_little(forwar
     assert wanted == 0
 
 
-def test_what_was_sent_before_the_server_hung_up_still_arrives(forward):
+def test_delivers_data_sent_before_the_server_closed(forward):
     with Link(at(forward), reply_seconds=SECONDS) as link:
         link.call("SET", "large", b"x" * (4 * MEBI))
     with socket.socket(socket.AF_UNIX) as leaving:
@@ -111,7 +111,7 @@ def test_no_other_user_reaches_the_forwarded_port(forward):
     assert stat.S_IMODE(Path(forward.path).parent.stat().st_mode) == 0o700
 
 
-def test_when_it_is_closed_connections_end_and_nothing_is_left(api, server):
+def test_close_ends_connections_and_cleans_up(api, server):
     before = set(threading.enumerate())
     with PortForward(api, server, 6379) as forward:
         link = Link(at(forward), reply_seconds=SECONDS)
@@ -139,7 +139,7 @@ def test_a_pod_that_is_replaced_is_found_again(cluster, api, server, forward):
         assert (link.call("PING"), link.call("GET", "mine")) == (b"PONG", None)
 
 
-def test_a_port_at_which_nothing_listens_is_refused_with_a_reason(api, server):
+def test_closed_port_is_refused_with_a_reason(api, server):
     with PortForward(api, server, 1) as forward:
         with socket.socket(socket.AF_UNIX) as nobody:
             nobody.connect(forward.path)
@@ -148,38 +148,38 @@ def test_a_port_at_which_nothing_listens_is_refused_with_a_reason(api, server):
         assert forward.refusal.why == "nothing in the pod listens on that port"
 
 
-def test_a_program_tells_its_status_and_both_its_outputs(api, server):
+def test_exec_returns_status_stdout_and_stderr(api, server):
     script = "printf out; printf err >&2; exit 7"
     ran = streams.run_program(api, server, "redis", ["sh", "-c", script], seconds=SECONDS)
     assert ran == streams.ProgramResult(7, b"out", b"err")
 
 
-def test_the_words_of_a_command_are_read_by_no_shell(api, server):
+def test_exec_uses_no_shell(api, server):
     words = ["printf", "%s|", "a b", "$HOME", "'", "ü&x=1", ""]
     ran = streams.run_program(api, server, "redis", words, seconds=SECONDS)
     assert ran == streams.ProgramResult(0, "a b|$HOME|'|ü&x=1||".encode(), b"")
 
 
-def test_a_long_output_comes_whole(api, server):
+def test_long_output_is_complete(api, server):
     command = ["head", "-c", str(5 * MEBI), "/dev/zero"]
     ran = streams.run_program(api, server, "redis", command, seconds=SECONDS)
     assert (ran.status, len(ran.out)) == (0, 5 * MEBI)
 
 
-def test_a_program_that_does_not_end_is_left(api, server):
+def test_hanging_program_times_out(api, server):
     with pytest.raises(ClusterError) as lost:
         streams.run_program(api, server, "redis", ["sleep", "1000"], seconds=0.5)
     assert lost.value.code == "cluster.lost"
 
 
-def test_an_output_without_an_end_is_given_up(api, server):
+def test_endless_output_is_cut_off(api, server):
     with pytest.raises(ClusterError) as refused:
         streams.run_program(api, server, "redis", ["cat", "/dev/zero"], seconds=SECONDS)
     assert "16 MiB" in refused.value.why
 
 
 @pytest.mark.parametrize("container", ["redis", "other"])
-def test_a_program_or_container_that_is_not_there_is_named(api, server, container):
+def test_reports_missing_program_or_container(api, server, container):
     with pytest.raises(ClusterError) as refused:
         streams.run_program(api, server, container, ["no-such-program"], seconds=SECONDS)
     assert refused.value.code == "cluster.refused"

@@ -107,7 +107,7 @@ class ThroughSocket(http.client.HTTPConnection):
         self.sock.connect(self._path)
 
 
-def test_the_page_shows_the_queues_to_who_has_the_password(deployed):
+def test_board_shows_queues_with_the_password(deployed):
     name = board.name(deployed.spec)
     deployed.kubectl("rollout", "status", f"deployment/{name}", "--timeout=300s")
     selector = f"app.kubernetes.io/name={name}"
@@ -129,7 +129,7 @@ def test_the_page_shows_the_queues_to_who_has_the_password(deployed):
         assert asked("/api/queues/bull%3Amails/pause", secret, "PUT")[0] == 405
 
 
-def test_applying_the_page_again_changes_nothing(deployed):
+def test_reapplying_the_board_changes_nothing(deployed):
     again = deployed.sturdis("apply", "--dry-run")
     assert again.returncode == 0, again.stderr
     assert "nothing" in again.stdout + again.stderr

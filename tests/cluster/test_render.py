@@ -65,7 +65,7 @@ environments: {}
 @pytest.mark.parametrize(
     "text", ["", EVERYTHING, SENTINEL], ids=["defaults", "everything", "sentinel"]
 )
-def test_every_object_is_taken_strictly_and_kept_as_written(text, cluster, namespace):
+def test_objects_pass_strict_validation_unchanged(text, cluster, namespace):
     file = specfile.read(text, source="sturdis.yaml")
     for deployment in (file.base, *file.environments.values()):
         for path, manifest in objects.deployment(deployment.spec).items():
@@ -73,7 +73,7 @@ def test_every_object_is_taken_strictly_and_kept_as_written(text, cluster, names
 
 
 @pytest.mark.parametrize("size", QUANTITIES)
-def test_a_quantity_comes_back_as_it_was_written(size, cluster, namespace):
+def test_quantities_round_trip(size, cluster, namespace):
     text = f"{{storage: {{size: '{size}'}}, memory: {{limit: 64Mi}}, environments: {{}}}}"
     spec = specfile.parse(text, source="sturdis.yaml")
     manifest = objects.deployment(spec)["statefulset.yaml"]
@@ -84,14 +84,14 @@ def test_a_quantity_comes_back_as_it_was_written(size, cluster, namespace):
     "path",
     ["apps/infrastructure/redis.yaml", "apps/infrastructure/storage/longhorn-replicated.yaml"],
 )
-def test_what_stands_beside_the_deployment_is_taken_strictly(path, cluster, namespace):
+def test_extra_objects_pass_strict_validation(path, cluster, namespace):
     file = specfile.read("", source="sturdis.yaml")
     manifest = yaml.safe_load(tree.tree(file, Source("ssh://git.local/app.git"))[path])
     manifest["metadata"]["name"] = f"tried-in-{namespace}"  # a class cannot be changed
     assert unlike(manifest, tried(cluster, namespace, manifest)) == []
 
 
-def test_a_namespace_enforces_that_its_pods_are_confined(cluster, namespace):
+def test_namespace_enforces_pod_security(cluster, namespace):
     spec = specfile.parse("", source="sturdis.yaml")
     levels = objects.deployment(spec)["namespace.yaml"]["metadata"]["labels"]
     labels = [f"{key}={value}" for key, value in levels.items() if key.startswith("pod-security")]
@@ -136,7 +136,7 @@ def defined(cluster: Cluster) -> Iterator[None]:
             cluster.kubectl("delete", *made)
 
 
-def test_resources_for_operators_are_taken_strictly(cluster, namespace):
+def test_operator_resources_pass_strict_validation(cluster, namespace):
     with defined(cluster):
         for form in operators.FORMS.values():
             for manifest in form(Spec()).objects:

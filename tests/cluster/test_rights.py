@@ -78,7 +78,7 @@ def as_user(
         guarded.cluster.kubectl("delete", "clusterrolebinding", f"{guarded.namespace}-{role}")
 
 
-def test_verify_and_doctor_see_all(guarded, as_user):
+def test_role_suffices_for_verify_and_doctor(guarded, as_user):
     found = as_user("verify", "verify", "--json")
     checks = {one["id"]: one for one in json.loads(found.stdout)["checks"]}
     ill = {"unknown", "fail"}
@@ -89,7 +89,7 @@ def test_verify_and_doctor_see_all(guarded, as_user):
     guarded.cluster.wait_ready(guarded.namespace, POD)
 
 
-def test_apply_and_grow_do_all(guarded, as_user):
+def test_role_suffices_for_apply_and_grow(guarded, as_user):
     restarted = guarded.with_spec(memory="{limit: 160Mi}")
     for said in ("serves", "nothing changed"):
         done = as_user("apply", "apply", "--yes", "--wait", "120", spec=restarted)
@@ -100,13 +100,13 @@ def test_apply_and_grow_do_all(guarded, as_user):
     assert done.returncode == 0, done.stderr
 
 
-def test_a_drill_runs(guarded, as_user):
+def test_role_suffices_for_a_drill(guarded, as_user):
     guarded.kubectl("label", "namespace", guarded.namespace, "sturdis/drills=allowed")
     done = as_user("drill", "drill", "run", "pod-delete", "--rounds", "1")
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_another_server_is_moved(guarded, as_user):
+def test_role_suffices_for_migrate(guarded, as_user):
     assert guarded.sturdis("cli", "flushall").stdout == "OK\n", "what other tests left"
     old = (pods.service("queue", 6379), pods.stateful_redis("queue", deployments.IMAGE, "1Gi"))
     guarded.cluster.apply(*old, namespace=guarded.namespace)

@@ -44,7 +44,7 @@ def test_ping_is_answered(shell):
     assert shell(f"{REDIS_CLI} ping") == "PONG\n"
 
 
-def test_what_is_written_can_be_read(shell):
+def test_writes_can_be_read_back(shell):
     assert shell(f"{REDIS_CLI} SET test hello") == "OK\n"
     assert shell(f"{REDIS_CLI} GET test") == "hello\n"
 
@@ -84,13 +84,13 @@ def test_data_outlives_its_pod(shell):
     assert shell(f"{REDIS_CLI} GET persist") == "test data\n"
 
 
-def test_the_names_that_people_look_for_are_there(shell):
+def test_objects_have_the_expected_names(shell):
     assert "redis-0" in shell("kubectl get pods -n redis")
     assert "data-redis-0" in shell("kubectl get pvc -n redis")
     assert "6379/TCP" in shell("kubectl get svc -n redis")
 
 
-def test_clients_find_it_by_its_name(shell):
+def test_clients_connect_by_service_name(shell):
     name = "redis.redis.svc.cluster.local"
     shell.cluster.wait_routed("redis", "redis-0", name)
     assert shell(f"{REDIS_CLI} -h {name} ping") == "PONG\n"

@@ -20,7 +20,7 @@ def deployed(cluster, namespace, tmp_path):
 
 
 @pytest.mark.sentinels
-def test_no_job_is_lost_with_pods_or_with_a_volume(deployed, tmp_path, tell):
+def test_losing_pods_or_a_volume_loses_no_job(deployed, tmp_path, tell):
     # On a busy machine a sentinel is silent for a moment.
     wait_until(deployed.is_well, "all is well", seconds=60)
 
@@ -41,7 +41,7 @@ def test_no_job_is_lost_with_pods_or_with_a_volume(deployed, tmp_path, tell):
 
 
 @pytest.mark.sentinels
-def test_all_learn_new_passwords_before_a_pod_is_restarted_with_them(deployed):
+def test_all_members_get_new_passwords_before_a_restart(deployed):
     """As after a Secret that was lost, and made anew."""
     keys = ("password", "exporter-password", "sturdis-password")
     patch = {"stringData": {key: secrets.token_hex(12) for key in keys}}
@@ -64,7 +64,7 @@ truncate -s 40 /data/appendonlydir/*.incr.aof
 
 
 @pytest.mark.sentinels
-def test_a_rolling_restart_and_a_cold_start_with_a_cut_master_cost_no_job(deployed, tmp_path, tell):
+def test_rolling_restart_and_truncated_master_lose_no_job(deployed, tmp_path, tell):
     def cut_the_masters_file_and_lose_all_pods() -> None:
         redis.wait_served()
         deployed.kubectl("exec", redis.master(), "-c", "redis", "--", "sh", "-ec", CUT)
@@ -82,7 +82,7 @@ for file in /data/appendonlydir/*.rdb /data/appendonlydir/*.aof; do echo garbage
 
 
 @pytest.mark.sentinels
-def test_without_a_majority_of_whole_data_the_advised_pod_is_promoted(deployed, tmp_path, tell):
+def test_promotes_advised_pod_without_an_intact_majority(deployed, tmp_path, tell):
     redis = Replicated(deployed, tmp_path, tell)
     redis.wait_served()
     deployed.sturdis("cli", "set", "job", "kept")

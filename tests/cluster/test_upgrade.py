@@ -72,7 +72,7 @@ def digest(applying: Applying) -> str:
 
 
 @pytest.mark.parametrize("new", [REDIS_8, VALKEY])
-def test_an_allowed_move_rolls_with_the_data_and_its_one_way_is_told(applying, new):
+def test_irreversible_upgrade_keeps_data_and_warns(applying, new):
     on(applying, REDIS_7)
     applying.apply()
     assert says(applying) == REDIS_7
@@ -92,7 +92,7 @@ def test_an_allowed_move_rolls_with_the_data_and_its_one_way_is_told(applying, n
 
 
 @pytest.mark.parametrize(("old", "new"), [(REDIS_8, REDIS_7), (REDIS_8, VALKEY), (VALKEY, REDIS_8)])
-def test_a_forbidden_move_is_refused_by_apply_and_past_it_by_the_start_script(applying, old, new):
+def test_apply_and_start_script_both_reject_a_forbidden_upgrade(applying, old, new):
     on(applying, old)
     applying.apply()
     kept, pod = fill(applying), applying.get("pod", "redis-0")["metadata"]["uid"]
@@ -130,7 +130,7 @@ def past_it(applying: Applying, image: str) -> str:
     raise AssertionError(f"no start of {image} has ended")
 
 
-def test_the_server_that_serves_is_asked_whatever_its_set_says(applying):
+def test_running_server_overrides_the_statefulset_image(applying):
     """The set says another release than the one that serves, as after a change that waits."""
     on(applying, REDIS_8)
     applying.apply()

@@ -75,7 +75,7 @@ def test_other_servers_of_the_matrix_pass_as_well(cluster, tmp_path, engine):
         assert (answer.status, answer.not_passed) == (0, OPEN), answer.checks
 
 
-def test_with_a_password_nothing_is_left_to_warn_of_and_no_password_is_shown(guarded):
+def test_password_clears_all_warnings_and_is_never_shown(guarded):
     found = guarded.verify()
     assert (found.status, found.not_passed) == (0, {}), found.checks
     shown = json.dumps(found.checks) + found.aside
@@ -107,7 +107,7 @@ def test_with_a_password_nothing_is_left_to_warn_of_and_no_password_is_shown(gua
          {"cluster.drift": "configmap/redis-config: data[redis.conf] appendonly no"}),
     ],
 )  # fmt: skip
-def test_what_was_changed_by_hand_is_found(changed, what, patch, told):
+def test_detects_manual_changes(changed, what, patch, told):
     changed.kubectl("patch", what, "--type=merge", "-p", patch)
     found = changed.verify()
     assert found.status == 1
@@ -125,7 +125,7 @@ def test_another_start_script_leaves_a_known_defect_open(changed):
 
 
 @pytest.mark.parametrize("what", OBJECTS)
-def test_what_was_deleted_is_found(changed, what):
+def test_detects_deleted_objects(changed, what):
     changed.kubectl("delete", what)
     found = changed.verify()
     assert found.verdict("cluster.drift") == "fail"
@@ -142,13 +142,13 @@ def test_what_was_deleted_is_found(changed, what):
         ({"storage": "{class: other, size: 1Gi}"}, {"cluster.claim": "fail"}),
     ],
 )
-def test_what_differs_from_the_spec_is_found(running, line, verdicts):
+def test_detects_drift_from_the_spec(running, line, verdicts):
     found = running.verify(spec=running.with_spec(**line))
     assert {check: found.verdict(check) for check in verdicts} == verdicts
     assert found.status == 1
 
 
-def test_a_claim_that_has_grown_is_seen_with_its_new_size(cluster, tmp_path):
+def test_shows_new_size_of_a_grown_claim(cluster, tmp_path):
     with deployments.deployed(cluster, tmp_path) as found:
         claim = "persistentvolumeclaim/data-redis-0"
         wanted = '{"spec": {"resources": {"requests": {"storage": "2Gi"}}}}'
@@ -160,7 +160,7 @@ def test_a_claim_that_has_grown_is_seen_with_its_new_size(cluster, tmp_path):
         assert found.verify(spec=larger).verdict("cluster.claim") == "pass"
 
 
-def test_a_pod_that_cannot_start_is_a_verdict_with_its_reason_and_no_error(cluster, tmp_path):
+def test_pod_that_cannot_start_is_a_verdict_and_not_an_error(cluster, tmp_path):
     engine = 'engine: {image: "redis:8.0.99"}\n'
     with deployments.deployed(cluster, tmp_path, lines=engine, ready=False) as found:
         reason = "{.status.containerStatuses[?(@.name=='redis')].state.waiting.reason}"
@@ -176,7 +176,7 @@ def test_a_pod_that_cannot_start_is_a_verdict_with_its_reason_and_no_error(clust
         assert answer.verdict("cluster.claim") == "pass"
 
 
-def test_with_read_only_no_pod_is_run_and_its_own_pod_is_asked(running):
+def test_read_only_probes_from_the_server_pod(running):
     found = running.verify("--read-only")
     assert found.status == 0
     assert found.verdict("cluster.address") == "n/a"
@@ -185,7 +185,7 @@ def test_with_read_only_no_pod_is_run_and_its_own_pod_is_asked(running):
     assert found.verdict("cluster.drift") == "pass"
 
 
-def test_the_asking_pod_that_a_killed_run_left_is_removed(running):
+def test_removes_probe_pod_of_a_killed_run(running):
     labels = "app.kubernetes.io/name=redis-verify,app.kubernetes.io/component=verify"
     left = {
         "apiVersion": "v1",
@@ -203,7 +203,7 @@ def test_the_asking_pod_that_a_killed_run_left_is_removed(running):
     assert [one for one in pods if "deletionTimestamp" not in one["metadata"]] == []
 
 
-def test_a_namespace_that_takes_no_more_pods_leaves_the_address_unknown(running):
+def test_pod_quota_leaves_the_address_unknown(running):
     quota = {
         "apiVersion": "v1",
         "kind": "ResourceQuota",
@@ -231,7 +231,7 @@ def test_another_namespace_can_be_named(running, tmp_path):
     assert (wrong.returncode, error_code(wrong)) == (2, "usage")
 
 
-def test_a_report_for_ci_is_written_of_a_cluster_too(running, tmp_path):
+def test_writes_junit_report(running, tmp_path):
     report = tmp_path / "verify.xml"
     running.sturdis("verify", "--junit", str(report))
     assert 'name="cluster.address"' in report.read_text()
@@ -240,7 +240,7 @@ def test_a_report_for_ci_is_written_of_a_cluster_too(running, tmp_path):
     assert '<error type="cluster.no_pod"' in report.read_text()
 
 
-def test_a_cluster_that_is_not_there_is_an_error_with_what_to_type(cluster, tmp_path):
+def test_missing_cluster_is_an_error_with_advice(cluster, tmp_path):
     unknown = sturdis("verify", "--context", "no-such-context")
     assert (unknown.returncode, error_code(unknown)) == (18, "cluster.unknown_context")
     nowhere = sturdis(
@@ -251,7 +251,7 @@ def test_a_cluster_that_is_not_there_is_an_error_with_what_to_type(cluster, tmp_
     assert error_code(nowhere).startswith("cluster.")
 
 
-def test_a_command_to_a_server_that_does_not_listen_says_so(cluster, tmp_path):
+def test_reports_server_that_is_not_listening(cluster, tmp_path):
     engine = 'engine: {image: "redis:8.0.99"}\n'
     with deployments.deployed(cluster, tmp_path, lines=engine, ready=False) as found:
         running = "--for=jsonpath={.status.containerStatuses[?(@.name=='redis-exporter')].ready}"

@@ -33,7 +33,7 @@ def guarded(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Itera
         yield found
 
 
-def test_a_secret_that_was_changed_under_the_server_is_named_with_its_key(guarded):
+def test_reports_changed_secret_with_its_key(guarded):
     answer = guarded.sturdis("cli", "ping", env=os.environ | {"REDISCLI_AUTH": "does not count"})
     assert (answer.returncode, error_code(answer)) == (14, "access.denied")
     assert f"secret/{SECRET}" in answer.stderr
@@ -44,14 +44,14 @@ def test_a_secret_that_was_changed_under_the_server_is_named_with_its_key(guarde
     assert "REDISCLI_AUTH" not in answer.stderr
 
 
-def test_the_checks_that_a_refused_password_leaves_open_name_the_pod(guarded):
+def test_checks_blocked_by_a_wrong_password_name_the_pod(guarded):
     found = guarded.verify()
     assert found.verdict("ping") == "unknown"
     assert f"secret/{SECRET}" in found.seen("ping")
     assert "unix:" not in json.dumps(found.checks)
 
 
-def test_a_password_that_was_given_is_the_one_that_is_refused(guarded, tmp_path):
+def test_rejection_blames_the_given_password(guarded, tmp_path):
     file = tmp_path / "password"
     file.write_text("wrong")
     file.chmod(0o600)
@@ -62,7 +62,7 @@ def test_a_password_that_was_given_is_the_one_that_is_refused(guarded, tmp_path)
     assert guarded.sturdis("cli", "--password-file", str(file), "ping").stdout == "PONG\n"
 
 
-def test_the_secret_is_found_where_the_spec_does_not_name_it(guarded):
+def test_finds_secret_not_named_in_the_spec(guarded):
     lines = guarded.file.read_text().splitlines(keepends=True)
     other = guarded.file.with_name("open.yaml")
     other.write_text("".join(line for line in lines if not line.startswith("access:")))
@@ -71,7 +71,7 @@ def test_the_secret_is_found_where_the_spec_does_not_name_it(guarded):
     assert f"secret/{SECRET}" in answer.stderr
 
 
-def test_no_apply_is_named_that_would_act_on_another_namespace(guarded, tmp_path):
+def test_never_suggests_apply_for_another_namespace(guarded, tmp_path):
     elsewhere = tmp_path / "elsewhere.yaml"
     text = guarded.file.read_text().replace(guarded.namespace, "elsewhere")
     elsewhere.write_text(text.replace("limit: 128Mi", "limit: 256Mi"))
@@ -84,7 +84,7 @@ def test_no_apply_is_named_that_would_act_on_another_namespace(guarded, tmp_path
     assert f"{again} --restart --yes" in asked.stderr
 
 
-def test_a_folder_for_temporary_files_may_have_a_long_path(guarded, tmp_path):
+def test_works_with_a_long_tmpdir(guarded, tmp_path):
     folder = tmp_path / ("long" * 30)
     folder.mkdir()
     file = tmp_path / "password"
@@ -106,7 +106,7 @@ def documented(namespace: str, kubectl: str) -> str:
     return found[1].replace("-n redis ", f"-n {namespace} ").replace("kubectl ", f"{kubectl} ")
 
 
-def test_the_documented_way_to_a_password_ends_in_a_deployment_that_passes(cluster, tmp_path):
+def test_documented_password_setup_passes(cluster, tmp_path):
     name = f"sturdis-{secrets.token_hex(4)}"
     with cluster.namespace(name, create=False):
         applying = Applying(cluster, name, tmp_path)
@@ -123,9 +123,7 @@ def test_the_documented_way_to_a_password_ends_in_a_deployment_that_passes(clust
         assert "not made by Sturdis" not in checks["cluster.drift"]["seen"]
 
 
-def test_in_a_namespace_that_others_made_what_was_applied_is_as_the_spec_says(
-    cluster, namespace, tmp_path
-):
+def test_foreign_namespace_causes_no_drift(cluster, namespace, tmp_path):
     applying = Applying(cluster, namespace, tmp_path)
     spec = applying.spec()
     applying.apply()

@@ -28,7 +28,7 @@ def uid(running: Deployed) -> str:
     return str(running.get("pod", POD)["metadata"]["uid"])
 
 
-def test_a_deleted_pod_comes_back_with_its_data_and_the_downtime_is_told(running):
+def test_deleted_pod_keeps_data_and_downtime_is_reported(running):
     before = uid(running)
     assert running.sturdis("cli", "set", "mine", "1").stdout == "OK\n"
     found = running.verify("--restart", "--yes")
@@ -40,7 +40,7 @@ def test_a_deleted_pod_comes_back_with_its_data_and_the_downtime_is_told(running
     assert running.sturdis("cli", "keys", "sturdis:verify*").stdout.strip() == ""
 
 
-def test_no_pod_is_deleted_without_a_yes(running):
+def test_deleting_the_pod_requires_confirmation(running):
     before = uid(running)
     answer = running.sturdis("verify", "--restart")
     assert answer.returncode == 2
@@ -57,7 +57,7 @@ def test_with_read_only_no_pod_is_deleted(running):
     assert uid(running) == before
 
 
-def test_a_server_that_ended_by_itself_is_warned_of_with_how_it_ended(running):
+def test_warns_of_an_earlier_exit_with_its_reason(running):
     assert running.sturdis("cli", "shutdown").returncode == 0
     restarted = "--for=jsonpath={.status.containerStatuses[?(@.name=='redis')].restartCount}=1"
     running.kubectl("wait", f"pod/{POD}", restarted, "--timeout=60s")

@@ -29,13 +29,13 @@ def guarded(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Itera
         yield found
 
 
-def test_a_user_who_may_not_see_the_pod_is_told_which_verb_is_missing(guarded):
+def test_names_missing_permission_to_read_the_pod(guarded):
     answer = guarded.sturdis("verify", context=LIMITED)
     assert (answer.returncode, error_code(answer)) == (18, "cluster.forbidden")
     assert "may not get pod/redis-0" in answer.stderr
 
 
-def test_each_right_that_is_missing_leaves_its_checks_unknown_and_names_the_verb(guarded):
+def test_missing_permission_is_named_and_its_checks_are_unknown(guarded):
     deployments.grant(guarded.cluster, guarded.namespace, LIMITED, LOOKING)
     found = guarded.verify(context=LIMITED)
     assert found.status == 3
@@ -54,7 +54,7 @@ def test_each_right_that_is_missing_leaves_its_checks_unknown_and_names_the_verb
         assert found.verdict(check) == "pass"
 
 
-def test_a_right_that_is_there_is_used(guarded):
+def test_uses_granted_permissions(guarded):
     ways = {f"pods/{part}": ["get", "create"] for part in ("exec", "portforward", "proxy")}
     rights = LOOKING | ways | {"secrets": ["get"]}
     deployments.grant(guarded.cluster, guarded.namespace, LIMITED, rights)
@@ -66,7 +66,7 @@ def test_a_right_that_is_there_is_used(guarded):
     assert f"{host} answers its own pod: PONG" in found.seen("cluster.address")
 
 
-def test_the_password_can_be_given_where_the_secret_may_not_be_read(guarded, tmp_path):
+def test_given_password_replaces_an_unreadable_secret(guarded, tmp_path):
     rights = LOOKING | {"pods/portforward": ["get", "create"]}
     deployments.grant(guarded.cluster, guarded.namespace, LIMITED, rights)
     missed = guarded.sturdis("cli", "ping", context=LIMITED)
@@ -80,7 +80,7 @@ def test_the_password_can_be_given_where_the_secret_may_not_be_read(guarded, tmp
     assert (answer.stdout, answer.stderr) == ("sturdis\n", "")
 
 
-def test_a_restart_that_is_not_allowed_is_unknown_and_the_pod_is_left(guarded):
+def test_forbidden_restart_is_unknown_and_keeps_the_pod(guarded):
     rights = LOOKING | {"pods/portforward": ["get", "create"], "secrets": ["get"]}
     deployments.grant(guarded.cluster, guarded.namespace, LIMITED, rights)
     before = guarded.get("pod", POD)["metadata"]["uid"]

@@ -33,7 +33,7 @@ PAGE = "import urllib.request as r; print(r.urlopen('http://localhost:9180/').re
 
 
 @pytest.mark.xdist_group("archive")  # these need the image of Sturdis
-def test_a_queue_without_workers_is_told_with_a_command_for_that_pod(cluster, tmp_path):
+def test_reports_queue_without_workers_with_a_pod_command(cluster, tmp_path):
     with deployments.deployed(cluster, tmp_path, lines=SPEC, password=True) as deployed:
         notify = "--from-literal=STURDIS_NOTIFY=http://127.0.0.1:8099/s3cret"
         deployed.kubectl("create", "secret", "generic", "urls", notify)
@@ -53,7 +53,7 @@ def test_a_queue_without_workers_is_told_with_a_command_for_that_pod(cluster, tm
 
 @pytest.mark.tier("s3")
 @pytest.mark.xdist_group("archive")
-def test_the_undo_in_a_message_runs_as_printed_and_keeps_the_new_ids(cluster, bucket, tmp_path):
+def test_printed_undo_works_and_keeps_new_ids(cluster, bucket, tmp_path):
     watched = "monitoring: {watch: {secret: urls, every: 3s}}\n"
     with archived(cluster, bucket, tmp_path, watched, PODS[:1]) as deployed:
         notify = "--from-literal=STURDIS_NOTIFY=http://127.0.0.1:8099/"

@@ -147,7 +147,7 @@ def left(folder: Path, kind: Kind, how: str, act: Callable[[Server], object]) ->
 @pytest.mark.parametrize(
     ("kind", "how"), [*((kind, "terminate") for kind in KINDS), ("stock", "kill"), ("file", "kill")]
 )
-def test_typing_all_advice_leaves_no_less_than_typing_none(tmp_path, kind, how):
+def test_following_advice_never_loses_data(tmp_path, kind, how):
     without = left(tmp_path / "without", KINDS[kind], how, lambda _server: None)
     assert without or how == "kill" or kind == "cache", "or this test proves nothing"
     typed: list[str] = []
@@ -159,7 +159,7 @@ def test_typing_all_advice_leaves_no_less_than_typing_none(tmp_path, kind, how):
 
 
 @pytest.mark.tier(STOCK.tier)
-def test_a_server_that_starts_as_advised_has_all_data_even_after_a_kill(tmp_path):
+def test_advised_start_keeps_data_after_a_kill(tmp_path):
     port = ports.free_port()
     with started(KINDS["stock"], tmp_path, port) as server:
         fill(server)
@@ -180,7 +180,7 @@ def judged(url: str, check: str) -> dict[str, str]:
 
 
 @pytest.mark.tier(STOCK.tier)
-def test_a_policy_that_was_changed_lasts_after_what_is_advised(tmp_path):
+def test_advised_policy_change_persists(tmp_path):
     evicting = Kind(conf="appendonly yes\nmaxmemory 64mb\nmaxmemory-policy allkeys-lru\n")
     port = ports.free_port()
     with started(evicting, tmp_path, port) as server:
@@ -200,7 +200,7 @@ def test_a_policy_that_was_changed_lasts_after_what_is_advised(tmp_path):
 
 
 @pytest.mark.tier(STOCK.tier)
-def test_data_outlasts_a_start_command_that_turns_the_append_only_file_off_again(tmp_path):
+def test_data_survives_a_start_command_that_disables_aof(tmp_path):
     overridden = Kind(("--appendonly", "no", "--save", ""), conf=DEBIAN)
     port = ports.free_port()
     with started(overridden, tmp_path, port) as server:
@@ -220,7 +220,7 @@ def test_data_outlasts_a_start_command_that_turns_the_append_only_file_off_again
 
 
 @pytest.mark.tier(STOCK.tier)
-def test_a_server_that_started_empty_beside_its_snapshot_is_told_before_that_is_replaced(tmp_path):
+def test_warns_before_an_empty_server_overwrites_its_snapshot(tmp_path):
     port = ports.free_port()
     with started(KINDS["stock"], tmp_path, port) as server:
         fill(server)
@@ -247,7 +247,7 @@ def test_a_server_that_started_empty_beside_its_snapshot_is_told_before_that_is_
 
 
 @pytest.mark.tier(STOCK.tier)
-def test_a_folder_that_was_changed_is_named_in_what_is_to_be_kept(tmp_path):
+def test_advice_to_persist_settings_includes_a_changed_dir(tmp_path):
     other = tmp_path / "other"
     other.mkdir()
     movable = Kind(("--enable-protected-configs", "yes"))
@@ -259,14 +259,14 @@ def test_a_folder_that_was_changed_is_named_in_what_is_to_be_kept(tmp_path):
 
 
 @pytest.mark.tier(STOCK.tier)
-def test_a_replica_that_became_a_master_by_hand_may_follow_again_after_a_restart(tmp_path):
+def test_manually_promoted_replica_may_revert_on_restart(tmp_path):
     with started(KINDS["append-only"], tmp_path, ports.free_port()) as server:
         server.call("REPLICAOF", "NO", "ONE")
         assert judged(url_of(server), "settings.lasting")["verdict"] == "warn"
 
 
 @pytest.mark.tier(STOCK.tier)
-def test_a_healthy_server_whose_statistics_were_reset_has_no_problem(tmp_path):
+def test_reset_statistics_raise_no_finding(tmp_path):
     limited = ("--maxmemory", "300mb", "--save", "")
     healthy = Kind((*KINDS["append-only"].arguments, *limited))
     with started(healthy, tmp_path, ports.free_port()) as server:
@@ -277,7 +277,7 @@ def test_a_healthy_server_whose_statistics_were_reset_has_no_problem(tmp_path):
 
 
 @pytest.mark.tier(STOCK.tier)
-def test_a_file_that_config_rewrite_cannot_write_is_left_to_the_user(tmp_path):
+def test_unwritable_config_file_is_left_to_the_user(tmp_path):
     with started(KINDS["file"], tmp_path, ports.free_port()) as server:
         fill(server)
         (tmp_path / "redis.conf").unlink()
@@ -289,7 +289,7 @@ def test_a_file_that_config_rewrite_cannot_write_is_left_to_the_user(tmp_path):
 
 
 @pytest.mark.tier(STOCK.tier)
-def test_two_servers_in_one_folder_lose_nothing_by_what_is_advised(tmp_path):
+def test_advice_is_safe_for_two_servers_in_one_folder(tmp_path):
     shared, own = tmp_path / "shared", tmp_path / "own"
     shared.mkdir()
     own.mkdir()
@@ -315,7 +315,7 @@ def test_two_servers_in_one_folder_lose_nothing_by_what_is_advised(tmp_path):
 
 @pytest.mark.tier(STOCK.tier)
 @pytest.mark.parametrize("how", ["the same file", "included"])
-def test_a_configuration_file_that_another_server_reads_is_not_rewritten(tmp_path, how):
+def test_shared_config_file_is_not_rewritten(tmp_path, how):
     conf, others = "appendonly no\n", tmp_path / "others"
     others.mkdir()
     kind = Kind(conf=conf)
@@ -335,7 +335,7 @@ def test_a_configuration_file_that_another_server_reads_is_not_rewritten(tmp_pat
 
 
 @pytest.mark.tier(STOCK.tier)
-def test_servers_in_one_folder_with_files_of_their_own_are_well(tmp_path):
+def test_shared_folder_with_separate_files_is_healthy(tmp_path):
     named = Kind(("--dbfilename", "other.rdb", "--appendfilename", "other.aof"))
     with (
         started(KINDS["stock"], tmp_path, ports.free_port()) as server,
@@ -354,7 +354,7 @@ FULL = ("the-memory-is-full", "the-memory-fills", "keys-are-evicted", "no-limit"
 
 @pytest.mark.tier(STOCK.tier)
 @pytest.mark.parametrize("fault", FULL)
-def test_advice_on_a_server_in_trouble_takes_nothing_from_it(tmp_path, fault):
+def test_advice_for_a_failing_server_loses_nothing(tmp_path, fault):
     sizes: list[int] = []
 
     def act(server: Server) -> None:
@@ -369,7 +369,7 @@ def test_advice_on_a_server_in_trouble_takes_nothing_from_it(tmp_path, fault):
     assert restarted >= before or fault == "appendonly-off"
 
 
-def test_a_cache_that_leaves_jobs_alone_is_not_made_to_fill_the_server(tmp_path):
+def test_advice_does_not_let_a_harmless_cache_fill_the_server(tmp_path):
     evicting = ("--maxmemory", "4mb", "--maxmemory-policy", "volatile-lru")
     with start_server(tmp_path / "data", *evicting) as server:
         server.call("HSET", "bull:mails:meta", "version", "bullmq:6.3.0")
@@ -381,7 +381,7 @@ def test_a_cache_that_leaves_jobs_alone_is_not_made_to_fill_the_server(tmp_path)
 
 
 @pytest.mark.parametrize("is_reversed", [False, True])
-def test_a_full_cache_accepts_writes_after_each_command_in_any_order(is_reversed, tmp_path):
+def test_full_cache_accepts_writes_after_advice_in_any_order(is_reversed, tmp_path):
     evicting = ("--maxmemory", "4mb", "--maxmemory-policy", "allkeys-lru", "--appendonly", "yes")
     with start_server(tmp_path / "data", *evicting) as server:
         with Link(Address(LOOPBACK, server.port)) as link:
@@ -396,7 +396,7 @@ def test_a_full_cache_accepts_writes_after_each_command_in_any_order(is_reversed
         assert server.info("memory")["maxmemory_policy"] == "noeviction"
 
 
-def test_advice_on_an_up_takes_nothing_from_it(tmp_path):
+def test_advice_for_up_loses_nothing(tmp_path):
     data = ("--data", str(tmp_path / "data"))
     with running(*data) as up:
         for number in range(KEYS):
@@ -408,7 +408,7 @@ def test_advice_on_an_up_takes_nothing_from_it(tmp_path):
         assert up.cli("dbsize").strip() == str(KEYS)
 
 
-def test_a_line_of_advice_is_read_as_people_do():
+def test_parses_commands_from_advice():
     told = (
         "sturdis cli --target redis://h config set save ''\n"
         "sturdis cli client list    shows who; or sturdis doctor --heal\n"

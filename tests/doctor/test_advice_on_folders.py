@@ -66,7 +66,7 @@ def end(server: Server) -> None:
     server.process.wait()
 
 
-def test_data_in_memory_alone_is_written_first_whoever_is_asked(tmp_path):
+def test_advice_saves_in_memory_data_first(tmp_path):
     data = tmp_path / "my data"
     with start_server(data) as server:
         fill(server, "old", 3)
@@ -110,7 +110,7 @@ def test_a_server_that_started_empty_does_not_replace_the_snapshot(tmp_path):
             assert server.call("DBSIZE") == keys
 
 
-def test_an_append_only_file_of_another_name_is_not_passed_over_for_an_old_snapshot(tmp_path):
+def test_custom_named_aof_wins_over_an_old_snapshot(tmp_path):
     data = tmp_path / "data"
     data.mkdir()
     (data / "dump.rdb").write_bytes(start_corpus.EMPTY_BASE)
@@ -125,7 +125,7 @@ def test_an_append_only_file_of_another_name_is_not_passed_over_for_an_old_snaps
         assert server.call("DBSIZE") == 9
 
 
-def test_a_manifest_of_another_name_is_not_said_to_be_missing(tmp_path):
+def test_custom_named_manifest_is_not_reported_missing(tmp_path):
     data, copy = tmp_path / "data", tmp_path / "copy"
     with start_server(data, *AOF, "--appendfilename", "other.aof") as server:
         fill(server, "key", 9)
@@ -144,7 +144,7 @@ def test_a_manifest_of_another_name_is_not_said_to_be_missing(tmp_path):
         assert up.cli("dbsize") == "10"
 
 
-def test_data_that_another_manifest_leads_is_told_beside_the_usual_one(tmp_path):
+def test_reports_a_second_manifest(tmp_path):
     data = tmp_path / "data"
     for name, count in (("other.aof", 9), ("appendonly.aof", 1)):
         with start_server(data, *AOF, "--appendfilename", name) as server:
@@ -160,7 +160,7 @@ def _is_rewritten(up: Up) -> bool:
     return {"aof_rewrite_in_progress:0", "aof_rewrites:1"} <= {*told}
 
 
-def test_up_has_all_databases_that_the_data_select(tmp_path):
+def test_up_has_every_database_that_the_data_uses(tmp_path):
     """With fewer, the FLUSHDB that a server loads would empty another one."""
     data = tmp_path / "data"
     with start_server(data, *AOF, "--databases", "300") as server:
@@ -178,7 +178,7 @@ def test_up_has_all_databases_that_the_data_select(tmp_path):
             wait_until(partial(_is_rewritten, up), "the rewrite")
 
 
-def test_the_newer_of_two_files_is_brought_over(tmp_path):
+def test_converts_the_newer_of_two_files(tmp_path):
     with start_server(tmp_path / "data") as server:
         fill(server, "key", 7)
         server.call("SAVE")
@@ -192,7 +192,7 @@ def test_the_newer_of_two_files_is_brought_over(tmp_path):
         assert server.call("DBSIZE") == 7
 
 
-def test_turning_the_file_on_keeps_one_that_the_server_did_not_load(tmp_path):
+def test_enabling_aof_keeps_an_unloaded_one(tmp_path):
     data = tmp_path / "data"
     with start_server(data, *AOF) as server:
         fill(server, "key", 30)
@@ -223,7 +223,7 @@ def forgotten(data: Path) -> None:
 
 
 @pytest.mark.parametrize("is_link", [False, True])
-def test_the_file_that_is_replaced_is_copied_whatever_lies_beside_it(tmp_path, is_link):
+def test_replaced_file_is_always_backed_up(tmp_path, is_link):
     data = tmp_path / "data"
     forgotten(data)
     (data / "dump.rdb.bak").write_bytes(start_corpus.EMPTY_BASE)  # newer than all else
@@ -242,7 +242,7 @@ def test_the_file_that_is_replaced_is_copied_whatever_lies_beside_it(tmp_path, i
         assert server.call("DBSIZE") == 30
 
 
-def test_a_folder_that_this_user_may_not_see_is_no_empty_one(tmp_path):
+def test_unreadable_folder_is_not_empty(tmp_path):
     data = tmp_path / "data"
     forgotten(data)
     with start_server(data) as server:
@@ -258,7 +258,7 @@ def test_a_folder_that_this_user_may_not_see_is_no_empty_one(tmp_path):
         assert checks["persistence.appendonly"] == "fail"
 
 
-def test_a_snapshot_that_this_user_may_not_see_is_not_said_to_be_loaded(tmp_path):
+def test_unreadable_snapshot_is_not_called_loaded(tmp_path):
     data = tmp_path / "data"
     with start_server(data) as server:
         fill(server, "key", 30)
@@ -273,7 +273,7 @@ def test_a_snapshot_that_this_user_may_not_see_is_not_said_to_be_loaded(tmp_path
         assert checks["persistence.loaded"] == "n/a"
 
 
-def test_a_snapshot_of_another_time_outlasts_the_one_that_is_suggested(tmp_path):
+def test_advised_snapshot_preserves_the_existing_one(tmp_path):
     with start_server(tmp_path / "other") as server:
         fill(server, "good", 20)
         server.call("SAVE")
@@ -292,7 +292,7 @@ def test_a_snapshot_of_another_time_outlasts_the_one_that_is_suggested(tmp_path)
         assert server.call("DBSIZE") == 20
 
 
-def test_an_older_append_only_file_is_not_started_on_unless_chosen(tmp_path):
+def test_older_aof_is_used_only_if_chosen(tmp_path):
     data = tmp_path / "data"
     with start_server(data, *AOF) as server:
         fill(server, "old", 2)
@@ -315,7 +315,7 @@ def test_an_older_append_only_file_is_not_started_on_unless_chosen(tmp_path):
             assert up.cli("dbsize") == keys
 
 
-def test_a_snapshot_beside_which_a_server_started_empty_is_not_lost(tmp_path):
+def test_keeps_snapshot_of_a_server_that_started_empty(tmp_path):
     data = tmp_path / "data"
     with start_server(data) as server:
         fill(server, "old", 5)
@@ -340,7 +340,7 @@ def test_a_snapshot_beside_which_a_server_started_empty_is_not_lost(tmp_path):
     "row",
     [pytest.param(row, id=str(row), marks=pytest.mark.tier(row.tier)) for row in matrix.ROWS],
 )
-def test_a_server_that_keeps_both_leaves_nothing_to_choose(row, tmp_path):
+def test_server_with_aof_and_snapshot_needs_no_choice(row, tmp_path):
     data = tmp_path / "data"
     with start_server(data, *AOF, "--save", "3600 1", server=row.server) as server:
         fill(server, "key", 9)

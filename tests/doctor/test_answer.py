@@ -56,12 +56,12 @@ def test_a_paused_queue_ranks_above_settings_and_says_since_when(waited, severit
 
 
 @pytest.mark.pure
-def test_a_pause_holds_since_its_event_and_not_since_the_backlog_began():
+def test_pause_is_dated_from_its_event():
     assert paused(DAY, Event(60, "paused")).found[0].since == NOW - 60
 
 
 @pytest.mark.pure
-def test_a_risk_takes_one_line_only_beside_what_is_wrong_now():
+def test_risks_are_shortened_only_beside_current_problems():
     both = paused(DAY)
     brief = diagnoses.text(both, verbose=False)
     assert "serious[memory.maxmemory]: what\n\ncritical[queue.paused]" in brief
@@ -114,7 +114,7 @@ def test_a_rule_accepts_only_what_it_names(rule, left):
 
 
 @pytest.mark.pure
-def test_a_rule_for_a_queue_accepts_no_problem_of_the_server_and_former_ids_serve():
+def test_queue_rule_excludes_server_problems_and_accepts_former_ids():
     found = Diagnoses("x", [problem("memory.maxmemory")], ())
     assert accept(found, ignore.parse(["memory.maxmemory:*"])).exit_status == 1
     assert accept(found, ignore.parse(["maxmemory.unset"])).counts == "no problems; 1 accepted"
@@ -124,7 +124,7 @@ def test_a_rule_for_a_queue_accepts_no_problem_of_the_server_and_former_ids_serv
 @pytest.mark.parametrize(
     "text", ["", ":mails", "workers.none:", "*", "*:*", "a b", "redis://:pw@h"]
 )
-def test_what_is_no_rule_is_refused_without_repeating_it(text):
+def test_rejects_invalid_rule_without_printing_it(text):
     with pytest.raises(UsageError) as refusal:
         ignore.parse([text])
     assert "pw@" not in refusal.value.what + refusal.value.why
@@ -132,14 +132,14 @@ def test_what_is_no_rule_is_refused_without_repeating_it(text):
 
 @pytest.mark.pure
 @pytest.mark.parametrize("text", ["workers.none:", "redis://h"])
-def test_a_wrong_rule_in_a_spec_is_named_with_its_line(text):
+def test_reports_invalid_spec_rule_with_line_number(text):
     with pytest.raises(SpecError) as refusal:
         specfile.read(f"ignore:\n  - ping\n  - '{text}'\n", source="x")
     assert "line 3" in refusal.value.why
 
 
 @pytest.mark.pure
-def test_what_was_not_seen_sets_no_status_once_all_of_it_is_accepted():
+def test_accepted_unknowns_do_not_affect_the_status():
     refused = Unseen("it is refused")
     found = run.judge_server(Spec(), sight(clients=refused, memory=refused))
     assert diagnoses.values(found)["unseen_ids"] == ["unseen.clients.list", "unseen.queues.memory"]
@@ -149,7 +149,7 @@ def test_what_was_not_seen_sets_no_status_once_all_of_it_is_accepted():
 
 
 @pytest.mark.pure
-def test_verify_accepts_an_unknown_check_apart_from_a_failed_one():
+def test_unknown_and_failed_checks_are_accepted_separately():
     unknown = checks.check(Spec(), replace(healthy.HEALTHY, queues=Unseen("SCAN is refused")))
     rules = ignore.parse(["unseen.*"])
     assert (unknown.exit_status, unknown.accepting(rules).exit_status) == (3, 0)
@@ -168,7 +168,7 @@ def keeping(*names: str):
 
 
 @pytest.mark.pure
-def test_a_check_of_queues_is_accepted_queue_by_queue_also_across_masters():
+def test_checks_are_accepted_per_queue_across_masters():
     nodes = [
         checks.check(Spec(), replace(keeping(name), address=f"redis://127.0.0.1:{port}"))
         for port, name in enumerate(("audit", "mails"), 1)
@@ -182,7 +182,7 @@ def test_a_check_of_queues_is_accepted_queue_by_queue_also_across_masters():
 
 
 @pytest.mark.pure
-def test_a_risk_of_1000_queues_is_a_finding_for_each_and_one_line():
+def test_risk_of_1000_queues_prints_one_line():
     names = [f"q{number}" for number in range(1_000)]
     found = run.judge_server(Spec(), replace(sight(), server=keeping(*names)))
     assert [one.queue for one in found.found if one.id == "bullmq.retention"] == names

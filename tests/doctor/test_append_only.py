@@ -32,7 +32,7 @@ def begun(server: Server) -> subprocess.Popen[str]:
     return process
 
 
-def test_ctrl_c_turns_it_off_again(tmp_path):
+def test_ctrl_c_disables_aof_again(tmp_path):
     with start_server(tmp_path / "data", *SLOWLY) as server:
         fill(server)
         process = begun(server)
@@ -42,7 +42,7 @@ def test_ctrl_c_turns_it_off_again(tmp_path):
         assert persistence(server, "aof_enabled") == "0"
 
 
-def test_a_server_that_is_killed_meanwhile_has_its_data(tmp_path):
+def test_kill_while_enabling_aof_keeps_data(tmp_path):
     with start_server(tmp_path / "data", *SLOWLY) as server:
         fill(server)
         process = begun(server)
@@ -53,7 +53,7 @@ def test_a_server_that_is_killed_meanwhile_has_its_data(tmp_path):
         assert server.call("DBSIZE") == KEYS
 
 
-def test_a_file_that_cannot_be_written_is_off_again(tmp_path):
+def test_unwritable_aof_is_disabled_again(tmp_path):
     ignoring = ("sh", "-c", "trap '' XFSZ; exec \"$@\"", "sh")
     plain = ("--aof-use-rdb-preamble", "no")  # a snapshot is compressed, and fits
     with start_server(tmp_path / "data", *plain, before=ignoring) as server:
@@ -67,7 +67,7 @@ def test_a_file_that_cannot_be_written_is_off_again(tmp_path):
 
 
 @pytest.mark.tier("mounts")
-def test_a_folder_that_the_server_sees_otherwise_is_not_looked_into(tmp_path):
+def test_skips_folder_that_the_server_sees_differently(tmp_path):
     """With mounts of its own, as in a container, its folder only has the same name."""
     data = tmp_path / "data"
     data.mkdir()
@@ -91,7 +91,7 @@ def test_the_configuration_file_is_left_as_it_is(tmp_path):
     assert conf.read_text() == "maxmemory 1gb\nappendonly no"
 
 
-def test_a_configuration_file_is_read_as_the_server_reads_it(tmp_path):
+def test_parses_config_like_the_server(tmp_path):
     main, more = tmp_path / "main.conf", tmp_path / "more.conf"
     more.write_text("MaxMemory 2gb\n  appendonly yes\n# appendonly no\n")
     main.write_text(

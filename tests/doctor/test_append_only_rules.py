@@ -35,11 +35,11 @@ def refusal(seen):
     return refused.value.code
 
 
-def test_a_file_that_is_on_needs_nothing():
+def test_enabled_aof_needs_no_change():
     assert switch_on_plan(replace(SEEN, is_on=True, free=0), COMMANDS) is None
 
 
-def test_the_disk_must_take_the_copy_and_two_rewrites():
+def test_disk_must_fit_the_copy_and_two_rewrites():
     assert switch_on_plan(SEEN, COMMANDS)
     assert refusal(replace(SEEN, free=1999)) == "data.no_room"
     assert refusal(replace(SEEN, old=OldFile(PLACE, 1))) == "data.no_room"
@@ -52,7 +52,7 @@ def test_a_folder_that_another_server_writes_to_is_left_alone(files):
     assert switch_on_plan(replace(SEEN, neighbours=others[:1]), COMMANDS)
 
 
-def test_the_plan_names_what_is_kept_and_what_cannot_be_seen():
+def test_plan_lists_backups_and_unknowns():
     snapshot = OldSnapshot("/data/dump.rdb", "/data/dump.rdb.copy", 5)
     seen = replace(SEEN, old=OldFile(PLACE, 0), snapshot=snapshot)
     kept = str(switch_on_plan(seen, COMMANDS))

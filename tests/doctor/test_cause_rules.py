@@ -83,7 +83,7 @@ def test_the_former_master_is_only_blamed_after_a_failover(worked, live, mark, n
 
 
 @pytest.mark.parametrize(("checked", "is_silent"), [(None, True), (5, False)])
-def test_a_worker_that_still_checks_for_stalled_jobs_is_not_cut_off(checked, is_silent):
+def test_worker_running_stall_checks_is_not_disconnected(checked, is_silent):
     samples = queue(IDLE, history=History(checked=checked))
     assert (
         "NAT" in only(sight(queues=samples, clients=[replace(READER, idle=35)])).why
@@ -109,7 +109,7 @@ def test_jobs_that_one_worker_completes_at_once_are_a_note(durations, workers, c
     assert sum("empty or outdated processor" in note for note in notes(seen)) == count
 
 
-def test_a_worker_that_fails_alone_is_named():
+def test_names_the_only_failing_worker():
     good, bad = ([Job(f"{by}{n}", finished=9, worker=by) for n in range(9)] for by in "ab")
     history = History(completed=good, failed=bad[:3])
     samples = queue(replace(CALM, counter=900), history=history)
@@ -143,7 +143,7 @@ def test_a_defect_is_named_if_release_and_symptom_fit(kind, release, history, re
     assert ("has a defect" in found.why) == ("upgrade BullMQ to" in found.do) == bool(reference)
 
 
-def test_a_defect_of_bull_is_no_cause_since_its_release_is_not_known():
+def test_bull_defect_is_not_blamed_without_a_known_release():
     found = with_problem(Kind.SCHEDULER_STRAY, "", has_settings=False)
     assert ("3.18.1" in found.why, "fix in 3.18.1" in found.do) == (False, True)
 
@@ -173,18 +173,18 @@ def test_a_costly_command_names_its_feature_and_the_longest_queue():
     assert "probably" in found.seen
 
 
-def test_slowlog_knows_the_queue_better():
+def test_slowlog_identifies_the_queue():
     slow = [SlowCommand(1, 0.02, "lrem", "bull:mails:wait", "")]
     found = only(loaded(0.9, slow, lrem=(80, 1_600_000)))
     assert (found.queue, "probably" in found.seen) == ("mails", False)
 
 
-def test_commands_that_only_waited_for_a_busy_machine_are_no_load():
+def test_commands_delayed_by_a_busy_host_are_not_load():
     seen = loaded(0.05, lrem=(80, 1_600_000))
     assert (ids(seen), notes(seen)) == ([], ())
 
 
-def test_the_load_of_many_jobs_is_a_note_on_their_queue():
+def test_high_job_volume_is_a_note_on_its_queue():
     seen = loaded(0.6, incr=(900, 900), lrem=(900, 900), rpoplpush=(900, 900))
     assert ids(seen) == []
     assert "100% of the new jobs went to bull:mails" in notes(seen)[0]
@@ -201,7 +201,7 @@ def test_idle_workers_with_a_tiny_drain_delay_are_a_note():
     assert "10,400,000 commands a day: those of bull:mails ask 10 times" in notes(seen)[0]
 
 
-def test_freed_memory_comes_with_what_keeps_it_free():
+def test_memory_advice_includes_prevention():
     assert "removeOnComplete: {count: 1000}" in full().do
     assert "removeOnFail: {count: 90}" in full().do
     assert "streams: {events: {maxLen: 1000}}" in full().do
@@ -212,7 +212,7 @@ def test_after_a_flush_the_schedulers_have_to_be_added_again():
     assert "upsertJobScheduler" in found.do
 
 
-def test_a_process_of_bull_needs_no_second_connection_to_add_jobs():
+def test_bull_producer_needs_only_one_connection():
     history = History(completed=[Job("5", added=60)])
     samples = queue(replace(EMPTY, has_settings=False), history=history)
     assert notes(sight(queues=samples, clients=[WORKER, SCRIPTS])) == ()
@@ -228,7 +228,7 @@ def test_a_server_without_jobs_may_have_refused_them(errors, is_named):
 
 
 @pytest.mark.parametrize("count", [1, 3])
-def test_workers_that_share_a_queue_are_counted_in_what_to_try_next(count):
+def test_next_steps_count_workers_sharing_a_queue(count):
     workers = [replace(WORKER, address=f"10.0.0.{n}:4000") for n in range(count)]
     emptied = queue(replace(EMPTY, events=36))
     told = run.judge_server(Spec(), sight(queues=emptied, clients=workers))
@@ -239,7 +239,7 @@ def test_workers_that_share_a_queue_are_counted_in_what_to_try_next(count):
 @pytest.mark.parametrize(
     ("is_of_bull", "completed", "is_named"), [(True, 0, True), (True, 5, False), (False, 0, False)]
 )
-def test_done_is_suspected_if_bull_has_completed_nothing(is_of_bull, completed, is_named):
+def test_suspects_done_callback_if_bull_completes_nothing(is_of_bull, completed, is_named):
     sample = replace(
         CALM, has_settings=not is_of_bull, counts=CALM.counts | {"completed": completed}
     )
@@ -251,7 +251,7 @@ def test_done_is_suspected_if_bull_has_completed_nothing(is_of_bull, completed, 
     assert ("second parameter" in only(late).do) == is_named
 
 
-def test_a_first_stall_is_a_note_with_its_cure():
+def test_first_stall_is_a_note_with_a_fix():
     history = History([Event(80, "active", "6"), Event(20, "stalled", "6")])
     seen = sight(queues=queue(CALM, history=history), clients=[WORKER])
     assert ids(seen) == []
@@ -259,7 +259,7 @@ def test_a_first_stall_is_a_note_with_its_cure():
 
 
 @pytest.mark.parametrize(("size", "is_advised"), [(2 << 20, False), (100 << 20, True)])
-def test_a_missing_limit_comes_with_what_stops_the_growth(size, is_advised):
+def test_missing_maxmemory_advice_also_stops_growth(size, is_advised):
     share = MemoryShare("completed jobs of bull:mails", MAILS, "completed", 20_000, size)
     unlimited = Diagnosis("memory.maxmemory", Severity.SERIOUS, "", "", "", "set a limit")
     advice = memory.with_retention(unlimited, sight(memory=[share]).activity).do

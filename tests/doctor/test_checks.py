@@ -62,12 +62,12 @@ def told(facts: ServerFacts) -> list[tuple[str, Severity, str]]:
 
 
 @pytest.mark.parametrize(("facts", "name", "severity", "do"), ILL)
-def test_what_a_check_does_not_pass_is_told_with_what_to_do(facts, name, severity, do):
+def test_failed_check_is_reported_with_advice(facts, name, severity, do):
     ((found, how_bad, next_command),) = told(facts)
     assert (found, how_bad, do in next_command) == (name, severity, True)
 
 
-def test_what_is_just_within_its_bounds_is_not_told():
+def test_values_just_within_limits_are_not_reported():
     bounds = healthy.with_queue(10_000, 10_000, events=20_000, events_bytes=10 << 20).queues
     sample = KeySample(100, 100, 9, 64_000_000, ("cache:1",))
     within = healthy.on_machine(disk_free=2 * 68_768)

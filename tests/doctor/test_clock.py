@@ -22,7 +22,7 @@ NAMES = [
 
 
 @pytest.mark.parametrize("server", NAMES)
-def test_writes_that_no_fsync_follows_are_told_until_what_is_told_is_done(tmp_path, server):
+def test_reports_unsynced_writes_until_the_advice_is_followed(tmp_path, server):
     with faulty(tmp_path, fault_options.ClockStep(), server) as fault:
         shim, address = fault.rig.shim, fault.rig.address
         assert shim is not None

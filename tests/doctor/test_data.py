@@ -40,7 +40,7 @@ def rewritten(folder: Path, server: str) -> Path:
 
 
 @pytest.mark.parametrize("server", SERVERS)
-def test_one_bit_of_the_base_is_found_and_up_names_repair(server, tmp_path):
+def test_detects_flipped_base_bit_and_up_suggests_repair(server, tmp_path):
     data = rewritten(tmp_path / "data", server)
     whole = doctor(data)
     assert (whole.exit_status, whole.notes[0]) == (0, "the base is whole by its checksum")
@@ -62,7 +62,7 @@ def test_one_bit_of_the_base_is_found_and_up_names_repair(server, tmp_path):
         ("dump.rdb", start_corpus.READ_BY_ALL),
     ],
 )
-def test_data_in_another_form_is_no_damage_unless_it_is_damaged(name, content, tmp_path):
+def test_other_data_format_is_not_damage_by_itself(name, content, tmp_path):
     (tmp_path / name).write_bytes(content)
     found = doctor(tmp_path)
     assert (found.exit_status, found.found) == (0, ())
@@ -72,7 +72,7 @@ def test_data_in_another_form_is_no_damage_unless_it_is_damaged(name, content, t
     assert damaged.do.startswith("mkdir "), "repair takes it in the other form"
 
 
-def test_a_folder_without_data_is_not_called_well(tmp_path):
+def test_empty_folder_is_not_called_healthy(tmp_path):
     data = rewritten(tmp_path / "data", str(binaries.find_embedded()))
     shutil.copytree(data / "appendonlydir", tmp_path / "other/aof")
     (tmp_path / "empty/lost+found").mkdir(parents=True)

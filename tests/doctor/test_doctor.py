@@ -39,7 +39,7 @@ def server(tmp_path: Path) -> Iterator[Server]:
         yield server
 
 
-def test_a_deployment_under_load_has_nothing_wrong_with_it(tmp_path):
+def test_healthy_deployment_under_load_has_no_findings(tmp_path):
     with running("--ephemeral") as up:
         port = int(up.ready["port"])
         with load(Address(LOOPBACK, port), tmp_path, "python", rate=200):
@@ -54,7 +54,7 @@ def test_a_deployment_under_load_has_nothing_wrong_with_it(tmp_path):
                 assert not files.problems
 
 
-def test_a_server_with_a_password_is_looked_at_by_who_has_it(tmp_path):
+def test_uses_the_password_without_printing_it(tmp_path):
     secret = tmp_path / "password"
     secret.write_text("not to be shown\n")
     secret.chmod(0o600)
@@ -70,7 +70,7 @@ def test_a_server_with_a_password_is_looked_at_by_who_has_it(tmp_path):
 
 
 @pytest.mark.parametrize("language", [PYTHON, NODE])
-def test_workers_that_are_connected_and_fetch_nothing_are_named(server, tmp_path, language):
+def test_reports_connected_workers_that_fetch_nothing(server, tmp_path, language):
     with load(server, tmp_path, language, rate=20) as workers:
         wait_for_events(tmp_path, Done, 3)
         workers.stop_adding()
@@ -89,7 +89,7 @@ def test_workers_that_are_connected_and_fetch_nothing_are_named(server, tmp_path
 
 
 @pytest.mark.tier("node")
-def test_a_full_memory_is_told_by_what_holds_it_and_emptied_by_what_is_told(server, tmp_path):
+def test_full_memory_is_explained_and_advice_frees_it(server, tmp_path):
     with load(server, tmp_path, "python", rate=100, filling=30_000, mix=(JobKind.PLAIN,)) as busy:
         wait_for_events(tmp_path, Done, 150)
         busy.stop_adding()
@@ -127,7 +127,7 @@ def completed_jobs(server: Server) -> int:
     return sum(int(str(server.call("ZCARD", f"bull:{name}:completed"))) for name in QUEUES)
 
 
-def test_connections_that_cost_too_much_are_told(server):
+def test_reports_expensive_connections(server):
     with contextlib.ExitStack() as open_ones:
         watching = open_ones.enter_context(socket.create_connection((LOOPBACK, server.port)))
         watching.sendall(b"MONITOR\r\n")
@@ -159,7 +159,7 @@ def again_and_again(act: Callable[[], object]) -> Iterator[None]:
 
 @pytest.mark.tier("compiler")
 @pytest.mark.tier("redis-8.0")
-def test_a_disk_that_is_slow_is_seen_while_it_is(tmp_path):
+def test_reports_currently_slow_disk(tmp_path):
     (row,) = (one for one in matrix.ROWS if str(one) == "redis-8.0")
     data = tmp_path / "data"
     data.mkdir()
@@ -184,7 +184,7 @@ def test_any_server_that_runs_on_a_folder_is_noticed(server, tmp_path):
     assert find_server(tmp_path / "data") == (None, ())
 
 
-def test_a_byte_that_flips_under_a_running_server_is_found_and_mended_from_its_memory(tmp_path):
+def test_flipped_byte_under_a_running_server_is_fixed_from_memory(tmp_path):
     data = tmp_path / "data"
     with running("--data", str(data)) as up:
         for number in range(100):
@@ -211,7 +211,7 @@ def damage(path: Path) -> None:
         file.write(b"!")
 
 
-def test_a_folder_without_a_server_is_read_for_what_its_next_start_meets(tmp_path):
+def test_checks_stopped_folder_for_startup_problems(tmp_path):
     data = tmp_path / "data"
     with running("--data", str(data)) as up:
         for number in range(100):
@@ -246,13 +246,13 @@ def test_a_folder_without_a_server_is_read_for_what_its_next_start_meets(tmp_pat
         (("redis://127.0.0.1:1", "--context", "c"), "two targets are named"),
     ],
 )
-def test_what_does_not_go_together_is_refused(words, why):
+def test_rejects_conflicting_options(words, why):
     answer = sturdis("doctor", *words)
     assert (answer.returncode, error_code(answer)) == (2, "usage")
     assert why in answer.stderr
 
 
-def test_what_may_not_be_looked_at_and_what_is_not_there_is_said(server):
+def test_reports_unreadable_and_missing_targets(server):
     server.call("ACL", "SETUSER", "default", "-client|list", "-scan")
     found = examined(server)
     reasons = " ".join(one.reason for one in found.unseen)

@@ -37,14 +37,14 @@ def diagnosis(name: str, severity: Severity) -> Diagnosis:
     return Diagnosis(name, severity, "what", "seen", "why", "do")
 
 
-def test_nothing_is_wrong_with_what_is_healthy():
+def test_healthy_deployment_has_no_findings():
     found = run.judge(SPEC, HEALTHY)
     assert (found.found, found.unseen, found.exit_status) == ((), (), 0)
     assert (found.verdict, found.counts) == ("well", "no problems")
 
 
 @given(st.lists(st.builds(diagnosis, st.sampled_from("abcd"), st.sampled_from(Severity))))
-def test_the_worst_comes_first_each_once_and_what_weighs_the_same_in_its_order(found):
+def test_findings_are_unique_and_stably_sorted_by_severity(found):
     told = ranked(found)
     assert set(told) == set(found)
     assert len(set(told)) == len(told)
@@ -61,12 +61,12 @@ def test_the_worst_comes_first_each_once_and_what_weighs_the_same_in_its_order(f
         (1, 0, 1, "wrong"), (1, 1, 1, "wrong"), (0, 1, 3, "unknown"), (0, 0, 0, "well"),
     ],
 )  # fmt: skip
-def test_the_status_says_wrong_before_unknown(found, unseen, status, verdict):
+def test_problem_outranks_unknown_in_the_status(found, unseen, status, verdict):
     told = Diagnoses("x", [diagnosis("a", Severity.MINOR)] * found, [Unseen("b")] * unseen)
     assert (told.exit_status, told.verdict) == (status, verdict)
 
 
-def test_what_is_refused_for_one_reason_is_told_once():
+def test_refusals_with_one_cause_are_reported_once():
     refused = Unseen("x does not let us in")
     sight = seen(server=replace(IN_CLUSTER, ping=refused, config=refused, info=refused))
     found = run.judge(SPEC, sight)
@@ -74,7 +74,7 @@ def test_what_is_refused_for_one_reason_is_told_once():
     assert found.exit_status == 3
 
 
-def test_one_connection_too_many_is_an_illness_and_not_only_unseen():
+def test_maxclients_error_is_a_critical_finding():
     words = Unseen("ERR max number of clients reached")
     told = only(seen(server=replace(IN_CLUSTER, ping=words, config=words, info=words)))
     assert (told.id, told.severity) == ("clients", Severity.CRITICAL)
@@ -83,13 +83,13 @@ def test_one_connection_too_many_is_an_illness_and_not_only_unseen():
 @pytest.mark.parametrize(
     ("free", "told"), [(2, None), (1.9, Severity.SERIOUS), (0.4, Severity.CRITICAL)]
 )
-def test_a_volume_is_told_from_a_fifth_on(free, told):
+def test_reports_volume_with_under_20_percent_free(free, told):
     inside = ContainerFacts(Filesystem(int(free * GIB), 10 * GIB), frozenset())
     found = run.judge(SPEC, seen(inside=inside)).found
     assert [one.severity for one in found] == ([told] if told else [])
 
 
-def test_a_changed_password_is_told_by_its_key_since_when_and_how_it_is_taken_up():
+def test_changed_password_shows_key_time_and_fix():
     inside = ContainerFacts(Filesystem(GIB, GIB), frozenset({"sturdis-password", "password"}))
     told = only(seen(inside=inside))
     assert told.id == "password.changed"
@@ -111,17 +111,17 @@ def test_a_changed_password_is_told_by_its_key_since_when_and_how_it_is_taken_up
          "role"),
     ],
 )  # fmt: skip
-def test_what_the_server_tells_of_itself_is_a_diagnosis(fields, name):
+def test_server_reported_errors_become_findings(fields, name):
     assert ids(seen(server=informed(**fields))) == [name]
 
 
-def test_a_reply_that_is_no_pong_comes_before_what_is_minor():
+def test_failed_ping_ranks_above_minor_findings():
     asked = replace(IN_CLUSTER, ping=Pinged("MISCONF Errors", 1.0))
     other = replace(asked, config=CONFIG | {"timeout": "5"})
     assert ids(seen(server=other)) == ["ping", "configuration"]
 
 
-def test_a_container_that_was_killed_for_memory_is_told_for_an_hour():
+def test_oom_kill_is_reported_for_an_hour():
     def sight(moment: str):
         last = {"terminated": {"reason": "OOMKilled", "exitCode": 137, "finishedAt": moment}}
         killed = container(lastState=last, restartCount=1)
@@ -159,14 +159,14 @@ def test_a_killed_sidecar_is_not_blamed_on_the_server():
     assert "-c redis-exporter --previous" in told.do
 
 
-def test_kills_by_a_startup_probe_explain_the_crash_that_they_look_like():
+def test_startup_probe_kills_explain_an_apparent_crash():
     last = {"terminated": {"reason": "Error", "exitCode": 137, "finishedAt": "x"}}
     dying = container(ready=False, started=False, lastState=last, restartCount=2)
     found = with_scene(pod=running(dying), events=[killing("startup")])
     assert ids(found) == ["probe.startup"]
 
 
-def test_an_exporter_that_crashes_is_minor_and_a_server_critical():
+def test_exporter_crash_is_minor_and_server_crash_critical():
     last = {"terminated": {"reason": "Error", "exitCode": 1, "finishedAt": "x"}}
     for name, severity in (("redis", Severity.CRITICAL), ("redis-exporter", Severity.MINOR)):
         told = only(with_scene(pod=running(container(name, ready=False, lastState=last))))
@@ -180,7 +180,7 @@ def test_a_pod_that_starts_says_what_it_waits_for():
     assert (told.id, "the previous pod is terminating" in told.what) == ("pod.waiting", True)
 
 
-def test_a_set_of_none_and_a_set_that_is_gone_are_told():
+def test_reports_scaled_down_and_missing_statefulsets():
     none = scene().stateful_set
     assert none is not None
     for containers, wanted in ((["redis"], "1"), (["redis", "sentinel"], "3")):
@@ -195,7 +195,7 @@ def test_a_set_of_none_and_a_set_that_is_gone_are_told():
     assert ids(hidden) == [], "one that may not be seen may be there"
 
 
-def test_a_node_that_may_not_be_seen_leaves_the_rest():
+def test_unreadable_node_does_not_block_other_checks():
     found = run.judge(SPEC, seen(node=Unseen("may not get node/node1")))
     assert (found.exit_status, [one.reason for one in found.unseen]) == (
         3,
@@ -203,7 +203,7 @@ def test_a_node_that_may_not_be_seen_leaves_the_rest():
     )
 
 
-def test_of_a_pod_on_a_silent_node_no_stale_status_is_told():
+def test_ignores_stale_pod_status_on_a_silent_node():
     last = {"terminated": {"reason": "Error", "exitCode": 1, "finishedAt": "x"}}
     stale = scene(pod=running(container(ready=False, lastState=last)))
     assert ids(seen(state=stale, node=node(ready="Unknown"))) == ["node.silent"]

@@ -53,7 +53,7 @@ def test_search_stops_at_project_root(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_only_examining_uses_the_file(tmp_path):
+def test_only_read_only_runs_use_dotenv(tmp_path):
     with start_server(tmp_path) as server:
         url = url_of(server)
         server.call("ACL", "SETUSER", "app", "on", ">hunter22", "~*", "&*", "+@all")

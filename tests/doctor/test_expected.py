@@ -93,7 +93,7 @@ def test_doctor_reports_only_what_is_not_expected(url):
 
 
 @pytest.mark.tier("embedded")
-def test_watch_obeys_the_same_and_warns_of_misspellings(url, tmp_path):
+def test_watch_obeys_expectations_and_warns_of_misspellings(url, tmp_path):
     warnings, stated = [], (*STATED, "deda:workers=none", "dead:maxwait=1h")
     settings = Settings(state=tmp_path, ignore=tuple(OF_THE_MACHINE), expect=stated)
     with Watcher(TargetRequest(url), None, settings, warnings.append) as watcher:
@@ -106,7 +106,7 @@ def test_watch_obeys_the_same_and_warns_of_misspellings(url, tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_the_command_adds_the_spec_of_its_folder_to_its_flags(url, tmp_path):
+def test_combines_local_spec_with_flags(url, tmp_path):
     (tmp_path / "sturdis.yaml").write_text('expect: ["dead:workers=none", "unstatd:workers=none"]')
     result = sturdis("doctor", url, "--json", "--expect", "*sleep*:workers=none", cwd=tmp_path)
     queues = {finding["queue"] for finding in json.loads(result.stdout)["findings"]}

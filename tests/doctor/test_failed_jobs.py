@@ -110,7 +110,7 @@ def test_removed_failures_are_read_from_old_events(app, server):
 
 
 @pytest.mark.parametrize("library", ["bull"])
-def test_removed_failures_of_bull_are_heard_or_called_unknown(app, server):
+def test_removed_bull_failures_are_observed_or_unknown(app, server):
     run(app, [job("no record", **REMOVED) for _ in range(20)])
     assert "0 completed and 0 failed" in note_with(examined(server), "ended is unknown")
     run(app, [job("no record", **REMOVED) | {"every": 50}])
@@ -138,12 +138,12 @@ def test_a_batch_that_is_added_twice_gets_a_note(app, server):
         ([0] * 50, True, 0),
     ],
 )
-def test_timers_and_batches_of_equal_jobs_are_no_twins(times, has_data, sets):
+def test_timers_and_uniform_batches_are_not_duplicates(times, has_data, sets):
     adds = [Add(seconds, str(at), "send", b"", has_data) for at, seconds in enumerate(times)]
     assert len(twins.among(adds).sets) == sets
 
 
-def test_scheduled_jobs_and_other_delays_or_parents_are_no_twins():
+def test_scheduled_jobs_and_other_delays_or_parents_are_not_duplicates():
     fields = {b"name": b"send", b"data": b'{"to":1}', b"timestamp": b"1000"}
     jobs = {
         b"1": fields,

@@ -30,7 +30,7 @@ ELSEWHERE = NotVisible("elsewhere")
 CORRUPT = LoadRefusal("data.corrupt", "x is whole up to byte 5", "no interrupted write")
 
 
-def test_damage_is_mended_from_memory_while_the_server_lives_and_repaired_afterwards():
+def test_damage_needs_a_rewrite_if_running_and_repair_if_stopped():
     files = DataFiles("/my data", is_live=True, problems=[CORRUPT])
     seen = RunningServer("x", FACTS, NOT_SAMPLED, files)
     (live,) = run.judge_server(Spec(), seen).found
@@ -42,7 +42,7 @@ def test_damage_is_mended_from_memory_while_the_server_lives_and_repaired_afterw
     assert told.exit_status == 1
 
 
-def test_what_is_no_damage_in_a_folder_is_minor_and_what_was_not_read_is_said():
+def test_harmless_oddities_are_minor_and_unread_files_are_noted():
     files = DataFiles(
         "/d", is_live=False, torn="9 bytes", unread=7, stale=["/d/temp-x"], stale_bytes=1
     )
@@ -56,13 +56,13 @@ def test_what_is_no_damage_in_a_folder_is_minor_and_what_was_not_read_is_said():
 
 
 @given(st.sampled_from(Tail), st.booleans(), st.booleans())
-def test_the_last_file_of_a_running_server_may_end_in_the_middle_of_a_write(tail, live, last):
+def test_running_server_may_have_a_partial_last_write(tail, live, last):
     judged = data.is_damage(Scan(9, 5, tail, 9), is_live=live, is_last=last)
     torn = tail in {Tail.TORN_COMMAND, Tail.OPEN_TRANSACTION}
     assert judged == (tail is not Tail.NONE and not (live and last and torn))
 
 
-def test_healing_is_for_a_file_that_could_not_be_written_alone():
+def test_heal_applies_only_to_aof_write_errors():
     assert heal.heal_plan(RefusedWrites("x", WriteState.TAKES, "0"), PLAIN) is None
     plan = heal.heal_plan(RefusedWrites("x", WriteState.MISCONF, "MISCONF Errors"), PLAIN)
     assert "MISCONF Errors" in str(plan)
@@ -83,7 +83,7 @@ def test_healing_is_for_a_file_that_could_not_be_written_alone():
         ("OOM command not allowed", False),
     ],
 )
-def test_misconf_is_of_the_file_or_of_a_snapshot(words, is_ours):
+def test_misconf_distinguishes_aof_from_snapshot(words, is_ours):
     assert bool(heal.OF_THE_FILE.match(words)) is is_ours
 
 
@@ -125,9 +125,7 @@ SERVES = "9:M * Ready to accept connections"
         ((SHORT, SOLVED, STARTED, WRITTEN, SHORT), LoggedWriteFailures(line=SHORT)),
     ],
 )
-def test_a_write_that_was_cut_short_is_told_until_a_rewrite_that_began_later_or_a_start(
-    lines, told
-):
+def test_short_write_is_reported_until_a_later_rewrite_or_restart(lines, told):
     assert server.read_log("\n".join(lines)) == told
 
 
@@ -154,12 +152,12 @@ def cut(info: dict[str, str], files: DataFiles | NotVisible, log: str) -> list[D
         (REFUSED | {"aof_enabled": "0"}, ELSEWHERE, ""),
     ],
 )
-def test_no_file_is_said_to_be_cut_short_that_is_read_or_rewritten_or_was_never(info, files, log):
+def test_no_short_write_finding_for_read_rewritten_or_intact_files(info, files, log):
     assert cut(info, files, log) == []
 
 
 @pytest.mark.parametrize("files", [ELSEWHERE, replace(READ, unread=9)])
-def test_a_file_that_a_full_disk_may_have_damaged_is_to_be_rewritten_before_any_restart(files):
+def test_advises_rewrite_before_restart_after_a_full_disk(files):
     (by_log,) = cut({}, files, f"{SHORT}\n{SOLVED}")
     assert (by_log.severity, SOLVED in by_log.seen) == (Severity.SERIOUS, True)
     assert by_log.do == (
@@ -171,12 +169,12 @@ def test_a_file_that_a_full_disk_may_have_damaged_is_to_be_rewritten_before_any_
     assert "config resetstat" in by_count.do
 
 
-def test_a_pod_is_told_by_its_log_as_well():
+def test_pod_log_also_counts_as_evidence():
     pod = replace(sights.HEALTHY, log=f"{SHORT}\n{SOLVED}")
     assert "aof.cut_short" in {one.id for one in run.judge(Spec(), pod).found}
 
 
-def test_a_file_that_may_have_zeros_in_it_is_written_anew_although_writes_are_taken():
+def test_rewrites_possibly_zeroed_aof_although_writes_succeed():
     seen = RefusedWrites("x", WriteState.TAKES, "0", is_cut_short=True)
     plan = heal.heal_plan(seen, PLAIN)
     assert "BGREWRITEAOF" in str(plan)
@@ -184,7 +182,7 @@ def test_a_file_that_may_have_zeros_in_it_is_written_anew_although_writes_are_ta
     assert "writes are accepted" in heal.still_failing(seen, "no room", PLAIN).why
 
 
-def test_of_a_write_that_failed_it_is_said_to_rewrite_before_any_restart():
+def test_advises_rewrite_before_restart_after_a_failed_write():
     facts = replace(FACTS, info=healthy.INFO | {"aof_last_write_status": "err"})
     (told,) = run.judge_server(Spec(), RunningServer("x", facts, NOT_SAMPLED, ELSEWHERE)).found
     assert told.id == "persistence.write"

@@ -28,7 +28,7 @@ def test_wrapping_changes_nothing_but_line_ends(text, width):
 @pytest.mark.parametrize("end", ["", "    keeps it", ", or bring the replicas back", "; then wait"])
 @pytest.mark.parametrize("before", ["", "free disk space first, then "])
 @pytest.mark.parametrize("value", ["3600 1 300 100", "it's; one, value    `of` many", "\x1b[2J x"])
-def test_a_command_is_never_broken(value, before, end):
+def test_command_is_never_wrapped(value, before, end):
     command = COMMANDS.redis("config", "set", "save", value)
     assert any(command in line for line in wrapped(before + command + end, 40))
 

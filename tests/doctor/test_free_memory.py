@@ -12,7 +12,7 @@ pytestmark = pytest.mark.tier("embedded")
 JOBS = 20
 
 
-def test_completed_jobs_of_every_queue_go_where_that_frees_too_little(tmp_path):
+def test_cleans_completed_jobs_of_all_queues_when_needed(tmp_path):
     with start_server(tmp_path / "data") as server:
         for name in ("mails", "reports"):
             server.call("HSET", f"bull:{name}:meta", "version", "bullmq:6.7.0")

@@ -27,7 +27,7 @@ PAGE = 4096
 
 
 @pytest.mark.parametrize("server", SERVERS)
-def test_a_file_that_a_full_disk_damaged_is_found_and_whole_before_a_restart(tmp_path, server):
+def test_full_disk_damage_is_found_and_fixed_before_restart(tmp_path, server):
     with (
         faulty(tmp_path, fault_options.DiskFull(), server) as fault,
         Link(fault.rig.address) as link,

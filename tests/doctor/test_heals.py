@@ -74,7 +74,7 @@ def on_a_disk_that_fails(folder: Path, server: str) -> Iterator[Sick]:
 
 
 @pytest.mark.parametrize("server", SERVERS)
-def test_one_failed_fsync_is_healed_within_ten_seconds_and_nothing_is_lost(tmp_path, server):
+def test_failed_fsync_heals_in_ten_seconds_without_loss(tmp_path, server):
     with on_a_disk_that_fails(tmp_path, server) as sick:
         sick.fall_ill(failures=1)
         assert sick.misconf(), "it stays so by itself"
@@ -92,7 +92,7 @@ def test_one_failed_fsync_is_healed_within_ten_seconds_and_nothing_is_lost(tmp_p
 
 
 @pytest.mark.parametrize("server", SERVERS)
-def test_while_the_disk_fails_it_is_said_and_the_file_stays_on(tmp_path, server):
+def test_failing_disk_is_reported_and_aof_stays_on(tmp_path, server):
     with on_a_disk_that_fails(tmp_path, server) as sick:
         sick.fall_ill(failures=MANY)
         with pytest.raises(TargetError, match="still fails") as told:
@@ -103,7 +103,7 @@ def test_while_the_disk_fails_it_is_said_and_the_file_stays_on(tmp_path, server)
         assert sick.server.call("GET", "acknowledged") == b"value"
 
 
-def test_nothing_is_done_unasked(tmp_path):
+def test_changes_nothing_unless_requested(tmp_path):
     with start_server(tmp_path / "data", "--appendonly", "yes") as server:
         healthy = sturdis("doctor", "--heal", url_of(server))
         assert (healthy.returncode, "nothing to heal" in healthy.stdout) == (0, True)
@@ -116,7 +116,7 @@ def test_nothing_is_done_unasked(tmp_path):
 
 
 @pytest.mark.tier("redis-8.0")
-def test_the_plan_is_shown_and_has_to_be_agreed_to(tmp_path):
+def test_plan_requires_confirmation(tmp_path):
     with on_a_disk_that_fails(tmp_path, REDIS_8.server) as sick:
         sick.fall_ill(failures=1)
         url = url_of(sick.server)
@@ -138,7 +138,7 @@ def code_in(told: str) -> str:
     return line.removeprefix("error[").split("]")[0]
 
 
-def test_a_file_that_cannot_be_switched_on_again_is_said_to_be_off(tmp_path):
+def test_reports_aof_that_cannot_be_reenabled(tmp_path):
     with start_server(tmp_path / "data", "--appendonly", "yes") as server:
         place = tmp_path / "data/appendonlydir"
         place.rename(tmp_path / "away")
@@ -156,7 +156,7 @@ def test_a_file_that_cannot_be_switched_on_again_is_said_to_be_off(tmp_path):
         assert server.info("persistence")["aof_enabled"] == "1"
 
 
-def test_a_rewrite_that_began_before_is_not_taken_for_the_one_that_heals(tmp_path):
+def test_earlier_rewrite_does_not_count_as_healing(tmp_path):
     with start_server(tmp_path / "data", "--appendonly", "yes") as server:
         for number in range(10):
             server.call("SET", f"k{number}", "v")
@@ -168,7 +168,7 @@ def test_a_rewrite_that_began_before_is_not_taken_for_the_one_that_heals(tmp_pat
         assert (told["aof_rewrites"], told["aof_rewrite_in_progress"]) == ("2", "0")
 
 
-def test_a_user_who_may_not_is_told_what_healing_needs(tmp_path):
+def test_names_the_permissions_that_healing_needs(tmp_path):
     with start_server(tmp_path / "data", "--appendonly", "yes") as server:
         server.call("ACL", "SETUSER", "default", "-info")
         answer = sturdis("doctor", "--heal", url_of(server))

@@ -97,7 +97,7 @@ def await_each_job_once(scene: Scene, queue: str) -> None:
     assert sorted(done) == list(range(len(done)))
 
 
-def test_a_busy_queue_that_is_well_gets_no_diagnosis(scene):
+def test_healthy_busy_queue_has_no_findings(scene):
     assert about(scene.found, "healthy") == []
     scene.tell("healthy")
     await_each_job_once(scene, "healthy")

@@ -21,7 +21,7 @@ def server(tmp_path: Path) -> Iterator[Server]:
         yield server
 
 
-def test_jobs_of_a_queue_that_was_rolled_back_are_found_and_put_right(server, tmp_path):
+def test_finds_and_fixes_jobs_of_a_rolled_back_queue(server, tmp_path):
     asyncio.run(add(url_of(server), 9))
     for command in (
         ("SET", "bull:mails:id", 3),
@@ -49,7 +49,7 @@ def test_jobs_of_a_queue_that_was_rolled_back_are_found_and_put_right(server, tm
     assert not {"ids.behind", "jobs.twice", "jobs.missing", "jobs.orphaned"} & ids(examined(server))
 
 
-def test_a_numeric_id_that_a_client_chose_sets_no_counter_back(server):
+def test_custom_numeric_id_is_not_a_counter_rollback(server):
     """As Bull and BullMQ 1 to 4 allow: an order's number, for example."""
     asyncio.run(add(url_of(server), 3))
     server.call("HSET", "bull:mails:6000001", "data", "{}", "opts", '{"jobId":"6000001"}')
@@ -59,7 +59,7 @@ def test_a_numeric_id_that_a_client_chose_sets_no_counter_back(server):
     assert "ids.behind" in ids(examined(server))
 
 
-def test_ids_that_no_counter_gave_are_no_reason_to_raise_it(server):
+def test_custom_ids_do_not_raise_the_counter(server):
     asyncio.run(add(url_of(server), 2))
     for given in ("20261125205117000", "9" * 5000):
         server.call("HSET", f"bull:mails:{given}", "data", "{}")

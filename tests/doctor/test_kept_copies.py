@@ -58,12 +58,12 @@ def compared(copy, folder):
         return copies.compare(copy, master, folder / "work")
 
 
-def test_a_master_that_has_moved_on_has_all_of_a_copy(tmp_path):
+def test_copy_is_redundant_when_the_master_is_ahead(tmp_path):
     copy = write_copy(tmp_path / "copy")
     assert compared(copy, tmp_path) == copies.Compared(copy, [], [])
 
 
-def test_every_job_and_value_that_only_the_copy_has_is_found(tmp_path):
+def test_finds_jobs_and_values_only_in_the_copy(tmp_path):
     more = [
         *job(2), *job(4), ("HSET", "bull:mails:1", "progress", 5),
         ("RPUSH", "bull:mails:1:logs", "a"),
@@ -82,7 +82,7 @@ def test_every_job_and_value_that_only_the_copy_has_is_found(tmp_path):
     ("name", "why"),
     [("dump.rdb", "dump.rdb was not compared"), ("appendonlydir/*.incr.aof", "can load it")],
 )
-def test_a_copy_that_is_not_read_whole_is_not_redundant(name, why, tmp_path):
+def test_partly_read_copy_is_not_redundant(name, why, tmp_path):
     copy = write_copy(tmp_path / "copy")
     with next(copy.glob(name), copy / name).open("ab") as file:
         file.write(b"*3\r\n$3\r\nSET\r\n")

@@ -23,7 +23,7 @@ VERSIONS = st.tuples(st.integers(6, 11), st.integers(0, 4), st.integers(0, 20))
         ("redis", (8, 8, 0), {"valkey#4342"}),
     ],
 )
-def test_the_measured_releases_have_the_defects_that_were_seen(product, version, references):
+def test_defect_table_matches_measured_releases(product, version, references):
     assert {one.reference for one in servers.of(product, version)} == references
 
 
@@ -46,7 +46,7 @@ def test_the_measured_releases_have_the_defects_that_were_seen(product, version,
         ("valkey", (9, 1, 2), set()),
     ],
 )
-def test_a_release_has_the_vulnerabilities_that_its_line_was_not_mended_of(product, version, names):
+def test_release_has_its_unpatched_vulnerabilities(product, version, names):
     release = servers.Release(product, version)
     assert {item.name for item in servers.vulnerabilities(release)} == names
 
@@ -61,7 +61,7 @@ def test_no_default_image_has_a_known_vulnerability(image):
 
 
 @given(product=st.sampled_from(["redis", "valkey"]), version=VERSIONS)
-def test_a_defect_is_told_from_its_first_release_until_it_is_fixed(product, version):
+def test_defect_applies_from_first_release_until_fixed(product, version):
     found = servers.of(product, version)
     for one in servers.DEFECTS:
         before = version < one.first or one.product != product
@@ -84,7 +84,7 @@ def test_a_defect_is_told_from_its_first_release_until_it_is_fixed(product, vers
         ("9" * 9000, None),
     ],
 )
-def test_a_bullmq_that_stops_its_workers_is_known_by_its_release(release, reference):
+def test_recognises_bullmq_releases_that_stall_workers(release, reference):
     found = releases.defects(release)
     assert [one.reference for one in found] == [reference] * bool(reference)
     assert not any(releases.defects(one.better) for one in found)
@@ -92,7 +92,7 @@ def test_a_bullmq_that_stops_its_workers_is_known_by_its_release(release, refere
         assert releases.defects(release, by_sentinels=False) == ()
 
 
-def test_every_row_says_what_to_do_and_where_it_is_recorded():
+def test_every_row_has_advice_and_a_source():
     for one in servers.DEFECTS:
         assert one.what
         assert one.do

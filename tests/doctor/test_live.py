@@ -48,13 +48,13 @@ pytestmark = pytest.mark.pure
 COUNTS = {"waiting": 3, "active": 1, "completed": 5}
 
 
-def test_nothing_is_wrong_with_what_is_healthy_and_busy():
+def test_healthy_busy_server_has_no_findings():
     told = run.judge_server(Spec(), sight(queues=queue(CALM), clients=[WORKER]))
     assert (told.found, told.unseen, told.exit_status) == ((), (), 0)
 
 
 @pytest.mark.parametrize("word", ["OOM", "READONLY", "NOREPLICAS", "MISCONF"])
-def test_an_error_counts_while_it_rises_and_no_longer(word):
+def test_error_counts_only_while_increasing(word):
     field = f"errorstat_{word}"
     told = only(sight(**risen(**{field: "count=20000"})))
     assert (told.id, told.severity) == ("errors.rising", Severity.CRITICAL)
@@ -66,13 +66,13 @@ def test_an_error_counts_while_it_rises_and_no_longer(word):
     assert "without a pause" not in slowly.seen
 
 
-def test_a_server_without_its_replicas_is_not_made_to_accept_what_may_be_lost():
+def test_missing_replicas_get_no_advice_that_risks_writes():
     told = only(sight(**risen(errorstat_NOREPLICAS="count=2")))
     assert "config set" not in told.do
     assert "has taken over" in told.do
 
 
-def test_jobs_of_a_paused_queue_wait_for_somebody():
+def test_reports_paused_queue_only_with_waiting_jobs():
     paused = only(sight(queues=queue(replace(IDLE, is_paused=True)), clients=[WORKER]))
     assert (paused.id, paused.severity) == ("queue.paused", Severity.MINOR)
     older = replace(IDLE, is_paused=True, counts={"paused": 7})
@@ -100,7 +100,7 @@ def test_a_limiter_without_expiry_holds_nothing_back():
     assert ids(seen) == ["workers.idle"]
 
 
-def test_workers_are_busy_until_they_are_busy_with_the_same_for_long():
+def test_busy_workers_are_healthy_until_stuck_on_the_same_jobs():
     seen = sight(queues=queue(CALM, standstill=Standstill(busy=30)), clients=[WORKER])
     assert ids(seen) == []
     assert (
@@ -115,7 +115,7 @@ def test_workers_are_busy_until_they_are_busy_with_the_same_for_long():
     assert (only(long).id, notes(long)) == ("workers.busy", ())
 
 
-def test_a_worker_that_checks_for_stalled_jobs_while_others_wait_does_not_fetch():
+def test_detects_worker_that_runs_stall_checks_but_does_not_fetch():
     mark, history = Standstill(waited=60, checked=22), History(checked=8)
     told = only(sight(queues=queue(IDLE, standstill=mark, history=history), clients=[client()]))
     assert told.id == "workers.idle"
@@ -127,7 +127,7 @@ def test_a_worker_that_checks_for_stalled_jobs_while_others_wait_does_not_fetch(
 @pytest.mark.parametrize(
     ("waited", "events"), [(3, ()), (60, [Event(5, "completed", "1")])], ids=["before", "during"]
 )
-def test_the_mark_of_a_worker_that_was_just_killed_is_no_sign_of_life(waited, events):
+def test_killed_workers_marker_is_not_a_sign_of_life(waited, events):
     killed = queue(
         replace(IDLE, release="6.3.0"),
         standstill=Standstill(waited=waited, checked=22),
@@ -139,14 +139,14 @@ def test_the_mark_of_a_worker_that_was_just_killed_is_no_sign_of_life(waited, ev
     assert (ids(restarted), len(notes(restarted))) == ([], 1)
 
 
-def test_a_defect_with_sentinels_is_only_named_where_there_are_some():
+def test_sentinel_defect_is_reported_only_with_sentinels():
     stuck = queue(replace(IDLE, release="5.56.5"))
     assert "Sentinel" not in only(sight(queues=stuck, clients=[WORKER])).why
     watched = [WORKER, client("sentinel-0a1b2c3d-cmd")]
     assert "Sentinel" in only(sight(queues=stuck, clients=watched)).why
 
 
-def test_what_cannot_be_known_of_workers_is_said():
+def test_reports_unknown_worker_state():
     hidden = found(sight(queues=queue(IDLE), clients=Unseen("CLIENT LIST is refused")))[0]
     assert "connections are not visible" in hidden.seen
     nameless = client(flags="b", command="brpoplpush")
@@ -177,11 +177,11 @@ def test_a_queue_fails_if_most_of_its_last_jobs_did(failures, names):
         replace(IDLE, counts={"waiting": 0}),
     ],
 )
-def test_a_queue_that_moves_is_served(after):
+def test_moving_queue_is_healthy(after):
     assert ids(sight(queues=queue(IDLE, after))) == []
 
 
-def test_jobs_that_nobody_takes_are_told_with_who_is_connected():
+def test_unserved_jobs_are_reported_with_connected_clients():
     stuck = queue(IDLE)
     assert only(sight(queues=stuck, clients=[client()])).id == "workers.none"
     told = only(sight(queues=stuck, clients=[WORKER, client()]))
@@ -190,7 +190,7 @@ def test_jobs_that_nobody_takes_are_told_with_who_is_connected():
     assert "client kill addr 10.0.0.7:4000" in told.do
 
 
-def test_the_same_trouble_of_many_queues_is_a_finding_for_each_and_one_entry():
+def test_same_problem_in_many_queues_prints_one_entry():
     many = [replace(IDLE, queue=Queue("bull", f"mails-{number}")) for number in range(5_000)]
     seen = sight(queues=[QueueSamples(one, one) for one in many], clients=[client()] * 5_000)
     told = run.judge_server(Spec(), seen)
@@ -202,7 +202,7 @@ def test_the_same_trouble_of_many_queues_is_a_finding_for_each_and_one_entry():
     assert len(text.splitlines()) < 25
 
 
-def test_the_same_trouble_of_a_few_queues_is_one_entry_with_a_line_for_each():
+def test_same_problem_in_few_queues_prints_a_line_each():
     few = [replace(IDLE, queue=Queue("bull", name)) for name in ("mails", "bills")]
     seen = sight(queues=[QueueSamples(one, one) for one in few], clients=[])
     text = diagnoses.text(run.judge_server(Spec(), seen), verbose=False)
@@ -210,7 +210,7 @@ def test_the_same_trouble_of_a_few_queues_is_one_entry_with_a_line_for_each():
     assert re.findall(r"(bull:\w+): ", text) == ["bull:mails", "bull:bills"]
 
 
-def test_a_queue_whose_active_jobs_were_not_looked_at_may_be_served():
+def test_queue_with_unread_active_jobs_may_be_healthy():
     assert ids(sight(queues=queue(replace(IDLE, active=None)))) == []
 
 
@@ -248,20 +248,20 @@ JOBS = [
 
 
 @pytest.mark.parametrize(("change", "name", "do"), JOBS)
-def test_a_job_out_of_place_is_told_with_what_puts_it_right(change, name, do):
+def test_misplaced_job_is_reported_with_a_fix(change, name, do):
     told = only(sight(queues=queue(replace(CALM, **change)), clients=[WORKER]))
     assert (told.id, do in told.do) == (name, True), told
 
 
 @pytest.mark.parametrize("field", ["missing", "twice", "unlocked"])
-def test_what_is_odd_in_one_look_alone_was_on_its_way(field):
+def test_ignores_anomaly_in_only_one_sample(field):
     change: dict[str, Any] = {field: frozenset({"4"})}
     odd = replace(CALM, active=frozenset({"4", "6"}), **change)
     assert ids(sight(queues=queue(odd, CALM))) == []
     assert ids(sight(queues=queue(CALM, odd))) == []
 
 
-def test_a_stalled_job_is_found_by_a_worker_and_by_nobody_else():
+def test_only_a_worker_can_recover_a_stalled_job():
     stalled = replace(CALM, active=frozenset({"4"}), unlocked=frozenset({"4"}), counts={})
     assert only(sight(queues=queue(stalled), clients=[WORKER])).severity is Severity.MINOR
     alone = only(sight(queues=queue(stalled)))
@@ -282,7 +282,7 @@ def test_a_slow_disk_shows_in_three_ways(live, sign):
     assert (told[0].id, sign in told[0].seen) == ("disk.slow", True)
 
 
-def test_a_disk_that_was_slow_long_ago_is_no_news():
+def test_ignores_past_disk_slowness():
     assert (
         ids(
             sight(
@@ -294,7 +294,7 @@ def test_a_disk_that_was_slow_long_ago_is_no_news():
     assert ids(sight(disk_samples=disk_samples(3, 4))) == []
 
 
-def test_a_full_memory_is_told_with_what_holds_it_and_what_may_go():
+def test_full_memory_shows_usage_and_what_can_be_deleted():
     told = full()
     assert told.id == "memory.used"
     assert "events of bull:mails: 10000 take 54Mi\n" in told.seen
@@ -307,7 +307,7 @@ def test_a_full_memory_is_told_with_what_holds_it_and_what_may_go():
     assert "queues were searched among" in full(skipped="queues were searched among 5 keys").seen
 
 
-def test_without_a_limit_what_holds_the_memory_is_told_as_well():
+def test_shows_memory_usage_without_maxmemory():
     seen = sight(memory=HELD)
     config = healthy.CONFIG | {"maxmemory": "0"}
     told = found(replace(seen, server=replace(seen.server, config=config)))
@@ -317,14 +317,14 @@ def test_without_a_limit_what_holds_the_memory_is_told_as_well():
 
 
 @pytest.mark.parametrize("workers", [(), (WORKER,)])
-def test_nobody_is_told_to_start_workers_while_memory_is_full(workers):
+def test_no_advice_to_start_workers_while_memory_is_full(workers):
     info = healthy.INFO | {"used_memory": "640000000"}
     seen = sight(queues=queue(IDLE), clients=workers, before=info, after=info)
     (stuck,) = (one for one in found(seen) if one.id.startswith("workers."))
     assert stuck.do.startswith("free memory first")
 
 
-def test_work_that_was_promised_is_never_deleted():
+def test_advice_never_deletes_unfinished_jobs():
     kinds = ("waiting", "delayed", "active", "prioritized", "failed", "completed", "events")
     shares = [MemoryShare(f"{kind} of x", MAILS, kind, 9, 9 << 20) for kind in kinds]
     shares.append(MemoryShare("keys", None, "keys", 9, 9 << 20))
@@ -347,22 +347,22 @@ def test_work_that_was_promised_is_never_deleted():
         ),
     ],
 )  # fmt: skip
-def test_what_connections_cost_is_told(live, name):
+def test_reports_connection_costs(live, name):
     assert ids(sight(**live)) == [name]
 
 
 @pytest.mark.parametrize(("connections", "names"), [(90, []), (130, ["clients.churn"])])
-def test_the_health_checks_of_ten_proxies_are_no_churn_and_hide_none(connections, names):
+def test_proxy_health_checks_neither_cause_nor_hide_churn(connections, names):
     counters = risen(total_connections_received=str(connections), cmdstat_role="calls=40,usec=9")
     assert ids(sight(**counters)) == names
 
 
-def test_a_pool_that_fills_is_no_churn():
+def test_growing_pool_is_not_churn():
     grown = risen(total_connections_received="100", connected_clients="104")
     assert ids(sight(**grown)) == []
 
 
-def test_what_may_not_be_seen_is_told_and_the_rest_is_judged():
+def test_reports_denied_reads_and_judges_the_rest():
     hidden = Unseen("CLIENT LIST is refused: NOPERM")
     told = run.judge_server(Spec(), sight(clients=hidden, queues=queue(CALM)))
     assert (told.unseen, told.exit_status) == ((hidden,), 3)

@@ -8,7 +8,7 @@ pytestmark = pytest.mark.pure
 
 
 @pytest.mark.parametrize("words", [words for words, _meaning in troubles.KNOWN_LINES])
-def test_known_words_mean_something_that_can_be_done(words):
+def test_known_log_lines_get_advice(words):
     sample = _sample(words)
     meaning = troubles.log_meaning(f"1:M * Server initialized\n{sample}\n")
     assert meaning is not None
@@ -20,5 +20,5 @@ def _sample(pattern: str) -> str:
     return pattern.split("|", maxsplit=1)[0].replace("(?:command )?", "")
 
 
-def test_unknown_words_are_shown_and_not_guessed_at():
+def test_unknown_log_lines_are_quoted_without_a_guess():
     assert troubles.log_meaning("all is well\n") is None

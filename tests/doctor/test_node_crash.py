@@ -64,7 +64,7 @@ def api_server(*, hangs: bool, forwarded: list[str]) -> Iterator[str]:
 
 
 @pytest.mark.parametrize("hangs", [True, False], ids=["timeout", "no route"])
-def test_the_node_is_named_after_one_request_and_the_api_server_is_not_blamed(tmp_path, hangs):
+def test_blames_the_node_after_one_request_and_not_the_api_server(tmp_path, hangs):
     forwarded: list[str] = []
     with api_server(hangs=hangs, forwarded=forwarded) as address:
         config = {

@@ -30,7 +30,7 @@ def refusal(named: NamedNode, sight=LOST) -> ClusterError:
     return caught.value
 
 
-def test_a_silent_node_is_named_with_its_pod_since_when_and_the_volume():
+def test_silent_node_shows_pod_time_and_volume():
     told = only(LOST)
     assert (told.id, told.severity) == ("node.silent", Severity.CRITICAL)
     assert told.what == "node node1 does not report, and pod redis-0 is stuck on it"
@@ -44,7 +44,7 @@ def test_a_silent_node_is_named_with_its_pod_since_when_and_the_volume():
     assert "keeps writing" in told.why
 
 
-def test_a_pod_that_was_evicted_is_told_with_when():
+def test_evicted_pod_shows_the_time():
     pod = running()
     pod["metadata"]["deletionTimestamp"] = "2026-11-25T11:58:00Z"
     told = only(seen(node=SILENT, state=scene(pod=pod), attached=[]))
@@ -62,7 +62,7 @@ def after_the_move(last_job=450, checked=None, clients=(), uptime=300):
 
 
 @pytest.mark.parametrize("clients", [(), (client(NAME, command="client|setname"),)])
-def test_workers_that_stopped_with_a_lost_node_are_critical_without_waiting_jobs(clients):
+def test_workers_stuck_on_a_lost_node_are_critical_even_when_idle(clients):
     finding = only(after_the_move(clients=clients))
     assert (finding.id, finding.severity) == ("clients.hung", Severity.CRITICAL)
     assert finding.do.startswith("restart the workers and the producers")
@@ -72,16 +72,16 @@ def test_workers_that_stopped_with_a_lost_node_are_critical_without_waiting_jobs
 @pytest.mark.parametrize(
     "signs", [{"clients": (WORKER,)}, {"checked": 10}, {"last_job": 60}, {"last_job": 3600}]
 )
-def test_workers_that_came_back_or_stopped_at_another_time_do_not_hang(signs):
+def test_recovered_or_unrelated_workers_are_not_called_hung(signs):
     assert ids(after_the_move(**signs)) == []
 
 
-def test_the_plan_asks_for_a_restart_of_clients_unless_a_proxy_closes_their_connections():
+def test_plan_asks_to_restart_clients_unless_proxied():
     assert "restart workers and producers" in nodes.off(NAMED, LOST, 100).clients
     assert not nodes.off(NAMED, LOST, 100, clients_hang=False).clients
 
 
-def test_a_node_whose_pod_answers_is_not_to_be_declared_off():
+def test_node_with_a_responding_pod_cannot_be_declared_off():
     told = only(seen(node=SILENT, answers=True))
     assert told.id == "node.kubelet"
     assert "--node-is-off" not in told.do
@@ -89,7 +89,7 @@ def test_a_node_whose_pod_answers_is_not_to_be_declared_off():
     assert "answers" in error.why
 
 
-def test_a_node_that_reports_that_it_is_unwell_is_on():
+def test_node_reporting_not_ready_is_still_on():
     unwell = node(ready="False")
     assert only(seen(node=unwell)).id == "node.unwell"
     assert "KubeletNotReady" in refusal(NamedNode("node1", unwell), seen(node=unwell)).why
@@ -101,13 +101,13 @@ def test_a_node_that_is_ready_is_not_off():
     assert "nothing was changed" in error.why
 
 
-def test_a_node_of_another_name_is_told_with_the_one_that_was_meant():
+def test_unknown_node_gets_a_suggestion():
     error = refusal(NamedNode("nod1", None, ("node1", "node2")))
     assert error.do == "did you mean node1?"
     assert "node1, node2" in error.why
 
 
-def test_a_node_without_anything_of_ours_is_refused_and_one_with_the_volume_is_warned_of():
+def test_rejects_unrelated_node_and_warns_if_it_has_the_volume():
     other = NamedNode("node2", node("node2", "Unknown"))
     assert "on node1" in refusal(other, HEALTHY).why
     attached = [{"spec": {"nodeName": "node2", "source": {"persistentVolumeName": VOLUME}}}]
@@ -116,7 +116,7 @@ def test_a_node_without_anything_of_ours_is_refused_and_one_with_the_volume_is_w
     assert "still attached to node2" in plan.warnings[0]
 
 
-def test_the_plan_says_all_that_it_does():
+def test_plan_lists_every_step():
     plan = nodes.off(NAMED, LOST, 240)
     assert (plan.pod_uid, plan.is_declared, plan.warnings) == ("uid-of-pod", False, ())
     told = str(plan)
@@ -129,7 +129,7 @@ def test_the_plan_says_all_that_it_does():
         assert words in told
 
 
-def test_a_node_that_is_declared_already_is_left_so_and_the_pod_is_moved_on():
+def test_already_tainted_node_only_has_its_pod_moved():
     declared = node(ready="Unknown", taints=(nodes.OUT_OF_SERVICE,))
     plan = nodes.off(NamedNode("node1", declared, (), Unseen("x")), LOST, 100)
     assert plan.is_declared
@@ -137,7 +137,7 @@ def test_a_node_that_is_declared_already_is_left_so_and_the_pod_is_moved_on():
     assert "is declared off" in only(seen(node=declared)).seen
 
 
-def test_a_node_that_is_back_is_told_until_the_taint_is_off():
+def test_recovered_node_is_reported_until_untainted():
     back = node("node3", taints=("other", nodes.OUT_OF_SERVICE))
     assert ids(seen(declared=[back])) == ["node.returned"]
     assert "--node-returned node3" in only(seen(declared=[back])).do
@@ -148,11 +148,11 @@ def test_a_node_that_is_back_is_told_until_the_taint_is_off():
     ("found", "changes"),
     [(node(taints=(nodes.OUT_OF_SERVICE,)), True), (node(), False), (node(ready="Unknown"), False)],
 )
-def test_a_taint_comes_off_a_node_that_is_ready(found, changes):
+def test_removes_taint_from_a_ready_node(found, changes):
     assert nodes.returned(NamedNode("node1", found), COMMANDS) is changes
 
 
-def test_a_taint_stays_on_a_node_that_is_not_back():
+def test_keeps_taint_on_an_unready_node():
     away = node(ready="Unknown", taints=(nodes.OUT_OF_SERVICE,))
     with pytest.raises(ClusterError) as caught:
         nodes.returned(NamedNode("node1", away), COMMANDS)
@@ -173,19 +173,19 @@ SILENCE, NOT_ASKED = PingFromPod("no reply within 12 s", ""), Unseen("no pod was
         (Unseen("may not list them"), SILENCE, None),
     ],
 )
-def test_silence_counts_only_on_a_path_that_is_known_to_be_open(policies, ping, expected):
+def test_silence_counts_only_on_a_known_open_path(policies, ping, expected):
     found = reachability.conclude(Spec(), policies, ping, direct=False)
     assert (None if isinstance(found, Unseen) else found) is expected
 
 
-def test_a_pod_that_could_not_be_asked_is_not_said_to_be_silent():
+def test_unprobed_pod_is_not_called_silent():
     sight = seen(node=SILENT, answers=Unseen("a policy is in the way"))
     assert "is unknown: a policy is in the way" in only(sight).seen
     (warning,) = nodes.off(NAMED, sight, 100).warnings
     assert "may still be running" in warning
 
 
-def test_a_replica_on_a_silent_node_is_reported_while_the_master_serves():
+def test_reports_replica_on_a_silent_node():
     told = only(seen(stranded=[LOST, LOST]))
     assert (told.id, told.severity) == ("node.silent", Severity.SERIOUS)
     assert "--node-is-off node1" in told.do

@@ -57,7 +57,7 @@ every_shell = pytest.mark.parametrize(
 
 
 @every_shell
-def test_the_script_shows_this_machine_by_whatever_shell_runs_it(shell, tmp_path):
+def test_script_reads_machine_facts_in_every_shell(shell, tmp_path):
     words = [*SHELLS[shell], "-c", kubernetes_pod.SCRIPT, "sh", "no..host", str(tmp_path)]
     ran = subprocess.run(words, capture_output=True, check=True)
     found = kubernetes_pod.read(ProgramResult(0, ran.stdout, ran.stderr), pod(), "redis")
@@ -77,7 +77,7 @@ def test_the_script_shows_this_machine_by_whatever_shell_runs_it(shell, tmp_path
 @pytest.mark.tier("embedded")
 @pytest.mark.tier("redis-server")
 @every_shell
-def test_an_address_that_refuses_at_first_is_asked_again(shell, tmp_path):
+def test_retries_refused_connection(shell, tmp_path):
     port = ports.free_port()
     words = [*SHELLS[shell], "-xc", kubernetes_pod.ASK, "sh", "127.0.0.1", "", str(port)]
     with subprocess.Popen(words, stdout=PIPE, stderr=PIPE, text=True) as asking:
@@ -99,12 +99,12 @@ def test_an_address_that_refuses_at_first_is_asked_again(shell, tmp_path):
         (16 << 30, None, 8 << 30, "all memory of the node"),
     ],
 )
-def test_the_smallest_limit_counts_and_says_who_sets_it(shown, asked, limit, by):
+def test_smallest_limit_wins_and_names_its_source(shown, asked, limit, by):
     machine = look(limit=shown, asked=asked).machine
     assert (machine.memory_limit, machine.limited_by) == (limit, by)
 
 
-def test_what_a_container_does_not_show_is_said_so():
+def test_reports_facts_that_the_container_hides():
     assert look().machine.huge_pages == "madvise"
     assert isinstance(look(pages="").machine.huge_pages, NotVisible)
     assert look(disk="10 4096").machine.disk_free == 40960
@@ -112,7 +112,7 @@ def test_what_a_container_does_not_show_is_said_so():
     assert odd == Unseen("stat -f: stat: unrecognized option: f")
 
 
-def test_a_container_that_shows_nothing_is_unseen_with_its_words():
+def test_failed_container_read_is_unseen_with_its_error():
     found = kubernetes_pod.read(ProgramResult(127, b"", b"sh: not found\n"), pod(), "redis")
     assert found == Unseen("the container's sh: sh: not found")
 
@@ -125,5 +125,5 @@ def test_a_container_that_shows_nothing_is_unseen_with_its_words():
         ({}, "no reply within 12 s"),
     ],
 )
-def test_no_reply_in_time_is_told_as_that(told, reply):
+def test_reports_reply_timeout(told, reply):
     assert kubernetes_pod.read_answer(told).reply == reply

@@ -17,7 +17,7 @@ from tests.support.servers import start_server
 
 
 @pytest.mark.tier("embedded")
-def test_changes_to_the_server_of_redis_url_say_so_and_are_logged(tmp_path):
+def test_changes_to_redis_url_server_are_announced_and_logged(tmp_path):
     with start_server(tmp_path) as server:
         url = url_of(server)
         env = {**os.environ, "REDIS_URL": url}
@@ -41,7 +41,7 @@ def test_changes_to_the_server_of_redis_url_say_so_and_are_logged(tmp_path):
 
 
 @pytest.mark.parametrize("row", matrix.params(matrix.EXTRA_ROWS))
-def test_looking_twice_finds_no_change_of_settings(tmp_path, row):
+def test_second_run_reports_no_settings_change(tmp_path, row):
     settings = ("--appendonly", "yes", "--maxmemory", "200mb")
     with start_server(tmp_path, *settings, server=row.server) as server:
         verify(url_of(server))
@@ -54,7 +54,7 @@ def test_looking_twice_finds_no_change_of_settings(tmp_path, row):
 
 
 @pytest.mark.parametrize("row", matrix.params(matrix.EXTRA_ROWS))
-def test_each_release_is_mended(tmp_path, row):
+def test_fixes_work_on_each_release(tmp_path, row):
     with start_server(tmp_path, server=row.server) as server:
         url = url_of(server)
         server.call("SET", "key", 1)

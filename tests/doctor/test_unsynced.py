@@ -29,7 +29,7 @@ def told(seen: list[DiskSample], fsync: str = "everysec", **info: str) -> list[s
     return [one.id for one in server.unsynced(live, fsync, PLAIN)]
 
 
-def test_a_write_that_no_fsync_follows_is_told_with_what_lets_them_come_again():
+def test_reports_unsynced_write_with_a_fix():
     assert told(disk_samples(grew=3)) == ["disk.unsynced"]
     live = ServerActivity(2.0, {}, {}, disk_samples=disk_samples(grew=3))
     (one,) = server.unsynced(live, "everysec", PLAIN)
@@ -39,7 +39,7 @@ def test_a_write_that_no_fsync_follows_is_told_with_what_lets_them_come_again():
 
 
 @given(st.integers(1, 20), st.integers(1, 20))
-def test_a_write_that_is_fsynced_at_any_time_after_it_is_not_told(grew, later):
+def test_later_fsync_clears_the_finding(grew, later):
     assert told(disk_samples(grew=grew, fsync=min(20, grew + later))) == []
     assert told(disk_samples(grew=grew, fsync=grew)) == [], "between two disk_samples"
 
@@ -58,7 +58,5 @@ def test_a_write_that_is_fsynced_at_any_time_after_it_is_not_told(grew, later):
         ([disk_sample(at, None, at) for at in range(21)], "everysec", {}),
     ],
 )
-def test_nothing_is_told_where_none_was_due_or_one_is_under_way_or_it_cannot_be_seen(
-    seen, fsync, info
-):
+def test_no_finding_if_fsync_is_not_due_running_or_unseen(seen, fsync, info):
     assert told(seen, fsync, **info) == []

@@ -92,7 +92,7 @@ def stuck(folder: Path) -> Iterator[tuple[Server, subprocess.Popen[str]]]:
         yield server, process
 
 
-def test_it_is_told_why_jobs_wait(tmp_path):
+def test_explains_why_jobs_wait(tmp_path):
     with stuck(tmp_path / "data") as (server, process):
         add_by_hand(server, "nobody")
         found = examined(server)

@@ -19,7 +19,7 @@ dependencies: [{name: redis, version: 1.x.x, repository: "file://../redis"}]
 
 
 @pytest.mark.parametrize("text", ["environments: {}", ENVIRONMENTS_DIFFER], ids=["base", "many"])
-def test_helm_installs_what_kustomize_composes_but_for_the_namespace(text, tmp_path):
+def test_helm_matches_kustomize_except_for_the_namespace(text, tmp_path):
     file = specfile.read(text, source="sturdis.yaml")
     write(chart.chart(file), tmp_path)
     write(tree.tree(file, None), tmp_path)
@@ -32,7 +32,7 @@ def test_helm_installs_what_kustomize_composes_but_for_the_namespace(text, tmp_p
         assert by_name(yaml.safe_load_all(made.stdout)) == by_name(map(objects.for_helm, kept))
 
 
-def test_the_chart_is_sound_and_a_dependency_of_others(tmp_path):
+def test_chart_is_valid_and_works_as_a_dependency(tmp_path):
     write(chart.chart(specfile.read("", source="sturdis.yaml")), tmp_path)
     checked = helm("lint", "--strict", tmp_path / "charts/redis")
     assert checked.returncode == 0, checked.stdout + checked.stderr
@@ -49,7 +49,7 @@ def test_the_chart_is_sound_and_a_dependency_of_others(tmp_path):
     assert 'there is no environment "prdo"; there are: stage, prod' in refused.stderr
 
 
-def test_a_release_in_another_namespace_works_and_says_where_the_objects_go(tmp_path):
+def test_release_in_another_namespace_works_with_a_note(tmp_path):
     text = "namespace: queues"
     write(chart.chart(specfile.read(text, source="sturdis.yaml")), tmp_path)
     words = ("any", tmp_path / "charts/redis", "--set", "environment=stage", "-n")

@@ -46,7 +46,7 @@ CASES = {
 
 
 @pytest.mark.parametrize(("text", "values", "held", "refusal"), CASES.values(), ids=CASES)
-def test_existing_data_is_only_opened_on_purpose(text, values, held, refusal, tmp_path):
+def test_removing_the_password_must_be_explicit(text, values, held, refusal, tmp_path):
     write(chart.chart(read(text)), tmp_path)
     with holding(held, tmp_path) as kubeconfig:
         done = helm(

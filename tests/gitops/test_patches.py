@@ -40,7 +40,7 @@ def applied(document, operations):
 
 
 @given(TREES, TREES)
-def test_a_patch_makes_one_of_the_other(old, new):
+def test_patch_turns_source_into_target(old, new):
     assert applied(old, manifests.patch(old, new)) == new
 
 
@@ -49,12 +49,12 @@ def test_equal_objects_need_no_patch(tree):
     assert manifests.patch(tree, copy.deepcopy(tree)) == []
 
 
-def test_true_is_not_one():
+def test_true_differs_from_1():
     operation = {"op": "replace", "path": "/a", "value": True}
     assert manifests.patch({"a": 1}, {"a": True}) == [operation]
 
 
-def test_only_the_value_that_differs_is_named():
+def test_patch_has_only_the_changed_value():
     old = {"spec": {"size": "10Gi", "labels": {"a/b": "1"}}}
     new = {"spec": {"size": "20Gi", "labels": {"a/b": "2"}}}
     assert manifests.patch(old, new) == [

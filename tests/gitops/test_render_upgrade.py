@@ -27,7 +27,7 @@ def base_of(words: tuple[str, ...]) -> str:
     return (Path(words[-1]) / BASE).read_text()
 
 
-def test_the_tree_stays_as_it_is_until_that_is_agreed_to(words):
+def test_tree_is_unchanged_until_the_upgrade_is_confirmed(words):
     before = base_of(words)
     done = sturdis(*words)
     assert (done.returncode, base_of(words)) == (2, before)
@@ -37,7 +37,7 @@ def test_the_tree_stays_as_it_is_until_that_is_agreed_to(words):
     assert "redis:7.0.15" in base_of(words)
 
 
-def test_check_tells_of_it_beside_the_difference(words):
+def test_check_reports_the_upgrade_with_the_diff(words):
     done = sturdis(*words, "--check")
     assert done.returncode == 1
     assert f"warning: {NEVER}" in done.stderr
@@ -46,7 +46,7 @@ def test_check_tells_of_it_beside_the_difference(words):
     assert NEVER in told["problems"]
 
 
-def test_a_move_without_a_way_back_is_written_and_said(words):
+def test_irreversible_upgrade_is_written_with_a_note(words):
     spec = Path(words[2])
     assert sturdis(*words, "--yes").returncode == 0
     spec.write_text(SPEC.replace("IMAGE", "redis:8.0.2"))

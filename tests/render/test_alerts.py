@@ -23,7 +23,7 @@ every_alert = pytest.mark.parametrize("alert", ALERTS, ids=lambda alert: alert.n
 
 
 @every_alert
-def test_an_alert_is_tried_firing_and_silent(alert):
+def test_each_alert_has_firing_and_silent_cases(alert):
     """Silent counts where a case moves a metric that the alert looks at."""
     looked_at = queries.metrics(alert.expr)
     moving = [case for case in CASES if {key.partition("{")[0] for key in case.series} & looked_at]
@@ -32,7 +32,7 @@ def test_an_alert_is_tried_firing_and_silent(alert):
 
 
 @every_alert
-def test_an_alert_asks_for_its_own_deployment_alone(alert):
+def test_alert_selects_only_its_deployment(alert):
     found = queries.selectors(alert.expr)
     assert len(found) == alert.expr.count("{") > 0
     for _metric, matchers in found:
@@ -50,19 +50,19 @@ def sections() -> dict[str, str]:
 
 
 @every_alert
-def test_an_alert_has_a_runbook_that_says_what_to_look_at_and_how_to_mend(alert):
+def test_each_alert_has_a_runbook_with_diagnosis_and_fix(alert):
     runbook = sections()[alert.name]
     assert alert.rule()["annotations"]["runbook"] == f"docs/operations.md#{alert.name.lower()}"
     for part in ("**Meaning.**", "**Impact.**", "**Diagnosis.**", "**Mitigation.**"):
         assert part in runbook, part
 
 
-def test_no_runbook_is_left_over():
+def test_every_runbook_has_an_alert():
     several = monitoring.alerts(Spec(topology="sentinel"))
     assert set(sections()) == {alert.name for alert in (*ALERTS, *several)} | {UNPROVEN}
 
 
-def test_the_alerts_of_the_deployment_that_it_stands_for_are_there():
+def test_includes_alerts_of_the_reference_deployment():
     rules = {alert.name: alert.rule() for alert in monitoring.alerts(Spec())}
     for name in ("RedisDown", "RedisMemoryHigh", "RedisConnectionsHigh"):
         assert rules[name]["for"] == "5m"
@@ -89,7 +89,7 @@ def test_the_monitor_selects_the_headless_service_and_its_port():
     assert endpoint["interval"] == "30s"
 
 
-def test_series_go_on_when_the_pod_gets_another_address():
+def test_series_survive_a_pod_address_change():
     (endpoint,) = monitoring.service_monitor(Spec(name="cache"))["spec"]["endpoints"]
     by_target = {one["targetLabel"]: one for one in endpoint["relabelings"]}
     assert by_target["job"]["replacement"] == "cache"
@@ -100,7 +100,7 @@ names = st.text(st.characters(exclude_characters=":", exclude_categories=["Cs"])
 
 
 @given(st.lists(names, unique=True, max_size=9))
-def test_a_queues_name_comes_back_from_the_script(queues):
+def test_queue_name_round_trips_through_the_script(queues):
     script = pod_scripts.queue_script(Spec(monitoring=Monitoring(queues=tuple(queues))))
     assert script.isascii()
     table = script.split("local queues = {")[1].split("\nlocal parts")[0]

@@ -116,7 +116,7 @@ def test_more_connections_than_the_threshold_fire(server_path, tmp_path):
 
 @pytest.mark.in_turns
 @pytest.mark.parametrize("server_path", SERVERS)
-def test_five_starts_are_a_loop_and_four_are_none(server_path, tmp_path):
+def test_restart_loop_fires_at_five_starts(server_path, tmp_path):
     seen = []
     for _ in range(5):
         with watched(tmp_path / "data", server_path) as (_server, metrics):
@@ -136,7 +136,7 @@ def test_a_slow_disk_fires(tmp_path):
     hold(tmp_path, fires([before, after], "RedisAofFsyncDelayed"))
 
 
-def test_every_alert_but_the_kubelets_is_fired_by_a_fault():
+def test_faults_cover_every_alert_except_the_kubelets():
     by_a_test = {"RedisConnectionsHigh", "RedisRestartLoop", "RedisAofFsyncDelayed"}
     by_promtool = {"RedisVolumeFilling", "RedisQueueBehind", "RedisQueuesNotWatched"}
     by_faults = {alert for _bring, expected in FAULTS.values() for alert in expected}
@@ -145,7 +145,7 @@ def test_every_alert_but_the_kubelets_is_fired_by_a_fault():
 
 
 @pytest.mark.parametrize("server_path", SERVERS)
-def test_the_exporter_serves_every_metric_that_is_asked_for(server_path, tmp_path):
+def test_exporter_serves_every_queried_metric(server_path, tmp_path):
     asked = queries.metrics(
         *(alert.expr for alert in monitoring.alerts(SPEC)),
         *(query for panel in dashboard.panels(SPEC) for _legend, query in panel.queries),
@@ -159,7 +159,7 @@ def test_the_exporter_serves_every_metric_that_is_asked_for(server_path, tmp_pat
 
 
 @pytest.mark.parametrize("server_path", SERVERS)
-def test_the_exporters_own_user_may_read_all_that_is_asked_for(server_path, tmp_path):
+def test_exporter_user_can_read_all_queried_data(server_path, tmp_path):
     user = ("ACL", "SETUSER", "exporter", "on", ">secret", *redis_conf.EXPORTER.rules)
     with watched(tmp_path / "data", server_path) as (server, metrics):
         server.call(*user)
@@ -176,7 +176,7 @@ def test_the_exporters_own_user_may_read_all_that_is_asked_for(server_path, tmp_
 
 
 @pytest.mark.parametrize("server_path", SERVERS)
-def test_jobs_are_counted_whatever_their_queues_are_called(server_path, tmp_path):
+def test_counts_jobs_for_any_queue_name(server_path, tmp_path):
     with watched(tmp_path / "data", server_path) as (server, metrics):
         fill_a_queue(server)
         asyncio.run(add(server, 4, delay=3_600_000))
@@ -195,7 +195,7 @@ def test_jobs_are_counted_whatever_their_queues_are_called(server_path, tmp_path
 
 
 @pytest.mark.tier("embedded")
-def test_no_client_waits_for_a_walk_over_too_many_keys(tmp_path):
+def test_large_keyspace_scan_does_not_block_clients(tmp_path):
     with start_server(tmp_path / "data", "--enable-debug-command", "yes") as server:
         server.call("DEBUG", "POPULATE", 100_001)
         told = server.call("EVAL", pod_scripts.every_queue_script(), 0)

@@ -42,17 +42,17 @@ def fire_as_they_should(cases: Sequence[Case], folder: Path) -> None:
     promtool.assert_fires(groups_of(SPEC), trials, folder)
 
 
-def test_an_alert_fires_when_it_should_and_no_other_does(tmp_path):
+def test_only_the_expected_alert_fires(tmp_path):
     fire_as_they_should(CASES, tmp_path)
 
 
-def test_a_case_that_does_not_hold_is_told(tmp_path):
+def test_reports_failing_case(tmp_path):
     wrong = Case("wrong", {}, 10, ("RedisDown",))
     with pytest.raises(AssertionError, match=r"^\{'wrong': .*RedisDown"):
         fire_as_they_should([*CASES[:2], wrong], tmp_path)
 
 
-def test_the_thresholds_of_the_spec_decide(tmp_path):
+def test_thresholds_come_from_the_spec(tmp_path):
     thresholds = Thresholds(connections=7, memory_percent=57, waiting_jobs=4)
     spec = Spec(monitoring=Monitoring(queues=alert_cases.QUEUES, thresholds=thresholds))
     above = {"redis_memory_used_bytes": "571x200"}
@@ -70,7 +70,7 @@ def test_the_thresholds_of_the_spec_decide(tmp_path):
     promtool.assert_fires(groups_of(spec), trials, tmp_path)
 
 
-def test_several_servers_alert_when_none_is_master_and_when_one_is_missing(tmp_path):
+def test_alerts_on_missing_master_or_member(tmp_path):
     spec = Spec(topology="sentinel")
     healthy = {key: value for key, value in HEALTHY.items() if "run_id" not in key}
     master = {'redis_instance_info{role="master",run_id="a"}': "1x200"}
@@ -95,7 +95,7 @@ def test_several_servers_alert_when_none_is_master_and_when_one_is_missing(tmp_p
     promtool.assert_fires(groups_of(spec), trials, tmp_path)
 
 
-def test_a_quorum_on_one_node_is_told(tmp_path):
+def test_alerts_on_quorum_on_one_node(tmp_path):
     spec, alert = Spec(topology="sentinel"), "RedisQuorumOnOneNode"
     (group,) = groups_of(spec)
     rules = [rule for rule in group["rules"] if rule["alert"] == alert]
@@ -109,7 +109,7 @@ def test_a_quorum_on_one_node_is_told(tmp_path):
 ARCHIVED = Spec(archive=Archive(store="s3://jobs/redis"), tools=Tools(image="sturdis:1"))
 
 
-def test_an_archive_that_was_not_proven_for_two_days_is_told(tmp_path):
+def test_alerts_on_archive_unproven_for_two_days(tmp_path):
     (group,) = groups_of(ARCHIVED)
     rules = [rule for rule in group["rules"] if rule["alert"] == "RedisArchiveUnproven"]
     created = {'kube_cronjob_created{cronjob="redis-proof"}': "0x6200"}
@@ -125,7 +125,7 @@ def test_an_archive_that_was_not_proven_for_two_days_is_told(tmp_path):
     promtool.assert_fires([{**group, "rules": rules}], trials, tmp_path)
 
 
-def test_a_server_that_should_be_archived_and_never_was_is_told(tmp_path):
+def test_alerts_on_never_archived_server(tmp_path):
     spec = ARCHIVED
     behind = {"RedisArchiveBehind": labels_of("RedisArchiveBehind", spec)}
     trials = [
@@ -231,7 +231,7 @@ UP_CASES: tuple[tuple[dict[str, str], str | None], ...] = (
 )
 
 
-def test_the_example_for_the_metrics_of_up_fires_as_it_should(tmp_path):
+def test_example_rules_for_up_fire(tmp_path):
     groups = yaml.safe_load((tiers.ROOT / "examples/queue-alerts.yaml").read_text())["groups"]
     assert promtool.check(groups[0]["rules"], tmp_path) == ""
     labels = {"job": "up", "queue": "mails"}

@@ -28,7 +28,7 @@ def settings(page):
     return json.loads(container["env"][0]["value"])
 
 
-def test_no_service_of_the_server_selects_the_page():
+def test_server_services_do_not_select_the_board():
     page, found = rendered()
     deployment = page["board-deployment.yaml"]
     assert deployment["kind"] == DEPLOYMENT.kind
@@ -41,17 +41,17 @@ def test_no_service_of_the_server_selects_the_page():
     assert selecting == {"redis-board"}
 
 
-def test_it_only_reads_unless_told():
+def test_board_is_read_only_by_default():
     assert not settings(rendered()[0])["writes"]
     assert settings(rendered(", write: true")[0])["writes"]
 
 
-def test_behind_an_ingress_it_knows_its_path():
+def test_board_knows_its_ingress_path():
     page, _found = rendered(", url: 'https://tools.example/jobs/'")
     assert settings(page)["path"] == "/jobs"
 
 
-def test_who_may_connect_to_the_server_may_open_the_page():
+def test_board_admits_the_same_clients_as_the_server():
     page, found = rendered(access="access: {networkPolicy: true, clientNamespaces: [apps]}")
     policy = page["board-networkpolicy.yaml"]
     assert policy["kind"] == NETWORK_POLICY.kind
@@ -65,7 +65,7 @@ def test_who_may_connect_to_the_server_may_open_the_page():
 @pytest.mark.parametrize(
     "board", ["{image: 'board:1'}", "{write: true}", "{image: 'board', passwordSecret: page}"]
 )
-def test_a_page_without_an_image_of_one_release_or_a_password_is_refused(board):
+def test_board_requires_pinned_image_and_password(board):
     with pytest.raises(SpecError):
         specfile.read(f"monitoring: {{board: {board}}}", source="sturdis.yaml")
 

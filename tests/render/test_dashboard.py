@@ -37,7 +37,7 @@ def test_deployments_do_not_replace_each_others_dashboard():
     assert all(len(model_in(one)["uid"]) <= 40 for one in made), "Grafana's limit"
 
 
-def test_panels_are_told_apart_and_do_not_overlap():
+def test_panels_are_unique_and_do_not_overlap():
     panels = dashboard.model(SPEC)["panels"]
     assert len({panel["id"] for panel in panels}) == len(panels) > 10
     assert len({panel["title"] for panel in panels}) == len(panels)
@@ -51,7 +51,7 @@ def test_panels_are_told_apart_and_do_not_overlap():
     assert max(x for x, _y in cells) == 23
 
 
-def test_every_panel_asks_the_chosen_source_for_this_deployment():
+def test_panels_query_the_chosen_source_and_deployment():
     model = dashboard.model(SPEC)
     (variable,) = model["templating"]["list"]
     assert (variable["type"], variable["query"]) == ("datasource", "prometheus")
@@ -87,7 +87,7 @@ def test_links_lead_to_panels_and_runbooks_that_exist():
     assert len(runbooks) == 5
 
 
-def test_series_of_queues_lead_to_the_page_if_it_has_an_address():
+def test_queue_series_link_to_the_board():
     board = Board(image="board:1", password_secret="board", url="https://tools.example/jobs/")
     spec = replace(SPEC, monitoring=replace(SPEC.monitoring, board=board))
     graphs = [panel for panel in dashboard.model(spec)["panels"] if panel["type"] != "row"]

@@ -88,7 +88,7 @@ def test_the_script_and_python_find_the_same_master_among_sentinels(sh):
         ("echo 'file other.aof seq 1 type i' > $manifest_name", False),
     ],
 )
-def test_the_script_sees_files_change_after_it_has_examined_them(sh, tmp_path, change, is_same):
+def test_script_detects_files_changed_after_inspection(sh, tmp_path, change, is_same):
     parts = tmp_path / "data" / guard.FOLDER
     parts.mkdir(parents=True)
     (parts / guard.MANIFEST).write_text("file b.rdb seq 1 type b\nfile i.aof seq 1 type i\n")
@@ -111,7 +111,7 @@ def test_the_script_accepts_the_same_proofs(sh):
     assert printed == [str(is_covered) for *_, is_covered in proofs]
 
 
-def test_both_read_the_position_from_an_increment_and_from_a_base(sh, tmp_path):
+def test_script_and_python_read_the_same_position(sh, tmp_path):
     data, stamp = tmp_path / "data", Stamp(1798270295, 41, "aa.0123456789ab", "aa.ba9876543210", 7)
     write = len("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$3\r\na\0b\r\n")
 
@@ -136,7 +136,7 @@ def test_both_read_the_position_from_an_increment_and_from_a_base(sh, tmp_path):
 
 
 @pytest.mark.parametrize("by", ["python", "script"])
-def test_beyond_their_number_the_poorest_older_copy_is_removed_and_named(sh, tmp_path, by):
+def test_removes_least_valuable_copy_over_the_limit(sh, tmp_path, by):
     parts, said = tmp_path / "data" / guard.FOLDER, []
     for sequence in (30, 10, 20, 1):
         stamp = Stamp(50 - sequence, sequence, "aa")  # each promoted backup has a later term
@@ -152,7 +152,7 @@ def test_beyond_their_number_the_poorest_older_copy_is_removed_and_named(sh, tmp
     assert len(said) == 1
 
 
-def test_a_copy_that_a_pod_has_kept_opens_without_a_named_server(sh, tmp_path):
+def test_copy_kept_by_a_pod_opens_without_a_named_server(sh, tmp_path):
     data = tmp_path / "data"
     with running("--data", str(data)) as up:
         up.cli("set", "job", "kept")

@@ -39,7 +39,7 @@ def planned(old: trees.Tree, new: trees.Tree) -> trees.RenderPlan:
 
 
 @pytest.mark.parametrize("image", ["redis:7.0.15", "valkey/valkey:9.1.2"])
-def test_a_server_that_could_not_read_the_data_is_a_problem_everywhere_it_is(image):
+def test_reports_incompatible_server_in_every_environment(image):
     old, new = (rendered(engine=engine(one)) for one in ("redis:8.0.2", image))
     plan = planned(old, new)
     assert [one.partition(":")[0] for one in plan.problems] == [
@@ -49,7 +49,7 @@ def test_a_server_that_could_not_read_the_data_is_a_problem_everywhere_it_is(ima
     assert f"problem  base: {plan.problems[0].partition(' ')[2]}" in str(plan)
 
 
-def test_a_move_without_a_way_back_is_a_note():
+def test_irreversible_upgrade_is_a_note():
     old, new = (rendered(engine=engine(one)) for one in ("redis:7.0.15", "redis:8.0.2"))
     plan = planned(old, new)
     assert plan.problems == ()
@@ -57,7 +57,7 @@ def test_a_move_without_a_way_back_is_a_note():
 
 
 @pytest.mark.parametrize(("old", "new"), [("redis:8.0.2", "redis:7.0.15")])
-def test_an_environment_of_another_server_is_judged_by_its_own(old, new):
+def test_each_environment_is_judged_by_its_own_server(old, new):
     before = rendered(environments={"prod": {"engine": engine(old)}, "stage": {}})
     after = rendered(environments={"prod": {"engine": engine(new)}, "stage": {}})
     (problem,) = planned(before, after).problems
@@ -73,7 +73,7 @@ def test_an_environment_that_is_new_has_no_data():
 
 
 @pytest.mark.parametrize("text", ["", "a: [", "- 1", "spec: {template: {spec: {containers: 7}}}"])
-def test_what_somebody_edited_out_of_shape_is_judged_by_nobody(text):
+def test_ignores_malformed_edited_files(text):
     new = rendered(engine=engine("redis:7.0.15"))
     old = {**rendered(engine=engine("redis:8.0.2")), f"{ROOT}/base/statefulset.yaml": text}
     assert planned(old, new).problems == ()
@@ -81,7 +81,7 @@ def test_what_somebody_edited_out_of_shape_is_judged_by_nobody(text):
 
 @given(files())
 @settings(max_examples=25)
-def test_the_images_read_from_a_tree_are_those_of_the_specs(file):
+def test_images_in_a_tree_match_the_specs(file):
     root = f"{trees.APPS}/{file.base.spec.name}"
     wanted = {"base": engine_image(file.base.spec)}
     for name, deployment in file.environments.items():
@@ -89,7 +89,7 @@ def test_the_images_read_from_a_tree_are_those_of_the_specs(file):
     assert trees.images(root, _tree(file)) == wanted
 
 
-def test_nothing_is_said_where_no_server_changes():
+def test_unchanged_server_gives_no_note():
     tree = rendered()
     assert list(trees.server_moves(ROOT, tree, tree)) == []
     assert all(

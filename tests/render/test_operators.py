@@ -32,7 +32,7 @@ include {additional}
 
 
 @pytest.mark.parametrize("program", SERVERS)
-def test_the_further_settings_win(tmp_path, program):
+def test_extra_settings_take_precedence(tmp_path, program):
     additional, conf = tmp_path / "additional.conf", tmp_path / "redis.conf"
     additional.write_text(operators.additional_config(Spec()))
     conf.write_text(OWN.format(additional=additional))
@@ -131,7 +131,7 @@ def sentinel(command: list[str], port: int, **variables: str) -> Iterator[Server
 
 
 @pytest.mark.tier("redis-server")
-def test_a_sentinel_is_ready_once_it_knows_the_master_and_survives_a_restart(tmp_path):
+def test_sentinel_is_ready_with_a_master_and_survives_restart(tmp_path):
     port, master_port = ports.free_port(), ports.free_port()
     entry = sentinel_entry(tmp_path, port, f"0.0.0.0 {master_port}")
     ready = operators.SENTINEL_READY.replace("$PORT", str(master_port))
@@ -156,7 +156,7 @@ def test_a_sentinel_is_ready_once_it_knows_the_master_and_survives_a_restart(tmp
     assert "Duplicate master name" in bare.stdout + bare.stderr
 
 
-def test_the_command_line_says_what_it_costs_first():
+def test_cli_states_the_drawbacks_first():
     shown = sturdis("render", "--as", "dragonfly")
     assert shown.returncode == 0
     assert shown.stdout.startswith("# there is no append-only file")

@@ -76,7 +76,7 @@ def validators() -> dict[str, Any]:
 
 @pytest.mark.parametrize("spec", SPECS, ids=["default", "full"])
 @pytest.mark.parametrize("form", operators.FORMS)
-def test_the_resources_are_what_the_operators_define(validators, form, spec):
+def test_resources_match_the_operator_crds(validators, form, spec):
     checked = 0
     for manifest in operators.FORMS[form](spec).objects:
         kind = f"{manifest['apiVersion']} {manifest['kind']}"
@@ -97,7 +97,7 @@ def test_an_unknown_field_is_found(validators):
 
 
 @pytest.mark.parametrize("form", operators.FORMS)
-def test_no_service_of_the_deployment_selects_their_pods(form):
+def test_deployment_services_do_not_select_operator_pods(form):
     selectors = [
         network.service(Spec())["spec"]["selector"],
         network.headless_service(Spec())["spec"]["selector"],
@@ -108,7 +108,7 @@ def test_no_service_of_the_deployment_selects_their_pods(form):
         assert not [selector for selector in selectors if selector.items() <= labels]
 
 
-def test_names_do_not_meet_those_of_the_deployment():
+def test_names_do_not_collide_with_the_deployment():
     taken = {item["metadata"]["name"] for item in objects.deployment(Spec()).values()}
     _config, replication, sentinel = operators.redis_operator(Spec()).objects
     *_others, dragonfly = operators.dragonfly(Spec()).objects
@@ -121,7 +121,7 @@ def test_names_do_not_meet_those_of_the_deployment():
     assert not taken & made
 
 
-def test_sentinels_know_their_own_master_alone():
+def test_sentinels_monitor_only_their_own_master():
     def group(spec: Spec) -> Any:
         *_others, sentinel = operators.redis_operator(spec).objects
         settings = sentinel["spec"]["redisSentinelConfig"]
@@ -142,7 +142,7 @@ def test_sentinels_know_their_own_master_alone():
     ],
 )
 @pytest.mark.parametrize("form", operators.FORMS)
-def test_what_would_be_left_out_is_refused(form, spec, why):
+def test_rejects_unsupported_spec_keys(form, spec, why):
     with pytest.raises(UsageError) as error:
         operators.FORMS[form](spec)
     assert why in error.value.why
@@ -190,7 +190,7 @@ def test_every_container_meets_pod_security_restricted():
             assert context["capabilities"] == {"drop": ["ALL"]}
 
 
-def test_every_pod_is_scheduled_as_the_spec_says_and_fits_a_quota():
+def test_pods_follow_spec_scheduling_and_fit_a_quota():
     for resource, containers in pods(Spec(pod=PLACED)):
         assert resource["nodeSelector"] == {"pool": "redis"}
         assert resource["tolerations"] == [{"key": "redis", "operator": "Exists"}]

@@ -53,14 +53,14 @@ def eviction_seconds(pod: Any) -> dict[str, int | None]:
 
 
 @pytest.mark.parametrize("profile", ["full", "plain"])
-def test_lost_node_seconds_come_before_a_toleration_of_all_taints(profile):
+def test_lost_node_toleration_precedes_the_catch_all(profile):
     keys = "{lostNodeSeconds: 5, tolerations: [{operator: Exists}]}"
     pod = pod_of(f"profile: {profile}\npod: {keys}")
     assert eviction_seconds(pod) == {"not-ready": 5, "unreachable": 5}
 
 
 @pytest.mark.parametrize("file", ["archive.yaml", "watch.yaml"])
-def test_the_archiver_and_watch_leave_a_lost_node_quickly_and_avoid_the_servers(file):
+def test_archiver_and_watch_leave_lost_nodes_and_avoid_servers(file):
     rendered = deployment("""\
 archive: {store: "s3://jobs/prod"}
 monitoring: {watch: {secret: urls}}
@@ -78,18 +78,18 @@ tools: {image: "sturdis:1"}
 @pytest.mark.parametrize(
     ("written", "rendered"), [("0.5", "500m"), ("2", "2"), ("1500m", "1500m"), ("'2.0'", "2")]
 )
-def test_cores_are_written_as_the_api_server_returns_them(written, rendered):
+def test_cpu_quantities_are_canonical(written, rendered):
     server, _exporter = pod_of(f"pod: {{cpu: {written}}}")["containers"]
     assert server["resources"]["requests"]["cpu"] == rendered
     assert "cpu" not in server["resources"]["limits"]
 
 
-def test_where_the_server_has_a_cpu_limit_every_container_has_one():
+def test_server_cpu_limit_gives_every_container_one():
     for container in pod_of("pod: {cpuLimit: 2}")["containers"]:
         assert container["resources"]["limits"]["cpu"]
 
 
-def test_every_object_and_the_pod_have_the_labels_and_annotations_of_the_spec():
+def test_spec_labels_and_annotations_reach_every_object():
     found = deployment("labels: {release: monitoring}\nannotations: {example.com/team: jobs}")
     pod = found["statefulset.yaml"]["spec"]["template"]
     for manifest in (*found.values(), pod):
@@ -97,13 +97,13 @@ def test_every_object_and_the_pod_have_the_labels_and_annotations_of_the_spec():
         assert manifest["metadata"]["annotations"]["example.com/team"] == "jobs"
 
 
-def test_labels_leave_selectors_and_claim_templates_alone_which_cannot_change():
+def test_labels_do_not_change_selectors_or_claim_templates():
     before, after = (deployment(text)["statefulset.yaml"] for text in ("", "labels: {a: b}"))
     for fixed in ("selector", "volumeClaimTemplates"):
         assert before["spec"][fixed] == after["spec"][fixed]
 
 
-def test_a_class_of_null_leaves_the_choice_to_the_cluster():
+def test_null_storage_class_uses_the_cluster_default():
     (template,) = deployment("storage: {class: null}")["statefulset.yaml"]["spec"][
         "volumeClaimTemplates"
     ]
@@ -119,21 +119,21 @@ def test_an_existing_claim_is_mounted_and_no_other_is_made():
     assert 'persistentvolumeclaim="jobs"' in str(found["prometheusrule.yaml"])
 
 
-def test_alerts_link_to_their_runbooks_where_the_team_reads_them():
+def test_alerts_link_to_the_configured_runbook_url():
     found = deployment("monitoring: {runbookURL: 'https://wiki.local/redis'}")
     (group,) = found["prometheusrule.yaml"]["spec"]["groups"]
     links = [rule["annotations"]["runbook_url"] for rule in group["rules"]]
     assert links[0] == "https://wiki.local/redis#redisdown"
 
 
-def test_without_argo_cd_the_rest_of_the_tree_is_the_same():
+def test_disabling_argo_cd_changes_nothing_else():
     file = specfile.read("", source="sturdis.yaml")
     whole, rest = (tree.tree(file, source) for source in (Source("ssh://git.local/app.git"), None))
     assert whole.keys() - rest.keys() == {"apps/infrastructure/redis.yaml"}
     assert rest.items() <= whole.items()
 
 
-def test_an_environment_may_leave_the_class_to_the_cluster_and_drop_a_label():
+def test_environment_can_reset_storage_class_and_drop_a_label():
     file = specfile.read(
         "labels: {a: b, c: d}\nenvironments: {prod: {storage: {class: null}, labels: {a: null}}}",
         source="sturdis.yaml",
@@ -147,7 +147,7 @@ def test_an_environment_may_leave_the_class_to_the_cluster_and_drop_a_label():
     assert "storageClassName" in str(yaml.safe_load(written))
 
 
-def test_clients_may_use_tls_beside_the_port_of_the_probes():
+def test_tls_port_is_separate_from_the_probe_port():
     found = deployment("access: {tlsSecret: redis-tls, networkPolicy: true}")
     assert [port["port"] for port in found["service.yaml"]["spec"]["ports"]] == [6379, 6380]
     clients, _metrics = found["networkpolicy.yaml"]["spec"]["ingress"]

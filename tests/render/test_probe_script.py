@@ -136,7 +136,7 @@ def test_a_replica_without_its_primary_is_alive_and_not_ready(server, shell, tmp
 
 
 @every_server
-def test_a_user_without_ping_is_answered(server, shell, tmp_path):
+def test_probe_works_without_ping_permission(server, shell, tmp_path):
     with probed(shell, tmp_path, server) as (running, probe):
         running.call("ACL", "SETUSER", "default", "-ping")
         probe.wait_for(ALIVE)
@@ -145,7 +145,7 @@ def test_a_user_without_ping_is_answered(server, shell, tmp_path):
 
 @every_server
 @pytest.mark.parametrize("password", [None, "any"])
-def test_a_server_with_no_connection_left_is_alive_and_not_ready(password, server, shell, tmp_path):
+def test_server_at_maxclients_is_alive_and_not_ready(password, server, shell, tmp_path):
     with (
         probed(shell, tmp_path, server) as (running, probe),
         Link(Address(LOOPBACK, running.port)) as link,
@@ -156,7 +156,7 @@ def test_a_server_with_no_connection_left_is_alive_and_not_ready(password, serve
 
 
 @one_server
-def test_a_server_that_is_gone_is_neither(server, shell, tmp_path):
+def test_stopped_server_fails_both_probes(server, shell, tmp_path):
     with probed(shell, tmp_path, server) as (running, probe):
         running.kill()
         assert probe.both() == NEITHER
@@ -165,7 +165,7 @@ def test_a_server_that_is_gone_is_neither(server, shell, tmp_path):
 
 
 @one_server
-def test_a_server_that_hangs_is_neither_within_the_kubelets_time(server, shell, tmp_path):
+def test_frozen_server_fails_both_probes_in_time(server, shell, tmp_path):
     with probed(shell, tmp_path, server) as (running, probe):
         running.process.send_signal(signal.SIGSTOP)
         assert not probe.ask("alive")
@@ -175,7 +175,7 @@ def test_a_server_that_hangs_is_neither_within_the_kubelets_time(server, shell, 
 
 
 @one_server
-def test_a_word_that_is_none_of_the_two_is_refused(server, shell, tmp_path):
+def test_rejects_unknown_probe_kind(server, shell, tmp_path):
     script = tmp_path / "probe.sh"
     script.write_text(probe_script())
     for words in ((), ("live",), ("", "alive")):

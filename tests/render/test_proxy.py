@@ -138,7 +138,7 @@ def rig(tmp_path):
         yield found
 
 
-def test_of_several_masters_only_the_one_that_most_sentinels_name_has_clients(rig):
+def test_routes_to_the_master_that_most_sentinels_name(rig):
     with rig.connect(HOSTS[1]) as before:
         assert rig.health(haproxy_conf.READY_PATH) == 200
         assert HOSTS[1] in call(PROXY, rig.sentinel_port, "SENTINEL", "MASTERS")
@@ -151,7 +151,7 @@ def test_of_several_masters_only_the_one_that_most_sentinels_name_has_clients(ri
     assert rig.health(haproxy_conf.READY_PATH) == rig.health(haproxy_conf.ALIVE_PATH) == 200
 
 
-def test_a_busy_master_keeps_its_clients_and_a_frozen_one_acknowledges_nothing_later(rig):
+def test_busy_master_keeps_clients_and_frozen_master_is_fenced(rig):
     with rig.connect(HOSTS[1]) as client:
         assert client.call("DEBUG", "SLEEP", 3) == "+OK\r\n"
         rig.servers[HOSTS[1]].send_signal(signal.SIGSTOP)
@@ -162,7 +162,7 @@ def test_a_busy_master_keeps_its_clients_and_a_frozen_one_acknowledges_nothing_l
         assert client.call("SET", "job", "1") == "+OK\r\n"
 
 
-def test_a_master_that_both_others_follow_has_clients_before_the_sentinels_name_it(rig):
+def test_routes_to_master_with_both_replicas_before_sentinels_agree(rig):
     with rig.connect(HOSTS[1]) as before:
         call(HOSTS[0], rig.port, "CONFIG", "SET", "repl-diskless-sync-delay", 0)
         call(HOSTS[1], rig.port, "REPLICAOF", HOSTS[0], rig.port)
@@ -181,7 +181,7 @@ def test_a_single_server_needs_no_votes_until_sentinels_name_another(rig):
         wait_until(lambda: not single.server(), "the single server's connection to end")
 
 
-def test_a_proxy_whose_password_is_refused_asks_to_be_restarted(rig):
+def test_proxy_with_a_rejected_password_requests_a_restart(rig):
     rig.connect(HOSTS[1]).socket.close()
     call(HOSTS[1], rig.port, "ACL", "SETUSER", "sturdis", "resetpass", ">another")
     wait_until(lambda: rig.health(haproxy_conf.ALIVE_PATH) == 503, "the probe to fail")

@@ -23,7 +23,7 @@ def ports(service):
     return [port["port"] for port in service["spec"]["ports"]]
 
 
-def test_only_the_clients_service_selects_the_proxy_and_it_selects_no_server():
+def test_only_the_client_service_selects_the_proxy():
     found = objects.deployment(Spec(topology="sentinel", access=Access(tls_secret="tls")))
     proxy = found["proxy-deployment.yaml"]["spec"]["template"]
     services = {name: one for name, one in found.items() if one["kind"] == "Service"}
@@ -32,7 +32,7 @@ def test_only_the_clients_service_selects_the_proxy_and_it_selects_no_server():
     assert ports(found["service.yaml"]) == ports(found["service-1.yaml"]) == [6379, 6380, 26379]
 
 
-def test_the_servers_policy_admits_the_proxy_and_the_proxys_admits_the_same_clients():
+def test_network_policies_admit_the_proxy_and_its_clients():
     access = Access(network_policy=True, client_namespaces=("shop",))
     found = objects.deployment(Spec(topology="sentinel", access=access))
     rule = found["networkpolicy.yaml"]["spec"]["ingress"][0]
@@ -41,7 +41,7 @@ def test_the_servers_policy_admits_the_proxy_and_the_proxys_admits_the_same_clie
     assert found["proxy-networkpolicy.yaml"]["spec"]["ingress"] == [rule]
 
 
-def test_without_a_proxy_the_service_leads_to_the_sentinels_even_if_no_pod_is_ready():
+def test_service_without_proxy_includes_unready_sentinels():
     found = objects.deployment(WITHOUT)
     assert not [name for name in found if name.startswith("proxy")]
     assert ports(found["service.yaml"]) == [26379]
@@ -64,13 +64,13 @@ def test_verify_counts_the_proxys_ready_pods(ready, verdict):
     assert judged(live).verdict is verdict
 
 
-def test_the_service_of_an_earlier_release_is_a_warning_and_is_asked_at_the_sentinels_port():
+def test_legacy_service_warns_and_is_probed_at_the_sentinel_port():
     live = {ref_of(one): one for one in objects.deployment(WITHOUT).values()}
     assert judged(live).verdict is Verdict.WARN
     assert objects.served_port(SENTINEL, live[Ref(SERVICE, "redis", "redis")]) == 26379
 
 
-def test_with_a_proxy_on_every_node_clients_use_only_their_own():
+def test_clients_use_the_proxy_on_their_own_node():
     found = objects.deployment(EVERY_NODE)
     proxy = found["proxy-daemonset.yaml"]["spec"]["template"]
     assert selects(found["service.yaml"], proxy)
@@ -83,7 +83,7 @@ def test_with_a_proxy_on_every_node_clients_use_only_their_own():
 
 
 @pytest.mark.parametrize("profile", ["full", "plain"])
-def test_one_server_gets_a_proxy_on_every_node_that_needs_no_secret(profile):
+def test_per_node_proxy_of_a_single_server_needs_no_secret(profile):
     spec = Spec(profile=profile, proxy=EVERY_NODE.proxy)
     rendered = objects.deployment(spec)
     proxy = rendered["proxy-daemonset.yaml"]["spec"]["template"]

@@ -18,7 +18,7 @@ def settings(text: str) -> dict[str, str]:
     return dict(line.split(" ", 1) for line in lines)
 
 
-def test_the_defaults_write_the_deployment():
+def test_defaults_match_the_reference_deployment():
     assert settings(redis_conf(Spec(), PLACE)) == {
         "bind": "127.0.0.1",
         "port": "6379",
@@ -39,7 +39,7 @@ def test_the_defaults_write_the_deployment():
     }
 
 
-def test_the_spec_reaches_the_file():
+def test_spec_values_appear_in_the_file():
     spec = Spec(memory=Memory(limit="100M"), persistence=Persistence(fsync="always"))
     written = settings(redis_conf(spec, ServerSetup("/d", "* -::*", 7000)))
     assert written["maxmemory"] == "60000000"
@@ -64,7 +64,7 @@ def test_every_line_has_its_reason_and_source_above_it():
         st.text(st.characters(exclude_characters="\x00", exclude_categories=["Cs"])), min_size=1
     )
 )
-def test_a_setting_is_one_line_whose_arguments_come_back(arguments):
+def test_setting_round_trips_as_one_line(arguments):
     line = Directive("dir", tuple(arguments), "", "").line
     assert "\n" not in line
     assert "\r" not in line

@@ -29,7 +29,7 @@ def files(folder):
     }
 
 
-def test_a_tree_is_written_and_a_second_run_changes_nothing(spec):
+def test_render_is_idempotent(spec):
     first = sturdis("render", "-o", "out")
     assert first.returncode == 0, first.stderr
     assert f"new      {APPLICATION}" in first.stdout
@@ -39,14 +39,14 @@ def test_a_tree_is_written_and_a_second_run_changes_nothing(spec):
     assert files(spec / "out") == before
 
 
-def test_the_sums_are_those_of_sha256sum(spec):
+def test_checksums_match_sha256sum(spec):
     sturdis("render", "-o", "out")
     sums = "apps/infrastructure/redis/rendered.sha256"
     checked = subprocess.run(["sha256sum", "--check", "--quiet", sums], cwd="out", check=False)
     assert checked.returncode == 0
 
 
-def test_check_shows_what_a_changed_spec_changes_and_writes_nothing(spec):
+def test_check_shows_the_diff_and_writes_nothing(spec):
     sturdis("render", "-o", "out")
     assert sturdis("render", "-o", "out", "--check").returncode == 0
     before = files(spec / "out")
@@ -65,7 +65,7 @@ def test_check_of_an_empty_folder_fails_and_makes_nothing(spec):
     assert not (spec / "none").exists()
 
 
-def test_what_was_rendered_before_is_replaced_and_removed_unasked(spec):
+def test_rendered_files_are_replaced_and_removed_without_a_prompt(spec):
     sturdis("render", "-o", "out")
     (spec / "sturdis.yaml").write_text(SPEC + "monitoring: {rules: false}\nenvironments: {}\n")
     changed = sturdis("render", "-o", "out")
@@ -75,7 +75,7 @@ def test_what_was_rendered_before_is_replaced_and_removed_unasked(spec):
     assert sturdis("render", "-o", "out", "--check").returncode == 0
 
 
-def test_an_edited_file_is_not_lost_without_a_yes(spec):
+def test_overwriting_an_edited_file_requires_confirmation(spec):
     sturdis("render", "-o", "out")
     edited = spec / "out" / BASE / "service.yaml"
     edited.write_text(edited.read_text() + "# mine\n")
@@ -93,7 +93,7 @@ def test_an_edited_file_is_not_lost_without_a_yes(spec):
     assert "# mine" not in edited.read_text()
 
 
-def test_a_foreign_file_in_the_way_is_not_lost_without_a_yes(spec):
+def test_overwriting_a_foreign_file_requires_confirmation(spec):
     foreign = spec / "out" / APPLICATION
     foreign.parent.mkdir(parents=True)
     foreign.write_text("theirs\n")
@@ -109,7 +109,7 @@ def test_files_beside_the_tree_are_left_alone(spec):
     assert other.read_text() == "theirs\n"
 
 
-def test_without_a_repository_argo_cd_could_read_nothing_is_rendered(home):
+def test_requires_a_repository_that_argo_cd_can_read(home):
     refused = sturdis("render", "-o", "out")
     assert (error_code(refused), refused.returncode) == ("spec.no_repository", 2)
     assert not (home / "out").exists()
@@ -120,7 +120,7 @@ def git(*words: str) -> None:
     subprocess.run(["git", *words], check=True, capture_output=True)
 
 
-def test_the_origin_of_the_work_tree_is_the_repository(home):
+def test_repository_defaults_to_git_origin(home):
     git("init", "-q", "repo")
     git("-C", "repo", "remote", "add", "origin", "https://user:secret@git.local/app.git")
     rendered = sturdis("render", "-o", "repo/deploy")
@@ -132,7 +132,7 @@ def test_the_origin_of_the_work_tree_is_the_repository(home):
     assert b"secret" not in b"".join(files(home / "repo/deploy").values())
 
 
-def test_env_chooses_what_is_deployed_and_leaves_the_overlays(spec):
+def test_env_selects_the_deployment_and_keeps_overlays(spec):
     sturdis("render", "-o", "out", "--env", "stage")
     application = yaml.safe_load((spec / "out" / APPLICATION).read_text())
     assert application["spec"]["source"]["path"].endswith("overlays/stage")
@@ -146,14 +146,14 @@ def test_stdout_prints_the_objects_of_one_environment(spec):
     assert template["spec"]["resources"]["requests"]["storage"] == "20Gi"
 
 
-def test_an_unknown_environment_is_refused_with_what_was_meant(spec):
+def test_unknown_environment_gets_a_suggestion(spec):
     refused = sturdis("render", "-o", "out", "--env", "prd")
     assert (error_code(refused), refused.returncode) == ("usage", 2)
     assert "did you mean --env prod?" in refused.stderr
     assert not (spec / "out").exists()
 
 
-def test_json_tells_what_became_of_each_file(spec):
+def test_json_reports_the_status_of_each_file(spec):
     told = json.loads(sturdis("render", "-o", "out", "--json").stdout)
     assert {"path": APPLICATION, "change": "new", "edited": False} in told["changes"]
 
@@ -166,11 +166,11 @@ def test_a_folder_that_cannot_be_written_is_an_error(spec):
 
 
 @pytest.mark.parametrize("other", [("--check",), ("-o", "out"), ("--helm",)])
-def test_what_is_for_a_folder_does_not_go_with_stdout(other, spec):
+def test_rejects_folder_options_with_stdout(other, spec):
     assert error_code(sturdis("render", "--stdout", *other)) == "usage"
 
 
-def test_a_chart_is_written_where_no_repository_is_known_and_checked_like_the_tree(home):
+def test_chart_needs_no_repository_and_supports_check(home):
     assert sturdis("render", "--helm", "-o", "out", "--env", "stage").returncode == 0
     assert "environment: stage" in (home / "out/charts/redis/values.yaml").read_text()
     assert sturdis("render", "--helm", "-o", "out", "--env", "stage", "--check").returncode == 0
@@ -182,7 +182,7 @@ def test_stdout_gives_json_for_programs(spec):
     assert "StatefulSet" in [one["kind"] for one in printed]
 
 
-def test_a_file_that_is_no_text_is_shown_and_mended_by_a_yes(spec):
+def test_binary_file_is_reported_and_replaced_on_confirmation(spec):
     sturdis("render", "-o", "out")
     spoilt = spec / "out" / APPLICATION
     spoilt.write_bytes(b"\xff\n")
@@ -192,7 +192,7 @@ def test_a_file_that_is_no_text_is_shown_and_mended_by_a_yes(spec):
     assert b"Application" in spoilt.read_bytes()
 
 
-def test_sums_that_make_no_sense_are_written_anew(spec):
+def test_rewrites_invalid_checksums(spec):
     sturdis("render", "-o", "out")
     sums = spec / "out/apps/infrastructure/redis/rendered.sha256"
     sums.write_text(f"{'0' * 64}  apps/infrastructure/a\0b\n{sums.read_text()}")
@@ -213,7 +213,7 @@ def test_two_deployments_share_a_tree_and_leave_each_others_files(spec):
     assert sturdis("render", "-o", "out", "--spec", "two.yaml", "--check").returncode == 0
 
 
-def test_a_hook_of_git_does_not_lead_to_its_own_work_tree(home):
+def test_ignores_the_work_tree_of_a_calling_git_hook(home):
     git("init", "-q", "repo")
     git("-C", "repo", "remote", "add", "origin", "ssh://git.local/app.git")
     git("init", "-q", "other")
@@ -224,7 +224,7 @@ def test_a_hook_of_git_does_not_lead_to_its_own_work_tree(home):
 
 
 @pytest.mark.parametrize("part", [APPLICATION, "apps/infrastructure/redis"])
-def test_links_in_a_tree_lead_nowhere(part, spec):
+def test_does_not_follow_symlinks(part, spec):
     (spec / "token").write_text("s3cret")
     link = spec / "out" / part
     link.parent.mkdir(parents=True)
@@ -237,7 +237,7 @@ def test_links_in_a_tree_lead_nowhere(part, spec):
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a folder to somebody else")
-def test_a_work_tree_that_git_does_not_tell_of_is_an_error(spec):
+def test_reports_work_tree_that_git_cannot_read(spec):
     git("init", "-q", "repo")
     os.chown("repo", 12345, 12345)
     os.chown("repo/.git", 12345, 12345)
@@ -246,7 +246,7 @@ def test_a_work_tree_that_git_does_not_tell_of_is_an_error(spec):
     assert "dubious ownership" in refused.stderr
 
 
-def test_an_empty_storage_class_is_the_default_one_as_in_helm(spec):
+def test_empty_storage_class_means_default(spec):
     (spec / "sturdis.yaml").write_text('storage: {class: ""}\n')
     printed = sturdis("render", "--stdout")
     assert (printed.returncode, "storageClassName" in printed.stdout) == (0, False)

@@ -59,7 +59,7 @@ def test_the_servers_services_do_not_select_the_archiver():
     assert "repl-diskless-sync-delay 0" in found["configmap.yaml"]["data"]["redis.conf"]
 
 
-def test_what_bounds_a_loss_is_known_to_server_and_archiver():
+def test_max_loss_reaches_server_and_archiver():
     text = "archive: {store: 's3://jobs/redis', maxLoss: 10s}\ntools: {image: 'sturdis:1'}"
     found = objects.deployment(specfile.parse(text, source="sturdis.yaml"))
     (archiver,) = found["archive.yaml"]["spec"]["template"]["spec"]["containers"]
@@ -67,13 +67,13 @@ def test_what_bounds_a_loss_is_known_to_server_and_archiver():
     assert "min-replicas-max-lag 4" in found["configmap.yaml"]["data"]["redis.conf"]
 
 
-def test_the_claim_outlives_the_set_and_its_scaling():
+def test_claim_survives_statefulset_deletion_and_scaling():
     workload = objects.deployment(Spec())["statefulset.yaml"]["spec"]
     kept = {"whenDeleted": "Retain", "whenScaled": "Retain"}
     assert workload["persistentVolumeClaimRetentionPolicy"] == kept
 
 
-def test_redis_conf_listens_to_other_pods_and_is_the_one_of_up():
+def test_redis_conf_matches_up_but_listens_externally():
     conf = objects.deployment(Spec())["configmap.yaml"]["data"]["redis.conf"].splitlines()
     for line in (
         'bind "*" -::*', "port 6379", "dir /data", "appendonly yes", "appendfsync everysec",
@@ -83,7 +83,7 @@ def test_redis_conf_listens_to_other_pods_and_is_the_one_of_up():
 
 
 @pytest.mark.parametrize(("environment", "size"), [("stage", "5Gi"), ("prod", "20Gi")])
-def test_an_overlay_holds_what_its_environment_differs_by_alone(environment, size):
+def test_overlay_holds_only_differences(environment, size):
     below = f"apps/infrastructure/redis/overlays/{environment}/"
     found = {path: text for path, text in rendered().items() if path.startswith(below)}
     assert list(found) == [below + "kustomization.yaml", below + "statefulset.patch.yaml"]
@@ -107,7 +107,7 @@ def test_without_environments_the_base_is_deployed():
     assert application["spec"]["source"]["path"] == "apps/infrastructure/redis/base"
 
 
-def test_a_tree_below_the_top_of_its_repository_is_found_there():
+def test_supports_tree_in_a_repository_subfolder():
     file = specfile.read("", source="sturdis.yaml")
     found = tree.tree(file, Source("ssh://git.local/app.git", "deploy/eu"))
     application = yaml.safe_load(found["apps/infrastructure/redis.yaml"])
@@ -115,7 +115,7 @@ def test_a_tree_below_the_top_of_its_repository_is_found_there():
     assert application["spec"]["source"]["path"] == path
 
 
-def test_a_changed_setting_replaces_the_pod_and_equal_ones_do_not():
+def test_only_changed_settings_replace_the_pod():
     def annotations(text: str):
         spec = specfile.parse(text, source="sturdis.yaml")
         template = objects.deployment(spec)["statefulset.yaml"]["spec"]["template"]
@@ -145,13 +145,13 @@ def test_the_start_budget_is_the_annotated_sum():
     assert probe["failureThreshold"] * probe["periodSeconds"] == 825
 
 
-def test_the_server_has_longer_to_stop_than_it_takes():
+def test_grace_period_exceeds_shutdown_time():
     assert pod_of(Spec())["terminationGracePeriodSeconds"] == 30
     conf = objects.deployment(Spec())["configmap.yaml"]["data"]["redis.conf"]
     assert "shutdown-timeout 10" in conf
 
 
-def test_no_password_is_in_a_manifest_and_each_user_has_a_key():
+def test_manifests_reference_a_secret_key_per_user_and_no_password():
     spec = Spec(access=Access(password_secret="redis-auth"))  # the Secret's name
     redis, exporter = container(spec, "redis"), container(spec, "redis-exporter")
     keys = {one["name"]: one["valueFrom"]["secretKeyRef"] for one in redis["env"]}
@@ -180,7 +180,7 @@ def test_the_exporter_counts_the_queues_that_are_watched():
     assert scripts("monitoring: {queues: [mails]}") == ["every-queue.lua", "queues.lua"]
 
 
-def test_what_the_spec_mends_is_not_left_out_of_a_scan():
+def test_scanner_exemptions_are_dropped_when_the_spec_fixes_them():
     def left_out(text: str) -> set[str]:
         spec = specfile.parse(text, source="sturdis.yaml")
         told = objects.deployment(spec)["statefulset.yaml"]["metadata"]["annotations"]
@@ -193,13 +193,13 @@ def test_what_the_spec_mends_is_not_left_out_of_a_scan():
     assert left_out("") - left_out(images) == {"CKV_K8S_43"}
 
 
-def test_without_a_secret_nothing_speaks_of_passwords():
+def test_no_password_settings_without_a_secret():
     text = yamltext.stream(objects.deployment(Spec()).values())
     assert "secretKeyRef" not in text
     assert "_PASSWORD" not in str(pod_of(Spec()))
 
 
-def test_a_network_policy_lets_in_who_carries_the_label_in_a_namespace_that_is_named():
+def test_network_policy_admits_labelled_pods_of_named_namespaces():
     spec = Spec(access=Access(network_policy=True, client_namespaces=("shop",)))
     clients, metrics = objects.deployment(spec)["networkpolicy.yaml"]["spec"]["ingress"]
     label = {"matchLabels": {"redis-client": "true"}}
@@ -212,7 +212,7 @@ def test_a_network_policy_lets_in_who_carries_the_label_in_a_namespace_that_is_n
     assert prometheus["podSelector"] == {"matchLabels": {"app.kubernetes.io/name": "prometheus"}}
 
 
-def test_the_exporter_gives_away_neither_its_password_nor_a_value():
+def test_exporter_leaks_no_password_or_value():
     (exporter,) = (
         item for item in pod_of(Spec())["containers"] if item["name"] == "redis-exporter"
     )
@@ -221,21 +221,21 @@ def test_the_exporter_gives_away_neither_its_password_nor_a_value():
     assert said["REDIS_EXPORTER_DISABLE_EXPORTING_KEY_VALUES"] == "true"
 
 
-def test_a_namespace_that_is_not_ours_alone_is_left_as_it_is():
+def test_shared_namespace_is_unchanged():
     found = objects.deployment(specfile.parse("namespace: default", source="sturdis.yaml"))
     assert "namespace.yaml" not in found
     with pytest.raises(SpecError, match="1 problem"):
         specfile.parse("namespace: kube-system", source="sturdis.yaml")
 
 
-def test_a_claim_template_has_nothing_that_argo_cd_calls_drift():
+def test_claim_template_causes_no_argo_cd_drift():
     (template,) = objects.deployment(Spec())["statefulset.yaml"]["spec"]["volumeClaimTemplates"]
     # Kubernetes fills in the first two, and Argo CD does not.
     assert (template["apiVersion"], template["kind"]) == ("v1", "PersistentVolumeClaim")
     assert "status" not in template
 
 
-def test_longhorns_class_is_rendered_where_it_is_used_and_apart():
+def test_longhorn_class_is_rendered_separately_when_used():
     path = "apps/infrastructure/storage/longhorn-replicated.yaml"
     assert yaml.safe_load(rendered()[path])["parameters"]["numberOfReplicas"] == "3"
     assert path not in rendered("storage: {class: fast}")
@@ -257,7 +257,7 @@ def read_alike(text: str) -> bool:
 
 @given(valid_specs.files())
 @settings(max_examples=25)
-def test_any_valid_spec_renders_to_objects_that_both_yamls_read(file):
+def test_any_valid_spec_parses_as_both_yaml_versions(file):
     for path, text in tree.tree(file, SOURCE).items():
         assert read_alike(text), path
     for deployment in (file.base, *file.environments.values()):
@@ -278,7 +278,7 @@ def test_the_bytes_are_the_same_with_and_without_libyaml(file):
 
 @given(valid_specs.files())
 @settings(max_examples=20)
-def test_every_object_is_of_a_kind_that_is_known_and_in_the_namespace(file):
+def test_objects_have_known_kinds_and_the_namespace(file):
     for manifest in objects.deployment(file.base.spec).values():
         kind = manifests.kind_of(manifest)
         assert manifest["metadata"].get("namespace") == (
@@ -286,7 +286,7 @@ def test_every_object_is_of_a_kind_that_is_known_and_in_the_namespace(file):
         )
 
 
-def test_the_sums_name_every_file_that_is_not_shared_with_other_deployments():
+def test_checksums_cover_all_unshared_files():
     found = rendered()
     shared = "apps/infrastructure/storage/longhorn-replicated.yaml"
     sums = tree.read_sums(tree.sums_text(found))
@@ -297,5 +297,5 @@ def test_the_sums_name_every_file_that_is_not_shared_with_other_deployments():
 @pytest.mark.parametrize(
     "path", ["../x", "apps/infrastructure/../../x", "/etc/passwd", "x", "apps/infrastructure/\0"]
 )
-def test_sums_lead_nowhere_else(path):
+def test_checksum_paths_cannot_escape_the_tree(path):
     assert tree.read_sums(f"{'0' * 64}  {path}\n") == {}

@@ -61,7 +61,7 @@ def test_kube_score_finds_nothing_critical(overlays):
 
 
 @pytest.mark.tier("checkov")
-def test_nothing_fails_and_what_is_left_out_has_its_reason(overlays):
+def test_scan_passes_and_every_exemption_has_a_reason(overlays):
     folder = overlays["defaults-base"].parent
     scan = [matrix.CHECKOV, "-d", folder, "--framework", "kubernetes", "--skip-download"]
     done = subprocess.run([*scan, "-o", "json"], capture_output=True, text=True, check=False)

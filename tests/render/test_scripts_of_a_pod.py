@@ -70,13 +70,13 @@ def shellcheck(*scripts: Path) -> None:
 
 
 @pytest.mark.tier("shellcheck")
-def test_shellcheck_finds_nothing_in_the_parts():
+def test_script_parts_pass_shellcheck():
     shellcheck(*SOURCES.glob("*.sh"))
 
 
 @pytest.mark.tier("shellcheck")
 @pytest.mark.parametrize("name", TEXTS)
-def test_shellcheck_finds_nothing_in_the_whole(name, tmp_path):
+def test_assembled_scripts_pass_shellcheck(name, tmp_path):
     script = tmp_path / "script.sh"
     script.write_text(f"#!/bin/sh\n{TEXTS[name]}")
     shellcheck(script)
@@ -95,7 +95,7 @@ def test_the_wheel_has_the_scripts(tmp_path):
     assert installed == ours
 
 
-def test_every_refusal_is_a_code_that_sturdis_knows():
+def test_every_refusal_has_a_known_error_code():
     used = set(
         re.findall(r"(?:refuse|uncuttable) ([a-z]+\.[a-z_]+)", TEXTS["start-with-passwords"])
     )
@@ -104,7 +104,7 @@ def test_every_refusal_is_a_code_that_sturdis_knows():
 
 
 @pytest.mark.parametrize("name", TEXTS)
-def test_nothing_cuts_a_file_but_the_guard_itself(name):
+def test_only_the_guard_truncates_files(name):
     assert "--fix" not in TEXTS[name]
     assert TEXTS[name].count("truncate -s") == ("start" in name)
 
@@ -145,7 +145,7 @@ def test_an_image_that_cannot_serve_is_refused(scripts, code, shell, tmp_path):
 
 @every_shell
 @pytest.mark.tier("embedded")
-def test_a_checker_that_says_nothing_leads_to_no_cut(shell, tmp_path):
+def test_silent_checker_causes_no_truncation(shell, tmp_path):
     data = tmp_path / "data"
     torn = start_corpus.folder(start_corpus.WHOLE + start_corpus.SET[:-4])
     write(data, torn)
@@ -160,7 +160,7 @@ def test_a_checker_that_says_nothing_leads_to_no_cut(shell, tmp_path):
 
 @every_shell
 @pytest.mark.tier("embedded")
-def test_a_volume_that_is_not_there_is_refused(shell, tmp_path):
+def test_rejects_missing_volume(shell, tmp_path):
     answer = run(shell, tmp_path / "data")
     assert answer.stderr.startswith("error[data.not_writable]: ")
     assert answer.returncode == DataError.exit_status
@@ -168,7 +168,7 @@ def test_a_volume_that_is_not_there_is_refused(shell, tmp_path):
 
 @every_shell
 @pytest.mark.tier("embedded")
-def test_an_end_that_cannot_be_kept_is_not_cut(shell, tmp_path):
+def test_tail_is_not_truncated_unless_saved(shell, tmp_path):
     data = tmp_path / "data"
     left = start_corpus.folder(start_corpus.WHOLE + bytes(4096))
     write(data, left)
@@ -184,7 +184,7 @@ def test_an_end_that_cannot_be_kept_is_not_cut(shell, tmp_path):
 
 @every_shell
 @pytest.mark.tier("embedded")
-def test_a_signal_while_the_file_is_looked_at_ends_the_start(shell, tmp_path):
+def test_signal_during_the_scan_aborts_the_start(shell, tmp_path):
     data = tmp_path / "data"
     write(data, start_corpus.folder())
     waiting, go = tmp_path / "waiting", tmp_path / "go"

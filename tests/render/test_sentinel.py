@@ -21,7 +21,7 @@ def containers(spec: Spec):
     return {one["name"]: one for one in template["spec"]["containers"]}
 
 
-def test_three_pods_have_a_server_and_a_sentinel_each_and_an_address_that_stays():
+def test_three_pods_have_server_sentinel_and_stable_address():
     found = objects.deployment(SENTINEL)
     assert found["statefulset.yaml"]["spec"]["replicas"] == 3
     assert {"redis", "sentinel"} < set(containers(SENTINEL))
@@ -33,7 +33,7 @@ def test_three_pods_have_a_server_and_a_sentinel_each_and_an_address_that_stays(
 
 
 @pytest.mark.parametrize("seconds", [0, 10, 24, 600])
-def test_every_limit_outlasts_the_longest_script_and_the_proxy_gives_up_first(seconds):
+def test_timeouts_exceed_the_longest_script_and_proxy_times_out_first(seconds):
     spec = Spec(topology="sentinel", failover=Failover(seconds))
     found = objects.deployment(spec)
     files = found["configmap.yaml"]["data"] | found["proxy-configmap.yaml"]["data"]
@@ -50,7 +50,7 @@ def test_every_limit_outlasts_the_longest_script_and_the_proxy_gives_up_first(se
     assert sentinels < 1000 * alive["periodSeconds"] * (alive["failureThreshold"] - 1)
 
 
-def test_no_two_deployments_have_a_master_name_or_a_secret_in_common():
+def test_deployments_share_no_master_name_or_secret():
     names = set()
     for spec in (SENTINEL, Spec(topology="sentinel", name="a"), Spec("a", "b", "sentinel")):
         conf = objects.deployment(spec)["configmap.yaml"]["data"]["sentinel-1.conf"]
@@ -76,7 +76,7 @@ def test_no_two_deployments_have_a_master_name_or_a_secret_in_common():
         (Spec(topology="sentinel", storage=Storage(existing_claim="c")), "storage.existingClaim"),
     ],
 )
-def test_what_several_servers_cannot_have_is_refused(spec, key):
+def test_rejects_options_unsupported_with_sentinels(spec, key):
     with pytest.raises(SpecError, match=key) as refused:
         objects.deployment(spec)
     assert refused.value.code == "spec.topology"

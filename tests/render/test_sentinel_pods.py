@@ -9,7 +9,7 @@ from tests.support.servers import wait_until
 pytestmark = [pytest.mark.tier(name) for name in ("redis-server", "busybox", "dash")]
 
 
-def test_a_busy_master_stays_and_one_that_has_ended_is_replaced(tmp_path):
+def test_busy_master_stays_and_dead_master_is_replaced(tmp_path):
     with running_pods(SPEC, tmp_path) as pods:
         master = settled(pods)
         epoch = master.sentinel_view()["config-epoch"]
@@ -21,7 +21,7 @@ def test_a_busy_master_stays_and_one_that_has_ended_is_replaced(tmp_path):
         wait_until(lambda: "master" in [pod.info().get("role") for pod in others], "a failover")
 
 
-def test_no_replica_copies_a_master_whose_files_changed_after_its_election(tmp_path):
+def test_replicas_do_not_sync_from_a_master_changed_after_election(tmp_path):
     with running_pods(SPEC, tmp_path) as pods:
         master = settled(pods)
         wait_until(lambda: master.call("SET", "job", "kept") == b"OK", "a write", every=0.5)

@@ -68,7 +68,7 @@ def carried_out(case: Case, shell: Shell, data: Path) -> None:
 
 @pytest.mark.tier("embedded")
 @pytest.mark.parametrize("case", [*INCREMENTS, *FOLDERS], ids=str)
-def test_core_does_what_the_corpus_says(case, data):
+def test_python_guard_matches_the_corpus(case, data):
     write(data, case.files)
     assert code_of_core(str(binaries.find_embedded()), data) == case.code
     assert contents(data) == (case.files if case.after is None else case.after)
@@ -77,20 +77,20 @@ def test_core_does_what_the_corpus_says(case, data):
 @pytest.mark.in_turns
 @every_image
 @pytest.mark.parametrize("case", INCREMENTS, ids=str)
-def test_the_script_does_with_a_file_what_core_does(case, shell, data):
+def test_script_matches_python_on_files(case, shell, data):
     carried_out(case, shell, data)
 
 
 @one_server
 @every_shell
 @pytest.mark.parametrize("case", FOLDERS, ids=str)
-def test_the_script_does_with_a_folder_what_core_does(case, shell, data):
+def test_script_matches_python_on_folders(case, shell, data):
     carried_out(case, shell, data)
 
 
 @every_image
 @pytest.mark.parametrize(("case", "code_in_core"), DIFFERENT, ids=str)
-def test_where_the_script_differs_from_core(case, code_in_core, server, shell, data):
+def test_known_differences_between_script_and_python(case, code_in_core, server, shell, data):
     write(data, case.files)
     assert code_of_core(server, data) == code_in_core
     carried_out(case, shell, data)
@@ -98,7 +98,7 @@ def test_where_the_script_differs_from_core(case, code_in_core, server, shell, d
 
 @every_image
 @pytest.mark.parametrize("head", FORMATS)
-def test_a_base_is_read_by_those_servers_that_core_names(head, server, shell, data):
+def test_script_matches_python_on_base_compatibility(head, server, shell, data):
     write(data, start_corpus.folder() | {start_corpus.BASE: head + b"\xff" + bytes(8)})
     assert code(run(shell, data)) == code_of_core(server, data)
 
@@ -115,7 +115,7 @@ def test_an_unknown_type_in_the_base_is_not_called_damage(name, shell, data):
 
 @one_server
 @every_shell
-def test_a_newer_snapshot_is_told_of_and_keeps_no_pod_from_starting(shell, data):
+def test_newer_snapshot_warns_without_blocking_the_start(shell, data):
     write(data, start_corpus.folder() | {"dump.rdb": start_corpus.OF_2038})
     answer = run(shell, data)
     assert code(answer) == ""
@@ -124,7 +124,7 @@ def test_a_newer_snapshot_is_told_of_and_keeps_no_pod_from_starting(shell, data)
 
 @one_server
 @pytest.mark.parametrize("shell_name", ["dash"], scope="module")
-def test_a_base_full_of_uuids_does_not_hold_a_start_up(shell, data):
+def test_base_full_of_uuids_does_not_slow_the_start(shell, data):
     """Their length is a dollar sign to who looks for commands: that took minutes."""
     names = (f"${uuid.UUID(int=number * 3**75 % 2**128)}" for number in range(120_000))
     write(data, start_corpus.folder() | {start_corpus.BASE: b"REDIS0011" + "".join(names).encode()})
@@ -133,7 +133,7 @@ def test_a_base_full_of_uuids_does_not_hold_a_start_up(shell, data):
 
 @one_server
 @every_shell
-def test_the_volume_of_one_of_several_servers_is_no_single_ones(shell, data):
+def test_single_server_rejects_a_sentinel_members_volume(shell, data):
     files = start_corpus.folder() | {"sentinel/sentinel.conf": b"port 26379\n"}
     write(data, files)
     answer = run(shell, data)
@@ -144,7 +144,7 @@ def test_the_volume_of_one_of_several_servers_is_no_single_ones(shell, data):
 
 @one_server
 @every_shell
-def test_names_are_searched_once_in_a_pod(shell, data):
+def test_command_names_are_scanned_once_per_pod(shell, data):
     script = data.with_name("start.sh")
     paths = ScriptPaths(str(data), "/missing/redis.conf", str(data.with_name("users.acl")))
     script.write_text(pod_scripts.start_script(started.WITH_PASSWORDS, paths))

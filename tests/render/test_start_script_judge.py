@@ -59,7 +59,7 @@ def judge(shell_name, tmp_path_factory):
 @example(units=[MULTI, command(b"a\nMULTI"), EXEC], cut=0, behind=b"", swapped=None)
 @example(units=[command(b"SET", b"k\r\n*1\r\n*2\r\n$1\r\n")], cut=4, behind=b"", swapped=None)
 @example(units=[command(b"SET", b"k\r\n*12345678901\r\n$1\r\n")], cut=4, behind=b"", swapped=None)
-def test_the_end_of_a_file_is_judged_as_core_does(units, cut, behind, swapped, judge):
+def test_script_matches_python_on_file_tails(units, cut, behind, swapped, judge):
     text = b"".join(units)
     text = text[: max(0, len(text) - cut)] + behind
     if swapped:
@@ -70,7 +70,7 @@ def test_the_end_of_a_file_is_judged_as_core_does(units, cut, behind, swapped, j
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_any_byte_changed_or_lost_is_judged_as_core_does(seed, judge):
+def test_script_matches_python_on_any_changed_or_lost_byte(seed, judge):
     whole = MULTI + SET + command(b"HSET", b"h", bytes(range(64)), b"") + EXEC + b"#TS:17\r\n" + SET
     chance = random.Random(seed)  # noqa: S311  nothing secret
     for _ in range(60):

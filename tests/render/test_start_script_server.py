@@ -84,7 +84,7 @@ def bullmq(server, tmp_path_factory):
 
 
 @every_image
-def test_the_server_is_the_process_that_the_container_was_started_as(shell, tmp_path):
+def test_server_is_the_containers_main_process(shell, tmp_path):
     with started.started(shell, tmp_path, Spec()) as one:
         with Link(one.address()) as link:
             assert link.call("SET", "k", "v") == b"OK"
@@ -98,7 +98,7 @@ def test_the_server_is_the_process_that_the_container_was_started_as(shell, tmp_
 
 @pytest.mark.in_turns
 @every_image
-def test_what_bullmq_wrote_is_cut_where_core_says_at_any_offset(bullmq, shell, tmp_path):
+def test_script_truncates_bullmq_data_where_python_does(bullmq, shell, tmp_path):
     chance = random.Random(SEED)  # noqa: S311  nothing secret
     for number in range(CUTS):
         data = tmp_path / str(number) / "data"
@@ -116,7 +116,7 @@ def test_what_bullmq_wrote_is_cut_where_core_says_at_any_offset(bullmq, shell, t
 @every_server
 @pytest.mark.tier("dash")
 @pytest.mark.parametrize("language", [PYTHON, NODE])
-def test_bullmq_works_as_the_application(language, guarded, tmp_path):
+def test_bullmq_works_as_the_application_user(language, guarded, tmp_path):
     address = guarded.address(password=PASSWORDS["REDISCLI_AUTH"])
     with loads.load(address, tmp_path, language, rate=200.0) as load:
         loads.wait_for_events(tmp_path, Done, 20)
@@ -130,7 +130,7 @@ def test_bullmq_works_as_the_application(language, guarded, tmp_path):
 
 @every_server
 @pytest.mark.tier("dash")
-def test_the_application_cannot_undo_the_deployment(guarded):
+def test_application_user_cannot_reconfigure_the_server(guarded):
     with as_user("default", guarded) as link:
         for line in FORBIDDEN:
             reply = link.call(*line.split())
@@ -144,7 +144,7 @@ def test_the_application_cannot_undo_the_deployment(guarded):
 
 @every_server
 @pytest.mark.tier("dash")
-def test_sturdis_may_do_everything(guarded):
+def test_sturdis_user_has_all_permissions(guarded):
     with as_user("sturdis", guarded) as link:
         assert link.call("CONFIG", "SET", "maxclients", 5000) == b"OK"
         assert link.call("ACL", "WHOAMI") == b"sturdis"
@@ -212,7 +212,7 @@ def digest(password: str) -> str:
 @every_server
 @pytest.mark.tier("dash")
 @pytest.mark.tier("redis-server")  # its client
-def test_a_new_password_is_learnt_without_a_restart_and_the_old_one_stays(guarded):
+def test_new_password_is_added_without_a_restart(guarded):
     users = [user.name for user in redis_conf.USERS]
     known = inside(guarded, logins.SHOW, *users)
     assert known == [f"{one.name} {digest(PASSWORDS[one.variable])}" for one in redis_conf.USERS]
@@ -237,7 +237,7 @@ def test_a_password_that_is_being_replaced_survives_a_restart(dash, tmp_path):
 
 @every_server
 @pytest.mark.tier("dash")
-def test_nobody_is_let_in_without_a_password(guarded):
+def test_password_is_required(guarded):
     for address in (guarded.address(), guarded.address(password="wrong")):
         with pytest.raises(AccessError):
             Link(address).call("PING")
@@ -245,7 +245,7 @@ def test_nobody_is_let_in_without_a_password(guarded):
 
 @every_server
 @pytest.mark.tier("dash")
-def test_no_password_is_left_where_another_could_read_it(guarded):
+def test_passwords_are_not_readable_by_others(guarded):
     users = guarded.folder / "run/users.acl"
     assert stat.S_IMODE(users.stat().st_mode) == 0o600
     process = Path(f"/proc/{guarded.process.pid}")

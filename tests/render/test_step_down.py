@@ -11,7 +11,7 @@ from tests.support.servers import wait_until
 pytestmark = [pytest.mark.tier(name) for name in ("redis-server", "busybox", "dash")]
 
 
-def test_only_a_master_hands_over_to_the_next_pod_which_has_every_write(tmp_path):
+def test_only_a_master_hands_over_and_loses_no_write(tmp_path):
     with running_pods(SPEC, tmp_path) as pods:
         master = settled(pods)
         successor = pods[(pods.index(master) + 1) % len(pods)]

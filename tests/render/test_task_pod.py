@@ -25,7 +25,7 @@ def rendered(keys="secret: bucket", more=""):
     return objects.deployment(specfile.parse(text, source="sturdis.yaml"))
 
 
-def test_archiver_and_task_get_the_service_account_and_only_the_certificate_of_the_ca():
+def test_archiver_and_task_get_service_account_and_only_the_ca_certificate():
     found = rendered(OF_A_ROLE)
     task = task_pod.pod("task", found["archive.yaml"], found["statefulset.yaml"], {})
     for pod in (found["archive.yaml"]["spec"]["template"]["spec"], task["spec"]):
@@ -42,7 +42,7 @@ def test_archiver_and_task_get_the_service_account_and_only_the_certificate_of_t
         assert environ["AWS_CA_BUNDLE"] == f"{mount['mountPath']}/{item['path']}"
 
 
-def test_only_archiver_and_task_get_the_key_and_an_older_image_refuses_it():
+def test_only_archiver_and_task_get_the_key_and_old_images_reject_it():
     found = rendered(f"keySecret: sealed, recipients: [{SAFE}]")
     task = task_pod.pod("task", found["archive.yaml"], found["statefulset.yaml"], {})
     archiver = found["archive.yaml"]["spec"]["template"]["spec"]
@@ -61,7 +61,7 @@ def test_only_archiver_and_task_get_the_key_and_an_older_image_refuses_it():
     assert "it needs keySecret" in caught.value.why
 
 
-def test_the_task_is_a_client_of_the_server_and_no_endpoint_of_the_archive():
+def test_task_is_a_server_client_and_not_an_archive_endpoint():
     found = rendered(more="access: {networkPolicy: true}")
     task = task_pod.pod("task", found["archive.yaml"], None, {})
     labels = task["metadata"]["labels"].items()
@@ -71,7 +71,7 @@ def test_the_task_is_a_client_of_the_server_and_no_endpoint_of_the_archive():
     assert "initContainers" not in task["spec"]
 
 
-def test_a_group_is_reached_by_its_sentinels_and_keeps_the_owner_of_a_single_server():
+def test_group_is_reached_by_sentinels_and_keeps_the_archive_owner():
     closed = "access: {passwordSecret: logins}"
     single, group = (rendered(more=more)["archive.yaml"] for more in (closed, "topology: sentinel"))
     assert task_pod.archived_by(group) == task_pod.Archived(STORE, TARGET)
@@ -79,7 +79,7 @@ def test_a_group_is_reached_by_its_sentinels_and_keeps_the_owner_of_a_single_ser
     assert arguments[-2] == task_pod.archived_by(single).target
 
 
-def test_a_group_cannot_bound_the_loss_of_its_archive():
+def test_sentinel_group_rejects_max_loss():
     with pytest.raises(SpecError, match=r"archive\.maxLoss"):
         rendered("maxLoss: 10s", "topology: sentinel")
 
@@ -102,7 +102,7 @@ def test_a_group_cannot_bound_the_loss_of_its_archive():
         (f"the archive at {STORE} cannot be used", None),
     ],
 )
-def test_advice_from_the_pod_can_be_typed_on_this_machine(printed, shown):
+def test_advice_from_the_pod_works_locally(printed, shown):
     assert localized(printed, Commands(context="prod"), (STORE, TARGET)) == (shown or printed)
 
 
@@ -137,17 +137,17 @@ def in_the_pod(line):
         ),
     ],
 )
-def test_the_pod_gets_what_was_typed_and_the_deployments_own_places(line, sent):
+def test_pod_gets_typed_arguments_and_deployment_addresses(line, sent):
     assert in_the_pod(line) == sent
 
 
 @pytest.mark.parametrize("line", ["restore --into here", "archive missing --export jobs.jsonl"])
-def test_files_of_this_machine_are_refused(line):
+def test_rejects_local_files(line):
     with pytest.raises(UsageError, match="cannot be combined with --context"):
         in_the_pod(line)
 
 
-def test_the_pod_gets_the_local_zone_with_its_summer_time():
+def test_pod_gets_the_local_time_zone_with_dst():
     assert posix_zone(":Europe/Berlin") == "CET-1CEST,M3.5.0,M10.5.0/3"
 
 

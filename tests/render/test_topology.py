@@ -20,7 +20,7 @@ def warnings(folder, before: str, after: str, *, helm: bool = False) -> str:
 
 
 @pytest.mark.parametrize("helm", [False, True])
-def test_the_way_back_needs_a_hand_over_first(tmp_path, helm):
+def test_scale_down_requires_a_handover(tmp_path, helm):
     one = CLOSED + BASE_ALONE
     told = warnings(tmp_path, f"{one}topology: sentinel\n", one, helm=helm)
     assert "A plain sync" in told
@@ -35,12 +35,12 @@ def test_only_the_environment_that_changes_is_named(tmp_path):
     assert "stage" not in told
 
 
-def test_a_password_that_comes_or_goes_with_the_sentinels_is_named(tmp_path):
+def test_reports_password_added_or_removed_with_sentinels(tmp_path):
     three = f"{BASE_ALONE}topology: sentinel\n"
     assert "do not push" in warnings(tmp_path, BASE_ALONE, three)
     assert "passwordSecret: redis-passwords" in warnings(tmp_path, three, BASE_ALONE)
 
 
-def test_other_changes_say_nothing_of_it(tmp_path):
+def test_other_changes_give_no_topology_note(tmp_path):
     three = f"{CLOSED}{BASE_ALONE}topology: sentinel\n"
     assert not warnings(tmp_path, three, f"{three}memory: {{limit: 2Gi}}\n")

@@ -44,7 +44,7 @@ def test_a_single_server_takes_a_volume_that_was_handed_over(shell, tmp_path):
 @pytest.mark.parametrize(
     "state", [{"marked": False}, {"sentinel": ACTIVE}, {"conf": "replicaof 10.0.0.1 6379\n"}]
 )
-def test_a_single_server_refuses_a_volume_that_another_may_be_ahead_of(state, shell, tmp_path):
+def test_single_server_rejects_a_possibly_stale_volume(state, shell, tmp_path):
     data = volume(tmp_path / "data", **state)
     before = contents(data)
     assert code(run(shell, data)) == "data.foreign"
@@ -71,7 +71,7 @@ def is_retired(data: Path) -> bool:
 
 @pytest.mark.tier("redis-server")
 @pytest.mark.parametrize("marked", [True, False])
-def test_a_volume_is_out_of_date_beside_a_first_pod_that_runs_alone(marked, tmp_path):
+def test_volume_is_stale_when_the_first_pod_is_standalone(marked, tmp_path):
     data = volume(tmp_path / "data", sentinel=SUSPENDED if marked else ACTIVE, marked=marked)
     with start_server(tmp_path / "first", *USER) as first:
         retiring(data, first.port, ports.free_port()).communicate()
@@ -80,7 +80,7 @@ def test_a_volume_is_out_of_date_beside_a_first_pod_that_runs_alone(marked, tmp_
 
 @pytest.mark.tier("redis-server")
 @pytest.mark.parametrize("is_up", [True, False])
-def test_a_member_keeps_its_volume_whether_the_first_pod_is_up_or_not(is_up, tmp_path):
+def test_member_keeps_its_volume_with_or_without_the_first_pod(is_up, tmp_path):
     data, port = volume(tmp_path / "data", sentinel=ACTIVE, marked=False), ports.free_port()
     before = contents(data)
     member = start_server(tmp_path / "first", *USER, "--replica-announce-ip", LOOPBACK, port=port)
@@ -91,7 +91,7 @@ def test_a_member_keeps_its_volume_whether_the_first_pod_is_up_or_not(is_up, tmp
 
 
 @pytest.mark.tier("redis-server")
-def test_nothing_starts_on_a_volume_that_was_handed_over_until_the_first_pod_answers(tmp_path):
+def test_handed_over_volume_waits_for_the_first_pod(tmp_path):
     data, port = volume(tmp_path / "data"), ports.free_port()
     with retiring(data, port, ports.free_port()) as process:
         assert process.stdout is not None
@@ -102,7 +102,7 @@ def test_nothing_starts_on_a_volume_that_was_handed_over_until_the_first_pod_ans
 
 
 @pytest.mark.tier("redis-server")
-def test_a_new_replica_that_restarts_sets_no_copy_aside(tmp_path):
+def test_restarted_new_replica_keeps_no_copy(tmp_path):
     conf = f"replicaof {LOOPBACK} 6379\n"
     data = volume(tmp_path / "data", sentinel=ACTIVE, marked=False, conf=conf)
     with start_server(tmp_path / "first", *USER) as first:

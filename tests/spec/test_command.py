@@ -25,7 +25,7 @@ def spec(tmp_path: Path) -> Path:
     return path
 
 
-def test_an_environment_is_shown_with_where_its_values_are_written(spec):
+def test_shows_environment_with_the_origin_of_each_value(spec):
     shown = sturdis("spec", "show", "--spec", str(spec), "--env", "prod").stdout
     assert '  limit: "256Mi"  # from environments.prod, line 6\n' in shown
     again = spec.with_name("again.yaml")
@@ -46,7 +46,7 @@ def test_json_is_itself_a_spec(spec):
 
 
 @pytest.mark.parametrize("verb", [("spec", "show"), ("up", "--ephemeral"), ("verify",)])
-def test_an_environment_that_is_not_there_is_refused_before_anything_runs(verb, spec):
+def test_rejects_unknown_environment_before_running(verb, spec):
     answer = sturdis(*verb, "--spec", str(spec), "--env", "prdo")
     assert (answer.returncode, error_code(answer)) == (2, "usage")
     assert "did you mean --env prod?" in answer.stderr
@@ -71,7 +71,7 @@ def test_up_runs_an_environment(spec):
         (b"# x\n" * (10 << 18), "it is longer than 64 KiB"),
     ],
 )
-def test_a_file_that_cannot_be_read_is_told_of(content, told, tmp_path):
+def test_reports_unreadable_file(content, told, tmp_path):
     path = tmp_path / "x.yaml"
     path.write_bytes(content)
     answer = sturdis("spec", "show", "--spec", str(path))
@@ -79,7 +79,7 @@ def test_a_file_that_cannot_be_read_is_told_of(content, told, tmp_path):
     assert f"why: {told}\n" in answer.stderr
 
 
-def test_a_byte_order_mark_is_read_over(tmp_path):
+def test_ignores_byte_order_mark(tmp_path):
     path = tmp_path / "x.yaml"
     path.write_bytes(b"\xef\xbb\xbfname: mine\r\nmemory: {limit: 256Mi}\r\n")
     shown = json.loads(sturdis("spec", "show", "--spec", str(path), "--json").stdout)
@@ -90,7 +90,7 @@ def shown(**environ: str):
     return sturdis("spec", "show", "--json", env={**os.environ, **environ})
 
 
-def test_a_shell_can_name_the_spec(tmp_path):
+def test_variable_selects_the_spec(tmp_path):
     (tmp_path / "named.yaml").write_text("name: named\n")
     Path("sturdis.yaml").write_text("name: here\n")
     named = str(tmp_path / "named.yaml")
@@ -101,7 +101,7 @@ def test_a_shell_can_name_the_spec(tmp_path):
     assert json.loads(both.stdout)["name"] == "here"
 
 
-def test_a_spec_that_a_shell_names_and_that_is_not_there_is_told_of():
+def test_reports_missing_spec_named_by_the_variable():
     refused = shown(STURDIS_SPEC="/missing/sturdis.yaml")
     assert json.loads(refused.stdout)["error"]["code"] == "spec.unreadable"
 
@@ -113,7 +113,7 @@ def test_the_default_spec_may_end_in_yml():
     assert "sturdis.yml has no environment" in sturdis("spec", "show", "--env", "x").stderr
 
 
-def test_two_default_specs_that_differ_are_refused_unless_one_is_named():
+def test_conflicting_default_specs_require_a_choice():
     Path("sturdis.yaml").write_text("name: long\n")
     Path("sturdis.yml").write_text("name: short\n")
     refused = sturdis("spec", "show")
@@ -122,7 +122,7 @@ def test_two_default_specs_that_differ_are_refused_unless_one_is_named():
     assert json.loads(shown(STURDIS_SPEC="sturdis.yml").stdout)["name"] == "short"
 
 
-def test_two_equal_default_specs_are_read_with_a_warning_unless_one_is_a_link():
+def test_equal_default_specs_warn_unless_linked():
     for name in ("sturdis.yaml", "sturdis.yml"):
         Path(name).write_text("name: same\n")
     assert load.load_spec().name == "same"

@@ -58,7 +58,7 @@ def test_a_newer_version_is_refused_as_newer(head, read):
 
 
 @pytest.mark.parametrize("version", ["0", "-1", "1.5", "true", "yaml", "", "[1]"])
-def test_what_is_no_version_is_refused_with_its_line(version, read):
+def test_rejects_invalid_version_with_line_number(version, read):
     with pytest.raises((SpecError, DrillError)) as refused:
         read(f"# mine\nformat: {version}\n")
     assert refused.value.why.startswith("line 2: format: ")
@@ -76,7 +76,7 @@ def test_a_byte_order_mark_names_the_encoding(encoding, read):
         ("format:\xa01\n", "line 1: it contains U+00A0"),
     ],
 )
-def test_what_pasting_leaves_is_named_with_its_line(head, why, read):
+def test_reports_paste_artifacts_with_line_number(head, why, read):
     with pytest.raises((SpecError, DrillError)) as refused:
         read(head)
     assert refused.value.why.startswith(why)
@@ -111,13 +111,13 @@ def test_the_spec_takes_durations(keep, passed_on):
         ("maxLoss: soon", "expected a duration"),
     ],
 )
-def test_a_wrong_duration_in_the_spec_is_refused_with_its_cause(written, why):
+def test_rejects_invalid_spec_duration_with_its_cause(written, why):
     with pytest.raises(SpecError) as refused:
         specfile.parse(f"archive: {{{written}}}", source="x.yaml")
     assert why in refused.value.why
 
 
-def test_durations_in_a_drill_mean_what_numbers_in_the_unit_of_the_field_mean():
+def test_drill_durations_equal_numbers_in_the_fields_unit():
     fields = (
         "fault: {{kind: slow-link, delay: {}, seconds: {}}}\nunder_load: [{}, {}]\n"
         "load: {{lock_duration: {}}}\nsteady: {{within: {}}}\n"
@@ -135,7 +135,7 @@ def test_durations_in_a_drill_mean_what_numbers_in_the_unit_of_the_field_mean():
         ("torn-tail, most: 5s", "fault.most: expected `int`"),
     ],
 )
-def test_a_wrong_duration_in_a_drill_is_refused_with_its_line(fault, why):
+def test_rejects_invalid_drill_duration_with_line_number(fault, why):
     with pytest.raises(DrillError) as refused:
         scenario.read(f"{DRILL}fault: {{kind: {fault}}}\n", source="x.yaml")
     assert refused.value.why.startswith("line 5: ")

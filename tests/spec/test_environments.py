@@ -26,7 +26,7 @@ def sizes(text: str) -> dict[str, str | int]:
     return {"base": file.base.spec.storage.size} | by_name
 
 
-def test_without_environments_those_of_the_deployment_hold():
+def test_uses_default_environments_when_none_are_given():
     assert sizes("") == {"base": "10Gi", "stage": "5Gi", "prod": "20Gi"}
 
 
@@ -50,7 +50,7 @@ def test_without_environments_those_of_the_deployment_hold():
         ),
     ],
 )
-def test_what_is_written_wins_over_what_is_not(text, expected):
+def test_explicit_values_override_defaults(text, expected):
     if "prod" not in expected:
         text += "\ngitops: {environment: prod}"
     assert sizes(text) == expected
@@ -79,7 +79,7 @@ def test_null_for_keep_removes_nothing_in_an_environment_too():
     assert file.deployment("stage").spec.archive.keep == "7d"
 
 
-def test_null_takes_back_what_the_base_says():
+def test_null_resets_a_base_value():
     file = read("""
 persistence: {fsync: always}
 access: {passwordSecret: redis-password}
@@ -179,11 +179,11 @@ def test_a_problem_of_an_environment_names_it_and_its_line(text, told):
     assert problems(text) == told
 
 
-def test_a_problem_of_the_base_is_told_once_and_not_for_every_environment():
+def test_base_error_is_reported_once():
     assert problems("storage: {size: 1Mi}\n").count("\n") == 0
 
 
-def test_an_environment_that_is_not_there_is_told_of_with_those_that_are():
+def test_unknown_environment_lists_the_known_ones():
     with pytest.raises(UsageError) as refusal:
         read("").deployment("pord")
     assert refusal.value.what == "x.yaml has no environment 'pord'"
@@ -193,7 +193,7 @@ def test_an_environment_that_is_not_there_is_told_of_with_those_that_are():
         specfile.parse("environments: {}", source="x.yaml", environment="prod")
 
 
-def test_what_is_shown_says_where_each_value_is_written():
+def test_output_shows_the_origin_of_each_value():
     file = read("""memory:
   limit: 2Gi
 persistence: {fsync: always}
@@ -263,7 +263,7 @@ FILES = st.builds(
 
 @given(FILES)
 @settings(deadline=None)
-def test_what_is_shown_reads_back_as_the_same_deployments(values):
+def test_output_round_trips(values):
     try:
         file = read(msgspec.json.encode(values).decode())
     except SpecError as refusal:

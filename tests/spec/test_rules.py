@@ -149,11 +149,11 @@ NO_ENVIRONMENTS = "environments: {}\n"
         ("labels:\n  team: 1\n", 'line 2: labels.team: 1 is not of type "string"'),
     ],
 )
-def test_what_cannot_hold_is_told_with_its_line_and_reason(text, told):
+def test_reports_broken_rule_with_line_and_reason(text, told):
     assert problems(text) == told
 
 
-def test_a_password_in_an_address_is_refused_and_not_repeated():
+def test_rejects_password_in_an_address_without_printing_it():
     told = problems("gitops: {repoURL: 'https://me:hunter2@example.org/x.git'}")
     assert "would be readable in Git" in told
     assert "hunter2" not in told
@@ -163,7 +163,7 @@ def test_a_password_in_an_address_is_refused_and_not_repeated():
 
 
 @pytest.mark.parametrize("written", ["Hunter2!", "[Hunter2!]", "12341234"])
-def test_a_password_written_for_its_secret_is_refused_and_not_repeated(written):
+def test_rejects_password_as_secret_name_without_printing_it(written):
     told = problems(f"access: {{passwordSecret: {written}}}")
     assert told == (
         "line 1: access.passwordSecret: it is not the name of a Secret: lower-case letters, "
@@ -181,7 +181,7 @@ def test_a_password_written_for_its_secret_is_refused_and_not_repeated(written):
         f"redis:latest@sha256:{'a' * 64}",
     ],
 )
-def test_an_image_that_stays_the_same_is_accepted(image):
+def test_accepts_pinned_image(image):
     spec = file.parse(f"engine: {{image: '{image}'}}", source="x.yaml")
     assert specs.engine_image(spec) == image
 
@@ -193,7 +193,7 @@ def test_the_image_follows_the_kind_of_engine():
 
 
 @given(st.integers(1 << 20, 1 << 45), st.integers(0, 1 << 45), st.integers(0, 1 << 46))
-def test_a_spec_without_broken_rules_has_room_for_everything(limit, maxmemory, size):
+def test_valid_spec_has_enough_resources(limit, maxmemory, size):
     spec = Spec(memory=Memory(limit=limit, maxmemory=maxmemory or None), storage=Storage(size=size))
     fits = (
         limit >= 32 << 20
@@ -205,7 +205,7 @@ def test_a_spec_without_broken_rules_has_room_for_everything(limit, maxmemory, s
 
 
 @given(st.integers(1 << 24, 1 << 45))
-def test_the_size_that_a_refusal_names_is_enough(maxmemory):
+def test_suggested_size_is_sufficient(maxmemory):
     small = Spec(memory=Memory(limit=maxmemory * 2, maxmemory=maxmemory), storage=Storage(size=1))
     (told,) = rules.broken(small)
     named = units.parse_bytes(told.what.rsplit(maxsplit=1)[1])

@@ -19,7 +19,7 @@ from sturdis.spec import schema as specschema
 pytestmark = pytest.mark.pure
 
 
-def test_the_schema_is_a_schema_and_needs_no_address():
+def test_schema_is_valid_and_self_contained():
     schema = specschema.schema()
     jsonschema_rs.meta.validate(schema)
     assert schema["$schema"] == "https://json-schema.org/draft/2020-12/schema"
@@ -35,7 +35,7 @@ def test_every_key_of_the_schema_is_described():
             assert value.get("description") or nested.get("description"), f"{name}.{key}"
 
 
-def test_the_defaults_are_in_the_schema_and_hold_to_it():
+def test_schema_has_valid_defaults():
     schema = specschema.schema()
     whole = schema["$defs"]["Sturdis"]["properties"]
     defaults = {key: value["default"] for key, value in whole.items() if key != "format"}
@@ -109,7 +109,7 @@ def paths(kind: type[msgspec.Struct], path: tuple[str, ...] = ()) -> Iterator[tu
             yield from paths(inner, (*path, field.encode_name))
 
 
-def test_the_schema_and_the_reader_agree_on_every_value_of_every_key():
+def test_schema_and_reader_agree_on_every_value():
     schema = jsonschema_rs.validator_for(specschema.schema())
     accepted = Counter[str]()
     for path in paths(Spec):

@@ -12,11 +12,11 @@ pytestmark = pytest.mark.pure
 
 
 @pytest.mark.parametrize("text", ["", "# nothing\n", "---\n", "memory: {}\n"])
-def test_an_empty_spec_is_the_deployment(text):
+def test_empty_spec_gives_the_defaults(text):
     assert file.parse(text, source="x.yaml") == Spec()
 
 
-def test_the_defaults_are_the_deployment():
+def test_defaults_match_the_reference_deployment():
     spec = Spec()
     assert spec.name == "redis"
     assert spec.persistence.fsync == "everysec"
@@ -38,13 +38,13 @@ monitoring: {exporter: {port: 9122}}
     assert spec.monitoring.exporter.port == 9122
 
 
-def test_a_misspelt_key_is_named_with_its_line_and_a_suggestion():
+def test_misspelled_key_gets_line_and_suggestion():
     assert problems("persistance: {}\n") == (
         'line 1: unknown key "persistance"; did you mean "persistence"?'
     )
 
 
-def test_all_problems_are_told_at_once_in_the_order_of_their_lines():
+def test_reports_all_errors_in_line_order():
     text = "nmae: redis\nmemory:\n  limit: 5Gx\n  max: 1\npersistence:\n  fsync: sometimes\n"
     lines = problems(text).splitlines()
     assert [line.split(":")[0] for line in lines] == ["line 1", "line 3", "line 4", "line 6"]
@@ -101,7 +101,7 @@ def test_all_problems_are_told_at_once_in_the_order_of_their_lines():
         ),
     ],
 )
-def test_what_cannot_be_meant_is_refused_in_words(text, told):
+def test_rejects_invalid_values_with_an_explanation(text, told):
     assert told in problems(text)
 
 

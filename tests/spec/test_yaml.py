@@ -102,16 +102,16 @@ NO_VALUE = "which is not allowed here: quote it"
         ),
     ],
 )  # fmt: skip
-def test_what_yaml_hides_is_told_with_its_line(text, told):
+def test_reports_yaml_pitfalls_with_line_number(text, told):
     assert problems(text) == told
 
 
-def test_a_byte_order_mark_is_no_part_of_the_first_key():
+def test_first_key_excludes_the_byte_order_mark():
     assert specfile.parse("\ufeffname: a\n", source="x.yaml").name == "a"
 
 
 @pytest.mark.parametrize("opening", ["[", "{a: ", "- ", "? "])
-def test_deep_nesting_is_refused_where_it_becomes_too_deep(opening):
+def test_rejects_deep_nesting_at_the_limit(opening):
     assert problems(opening * 10_000) == "line 1: not a spec in YAML: nested too deeply"
 
 
@@ -122,17 +122,17 @@ def test_an_alias_bomb_is_refused_before_it_is_expanded():
     )
 
 
-def test_a_text_that_is_far_too_long_is_not_taken_apart():
+def test_oversized_text_is_not_parsed():
     assert problems("a" * (10 << 20)) == "line 1: longer than 64 KiB, the maximum for a spec"
 
 
-def test_a_long_value_is_shortened_where_it_is_told_of():
+def test_errors_shorten_long_values():
     told = problems(f"name: {'A' * 60_000}\n")
     assert told.startswith('line 1: name: "AAAA')
     assert len(told) < 300
 
 
-def test_a_long_text_of_problems_tells_the_first_of_them():
+def test_reports_only_the_first_of_many_errors():
     told = problems("".join(f"key{n}: 1\n" for n in range(6000))).splitlines()
     assert len(told) == 20
 
@@ -184,7 +184,7 @@ def test_any_text_gives_a_spec_or_problems_with_lines(text):
         assert file.base.spec.name
 
 
-def test_the_time_to_refuse_grows_with_the_text_and_not_with_its_square():
+def test_rejection_takes_linear_time():
     def seconds(text: str) -> float:
         before = time.process_time()
         with contextlib.suppress(SpecError):

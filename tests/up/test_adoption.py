@@ -26,7 +26,7 @@ def gone(pid: int) -> bool:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="pidfds are Linux's")
-def test_the_end_of_an_adopted_process_is_seen_though_its_parent_never_asks():
+def test_detects_exit_of_an_unreaped_adopted_process():
     with subprocess.Popen(["sleep", "60"]) as child:
         adopted = Adopted(child.pid)
         with pytest.raises(subprocess.TimeoutExpired):
@@ -39,7 +39,7 @@ def test_the_end_of_an_adopted_process_is_seen_though_its_parent_never_asks():
 
 @SETPRIV
 @pytest.mark.tier("embedded")
-def test_when_up_is_killed_its_server_ends_with_it_and_the_next_up_starts(tmp_path):
+def test_killing_up_stops_its_server_and_allows_a_new_start(tmp_path):
     data = tmp_path / "data"
     with running("--data", str(data), "--server", "embedded") as up:
         up.cli("set", "k", "v")
@@ -67,7 +67,7 @@ def left_behind(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_a_server_left_behind_keeps_its_folder_and_is_offered_for_adoption(left_behind, tmp_path):
+def test_orphaned_server_keeps_its_folder_and_can_be_adopted(left_behind, tmp_path):
     up, pid = left_behind
     answer = sturdis("up", "--data", str(tmp_path / "data"), "--port", "0", "--metrics-port", "0")
     assert (answer.returncode, error_code(answer)) == (11, "data.locked")
@@ -79,9 +79,7 @@ def test_a_server_left_behind_keeps_its_folder_and_is_offered_for_adoption(left_
 
 
 @pytest.mark.tier("embedded")
-def test_an_up_that_is_gone_is_known_by_its_lock_whoever_has_its_process_id_now(
-    left_behind, tmp_path
-):
+def test_lock_detects_dead_up_despite_pid_reuse(left_behind, tmp_path):
     _up, pid = left_behind
     lock = tmp_path / "data" / "sturdis.lock"
     lock.write_text(json.dumps(json.loads(lock.read_text()) | {"up": os.getpid()}))
@@ -91,7 +89,7 @@ def test_an_up_that_is_gone_is_known_by_its_lock_whoever_has_its_process_id_now(
 
 
 @pytest.mark.tier("embedded")
-def test_an_adopted_server_goes_on_and_is_supervised_like_ours(left_behind, tmp_path):
+def test_adopted_server_keeps_running_under_supervision(left_behind, tmp_path):
     up, pid = left_behind
     with running("--data", str(tmp_path / "data"), "--adopt") as adopter:
         assert adopter.ready["url"] == up.url

@@ -12,7 +12,7 @@ FREE = ("--port", "0", "--metrics-port", "0")
 pytestmark = pytest.mark.tier("embedded")
 
 
-def test_an_up_in_the_background_is_found_and_ended(tmp_path):
+def test_background_up_is_found_and_stopped(tmp_path):
     environ = {**os.environ, "HOME": str(tmp_path), "XDG_STATE_HOME": str(tmp_path / "state")}
     none = sturdis("status", env=environ)
     assert (none.returncode, none.stdout[:18]) == (1, "nothing is running")
@@ -37,6 +37,6 @@ def test_an_up_in_the_background_is_found_and_ended(tmp_path):
 
 
 @pytest.mark.parametrize("words", [("--spec", "-"), ("--password-file", "-"), ("--", "true")])
-def test_what_needs_a_terminal_does_not_run_in_the_background(words):
+def test_background_rejects_options_that_need_a_terminal(words):
     refused = sturdis("up", "-d", *words)
     assert (refused.returncode, error_code(refused)) == (2, "usage")

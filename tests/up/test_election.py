@@ -78,7 +78,7 @@ def drop_last_writes(data):
     ],
     ids=["cut", "backup", "wiped", "damaged"],
 )
-def test_a_master_with_less_does_not_overwrite_its_replicas(data, harm, copies):
+def test_stale_master_does_not_overwrite_its_replicas(data, harm, copies):
     harm(data)
     with deployment(data) as again:
         assert again.call("DBSIZE") == str(KEYS)
@@ -98,7 +98,7 @@ def test_a_master_with_less_does_not_overwrite_its_replicas(data, harm, copies):
     ],
     ids=["wiped", "cut", "backup"],
 )
-def test_no_replica_copies_a_master_whose_files_changed_after_its_election(data, tmp_path, harm):
+def test_replicas_do_not_sync_from_a_master_changed_after_election(data, tmp_path, harm):
     once = tmp_path / "once"
     once.touch()
     hook = f'case "$1" in */server-1/*) if rm {once}; then {harm}; fi ;; esac'
@@ -109,7 +109,7 @@ def test_no_replica_copies_a_master_whose_files_changed_after_its_election(data,
         assert elected["why"] == "server-1 started without the data that it was elected for"
 
 
-def test_a_base_that_was_replaced_is_not_the_elected_data_whatever_the_position(data):
+def test_replaced_base_invalidates_the_election(data):
     folder = data / "server-1"
     elected = ElectedData(holdings.read(folder), holdings.closed_files(folder))
     assert elected.is_in(folder)
@@ -118,7 +118,7 @@ def test_a_base_that_was_replaced_is_not_the_elected_data_whatever_the_position(
     assert not elected.is_in(folder)
 
 
-def test_where_the_furthest_is_unknown_nothing_changes_until_one_is_chosen(data):
+def test_undecidable_election_waits_for_the_users_choice(data):
     corrupt(increment(data, "server-1"))
     shutil.rmtree(data / "server-2")
     os.truncate(file := increment(data, "server-3"), file.read_bytes().index(b"job-25"))
@@ -151,7 +151,7 @@ def put_back_as_the_manual_says(copy, folder):
     assert ran.returncode == 0, ran.stderr
 
 
-def test_the_files_of_another_deployment_do_not_win_by_their_later_term(data, tmp_path):
+def test_foreign_files_do_not_win_by_a_later_term(data, tmp_path):
     with deployment(tmp_path / "other", "--server", "embedded") as other:
         fill(other, [99])
         jobs.add(f"redis://:{other.password}@{LOOPBACK}:{other.master.port}")
@@ -165,7 +165,7 @@ def test_the_files_of_another_deployment_do_not_win_by_their_later_term(data, tm
         assert again.call("ZCARD", f"bull:{jobs.QUEUE}:failed") == "2"
 
 
-def test_files_that_are_missing_are_reported_stopped_or_running(data):
+def test_reports_missing_files_of_stopped_and_running_members(data):
     shutil.rmtree(data / "server-1/appendonlydir")
     shutil.rmtree(data / "server-2")
     assert "server-1 and server-2" in json.dumps(doctor(data)["member.empty"])
@@ -178,7 +178,7 @@ def test_files_that_are_missing_are_reported_stopped_or_running(data):
         wait_until(lambda: "member.unsaved" not in doctor(data), "the files are written again")
 
 
-def test_members_that_cannot_run_are_reported_and_join_when_they_can(data):
+def test_failed_members_are_reported_and_join_later(data):
     port = json.loads((data / "sentinel.json").read_text())["servers"][0]
     (data / "sentinel-2/sentinel.conf").write_text("")
     stranger = socket.create_server((LOOPBACK, port))
@@ -199,7 +199,7 @@ def test_members_that_cannot_run_are_reported_and_join_when_they_can(data):
         wait_until(lambda: again.call("DBSIZE", at=first) == str(KEYS), "it has copied the master")
 
 
-def test_a_stale_replica_that_kept_running_does_not_win_over_restarted_servers(tmp_path):
+def test_stale_running_replica_loses_to_restarted_servers(tmp_path):
     with deployment(tmp_path / "data", "--server", "embedded") as deployed:
         ports = json.loads((deployed.data / "sentinel.json").read_text())["servers"]
         servers = [deployed.with_password(Address(LOOPBACK, port)) for port in ports]

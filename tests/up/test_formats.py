@@ -73,7 +73,7 @@ def test_a_folder_of_the_first_release_gets_a_server_that_reads_it(wrote, on_pat
 
 
 @pytest.mark.tier("redis-7.4")
-def test_a_copy_names_its_server_also_when_that_is_not_installed(tmp_path):
+def test_copy_names_its_server_even_if_not_installed(tmp_path):
     redis = matrix.BY_NAME["redis-7.4"].server
     os.environ["PATH"] = ""
     with start_server(tmp_path / "live", "--appendonly", "yes", server=redis) as server:
@@ -96,7 +96,7 @@ def test_every_record_of_up_has_a_format_version(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["server.json", "sturdis.lock", "servers", "archives"])
-def test_up_refuses_a_newer_record_and_leaves_it_even_with_a_named_server(name, tmp_path):
+def test_rejects_and_keeps_newer_record_even_with_a_named_server(name, tmp_path):
     data = tmp_path / "data"
     data_folder.open_folder(data).close()
     record = data / name if "." in name else state_file(name, data)
@@ -116,7 +116,7 @@ def test_a_newer_record_of_a_sentinel_deployment_is_refused(name, tmp_path):
     assert (tmp_path / name).read_bytes() == NEWER
 
 
-def test_state_without_a_version_is_read_as_the_first(tmp_path):
+def test_unversioned_state_is_version_1(tmp_path):
     state_file("servers", tmp_path).symlink_to("/opt/redis-server")
     state_file("archives", tmp_path).write_text('{"store": "file:///store", "chain": "a"}')
     assert programs.recall(tmp_path) == "/opt/redis-server"
@@ -125,7 +125,7 @@ def test_state_without_a_version_is_read_as_the_first(tmp_path):
     assert programs.recall(tmp_path) == "/opt/100%\udcff/redis-server"
 
 
-def test_the_note_of_a_killed_copy_is_read_in_both_forms_and_refused_if_newer():
+def test_reads_both_copy_note_formats_and_rejects_newer():
     with hold_note("run", "no", name="server") as note:
         pass
     with hold_note("run", "yes", name="server") as note:
@@ -139,7 +139,7 @@ def test_the_note_of_a_killed_copy_is_read_in_both_forms_and_refused_if_newer():
     assert note.path.read_bytes() == NEWER
 
 
-def test_a_newer_archive_is_called_newer_whatever_its_marker_holds(tmp_path):
+def test_newer_archive_is_recognised_with_any_marker_content(tmp_path):
     store = open_store(f"file://{tmp_path}/store")
     store.create(layout.MARKER, NEWER)
     for opening in (segments.chains, segments.begin_archive):

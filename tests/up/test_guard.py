@@ -69,7 +69,7 @@ TAILS = [
 
 
 @pytest.mark.parametrize(("tail", "kind"), TAILS)
-def test_what_an_interrupted_write_left_is_cut_and_kept(tail, kind, data):
+def test_torn_tail_is_truncated_and_saved(tail, kind, data):
     before = (data / INCREMENT).read_bytes()
     end = append(data / INCREMENT, tail)
     kept = data / f"cut/appendonly.aof.1.incr.aof.{end}"
@@ -82,7 +82,7 @@ def test_what_an_interrupted_write_left_is_cut_and_kept(tail, kind, data):
 
 @pytest.mark.parametrize("written_already", [b"", SET[:3], SET[:-4]])
 @pytest.mark.parametrize("name", ["", ".new"])
-def test_a_mend_that_was_interrupted_is_finished_by_the_next(written_already, name, data):
+def test_next_start_finishes_an_interrupted_truncation(written_already, name, data):
     end = append(data / INCREMENT, SET[:-4])
     kept = data / f"cut/appendonly.aof.1.incr.aof.{end}"
     kept.parent.mkdir()
@@ -92,7 +92,7 @@ def test_a_mend_that_was_interrupted_is_finished_by_the_next(written_already, na
     assert (data / INCREMENT).stat().st_size == end
 
 
-def test_what_was_kept_before_is_not_overwritten(data):
+def test_earlier_saved_tail_is_not_overwritten(data):
     for tail in (SET[:-4], SET[:-5], SET[:-4]):
         append(data / INCREMENT, tail)
         mend(data)
@@ -101,7 +101,7 @@ def test_what_was_kept_before_is_not_overwritten(data):
 
 
 @pytest.mark.parametrize("server", SERVERS)
-def test_up_tells_what_was_mended_and_later_writes_last(server, tmp_path):
+def test_reports_truncation_and_later_writes_persist(server, tmp_path):
     data = tmp_path / "data"
     with running("--data", str(data), "--server", server) as up:
         up.cli("set", "k", "v")
@@ -130,7 +130,7 @@ def test_up_tells_what_was_mended_and_later_writes_last(server, tmp_path):
         assert up.cli("mget", "k", "later") == "v\nv"
 
 
-def test_people_are_told_on_stderr(data):
+def test_reports_truncation_on_stderr(data):
     end = append(data / INCREMENT, bytes(10))
     free = ("--port", "0", "--metrics-port", "0", "--server", "embedded")
     answer = sturdis("up", "--data", str(data), *free, "--", "true")
@@ -209,7 +209,7 @@ REFUSED = [
 
 @pytest.mark.parametrize("remembered", [True, False])
 @pytest.mark.parametrize(("damage", "code"), REFUSED)
-def test_what_cannot_be_mended_is_refused_and_left_as_it_is(damage, code, remembered, data):
+def test_unfixable_damage_is_refused_and_untouched(damage, code, remembered, data):
     if remembered:
         with running("--data", str(data), "--server", "embedded"):
             pass
@@ -222,7 +222,7 @@ def test_what_cannot_be_mended_is_refused_and_left_as_it_is(damage, code, rememb
     assert contents(data) | conf == before | conf
 
 
-def test_the_last_whole_byte_can_be_cut_to_as_the_refusal_says(data):
+def test_advised_truncation_works(data):
     data = data.rename(data.with_name("a folder; with 'signs'"))
     torn_for_long(data)
     with pytest.raises(DataError) as refused:
@@ -247,7 +247,7 @@ def test_a_first_start_that_was_killed_is_no_damage(server, tmp_path):
         assert up.cli("dbsize") == "0"
 
 
-def test_a_folder_from_production_needs_its_server_named_and_then_runs(data):
+def test_production_folder_runs_once_its_server_is_named(data):
     shutil.copy(data / BASE, data / "dump.rdb")
     free = ("--port", "0", "--metrics-port", "0")
     assert error_code(sturdis("up", "--data", str(data), *free)) == "data.unknown_server"
@@ -262,7 +262,7 @@ def pasted(error: DataError) -> None:
 
 
 @pytest.mark.parametrize("server", SERVERS)
-def test_a_snapshot_is_brought_over_as_the_refusal_says(server, tmp_path):
+def test_advised_snapshot_conversion_works(server, tmp_path):
     data = tmp_path / "my data"
     with start_server(data, server=server) as run:
         run.call("SET", "k", "v")
@@ -280,7 +280,7 @@ def test_a_snapshot_is_brought_over_as_the_refusal_says(server, tmp_path):
 @pytest.mark.in_turns
 @pytest.mark.parametrize("server", SERVERS)
 @pytest.mark.parametrize("with_rdb", [True, False])
-def test_the_one_file_of_redis_6_is_brought_over_as_the_refusal_says(with_rdb, server, tmp_path):
+def test_advised_redis_6_aof_conversion_works(with_rdb, server, tmp_path):
     data = tmp_path / "data"
     data.mkdir()
     rdb = start_corpus.READ_BY_ALL if with_rdb else b""
@@ -298,9 +298,7 @@ def test_the_one_file_of_redis_6_is_brought_over_as_the_refusal_says(with_rdb, s
 
 @pytest.mark.parametrize("server", SERVERS)
 @pytest.mark.parametrize(("right", "wrong"), [(b"\r\n$", b"X\n$"), (b"v\r\n", b"v\rX")])
-def test_a_wrong_byte_between_values_keeps_no_server_from_loading_all(
-    right, wrong, server, tmp_path
-):
+def test_wrong_separator_byte_does_not_prevent_loading(right, wrong, server, tmp_path):
     data = tmp_path / "data"
     with running("--data", str(data), "--server", server) as up:
         for number in range(10):
@@ -314,13 +312,13 @@ def test_a_wrong_byte_between_values_keeps_no_server_from_loading_all(
 
 
 @pytest.mark.parametrize("name", ["lost+found", ".DS_Store", ".snapshot", ".Trash-1000"])
-def test_what_a_system_puts_into_any_folder_is_not_in_the_way(name, data):
+def test_ignores_system_files_in_the_folder(name, data):
     (data / name).mkdir()
     assert mend(data) is None
 
 
 @pytest.mark.parametrize("server", SERVERS)
-def test_the_base_that_a_server_writes_is_one_that_it_reads(server, tmp_path):
+def test_each_server_reads_its_own_base(server, tmp_path):
     data = tmp_path / "data"
     with running("--data", str(data), "--server", server):
         pass
@@ -330,7 +328,7 @@ def test_the_base_that_a_server_writes_is_one_that_it_reads(server, tmp_path):
         pass
 
 
-def test_a_start_that_was_refused_is_not_in_the_way_of_the_next(tmp_path):
+def test_refused_start_does_not_block_the_next(tmp_path):
     data = tmp_path / "data"
     with start_server(data, "--appendonly", "yes") as server:
         server.call("SET", "k", "v")

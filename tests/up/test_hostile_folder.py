@@ -37,7 +37,7 @@ def data(tmp_path):
 @pytest.mark.parametrize(
     "command", [("repair", "--dry-run", "--yes"), ("doctor", "--data"), ("up", *FREE, "--data")]
 )
-def test_a_program_that_a_hostile_folder_names_is_never_run(command, trap, data):
+def test_never_runs_a_program_named_by_the_folder(command, trap, data):
     path, ran = trap
     record = json.loads((data / "server.json").read_text())
     record["server"]["path"] = path
@@ -53,7 +53,7 @@ def test_a_program_that_a_hostile_folder_names_is_never_run(command, trap, data)
     assert not ran.exists()
 
 
-def test_a_program_that_a_hostile_server_names_is_never_run(trap, tmp_path):
+def test_never_runs_a_program_named_by_the_server(trap, tmp_path):
     path, ran = trap
     with start_server(tmp_path / "data", "--appendonly", "yes", server=path) as server:
         ran.unlink()
@@ -68,7 +68,7 @@ def test_a_program_that_a_hostile_server_names_is_never_run(trap, tmp_path):
 
 
 @pytest.mark.parametrize("verb", [("up", *FREE, "--data"), ("repair", "--dry-run")])
-def test_an_append_only_file_loads_no_library_into_the_server(verb, data):
+def test_aof_cannot_load_a_library(verb, data):
     (increment,) = data.glob("appendonlydir/*.incr.aof")
     with increment.open("ab") as file:
         file.write(command(b"MODULE", b"LOAD", b"/tmp/evil.so"))
@@ -78,7 +78,7 @@ def test_an_append_only_file_loads_no_library_into_the_server(verb, data):
 
 
 @pytest.mark.parametrize("file", ["*.base.rdb", "*.incr.aof"])
-def test_an_append_only_file_switches_no_password_off(file, data, tmp_path):
+def test_aof_cannot_disable_the_password(file, data, tmp_path):
     elsewhere = {**os.environ, "XDG_STATE_HOME": str(tmp_path / "state")}
     (path,) = data.glob(f"appendonlydir/{file}")
     with path.open("ab") as opened:
@@ -102,13 +102,13 @@ def test_a_link_in_a_hostile_folder_is_not_followed(name, data, tmp_path):
     assert precious.read_text() == "mine"
 
 
-def test_a_server_writes_through_no_link_that_waits_for_its_next_file(data, tmp_path):
+def test_server_does_not_write_through_a_planted_symlink(data, tmp_path):
     (data / "appendonlydir/appendonly.aof.2.incr.aof").symlink_to(tmp_path / "authorized_keys")
     answer = sturdis("up", *FREE, "--data", str(data), "--", "true")
     assert (answer.returncode, error_code(answer)) == (11, "data.foreign")
 
 
-def test_what_is_cut_off_is_not_kept_behind_a_link(data, tmp_path):
+def test_truncated_tail_is_not_saved_through_a_symlink(data, tmp_path):
     outside = tmp_path / "outside"
     outside.mkdir()
     (data / "cut").symlink_to(outside)
@@ -119,7 +119,7 @@ def test_what_is_cut_off_is_not_kept_behind_a_link(data, tmp_path):
     assert not list(outside.iterdir())
 
 
-def test_a_log_that_leads_nowhere_yet_is_not_made_there(data, tmp_path):
+def test_log_is_not_created_through_a_dangling_symlink(data, tmp_path):
     (data / "server.log").unlink()
     (data / "server.log").symlink_to(tmp_path / "new")
     with running("--data", str(data)):
@@ -128,7 +128,7 @@ def test_a_log_that_leads_nowhere_yet_is_not_made_there(data, tmp_path):
 
 
 @pytest.mark.parametrize("name", ["server.json", "sturdis.lock"])
-def test_a_pipe_in_a_hostile_folder_holds_nobody_up(name, data):
+def test_fifo_in_the_folder_does_not_block(name, data):
     (data / name).unlink()
     os.mkfifo(data / name)
     assert sturdis("repair", "--dry-run", str(data)).returncode == 0
@@ -136,7 +136,7 @@ def test_a_pipe_in_a_hostile_folder_holds_nobody_up(name, data):
 
 
 @pytest.mark.parametrize("made", [os.mkfifo, lambda path: path.symlink_to("/dev/zero")])
-def test_a_manifest_without_an_end_is_refused(made, data):
+def test_rejects_endless_manifest(made, data):
     manifest = data / "appendonlydir/appendonly.aof.manifest"
     manifest.unlink()
     made(manifest)
@@ -178,7 +178,7 @@ OTHER = 12345
 
 
 @ROOT
-def test_a_copy_is_not_laid_into_the_hands_of_another_user(of_another):
+def test_copy_rejects_folder_owned_by_another_user(of_another):
     prepared = of_another[0].parent / "prepared"
     prepared.mkdir()
     give_away(prepared)
@@ -189,7 +189,7 @@ def test_a_copy_is_not_laid_into_the_hands_of_another_user(of_another):
 
 
 @ROOT
-def test_the_copy_that_a_hostile_folder_names_is_not_put_back(of_another):
+def test_does_not_restore_a_backup_named_by_a_hostile_folder(of_another):
     hostile, secret = of_another
     manifest = (hostile / "appendonlydir/appendonly.aof.manifest").read_text()
     marker = {"keep": str(secret), "manifest": manifest, "new": [], "old": []}
@@ -201,7 +201,7 @@ def test_the_copy_that_a_hostile_folder_names_is_not_put_back(of_another):
 
 
 @ROOT
-def test_root_reads_in_a_hostile_folder_what_its_owner_may_read(of_another):
+def test_root_reads_only_what_the_folder_owner_can(of_another):
     hostile, secret = of_another
     (increment,) = secret.glob("appendonlydir/*.incr.aof")
     (hostile / "appendonlydir/appendonly.aof.7.incr.aof").symlink_to(increment)
@@ -211,7 +211,7 @@ def test_root_reads_in_a_hostile_folder_what_its_owner_may_read(of_another):
 
 
 @ROOT
-def test_root_repairs_the_folder_of_another_user_and_runs_no_server_on_it(of_another):
+def test_root_repairs_foreign_folder_without_running_a_server_on_it(of_another):
     hostile, _secret = of_another
     with next(hostile.glob("appendonlydir/*.incr.aof")).open("ab") as file:
         file.write(b"*1\r\n$3\r\nodd")
@@ -226,7 +226,7 @@ def test_root_repairs_the_folder_of_another_user_and_runs_no_server_on_it(of_ano
     assert f"chown -R 0 {hostile}" in refused.stderr
 
 
-def test_jobs_are_for_their_user_alone_where_the_folder_is_open_to_all(tmp_path):
+def test_data_stays_private_in_a_world_readable_folder(tmp_path):
     data = tmp_path / "data"
     data.mkdir(mode=0o755)
     with running("--data", str(data), "--server", "embedded") as up:

@@ -39,7 +39,7 @@ def test_listening_beyond_this_machine_needs_a_password(tmp_path):
     assert not (tmp_path / "data").exists()
 
 
-def test_with_a_password_it_listens_and_lets_in_who_knows_it(password_file):
+def test_listens_externally_with_a_password(password_file):
     options = ("--ephemeral", "--server", "embedded", "--bind", "0.0.0.0")
     with running(*options, "--password-file", password_file) as up:
         refused = sturdis("cli", "ping")
@@ -52,7 +52,7 @@ def test_with_a_password_it_listens_and_lets_in_who_knows_it(password_file):
         assert PASSWORD not in json.dumps(up.ready)
 
 
-def test_the_password_is_in_the_configuration_alone_and_for_its_user_alone(password_file, tmp_path):
+def test_password_is_only_in_the_private_config_file(password_file, tmp_path):
     data = tmp_path / "data"
     options = ("--data", str(data), "--server", "embedded", "--password-file", password_file)
     with running(*options) as up:
@@ -64,7 +64,7 @@ def test_the_password_is_in_the_configuration_alone_and_for_its_user_alone(passw
         assert path.name == "redis.conf" or not path.is_file() or b"quoted" not in path.read_bytes()
 
 
-def test_the_command_gets_the_password_and_the_paste_asks_for_it(password_file):
+def test_child_gets_the_password_and_printed_command_prompts_for_it(password_file):
     script = "sturdis cli ping; printenv REDIS_URL STURDIS_TARGET"
     answer = sturdis(
         *("up", "--ephemeral", "--server", "embedded", "--password-file", password_file),
@@ -108,7 +108,7 @@ def test_an_address_of_another_machine_is_refused(password_file):
     assert "203.0.113.1 cannot be listened on" in answer.stderr
 
 
-def test_a_server_without_the_memory_to_start_says_so(tmp_path):
+def test_reports_too_little_memory_to_start(tmp_path):
     kibibytes = 20_000  # of address space: enough for the program, too little to run
     limited = f'[ "$1" = --version ] || ulimit -v {kibibytes}'
     server = program(tmp_path / "server", f'{limited}\nexec {binaries.find_embedded()} "$@"')
@@ -117,7 +117,7 @@ def test_a_server_without_the_memory_to_start_says_so(tmp_path):
     assert (answer.returncode, error_code(answer)) == (10, "server.exited")
 
 
-def test_who_takes_the_port_after_a_crash_is_not_given_the_password(password_file, tmp_path):
+def test_password_is_not_sent_to_a_process_that_took_the_port(password_file, tmp_path):
     embedded = binaries.find_embedded()
     again, go = tmp_path / "again", tmp_path / "go"
     script = f"""
@@ -145,7 +145,7 @@ def test_who_takes_the_port_after_a_crash_is_not_given_the_password(password_fil
         assert scrape(up.ready["metrics"]).value("redis_up") == 1
 
 
-def test_the_socket_for_the_password_is_in_no_folder_that_others_open(tmp_path):
+def test_password_socket_is_in_a_private_folder(tmp_path):
     short = f"/tmp/sturdis-{os.geteuid()}/7.sock"  # noqa: S108  its name is the point
     assert ports.private_socket(tmp_path / ("a long home" * 10), 7) == short
     open_to_all = tmp_path / "open"

@@ -34,7 +34,7 @@ def listener():
 
 
 @pytest.mark.parametrize("option", ["--port", "--metrics-port"])
-def test_a_taken_port_is_named_with_the_option_that_chooses_another(option, listener, tmp_path):
+def test_port_in_use_suggests_the_port_option(option, listener, tmp_path):
     answer = sturdis(
         "up",
         "--data",
@@ -51,7 +51,7 @@ def test_a_taken_port_is_named_with_the_option_that_chooses_another(option, list
     assert f"choose another port with {option}" in answer.stderr
 
 
-def test_a_port_taken_by_a_redis_is_said_to_be(tmp_path):
+def test_reports_port_used_by_another_redis(tmp_path):
     with running("--ephemeral", "--server", "embedded") as up:
         answer = sturdis("up", "--ephemeral", "--port", str(up.ready["port"]))
     assert (answer.returncode, error_code(answer)) == (12, "port.taken")
@@ -59,7 +59,7 @@ def test_a_port_taken_by_a_redis_is_said_to_be(tmp_path):
 
 
 @pytest.mark.parametrize("reply", [b"$x\r\n", b"$-7\r\n", b"$99999999999\r\n"])
-def test_whoever_has_the_port_may_say_anything(reply):
+def test_handles_any_reply_from_a_port_in_use(reply):
     def answer() -> None:
         client, _address = taken.accept()
         with client:
@@ -75,21 +75,21 @@ def test_whoever_has_the_port_may_say_anything(reply):
 
 
 @pytest.mark.skipif(not FIRST_FREE_PORT, reason="this system lets everyone listen on every port")
-def test_a_port_of_the_system_is_refused():
+def test_rejects_privileged_port():
     answer = sturdis_of_an_ordinary_user("up", "--ephemeral", "--port", "1")
     assert (answer.returncode, error_code(answer)) == (12, "port.refused")
 
 
 @pytest.mark.tier("mounts")
 @pytest.mark.parametrize("port", ["0", "6379"])
-def test_a_loopback_interface_that_is_down_is_named(port):
+def test_reports_loopback_interface_down(port):
     command = ["unshare", "--map-root-user", "--net", *STURDIS, "up", "--ephemeral", "--port", port]
     answer = subprocess.run(command, capture_output=True, text=True, check=False)
     assert (answer.returncode, error_code(answer)) == (12, "port.refused")
     assert "ip link set lo up" in answer.stderr
 
 
-def test_a_folder_in_use_is_refused_and_its_server_goes_on(tmp_path):
+def test_rejects_folder_in_use_without_stopping_its_server(tmp_path):
     data = tmp_path / "data"
     with running("--data", str(data), "--server", "embedded") as up:
         up.cli("set", "k", "v")
@@ -99,7 +99,7 @@ def test_a_folder_in_use_is_refused_and_its_server_goes_on(tmp_path):
         assert up.cli("get", "k") == "v"
 
 
-def test_a_folder_that_may_not_be_written_is_refused(tmp_path):
+def test_rejects_unwritable_folder(tmp_path):
     data = tmp_path / "data"
     data.mkdir(mode=0o500)
     answer = sturdis_of_an_ordinary_user("up", "--data", str(data))
@@ -134,14 +134,14 @@ def test_a_users_own_file_of_the_same_name_is_not_overwritten(name, tmp_path):
     assert contents(tmp_path) == {name: b"mine"}
 
 
-def test_a_first_start_that_was_killed_as_it_wrote_its_record_is_no_hindrance(tmp_path):
+def test_partial_record_of_a_killed_first_start_does_not_block(tmp_path):
     for name in ("up.lock", "sturdis.lock", "server.json.new"):
         (tmp_path / name).touch()
     with running("--data", str(tmp_path), "--server", "embedded") as up:
         assert up.cli("ping") == "PONG"
 
 
-def test_a_first_start_that_failed_binds_the_folder_to_no_server(tmp_path):
+def test_failed_first_start_does_not_pin_the_server(tmp_path):
     data = tmp_path / "data"
     embedded = binaries.find_embedded()
     bad = program(tmp_path / "bad", f'[ "$1" = --version ] && exec {embedded} --version\nexit 3')
@@ -153,7 +153,7 @@ def test_a_first_start_that_failed_binds_the_folder_to_no_server(tmp_path):
         assert up.ready["server_path"] != bad
 
 
-def test_one_port_cannot_serve_both(listener):
+def test_rejects_same_port_for_server_and_metrics(listener):
     free = str(ports.free_port())
     answer = sturdis("up", "--ephemeral", "--port", free, "--metrics-port", free)
     assert (answer.returncode, error_code(answer)) == (12, "port.taken")
@@ -173,7 +173,7 @@ def test_data_of_an_unknown_server_needs_the_server_named(tmp_path):
 
 
 @pytest.mark.tier("redis-server")
-def test_data_of_a_newer_product_is_refused_before_the_server_sees_it(tmp_path):
+def test_rejects_newer_data_before_starting_the_server(tmp_path):
     data = tmp_path / "data"
     with running("--data", str(data), "--server", "embedded") as up:
         up.cli("set", "k", "v")
@@ -204,7 +204,7 @@ def test_data_of_redis_seven_moves_to_the_embedded_server(tmp_path):
         ("/etc/passwd", 10, "server.missing"),
     ],
 )
-def test_what_is_no_server_is_refused(server, status, code):
+def test_rejects_program_that_is_not_a_server(server, status, code):
     answer = sturdis("up", "--ephemeral", "--server", server)
     assert (answer.returncode, error_code(answer)) == (status, code)
 
@@ -215,7 +215,7 @@ def test_a_server_that_is_too_old_is_refused(tmp_path):
     assert (answer.returncode, error_code(answer)) == (10, "server.too_old")
 
 
-def test_a_server_that_cannot_start_shows_its_last_words(tmp_path):
+def test_failed_start_shows_the_server_log(tmp_path):
     embedded = binaries.find_embedded()
     broken = program(tmp_path / "valkey-server", f'exec {embedded} "$@" --no-such-setting 1')
     version = program(
@@ -227,7 +227,7 @@ def test_a_server_that_cannot_start_shows_its_last_words(tmp_path):
     assert "no-such-setting" in answer.stderr
 
 
-def test_a_server_that_is_gone_is_asked_for_by_its_data(tmp_path):
+def test_names_the_missing_server_that_the_data_needs(tmp_path):
     embedded = binaries.find_embedded()
     server = program(tmp_path / "my-server", f'exec {embedded} "$@"')
     data = tmp_path / "data"
@@ -250,7 +250,7 @@ def test_a_misspelt_key_of_the_spec_is_refused_with_a_suggestion(tmp_path):
 
 
 @pytest.mark.parametrize("content", [None, b"name: \xff", b"#" * (1 << 20) + b"##"])
-def test_a_spec_that_cannot_be_read_is_refused(content, tmp_path):
+def test_rejects_unreadable_spec(content, tmp_path):
     spec = tmp_path / "x.yaml"
     if content is not None:
         spec.write_bytes(content)
@@ -274,12 +274,12 @@ def test_a_spec_that_cannot_be_read_is_refused(content, tmp_path):
         ("spec", "shwo"),
     ],
 )
-def test_a_command_line_that_is_not_understood_is_refused(arguments):
+def test_rejects_invalid_command_line(arguments):
     answer = sturdis(*arguments)
     assert (answer.returncode, error_code(answer)) == (2, "usage")
 
 
-def test_a_command_that_is_not_there_starts_no_server(tmp_path):
+def test_missing_command_starts_no_server(tmp_path):
     answer = sturdis("up", "--data", str(tmp_path / "data"), "--", "no-such-command")
     assert (answer.returncode, error_code(answer)) == (127, "command.not_found")
     assert not (tmp_path / "data").exists()

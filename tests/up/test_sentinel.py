@@ -37,7 +37,7 @@ def longest(seconds):
 @pytest.mark.in_turns
 @pytest.mark.tier("node")
 @pytest.mark.parametrize("server", SERVERS)
-def test_jobs_go_on_after_their_master_is_killed(server, tmp_path):
+def test_jobs_continue_after_the_master_is_killed(server, tmp_path):
     log = tmp_path / "log"
     with deployment(tmp_path / "data", "--server", server) as deployed:
         first = deployed.master
@@ -65,7 +65,7 @@ def test_jobs_go_on_after_their_master_is_killed(server, tmp_path):
 
 
 @embedded
-def test_it_goes_on_with_the_master_that_was_promoted(tmp_path):
+def test_continues_with_the_promoted_master(tmp_path):
     data = tmp_path / "data"
     with deployment(data, "--server", "embedded") as deployed:
         deployed.call("SET", "k", "old")
@@ -85,7 +85,7 @@ def kept_by_the_first_master(data: Path) -> bytes:
 
 
 @embedded
-def test_a_master_keeps_its_last_writes_if_up_ends_before_it_is_a_replica(tmp_path):
+def test_old_master_keeps_last_writes_if_up_stops_before_demotion(tmp_path):
     data = tmp_path / "data"
     with deployment(data, "--server", "embedded", more_spec=longest(0)) as deployed:
         deployed.up.process.send_signal(signal.SIGSTOP)
@@ -121,7 +121,7 @@ def test_a_master_that_lost_its_data_gets_it_back_from_a_replica(tmp_path):
 
 
 @embedded
-def test_a_master_that_loses_its_data_and_its_life_does_not_empty_the_others(tmp_path):
+def test_crashed_empty_master_does_not_wipe_its_replicas(tmp_path):
     with deployment(tmp_path / "data", "--server", "embedded") as deployed:
         deployed.call("SET", "k", "v")
         deployed.wait_for_replicas(2)
@@ -132,7 +132,7 @@ def test_a_master_that_loses_its_data_and_its_life_does_not_empty_the_others(tmp
 
 
 @embedded
-def test_a_master_that_is_busy_for_too_long_is_replaced_and_the_key_is_named(tmp_path):
+def test_long_busy_master_is_replaced_and_the_spec_key_is_named(tmp_path):
     with deployment(tmp_path / "data", "--server", "embedded", more_spec=longest(1)) as deployed:
         deployed.call("CONFIG", "SET", "busy-reply-threshold", 100)  # BUSY counts as silence
         with pytest.raises(TargetError), Link(deployed.master, reply_seconds=None) as link:
@@ -144,7 +144,7 @@ def test_a_master_that_is_busy_for_too_long_is_replaced_and_the_key_is_named(tmp
 
 @embedded
 @pytest.mark.skipif(sys.platform != "linux", reason="processor time is read from /proc")
-def test_a_busy_master_stays_and_a_frozen_one_is_replaced_without_waiting_as_long(tmp_path):
+def test_busy_master_stays_and_frozen_master_is_replaced_sooner(tmp_path):
     with deployment(tmp_path / "data", "--server", "embedded", more_spec=longest(600)) as deployed:
         assert "socketTimeout: 605000," in sturdis("connect").stdout
         first = deployed.master
@@ -159,7 +159,7 @@ def test_a_busy_master_stays_and_a_frozen_one_is_replaced_without_waiting_as_lon
 
 
 @embedded
-def test_the_data_of_a_single_server_is_taken_over_by_the_commands_that_are_shown(tmp_path):
+def test_advised_commands_adopt_single_server_data(tmp_path):
     data = tmp_path / "a folder"
     with running("--data", str(data), "--server", "embedded") as single:
         single.cli("set", "k", "v")
@@ -175,7 +175,7 @@ def test_the_data_of_a_single_server_is_taken_over_by_the_commands_that_are_show
 
 
 @embedded
-def test_what_is_advised_after_a_repair_keeps_what_only_the_replicas_have(tmp_path):
+def test_advice_after_repair_keeps_data_only_replicas_have(tmp_path):
     data = tmp_path / "a folder"
     with deployment(data, "--server", "embedded") as deployed:
         for key in ("first", "damaged", "last"):
@@ -200,7 +200,7 @@ def test_what_is_advised_after_a_repair_keeps_what_only_the_replicas_have(tmp_pa
 
 
 @embedded
-def test_data_outlives_the_record_of_its_deployment_by_the_commands_that_are_shown(tmp_path):
+def test_advised_commands_recover_from_a_lost_deployment_record(tmp_path):
     data = tmp_path / "a folder"
     with deployment(data, "--server", "embedded") as deployed:
         deployed.call("SET", "k", "v")
@@ -218,7 +218,7 @@ def test_data_outlives_the_record_of_its_deployment_by_the_commands_that_are_sho
 
 
 @embedded
-def test_what_a_killed_up_left_running_is_ended_by_the_next(tmp_path):
+def test_next_up_stops_leftovers_of_a_killed_one(tmp_path):
     """As where no parent-death signal is, or by a replica that ignored it."""
     data, unbound = tmp_path / "data", "exec"
     if sys.platform == "linux":
@@ -236,7 +236,7 @@ def test_what_a_killed_up_left_running_is_ended_by_the_next(tmp_path):
 
 
 @embedded
-def test_a_command_beside_it_finds_master_and_sentinels(tmp_path):
+def test_other_commands_find_master_and_sentinels(tmp_path):
     spec = tmp_path / "sturdis.yaml"
     spec.write_text("topology: sentinel\n")
     show = f'{" ".join(STURDIS)} cli set k v && echo "$REDIS_SENTINELS $REDIS_MASTER_NAME"; exit 7'

@@ -36,7 +36,7 @@ def followed(group):
     return next(one for one in at if replies.archivers(group.info("replication", at=one)))
 
 
-def test_the_archive_outlives_the_promotion_of_its_replica_and_the_loss_of_all_data(tmp_path):
+def test_archive_survives_failover_and_total_data_loss(tmp_path):
     data, store = tmp_path / "data", (tmp_path / "archive").as_uri()
     with deployment(data, "--archive", store) as group:
         write(group, store, "before")
@@ -60,7 +60,7 @@ def test_the_archive_outlives_the_promotion_of_its_replica_and_the_loss_of_all_d
         write(group, store, "again")
 
 
-def test_a_bound_on_loss_is_refused(tmp_path):
+def test_rejects_max_loss_with_sentinels(tmp_path):
     spec = tmp_path / "sturdis.yaml"
     spec.write_text("topology: sentinel\narchive: {maxLoss: 10s}\n")
     words = ("--spec", spec, "--data", tmp_path / "data", "--archive", tmp_path / "archive")

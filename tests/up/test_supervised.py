@@ -21,7 +21,7 @@ from tests.support.servers import PATIENCE, wait_until
 
 @pytest.mark.in_turns
 @pytest.mark.parametrize("server", SERVERS)
-def test_a_killed_server_is_back_with_its_data_and_the_restart_is_told(server, tmp_path):
+def test_killed_server_restarts_with_its_data_and_a_notice(server, tmp_path):
     data = ("--data", str(tmp_path / "data"), "--server", server)
     with running(*data) as up:
         up.cli("set", "k", "v")
@@ -42,7 +42,7 @@ def serves_for(up: Up, seconds: float) -> bool:
 
 
 @pytest.mark.tier("embedded")
-def test_a_server_that_was_told_to_shut_down_is_started_again_as_in_a_pod():
+def test_server_restarts_after_shutdown():
     with running("--ephemeral", "--server", "embedded") as up:
         sturdis("cli", "--target", up.url, "shutdown")
         assert up.next_event("ended")["status"] == 0
@@ -51,7 +51,7 @@ def test_a_server_that_was_told_to_shut_down_is_started_again_as_in_a_pod():
 
 
 @pytest.mark.tier("embedded")
-def test_people_are_told_on_standard_error(tmp_path):
+def test_reports_restart_on_stderr(tmp_path):
     script = """
         kill -9 $(sturdis cli info server | tr -d '\\r' | sed -n s/process_id://p)
         until sturdis cli ping >/dev/null 2>&1; do :; done
@@ -65,7 +65,7 @@ def test_people_are_told_on_standard_error(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_a_server_that_cannot_start_again_is_tried_after_growing_waits(tmp_path):
+def test_failed_restarts_back_off(tmp_path):
     embedded = binaries.find_embedded()
     broken = tmp_path / "broken"
     server = program(
@@ -86,7 +86,7 @@ def test_a_server_that_cannot_start_again_is_tried_after_growing_waits(tmp_path)
 
 
 @pytest.mark.tier("embedded")
-def test_a_stop_while_it_waits_to_start_again_is_heard_at_once(tmp_path):
+def test_stop_interrupts_the_backoff(tmp_path):
     embedded = binaries.find_embedded()
     broken = tmp_path / "broken"
     server = program(
@@ -155,7 +155,7 @@ def slow_to_load(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_loading_is_told_in_bytes_until_the_server_serves(slow_to_load):
+def test_reports_loading_progress_in_bytes(slow_to_load):
     data, server = slow_to_load
     with running("--data", str(data), "--server", server) as up:
         shares = [event["loaded"] / event["total"] for event in up.before]

@@ -55,12 +55,12 @@ def without_timers(actions: list[Action]) -> list[Action]:
     return [action for action in actions if not isinstance(action, Schedule)]
 
 
-def test_a_run_begins_with_a_start_and_its_budget():
+def test_run_begins_with_a_start_and_a_timeout():
     _state, actions = supervisor.begin(ALLOWED)
     assert actions == (StartServer(1), Schedule(60, StartOverdue(1)))
 
 
-def test_the_server_is_announced_when_ping_is_answered_with_pong_and_not_before():
+def test_server_is_announced_only_after_pong():
     state, actions = play(LOADING, Replied(1, "-NOAUTH Authentication required."))
     assert state.phase is RunPhase.STARTING
     assert actions == [Notify(supervisor.Answers("-NOAUTH Authentication required."))]
@@ -68,7 +68,7 @@ def test_the_server_is_announced_when_ping_is_answered_with_pong_and_not_before(
     assert (state.phase, without_timers(actions)) == (RunPhase.SERVING, [Announce()])
 
 
-def test_what_has_been_loaded_is_told_while_the_server_starts_and_not_later():
+def test_loading_progress_is_reported_only_during_startup():
     _state, actions = play(Loaded(1, 10, 100), LOADING)
     assert actions == [Notify(supervisor.Loading(10, 100))]
     _state, actions = play(PONG, Loaded(1, 10, 100))
@@ -93,7 +93,7 @@ def test_a_server_is_ready_when_its_reply_says_so(reply, ready):
     assert (play(Replied(1, reply))[0].phase is RunPhase.SERVING) is ready
 
 
-def test_a_reply_is_told_when_it_changes_and_leaves_the_server_alone():
+def test_changed_reply_is_reported_without_a_restart():
     state, actions = play(PONG, MISCONF, MISCONF, PONG)
     assert state.phase is RunPhase.SERVING
     assert without_timers(actions)[1:] == [
@@ -102,7 +102,7 @@ def test_a_reply_is_told_when_it_changes_and_leaves_the_server_alone():
     ]
 
 
-def test_a_stop_lets_the_server_write_and_waits_for_it():
+def test_stop_waits_for_graceful_shutdown():
     state, actions = play(PONG, StopRequested(15))
     assert actions[-2:] == [StopServer(), Schedule(30, StopOverdue(1))]
     assert not state.over
@@ -121,18 +121,18 @@ def test_a_server_that_does_not_stop_in_time_is_killed():
     assert actions[-1] == KillServer()
 
 
-def test_a_server_that_is_never_ready_is_stopped_and_ends_the_run():
+def test_startup_timeout_stops_server_and_run():
     state, actions = play(LOADING, StartOverdue(1), ServerExited(1, 0))
     assert (state.over, state.reason) == (True, EndReason.NOT_READY)
     assert without_timers(actions) == [StopServer()]
 
 
-def test_a_server_that_ends_before_it_served_ends_the_run():
+def test_exit_before_ready_ends_the_run():
     state, _actions = play(ServerExited(1, 1))
     assert (state.over, state.reason, state.status) == (True, EndReason.SERVER_EXITED, 1)
 
 
-def test_a_server_that_served_is_started_again_at_once():
+def test_exit_after_ready_restarts_at_once():
     state, actions = play(PONG, ServerExited(1, -9))
     assert actions[-3:] == [
         Notify(supervisor.Ended(-9, 0.0)),
@@ -144,7 +144,7 @@ def test_a_server_that_served_is_started_again_at_once():
     assert without_timers(actions) == [Notify(supervisor.ServesAgain())]
 
 
-def test_waits_grow_while_it_keeps_ending_and_are_forgotten_once_it_serves_steadily():
+def test_backoff_grows_and_resets_when_stable():
     state, _actions = play(PONG)
     waits: list[float] = []
     for _end in range(12):
@@ -175,7 +175,7 @@ def test_a_server_that_does_not_answer_is_replaced():
     assert (actions[0], StartServer(2) in actions) == (KillServer(), True)
 
 
-def test_a_server_that_was_started_again_and_is_not_ready_in_time_is_replaced():
+def test_restarted_server_is_replaced_after_startup_timeout():
     state, _actions = play(PONG, ServerExited(1, -9))
     state, actions = play(StartOverdue(2), state=state)
     assert actions[:2] == [Notify(supervisor.Overdue(60)), StopServer()]
@@ -183,26 +183,26 @@ def test_a_server_that_was_started_again_and_is_not_ready_in_time_is_replaced():
     assert Notify(supervisor.Ended(0, 1.0)) in actions
 
 
-def test_what_is_said_of_an_earlier_life_means_nothing():
+def test_ignores_events_of_a_previous_process():
     state, _actions = play(PONG, ServerExited(1, -9))
     for stale in (PONG, MISCONF, Unanswered(1), StartOverdue(1), StopOverdue(1), Steady(1)):
         assert supervisor.step(state, stale) == (state, ())
 
 
-def test_a_stop_while_it_waits_to_start_again_ends_the_run_at_once():
+def test_stop_during_backoff_ends_the_run():
     state, _actions = play(PONG, ServerExited(1, 1), Replied(2, "+PONG"), ServerExited(2, 1))
     assert state.phase is RunPhase.WAITING
     state, actions = play(StopRequested(2), state=state)
     assert (state.over, actions) == (True, [])
 
 
-def test_a_stop_while_it_is_replaced_lets_it_end_and_starts_no_other():
+def test_stop_during_replacement_starts_no_new_server():
     state, _actions = play(PONG, Unanswered(1), Unanswered(1), StopRequested(2))
     state, actions = play(ServerExited(1, -15), state=state)
     assert (state.over, actions) == (True, [])
 
 
-def test_a_command_decides_about_signals_and_its_status_is_kept():
+def test_child_command_handles_signals_and_sets_the_status():
     events = PONG, StopRequested(2), StopRequested(15), CommandExited(3)
     state, actions = play(*events, command=True)
     assert without_timers(actions) == [
@@ -222,7 +222,7 @@ def test_a_command_that_never_ran_counts_as_ended_by_the_signal():
     assert without_timers(actions) == [StopServer()]
 
 
-def test_a_command_goes_on_while_its_server_is_started_again_and_runs_once():
+def test_child_command_keeps_running_during_a_restart():
     state, actions = play(PONG, ServerExited(1, -9), Replied(2, "+PONG"), command=True)
     assert actions.count(RunCommand()) == 1
     assert state.command_running
@@ -230,7 +230,7 @@ def test_a_command_goes_on_while_its_server_is_started_again_and_runs_once():
     assert (state.over, state.reason, state.status) == (True, EndReason.COMMAND_ENDED, 0)
 
 
-def test_a_command_that_ends_while_there_is_no_server_ends_the_run():
+def test_child_exit_during_downtime_ends_the_run():
     events = PONG, ServerExited(1, 1), Replied(2, "+PONG"), ServerExited(2, 1), CommandExited(4)
     state, _actions = play(*events, command=True)
     assert (state.over, state.status) == (True, 4)
@@ -239,5 +239,5 @@ def test_a_command_that_ends_while_there_is_no_server_ends_the_run():
 @pytest.mark.parametrize(
     ("maxmemory", "seconds"), [(0, 60), (300 * 10**6, 60), (10**10, 1600), (2**62, 86400)]
 )
-def test_the_start_budget_grows_with_the_data_it_may_have_to_load(maxmemory, seconds):
+def test_startup_timeout_grows_with_data_size(maxmemory, seconds):
     assert liveness.start_budget(maxmemory) == seconds

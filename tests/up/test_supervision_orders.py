@@ -85,7 +85,7 @@ def reachable(*, command: bool) -> dict[Node, list[tuple[Event, Node, tuple[Acti
 
 
 @pytest.mark.parametrize("command", [False, True])
-def test_over_all_orders_of_events_a_run_stays_sane(command):
+def test_invariants_hold_for_every_event_order(command):
     edges = reachable(command=command)
     assert len(edges) > 100
     for (state, alive), ways in edges.items():
@@ -117,7 +117,7 @@ def test_from_every_state_a_run_can_be_ended(command):
 
 
 @given(st.lists(st.sampled_from(EVERY_EVENT), max_size=60), st.booleans())
-def test_every_start_has_its_budget_and_every_stop_its_limit(events, command):
+def test_every_start_and_stop_has_a_timeout(events, command):
     state, actions = supervisor.begin(ALLOWED, command_wanted=command)
     done = list(actions)
     for event in events:

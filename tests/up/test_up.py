@@ -19,7 +19,7 @@ HEARD = [
 
 
 @pytest.mark.parametrize("server", SERVERS)
-def test_what_was_written_is_there_after_a_stop_and_a_start(server, tmp_path, home):
+def test_data_survives_a_restart(server, tmp_path, home):
     data = tmp_path / "data"
     with running("--data", str(data), "--server", server) as up:
         assert up.cli("set", "k", "v") == "OK"
@@ -32,7 +32,7 @@ def test_what_was_written_is_there_after_a_stop_and_a_start(server, tmp_path, ho
 
 @pytest.mark.parametrize("server", SERVERS)
 @pytest.mark.parametrize("number", HEARD)
-def test_a_signal_stops_it_and_lets_the_server_write(server, number, tmp_path):
+def test_signal_stops_the_server_gracefully(server, number, tmp_path):
     data = tmp_path / "data"
     with running("--data", str(data), "--server", server) as up:
         up.cli("set", "k", "v")
@@ -42,7 +42,7 @@ def test_a_signal_stops_it_and_lets_the_server_write(server, number, tmp_path):
 
 
 @pytest.mark.parametrize("server", SERVERS)
-def test_the_server_runs_with_every_setting_that_was_written(server, tmp_path):
+def test_server_uses_every_configured_setting(server, tmp_path):
     data = tmp_path / 'a folder with spaces, "quotes" and ü'
     with running("--data", str(data), "--server", server) as up:
         lines = (data / "redis.conf").read_text().splitlines()
@@ -55,7 +55,7 @@ def test_the_server_runs_with_every_setting_that_was_written(server, tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_data_that_leave_no_room_for_jobs_are_told(tmp_path):
+def test_warns_when_data_leaves_no_room_for_jobs(tmp_path):
     data, spec = tmp_path / "data", tmp_path / "sturdis.yaml"
     spec.write_text("name: jobs\nmemory: {maxmemory: 8Mi}\n")
     with running("--data", str(data), "--server", "embedded") as up:
@@ -69,7 +69,7 @@ def test_data_that_leave_no_room_for_jobs_are_told(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_a_new_data_folder_is_for_its_user_alone(tmp_path):
+def test_new_data_folder_is_private(tmp_path):
     data = tmp_path / "deep" / "data"
     with running("--data", str(data), "--server", "embedded"):
         assert stat.S_IMODE(data.stat().st_mode) == 0o700
@@ -77,7 +77,7 @@ def test_a_new_data_folder_is_for_its_user_alone(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_the_default_data_folder_is_the_users(home):
+def test_default_data_folder_is_per_user(home):
     with running("--server", "embedded") as up:
         assert Path(up.ready["data"]).is_relative_to(home)
         assert Path(up.ready["data"]).name == "redis"
@@ -103,7 +103,7 @@ def test_a_command_gets_the_address_and_its_status_is_passed_on():
 
 
 @pytest.mark.tier("embedded")
-def test_a_command_finds_its_own_server_and_not_another_that_runs():
+def test_child_command_finds_its_own_server():
     with running("--ephemeral", "--server", "embedded") as other:
         other.cli("set", "whose", "other")
         script = f"{' '.join(STURDIS)} cli get whose; {' '.join(STURDIS)} cli set whose mine"
@@ -113,13 +113,13 @@ def test_a_command_finds_its_own_server_and_not_another_that_runs():
 
 
 @pytest.mark.tier("embedded")
-def test_a_command_killed_by_a_signal_gives_the_status_that_a_shell_gives():
+def test_killed_child_gives_the_shell_exit_status():
     answer = sturdis("up", "--ephemeral", "--server", "embedded", "--", "sh", "-c", "kill -9 $$")
     assert answer.returncode == 128 + 9
 
 
 @pytest.mark.tier("embedded")
-def test_a_signal_is_passed_to_the_command_which_decides(tmp_path):
+def test_signal_is_forwarded_to_the_child(tmp_path):
     script = "trap 'echo told; exit 5' TERM; echo started; while :; do sleep 0.1; done"
     with subprocess.Popen(
         [*STURDIS, "up", "--ephemeral", "--server", "embedded", "--", "sh", "-c", script],
@@ -163,7 +163,7 @@ def test_both_ports_can_be_named(home):
 
 
 @pytest.mark.tier("embedded")
-def test_under_nohup_a_hangup_is_not_heard():
+def test_ignores_hangup_under_nohup():
     command = ["nohup", *STURDIS, "up", "--json", "--ephemeral", "--server", "embedded"]
     pipe = subprocess.PIPE
     with subprocess.Popen(command, stdout=pipe, stderr=pipe, text=True) as process:
@@ -176,7 +176,7 @@ def test_under_nohup_a_hangup_is_not_heard():
 
 
 @pytest.mark.tier("embedded")
-def test_a_server_that_had_to_be_killed_is_told_of(tmp_path):
+def test_reports_forced_kill(tmp_path):
     with running("--ephemeral", "--server", "embedded") as up:
         pid = int(next(x for x in up.cli("info", "server").splitlines() if "process_id" in x)[11:])
         os.kill(pid, signal.SIGSTOP)
@@ -207,7 +207,7 @@ def test_a_signal_before_the_start_leaves_no_folder(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_what_was_printed_to_nobody_does_not_end_the_server():
+def test_closed_output_does_not_stop_the_server():
     command = f"{' '.join(STURDIS)} up --ephemeral --server embedded -- sturdis cli ping"
     answer = subprocess.run(
         ["bash", "-c", f"PATH={Path(sys.executable).parent}:$PATH; {command} 2>&- >/dev/full"],
@@ -217,7 +217,7 @@ def test_what_was_printed_to_nobody_does_not_end_the_server():
 
 
 @pytest.mark.tier("embedded")
-def test_a_command_that_inherits_another_server_is_warned_of():
+def test_warns_when_the_child_inherits_another_server():
     words = ("up", "--ephemeral", "--server", "embedded", "--", "printenv", "REDIS_PORT")
     answer = sturdis(*words, env=os.environ | {"REDIS_HOST": "127.0.0.1", "REDIS_PORT": "1"})
     assert answer.stdout == "1\n"

@@ -84,7 +84,7 @@ def server(request, tmp_path_factory):
 
 @pytest.mark.in_turns
 @pytest.mark.parametrize("command", NEEDED_BY)
-def test_a_command_that_the_acl_refuses_makes_its_checks_unknown_and_ends_nothing(server, command):
+def test_denied_command_makes_its_checks_unknown(server, command):
     rules = ("reset", "on", "nopass", "~*", "&*", "+@all", f"-{command}")
     server.call("ACL", "SETUSER", "looker", *rules)
     found = troubles(server.port, spec=SPEC, user="looker")
@@ -98,7 +98,7 @@ def test_a_command_that_the_acl_refuses_makes_its_checks_unknown_and_ends_nothin
     assert (defects == "unknown") == (command == "info")
 
 
-def test_a_user_without_unlink_leaves_nothing_either(server):
+def test_cleans_up_without_unlink_permission(server):
     server.call("FLUSHALL")
     rules = ("reset", "on", "nopass", "~*", "&*", "+@all", "-unlink")
     server.call("ACL", "SETUSER", "looker", *rules)
@@ -106,7 +106,7 @@ def test_a_user_without_unlink_leaves_nothing_either(server):
     assert server.call("DBSIZE") == 0
 
 
-def test_a_user_of_other_keys_is_told_of_and_ends_nothing(server):
+def test_denied_keys_make_write_checks_unknown(server):
     rules = ("reset", "on", "nopass", "~bull:*", "&*", "+@all")
     server.call("ACL", "SETUSER", "looker", *rules)
     found = troubles(server.port, spec=SPEC, user="looker")
@@ -117,7 +117,7 @@ def test_a_user_of_other_keys_is_told_of_and_ends_nothing(server):
 @pytest.mark.in_turns
 @pytest.mark.parametrize("program", SERVERS)
 @pytest.mark.parametrize("command", ["CONFIG", "DBSIZE", "GET", "INFO", "PING", "SCAN"])
-def test_a_command_of_another_name_makes_its_checks_unknown(tmp_path, program, command):
+def test_renamed_command_makes_its_checks_unknown(tmp_path, program, command):
     ready = "" if command == "PING" else "+PONG"
     renamed = ("--rename-command", command, "elsewhere")
     with start_server(tmp_path, *WELL, *renamed, server=program, ready=ready) as server:
@@ -131,7 +131,7 @@ def test_a_command_of_another_name_makes_its_checks_unknown(tmp_path, program, c
 
 
 @pytest.mark.parametrize("program", SERVERS)
-def test_a_user_without_any_right_is_let_in_and_learns_nothing(tmp_path, program):
+def test_user_without_permissions_connects_and_sees_nothing(tmp_path, program):
     with start_server(tmp_path, "--user", "nobody", "on", ">pw", "-@all", server=program) as server:
         url = f"redis://nobody@127.0.0.1:{server.port}"
         environ = {**os.environ, "REDISCLI_AUTH": "pw"}

@@ -42,7 +42,7 @@ def test_a_healthy_server_passes_every_check():
     assert report.counts == f"{USUAL_CHECKS} checks passed"
 
 
-def test_the_defects_of_a_server_that_calls_itself_redis_are_not_those_of_redis():
+def test_redis_defects_do_not_apply_to_compatible_servers():
     facts = replace(HEALTHY, info=INFO | {"keydb_version": "6.3.4"})
     assert not_passed(facts) == {
         "server.version": Verdict.WARN,
@@ -50,7 +50,7 @@ def test_the_defects_of_a_server_that_calls_itself_redis_are_not_those_of_redis(
     }
 
 
-def test_ids_are_unique_and_every_finding_says_promise_evidence_and_why():
+def test_findings_have_unique_ids_promise_evidence_and_reason():
     report = checks.check(Spec(), HEALTHY)
     assert {one.check for one in report.findings} == {
         one.id
@@ -99,7 +99,7 @@ def test_ids_are_unique_and_every_finding_says_promise_evidence_and_why():
         (replace(HEALTHY, job=JobRun("q", "1", "completed", "x", "y", 1)), "bullmq.job"),
     ],
 )
-def test_each_broken_promise_fails_its_check_alone_and_names_the_next_command(facts, check):
+def test_each_fault_fails_only_its_check_and_gives_advice(facts, check):
     report = checks.check(Spec(), facts)
     assert not_passed(facts) == {check: Verdict.FAIL}
     assert report.exit_status == 1
@@ -140,7 +140,7 @@ def test_metrics_that_come_too_late_are_unknown():
         (replace(HEALTHY, sample=KeySample(100, 100, 100, 70_000_000, ("k",))), "keys.expiry"),
     ],
 )
-def test_what_stands_against_a_promise_warns_alone_and_changes_no_status(facts, check):
+def test_each_risk_warns_without_changing_the_status(facts, check):
     assert not_passed(facts) == {check: Verdict.WARN}
     assert checks.check(Spec(), facts).exit_status == 0
     assert finding(facts, check).do
@@ -159,7 +159,7 @@ def test_what_stands_against_a_promise_warns_alone_and_changes_no_status(facts, 
         informed(maxclients=5),
     ],
 )
-def test_what_costs_nothing_passes(facts):
+def test_harmless_differences_pass(facts):
     assert not_passed(facts) == {}
 
 
@@ -186,12 +186,12 @@ def test_a_setting_of_the_spec_is_no_drift():
     assert not_passed(configured(maxmemory="1288490188"), spec) == {}
 
 
-def test_a_wrong_setting_is_mended_by_the_command_that_is_named():
+def test_advised_command_fixes_a_wrong_setting():
     do = finding(configured(maxmemory_policy="volatile-lru"), "memory.policy").do
     assert do == "sturdis cli config set maxmemory-policy noeviction"
 
 
-def test_the_limit_of_a_server_of_others_is_at_most_doubled():
+def test_advice_at_most_doubles_a_foreign_servers_limit():
     full = {"maxmemory": str(GIB), "used_memory": str(GIB)}
     facts = replace(on_machine(memory_limit=64 * GIB), info=INFO | full, has_spec=False)
     assert raise_limit(Spec(), facts).startswith("sturdis cli config set maxmemory 2gb")
@@ -226,7 +226,7 @@ def test_access_is_judged_by_who_can_connect(facts, verdict):
     assert checks.check(Spec(), facts).exit_status == 0
 
 
-def test_a_failure_outweighs_what_is_unknown():
+def test_failure_outranks_unknown():
     facts = replace(configured(appendonly="no"), job=Unseen("NOPERM"))
     report = checks.check(Spec(), facts)
     assert report.verdict is Verdict.FAIL

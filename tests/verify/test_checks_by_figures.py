@@ -47,13 +47,13 @@ def test_used_memory_warns_above_80_and_fails_above_95_per_cent(used, limit):
 
 
 @given(uncounted=SIZES, limit=SIZES)
-def test_buffers_that_the_policy_does_not_count_fill_no_memory(uncounted, limit):
+def test_uncounted_buffers_are_excluded_from_used_memory(uncounted, limit):
     facts = with_limit(limit, used_memory=uncounted, mem_not_counted_for_evict=uncounted)
     assert finding(facts, "memory.used").verdict is Verdict.PASS
 
 
 @given(data=SIZES, resident=SIZES, limit=SIZES)
-def test_room_is_judged_by_the_larger_of_limit_and_resident(data, resident, limit):
+def test_headroom_uses_the_larger_of_maxmemory_and_rss(data, resident, limit):
     facts = with_limit(data, used_memory_rss=resident)
     facts = replace(facts, machine=replace(on_machine().machine, memory_limit=limit))
     peak = max(data, resident)
@@ -64,7 +64,7 @@ def test_room_is_judged_by_the_larger_of_limit_and_resident(data, resident, limi
 
 
 @given(data=SIZES, resident=SIZES, room=SIZES)
-def test_a_fork_that_is_let_through_fits_beside_all_data(data, resident, room):
+def test_overcommit_passes_only_if_a_fork_fits(data, resident, room):
     facts = replace(
         with_limit(data, used_memory_rss=resident), machine=on_machine(available=room).machine
     )
@@ -75,7 +75,7 @@ def test_a_fork_that_is_let_through_fits_beside_all_data(data, resident, room):
 
 
 @given(free=SIZES, base=SIZES, dataset=SIZES)
-def test_a_disk_takes_one_rewrite_or_fails_and_two_or_warns(free, base, dataset):
+def test_disk_fails_below_one_rewrite_and_warns_below_two(free, base, dataset):
     facts = replace(
         informed(aof_base_size=base, used_memory_dataset=dataset),
         machine=on_machine(disk_free=free).machine,
@@ -86,7 +86,7 @@ def test_a_disk_takes_one_rewrite_or_fails_and_two_or_warns(free, base, dataset)
 
 
 @given(connected=COUNTS, most=st.integers(1, 100_000), rejected=COUNTS)
-def test_clients_are_judged_by_their_share_and_by_who_was_turned_away(connected, most, rejected):
+def test_clients_are_judged_by_usage_and_rejections(connected, most, rejected):
     facts = informed(connected_clients=connected, maxclients=most, rejected_connections=rejected)
     verdict = finding(facts, "clients").verdict
     assert (verdict is Verdict.FAIL) == (100 * connected > 95 * most)
@@ -94,13 +94,13 @@ def test_clients_are_judged_by_their_share_and_by_who_was_turned_away(connected,
 
 
 @given(stray=SIZES, limit=SIZES)
-def test_a_tenth_of_the_memory_may_never_expire(stray, limit):
+def test_warns_when_keys_without_ttl_exceed_a_tenth_of_memory(stray, limit):
     facts = replace(with_limit(limit), sample=KeySample(10, 10, 10, stray, ("k",)))
     assert (finding(facts, "keys.expiry").verdict is Verdict.WARN) == (10 * stray > limit)
 
 
 @given(completed=COUNTS, failed=COUNTS, events=COUNTS, wanted=COUNTS, size=SIZES)
-def test_a_queue_warns_of_what_is_too_much_and_names_it(completed, failed, events, wanted, size):
+def test_queue_warning_names_the_exceeded_limit(completed, failed, events, wanted, size):
     facts = with_queue(completed, failed, events=events, events_bytes=size, events_limit=wanted)
     retention, stream = finding(facts, "bullmq.retention"), finding(facts, "bullmq.events")
     assert (retention.verdict is Verdict.WARN) == (max(completed, failed) > 10_000)
@@ -110,7 +110,7 @@ def test_a_queue_warns_of_what_is_too_much_and_names_it(completed, failed, event
 
 
 @given(name=st.sampled_from(sorted(INFO)), value=st.none() | WEIRD)
-def test_a_surprising_field_of_info_never_ends_the_look(name, value):
+def test_unexpected_info_field_never_crashes(name, value):
     changed = {key: text for key, text in INFO.items() if key != name}
     if value is not None:
         changed[name] = value
@@ -119,13 +119,13 @@ def test_a_surprising_field_of_info_never_ends_the_look(name, value):
 
 
 @given(name=st.sampled_from(sorted(CONFIG)), value=WEIRD)
-def test_a_surprising_setting_never_ends_the_look(name, value):
+def test_unexpected_setting_never_crashes(name, value):
     report = checks.check(Spec(), configured(**{name: value}))
     assert all(one.seen for one in report.findings)
 
 
 @given(name=st.sampled_from(sorted(set(INFO) - {"valkey_version", "redis_version"})))
-def test_a_field_that_is_missing_is_unknown_and_never_a_pass(name):
+def test_missing_field_is_unknown(name):
     without = {key: text for key, text in INFO.items() if key != name}
     here = checks.check(Spec(), replace(HEALTHY, info=without))
     if name == "total_system_memory":  # this machine says it better

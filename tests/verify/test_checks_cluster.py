@@ -61,19 +61,19 @@ def test_a_healthy_deployment_passes_every_check():
     )
 
 
-def test_a_network_policy_alone_does_not_show_that_the_port_is_closed():
+def test_network_policy_alone_does_not_prove_a_closed_port():
     facts = seen(live=LIVE | {Ref(NETWORK_POLICY, "redis", "redis"): {}})
     assert not_passed(facts) == {"access": Verdict.UNKNOWN}
 
 
-def test_the_checks_of_a_cluster_are_listed_for_a_cluster_alone():
+def test_kubernetes_checks_are_listed_only_for_kubernetes():
     listed = {one.check for one in checks.check(Spec(), HEALTHY).findings}
     within = {one.check for one in checks.check(Spec(), IN_CLUSTER).findings}
     assert within - listed == checks.IN_CLUSTER
     assert all(check.startswith("cluster.") for check in checks.IN_CLUSTER)
 
 
-def test_an_open_port_in_a_cluster_is_warned_of_with_what_closes_it():
+def test_open_port_warns_with_a_fix():
     assert not_passed(IN_CLUSTER) == OPEN
     told = finding(IN_CLUSTER, "access")
     assert "passwordSecret" in told.do
@@ -219,20 +219,20 @@ def test_an_open_port_in_a_cluster_is_warned_of_with_what_closes_it():
         ),
     ],
 )  # fmt: skip
-def test_what_is_wrong_in_a_cluster_is_found(facts, check, verdict, told):
+def test_detects_deployment_faults(facts, check, verdict, told):
     answer = finding(facts, check)
     assert (answer.verdict, told in answer.seen) == (verdict, True), answer.seen
     assert answer.do
 
 
 @pytest.mark.parametrize("reply", ["PONG", "NOAUTH Authentication required.", "LOADING Redis is"])
-def test_any_reply_of_a_server_shows_that_its_address_leads_there(reply):
+def test_any_reply_proves_the_address_reachable(reply):
     assert finding(seen(from_another_pod=PingFromPod(reply, "")), "cluster.address").verdict is (
         Verdict.PASS
     )
 
 
-def test_a_claim_that_is_larger_than_the_spec_is_warned_of_and_a_smaller_one_fails():
+def test_larger_claim_warns_and_smaller_claim_fails():
     larger = finding(IN_CLUSTER, "cluster.claim", Spec(storage=Storage(size="5Gi")))
     smaller = finding(IN_CLUSTER, "cluster.claim", Spec(storage=Storage(size="20Gi")))
     assert (larger.verdict, smaller.verdict) == (Verdict.WARN, Verdict.FAIL)
@@ -240,12 +240,12 @@ def test_a_claim_that_is_larger_than_the_spec_is_warned_of_and_a_smaller_one_fai
     assert smaller.do == "sturdis grow --context test"
 
 
-def test_no_monitor_is_looked_for_where_the_spec_wants_none():
+def test_skips_monitor_when_the_spec_disables_it():
     spec = Spec(monitoring=Monitoring(service_monitor=False))
     assert finding(IN_CLUSTER, "cluster.monitor", spec).verdict is Verdict.NOT_APPLICABLE
 
 
-def test_kinds_that_the_cluster_does_not_know_are_no_drift():
+def test_unsupported_kinds_are_not_drift():
     facts = seen(live=LIVE | {MONITOR: NotVisible("not known")})
     answer = finding(facts, "cluster.drift")
     assert (answer.verdict, "not compared" in answer.seen) == (Verdict.PASS, True)
@@ -254,7 +254,7 @@ def test_kinds_that_the_cluster_does_not_know_are_no_drift():
 OURS = put("metadata", "managedFields", value=[{"manager": "sturdis", "operation": "Apply"}])
 
 
-def test_a_namespace_that_others_made_is_no_drift_and_is_named():
+def test_foreign_namespace_is_noted_but_not_drift():
     ref = Ref(NAMESPACE, "redis")
     bare = changed(LIVE[ref], put("metadata", "labels", value={"team": "a"}))
     answer = finding(seen(live=LIVE | {ref: bare}), "cluster.drift")
@@ -278,23 +278,23 @@ def test_a_namespace_that_others_made_is_no_drift_and_is_named():
         ("redis@sha256:" + "a" * 64, True),
     ],
 )
-def test_an_image_is_pinned_by_a_digest_or_a_tag_that_stays(image, pinned):
+def test_image_is_pinned_by_digest_or_fixed_tag(image, pinned):
     assert cluster.is_pinned(image) is pinned
 
 
-def test_a_network_policy_is_part_of_what_is_compared():
+def test_drift_includes_the_network_policy():
     spec = Spec(access=Access(network_policy=True))
     wanted = objects.place(spec).wanted
     answer = finding(seen(wanted=wanted), "cluster.drift", spec)
     assert (answer.verdict, answer.seen) == (Verdict.FAIL, "networkpolicy/redis does not exist")
 
 
-def test_a_claim_without_a_status_is_told_of_and_not_a_crash():
+def test_reports_claim_without_a_status():
     bare = {key: value for key, value in CLAIM_SEEN.items() if key != "status"}
     assert finding(seen(claim=bare), "cluster.claim").verdict is Verdict.FAIL
 
 
-def test_what_argo_cd_keeps_is_mended_in_git():
+def test_advice_under_argo_cd_points_to_git():
     (ref,) = (one for one in LIVE if one.kind.kind == "StatefulSet")
     kept = changed(LIVE[ref], lambda it: it["spec"].update(replicas=3))
     kept["metadata"]["managedFields"] = [{"manager": "argocd-controller", "operation": "Apply"}]

@@ -46,7 +46,7 @@ AWAY = ReplicaView("redis://r:1", "it is down")
         (replace(WELL, replicas=()), "sentinel.replicas", Verdict.FAIL, "0 of 0"),
     ],
 )  # fmt: skip
-def test_what_sentinels_say_is_judged(seen, check, verdict, evidence):
+def test_judges_sentinel_replies(seen, check, verdict, evidence):
     found = checks.check(Spec(), replace(HEALTHY, sentinels=seen)).findings
     (one,) = (finding for finding in found if finding.check == check)
     assert (one.verdict, evidence in one.seen) == (verdict, True), one.seen

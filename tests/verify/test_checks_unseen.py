@@ -22,7 +22,7 @@ from tests.support.healthy_facts import (
 pytestmark = pytest.mark.pure
 
 
-def test_what_another_place_would_show_is_listed_and_changes_no_status():
+def test_checks_visible_only_elsewhere_do_not_change_the_status():
     facts = replace(HEALTHY, machine=NotVisible("elsewhere"))
     here_alone = {"persistence.disk", "memory.room", "memory.overcommit", "memory.hugepages"}
     assert not_passed(facts) == dict.fromkeys(here_alone, Verdict.NOT_APPLICABLE)
@@ -31,7 +31,7 @@ def test_what_another_place_would_show_is_listed_and_changes_no_status():
     assert report.counts == f"{USUAL_CHECKS - 4} checks passed, 4 n/a"
 
 
-def test_without_an_append_only_file_its_disk_is_not_judged():
+def test_skips_disk_checks_without_aof():
     facts = replace(informed(aof_enabled="0"), config=CONFIG | {"appendonly": "no"})
     assert not_passed(facts) == {
         "persistence.appendonly": Verdict.FAIL,
@@ -45,7 +45,7 @@ def test_without_an_append_only_file_its_disk_is_not_judged():
     }
 
 
-def test_without_a_memory_limit_what_is_measured_by_it_is_not_judged():
+def test_skips_dependent_checks_without_maxmemory():
     facts = replace(informed(maxmemory=0), config=CONFIG | {"maxmemory": "0"})
     assert not_passed(facts) == {
         "memory.maxmemory": Verdict.FAIL,
@@ -117,13 +117,13 @@ def test_without_a_memory_limit_what_is_measured_by_it_is_not_judged():
         (replace(HEALTHY, password_required=Unseen("max clients")), {"access"}),
     ],
 )
-def test_what_could_not_be_seen_is_unknown_and_never_a_pass(facts, unknown):
+def test_unseen_facts_are_unknown(facts, unknown):
     assert not_passed(facts) == dict.fromkeys(unknown, Verdict.UNKNOWN)
     assert checks.check(Spec(), facts).exit_status == 3
 
 
 @pytest.mark.parametrize("config", [NotVisible("CONFIG GET is empty"), {"timeout": "0"}])
-def test_hidden_settings_are_read_from_info_and_the_rest_is_unknown(config):
+def test_hidden_settings_fall_back_to_info_or_unknown(config):
     facts = replace(informed(maxmemory_policy="volatile-lru"), config=config, guarded=False)
     found = not_passed(facts)
     assert found["memory.policy"] is Verdict.FAIL
@@ -169,7 +169,7 @@ def test_a_sample_of_keys_passes_only_if_it_accounts_for_the_data(explained, ver
     assert finding(facts, "keys.expiry").verdict is verdict
 
 
-def test_a_queue_that_records_no_release_is_not_free_of_defects():
+def test_unknown_library_release_does_not_pass():
     assert not_passed(with_queue(release="")) == {"bullmq.release": Verdict.NOT_APPLICABLE}
 
 
@@ -179,7 +179,7 @@ def test_one_replica_does_not_satisfy_a_hidden_minimum():
     assert finding(replace(facts, round_trip=NOT_TRIED), "replicas").verdict is Verdict.UNKNOWN
 
 
-def test_a_local_bind_proves_nothing_if_the_server_answers_at_another_host():
+def test_loopback_bind_is_not_trusted_when_reached_remotely():
     facts = replace(HEALTHY, address="redis://proxy.example:6379")
     assert not_passed(facts) == {"access": Verdict.UNKNOWN}
 

@@ -49,7 +49,7 @@ JSON = st.recursive(
 
 
 @given(JSON, st.dictionaries(st.sampled_from(["p", "q"]), JSON))
-def test_an_object_with_fields_beside_is_what_was_wanted(wanted, beside):
+def test_extra_fields_are_not_drift(wanted, beside):
     live = copy.deepcopy(wanted)
     if isinstance(live, dict):
         live |= beside

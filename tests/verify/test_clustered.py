@@ -47,7 +47,7 @@ async def process_one(server: Server, name: str) -> None:
 
 
 @pytest.mark.parametrize("program", SERVERS)
-def test_each_master_of_a_cluster_is_checked_with_keys_that_it_serves(tmp_path, program):
+def test_each_master_is_checked_with_its_own_slots(tmp_path, program):
     with clustered(tmp_path, program) as servers:
         for server in servers:
             name = next(name for n in range(100) if is_here(server, name := f"{{q{n}}}"))
@@ -62,7 +62,7 @@ def test_each_master_of_a_cluster_is_checked_with_keys_that_it_serves(tmp_path, 
 
 
 @pytest.mark.tier("embedded")
-def test_a_queue_without_a_hash_tag_is_a_problem_in_a_cluster_alone(tmp_path):
+def test_missing_hash_tag_matters_only_in_a_cluster(tmp_path):
     with clustered(tmp_path, EMBEDDED) as servers:
         server = next(one for one in servers if is_here(one, "bull:mails:meta"))
         server.call("HSET", "bull:mails:meta", "version", "bullmq:6.7.0")
@@ -75,7 +75,7 @@ def test_a_queue_without_a_hash_tag_is_a_problem_in_a_cluster_alone(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_a_queue_is_probed_on_its_own_node_whichever_is_named(tmp_path):
+def test_queue_is_probed_on_its_own_node(tmp_path):
     with clustered(tmp_path, EMBEDDED) as (one, other):
         name = next(f"{{q{n}}}" for n in range(100) if is_here(one, f"{{q{n}}}"))
         asyncio.run(process_one(one, name))
@@ -85,7 +85,7 @@ def test_a_queue_is_probed_on_its_own_node_whichever_is_named(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_replicas_and_dead_masters_show(tmp_path):
+def test_reports_replicas_and_dead_masters(tmp_path):
     with clustered(tmp_path, EMBEDDED, masters=3, replicas=1) as servers:
         first, second, third, replica = servers
         _status, found = not_passed(url(replica))
@@ -109,7 +109,7 @@ def problems(*words: str) -> tuple[dict, set[tuple[str, str | None]]]:
 
 
 @pytest.mark.tier("embedded")
-def test_a_fault_of_another_master_is_found_and_its_node_is_named(tmp_path):
+def test_reports_fault_of_another_master_with_its_node(tmp_path):
     with clustered(tmp_path, EMBEDDED) as (named, other):
         node = f"{LOOPBACK}:{other.port}"
         queue = next(f"bull:{{q{n}}}" for n in range(100) if is_here(other, f"{{q{n}}}"))
@@ -142,7 +142,7 @@ def test_a_fault_of_another_master_is_found_and_its_node_is_named(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_every_master_is_mended(tmp_path):
+def test_every_master_is_fixed(tmp_path):
     with clustered(tmp_path, EMBEDDED) as (named, other):
         name = next(f"{{q{n}}}" for n in range(100) if is_here(other, f"{{q{n}}}"))
         fill_with_completed_jobs(other, name)

@@ -43,14 +43,14 @@ BY_NATURE = {
         (dragonfly.UNDECLARED, {}),
     ],
 )
-def test_how_it_was_started_decides_whether_bullmq_works(tmp_path, mode, more):
+def test_startup_flags_decide_bullmq_compatibility(tmp_path, mode, more):
     with dragonfly.standing_in(tmp_path, mode) as url:
         status, found = not_passed("--write", url)
     assert status == 1
     assert found == BY_NATURE | more
 
 
-def test_queues_without_a_hash_tag_are_named_where_they_do_not_work(tmp_path):
+def test_reports_queues_that_need_a_hash_tag(tmp_path):
     with dragonfly.standing_in(tmp_path) as url:
         for name in ("mails", "{sms}"):
             sturdis("cli", "--target", url, "hset", f"bull:{name}:meta", "version", "bullmq:6.7.0")
@@ -60,7 +60,7 @@ def test_queues_without_a_hash_tag_are_named_where_they_do_not_work(tmp_path):
     assert names["seen"] == "no hash tag: bull:mails"
 
 
-def test_the_missing_append_only_file_is_the_worst_that_doctor_finds(tmp_path):
+def test_missing_aof_is_the_worst_finding(tmp_path):
     with dragonfly.standing_in(tmp_path) as url:
         found = json.loads(sturdis("doctor", "--json", url).stdout)
     (only,) = found["findings"]
@@ -71,7 +71,7 @@ def test_the_missing_append_only_file_is_the_worst_that_doctor_finds(tmp_path):
     assert "bgrewriteaof" not in advice
 
 
-def test_a_schedule_of_snapshots_is_advised_where_there_is_none(tmp_path):
+def test_advises_a_snapshot_schedule_if_missing(tmp_path):
     with dragonfly.standing_in(tmp_path) as url, Link(address.parse(url)) as link:
         link.call("CONFIG", "SET", "snapshot_cron", "")
         link.call("CONFIG", "SET", "dbfilename", "dump-{timestamp}")
@@ -81,7 +81,7 @@ def test_a_schedule_of_snapshots_is_advised_where_there_is_none(tmp_path):
         assert link.call("CONFIG", "GET", "snapshot_cron")[1] == b"* * * * *"
 
 
-def test_advice_can_be_had_of_it(tmp_path):
+def test_advise_works_on_dragonfly(tmp_path):
     with dragonfly.standing_in(tmp_path) as url:
         asked = json.loads(sturdis("advise", "--json", "--seconds", "1", url).stdout)
     unknown = {one["name"] for one in asked["rooms"] if one["times"] is None}

@@ -51,7 +51,7 @@ def test_verdicts(fields, check, verdict):
         ((), Verdict.WARN, False),
     ],
 )
-def test_bind_is_only_advised_where_it_is_seen_to_be_missing(listening, verdict, advises_bind):
+def test_advises_bind_only_when_known_to_be_missing(listening, verdict, advises_bind):
     machine = replace(HEALTHY.machine, listening=listening)
     found = checks.check(Spec(), replace(facts(), machine=machine, password_required=False))
     (access,) = (one for one in found.findings if one.check == "access")
@@ -65,19 +65,19 @@ def load_of(seconds=1, **later):
     )
 
 
-def test_processor_time_is_that_of_the_process_with_unpadded_microseconds():
+def test_parses_process_cpu_time_with_unpadded_microseconds():
     load = load_of(used_cpu_user="10.50310", used_cpu_user_main_thread="4.0")
     assert load.processor == pytest.approx(0.05031)
 
 
 @pytest.mark.parametrize(("cores", "times"), [(0.1, 8), (0.4, None), (1.6, 1)])
-def test_headroom_of_two_threads_is_only_given_where_their_shares_do_not_matter(cores, times):
+def test_two_thread_headroom_is_given_only_when_unambiguous(cores, times):
     load = load_of(seconds=10, used_cpu_user=f"{10 + round(10 * cores)}.0")
     (found,) = (one for one in room.rooms(facts(), load, 60) if one.name == "processor")
     assert found.times == pytest.approx(times)
 
 
-def test_waiting_is_no_load():
+def test_blocked_time_is_not_load():
     waits = "calls=1000,usec=50000000"
     load = load_of(used_cpu_user="10.0", cmdstat_bzpopmin=waits, cmdstat_evalsha=waits)
     assert load.in_scripts == 0

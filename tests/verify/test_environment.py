@@ -51,7 +51,7 @@ def test_the_closest_environment_is_the_deployed_one(text, environment, tmp_path
 @pytest.mark.parametrize(
     ("annotations", "found"), [({TRACKING_ID: "redis:apps"}, "prod 20Gi"), ({}, "None 10Gi")]
 )
-def test_it_is_only_taken_from_git_and_if_none_was_chosen(annotations, found, tmp_path):
+def test_environment_is_inferred_only_under_gitops_and_if_not_given(annotations, found, tmp_path):
     _file, live = deployed(tmp_path, "", "prod")
     live["metadata"].setdefault("annotations", {}).update(annotations)
     with answering("application/json", json.dumps(live).encode()) as server:

@@ -66,7 +66,7 @@ def verify_in_the_middle_of_its_job(server: Server) -> Iterator[subprocess.Popen
 
 @pytest.mark.in_turns
 @pytest.mark.parametrize("server", SERVERS)
-def test_what_a_killed_run_left_is_removed_by_the_next(server, tmp_path):
+def test_removes_leftovers_of_a_killed_run(server, tmp_path):
     with (
         start_server(tmp_path, server=server) as running,
         verify_in_the_middle_of_its_job(running) as process,
@@ -83,7 +83,7 @@ def test_what_a_killed_run_left_is_removed_by_the_next(server, tmp_path):
 
 @pytest.mark.in_turns
 @pytest.mark.parametrize("server", SERVERS)
-def test_a_run_that_goes_on_is_left_alone(server, tmp_path):
+def test_keeps_keys_of_an_active_run(server, tmp_path):
     with (
         start_server(tmp_path, server=server) as running,
         verify_in_the_middle_of_its_job(running),
@@ -111,7 +111,7 @@ def leftovers(server: Server, client: object, age: int, runs: int) -> list[str]:
 
 
 @pytest.mark.tier("embedded")
-def test_where_connections_are_not_listed_the_age_of_a_run_tells(tmp_path):
+def test_uses_run_age_without_client_list(tmp_path):
     rules = ("on", "nopass", "~*", "&*", "+@all", "-client|list")
     with start_server(tmp_path, "--user", "looker", *rules) as server:
         young = leftover(server, 10**9, 5)
@@ -122,7 +122,7 @@ def test_where_connections_are_not_listed_the_age_of_a_run_tells(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_more_leftovers_than_one_run_looks_at_are_removed_by_several(tmp_path):
+def test_many_leftovers_are_removed_over_several_runs(tmp_path):
     with start_server(tmp_path) as server:
         # A hash of more than 512 fields is no list, and read in parts.
         leftovers(server, 10**9, RUN_SECONDS + 1, runs=700)
@@ -134,7 +134,7 @@ def test_more_leftovers_than_one_run_looks_at_are_removed_by_several(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_a_register_of_another_kind_harms_nothing(tmp_path):
+def test_tolerates_register_key_of_the_wrong_type(tmp_path):
     with start_server(tmp_path) as server:
         server.call("SET", REGISTER, "mine")
         answer = sturdis("verify", "-v", "--write", url(server))
@@ -144,7 +144,7 @@ def test_a_register_of_another_kind_harms_nothing(tmp_path):
 
 @pytest.mark.tier("embedded")
 @pytest.mark.parametrize("command", ["client|id", "hdel", "hscan", "time"])
-def test_a_server_that_refuses_the_register_is_checked_without(tmp_path, command):
+def test_checks_run_when_the_register_is_denied(tmp_path, command):
     rules = ("on", "nopass", "~*", "&*", "+@all", f"-{command}")
     with start_server(tmp_path, "--user", "looker", *rules) as server:
         environ = {**os.environ, "REDISCLI_AUTH": "any"}

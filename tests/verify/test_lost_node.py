@@ -36,7 +36,7 @@ def test_passes_if_longhorn_deletes_pods_of_stateful_sets(value):
     ("value", "advised"),
     [("do-nothing", "delete-statefulset-pod"), ("delete-deployment-pod", BOTH)],
 )
-def test_advises_a_policy_that_keeps_what_the_present_one_does(value, advised):
+def test_advised_policy_includes_the_current_one(value, advised):
     finding = judged(setting(value))
     assert finding.verdict is Verdict.FAIL
     for words in ("-n storage patch", f'"value": "{advised}"', "the whole cluster"):
@@ -50,7 +50,7 @@ def test_a_policy_that_cannot_be_read_is_unknown(policy):
     assert policy.reason in finding.seen
 
 
-def test_the_policy_says_nothing_about_a_volume_of_another_driver():
+def test_policy_does_not_apply_to_other_drivers():
     assert judged(setting(BOTH), driver="ebs.csi.aws.com").verdict is Verdict.UNKNOWN
 
 

@@ -69,7 +69,7 @@ def server(tmp_path_factory):
 
 @pytest.mark.parametrize("shown", [(), (b"timeout", b"maxmemory", b"dir")], ids=["none", "some"])
 @pytest.mark.parametrize("way", DECLINED)
-def test_the_policy_is_found_however_config_get_is_declined(server, way, shown):
+def test_finds_policy_for_any_config_get_error(server, way, shown):
     with provider(server.port, DECLINED[way], shown) as url:
         found = {one.check: one for one in verify(url).findings}
     policy = found["memory.policy"]
@@ -80,7 +80,7 @@ def test_the_policy_is_found_however_config_get_is_declined(server, way, shown):
     assert not [one.do for one in found.values() if "config set" in one.do]
 
 
-def test_a_search_that_runs_out_of_time_shows_neither_a_cache_nor_sound_queues(tmp_path):
+def test_timed_out_search_gives_no_verdict_on_cache_or_queues(tmp_path):
     with start_server(tmp_path, "--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru") as at:
         at.call("EVAL", "for i = 1, 100000 do redis.call('SET', 'cache:' .. i, 'v') end", 0)
         address = Address(LOOPBACK, at.port)

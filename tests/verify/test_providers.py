@@ -137,7 +137,7 @@ def test_a_well_configured_server_fails_no_check(server, key):
 
 
 @with_server
-def test_doctor_reaches_status_0_with_what_it_could_not_see_accepted(server):
+def test_doctor_exits_0_when_unseen_checks_are_accepted(server):
     def examined(key):
         with standing_in(key, server.port) as proxy:
             # The other four runs on this server look like clients that reconnect.
@@ -152,7 +152,7 @@ def test_doctor_reaches_status_0_with_what_it_could_not_see_accepted(server):
 
 @with_server
 @pytest.mark.parametrize("key", [one.key for one in providers.PROVIDERS if not one.is_container])
-def test_the_advice_is_what_the_provider_offers(server, key):
+def test_advice_fits_the_provider(server, key):
     provider = providers.BY_KEY[key]
     with standing_in(key, server.port) as proxy:
         proxy.info |= {"maxmemory_policy": "volatile-lru", "aof_enabled": "0"}
@@ -172,7 +172,7 @@ def test_the_advice_is_what_the_provider_offers(server, key):
 
 
 @with_server
-def test_a_stock_server_in_a_providers_container_keeps_settings_in_its_start_command(tmp_path):
+def test_provider_container_keeps_settings_in_its_start_command(tmp_path):
     evicting = ("--maxmemory-policy", "volatile-lru")
     with start_server(tmp_path, *evicting) as own, standing_in("railway", own.port) as proxy:
         do = observed(proxy, "railway")["memory.policy"].do
@@ -212,7 +212,7 @@ def test_the_quota_of_storage_is_judged(server, stored, verdict):
 
 
 @with_server
-def test_a_billed_run_says_its_cost_first_and_stays_below_it(tmp_path):
+def test_billed_run_announces_its_cost_and_stays_below_it(tmp_path):
     with start_server(tmp_path / "data") as own, standing_in("upstash", own.port) as proxy:
         add_jobs(own, "mails", completed=600, waiting=600)
         sent = {}
@@ -230,7 +230,7 @@ def test_a_billed_run_says_its_cost_first_and_stays_below_it(tmp_path):
 
 
 @with_server
-def test_no_verb_stops_for_want_of_memory_client_or_scripts_without_keys(tmp_path):
+def test_verbs_work_without_memory_client_or_keyless_scripts(tmp_path):
     with (
         start_server(tmp_path / "old") as old,
         start_server(tmp_path / "new") as new,
@@ -254,7 +254,7 @@ def test_no_verb_stops_for_want_of_memory_client_or_scripts_without_keys(tmp_pat
 
 
 @with_server
-def test_a_restore_counts_the_clients_that_it_may_not_list(tmp_path):
+def test_restore_counts_clients_without_client_list(tmp_path):
     with start_server(tmp_path) as own, refusing(own.port, "client") as proxy:
         address = Address(LOOPBACK, proxy.server_address[1])
         with Link(address) as link:

@@ -58,7 +58,7 @@ def test_a_line_outside_the_tables_is_unknown(release):
     assert (version.verdict, defects.verdict) == (Verdict.WARN, Verdict.UNKNOWN)
 
 
-def test_advice_names_one_upgrade_that_reads_the_data_and_needs_no_further_one():
+def test_advises_a_single_compatible_upgrade():
     for release in RELEASES:
         upgrades = advised(release)
         assert len(upgrades) <= 1, release
@@ -76,7 +76,7 @@ def test_every_recommended_release_that_sturdis_can_start_passes():
 
 
 @pytest.mark.parametrize("image", IMAGES.values())
-def test_a_default_image_passes_and_is_called_tested_only_if_its_line_is(image):
+def test_default_image_passes_and_is_labelled_tested_correctly(image):
     release = servers.server_of(image).release
     version, defects = judged(release)
     assert (version.verdict, defects.verdict) == (Verdict.PASS, Verdict.PASS)

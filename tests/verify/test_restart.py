@@ -25,7 +25,7 @@ def finding(answer: subprocess.CompletedProcess[str]) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("server", SERVERS)
-def test_a_running_up_comes_back_with_what_was_written(server):
+def test_up_keeps_data_across_a_restart(server):
     with running("--ephemeral", "--server", server) as up:
         up.cli("set", "mine", "1")
         before = up.info("server")["run_id"]
@@ -39,7 +39,7 @@ def test_a_running_up_comes_back_with_what_was_written(server):
 
 
 @pytest.mark.tier("embedded")
-def test_a_file_that_was_damaged_under_the_server_costs_nothing(tmp_path):
+def test_aof_damaged_before_the_restart_loses_nothing(tmp_path):
     with running("--data", str(tmp_path / "data"), "--server", "embedded") as up:
         for number in range(20):
             up.cli("set", f"key{number}", "value")
@@ -52,7 +52,7 @@ def test_a_file_that_was_damaged_under_the_server_costs_nothing(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_nothing_is_restarted_without_a_yes():
+def test_restart_requires_confirmation():
     with running("--ephemeral", "--server", "embedded") as up:
         before = up.info("server")["run_id"]
         answer = sturdis("verify", "--restart")
@@ -64,7 +64,7 @@ def test_nothing_is_restarted_without_a_yes():
 
 @pytest.mark.tier("embedded")
 @pytest.mark.parametrize(("says", "status", "restarted"), [("y", 0, True), ("n", 2, False)])
-def test_a_person_is_asked_on_a_terminal(says, status, restarted):
+def test_prompts_on_a_terminal(says, status, restarted):
     with running("--ephemeral", "--server", "embedded") as up:
         before = up.info("server")["run_id"]
         leader, follower = pty.openpty()
@@ -82,7 +82,7 @@ def test_a_person_is_asked_on_a_terminal(says, status, restarted):
 
 
 @pytest.mark.tier("embedded")
-def test_nothing_is_restarted_that_would_come_back_empty():
+def test_refuses_restart_that_would_lose_data():
     with running("--ephemeral", "--server", "embedded") as up:
         before = up.info("server")["run_id"]
         up.cli("config", "set", "appendonly", "no")
@@ -94,7 +94,7 @@ def test_nothing_is_restarted_that_would_come_back_empty():
 
 
 @pytest.mark.tier("embedded")
-def test_a_server_that_nobody_starts_again_is_left_alone(tmp_path):
+def test_unsupervised_server_is_not_restarted(tmp_path):
     with start_server(tmp_path, "--appendonly", "yes") as server:
         answer = sturdis("verify", "--restart", "--json", f"redis://127.0.0.1:{server.port}")
         assert finding(answer)["verdict"] == "n/a"
@@ -103,7 +103,7 @@ def test_a_server_that_nobody_starts_again_is_left_alone(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_a_server_that_comes_back_empty_lost_the_marker(tmp_path):
+def test_detects_empty_restart_by_the_lost_marker(tmp_path):
     with contextlib.ExitStack() as stack:
         first = stack.enter_context(start_server(tmp_path / "one", "--appendonly", "yes"))
 
@@ -118,7 +118,7 @@ def test_a_server_that_comes_back_empty_lost_the_marker(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_a_server_that_does_not_come_back_is_told(tmp_path):
+def test_reports_server_that_does_not_return(tmp_path):
     with start_server(tmp_path) as server:
         seen = restart_server(Address(LOOPBACK, server.port), server.kill, 0.2)
     assert isinstance(seen, Refused)
@@ -127,7 +127,7 @@ def test_a_server_that_does_not_come_back_is_told(tmp_path):
 
 @pytest.mark.parametrize("program", SERVERS)
 @pytest.mark.parametrize("rule", ["-shutdown", "-set", "-info"])
-def test_what_the_acl_refuses_leaves_the_server_running_and_nothing_in_it(tmp_path, program, rule):
+def test_denied_restart_leaves_the_server_running_and_clean(tmp_path, program, rule):
     with start_server(tmp_path, server=program) as server:
         server.call("ACL", "SETUSER", "looker", "on", "nopass", "~*", "&*", "+@all", rule)
         user = Address(LOOPBACK, server.port, username="looker", password="any")

@@ -41,7 +41,7 @@ def frozen(deployed: Deployment, at: Address) -> Iterator[None]:
         os.kill(pid, signal.SIGCONT)
 
 
-def test_a_deployment_that_is_well_passes_at_the_address_of_any_part(deployed):
+def test_healthy_deployment_passes_at_any_member_address(deployed):
     sentinel = str(deployed.sentinels.addresses[1])
     for at in (deployed.up.url, sentinel):
         found = findings(deployed, "verify", at)
@@ -51,7 +51,7 @@ def test_a_deployment_that_is_well_passes_at_the_address_of_any_part(deployed):
     assert findings(deployed, "doctor", sentinel) == {}
 
 
-def test_a_sentinel_that_is_cut_off_is_named(deployed):
+def test_reports_disconnected_sentinel(deployed):
     lost = deployed.sentinels.addresses[0]
     with frozen(deployed, lost):
         for verb in ("verify", "doctor"):
@@ -60,7 +60,7 @@ def test_a_sentinel_that_is_cut_off_is_named(deployed):
             assert str(lost) in found["sentinel.quorum"]["seen"]
 
 
-def test_sentinels_that_see_no_other_fail(deployed):
+def test_isolated_sentinels_fail(deployed):
     first, second, last = deployed.sentinels.addresses
     with frozen(deployed, first), frozen(deployed, second):
         at = str(last)
@@ -71,7 +71,7 @@ def test_sentinels_that_see_no_other_fail(deployed):
         assert "0 of 3" in findings(deployed, "doctor", at)["sentinel.quorum"]["seen"]
 
 
-def test_a_replica_that_is_down_is_named(deployed):
+def test_reports_replica_that_is_down(deployed):
     slave = parts(deployed.info("replication")["slave0"])
     replica = Address(slave["ip"], int(slave["port"]))
     with frozen(deployed, replica):

@@ -123,7 +123,7 @@ def test_a_script_that_only_reads_is_killed(server):
     assert_jobs_flow(url_of(server))
 
 
-def test_a_script_that_has_written_costs_its_own_writes_and_no_job(server, tmp_path):
+def test_stopping_a_writing_script_loses_only_its_writes(server, tmp_path):
     with busy(server, "redis.call('del', 'bull:mails:wait')"):
         do = only_critical(examined(server)).do
         with pytest.raises(subprocess.CalledProcessError) as refused:
@@ -175,9 +175,7 @@ def test_jobs_are_moved_off_a_server_whose_folder_was_deleted(tmp_path):
 
 
 @pytest.mark.parametrize("serves_stale_data", ["yes", "no"], ids=["READONLY", "MASTERDOWN"])
-def test_a_replica_whose_master_is_gone_is_promoted_unless_a_sentinel_watches(
-    server, serves_stale_data
-):
+def test_orphaned_replica_is_promoted_unless_a_sentinel_monitors_it(server, serves_stale_data):
     server.call("CONFIG", "SET", "replica-serve-stale-data", serves_stale_data)
     with Link(Address(LOOPBACK, server.port)) as like_a_sentinel:
         like_a_sentinel.call("SUBSCRIBE", "__sentinel__:hello")
@@ -199,7 +197,7 @@ def test_a_lone_server_that_waits_for_replicas(server):
     assert_jobs_flow(url_of(server))
 
 
-def test_a_cluster_without_slots_is_not_told_to_start_its_masters(tmp_path):
+def test_cluster_without_slots_gets_no_advice_to_start_masters(tmp_path):
     bus = ("--cluster-port", str(ports.free_port()))
     with start_server(tmp_path, *SETTINGS, "--cluster-enabled", "yes", *bus) as node:
         assert "--cluster fix" in told(examined(node), "slots.served").do
@@ -226,7 +224,7 @@ def test_paused_writes(server):
     assert_jobs_flow(url_of(server))
 
 
-def test_a_client_without_a_password_is_found_and_a_health_check_is_not(server):
+def test_reports_client_without_password_but_not_a_health_check(server):
     server.call("CONFIG", "SET", "requirepass", "right")
     url = f"redis://:right@{LOOPBACK}:{server.port}"
     with repeating(lambda: ports.ping_port(LOOPBACK, server.port)):
@@ -239,7 +237,7 @@ def test_a_client_without_a_password_is_found_and_a_health_check_is_not(server):
     assert_jobs_flow(url)
 
 
-def test_a_wrong_password_is_found_without_showing_what_was_sent(server):
+def test_reports_wrong_password_without_showing_it(server):
     swapped = replace(Address(LOOPBACK, server.port), username="s3cret", password="app")
     for _ in range(3):
         with pytest.raises(AccessError):
@@ -270,7 +268,7 @@ def test_noscript_counts_only_where_the_script_is_not_sent_again(server):
         assert ids(examined(server)) - OF_THE_SETUP == set()
 
 
-def test_a_server_in_a_container_gets_lines_that_work_there(tmp_path):
+def test_advice_works_in_a_container(tmp_path):
     own_processes = ("unshare", "--map-root-user", "--pid", "--kill-child")
     if subprocess.run([*own_processes, "true"], check=False).returncode:
         pytest.skip("no PID namespace can be made")

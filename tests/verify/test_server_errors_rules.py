@@ -63,7 +63,7 @@ def test_a_function_is_killed_by_its_own_command():
     assert finding(replace(HEALTHY, ping=busy), "ping").do.startswith("sturdis cli function kill")
 
 
-def test_a_load_shows_its_progress():
+def test_loading_shows_its_progress():
     loading = informed(loading_loaded_bytes=9, loading_loaded_perc="41.50", loading_eta_seconds=70)
     found = finding(replace(loading, ping=Pinged("LOADING Redis is loading", 1)), "ping")
     assert found.seen.endswith("41.50 % done, about 70 s left")
@@ -74,7 +74,7 @@ def test_a_managed_server_is_not_sent_config_set():
 
 
 @pytest.mark.parametrize("folder", ["/etc", "/etc/cron.d", "/var/spool/cron", "/root/.ssh"])
-def test_no_snapshot_is_written_where_an_intruder_wants_it(folder):
+def test_no_snapshot_is_written_to_a_hijacked_path(folder):
     do = finding(replace(configured(dir=folder), ping=SNAPSHOT), "ping").do
     assert "intruders" in do
     assert "cli bgsave" not in do

@@ -61,7 +61,7 @@ def test_an_address_is_checked_as_it_is(plain):
 
 
 @pytest.mark.tier("embedded")
-def test_a_server_of_others_is_neither_written_to_nor_compared_with_a_spec(tmp_path):
+def test_foreign_server_is_not_written_to_or_compared_with_a_spec(tmp_path):
     (tmp_path / "sturdis.yaml").write_text("persistence: {fsync: always}\n")
     with start_server(tmp_path / "data", "--appendonly", "yes", "--maxmemory", "100mb") as server:
         url = f"redis://127.0.0.1:{server.port}"
@@ -77,13 +77,13 @@ def test_a_server_of_others_is_neither_written_to_nor_compared_with_a_spec(tmp_p
         assert error_code(sturdis("cli", "flushall", env=environ)) == "target.none"
 
 
-def test_writing_is_not_asked_for_and_forbidden_at_once():
+def test_rejects_write_together_with_read_only():
     answer = sturdis("verify", "redis://127.0.0.1:1", "--write", "--read-only")
     assert (answer.returncode, error_code(answer)) == (2, "usage")
 
 
 @pytest.mark.tier("embedded")
-def test_append_only_that_ends_with_the_process_is_a_finding(plain):
+def test_reports_aof_enabled_only_at_runtime(plain):
     sturdis("cli", "--target", plain, "config", "set", "appendonly", "yes")
     report = json.loads(sturdis("verify", plain, "--json").stdout)
     (lasting,) = (one for one in report["checks"] if one["id"] == "persistence.lasting")
@@ -92,7 +92,7 @@ def test_append_only_that_ends_with_the_process_is_a_finding(plain):
 
 
 @pytest.mark.tier("embedded")
-def test_what_a_managed_server_refuses_is_read_from_info(tmp_path):
+def test_managed_server_falls_back_to_info(tmp_path):
     managed = ("--rename-command", "CONFIG", "", "--maxmemory", "200mb")
     with start_server(tmp_path / "well", *managed, "--appendonly", "yes") as server:
         status, found = not_passed(f"redis://127.0.0.1:{server.port}")
@@ -138,14 +138,14 @@ def test_metrics_of_another_endpoint_count(plain, tmp_path):
 @pytest.mark.parametrize(
     "url", ["file:///etc/passwd", "http://", "http://[::1", "http://u:s3cr3t@h/"]
 )
-def test_an_address_that_cannot_be_one_of_metrics_is_refused(url):
+def test_rejects_invalid_metrics_address(url):
     answer = sturdis("verify", "redis://127.0.0.1:1", "--metrics", url)
     assert (answer.returncode, error_code(answer)) == (2, "usage.address")
     assert "s3cr3t" not in answer.stdout + answer.stderr
 
 
 @pytest.mark.tier("embedded")
-def test_a_password_is_taken_from_the_environment_and_never_shown(tmp_path):
+def test_password_from_the_environment_is_never_shown(tmp_path):
     with start_server(tmp_path, "--requirepass", "s3cr3t", ready="") as address:
         url = f"redis://127.0.0.1:{address.port}"
         wrong = [
@@ -173,7 +173,7 @@ def test_a_password_is_taken_from_the_environment_and_never_shown(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_a_password_set_on_a_running_up_is_taken_from_the_environment():
+def test_reads_password_of_a_running_up_from_the_environment():
     with running("--ephemeral", "--server", "embedded") as up:
         up.cli("config", "set", "requirepass", "s3cr3t")
         assert sturdis("verify").returncode == 14
@@ -182,7 +182,7 @@ def test_a_password_set_on_a_running_up_is_taken_from_the_environment():
 
 
 @pytest.mark.tier("embedded")
-def test_this_machine_is_the_running_up_by_any_of_its_names():
+def test_recognises_up_by_any_local_host_name():
     with running("--ephemeral", "--server", "embedded") as up:
         aim = local_running.resolve(up.url.replace("127.0.0.1", "localhost"))
         assert aim.running is not None
@@ -190,7 +190,7 @@ def test_this_machine_is_the_running_up_by_any_of_its_names():
 
 
 @pytest.mark.tier("embedded")
-def test_a_scrape_takes_no_proxy():
+def test_scrape_ignores_proxies():
     with running("--ephemeral", "--server", "embedded"):
         assert not_passed(env={**os.environ, "http_proxy": "http://127.0.0.1:1"}) == (0, {})
 
@@ -208,7 +208,7 @@ def test_a_server_without_a_free_connection_leaves_access_unknown(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_what_an_acl_refuses_is_unknown(tmp_path):
+def test_checks_denied_by_acl_are_unknown(tmp_path):
     rules = ("on", "nopass", "~*", "+ping", "+select", "+client|setinfo")
     with start_server(tmp_path, "--user", "looker", *rules) as address:
         url = f"redis://looker@127.0.0.1:{address.port}"
@@ -229,7 +229,7 @@ def test_a_host_that_does_not_exist_is_unreachable():
     assert (answer.returncode, error_code(answer)) == (13, "target.unreachable")
 
 
-def test_an_address_that_accepts_and_says_nothing_is_silent():
+def test_endpoint_without_replies_is_silent():
     with socket.create_server(("127.0.0.1", 0)) as listener:
         answer = sturdis("verify", f"redis://127.0.0.1:{listener.getsockname()[1]}")
     assert (answer.returncode, error_code(answer)) == (13, "target.silent")
@@ -240,28 +240,28 @@ def test_an_address_that_accepts_and_says_nothing_is_silent():
     [b"HTTP/1.1 400 Bad Request\r\n\r\n", b"\x00\x00\x00", b"%1\r\n+a\r\n+b\r\n" * 9],
     ids=["HTTP", "zeros", "RESP3"],
 )
-def test_an_address_that_speaks_something_else_is_silent(says):
+def test_non_redis_endpoint_is_silent(says):
     with speaker(says) as port:
         answer = sturdis("cli", "--target", f"redis://127.0.0.1:{port}", "ping")
     assert (answer.returncode, error_code(answer)) in {(13, "target.silent"), (13, "target.lost")}
 
 
 @pytest.mark.parametrize("words", ["verify ADDRESS", "cli --target ADDRESS ping"])
-def test_an_address_that_answers_a_byte_at_a_time_holds_nobody(words):
+def test_trickling_server_times_out(words):
     with dripper() as port:
         answer = sturdis(*words.replace("ADDRESS", f"redis://127.0.0.1:{port}").split())
     assert (answer.returncode, error_code(answer)) == (13, "target.silent")
     assert "within 5 s" in answer.stderr
 
 
-def test_metrics_that_come_a_byte_at_a_time_hold_nobody():
+def test_trickling_metrics_time_out():
     with dripper() as port:
         seen = http.fetch(f"http://127.0.0.1:{port}/metrics", seconds=0.2, again=0.2)
     assert isinstance(seen, NoScrape)
     assert seen.timed_out
 
 
-def test_metrics_that_are_slow_once_are_asked_for_again():
+def test_retries_slow_metrics():
     with slow_metrics(scrapes=1) as url:
         assert http.fetch(url, seconds=0.1, again=60) == Scrape(url, {"redis_up": 1})
     with slow_metrics(scrapes=2) as url:
@@ -293,7 +293,7 @@ def slow_metrics(scrapes: int) -> Iterator[str]:
 
 
 @pytest.mark.tier("embedded")
-def test_a_connection_of_limited_life_is_cut_while_a_reply_is_awaited(tmp_path):
+def test_connection_deadline_interrupts_a_pending_reply(tmp_path):
     with start_server(tmp_path) as server:
         address = Address("127.0.0.1", server.port)
         with Link(address, reply_seconds=None, life_seconds=0.2) as link:
@@ -349,14 +349,14 @@ def test_a_stopped_server_is_silent(tmp_path):
     assert (answer.returncode, error_code(answer)) == (13, "target.silent")
 
 
-def test_without_a_target_and_without_an_up_it_says_how_to_get_one():
+def test_missing_target_gets_a_hint():
     answer = sturdis("verify")
     assert (answer.returncode, error_code(answer)) == (13, "target.none")
     assert "sturdis up" in answer.stderr
 
 
 @pytest.mark.tier("embedded")
-def test_among_several_up_the_lasting_one_is_meant_and_else_one_must_be_named(tmp_path):
+def test_prefers_the_persistent_up_or_requires_a_target(tmp_path):
     lasting = ("--data", str(tmp_path / "lasting"), "--server", "embedded")
     with (
         running("--ephemeral", "--server", "embedded") as one,

@@ -35,7 +35,7 @@ def server(tmp_path):
         yield server
 
 
-def test_a_server_of_its_own_that_is_well_has_no_trouble(server):
+def test_healthy_standalone_server_passes(server):
     assert troubles(server.port, spec=SPEC) == {}
 
 
@@ -99,19 +99,19 @@ def test_a_server_of_its_own_that_is_well_has_no_trouble(server):
     ],
     ids=lambda value: " ".join(value) if isinstance(value, tuple) else "",
 )
-def test_a_wrong_start_speaks_through_its_check_alone(tmp_path, settings, expected):
+def test_wrong_startup_option_affects_only_its_check(tmp_path, settings, expected):
     with start_server(tmp_path, *WELL, *settings) as server:
         assert troubles(server.port, spec=SPEC) == expected
 
 
 @pytest.mark.parametrize("program", SERVERS)
-def test_a_release_with_an_open_defect_warns_where_no_guard_is_known(tmp_path, program):
+def test_known_defect_warns_without_a_guard(tmp_path, program):
     torn = binaries.inspect(program).version < (9, 1, 2)
     with start_server(tmp_path, *WELL, server=program) as server:
         assert troubles(server.port, spec=SPEC) == ({"server.defects": "warn"} if torn else {})
 
 
-def test_a_limit_above_what_the_machine_has_fails(server):
+def test_maxmemory_above_host_memory_fails(server):
     memory = int(server.info("memory")["total_system_memory"])
     server.call("CONFIG", "SET", "maxmemory", 2 * memory)
     found = troubles(server.port, spec=Spec(memory=Memory(limit=4 * memory, maxmemory=2 * memory)))
@@ -121,7 +121,7 @@ def test_a_limit_above_what_the_machine_has_fails(server):
 
 
 @pytest.mark.parametrize(("share", "verdict"), [(85, "warn"), (97, "fail")])
-def test_a_memory_that_fills_is_told_before_it_is_full(server, share, verdict):
+def test_warns_before_memory_is_full(server, share, verdict):
     limit = 64 * 2**20
     server.call("CONFIG", "SET", "maxmemory", limit)
     fill = """
@@ -136,7 +136,7 @@ def test_a_memory_that_fills_is_told_before_it_is_full(server, share, verdict):
     }
 
 
-def test_connections_that_run_out_are_told(server):
+def test_reports_connections_near_the_limit(server):
     server.call("CONFIG", "SET", "maxclients", 40)
     with contextlib.ExitStack() as idle:
         for _ in range(33):
@@ -144,7 +144,7 @@ def test_connections_that_run_out_are_told(server):
         assert troubles(server.port, spec=SPEC) == {"clients": "warn"}
 
 
-def test_connections_that_were_turned_away_are_told(server):
+def test_reports_rejected_connections(server):
     with Link(Address(LOOPBACK, server.port)) as only:
         wait_until(lambda: str(only.call("CLIENT", "LIST")).count("id=") == 1, "being alone")
         only.call("CONFIG", "SET", "maxclients", 1)
@@ -179,12 +179,12 @@ QUEUE = """
          "keys.expiry"),
     ],
 )  # fmt: skip
-def test_what_queues_and_caches_leave_is_told(server, script, check):
+def test_reports_leftovers_of_queues_and_caches(server, script, check):
     server.call("EVAL", f"{QUEUE} {script}", 1, "bull:mails:")
     assert troubles(server.port, spec=SPEC) == {check: "warn"}
 
 
-def test_a_bounded_queue_and_an_expiring_cache_are_no_trouble(server):
+def test_bounded_queue_and_expiring_cache_pass(server):
     script = """
         for i = 1, 1000 do
             redis.call('HSET', KEYS[1] .. i, 'data', string.rep('x', 3000))
@@ -209,7 +209,7 @@ IGNORING_XFSZ = ("sh", "-c", "trap '' XFSZ; exec \"$@\"", "sh")
 
 
 @pytest.mark.parametrize("program", SERVERS)
-def test_a_write_that_failed_is_told(tmp_path, program):
+def test_reports_failed_write(tmp_path, program):
     with start_server(tmp_path, *WELL, before=IGNORING_XFSZ, server=program) as server:
         with files_no_longer_than(server, 1000):
             server.call("SET", "k", "x" * 2000, "EX", 1000)
@@ -227,7 +227,7 @@ def test_a_write_that_failed_is_told(tmp_path, program):
         }
 
 
-def test_a_rewrite_that_failed_is_told(tmp_path):
+def test_reports_failed_rewrite(tmp_path):
     with start_server(tmp_path, *WELL, before=IGNORING_XFSZ) as server:
         server.call("SET", "k", "x" * 200_000, "EX", 1000)
         with files_no_longer_than(server, 100_000):
@@ -257,7 +257,7 @@ int fdatasync(int fd) { return slowly("fdatasync", fd); }
 
 
 @pytest.mark.tier("compiler")
-def test_a_disk_that_does_not_keep_up_is_told(tmp_path):
+def test_reports_slow_disk(tmp_path):
     shim, slow = tmp_path / "slow.so", tmp_path / "slow"
     compiler = ["cc", "-shared", "-fPIC", "-x", "c", "-", "-o", str(shim), "-ldl"]
     subprocess.run(compiler, input=SLOW_FSYNC, text=True, check=True)
@@ -276,7 +276,7 @@ def test_a_disk_that_does_not_keep_up_is_told(tmp_path):
 
 @pytest.mark.tier("mounts")
 @pytest.mark.parametrize(("room", "verdict"), [("1500k", "fail"), ("2700k", "warn")])
-def test_a_disk_without_room_for_a_rewrite_is_told(tmp_path, room, verdict):
+def test_reports_disk_too_full_for_a_rewrite(tmp_path, room, verdict):
     fill = "for i = 1, 100 do redis.call('SET', i, string.rep('x', 9000), 'EX', 1000) end"
     sturdis = " ".join(STURDIS)
     (tmp_path / "look").write_text(
@@ -295,7 +295,7 @@ def test_a_disk_without_room_for_a_rewrite_is_told(tmp_path, room, verdict):
     }, answer
 
 
-def test_a_failover_is_not_taken_for_a_change_of_settings(tmp_path):
+def test_failover_is_not_a_settings_change(tmp_path):
     quick = (*WELL, "--repl-diskless-sync-delay", "0")
     with start_server(tmp_path / "master", *quick) as master:
         master.call_all(waiting("mails", 1))

@@ -42,21 +42,21 @@ def observed(at, finding, *, is_found=False, kept=0, waiting=0, stalled=0, late=
     return Round(at, at, diagnoses, [master], {str(MAILS): activity})
 
 
-def test_failed_jobs_are_counted_and_get_their_retry():
+def test_failed_jobs_are_counted_with_a_retry_command():
     outage = [FOUND | {"kept": 200, "failed": 200}, FOUND | {"kept": 247, "failed": 47}]
     (end,) = ends("jobs.failing", *outage, {"kept": 247, "completed": 300}, {"kept": 247}).values()
     assert (end.ending, end.note) == (FAILED_LEFT, "The queue has 247 failed jobs.")
     assert end.retry.startswith("sturdis queues retry bull:mails    ")
 
 
-def test_the_retry_spares_jobs_that_failed_long_before():
+def test_retry_excludes_old_failures():
     outage = [FOUND | {"kept": 5_000}, FOUND | {"kept": 5_030, "failed": 30}]
     (end,) = ends("queue.backlog", *outage, {"kept": 5_030}, {"kept": 5_030}).values()
     assert "at least 30 failed meanwhile" in end.note
     assert " --since 2h    " in end.retry
 
 
-def test_old_failed_jobs_do_not_spoil_the_end_of_another_problem():
+def test_old_failures_do_not_affect_another_resolution():
     quiet = {"kept": 9}
     (end,) = ends("queue.backlog", FOUND | quiet, FOUND | quiet, quiet, quiet).values()
     assert (end.ending, end.note, end.retry) == ("Resolved", "", "")
@@ -71,13 +71,13 @@ def test_jobs_that_were_retried_are_not_called_dropped():
 @pytest.mark.parametrize(
     ("retried", "note"), [(10, ""), (6, "4 jobs failed and are not in the queue")]
 )
-def test_jobs_that_were_retried_before_a_round_saw_them_are_not_called_dropped(retried, note):
+def test_jobs_retried_between_rounds_are_not_called_dropped(retried, note):
     outage = [FOUND | {"failed": 10, "retried": retried}, FOUND]
     (end,) = ends("jobs.failed", *outage, {"completed": 9}, {}).values()
     assert end.note.partition(".")[0] == note
 
 
-def test_failed_jobs_that_are_not_kept_are_told_as_dropped():
+def test_removed_failures_are_reported_as_dropped():
     outage = [FOUND | {"failed": 40}, FOUND | {"failed": 2}]
     (end,) = ends("jobs.failing", *outage, {"completed": 9}, {}).values()
     assert (end.ending, end.retry) == (DROPPED, "")
@@ -109,7 +109,7 @@ def test_a_backlog_that_was_mostly_removed_is_not_called_resolved(removed, endin
     ("later_names", "options"),
     [(("crm",), [" --name crm"]), (("tax",), [" --name crm", " --name tax"]), ((), [""])],
 )
-def test_the_retry_is_for_every_name_that_failed_and_no_other(later_names, options):
+def test_retry_covers_exactly_the_failed_job_names(later_names, options):
     failing = FOUND | {"kept": 9, "names": ("crm",)}
     rounds = failing, failing, failing | {"names": later_names}, {"kept": 9}, {"kept": 9}
     (end,) = ends("jobs.name_failing", *rounds).values()

@@ -14,7 +14,7 @@ from tests.support.watching import hook, waiting
 pytestmark = pytest.mark.tier("embedded")
 
 
-def test_up_tells_of_a_stuck_queue_and_a_killed_server_and_shows_a_page(tmp_path):
+def test_up_reports_stuck_queue_and_killed_server_and_serves_a_page(tmp_path):
     spec = tmp_path / "sturdis.yaml"
     spec.write_text(json.dumps({"monitoring": {"watch": {"every": "1s"}}}))
     options = ("--ephemeral", "--watch", "--spec", str(spec))

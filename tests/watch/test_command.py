@@ -12,7 +12,7 @@ from tests.support.watching import hook, waiting
 
 
 @pytest.mark.tier("embedded")
-def test_rounds_of_cron_keep_a_silence_and_tell_a_lost_heartbeat(tmp_path):
+def test_cron_rounds_respect_silence_and_report_failed_heartbeat(tmp_path):
     with start_server(tmp_path / "data", *SETTINGS) as server, hook() as team:
         server.call_all(waiting("mails", 3))
         accepted = (f"--ignore={name}" for name in OF_THE_MACHINE)

@@ -41,7 +41,7 @@ def keys_read(link: Link) -> int:
     return int(link.call("INFO", "stats").partition(b"keyspace_hits:")[2].split()[0])
 
 
-def test_a_list_is_read_whole_while_it_fits_a_page_and_else_costs_less(link):
+def test_short_lists_are_read_fully_and_long_ones_cheaply(link):
     fill(link, "mails", 2 * (LONG_LIST - 2))
     link.call("DEL", "bull:mails:completed", "bull:mails:2")  # the job at the far end
     whole = keys_read(link)
@@ -106,7 +106,7 @@ def test_a_healthy_round_takes_30_commands_and_10_for_each_queue(link, tmp_path)
         assert {figures.completed for figures in watcher.view.queues.values()} == {100}
 
 
-def test_a_glance_sees_what_a_look_sees_as_keys_come_and_go(link):
+def test_cheap_read_matches_full_read_as_keys_change(link):
     glances, mails = Glances(), [Queue("bull", "mails")]
     changes = (
         waiting("mails", 3),

@@ -37,7 +37,7 @@ def watching(link, folder):
 
 @pytest.mark.tier("node")
 @pytest.mark.tier("older-bullmq")
-def test_a_failing_name_is_told_although_finished_jobs_are_removed(link, tmp_path):
+def test_reports_failing_job_name_when_finished_jobs_are_removed(link, tmp_path):
     queues, told = ("one-name-removed", "one-name-bull"), {}
     command = [tiers.program("node"), SUPPORT / "departures.mjs", str(link.address.port), *queues]
     with (
@@ -66,7 +66,7 @@ def test_a_failing_name_is_told_although_finished_jobs_are_removed(link, tmp_pat
     assert all("job password-reset: " in finding.seen for finding in told.values())
 
 
-def test_counting_goes_on_after_a_restart_and_a_gap_is_no_zero(link, tmp_path):
+def test_counts_survive_a_restart_and_gaps_are_not_zero(link, tmp_path):
     idle(link, "mails", 1)
     run_jobs(link, "mails", 5)
     with watching(link, tmp_path) as watcher:
@@ -86,7 +86,7 @@ def test_counting_goes_on_after_a_restart_and_a_gap_is_no_zero(link, tmp_path):
     assert view.queues["bull:mails"].completed == 4000
 
 
-def test_refused_events_are_unseen_and_every_queue_is_examined(link, tmp_path):
+def test_denied_events_fall_back_to_examining_every_queue(link, tmp_path):
     idle(link, "mails", 1)
     with watching(link, tmp_path) as watcher:
         watcher.round()
@@ -96,7 +96,7 @@ def test_refused_events_are_unseen_and_every_queue_is_examined(link, tmp_path):
     assert any("XREAD is refused" in reason for reason in view.unseen)
 
 
-def test_a_quiet_queue_is_examined_once_jobs_wait_and_its_deletion_is_told(link, tmp_path):
+def test_quiet_queue_is_examined_when_jobs_wait_and_deletion_is_reported(link, tmp_path):
     idle(link, "mails", 1)
     with watching(link, tmp_path) as watcher:
 
@@ -129,7 +129,7 @@ def test_counts_the_queues_of_every_slot_of_a_cluster(tmp_path):
     ] * 5
 
 
-def test_failures_during_a_restart_are_told_once(link, tmp_path):
+def test_failures_during_a_restart_are_reported_once(link, tmp_path):
     idle(link, "mails", 1)
     with watching(link, tmp_path) as watcher:
         watcher.round()

@@ -41,7 +41,7 @@ def test_a_refusal_or_a_redirect_is_no_delivery(scheme, status):
 @pytest.mark.parametrize(
     "url", ["s3cret", "http://127.0.0.1:x/s3cret", "http:///s3cret", "@s3cret", ""]
 )
-def test_an_invalid_url_is_refused_and_not_repeated(url):
+def test_rejects_invalid_url_without_printing_it(url):
     done = sturdis("watch", "--test", "--notify", url)
     assert error_code(done) == "usage"
     assert "s3cret" not in done.stdout + done.stderr
@@ -87,7 +87,7 @@ def test_ntfy_gets_a_priority_and_the_link(kind, severity, query, priority):
 
 
 @pytest.mark.parametrize(("answer", "status"), [(b"OK", 0), (b"OK (not found)", 1)])
-def test_the_test_tries_the_heartbeat(answer, status):
+def test_test_message_also_tries_the_heartbeat(answer, status):
     with hook() as check:
         check.answer = answer
         done = sturdis("watch", "--test", "--heartbeat", check.url)

@@ -84,7 +84,7 @@ def test_each_queue_has_its_own_incident(tmp_path):
         assert list(pager.open.values()) == ["hooks"]
 
 
-def test_a_watcher_without_a_state_continues_the_old_incidents_and_ends_the_cured(tmp_path):
+def test_watcher_without_state_continues_and_resolves_old_incidents(tmp_path):
     pager = StandInPager()
     with watching(tmp_path / "old", pager) as rounds:
         rounds(2, MAILS, HOOKS, RISK)
@@ -95,7 +95,7 @@ def test_a_watcher_without_a_state_continues_the_old_incidents_and_ends_the_cure
     assert not pager.open
 
 
-def test_a_problem_that_gets_worse_pages_again_also_after_a_refusal(tmp_path):
+def test_worsening_problem_pages_again_even_after_failed_delivery(tmp_path):
     pager = StandInPager()
     with watching(tmp_path, pager) as rounds:
         rounds(2, replace(MAILS, severity=Severity.MINOR))
@@ -107,7 +107,7 @@ def test_a_problem_that_gets_worse_pages_again_also_after_a_refusal(tmp_path):
     assert (len(pager.open), pager.opened) == (1, 2)
 
 
-def test_the_state_of_an_earlier_release_keeps_its_incident_until_the_cure(tmp_path):
+def test_incident_from_older_state_stays_open_until_resolved(tmp_path):
     finding = {"id": DEAD.id, "severity": "critical", "queue": "mails", "prefix": "bull"}
     finding |= {"what": "dead", "seen": "", "why": "", "do": "", "since": 1}
     tracked = {"finding": finding, "held": 2, "told": 6, "told_at": 2}
@@ -131,7 +131,7 @@ def test_pagerduty_is_addressed_with_the_key_and_the_action():
     assert (plugin.region_name, plugin.dedup, plugin.action) == ("eu", "abc", "resolve")
 
 
-def test_after_a_silence_only_what_is_still_wrong_is_told(tmp_path):
+def test_only_open_problems_are_sent_after_a_silence(tmp_path):
     pager = StandInPager()
     with watching(tmp_path, pager) as rounds:
         silence.request(tmp_path, 60 * 5.5)
@@ -141,7 +141,7 @@ def test_after_a_silence_only_what_is_still_wrong_is_told(tmp_path):
         assert rounds(3, HOOKS) == [("problem", "hooks")]
 
 
-def test_a_silence_swallows_no_end_of_an_older_problem_and_no_loss(tmp_path):
+def test_silence_hides_no_loss_or_earlier_problems_resolution(tmp_path):
     restart, loss = Notice("event", 0, RISK), Notice("event", 0, MAILS, lost_jobs=30)
     with watching(tmp_path) as rounds:
         rounds(2, MAILS, HOOKS)

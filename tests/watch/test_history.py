@@ -9,7 +9,7 @@ from sturdis.watch.state import State, StateFolder
 pytestmark = pytest.mark.pure
 
 
-def test_a_point_has_the_worst_of_its_rounds_and_a_gap_stays_a_gap(tmp_path):
+def test_point_keeps_its_worst_round_and_gaps_are_preserved(tmp_path):
     history = History(tmp_path / "history.db", 60)
     history.record(WEEK, {"a": Figures(5, 9, 60, 0, 60, 2)}, Memory(1, 9))
     history.record(WEEK + 60, {"a": Figures(3, 20, 0, 6, 60, None)}, Memory(4, 9))
@@ -44,7 +44,7 @@ def test_damaged_files_are_set_aside(tmp_path):
 @pytest.mark.parametrize(
     ("state", "code"), [(State("other"), "data.foreign"), (State("server", 2), "format.newer")]
 )
-def test_a_state_that_is_not_ours_is_refused_and_kept(tmp_path, state, code):
+def test_foreign_state_is_rejected_and_kept(tmp_path, state, code):
     with StateFolder(tmp_path) as folder:
         folder.save(state)
         before = (tmp_path / "state.json").read_bytes()

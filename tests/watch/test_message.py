@@ -25,7 +25,7 @@ def in_queue(name, finding=STUCK):
     return finding.about(Queue("bull", name))
 
 
-def test_a_message_begins_with_deployment_queue_and_trouble_and_ends_with_the_link():
+def test_message_starts_with_the_problem_and_ends_with_the_link():
     finding = replace(STUCK, seen="bull:mails: 3 jobs wait", since=60)
     message = Message("redis://h:1", [Notice("problem", 120, finding)], "shop", "https://w.example")
     assert message.values()["text"].splitlines() == [
@@ -39,7 +39,7 @@ def test_a_message_begins_with_deployment_queue_and_trouble_and_ends_with_the_li
     assert replace(message, name="").title == "[h:1] bull:mails: stuck"
 
 
-def test_the_title_is_the_worst_news_that_still_holds():
+def test_title_is_the_worst_open_problem():
     ended = Notice("problem", 1, STUCK), Notice("resolved", 2, STUCK)
     assert Message("s", ended).title == "[s] bull:mails: Resolved: stuck (and 1 more)"
     assert Message("s", ended).priority is Priority.LOW
@@ -48,13 +48,13 @@ def test_the_title_is_the_worst_news_that_still_holds():
     assert Message("s", [Notice("event", 3, RISK), other]).title.startswith("[s] bull:other")
 
 
-def test_the_note_on_one_queue_is_not_told_of_another():
+def test_note_applies_only_to_its_queue():
     notices = [Notice("problem", 9, STUCK, "It may be over."), Notice("problem", 9, in_queue("b"))]
     assert len(Message("server", notices).groups) == 2
 
 
 @pytest.mark.parametrize(("kind", "shown"), [("event", "first 10"), ("problem", "first")])
-def test_a_message_says_when_it_lacks_the_commands_of_some_queues(kind, shown):
+def test_message_notes_omitted_commands(kind, shown):
     findings = (in_queue(f"q{n}", replace(STUCK, do=f"cure q{n}")) for n in range(11))
     summary = Message("server", [Notice(kind, 9, finding) for finding in findings]).summary()
     assert f"Do, for the {shown}: cure q0" in summary

@@ -128,7 +128,7 @@ def test_names_stay_text_and_jobs_stay_private(watcher):
 
 
 @pytest.mark.tier("embedded")
-def test_metrics_have_each_queue_and_finding_once(watcher):
+def test_metrics_list_each_queue_and_finding_once(watcher):
     values = metrics_of(watcher)
     names = {name for name, *_labels in values}
     assert names >= {one.name for one in QUEUE_METRICS}
@@ -144,7 +144,7 @@ def test_metrics_have_each_queue_and_finding_once(watcher):
 
 
 @pytest.mark.tier("embedded")
-def test_metrics_count_stuck_parents_and_dead_schedulers_only_where_they_were_seen(tmp_path):
+def test_stuck_parent_and_dead_scheduler_metrics_need_an_observation(tmp_path):
     def gauges(watcher):
         watcher.round()
         wanted = ("bullmq_stuck_parents", "bullmq_dead_schedulers", "redis_up")
@@ -194,7 +194,7 @@ def test_without_a_password_only_this_machine_is_served(watcher):
 
 @pytest.mark.tier("embedded")
 @pytest.mark.parametrize("path", ["/", "/metrics"])
-def test_a_password_guards_everything_under_any_name(watcher, path):
+def test_password_protects_every_route_and_host_name(watcher, path):
     logins = [b64encode(login.encode()).decode() for login in ("me:s3:crét", "me:s3", "s3:crét")]
     with Page(watcher, LOOPBACK, 0, "s3:crét") as page:
         replies = [
@@ -218,7 +218,7 @@ def test_doctor_writes_the_page_as_one_file(server, tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_the_file_has_the_charts_of_a_watcher_that_is_running(server, tmp_path):
+def test_file_includes_charts_of_a_running_watcher(server, tmp_path):
     file = tmp_path / "ticket.html"
     with Watcher(TargetRequest(url_of(server)), None, Settings()) as running:
         assert running.folder.path == default_folder(url_of(server))
@@ -286,7 +286,7 @@ def test_a_gap_breaks_the_line_and_marks_share_its_axis(tmp_path):
 
 
 @pytest.mark.pure
-def test_of_many_queues_those_in_trouble_come_first_and_each_can_be_found():
+def test_troubled_queues_come_first_and_all_are_listed():
     queues = {f"bull:q{number}": IDLE for number in range(1000)}
     queues["bull:q7"] = IDLE._replace(waiting=9)
     view = View("target", 60, NOW, findings=[problem("q999")], queues=queues)
@@ -320,7 +320,7 @@ def test_of_many_queues_those_in_trouble_come_first_and_each_can_be_found():
         ),
     ],
 )
-def test_the_headline_says_no_more_than_was_seen(view, headline):
+def test_headline_claims_only_what_was_observed(view, headline):
     assert texts(parsed(content.page(view, None, NOW, Choice())), ".//h1") == [headline]
 
 
@@ -374,7 +374,7 @@ def test_the_page_has_failed_jobs_names_schedulers_and_the_board():
 
 
 @pytest.mark.pure
-def test_a_history_that_cannot_be_read_leaves_the_findings(tmp_path):
+def test_unreadable_history_still_shows_findings(tmp_path):
     history = History(tmp_path / "history.db", 60)
     (tmp_path / "history.db").write_text("not a database" * 100)
     page = content.page(View("t", 60, NOW, findings=[problem()]), history, time.time(), Choice())
@@ -401,7 +401,7 @@ def test_the_archive_shows_ranges_gaps_and_the_proof():
 
 
 @pytest.mark.tier("embedded")
-def test_the_command_on_the_page_undoes_an_accident_that_no_round_saw(tmp_path):
+def test_page_command_undoes_an_accident_between_rounds(tmp_path):
     store, file = str(tmp_path / "store"), tmp_path / "ticket.html"
     with start_server(tmp_path / "data", *SETTINGS, *archives.SETTINGS) as server:
         with archives.archiving(server, open_store(store)):

@@ -30,7 +30,7 @@ def completed(*ages):
 
 
 @pytest.mark.parametrize("finding", BAD)
-def test_only_enough_newer_jobs_show_a_recovery(finding):
+def test_recovery_requires_enough_newer_jobs(finding):
     def after(*ages):
         return recovery(finding, History(completed=completed(*ages), **BAD[finding](50)))
 
@@ -41,7 +41,7 @@ def test_only_enough_newer_jobs_show_a_recovery(finding):
 
 
 @pytest.mark.parametrize("finding", BAD)
-def test_what_is_over_is_news_only_if_it_has_just_happened_under_watch(finding):
+def test_past_problem_is_sent_only_if_recent_and_during_the_watch(finding):
     def history(age, *completions):
         return History(completed=completed(*completions), **BAD[finding](age))
 
@@ -51,7 +51,7 @@ def test_what_is_over_is_news_only_if_it_has_just_happened_under_watch(finding):
     assert not is_past(finding, history(480), watched=30, every=30)
 
 
-def test_jobs_that_complete_after_their_own_stall_show_nothing():
+def test_completion_after_a_stall_is_not_recovery():
     kinds = ((9, "stalled"), (5, "completed"))
     events = [Event(age, kind, job) for age, kind in kinds for job in "abcd"]
     assert not recovery("jobs.stalling", History(events))
@@ -62,7 +62,7 @@ def test_a_clock_that_is_still_ahead_has_not_recovered():
     assert not recovery("clients.clock", history)
 
 
-def test_a_rare_problem_needs_a_longer_good_run():
+def test_rare_problem_needs_a_longer_recovery():
     def after(good):
         kinds = ["stalled", *["completed"] * 20, "stalled", *["completed"] * good]
         events = [Event(100 - n, kind, str(n)) for n, kind in enumerate(kinds)]
@@ -102,7 +102,7 @@ def told(pattern):
         ("s.c." + "." * 70 + "--...", {2: "problem", 4: "resolved"}),
     ],
 )
-def test_old_traces_neither_keep_a_finding_open_nor_open_it_again(pattern, kinds):
+def test_old_evidence_does_not_hold_or_reopen_a_finding(pattern, kinds):
     assert told(pattern) == kinds
 
 
@@ -145,16 +145,16 @@ RESOLVED, DOUBTFUL = ["Resolved"], ["Ended, perhaps without a cure"]
         ("schedulers.dead", ["", ""], RESOLVED),
     ],
 )
-def test_a_finding_is_resolved_only_if_the_queue_was_seen_to_work(name, rounds, told):
+def test_resolution_requires_a_working_queue(name, rounds, told):
     assert ends(name, rounds) == told
 
 
-def test_in_bull_an_idle_worker_of_an_empty_queue_shows_a_cure():
+def test_idle_bull_worker_on_an_empty_queue_counts_as_recovery():
     assert ends("workers.idle", ["worker", "worker"], events=0) == RESOLVED
     assert ends("jobs.failing", ["worker", "worker"], events=0) == DOUBTFUL
 
 
-def test_an_end_names_the_problem_with_the_same_id_that_is_still_open():
+def test_resolution_mentions_open_problem_with_the_same_id():
     behind = Diagnosis("archive", Severity.SERIOUS, "the backup is not current", "", "", "")
     lost = Diagnosis("archive", Severity.SERIOUS, "the server has lost data", "", "", "", now=True)
     tracked, ends = {}, []

@@ -97,7 +97,7 @@ class Story:
         return {name for _round in range(rounds) for name in self.round()}
 
 
-def test_a_nightly_job_is_told_at_its_third_failure_and_ends_with_a_success():
+def test_nightly_job_alerts_on_third_failure_and_resolves_on_success():
     story = Story()
     ends = ["completed"] * 9 + ["failed", "completed"] + ["failed"] * 3 + ["completed"]
     told = []
@@ -109,7 +109,7 @@ def test_a_nightly_job_is_told_at_its_third_failure_and_ends_with_a_success():
 
 
 @pytest.mark.parametrize("share", [0.03, 0.1, 0.3])
-def test_a_usual_share_of_failures_is_never_told(share):
+def test_usual_failure_rate_never_alerts(share):
     story, chance = Story(), random.Random(1)  # noqa: S311
     for number in range(300):
         for _job in range(20):
@@ -118,7 +118,7 @@ def test_a_usual_share_of_failures_is_never_told(share):
         assert not story.round(after=0) or number < 5
 
 
-def test_a_name_that_fails_every_other_time_is_one_incident():
+def test_alternating_failures_are_one_incident():
     story, chance = Story(), random.Random(2)  # noqa: S311
     story.steadily(20)
     told = []
@@ -129,7 +129,7 @@ def test_a_name_that_fails_every_other_time_is_one_incident():
     assert all(told[1:])
 
 
-def test_a_failing_scheduler_replaces_the_finding_of_its_queue_and_its_traces():
+def test_failing_scheduler_supersedes_findings_of_its_queue():
     story = Story()
     story.schedulers("digest", "invoices")
     for run in range(3):
@@ -159,7 +159,7 @@ def test_an_outage_of_the_whole_queue_is_left_to_doctor():
     assert story.round() == story.round() == []
 
 
-def test_a_name_that_no_longer_runs_lapses():
+def test_job_name_that_stops_running_expires():
     story = Story()
     for _job in range(3):
         story.run("old", "failed")
@@ -168,7 +168,7 @@ def test_a_name_that_no_longer_runs_lapses():
     assert "jobs.name_failing" in story.case.lapsed
 
 
-def test_successes_without_a_name_may_be_those_of_a_name_that_seems_to_fail():
+def test_unnamed_successes_may_belong_to_a_failing_name():
     story = Story()
     for job in range(100):
         end = "completed" if job % 20 else "failed"
@@ -177,7 +177,7 @@ def test_successes_without_a_name_may_be_those_of_a_name_that_seems_to_fail():
     assert story.round() == []
 
 
-def test_names_with_ids_are_bounded_and_crowd_out_no_real_name():
+def test_names_with_ids_are_capped_and_evict_no_real_name():
     story = Story()
     story.run("digest")
     story.run("digest")
@@ -193,7 +193,7 @@ def test_names_with_ids_are_bounded_and_crowd_out_no_real_name():
     assert formats.decode(stored, Record) == story.tally.record
 
 
-def test_a_scheduler_is_gone_until_it_is_back():
+def test_missing_scheduler_is_reported_until_it_returns():
     story = Story()
     for ids, findings in ((["a"], []), (["a"], []), ([], ["schedulers.gone"]), (["a"], [])):
         story.schedulers(*ids)
@@ -203,14 +203,14 @@ def test_a_scheduler_is_gone_until_it_is_back():
 @pytest.mark.parametrize(
     ("before", "after"), [(["v1"], ["v2"]), ([*"abcdefg"], [*"abcdef"])], ids=["renamed", "tenants"]
 )
-def test_a_scheduler_may_go_if_others_add_the_same_job(before, after):
+def test_removed_scheduler_is_fine_if_its_job_is_still_added(before, after):
     story = Story()
     for ids in (before, before, after, after):
         story.schedulers(*ids, name="sync")
         assert story.round() == []
 
 
-def test_a_steady_producer_that_stops_is_told_each_time():
+def test_reports_every_stop_of_a_steady_producer():
     story = Story()
     for _time in range(2):
         assert story.steadily(60) == set()
@@ -234,7 +234,7 @@ def test_a_new_queue_may_stop_on_its_first_day():
     assert story.steadily(60) | story.quietly(60) == set()
 
 
-def test_no_producer_has_stopped_for_events_that_were_missed():
+def test_missed_events_are_not_a_stopped_producer():
     story = Story()
     story.steadily(60)
     story.now += HOUR
@@ -257,7 +257,7 @@ def drain_a_burst(story, arrivals):
     return told
 
 
-def test_a_burst_is_told_while_other_jobs_wait_for_it_but_not_every_night():
+def test_reports_burst_that_delays_jobs_unless_nightly():
     story = Story("mails:runsEvery=2d")
     story.steadily(20)
     told = drain_a_burst(story, arrivals=4)
@@ -272,14 +272,14 @@ def test_a_burst_is_told_while_other_jobs_wait_for_it_but_not_every_night():
 
 
 @pytest.mark.parametrize(("arrivals", "statements"), [(0, ()), (4, ("mails:maxWait=1h",))])
-def test_a_burst_that_makes_no_job_late_is_not_told(arrivals, statements):
+def test_harmless_burst_is_not_reported(arrivals, statements):
     story = Story(*statements, "mails:runsEvery=1d")
     story.steadily(20)
     assert not drain_a_burst(story, arrivals)
 
 
 @pytest.mark.parametrize(("usual", "is_late"), [(10, True), (2, False)])
-def test_slow_jobs_are_told_only_if_others_are_late(usual, is_late):
+def test_reports_slow_jobs_only_if_others_are_late(usual, is_late):
     story, told = Story(), set()
     for number in range(40):
         end = story.now + MINUTE
@@ -292,7 +292,7 @@ def test_slow_jobs_are_told_only_if_others_are_late(usual, is_late):
     assert told == ({"jobs take longer than usual, and others wait for them"} if is_late else set())
 
 
-def test_a_long_job_is_not_told_while_no_other_is_late():
+def test_harmless_long_job_is_not_reported():
     assert Story().round("jobs.overlong") == []
 
 
@@ -316,11 +316,11 @@ def lives_after(generations, *, abandons):
     ],
     ids=["crashes", "crashes between rounds", "on demand", "killed by a deployment"],
 )
-def test_a_crash_loop_needs_short_lives_and_abandoned_jobs(generations, abandons, is_loop):
+def test_crash_loop_needs_short_lived_workers_and_abandoned_jobs(generations, abandons, is_loop):
     assert (lives_after(generations, abandons=abandons).looping_since is not None) == is_loop
 
 
-def test_a_crash_loop_replaces_its_symptoms_until_a_worker_lasts():
+def test_crash_loop_hides_its_symptoms_until_a_worker_stays_up():
     story = Story()
     lives = story.tally.record.lives = lives_after("abcd", abandons=True)
     assert story.round("workers.none", "jobs.stalling", "queue.backlog", after=3 * MINUTE) == [
@@ -332,7 +332,7 @@ def test_a_crash_loop_replaces_its_symptoms_until_a_worker_lasts():
     assert story.round("jobs.stalling", after=4 * MINUTE) == []
 
 
-def test_any_failure_is_told_on_request_until_a_job_completes():
+def test_any_failure_alerts_on_request_until_a_job_completes():
     story = Story("mails:failures=none")
     story.run(end="failed")
     story.run()
@@ -342,7 +342,7 @@ def test_any_failure_is_told_on_request_until_a_job_completes():
     assert story.quietly(5) == {"jobs.failed"} == set(story.current)
 
 
-def test_a_job_that_must_run_is_missed_although_others_run():
+def test_reports_missed_required_job_although_others_run():
     story = Story("mails:runsEvery.digest=10m")
     story.tally.record.last_completed["digest"] = 0
     assert story.steadily(10) == set()
@@ -378,7 +378,7 @@ def test_findings_list_their_subjects_with_the_newest_first():
     )
 
 
-def test_each_job_that_must_run_is_missed():
+def test_reports_each_missed_required_job():
     story = Story("mails:runsEvery.digest=1m", "mails:runsEvery.report=1m")
     story.round(after=HOUR)
     subjects = [finding.subjects for finding in rules.judge(story.case, [])]
@@ -386,7 +386,7 @@ def test_each_job_that_must_run_is_missed():
 
 
 @pytest.mark.parametrize(("gap", "burst"), [(0.7, 5), (0.001, 262)])
-def test_jobs_of_one_read_are_a_burst_only_if_they_were_added_together(gap, burst):
+def test_burst_requires_jobs_added_together(gap, burst):
     story = Story(every=3)
     for _job in range(262):
         story.now += gap
@@ -403,7 +403,7 @@ def retry(story, jobs):
 
 
 @pytest.mark.parametrize("jobs", [1, 41, SPARE_JOBS + 50])
-def test_failures_that_were_retried_are_not_told(jobs):
+def test_retried_failures_are_not_reported(jobs):
     story = Story("mails:failures=none")
     for _job in range(jobs):
         story.run(end="failed")
@@ -412,7 +412,7 @@ def test_failures_that_were_retried_are_not_told(jobs):
     assert story.activity.recent.retried == jobs
 
 
-def test_the_retry_of_another_job_takes_no_failure_back():
+def test_retry_of_another_job_cancels_no_failure():
     story = Story("mails:failures=none")
     story.run(end="failed")
     story.run(end="failed")
@@ -432,7 +432,7 @@ def outage(story, *ends, name="mail"):
     return began
 
 
-def test_failures_that_ended_while_watch_was_away_are_one_event_each_time():
+def test_failures_during_watch_downtime_are_one_event_each_time():
     story = Story()
     for _time in range(2):
         story.steadily(4)
@@ -444,7 +444,7 @@ def test_failures_that_ended_while_watch_was_away_are_one_event_each_time():
         assert story.round("jobs.failing") == story.case.events == []
 
 
-def test_failures_that_end_before_their_finding_is_told_are_an_event():
+def test_failures_that_end_before_the_alert_are_an_event():
     story = Story()
     outage(story, *["failed"] * 11)
     assert (story.round(), story.case.events) == (["jobs.name_failing"], [])
@@ -452,7 +452,7 @@ def test_failures_that_end_before_their_finding_is_told_are_an_event():
     assert len(story.case.events) == 1
 
 
-def test_failures_that_were_told_or_retried_are_no_event():
+def test_reported_or_retried_failures_are_not_an_event():
     story = Story()
     outage(story, *["failed"] * 11)
     story.quietly(2)
@@ -463,7 +463,7 @@ def test_failures_that_were_told_or_retried_are_no_event():
     assert story.round() == story.case.events == []
 
 
-def test_a_second_outage_is_not_dated_from_the_first():
+def test_second_outage_has_its_own_start_time():
     story = Story()
     for _time in range(2):
         story.steadily(4)
@@ -483,7 +483,7 @@ def test_only_a_name_without_an_id_can_select_failed_jobs(name, job_names):
 
 
 @pytest.mark.parametrize(("name", "has_hint"), [("cleanpu", True), ("cleanup", False)])
-def test_a_misspelled_job_name_gets_the_name_that_was_seen(name, has_hint):
+def test_misspelled_job_name_gets_a_suggestion(name, has_hint):
     story = Story(f"mails:runsEvery.{name}=20s")
     story.run("cleanup")
     story.round()

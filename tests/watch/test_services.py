@@ -27,7 +27,7 @@ URLS = (
 )
 
 
-def test_each_is_the_service_that_apprise_makes():
+def test_services_match_those_of_apprise():
     ours = [common_service(url, ASSET) for url in URLS]
     theirs = [apprise.Apprise.instantiate(url, ASSET) for url in URLS]
     assert [(type(one), one.url()) for one in ours] == [(type(one), one.url()) for one in theirs]

@@ -52,13 +52,13 @@ def told(pattern, step=60.0, *, has_store=False):
         ("rrr.rrr.", {}),
     ],
 )
-def test_only_what_was_seen_before_can_be_lost(pattern, news):
+def test_only_previously_visible_facts_can_lose_visibility(pattern, news):
     assert told(pattern) == news
 
 
-def test_a_backup_that_was_named_must_be_visible_from_the_start():
+def test_configured_backup_must_be_visible_from_the_start():
     assert told("???..", has_store=True) == {2: "unseen.archive", 5: "Resolved"}
 
 
-def test_a_replica_that_stays_away_is_given_up_and_not_called_resolved():
+def test_long_absent_replica_is_dropped_and_not_resolved():
     assert told("rrr" + "." * 40, step=3600) == {5: "replica.lost", 30: "No longer watched"}

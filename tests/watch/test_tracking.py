@@ -55,7 +55,7 @@ def told(pattern, finding=STUCK, repeat=1e9):
         ("xx.." * 3 + "." * 13, {2: "problem", 4: "resolved", 6: "problem", 25: "resolved"}),
     ],
 )
-def test_a_finding_is_told_once_and_ends_only_in_plain_sight(pattern, kinds):
+def test_finding_is_sent_once_and_resolves_only_when_observable(pattern, kinds):
     assert told(pattern) == kinds
 
 
@@ -67,16 +67,16 @@ def test_a_finding_is_told_once_and_ends_only_in_plain_sight(pattern, kinds):
         ("schedulers.dead", "xx,,,,.,", 8),
     ],
 )
-def test_a_sample_of_keys_rules_out_only_what_it_cannot_miss(name, pattern, end):
+def test_key_sample_resolves_only_findings_it_cannot_miss(name, pattern, end):
     assert told(pattern, replace(STUCK, id=name, kind="kind")) == {2: "problem", end: "resolved"}
 
 
-def test_only_what_is_critical_now_is_repeated():
+def test_repeats_only_currently_critical_findings():
     assert told("x" * 9, repeat=180) == {2: "problem", 5: "reminder", 8: "reminder"}
     assert told("x" * 9, replace(STUCK, severity=Severity.SERIOUS), 180) == {2: "problem"}
 
 
-def test_a_standing_risk_ends_and_is_news_when_it_returns():
+def test_standing_risk_resolves_and_alerts_again_on_return():
     assert told("xxxx....xxxx", RISK, 60) == {2: "risk", 6: "resolved", 10: "risk"}
     assert told("xxXxXXxx..", RISK) == {2: "risk", 6: "problem", 10: "resolved"}
 
@@ -84,26 +84,26 @@ def test_a_standing_risk_ends_and_is_news_when_it_returns():
 @pytest.mark.parametrize(
     "name", ["archive", "memory.used", "sentinel.replicas", "member.stopped", "volume.filling"]
 )
-def test_what_is_no_setting_is_a_problem_each_time(name):
+def test_non_setting_finding_alerts_on_each_occurrence(name):
     finding = replace(RISK, id=name, severity=Severity.SERIOUS)
     assert told("xx..xx", finding) == {2: "problem", 4: "resolved", 6: "problem"}
 
 
 @given(st.text("x.?-", max_size=120))
-def test_however_it_flaps_problem_and_end_alternate_and_are_few(pattern):
+def test_flapping_sends_few_alternating_messages(pattern):
     kinds = list(told(pattern).values())
     assert kinds == (["problem", "resolved"] * 5)[: len(kinds)]
     assert len(kinds) <= 8
 
 
-def test_a_crash_loop_is_told_three_times_an_hour():
+def test_crash_loop_alerts_three_times_an_hour():
     restart, sent = replace(RISK, id=events.RESTARTED), []
     for minute in range(90):
         sent += filter(None, [events.worth_telling(restart, 60.0 * minute, sent)])
     assert [one.at / 60 for one in sent] == [0, 1, 2, 60, 61, 62]
 
 
-def test_a_far_larger_loss_is_told_beyond_that_limit():
+def test_much_larger_loss_bypasses_the_rate_limit():
     loss, sent = replace(STUCK, id=events.LOST), []
     for minute, jobs in enumerate((40, 30, 45, 90, 330, 400)):
         sent += filter(None, [events.worth_telling(loss, 60.0 * minute, sent, jobs)])
@@ -111,7 +111,7 @@ def test_a_far_larger_loss_is_told_beyond_that_limit():
 
 
 @pytest.mark.parametrize(("now", "label"), [(True, "Restored or given up"), (False, "Resolved")])
-def test_a_loss_that_may_have_been_accepted_is_not_called_resolved(now, label):
+def test_possibly_accepted_loss_is_not_called_resolved(now, label):
     tracked, found = {}, replace(RISK, id="archive", severity=Severity.CRITICAL, now=now or None)
     for at, current in enumerate(([found], [found], [], [])):
         seen = Round(at, at, Diagnoses("server", current, [], coverage=Coverage()), [MASTER])
@@ -141,7 +141,7 @@ def notes_for_subjects(*rounds):
     ],
     ids=["joins", "replaces", "for one round", "flaps", "returns much later"],
 )
-def test_a_new_subject_of_an_open_finding_is_told_once(rounds, news):
+def test_new_subject_of_an_open_finding_is_sent_once(rounds, news):
     notes = {number: f"New since the last message: {name}." for number, name in news.items()}
     assert notes_for_subjects(*rounds.split()) == {2: "", **notes}
 

@@ -51,7 +51,7 @@ def news(watching, rounds=1):
     return [(one.kind, one.finding.id, one.finding.queue) for one in told if one.kind != "risk"]
 
 
-def test_a_message_outlives_a_refusal_and_a_restart_and_comes_once(server, tmp_path):
+def test_message_is_delivered_once_despite_refusal_and_restart(server, tmp_path):
     server.call_all([*waiting("mails", 3), *waiting("dead", 3)])
     with hook() as flaky, hook() as steady:
         urls = {"notify": [flaky.url, steady.url], "heartbeat": steady.url}
@@ -69,7 +69,7 @@ def test_a_message_outlives_a_refusal_and_a_restart_and_comes_once(server, tmp_p
     assert not [path for path in (tmp_path / "state").iterdir() if b"s3cret" in path.read_bytes()]
 
 
-def test_a_server_that_is_away_ends_no_finding_and_its_empty_return_is_told(server, tmp_path):
+def test_outage_resolves_nothing_and_empty_restart_is_reported(server, tmp_path):
     server.call_all(waiting("mails", 3))
     with watcher(server, tmp_path) as watching:
         news(watching, 2)
@@ -85,7 +85,7 @@ def test_a_server_that_is_away_ends_no_finding_and_its_empty_return_is_told(serv
         assert "3 of bull:mails" in watching.view.told[0].finding.seen
 
 
-def test_a_failover_is_told_and_loses_nothing(server, tmp_path):
+def test_failover_is_reported_without_a_loss(server, tmp_path):
     server.call_all(waiting("mails", 3))
     follows = ("--replicaof", "127.0.0.1", str(server.port))
     with (
@@ -134,7 +134,7 @@ def test_the_command_in_the_message_undoes_an_accident(server, tmp_path, acciden
     assert server.call("LLEN", "bull:mails:wait") == 21
 
 
-def test_the_command_in_the_message_has_the_key_of_an_encrypted_archive(server, tmp_path):
+def test_undo_command_includes_the_archive_key(server, tmp_path):
     server.call_all(waiting("mails", 20))
     key, store = Key(tmp_path / "key"), str(tmp_path / "store")
     with using_keys(key):
@@ -191,7 +191,7 @@ def test_the_command_in_the_message_undoes_an_empty_restart(server, tmp_path):
             assert empty.call("LLEN", "bull:mails:wait") == 20
 
 
-def test_jobs_that_were_processed_are_not_lost_and_count_as_throughput(server, tmp_path):
+def test_processed_jobs_count_as_throughput_and_not_loss(server, tmp_path):
     server.call_all(waiting("mails", 20))
     with watcher(server, tmp_path) as watching:
         news(watching)
@@ -229,7 +229,7 @@ def fail_all(server):
     server.call_all(ended("failed", jobs))
 
 
-def test_failing_ends_once_new_jobs_complete_and_says_what_is_left(server, tmp_path):
+def test_failing_resolves_on_new_completions_and_lists_leftovers(server, tmp_path):
     fail_all(server)
     with watcher(server, tmp_path) as watching:
         assert news(watching, 2) == [("problem", "jobs.failing", "mails")]
@@ -245,7 +245,7 @@ def test_failing_ends_once_new_jobs_complete_and_says_what_is_left(server, tmp_p
     )
 
 
-def test_failures_that_were_over_before_the_watch_are_no_news(server, tmp_path):
+def test_ignores_failures_from_before_the_watch(server, tmp_path):
     server.call_all(waiting("mails", 20))
     server.call("DEL", "bull:mails:wait")
     then = clock.now_ms() - 480_000
@@ -255,7 +255,7 @@ def test_failures_that_were_over_before_the_watch_are_no_news(server, tmp_path):
         assert news(watching, 4) == []
 
 
-def test_new_failures_that_good_jobs_have_followed_are_told_as_perhaps_over(server, tmp_path):
+def test_failures_followed_by_successes_are_reported_as_possibly_over(server, tmp_path):
     server.call_all([*waiting("mails", 20), ("DEL", "bull:mails:wait")])
     with watcher(server, tmp_path) as watching:
         news(watching)
@@ -279,7 +279,7 @@ def test_a_retry_does_not_end_failing_before_a_job_completes(server, tmp_path):
         assert watching.view.told[0].ending == "Resolved"
 
 
-def test_a_drain_is_noticed_among_more_events_than_are_read(server, tmp_path):
+def test_detects_drain_beyond_the_event_read_limit(server, tmp_path):
     server.call_all(waiting("mails", 4000))
     server.call_all(ended("completed", range(1000)))
     with watcher(server, tmp_path, ["workers.none"]) as watching:
@@ -296,7 +296,7 @@ DELAYED = "{ delay: 3600000 }"
 
 @pytest.mark.tier("node")
 @pytest.mark.parametrize("package", ["bullmq-4", "bullmq"])
-def test_jobs_that_came_and_went_hide_no_drain_and_are_counted_once(server, tmp_path, package):
+def test_short_lived_jobs_hide_no_drain_and_count_once(server, tmp_path, package):
     with (
         application(Site(server, tmp_path / "store"), package) as app,
         watcher(server, tmp_path, ["workers.*"]) as watching,
@@ -314,7 +314,7 @@ def test_jobs_that_came_and_went_hide_no_drain_and_are_counted_once(server, tmp_
 
 @pytest.mark.tier("node")
 @pytest.mark.parametrize("by_exports", [False, True], ids=["stream", "exports"])
-def test_the_commands_in_the_text_undo_every_deletion_of_a_round(server, tmp_path, by_exports):
+def test_message_commands_undo_every_deletion_of_a_round(server, tmp_path, by_exports):
     site = Site(server, tmp_path / "store")
     store = site.export if by_exports else lambda: archives.wait_until_stored(server)
     with (
@@ -349,7 +349,7 @@ def test_deleting_the_stuck_jobs_is_not_called_resolved(server, tmp_path):
         assert watching.view.told[0].ending == "Ended by a loss of jobs"
 
 
-def test_what_a_sample_of_keys_may_miss_ends_only_after_a_check_of_all(server, tmp_path):
+def test_sampled_finding_resolves_only_after_a_full_check(server, tmp_path):
     server.call_all([*waiting("mails", 3), ("RPOP", "bull:mails:wait")])
     with watcher(server, tmp_path, ["workers.none"]) as watching:
         assert news(watching, 2) == [("problem", "jobs.orphaned", "mails")]

@@ -48,7 +48,7 @@ def test_a_volume_that_grows_costs_no_acknowledged_job(redis, tmp_path, tell):
     holds(outcome)
 
 
-def test_verify_with_restart_leaves_a_running_ledger_as_it_is(redis, tmp_path, tell):
+def test_verify_restart_does_not_disturb_a_running_load(redis, tmp_path, tell):
     answers, before = [], redis.uid()
 
     def verify() -> None:

@@ -22,7 +22,7 @@ def redis(cluster, tmp_path_factory):
         yield found
 
 
-def test_what_a_cluster_can_never_do_is_told_with_the_drills(redis):
+def test_list_shows_drills_unsupported_on_kubernetes(redis):
     def lacks():
         listed = sturdis("drill", "list", "--json", *where(redis), "--hooks", str(HOOKS))
         return {one["name"]: one["lacking"] for one in json.loads(listed.stdout)["drills"]}
@@ -73,7 +73,7 @@ def test_full_memory_refuses_adds_until_completed_jobs_are_cleaned(redis, tell):
     tell(drilled.line("memory-full"))
 
 
-def test_what_needs_hands_on_the_node_is_unknown_without_hooks(redis):
+def test_node_drills_are_unknown_without_hooks(redis):
     before = redis.uid(), redis.status()["containerID"]
     for name in ("kill-9", "partition", "node-crash"):
         lacking = drill(redis, name, hooks=False)
@@ -82,7 +82,7 @@ def test_what_needs_hands_on_the_node_is_unknown_without_hooks(redis):
     assert (redis.uid(), redis.status()["containerID"], left(redis)) == (*before, [])
 
 
-def test_with_a_password_a_deleted_pod_costs_no_acknowledged_job_either(cluster, tmp_path, tell):
+def test_deleted_pod_with_a_password_loses_no_job(cluster, tmp_path, tell):
     with faulty(cluster, tmp_path, password=True) as redis:
         drilled = drill(redis, "pod-delete")
         passes(drilled)

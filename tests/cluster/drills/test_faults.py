@@ -70,7 +70,7 @@ def test_a_changed_configuration_costs_no_acknowledged_job(redis, tmp_path, tell
     holds(outcome)
 
 
-def test_what_a_fault_does_lose_is_counted(redis, tmp_path, tell):
+def test_counts_jobs_lost_to_a_fault(redis, tmp_path, tell):
     delayed = msgspec.structs.replace(LOAD, longest_delay=5000)
     scenario = msgspec.structs.replace(SCENARIO, load=delayed)
     outcome = under_load(redis, tmp_path, act(lambda: redis.says("FLUSHALL")), scenario)
@@ -83,9 +83,7 @@ def test_what_a_fault_does_lose_is_counted(redis, tmp_path, tell):
 
 
 @pytest.mark.alone  # a busy machine fills it too slowly
-def test_memory_that_is_really_full_is_worked_off_and_no_container_is_killed(
-    cluster, tmp_path, tell
-):
+def test_full_memory_drains_without_an_oom_kill(cluster, tmp_path, tell):
     kinds = (JobKind.PLAIN, JobKind.FLOW)
     heavy = msgspec.structs.replace(
         LOAD, rate=40.0, filling=FILLING, work=200, jobs_at_once=3, mix=kinds

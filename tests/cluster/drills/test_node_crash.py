@@ -45,7 +45,7 @@ def test_a_crashed_node_costs_no_acknowledged_job(redis, machine, tell):
     )
 
 
-def test_a_drill_that_was_killed_itself_is_undone(redis, machine):
+def test_killed_drill_is_undone(redis, machine):
     cluster = redis.deployed.cluster
     with marked_node(redis) as node:
         machine.watch(node)

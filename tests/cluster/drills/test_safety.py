@@ -60,7 +60,7 @@ def hands(redis, tmp_path):
     return Hands(redis, tmp_path)
 
 
-def test_nothing_is_broken_once_the_label_was_taken_away(redis, tmp_path):
+def test_injects_no_fault_after_the_label_is_removed(redis, tmp_path):
     cluster, namespace, broken = redis.deployed.cluster, redis.namespace, []
 
     class Unlabelled(Act):
@@ -75,7 +75,7 @@ def test_nothing_is_broken_once_the_label_was_taken_away(redis, tmp_path):
     assert "is not marked for drills" in str(outcome.reasons)
 
 
-def test_a_node_that_is_not_marked_keeps_its_power(redis, hands, tmp_path):
+def test_unmarked_node_is_not_powered_off(redis, hands, tmp_path):
     crash = {"node-crash": ["touch", "off"], "node-return": ["touch", "on"]}
     refused = hands.drill(crash, **(KILL | {"fault": {"kind": "node-crash"}}))
     assert (refused.status, refused.run["verdict"]) == (3, "unknown")
@@ -96,7 +96,7 @@ def test_a_node_that_is_not_marked_keeps_its_power(redis, hands, tmp_path):
         (["true", "{pod}"], "the hook `kill` succeeded, and the server still runs"),
     ],
 )
-def test_a_hook_that_fails_or_does_nothing_is_told(hook, told, redis, hands):
+def test_reports_failing_or_ineffective_hook(hook, told, redis, hands):
     before = redis.status()["containerID"]
     drilled = hands.drill({"kill": hook}, **KILL)
     assert (drilled.status, drilled.run["verdict"]) == (3, "unknown")
@@ -104,7 +104,7 @@ def test_a_hook_that_fails_or_does_nothing_is_told(hook, told, redis, hands):
     assert redis.status()["containerID"] == before
 
 
-def test_a_server_that_was_asked_to_end_is_no_kill(redis, hands):
+def test_graceful_shutdown_does_not_count_as_a_kill(redis, hands):
     kubectl = f"{redis.deployed.cluster.program} --context {redis.deployed.cluster.context}"
     asked = f"{kubectl} exec -n {{namespace}} {{pod}} -c redis -- redis-cli shutdown || true"
     drilled = hands.drill({"kill": ["sh", "-c", asked]}, **KILL)
@@ -112,13 +112,13 @@ def test_a_server_that_was_asked_to_end_is_no_kill(redis, hands):
     assert drilled.run["figures"]["kills"] == 0
 
 
-def test_a_partition_that_drops_nothing_is_told(hands):
+def test_reports_ineffective_partition(hands):
     fault, expect = {"kind": "partition", "seconds": 1}, {"figures": {"unmet": {"equals": 0}}}
     drilled = hands.drill(placed(hands), fault=fault, expect=expect, **STEADY)
     assert (drilled.status, drilled.run["figures"]["unmet"]) == (3, 1)
 
 
-def test_a_ctrl_c_mends_what_is_broken_and_leaves_nothing(redis, hands):
+def test_ctrl_c_undoes_the_fault_and_cleans_up(redis, hands):
     words = hands.typed(placed(hands), fault={"kind": "partition", "seconds": 600}, **STEADY)
     command = [*STURDIS, *typed(redis, words[0], hooks=False), *words[1:]]
     drilling = subprocess.Popen(command, stdout=subprocess.DEVNULL, start_new_session=True)
