@@ -107,7 +107,7 @@ def _text(advice: "Advice", *, verbose: bool) -> str:
     )
     parts = (
         report(advice.target, _summary(advice), [], tips),
-        "\n".join(_rooms(advice, width)),
+        "\n".join(_headroom_lines(advice, width)),
         "\n".join(_moves(moves.MOVES if verbose else ways, width)),
         "\n".join(wrapped(advice.verdict.text, width, "  ")),
     )
@@ -121,9 +121,11 @@ def _summary(advice: "Advice") -> str:
         f"{load.queues} queues; {load.commands:.0f} commands/s"
     )
     if load.mix and not load.counts_waiting:
-        shares = ((one.name, one.microseconds / load.seconds / 10_000) for one in load.mix[:3])
-        longest = ", ".join(f"{name} {share:.1f} %" for name, share in shares)
-        summary += f"\nCPU by command: {longest}"
+        shares = (
+            (usage.name, usage.microseconds / load.seconds / 10_000) for usage in load.mix[:3]
+        )
+        top_commands = ", ".join(f"{name} {share:.1f} %" for name, share in shares)
+        summary += f"\nCPU by command: {top_commands}"
     if advice.coverage.nodes > 1:
         summary += f"\n{advice.coverage.nodes_searched} masters together; each limit is that of the"
         summary += " master that reaches it first"
@@ -132,7 +134,7 @@ def _summary(advice: "Advice") -> str:
     return summary
 
 
-def _rooms(advice: "Advice", width: int) -> "Iterator[str]":
+def _headroom_lines(advice: "Advice", width: int) -> "Iterator[str]":
     from sturdis.advise.moves import shown
 
     yield "headroom, as a multiple of this load"
@@ -149,7 +151,7 @@ def _moves(ways: "Sequence[Move]", width: int) -> "Iterator[str]":
 
 
 def _row(label: str, text: str, width: int) -> "Iterator[str]":
-    """Yield a text in lines, the further ones below its beginning."""
+    """Yield a label and its wrapped text, with continuation lines aligned under the text."""
     lines = wrapped(text, width - len(label))
     yield label + lines[0]
     yield from (" " * len(label) + line for line in lines[1:])

@@ -98,7 +98,7 @@ def command(
 
 
 def _in_namespace(spec: "Spec", namespace: str | None) -> "Spec":
-    """Return the spec with the namespace of `-n`, under the rule that holds for its own.
+    """Return the spec with the namespace of `-n`, validated like the spec's own namespace.
 
     Raises:
         UsageError: `usage`: it is a system namespace.
@@ -146,12 +146,12 @@ class _ApplyProgress:
             return False
         # A script that only creates objects need not pass --yes.
         yes = self.yes or not plan.changing or (plan.only_creates and not cli_output.can_ask())
-        do = self._again(plan, "--yes")
+        do = self._rerun_command(plan, "--yes")
         cli_output.ask("Apply it?", yes=yes, refused="nothing was applied", do=do)
         self.agreed = True
         return True
 
-    def _again(self, plan: "Plan", *more: str) -> str:
+    def _rerun_command(self, plan: "Plan", *more: str) -> str:
         flags = {"--adopt": self.adopt, "--prepare": self.prepare}
         return plan.commands.sturdis("apply", *(flag for flag in flags if flags[flag]), *more)
 
@@ -164,7 +164,7 @@ class _ApplyProgress:
         """Print what is done already, and how to continue."""
         if self.plan is None or not self.agreed:
             return
-        again = self._again(self.plan)
+        again = self._rerun_command(self.plan)
         if len(self.applied) < len(self.plan.changing):
             step = self.plan.changing[len(self.applied)]
             self.output.aside(
@@ -242,7 +242,10 @@ def _why_not_archived(applied: "Applied") -> str:
 
 
 def _login(spec: "Spec", applied: "Applied") -> str:
-    """Return how the application logs in where its password is new: a log is never told it."""
+    """Describe a newly created password; empty if there is none.
+
+    It is printed only on a terminal. Otherwise the kubectl command that reads it is shown.
+    """
     if applied.secret is None:
         return ""
     from sturdis.render import metadata, objects

@@ -38,7 +38,7 @@ SHOWN = 6
 """Most reasons that are shown for a run; `drill report` shows all."""
 
 NAME, TEXT = 20, 78
-"""Columns of a drill's name, and of the text beside it."""
+"""Column widths in `drill list -v`: the drill's name, and its description."""
 
 
 @click.group(cls=FoldingGroup)
@@ -77,7 +77,7 @@ _TARGET_OPTIONS: "tuple[Callable[[Any], Any], ...]" = (
 
 
 def target_options(command: Command) -> Command:
-    """Add further options of a target to a `DrillCommand`, which takes all as `choices`."""
+    """Add the cluster and server options to a `DrillCommand`, which receives them as `choices`."""
 
     @functools.wraps(command)
     def with_choices(
@@ -103,7 +103,7 @@ def target_options(command: Command) -> Command:
                 environment=environment,
             )
         else:
-            _refuse_idle_hooks()
+            _refuse_hooks_without_cluster()
             choices = Choices(target or LOCAL, server=server)
         return command(*arguments, choices=choices, **options)
 
@@ -112,7 +112,7 @@ def target_options(command: Command) -> Command:
     )
 
 
-def _refuse_idle_hooks() -> None:
+def _refuse_hooks_without_cluster() -> None:
     typed = click.get_current_context().get_parameter_source("hooks")
     if typed is ParameterSource.COMMANDLINE:
         raise UsageError(
@@ -292,8 +292,8 @@ def run_text(run: "StoredRun") -> str:
         total = run.figures.get("acknowledged") or lost
         summary = f"{lost:,.0f} of {total:,.0f} jobs lost, all within what this drill expects:"
         reasons = [summary, *(reason.replace(" LOST ", " lost ") for reason in reasons)]
-    left = len(reasons) - SHOWN
-    shown = reasons[:SHOWN] + ([f"and {left} more reasons"] if left > 0 else [])
+    hidden = len(reasons) - SHOWN
+    shown = reasons[:SHOWN] + ([f"and {hidden} more reasons"] if hidden > 0 else [])
     return "\n".join([head, *(labelled("", reason, indent=" " * 3) for reason in shown)])
 
 
@@ -318,14 +318,14 @@ def run_values(run: "StoredRun") -> Mapping[str, object]:
 
 
 def table(runs: "Sequence[StoredRun]") -> str:
-    """Return a line for each run, and how many came to which verdict."""
+    """Return a table of the runs, followed by the count of each verdict."""
     head = ("verdict", "drill", "acknowledged", "LOST", "again", "downtime")
     rows: list[tuple[str, ...]] = [head, *map(_row, runs)]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = [
         "  ".join(
-            cell.rjust(width) if place > 1 else cell.ljust(width)
-            for place, (cell, width) in enumerate(zip(row, widths, strict=True))
+            cell.rjust(width) if index > 1 else cell.ljust(width)
+            for index, (cell, width) in enumerate(zip(row, widths, strict=True))
         ).rstrip()
         for row in rows
     ]
@@ -364,13 +364,13 @@ def report(output: Output, html: str | None, run: str | None) -> None:
     from sturdis.drill.run import report_drill
     from sturdis.local import files
 
-    found = report_drill(run)
+    result = report_drill(run)
     if html is not None:
-        files.write_whole(html, report_html.page(found))
+        files.write_whole(html, report_html.page(result))
     if output.json:
-        output.value({**run_values(found.run), **reports.values(found)})
+        output.value({**run_values(result.run), **reports.values(result)})
     elif html is None:
-        output.text("\n".join(reports.lines(found)))
+        output.text("\n".join(reports.lines(result)))
     else:
         output.text(f"wrote {html}")
 
@@ -396,5 +396,5 @@ def undo(output: Output) -> None:
 
 
 def step_values(step: "Step") -> Mapping[str, object]:
-    """Return a step of the journal for JSON."""
+    """Return a step of the undo journal for JSON."""
     return {"step": step.__struct_config__.tag, **structs.asdict(step)}

@@ -71,8 +71,8 @@ def command(
     spec = file.deployment(environment).spec
     claims = [metadata.claim_name(spec, number) for number in metadata.pod_numbers(spec)]
     shown = structs.replace(spec, namespace=namespace or spec.namespace)
-    about = _Deployment(shown, claims, plan.files(file, environment))
-    progress, line = _GrowProgress(output, about, dry_run, yes), WaitingLine(output)
+    deployment = _Deployment(shown, claims, plan.files(file, environment))
+    progress, line = _GrowProgress(output, deployment, dry_run, yes), WaitingLine(output)
     try:
         grown = run.grow(
             ClusterRequest(context, namespace, commands=typed_spec(spec_file, environment)),
@@ -89,23 +89,23 @@ def command(
     finally:
         line.end()
     if output.json:
-        output.value(_values(about, grown))
+        output.value(_values(deployment, grown))
     elif not dry_run:
-        output.text(_text(about, grown))
+        output.text(_text(deployment, grown))
 
 
 @dataclass(frozen=True)
 class _Deployment:
-    """What is grown."""
+    """The deployment whose volumes are expanded."""
 
     spec: "Spec"
     claims: Sequence[str]
     files: Sequence[str]
-    """Of the rendered tree, those that carry the size."""
+    """The rendered files that contain the volume size."""
 
     @property
     def claims_have(self) -> str:
-        """The claims as the subject of a sentence, with its verb."""
+        """The start of a sentence about the volume claims: `a has` or `a, b have`."""
         return f"{', '.join(self.claims)} {'have' if self.claims[1:] else 'has'}"
 
 
@@ -149,12 +149,12 @@ class _GrowProgress:
             self.output.aside(f"the pod keeps running as before; to continue:\n  {again}")
 
 
-def _plan_text(about: _Deployment, growth: "GrowPlan") -> str:
+def _plan_text(deployment: _Deployment, growth: "GrowPlan") -> str:
     if growth.is_done:
-        head = f"nothing to do: {about.claims_have} {growth.size}"
-        return "\n".join((head, *_committing(about, growth)))
-    head = f"plan for namespace {about.spec.namespace} ({growth.commands.kubectl()}):"
-    return "\n".join((head, *_lines(growth), *_committing(about, growth)))
+        head = f"nothing to do: {deployment.claims_have} {growth.size}"
+        return "\n".join((head, *_gitops_steps(deployment, growth)))
+    head = f"plan for namespace {deployment.spec.namespace} ({growth.commands.kubectl()}):"
+    return "\n".join((head, *_lines(growth), *_gitops_steps(deployment, growth)))
 
 
 def _lines(growth: "GrowPlan") -> Iterator[str]:
@@ -174,28 +174,28 @@ def _line(action: str, text: str) -> str:
     return f"  {paint(f'{action:<11}', 'yellow', sys.stderr)}{text}"
 
 
-def _committing(about: _Deployment, growth: "GrowPlan") -> Iterator[str]:
+def _gitops_steps(deployment: _Deployment, growth: "GrowPlan") -> Iterator[str]:
     """Yield what the user has to do where GitOps manages the StatefulSet."""
     if not growth.keeper:
         return
     if growth.helm_release:
-        yield from _upgrading(about, growth)
+        yield from _helm_steps(deployment, growth)
         return
     yield _line(
         "commit", f"{growth.keeper} manages the StatefulSet, so its size must change in Git:"
     )
     render = growth.commands.sturdis("render", "-o", "DIR")
-    orphan = ("delete", "statefulset", about.spec.name, "--cascade=orphan")
+    orphan = ("delete", "statefulset", deployment.spec.name, "--cascade=orphan")
     yield f"{'':13}{render}, and commit what changed:"
-    yield from (f"{'':13}  {path}" for path in about.files)
+    yield from (f"{'':13}  {path}" for path in deployment.files)
     yield _line("then", "while its sync fails, because a volume template cannot be changed:")
     yield f"{'':13}{growth.commands.kubectl(*orphan)}"
     yield f"{'':13}and sync again; the pod keeps running, and the new StatefulSet adopts it"
 
 
-def _upgrading(about: _Deployment, growth: "GrowPlan") -> Iterator[str]:
+def _helm_steps(deployment: _Deployment, growth: "GrowPlan") -> Iterator[str]:
     """Yield what the user has to do where Helm manages the StatefulSet."""
-    orphan = ("delete", "statefulset", about.spec.name, "--cascade=orphan")
+    orphan = ("delete", "statefulset", deployment.spec.name, "--cascade=orphan")
     yield _line(
         "then", "Helm cannot change a volume template, so let it create the StatefulSet again:"
     )
@@ -206,12 +206,12 @@ def _upgrading(about: _Deployment, growth: "GrowPlan") -> Iterator[str]:
     )
 
 
-def _text(about: _Deployment, grown: "Grown") -> str:
+def _text(deployment: _Deployment, grown: "Grown") -> str:
     growth = grown.growth
     if growth.is_done:
-        return _plan_text(about, growth)
-    after = f"after {grown.seconds:.1f} s{_of_the_pod(about, grown)}"
-    lines = [f"grown    {about.claims_have} {growth.size}, {after}"]
+        return _plan_text(deployment, growth)
+    after = f"after {grown.seconds:.1f} s{_pod_note(deployment, grown)}"
+    lines = [f"grown    {deployment.claims_have} {growth.size}, {after}"]
     if growth.keeper and growth.helm_release:
         lines.append("next     upgrade the release, as shown above")
     elif growth.keeper:
@@ -221,7 +221,7 @@ def _text(about: _Deployment, grown: "Grown") -> str:
     return "\n".join(lines)
 
 
-def _of_the_pod(about: _Deployment, grown: "Grown") -> str:
+def _pod_note(about: _Deployment, grown: "Grown") -> str:
     if grown.ran_on is None:
         return ""
     if about.claims[1:]:
@@ -231,13 +231,13 @@ def _of_the_pod(about: _Deployment, grown: "Grown") -> str:
     )
 
 
-def _values(about: _Deployment, grown: "Grown") -> dict[str, object]:
+def _values(deployment: _Deployment, grown: "Grown") -> dict[str, object]:
     growth = grown.growth
     return {
-        "name": about.spec.name,
-        "namespace": about.spec.namespace,
-        "claim": about.claims[0],
-        "claims": list(about.claims),
+        "name": deployment.spec.name,
+        "namespace": deployment.spec.namespace,
+        "claim": deployment.claims[0],
+        "claims": list(deployment.claims),
         "size": growth.size,
         "done": grown.done,
         "seconds": round(grown.seconds, 3),
@@ -256,6 +256,8 @@ def _values(about: _Deployment, grown: "Grown") -> dict[str, object]:
             }
             for step in growth.changing
         ],
-        "commit": {"keeper": growth.keeper, "files": list(about.files)} if growth.keeper else None,
+        "commit": {"keeper": growth.keeper, "files": list(deployment.files)}
+        if growth.keeper
+        else None,
         "warnings": list(growth.warnings),
     }

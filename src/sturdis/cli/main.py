@@ -1,4 +1,4 @@
-"""The command line: verbs loaded when they are called, and the one error boundary."""
+"""The command line's entry point: imports each verb on demand, and prints all errors."""
 
 import errno
 import gc
@@ -84,7 +84,7 @@ class LazyGroup(click.Group):
     """A group that imports a verb's module only when that verb is called."""
 
     def list_commands(self, _ctx: click.Context) -> list[str]:
-        """Name the verbs in the order of their table."""
+        """Return the verbs in the order of `GROUPS`."""
         return list(VERBS)
 
     def get_command(self, _ctx: click.Context, name: str) -> click.Command | None:
@@ -99,7 +99,7 @@ class LazyGroup(click.Group):
         return command
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> "list[CompletionItem]":
-        """Return the verbs that begin as typed without importing any."""
+        """Complete verbs and options, without importing any verb."""
         from click.shell_completion import CompletionItem
 
         verbs = (CompletionItem(name, help=text) for name, (_module, text) in VERBS.items())
@@ -133,7 +133,7 @@ class LazyGroup(click.Group):
             raise
 
     def format_help(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Write an overview that fits 24 lines, with the shell's prompt."""
+        """Write the top-level help. It must fit a 24-line terminal, including the prompt."""
         formatter.write(f"Usage: {ctx.command_path} COMMAND [ARGS]... | help [COMMAND] | version\n")
         formatter.write(f"{self.help}\n\n")
         formatter.write(f"Example:\n  {ctx.command_path} doctor {ADDRESS}\n\n")
@@ -258,5 +258,5 @@ def main() -> NoReturn:
     system.prepare_streams()
     invocation.started_as(installation.command(), os.environ.get(invocation.POD_NAMESPACE, ""))
     status = run(sys.argv[1:])
-    gc.freeze()  # or every object is searched for garbage before the end, for up to 100 ms
+    gc.freeze()  # skips the garbage collection at exit, which takes up to 100 ms
     sys.exit(status)

@@ -116,16 +116,16 @@ def command(
     old, spec = reach.server(output, source, *verb), named_spec(spec_file, environment)
     typed = typed_spec(spec_file, environment)
     new = _new_server(output, target, where, reach, to_password_file, typed, verb)
-    with _Progress(output, forward, dry_run, yes, StageLine(output)) as shown:
-        agree, tell = shown.agree, shown.line.show
+    with _Progress(output, forward, dry_run, yes, StageLine(output)) as progress:
+        agree, show_stage = progress.agree, progress.line.show
         if forward and isinstance(new, TargetRequest):
-            run.forward(old, new, agree=agree, done=shown.done, tell=tell, grace=grace)
+            run.forward(old, new, agree=agree, done=progress.done, tell=show_stage, grace=grace)
             return 0
         moved = run.migrate(
-            old, new, goal, agree=agree, tell=tell, seconds=seconds, grace=grace,
+            old, new, goal, agree=agree, tell=show_stage, seconds=seconds, grace=grace,
             copies=copies, forwards=forward, spec=spec,
         )  # fmt: skip
-        shown.done(moved)
+        progress.done(moved)
     return 1 if moved.strays or moved.astray else 0
 
 
@@ -147,8 +147,8 @@ def _new_server(
         return ReachOptions(password_file, NO_FILES).deployment(output, where, typed=typed)
     if target is None:
         raise click.UsageError("name the new server: --to ADDRESS, or --context CONTEXT")
-    same = replace(reach, password_file=password_file or reach.password_file)
-    return same.server(output, target, *verb)
+    target_options = replace(reach, password_file=password_file or reach.password_file)
+    return target_options.server(output, target, *verb)
 
 
 def _goal(*, confirm: bool, abort: bool, forward: bool, copies: bool) -> "Goal":
@@ -184,23 +184,23 @@ class _Progress(AbstractContextManager["_Progress"]):
             self.output.text(_plan_text(planned, forward=self.forward), err=not self.dry_run)
         if self.dry_run:
             return False
-        do = _again(planned, *self._options(planned), "--yes")
+        do = _rerun_command(planned, *self._options(planned), "--yes")
         question = _QUESTIONS[planned.goal.value]
         cli_output.ask(question, yes=self.yes, refused="nothing was changed", do=do)
         self.agreed = planned
         return True
 
     def __exit__(self, kind: type[BaseException] | None, *_error: object) -> None:
-        """End the line; if anything was begun, say how to go on after Ctrl-C or a lost server."""
+        """Clear the progress line. After Ctrl-C or a lost server, print how to continue."""
         self.line.end()
-        is_cut = kind is not None and issubclass(kind, KeyboardInterrupt | TargetError)
-        if not is_cut or self.agreed is None:
+        is_interrupted = kind is not None and issubclass(kind, KeyboardInterrupt | TargetError)
+        if not is_interrupted or self.agreed is None:
             return
-        lines = [f"  {_again(self.agreed, *self._options(self.agreed))}\n    continues"]
+        lines = [f"  {_rerun_command(self.agreed, *self._options(self.agreed))}\n    continues"]
         if self.agreed.goal.value == "move":
             if self.agreed.survey.copies:
                 lines[0] += f"; if keys were copied already, empty {self.agreed.target} before"
-            lines.append(f"  {_again(self.agreed, '--abort')}\n    takes it back")
+            lines.append(f"  {_rerun_command(self.agreed, '--abort')}\n    takes it back")
             if self.agreed.master_name and not self.agreed.survey.copies:
                 lines.append("  until then the new server's sentinels may not fail over")
         if kind is not KeyboardInterrupt:
@@ -227,7 +227,7 @@ _QUESTIONS = {
 }
 
 
-def _again(planned: "MovePlan", *options: str) -> str:
+def _rerun_command(planned: "MovePlan", *options: str) -> str:
     to = () if planned.commands.context else planned.to or ("--to", planned.target)
     goal = () if planned.goal.value == "move" else (f"--{planned.goal.value}",)
     return planned.commands.sturdis("migrate", "--from", planned.source, *to, *goal, *options)
@@ -281,18 +281,21 @@ def _move_steps(planned: "MovePlan", *, forward: bool) -> tuple[tuple[str, str],
     from sturdis.migrate.compatibility import why_copied
 
     survey = planned.survey
-    leaving = LEADING if planned.forwards else FORWARDING if forward else WAITING
+    client_steps = LEADING if planned.forwards else FORWARDING if forward else WAITING
     if planned.forwards and planned.master_name:
-        leaving = LEADING_BY_PROXY
+        client_steps = LEADING_BY_PROXY
     steps: list[tuple[str, str]] = []
     if survey.copies:
         way = ", by way of this machine" if planned.commands.context else ""
         why = why_copied(survey.source, survey.target)
-        steps += [*leaving, ("copy", f"all keys and functions{way}{why and f': {why}'}")]
+        steps += [*client_steps, ("copy", f"all keys and functions{way}{why and f': {why}'}")]
     else:
         if planned.master_name:
             steps.append(("suspend", "failovers of the new server, until it accepts writes"))
-        steps += [("replicate", "the new server receives all data, while jobs go on"), *leaving]
+        steps += [
+            ("replicate", "the new server receives all data, while jobs go on"),
+            *client_steps,
+        ]
     steps += [
         ("hand over", "if both have the same jobs, the new server accepts writes; the old"),
         ("", "one keeps its data, and refuses them"),
@@ -330,35 +333,39 @@ def _text(moved: "Moved") -> str:
     from sturdis.units import listed
 
     planned = moved.plan
-    now, left = planned.target, planned.source
+    current, previous = planned.target, planned.source
     if planned.goal.value == "abort":
-        now, left = left, now
-    before = planned.pod if planned.pod and left == planned.source else left
+        current, previous = previous, current
+    previous_name = planned.pod if planned.pod and previous == planned.source else previous
     if not moved.done:
-        return f"nothing to do: {now} accepts writes"
-    kept = f"the old server, now at port {moved.spare_port}," if moved.spare_port else before
+        return f"nothing to do: {current} accepts writes"
+    kept = f"the old server, now at port {moved.spare_port}," if moved.spare_port else previous_name
     state = "kept" if moved.still_open else "closed"
-    lines = [("moved", f"{now} accepts writes"), (state, f"{kept} keeps its data")]
+    lines = [("moved", f"{current} accepts writes"), (state, f"{kept} keeps its data")]
     if moved.paused:
         lines.append(("paused", f"writes waited for {moved.paused:.2f} s"))
     if moved.strays:
         jobs = _count(moved.strays, "job")
-        lines.append(("left", f"{jobs} that {before} accepted after clients had left it"))
+        lines.append(("left", f"{jobs} that {previous_name} accepted after clients had left it"))
     if moved.still_open:
-        lines.append(("caution", f"{before} cannot refuse writes: let no client use it"))
+        lines.append(("caution", f"{previous_name} cannot refuse writes: let no client use it"))
     if moved.astray:
-        found = listed(moved.astray, 5)
-        lines.append(("caution", f"clients still use {before}, by another address: {found}"))
-    if left in moved.forgetful:
-        lines.append(("caution", f"if {before} is started again, it accepts writes, and hands out"))
+        clients = listed(moved.astray, 5)
+        lines.append(
+            ("caution", f"clients still use {previous_name}, by another address: {clients}")
+        )
+    if previous in moved.forgetful:
+        lines.append(
+            ("caution", f"if {previous_name} is started again, it accepts writes, and hands out")
+        )
         lines.append(("", "the jobs that it still has once more: let no worker find it"))
     if planned.goal.value == "move":
         lines += [
             ("next", _connect(planned)),
-            ("then", _again(planned, "--confirm")),
+            ("then", _rerun_command(planned, "--confirm")),
         ]
-        if not moved.still_open:  # it may have changed since, so there is no way back to it
-            lines.append(("or back", _again(planned, "--abort")))
+        if not moved.still_open:  # no rollback to an old server that may have taken writes
+            lines.append(("or back", _rerun_command(planned, "--abort")))
     return _lines(*lines)
 
 

@@ -58,21 +58,23 @@ def command(
     typed = typed_spec(place.spec_file, place.environment)
     request = place.reach.anywhere(output, target, place.where, "probe", *queues, typed=typed)
     spec = named_spec(place.spec_file, place.environment)
-    found = run.probe(queues, request, seconds=seconds, spec=spec)
-    if found.replica_of:
-        output.warning(f"{found.target} is a replica of {found.replica_of}: its data may lag")
+    result = run.probe(queues, request, seconds=seconds, spec=spec)
+    if result.replica_of:
+        output.warning(f"{result.target} is a replica of {result.replica_of}: its data may lag")
     if output.json:
-        verdicts = [_values(one) for one in found.queues]
-        coverage = found.coverage.values()
-        output.value({"target": found.target, "queues": verdicts, "coverage": coverage})
+        verdicts = [_values(verdict) for verdict in result.queues]
+        coverage = result.coverage.values()
+        output.value({"target": result.target, "queues": verdicts, "coverage": coverage})
     else:
-        for one in found.queues:
-            state = paint(f"{one.state.value:<9}", COLOURS[one.state.value])
-            output.text(f"{state}{one.queue}: {one.why}")
-        lacks_hint = any(one.exists is False and not one.nearest for one in found.queues)
-        if lacks_hint and not found.coverage.is_complete:
-            output.text(f"a queue with a similar name may exist: {found.coverage}")
-    return found.exit_status(strict=strict)
+        for verdict in result.queues:
+            state = paint(f"{verdict.state.value:<9}", COLOURS[verdict.state.value])
+            output.text(f"{state}{verdict.queue}: {verdict.why}")
+        lacks_hint = any(
+            verdict.exists is False and not verdict.nearest for verdict in result.queues
+        )
+        if lacks_hint and not result.coverage.is_complete:
+            output.text(f"a queue with a similar name may exist: {result.coverage}")
+    return result.exit_status(strict=strict)
 
 
 def _values(verdict: "Verdict") -> dict[str, object]:
@@ -80,7 +82,7 @@ def _values(verdict: "Verdict") -> dict[str, object]:
 
     queue, nearest = named(verdict.queue), verdict.nearest
     return {
-        "queue": verdict.queue,  # released with the prefix in it, hence `name`
+        "queue": verdict.queue,  # for compatibility this may include the prefix; `name` does not
         "prefix": queue.prefix,
         "name": queue.name,
         "state": verdict.state.value,

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 SHOWN = 3
-"""Items of each kind in the text, so that the plan fits a screen; JSON has all."""
+"""Maximum number of items per section, so that the plan fits a screen; JSON has all."""
 
 
 def result_text(repaired: "Repaired", *, dry_run: bool, server: str | None = None) -> str:
@@ -46,7 +46,7 @@ def result_text(repaired: "Repaired", *, dry_run: bool, server: str | None = Non
 
 
 def _next(plan: "Plan", server: str | None) -> str:
-    """Return what to do with a repaired folder: `up` starts only in one of its own user."""
+    """Return the next step after a repair. `up` is suggested only if this user owns the folder."""
     from sturdis.local import data_folder
 
     folder = Path(plan.folder)
@@ -87,7 +87,7 @@ def _jobs_in_all(plan: "Plan") -> str:
 
 
 def plan_text(plan: "Plan") -> str:
-    """Return the plan as people read it."""
+    """Return the plan as text."""
     return "\n".join(_lines(plan))
 
 
@@ -102,8 +102,8 @@ def _lines(plan: "Plan") -> Iterator[str]:
     changed = [file for file in plan.files if file.gaps or file.units or file.corrected]
     for file in changed[:SHOWN]:
         yield from _file_lines(file)
-    if left := changed[SHOWN:]:
-        yield _line("file", f"and {len(left)} more")
+    if hidden := changed[SHOWN:]:
+        yield _line("file", f"and {len(hidden)} more")
     yield from _meaning_lines(plan)
     yield from _job_lines(plan)
     if plan.repairs_original:
@@ -128,9 +128,9 @@ def _loss_lines(plan: "Plan") -> Iterator[str]:
     by_count = sorted(losses.jobs.items(), key=lambda item: -item[1])
     for queue, count in by_count[:SHOWN]:
         yield _line("lost", f"{queue}: {count} jobs, whose data was in the damaged bytes")
-    if left := by_count[SHOWN:]:
-        jobs = sum(count for _queue, count in left)
-        yield _line("lost", f"and {jobs} jobs of {len(left)} more queues")
+    if hidden := by_count[SHOWN:]:
+        jobs = sum(count for _queue, count in hidden)
+        yield _line("lost", f"and {jobs} jobs of {len(hidden)} more queues")
     if keys := sum(losses.keys.values()):
         names = f", such as {', '.join(losses.names[:SHOWN])}" if losses.names else ""
         yield _line("lost", f"{keys} of the keys in the base{names}")
@@ -140,8 +140,8 @@ def _file_lines(file: "FilePlan") -> Iterator[str]:
     yield _line("file", f"{file.name} → {file.becomes}: {units.human_bytes(file.kept)} stay")
     for gap in file.gaps[:SHOWN]:
         yield _more(f"cut {gap.size} bytes at byte {gap.start}: {gap.kind.value}")
-    if left := file.gaps[SHOWN:]:
-        yield _more(f"and {sum(gap.size for gap in left)} bytes at {len(left)} more places")
+    if hidden := file.gaps[SHOWN:]:
+        yield _more(f"and {sum(gap.size for gap in hidden)} bytes at {len(hidden)} more places")
     if file.corrected:
         yield _more(f"{file.corrected} wrong bytes corrected in the commands' framing")
     if file.units:
@@ -158,14 +158,14 @@ def _meaning_lines(plan: "Plan") -> Iterator[str]:
     for note in plan.notes[:SHOWN]:
         yield _line("left out", f"{note.file} byte {note.offset}: {note.command}")
         yield _more(note.why)
-    if left := len(plan.notes[SHOWN:]) + plan.unnoted:
-        yield _line("left out", f"and {left} more commands")
+    if hidden := len(plan.notes[SHOWN:]) + plan.unnoted:
+        yield _line("left out", f"and {hidden} more commands")
     yield from _listed("undecided", plan.undecided)
     yield from _append_lines(plan)
 
 
 def _append_lines(plan: "Plan") -> Iterator[str]:
-    """Yield what is appended: of each kind of command one, and how many there are."""
+    """Yield the commands that the repair appends: one example of each kind, with a count."""
     kinds: dict[tuple[bytes, bytes], list[Resolution]] = {}
     for resolution in plan.resolutions:
         name, key = resolution.words[0], resolution.words[1]
@@ -174,16 +174,16 @@ def _append_lines(plan: "Plan") -> Iterator[str]:
         yield _line("append", str(alike[0]))
         more = f" (and {len(alike) - 1} more such commands)" if alike[1:] else ""
         yield _more(f"{alike[0].why}{more}")
-    if left := sum(map(len, list(kinds.values())[2 * SHOWN :])):
-        yield _line("append", f"and {left} more commands; --json shows all")
+    if hidden := sum(map(len, list(kinds.values())[2 * SHOWN :])):
+        yield _line("append", f"and {hidden} more commands; --json shows all")
 
 
-def _listed(label: str, told: Sequence[str]) -> Iterator[str]:
-    counted = Counter(told)
-    for one, times in islice(counted.items(), SHOWN):
-        yield _line(label, one if times == 1 else f"{one} ({times} times)")
-    if (left := len(counted) - SHOWN) > 0:
-        yield _line(label, f"and {left} more")
+def _listed(label: str, messages: Sequence[str]) -> Iterator[str]:
+    counted = Counter(messages)
+    for message, times in islice(counted.items(), SHOWN):
+        yield _line(label, message if times == 1 else f"{message} ({times} times)")
+    if (hidden := len(counted) - SHOWN) > 0:
+        yield _line(label, f"and {hidden} more")
 
 
 def _job_lines(plan: "Plan") -> Iterator[str]:
@@ -191,7 +191,7 @@ def _job_lines(plan: "Plan") -> Iterator[str]:
     yield _line("keys", f"{before} if truncated, {after} repaired")
     queues = sorted({*plan.before, *plan.after})
     if len(queues) > SHOWN:
-        old, new = (sum(sum(one.values()) for one in some.values()) for some in
+        old, new = (sum(sum(counts.values()) for counts in by_queue.values()) for by_queue in
                     (plan.before, plan.after))  # fmt: skip
         yield _line("jobs", f"{old} if truncated, {new} repaired, in {len(queues)} queues")
         return
@@ -204,17 +204,17 @@ def _job_lines(plan: "Plan") -> Iterator[str]:
     yield _line("unseen", "bit flips inside values: incremental files have no checksum")
 
 
-def _line(label: str, said: str) -> str:
-    return f"  {paint(f'{label:<11}', 'yellow')}{_on_one_line(said)}"
+def _line(label: str, text: str) -> str:
+    return f"  {paint(f'{label:<11}', 'yellow')}{_on_one_line(text)}"
 
 
-def _more(said: str) -> str:
-    return f"{'':13}{_on_one_line(said)}"
+def _more(text: str) -> str:
+    return f"{'':13}{_on_one_line(text)}"
 
 
-def _on_one_line(said: str) -> str:
-    """Escape the line ends in names: what follows them would pass for a line of ours."""
-    return said.replace("\n", r"\n")
+def _on_one_line(text: str) -> str:
+    """Escape newlines, so that a key name cannot fake a line of output."""
+    return text.replace("\n", r"\n")
 
 
 def result_values(repaired: "Repaired") -> dict[str, object]:

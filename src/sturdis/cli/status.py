@@ -24,59 +24,59 @@ def command(output: Output) -> int:
     """
     from sturdis.up import background
 
-    found = background.look()
+    statuses = background.look()
     if output.json:
-        output.value([_values(one) for one in found])
-    elif found:
-        output.text("\n\n".join(map(_text, found)))
+        output.value([_values(status) for status in statuses])
+    elif statuses:
+        output.text("\n\n".join(map(_text, statuses)))
     else:
         output.text(f"nothing is running; {sturdis()} up -d    starts it")
-    is_well = not any(one.trouble or _members(one)["stopped"] for one in found)
-    return OK if found and is_well else CHECK_FAILED
+    is_well = not any(status.trouble or _members(status)["stopped"] for status in statuses)
+    return OK if statuses and is_well else CHECK_FAILED
 
 
-def _members(one: "Status") -> dict[str, list[str]]:
+def _members(status: "Status") -> dict[str, list[str]]:
     """Return the members of a Sentinel deployment that do not run, and its kept copies."""
     from pathlib import Path
 
     from sturdis.local import data_folder, members
 
-    group = data_folder.group_of(Path(one.at.data))
+    group = data_folder.group_of(Path(status.at.data))
     if group is None:
         return {"stopped": [], "kept": []}
     return {"stopped": members.stopped(group), "kept": members.copies(group)}
 
 
-def _values(one: "Status") -> dict[str, object]:
+def _values(status: "Status") -> dict[str, object]:
     return {
-        "url": one.at.url,
-        "target": one.at.url,
-        "server": one.at.server,
-        "data": one.at.data,
-        "metrics": one.at.metrics_url,
-        "trouble": one.trouble or None,
-        "seconds": one.seconds,
-        "used_memory": one.memory,
-        "maxmemory": one.limit,
-        **_members(one),
+        "url": status.at.url,
+        "target": status.at.url,
+        "server": status.at.server,
+        "data": status.at.data,
+        "metrics": status.at.metrics_url,
+        "trouble": status.trouble or None,
+        "seconds": status.seconds,
+        "used_memory": status.memory,
+        "maxmemory": status.limit,
+        **_members(status),
     }
 
 
-def _text(one: "Status") -> str:
+def _text(status: "Status") -> str:
     from datetime import timedelta
 
     from sturdis.units import human_bytes
 
-    well = f"{paint('PONG', 'green')}, for {timedelta(seconds=one.seconds)}"
+    well = f"{paint('PONG', 'green')}, for {timedelta(seconds=status.seconds)}"
     facts = {
-        "redis": f"{one.at.url}  {paint(one.trouble, 'red') if one.trouble else well}",
-        "server": one.at.server,
-        "memory": f"{human_bytes(one.memory)} of {human_bytes(one.limit)}",
-        "data": one.at.data,
-        "metrics": one.at.metrics_url,
+        "redis": f"{status.at.url}  {paint(status.trouble, 'red') if status.trouble else well}",
+        "server": status.at.server,
+        "memory": f"{human_bytes(status.memory)} of {human_bytes(status.limit)}",
+        "data": status.at.data,
+        "metrics": status.at.metrics_url,
     }
-    if one.trouble:
+    if status.trouble:
         del facts["memory"]
     lines = [*facts.items()]
-    lines += [(label, text) for label, texts in _members(one).items() for text in texts]
+    lines += [(label, text) for label, texts in _members(status).items() for text in texts]
     return "\n".join(f"{label:<9}{text}" for label, text in lines)

@@ -103,8 +103,8 @@ def command(
     except SturdisError as error:
         _write_error(output, junit, error)
         raise
-    parts = (part for one in report.findings for part in (one, *one.parts))
-    warn_of_unused(output, ignore, ((one.ids, one.queue, one.prefix) for one in parts))
+    parts = (part for finding in report.findings for part in (finding, *finding.parts))
+    warn_of_unused(output, ignore, ((part.ids, part.queue, part.prefix) for part in parts))
     _print(output, report, junit, verbose=verbose)
     return report.exit_status
 
@@ -182,7 +182,7 @@ def _values(report: "ServerReport") -> dict[str, object]:
         "origin": report.origin,
         "verdict": report.verdict.value,
         "coverage": report.coverage.values(),
-        "nodes": [{"target": one.target, "verdict": one.verdict.value} for one in report.nodes],
+        "nodes": [{"target": node.target, "verdict": node.verdict.value} for node in report.nodes],
         "checks": [
             {
                 "id": finding.check,
@@ -194,12 +194,12 @@ def _values(report: "ServerReport") -> dict[str, object]:
                 "accepted": finding.accepted,
                 "queues": [
                     {
-                        "prefix": one.prefix,
-                        "queue": one.queue,
-                        "db": one.db,
-                        "accepted": one.accepted,
+                        "prefix": part.prefix,
+                        "queue": part.queue,
+                        "db": part.db,
+                        "accepted": part.accepted,
                     }
-                    for one in finding.parts
+                    for part in finding.parts
                 ],
             }
             for finding in report.findings
@@ -211,9 +211,11 @@ def _text(report: "ServerReport", *, verbose: bool) -> str:
     from sturdis.report import SEVERITY, Verdict
     from sturdis.verify.checks.server_errors import is_repeat
 
-    well = (Verdict.PASS, Verdict.NOT_APPLICABLE)
+    passing = (Verdict.PASS, Verdict.NOT_APPLICABLE)
     problems = [
-        one for one in reversed(report.findings) if one.verdict not in well and not one.accepted
+        finding
+        for finding in reversed(report.findings)
+        if finding.verdict not in passing and not finding.accepted
     ]
     problems.sort(key=lambda finding: SEVERITY.index(finding.verdict))
     aside = [_entry(finding) for finding in report.findings if verbose and finding not in problems]

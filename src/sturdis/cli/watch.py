@@ -300,7 +300,7 @@ def _test(output: Output, settings: "Settings") -> int:
 
 
 class _Printer:
-    """Prints the messages, what cannot be seen, and once the cost."""
+    """Prints each round's messages; and once, the cost in commands and what cannot be observed."""
 
     def __init__(self, output: Output, watcher: "Watcher", accepted: Sequence[str]) -> None:
         self._output, self._accepted, self._has_shown_cost = output, accepted, False

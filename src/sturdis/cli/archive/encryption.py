@@ -1,4 +1,4 @@
-"""What `archive status` prints about the keys of a store."""
+"""What `archive status` prints about a store's encryption keys."""
 
 from collections.abc import Iterator
 
@@ -16,51 +16,51 @@ from sturdis.local import clock
 
 
 def values(store: Store) -> dict[str, object]:
-    """Return the field for JSON."""
+    """Return the `encryption` field of the JSON output."""
     return {"encryption": msgspec.to_builtins(_coverage(store))}
 
 
 def lines(store: Store) -> Iterator[str]:
-    """Yield the lines; none for a plain store, unless a key was given for it."""
-    if (found := _coverage(store)) is not None:
-        yield f"keys     encrypted for {', '.join(found.recipients)}"
-        if found.not_given:
-            options = key_periods.options({*found.not_given, *keys.recipients()})
+    """Yield the status lines on encryption; none for an unencrypted store without a given key."""
+    if (coverage := _coverage(store)) is not None:
+        yield f"keys     encrypted for {', '.join(coverage.recipients)}"
+        if coverage.not_given:
+            options = key_periods.options({*coverage.not_given, *keys.recipients()})
             yield (
-                f"keys     the store names {', '.join(found.not_given)}, which was not given; "
+                f"keys     the store names {', '.join(coverage.not_given)}, which was not given; "
                 "if that is not your key, somebody else has written to the store"
             )
             yield f"         if it is yours, add {options} to this command and to those below"
-        yield from map(_earlier, found.earlier)
-        if found.plain_objects:
-            yield _plain(found, str(store))
+        yield from map(_earlier, coverage.earlier)
+        if coverage.plain_objects:
+            yield _plain(coverage, str(store))
     elif encryption.has_keys(store):
         yield "keys     not encrypted: its archiver was started without a key"
 
 
 def _coverage(store: Store) -> Coverage | None:
-    found = encryption.coverage(store)
-    if found is None or not found.plain_objects:
-        return found
+    coverage = encryption.coverage(store)
+    if coverage is None or not coverage.plain_objects:
+        return coverage
     archiver = lease.read(store)
     keep_ms = archiver.proofs.keep_ms if archiver and archiver.proofs else 0
-    return replace(found, plain_until_ms=found.since_ms + keep_ms if keep_ms else None)
+    return replace(coverage, plain_until_ms=coverage.since_ms + keep_ms if keep_ms else None)
 
 
-def _earlier(one: EarlierKeys) -> str:
-    given = "" if one.is_given else "; it was not given, so they are neither checked nor pruned"
-    keys = " or ".join(one.recipients)
-    return f"keys     points before {shown_time(one.until_ms)} need the key of {keys}{given}"
+def _earlier(period: EarlierKeys) -> str:
+    given = "" if period.is_given else "; it was not given, so they are neither checked nor pruned"
+    keys = " or ".join(period.recipients)
+    return f"keys     points before {shown_time(period.until_ms)} need the key of {keys}{given}"
 
 
-def _plain(found: Coverage, store: str) -> str:
+def _plain(coverage: Coverage, store: str) -> str:
     until = "you prune them, or an archiver with --keep does"
-    if found.plain_until_ms is not None:
-        until = f"the first proof after {shown_time(found.plain_until_ms)} prunes them"
-    keep = max(1, (clock.now_ms() - found.since_ms) // 1000)  # it reaches back to the change
+    if coverage.plain_until_ms is not None:
+        until = f"the first proof after {shown_time(coverage.plain_until_ms)} prunes them"
+    keep = max(1, (clock.now_ms() - coverage.since_ms) // 1000)  # back to when encryption began
     prune = PLAIN.sturdis("archive", "prune", "--keep", f"{keep}s", "--dry-run", store)
-    objects = f"{found.plain_objects:,} object{'s' * (found.plain_objects != 1)}"
+    objects = f"{coverage.plain_objects:,} object{'s' * (coverage.plain_objects != 1)}"
     return (
-        f"plain    {objects} from before {shown_time(found.since_ms)}, not encrypted, until "
+        f"plain    {objects} from before {shown_time(coverage.since_ms)}, not encrypted, until "
         f"{until}; to give up those points now: {prune}"
     )

@@ -1,4 +1,4 @@
-"""`archive run --exports`: runs the exporter, and prints what it tells."""
+"""`archive run --exports`: runs the exporter, and prints its notices."""
 
 import socket
 import threading
@@ -24,7 +24,7 @@ from sturdis.target import TargetRequest
 POLL_SECONDS = 0.2
 
 STOP_SECONDS = 5.0
-"""Longest wait for a request that is under way when a signal comes."""
+"""How long to wait for a running request after a stop signal."""
 
 
 def run(

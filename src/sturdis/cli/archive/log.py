@@ -54,35 +54,39 @@ def log_command(
             why="those select single commands",
             do="leave one of them out",
         )
-    of_queue = os.fsencode(queue or "")
+    queue_name = os.fsencode(queue or "")
 
-    def is_wanted(found: "StreamCommand") -> bool:
+    def is_wanted(command: "StreamCommand") -> bool:
         return (
-            (found.name not in NOISE if name is None else found.name == os.fsencode(name.upper()))
-            and (queue is None or found.is_of_queue(of_queue))
-            and (job is None or found.names_job(os.fsencode(job), of_queue))
+            (
+                command.name not in NOISE
+                if name is None
+                else command.name == os.fsencode(name.upper())
+            )
+            and (queue is None or command.is_of_queue(queue_name))
+            and (job is None or command.names_job(os.fsencode(job), queue_name))
         )
 
     read = log.log if wants_commands or output.json else log.summarised
-    for found in log.accidents(store) if accidents else read(store, is_wanted):
-        if not isinstance(found, Event):
-            output.value(_logged_values(found)) if output.json else output.text(_logged_text(found))
-        elif not (queue and found.base) or (b":" + found.base).endswith(b":" + of_queue):
-            line = f"{shown_time(found.time_ms)}  {found.position:>21}  {found}"
-            output.value(found.values()) if output.json else output.text(line)
+    for entry in log.accidents(store) if accidents else read(store, is_wanted):
+        if not isinstance(entry, Event):
+            output.value(_logged_values(entry)) if output.json else output.text(_logged_text(entry))
+        elif not (queue and entry.base) or (b":" + entry.base).endswith(b":" + queue_name):
+            line = f"{shown_time(entry.time_ms)}  {entry.position:>21}  {entry}"
+            output.value(entry.values()) if output.json else output.text(line)
 
 
-def _logged_values(found: "Logged") -> dict[str, object]:
-    words = [word.decode(errors="backslashreplace") for word in found.command.words]
+def _logged_values(entry: "Logged") -> dict[str, object]:
+    words = [word.decode(errors="backslashreplace") for word in entry.command.words]
     return {
-        "time_ms": found.time_ms, "position": found.position, "db": found.command.db,
+        "time_ms": entry.time_ms, "position": entry.position, "db": entry.command.db,
         "command": words,
     }  # fmt: skip
 
 
-def _logged_text(found: "Logged") -> str:
+def _logged_text(entry: "Logged") -> str:
     from sturdis.archive.layout import shown_time
 
-    words = (word.decode(errors="backslashreplace") for word in found.command.words)
+    words = (word.decode(errors="backslashreplace") for word in entry.command.words)
     shown = " ".join(units.printable(word) for word in words)
-    return f"{shown_time(found.time_ms)}  {found.position:>21}  {shown}"
+    return f"{shown_time(entry.time_ms)}  {entry.position:>21}  {shown}"

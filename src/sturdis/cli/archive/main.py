@@ -149,12 +149,12 @@ def snapshot_command(output: Output, store: str, server: str | None) -> None:
     from sturdis.archive.layout import shown_time
     from sturdis.restore import snapshot
 
-    made = snapshot.make(store, server, show_copying)
+    stored = snapshot.make(store, server, show_copying)
     if output.json:
-        output.value({"time_ms": made.time_ms, "size": made.size, "segments": made.segments})
-    elif made.segments:
-        size = units.human_bytes(made.size)
-        output.text(f"stored   {size}, the state of {shown_time(made.time_ms)}")
+        output.value({"time_ms": stored.time_ms, "size": stored.size, "segments": stored.segments})
+    elif stored.segments:
+        size = units.human_bytes(stored.size)
+        output.text(f"stored   {size}, the state of {shown_time(stored.time_ms)}")
     else:
         output.text("nothing was written since the last snapshot")
 
@@ -189,34 +189,34 @@ def prune_command(
         why = "exactly one of --keep and --days is needed, with a time above zero"
         do = PLAIN.sturdis("archive", "prune", "--keep", "30d", "--dry-run", store)
         raise UsageError("usage", "the retention is not clear", why=why, do=do)
-    typed = (
+    retention_option = (
         ("--days", f"{days:g}")
         if keep is None
         else ("--keep", f"{keep:f}".rstrip("0").rstrip(".") + "s")
     )
 
-    def plan(found: "Expired") -> str:
-        size, since = units.human_bytes(found.size), shown_time(found.since_ms)
-        return f"{len(found.objects)} objects, {size}, only serve restore points before {since}"
+    def plan(expired: "Expired") -> str:
+        size, since = units.human_bytes(expired.size), shown_time(expired.since_ms)
+        return f"{len(expired.objects)} objects, {size}, only serve restore points before {since}"
 
-    def agree(found: "Expired") -> None:
-        output.aside(plan(found))
-        do = PLAIN.sturdis("archive", "prune", *typed, "--yes", store)
+    def agree(expired: "Expired") -> None:
+        output.aside(plan(expired))
+        do = PLAIN.sturdis("archive", "prune", *retention_option, "--yes", store)
         cli_output.ask("Remove them?", yes=yes, refused="nothing was removed", do=do)
 
     days = days or (keep or 0) * 1000 / DAY_MS
-    found = backup.prune(output, open_backup(store), days, agree, dry_run=dry_run)
+    expired = backup.prune(output, open_backup(store), days, agree, dry_run=dry_run)
     if output.json:
-        removed = {"removed": len(found.objects), "bytes": found.size}
-        kept = msgspec.to_builtins(found.kept)
-        output.value(removed | {"since_ms": found.since_ms, "dry_run": dry_run, "kept": kept})
+        removed = {"removed": len(expired.objects), "bytes": expired.size}
+        kept = msgspec.to_builtins(expired.kept)
+        output.value(removed | {"since_ms": expired.since_ms, "dry_run": dry_run, "kept": kept})
         return
-    for one in found.kept:
-        output.text(f"kept     {len(one.objects)} older objects: {one.why}; --json lists them")
+    for group in expired.kept:
+        output.text(f"kept     {len(group.objects)} older objects: {group.why}; --json lists them")
     if dry_run:
-        output.text(f"{plan(found)}; nothing was removed")
+        output.text(f"{plan(expired)}; nothing was removed")
     else:
-        output.text(f"removed  {len(found.objects)} objects, {units.human_bytes(found.size)}")
+        output.text(f"removed  {len(expired.objects)} objects, {units.human_bytes(expired.size)}")
 
 
 command.add_command(archive_missing.command)

@@ -34,7 +34,7 @@ SHOWN = 5
 """Ids that are printed for each state; JSON has all."""
 
 MOST_LINES = 12
-"""States and queues that are printed for each gap."""
+"""Maximum number of (queue, state) lines printed for each loss."""
 
 RAN = {
     "yes": "which have run",
@@ -113,8 +113,8 @@ def command(
     with signals.unwinding(), ExitStack() as stack:
         live, advice = None, Advice(store)
         if target is not None or is_of_up:
-            asked = reach.server(output, target, "archive", "missing", store)
-            reached = at_address(asked, reads_only=True)
+            target_request = reach.server(output, target, "archive", "missing", store)
+            reached = at_address(target_request, reads_only=True)
             reached.require_one_server("archive missing", "leave the target out")
             live, advice = stack.enter_context(reached.link()), Advice.of(store, reached)
             wait_for_archiver(output, store, live)  # only the stream shows the latest deletions
@@ -127,17 +127,20 @@ def command(
     return CHECK_FAILED if report.ids or report.schedulers or report.losses else OK
 
 
-def _values(one: "Group", ids: list[str]) -> dict[str, object]:
-    queue = one.queue
+def _values(group: "Group", ids: list[str]) -> dict[str, object]:
+    queue = group.queue
     return {
-        "since_ms": one.gap.since_ms, "until_ms": one.gap.until_ms, "prefix": queue.prefix,
-        "queue": queue.name, "db": queue.db or 0, "state": one.state, "ran": one.ran, "ids": ids,
-        "cause": one.gap.cause, "jobs": len(ids),
+        "since_ms": group.gap.since_ms, "until_ms": group.gap.until_ms, "prefix": queue.prefix,
+        "queue": queue.name, "db": queue.db or 0, "state": group.state, "ran": group.ran,
+        "ids": ids, "cause": group.gap.cause, "jobs": len(ids),
     }  # fmt: skip
 
 
 def _unlisted(report: "Report") -> "Iterator[dict[str, object]]":
-    """Yield the losses of `status` that have no ids: too old, added again, or of other keys."""
+    """Yield JSON entries for the losses that `status` reports but whose job ids are not listed.
+
+    Those losses are older than `--since`, were added again, or concern keys outside queues.
+    """
     listed = {(group.queue, group.gap.cause) for group in report.ids}
     for loss in report.losses:
         values = {
@@ -158,13 +161,13 @@ def _lines(report: "Report", export: Path | None, advice: "Advice") -> "Iterator
     from sturdis.archive.layout import shown_time
     from sturdis.cli.restore.queues import fate_lines
 
-    for gap, some in groupby(report.ids.items(), lambda pair: pair[0].gap):
+    for gap, groups in groupby(report.ids.items(), lambda pair: pair[0].gap):
         since, until = shown_time(gap.since_ms), shown_time(gap.until_ms)
         when = f"there at {since}, and not at {until}"
         if gap.cause != "restart":
             when = f"taken by the {gap.cause} at {since}"
         yield f"{paint('missing', 'red')}  {when}:"
-        shown = [_line(one, ids) for one, ids in some]
+        shown = [_line(group, ids) for group, ids in groups]
         yield from shown[:MOST_LINES]
         if len(shown) > MOST_LINES:
             yield f"  {len(shown) - MOST_LINES:,} more states and queues; --json shows all"
@@ -184,7 +187,7 @@ def _lines(report: "Report", export: Path | None, advice: "Advice") -> "Iterator
         yield f"         {restore}"
 
 
-def _line(one: "Group", ids: list[str]) -> str:
+def _line(group: "Group", ids: list[str]) -> str:
     names = units.listed([units.printable(name) for name in ids], SHOWN)
-    ran = f", {RAN[one.ran]}" if RAN[one.ran] else ""
-    return f"  {one.queue}: {len(ids):,} {one.state}{ran}: {names}"
+    ran = f", {RAN[group.ran]}" if RAN[group.ran] else ""
+    return f"  {group.queue}: {len(ids):,} {group.state}{ran}: {names}"

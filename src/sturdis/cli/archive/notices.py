@@ -140,7 +140,7 @@ def _of_restore(notice: notices.ServerRestored | notices.Proven | notices.Restor
             after = "; what it wrote later is lost, so its queues are paused" if paused else ""
             return f"the server has its data back as of {shown_time(time_ms)}: {keys} keys{after}"
         case notices.Proven(proof=proof) if proof.differences:
-            differences = "\n".join(f"         {one}" for one in proof.differences)
+            differences = "\n".join(f"         {difference}" for difference in proof.differences)
             return f"{paint('not what the server has', 'red', sys.stderr)}\n{differences}"
         case notices.Proven(proof=proof):
             return f"proven: {proof.keys} keys and {proof.jobs} jobs are as on the server"

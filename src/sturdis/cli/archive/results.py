@@ -18,10 +18,10 @@ from sturdis.reach.server import at_address
 from sturdis.target import TargetRequest
 
 SHOWN = 10
-"""Points in the text of `archive list`; JSON has all."""
+"""Maximum number of restore points that `archive list` prints; JSON has all."""
 
 SHOWN_UNKNOWN = 3
-"""Uncertain losses in the text of `archive status`."""
+"""Maximum number of uncertain losses that `archive status` prints."""
 
 
 def status(output: Output, backup: Backup, target: TargetRequest | None) -> int:
@@ -81,14 +81,14 @@ def _point_text(point: Point) -> str:
 
 
 def verify(output: Output, backup: Backup) -> int:
-    """Read every point in full, print the verdicts, and return the exit status."""
+    """Read every restore point in full, print the verdicts, and return the exit status."""
     line, points = LiveLine(), []
 
-    def tell(done: int, total: int) -> None:
+    def show_progress(done: int, total: int) -> None:
         if is_terminal(sys.stderr):
             line.show(f"reading segment {done} of {total}")
 
-    for point in backup.verify(tell):
+    for point in backup.verify(show_progress):
         line.end()
         points.append(point)
         if not output.json:
@@ -119,7 +119,7 @@ def prove(output: Output, backup: Backup, target: TargetRequest, program: str | 
         output.text(f"{paint('proven', 'green')}   {result.description}")
     if result.differences:
         return CHECK_FAILED
-    # A backup that matches an emptied server is sound, but that is not all that the user must know.
+    # The proof also passes on a server that was emptied, so warn about lost jobs separately.
     for loss in [loss for loss in backup.status().losses if loss.is_certain][-SHOWN_UNKNOWN:]:
         output.warning(
             f"{loss.description}; `{sturdis()} archive status` shows how to restore them"
@@ -130,7 +130,7 @@ def prove(output: Output, backup: Backup, target: TargetRequest, program: str | 
 def prune(
     output: Output, backup: Backup, days: float, agree: Callable[[Expired], None], *, dry_run: bool
 ) -> Expired:
-    """Remove what is older than `days`, and warn of what stays."""
+    """Remove restore points older than `days`, and print the warnings about retained ones."""
     result = backup.prune(days, agree, dry_run=dry_run)
     for warning in result.warnings:
         output.warning(warning)
@@ -138,7 +138,7 @@ def prune(
 
 
 def accept(output: Output, backup: Backup, queues: Sequence[str], point: str | None) -> None:
-    """Give up losses, and print which."""
+    """Accept losses as permanent, and print which were accepted."""
     result = backup.accept(queues, point)
     if output.json:
         output.value(result.values)

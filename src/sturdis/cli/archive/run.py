@@ -21,7 +21,7 @@ LONGEST_WAIT_SECONDS = 60.0
 """The upper limit of `--every` for the replication stream."""
 
 NO_STREAM = ("archive.refused", "archive.foreign", "target.cluster")
-"""Errors of a server that allows no replica, or of a store that may already hold exports."""
+"""Error codes that trigger the fallback to exports: no replication, or a store of exports."""
 
 
 @click.command("run", cls=TargetCommand, needs_target=True)
@@ -142,7 +142,7 @@ def _follow_if_possible(
         store = open_store(source.store)
         try:
             is_new = not storage.require_usable(store).times
-        except ArchiveError:  # it holds a stream, which never changes its kind
+        except ArchiveError:  # a store with a replication stream cannot switch to exports
             raise error from None
         reason = f"{error.what} ({error.why})" if is_new else f"{store} holds exports"
         if output.json:
@@ -178,31 +178,31 @@ def _follow(
         raise UsageError("usage", "--every is too long", why=why, do="lower it, or add --exports")
     stop = threading.Event()
     request, store = source.server(output, "run"), source.store
-    tell = printing(output, segments=True)
+    notify = printing(output, segments=True)
     with signals.stopping(stop):
         if serve is None:
             run.run(
-                request, store, tell, stop, every=every, adopt=adopt, max_loss=max_loss,
+                request, store, notify, stop, every=every, adopt=adopt, max_loss=max_loss,
                 maintenance=policy,
             )  # fmt: skip
         else:
             from sturdis.restore import serving
 
             serving.run(
-                request, store, tell, stop, port=serve, authority=cluster_ca, every=every,
+                request, store, notify, stop, port=serve, authority=cluster_ca, every=every,
                 keep=policy.keep if policy else None, max_loss=max_loss, sentinel=sentinel,
             )  # fmt: skip
 
 
 NEEDS = {"cluster_ca": "serve", "sentinel": "serve", "metrics": "exports", "full_every": "exports"}
-"""Options that have no effect without another."""
+"""Maps an option to the option without which it has no effect."""
 
 EXCLUDES = {
     "exports": ("serve",),
     "serve": ("adopt", "snapshot_every", "no_snapshots", "server"),
     "no_snapshots": ("keep", "snapshot_every", "server"),
 }
-"""Options that leave others without effect."""
+"""Maps an option to the options that it makes ineffective."""
 
 
 def _refuse_ineffective(values: Mapping[str, object]) -> None:
@@ -215,7 +215,9 @@ def _refuse_ineffective(values: Mapping[str, object]) -> None:
             do="leave --max-loss out, and set the time between two exports with --every",
         )
     reasons = {
-        one: f"it needs {_flag(other)}" for one, other in NEEDS.items() if other not in given
+        option: f"it needs {_flag(required)}"
+        for option, required in NEEDS.items()
+        if required not in given
     }
     for name in given & EXCLUDES.keys():
         reasons |= dict.fromkeys(EXCLUDES[name], f"{_flag(name)} is given too")

@@ -37,7 +37,7 @@ def compare(
     from sturdis.reach.server import reach
     from sturdis.restore.run import temporary_folder
 
-    paths, found = copies.find(folder), []
+    paths, results = copies.find(folder), []
     with reach(request, spec, reads_only=True) as server:
         server.require_master("doctor --copies")
         announce(output, server)
@@ -47,10 +47,12 @@ def compare(
                 temporary_folder("copy") as work,
                 server.link() as master,
             ):
-                found.append(copies.compare(path, master, work))
-            output.text(_text(found[-1]), err=output.json)
+                results.append(copies.compare(path, master, work))
+            output.text(_text(results[-1]), err=output.json)
     removed = [
-        one.path for one in found if one.is_redundant and copies.is_kept_by(server, one.path)
+        result.path
+        for result in results
+        if result.is_redundant and copies.is_kept_by(server, result.path)
     ]
     if dry_run:
         removed = []
@@ -61,15 +63,15 @@ def compare(
     for path in removed:
         copies.remove(path)
     if output.json:
-        values = [_values(one) | {"removed": one.path in removed} for one in found]
+        values = [_values(result) | {"removed": result.path in removed} for result in results]
         output.value({"target": server.name, "dry_run": dry_run, "copies": values})
     else:
-        output.text(f"removed {len(removed)} of {len(found)} kept copies")
-        if any(one.jobs for one in found):
+        output.text(f"removed {len(removed)} of {len(results)} kept copies")
+        if any(result.jobs for result in results):
             output.text(
                 f"those jobs may have run and been removed since; to put them back: {PUT_BACK}"
             )
-    return OK if all(one.is_redundant for one in found) else CHECK_FAILED
+    return OK if all(result.is_redundant for result in results) else CHECK_FAILED
 
 
 def _keys(copy: "Compared") -> list[str]:
@@ -96,14 +98,14 @@ def _text(copy: "Compared") -> str:
     lines = [f"{copy.path} stays"]
     if copy.jobs:
         jobs = [f"{job.queue} {job.id} ({job.state})" for job in copy.jobs]
-        lines.append(f"jobs that only it has: {_some(jobs)}")
+        lines.append(f"jobs that only it has: {_first_names(jobs)}")
     elif copy.keys:
-        lines.append(f"keys that differ on the master: {_some(_keys(copy))}")
+        lines.append(f"keys that differ on the master: {_first_names(_keys(copy))}")
     if copy.unknown:
         lines.append(f"unknown: {copy.unknown}")
     return "\n  ".join(map(printable, lines))
 
 
-def _some(names: Sequence[str]) -> str:
+def _first_names(names: Sequence[str]) -> str:
     more = f", and {len(names) - SHOWN:,} more" if len(names) > SHOWN else ""
     return ", ".join(names[:SHOWN]) + more

@@ -26,7 +26,7 @@ class Change(ExitStack):
 
     Args:
         output: Where plans are shown.
-        task: The change's name in the log.
+        task: The change's name in the log of changes.
         option: The option of `doctor` that makes it.
         yes: Whether the user has agreed in advance.
         dry_run: Raise `PlanOnly` after showing a plan.
@@ -38,7 +38,7 @@ class Change(ExitStack):
         super().__init__()
         self._dry_run = dry_run
         self.plans: list[str] = []
-        """Those that a dry run has shown."""
+        """The plans that a dry run has shown."""
         self._output, self._task, self._option, self._yes = output, task, option, yes
         self._server: Reached | None = None
         self._line = LiveLine()
@@ -50,11 +50,11 @@ class Change(ExitStack):
 
     @property
     def origin(self) -> str:
-        """Where the name of the server came from."""
+        """Where the target came from, such as the command line or an environment variable."""
         return self._server.origin if self._server else ""
 
     def reached(self, server: "Reached") -> None:
-        """Note which server is meant."""
+        """Record the server that the change applies to."""
         self._server = server
 
     def searching(self, coverage: "Coverage") -> None:
@@ -129,7 +129,7 @@ def switch_on(
 
     with Change(output, "append-only", "--append-only", yes=yes, dry_run=dry_run) as change:
         try:
-            on = run.switch_on(
+            result = run.switch_on(
                 request, spec, agree=change.agree, done=change.done, reached=change.reached
             )
         except run.PlanOnly:
@@ -137,30 +137,30 @@ def switch_on(
     if output.json:
         output.value(
             {
-                "target": on.facts.target,
+                "target": result.facts.target,
                 "origin": change.origin,
-                "changed": on.seconds > 0,
-                "file": on.facts.place,
-                "kept": [str(path) for path in on.kept],
-                "seconds": round(on.seconds, 3),
+                "changed": result.seconds > 0,
+                "file": result.facts.place,
+                "kept": [str(path) for path in result.kept],
+                "seconds": round(result.seconds, 3),
                 "nodes": [
                     {
-                        "target": one.facts.target,
-                        "changed": one.seconds > 0,
-                        "file": one.facts.place,
+                        "target": node.facts.target,
+                        "changed": node.seconds > 0,
+                        "file": node.facts.place,
                     }
-                    for one in on.nodes
+                    for node in result.nodes
                 ],
             }
         )
         return OK
-    for one in on.nodes or (on,):
-        if one.seconds:
-            output.text(f"on        all data is in {one.facts.place}, after {one.seconds:.1f} s")
+    for node in result.nodes or (result,):
+        if node.seconds:
+            output.text(f"on        all data is in {node.facts.place}, after {node.seconds:.1f} s")
         else:
-            output.text(f"nothing to change: {one.facts.target} keeps an append-only file")
-    if on.seconds:
-        output.text(f"next      {on.next}\n            says how it stays on after a restart")
+            output.text(f"nothing to change: {node.facts.target} keeps an append-only file")
+    if result.seconds:
+        output.text(f"next      {result.next}\n            says how it stays on after a restart")
     return OK
 
 
@@ -192,19 +192,19 @@ def heal(
                 "steps": list(healed.steps),
                 "seconds": round(healed.seconds, 3),
                 "nodes": [
-                    {"target": one.target, "changed": bool(one.steps)} for one in healed.nodes
+                    {"target": node.target, "changed": bool(node.steps)} for node in healed.nodes
                 ],
             }
         )
         return OK
-    for one in healed.nodes or (healed,):
-        if one.steps:
+    for node in healed.nodes or (healed,):
+        if node.steps:
             output.text(
-                f"healed    {one.target} accepts writes; its append-only file is rewritten, after "
-                f"{one.seconds:.1f} s"
+                f"healed    {node.target} accepts writes; its append-only file is rewritten, after "
+                f"{node.seconds:.1f} s"
             )
         else:
-            output.text(f"nothing to heal: {one.target} accepts writes")
+            output.text(f"nothing to heal: {node.target} accepts writes")
     return OK
 
 
@@ -233,14 +233,14 @@ def free_memory(
             | {
                 "origin": change.origin,
                 "coverage": freed.coverage.values(),
-                "nodes": [_freed_values(one) for one in freed.nodes],
+                "nodes": [_freed_values(node) for node in freed.nodes],
             }
         )
     else:
         output.text("\n".join(map(_freed_text, freed.nodes or (freed,))))
         if not freed.coverage.is_complete:
             output.warning(f"there may be more queues: {freed.coverage}")
-    return OK if all(one.after.is_low for one in freed.nodes or (freed,)) else CHECK_FAILED
+    return OK if all(node.after.is_low for node in freed.nodes or (freed,)) else CHECK_FAILED
 
 
 def _freed_values(freed: "Freed") -> dict[str, object]:

@@ -1,4 +1,4 @@
-"""`sturdis queues clean`: what changes jobs shows a plan, saves the jobs, and is logged."""
+"""`sturdis queues clean`, and the confirmation, export and log that all job changes share."""
 
 import functools
 import sys
@@ -27,12 +27,12 @@ if TYPE_CHECKING:
     from sturdis.redis.client import Link
 
 SHOWN = 12
-"""Parts of a plan that are listed, the largest first."""
+"""Maximum number of entries that a plan lists, the largest first."""
 
 
 @dataclass(frozen=True)
 class ChangeOptions:
-    """How a change is agreed to and saved, as it was typed."""
+    """The options `--export`, `--no-export`, `--dry-run` and `--yes`."""
 
     export: Path | None
     saves: bool
@@ -40,7 +40,7 @@ class ChangeOptions:
     yes: bool
 
     def file(self, task: str) -> Path | None:
-        """Return where the jobs are saved; None: nowhere."""
+        """Return the path of the undo export; None with `--no-export`."""
         if not self.saves:
             return None
         return self.export or Path(f"queues-{task}-{datetime.now(UTC):%Y%m%dT%H%M%S.%f}.jsonl")
@@ -80,7 +80,7 @@ def change_options(command: Command, *, deletes: bool = True) -> Command:
 
 
 def ask(how: ChangeOptions, refused: str) -> None:
-    """Return when the plan that is shown is agreed to.
+    """Ask the user to confirm the plan, unless `--yes` was given.
 
     Raises:
         UsageError: `usage.not_agreed`.
@@ -89,7 +89,7 @@ def ask(how: ChangeOptions, refused: str) -> None:
 
 
 def undo(commands: Commands, export: Path | None) -> str:
-    """Return how saved jobs are put back, as a line of its own; empty: they were not saved."""
+    """Return the hint on restoring the exported jobs; empty if there is no export."""
     if export is None:
         return ""
     return f"\n{commands.sturdis('queues restore', str(export.absolute()))}\n  puts them back"
@@ -99,9 +99,9 @@ def undo(commands: Commands, export: Path | None) -> str:
 def logged(
     output: Output, task: str, target: str, details: dict[str, object], undoing: str = ""
 ) -> Iterator[None]:
-    """Write to the log what the block did, also if it was interrupted, which is then said.
+    """Log `details` when the block exits. After Ctrl-C, also print how many jobs were changed.
 
-    `undoing` is what `undo` gives.
+    `undoing` is the restore hint from `undo`.
     """
     from sturdis.queues import log
 
@@ -167,23 +167,23 @@ def clean(
     with place.opened(output, target, "queues clean", *queues) as (link, name, commands):
         with search_progress(output, "looking for what can be deleted") as progress:
             retention = cleaning.Retention(keep, keep_failed)
-            wanted = cleaning.plan(link, names, retention, progress=progress)
-        if how.dry_run or not wanted.parts:
-            _show_plan(output, name, wanted)
-            return changing_status(wanted.coverage)
+            plan = cleaning.plan(link, names, retention, progress=progress)
+        if how.dry_run or not plan.parts:
+            _show_plan(output, name, plan)
+            return changing_status(plan.coverage)
         file = how.file("clean")
-        output.text(_plan_text(name, wanted, file), err=True)
+        output.text(_plan_text(name, plan, file), err=True)
         ask(how, "nothing was deleted")
         undoing = undo(commands, file)
-        _clean(output, link, name, wanted, file, undoing, until_free=until_free)
-    return changing_status(wanted.coverage)
+        _clean(output, link, name, plan, file, undoing, until_free=until_free)
+    return changing_status(plan.coverage)
 
 
 def _clean(
     output: Output,
     link: "Link",
     target: str,
-    wanted: "CleanPlan",
+    plan: "CleanPlan",
     file: Path | None,
     undoing: str,
     *,
@@ -195,44 +195,46 @@ def _clean(
     from sturdis.queues.undo_file import Export
     from sturdis.redis.masters import Masters
 
-    done: dict[str, object] = {"jobs": 0, "events": 0, "export": file and str(file.absolute())}
+    log_entry: dict[str, object] = {"jobs": 0, "events": 0, "export": file and str(file.absolute())}
     line = LiveLine()
 
-    def tell(now: "Cleaned") -> None:
-        done.update(jobs=now.jobs, events=now.events)
+    def record_progress(totals: "Cleaned") -> None:
+        log_entry.update(jobs=totals.jobs, events=totals.events)
         if is_terminal(sys.stderr):
-            line.show(f"deleted {now.jobs:,} jobs; Ctrl-C ends it safely")
+            line.show(f"deleted {totals.jobs:,} jobs; Ctrl-C ends it safely")
 
     with (
-        logged(output, "clean", target, done, undoing),
+        logged(output, "clean", target, log_entry, undoing),
         Export(file, server=target, db=link.db, reason="clean") as export,
     ):
         try:
-            cleaned = cleaning.clean(link, wanted, export, done=tell, until_free=until_free)
-            tell(cleaned)
+            cleaned = cleaning.clean(
+                link, plan, export, done=record_progress, until_free=until_free
+            )
+            record_progress(cleaned)
         finally:
             line.end()
     with Masters(link) as masters:
         after = memory.total_use(masters)
     if output.json:
         memory_now = {"used": after.used, "maxmemory": after.limit}
-        more = {"others": cleaned.others, **memory_now, "coverage": wanted.coverage.values()}
-        output.value({"target": target, **done, **more})
+        more = {"others": cleaned.others, **memory_now, "coverage": plan.coverage.values()}
+        output.value({"target": target, **log_entry, **more})
         return
     if cleaned.others:
         shown = ", ".join(map(printable, cleaned.others[:SHOWN]))
         output.warning(f"left {len(cleaned.others):,} entries alone that are not jobs: {shown}")
-    what = f"deleted {done['jobs']:,} jobs and {done['events']:,} events of {target}"
-    used = f"memory in use: {after}, before {human_bytes(wanted.use.used)}"
-    output.text(f"{what}{undoing if done['jobs'] else ''}\n{used}{_gaps(wanted)}")
+    what = f"deleted {log_entry['jobs']:,} jobs and {log_entry['events']:,} events of {target}"
+    used = f"memory in use: {after}, before {human_bytes(plan.use.used)}"
+    output.text(f"{what}{undoing if log_entry['jobs'] else ''}\n{used}{_gaps(plan)}")
 
 
-def _gaps(wanted: "CleanPlan") -> str:
-    """Return what the plan does not cover, as a line of its own; empty: nothing."""
-    return "" if wanted.coverage.is_complete else f"\nnot all queues are covered: {wanted.coverage}"
+def _gaps(plan: "CleanPlan") -> str:
+    """Return a line saying that the plan misses some queues; empty if it covers all."""
+    return "" if plan.coverage.is_complete else f"\nnot all queues are covered: {plan.coverage}"
 
 
-def _show_plan(output: Output, target: str, wanted: "CleanPlan") -> None:
+def _show_plan(output: Output, target: str, plan: "CleanPlan") -> None:
     if output.json:
         parts = [
             {
@@ -245,28 +247,28 @@ def _show_plan(output: Output, target: str, wanted: "CleanPlan") -> None:
                 "bytes": part.size,
                 "error": part.error,
             }
-            for part in wanted.parts
+            for part in plan.parts
         ]
-        coverage = wanted.coverage.values()
-        output.value({"target": target, "bytes": wanted.size, "parts": parts, "coverage": coverage})
+        coverage = plan.coverage.values()
+        output.value({"target": target, "bytes": plan.size, "parts": parts, "coverage": coverage})
     else:
-        output.text(_plan_text(target, wanted, None))
+        output.text(_plan_text(target, plan, None))
 
 
-def _plan_text(target: str, wanted: "CleanPlan", file: Path | None) -> str:
-    if not wanted.parts:
+def _plan_text(target: str, plan: "CleanPlan", file: Path | None) -> str:
+    if not plan.parts:
         why = "no completed jobs are older than --keep, and events are few"
-        where = target if wanted.coverage.is_complete else f"the searched part of {target}"
-        return f"nothing to clean in {where}: {why}{_gaps(wanted)}"
-    lines = [f"frees about {human_bytes(wanted.size)} of {target}, which uses {wanted.use}:"]
-    lines += [f"  {_part(part)}" for part in wanted.parts[:SHOWN]]
-    if more := wanted.parts[SHOWN:]:
+        where = target if plan.coverage.is_complete else f"the searched part of {target}"
+        return f"nothing to clean in {where}: {why}{_gaps(plan)}"
+    lines = [f"frees about {human_bytes(plan.size)} of {target}, which uses {plan.use}:"]
+    lines += [f"  {_part(part)}" for part in plan.parts[:SHOWN]]
+    if more := plan.parts[SHOWN:]:
         jobs = sum(part.count for part in more)
         lines.append(f"  {len(more):,} smaller parts with {jobs:,} jobs and events")
     lines.append("The jobId of a deleted job can be added again.")
     if file:
         lines.append(f"The jobs are saved in {file} first, about as many bytes.")
-    return "\n".join(lines) + _gaps(wanted)
+    return "\n".join(lines) + _gaps(plan)
 
 
 def _part(part: "Part") -> str:

@@ -83,8 +83,8 @@ def _subjects(report: "Report") -> "Iterator[Subject]":
     from sturdis.ignore import unseen_ids
     from sturdis.queues.check.run import GAPS
 
-    for one in (*report.problems, *report.accepted):
-        yield one.ids, one.queue.name, one.queue.prefix
+    for problem in (*report.problems, *report.accepted):
+        yield problem.ids, problem.queue.name, problem.queue.prefix
     if not report.is_complete:
         yield unseen_ids(GAPS), "", None
 
@@ -113,11 +113,11 @@ def step_progress(output: Output) -> "Iterator[Callable[[str], None]]":
 def problem_lines(
     found: "Sequence[Problem]", commands: "Commands", *, shows_all: bool = False
 ) -> "Iterator[str]":
-    """Yield the problems for people; effect and cure are given once for each kind."""
+    """Yield the problems as text. The effect and the fixes are printed once per kind."""
     from itertools import groupby
 
-    for _kind, same in groupby(found, key=lambda problem: problem.kind):
-        problems = [*same]
+    for _kind, group in groupby(found, key=lambda problem: problem.kind):
+        problems = [*group]
         shown = problems if shows_all else problems[:SHOWN]
         for problem in shown:
             severity = problem.severity.value
@@ -137,16 +137,17 @@ def headline(problem: "Problem") -> str:
 
 
 def cure_line(cure: "Cure", commands: "Commands", db: int | None = None) -> str:
-    """Return a cure for a queue in a database as a command with its note, or as the note alone."""
+    """Format a suggested fix: its command for database `db`, if it has one, and its note."""
     return f"{_command(cure, commands, db)}    {cure.note}" if cure.words else cure.note
 
 
 def _command(cure: "Cure", commands: "Commands", db: int | None) -> str:
     from sturdis.doctor.judge.advice import in_database
 
-    # These two search all databases. Another task would act on a namesake in the target's.
-    place = None if cure.words[1] in ("check", "repair") else db
-    return in_database(commands, place, " ".join(cure.words[:2]), *cure.words[2:])
+    # `check` and `repair` search all databases. Other commands must name the queue's database, or
+    # they would act on a queue of the same name in the target's.
+    database = None if cure.words[1] in ("check", "repair") else db
+    return in_database(commands, database, " ".join(cure.words[:2]), *cure.words[2:])
 
 
 def _examples(problem: "Problem") -> str:
@@ -169,11 +170,11 @@ def _wrapped(text: str) -> list[str]:
 
 def _summary(server: str, report: "Report") -> "Iterator[str]":
     faults = sum(problem.severity.value != "note" for problem in report.problems)
-    found = "1 problem" if faults == 1 else f"{faults or 'no'} problems"
+    problems = "1 problem" if faults == 1 else f"{faults or 'no'} problems"
     queues = "1 queue" if len(report.queues) == 1 else f"{len(report.queues):,} queues"
     count = len(report.accepted) + report.accepts_gaps
     accepted = f"; {count:,} accepted" if count else ""
-    yield f"{server}: {found} in {queues} ({report.keys_checked:,} keys scanned){accepted}"
+    yield f"{server}: {problems} in {queues} ({report.keys_checked:,} keys scanned){accepted}"
     yield from (f"incomplete: {gap}" for gap in report.gaps)
 
 

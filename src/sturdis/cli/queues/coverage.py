@@ -1,4 +1,4 @@
-"""How the tasks of `sturdis queues` show a search, and what it left out."""
+"""Progress display and exit statuses for `queues` commands that search the whole server."""
 
 import sys
 import time
@@ -20,12 +20,12 @@ LOG_SECONDS = 10.0
 
 @contextmanager
 def search_progress(output: Output, doing: str) -> "Iterator[Callable[[Coverage], None]]":
-    """Show `doing` during the block, and yield a function that adds how far the search is."""
+    """Show the text `doing` during the block, and yield a callback that adds scan progress."""
     line, log_at = LiveLine(), time.monotonic() + LOG_SECONDS
 
-    def show(now: "Coverage") -> None:
+    def show(coverage: "Coverage") -> None:
         nonlocal log_at
-        text = f"{doing}: searched {now.keys_searched:,} of {now.keys:,} keys"
+        text = f"{doing}: searched {coverage.keys_searched:,} of {coverage.keys:,} keys"
         if is_terminal(sys.stderr):
             line.show(text)
         elif time.monotonic() >= log_at:

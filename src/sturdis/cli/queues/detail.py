@@ -13,54 +13,54 @@ from sturdis.units import lasting, printable, shortened
 
 
 def text(found: Detail, commands: Commands = PLAIN) -> str:
-    """Return a queue for people."""
+    """Return a queue's details as text."""
     return "\n".join(_lines(found, commands))
 
 
-def _lines(found: Detail, commands: Commands) -> Iterator[str]:
-    one = found.snapshot
-    states = ", ".join(f"{number:,} {state}" for state, number in one.counts.items() if number)
-    paused = f"; paused {one.paused_by}".rstrip() if one.is_paused else ""
-    release = f", BullMQ {one.release}" if one.release else ""
-    empty = "nothing outside groups" if found.has_groups else "no jobs"
-    yield f"{one.queue}{release}: {states or empty}{paused}"
-    if found.has_groups:
+def _lines(detail: Detail, commands: Commands) -> Iterator[str]:
+    snapshot = detail.snapshot
+    states = ", ".join(f"{number:,} {state}" for state, number in snapshot.counts.items() if number)
+    paused = f"; paused {snapshot.paused_by}".rstrip() if snapshot.is_paused else ""
+    release = f", BullMQ {snapshot.release}" if snapshot.release else ""
+    empty = "nothing outside groups" if detail.has_groups else "no jobs"
+    yield f"{snapshot.queue}{release}: {states or empty}{paused}"
+    if detail.has_groups:
         yield f"it has groups of BullMQ Pro; `{sturdis()} queues check` counts the jobs in them"
-    if one.is_limited:
+    if snapshot.is_limited:
         yield "a rate limit holds it back"
-    yield from _of_failures(found, commands)
-    if found.slowest:
+    yield from _failure_lines(detail, commands)
+    if detail.slowest:
         yield f"\nslowest of the latest {LATEST:,} completed jobs"
-    for job in found.slowest:
+    for job in detail.slowest:
         took = f"{job.seconds:.1f} s" if job.seconds >= 1 else f"{1000 * job.seconds:.0f} ms"
         yield f"{took:>9}  {shortened(printable(job.name), 30)}  job {printable(job.id)}"
-    yield from _of_workers(found)
-    if found.scheduled:
-        yield f"\n{found.scheduled} schedulers; next"
-    for scheduler in found.schedulers:
+    yield from _worker_lines(detail)
+    if detail.scheduled:
+        yield f"\n{detail.scheduled} schedulers; next"
+    for scheduler in detail.schedulers:
         yield f"  {_when(scheduler)}  {scheduler.label}"
 
 
-def _of_failures(found: Detail, commands: Commands) -> Iterator[str]:
-    if found.failures:
+def _failure_lines(detail: Detail, commands: Commands) -> Iterator[str]:
+    if detail.failures:
         yield "\nfailed jobs by error, and how to retry them"
-    for group in found.failures[:SHOWN]:
+    for group in detail.failures[:SHOWN]:
         yield f"  {group}"
         yield f"    the last is job {printable(group.newest)}"
-        yield f"    {_retry(found, group, commands)}"
-    if others := found.failures[SHOWN:]:
+        yield f"    {_retry(detail, group, commands)}"
+    if others := detail.failures[SHOWN:]:
         yield f"  {left_out(others)}; --json has all"
-    if unread := _unread(found):
+    if unread := _unread(detail):
         yield f"  {not_read(unread)}"
 
 
-def _retry(found: Detail, group: FailureGroup, commands: Commands) -> str:
-    queue = found.snapshot.queue
+def _retry(detail: Detail, group: FailureGroup, commands: Commands) -> str:
+    queue = detail.snapshot.queue
     return commands.sturdis("queues retry", queue.base, "--signature", group.signature)
 
 
-def _unread(found: Detail) -> int:
-    return max(0, found.snapshot.counts.get("failed", 0) - MAX_JOBS)
+def _unread(detail: Detail) -> int:
+    return max(0, detail.snapshot.counts.get("failed", 0) - MAX_JOBS)
 
 
 def _when(scheduler: Scheduler) -> str:
@@ -74,29 +74,29 @@ def _when(scheduler: Scheduler) -> str:
     return f"in {span}" if scheduler.seconds >= 0 else f"due {span} ago"
 
 
-def _of_workers(found: Detail) -> Iterator[str]:
-    if found.workers is None:
+def _worker_lines(detail: Detail) -> Iterator[str]:
+    if detail.workers is None:
         yield "\nworkers: unknown, since this user may not list connections"
         return
-    yield f"\nworkers: {len(found.workers) or 'none connected'}"
-    for worker in found.workers[:SHOWN]:
+    yield f"\nworkers: {len(detail.workers) or 'none connected'}"
+    for worker in detail.workers[:SHOWN]:
         about = (printable(worker.address), printable(worker.own_name), printable(worker.library))
         yield f"  {'  '.join(filter(None, about))}, connected for {lasting(worker.age)}"
 
 
 def values(found: Detail, commands: Commands = PLAIN) -> dict[str, object]:
     """Return a queue for JSON."""
-    one = found.snapshot
+    snapshot = found.snapshot
     workers = found.workers
     return {
-        "prefix": one.queue.prefix,
-        "queue": one.queue.name,
-        "release": one.release,
-        "paused": one.is_paused,
-        "pause": one.paused_by,
+        "prefix": snapshot.queue.prefix,
+        "queue": snapshot.queue.name,
+        "release": snapshot.release,
+        "paused": snapshot.is_paused,
+        "pause": snapshot.paused_by,
         "has_groups": found.has_groups,
-        "limited": one.is_limited,
-        "jobs": dict(one.counts),
+        "limited": snapshot.is_limited,
+        "jobs": dict(snapshot.counts),
         "failures": [
             to_builtins(group) | {"retry": _retry(found, group, commands)}
             for group in found.failures

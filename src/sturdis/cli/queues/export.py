@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from sturdis.queues.export_run import Exported
 
 SHOWN = 5
-"""Queues that a warning names."""
+"""Maximum number of queues named in a warning."""
 
 REDRAW_SECONDS = 0.1
 
@@ -61,19 +61,19 @@ def export(
         place.opened(output, target, *verb, reads_only=True) as (link, server, _commands),
         job_progress(output, "exported {:,} jobs") as progress,
     ):
-        done = export_run.export(link, file, names, server=server, progress=progress)
-    for warning in _warnings(done):
+        exported = export_run.export(link, file, names, server=server, progress=progress)
+    for warning in _warnings(exported):
         output.warning(warning)
     if output.json:
-        output.value({"target": server, "file": str(file.absolute()), **_values(done)})
+        output.value({"target": server, "file": str(file.absolute()), **_values(exported)})
     else:
-        output.text("\n".join(_summary(server, file, done, is_search=not names)))
-    return errors.OK if done.coverage.is_complete else errors.UNDETERMINED
+        output.text("\n".join(_summary(server, file, exported, is_search=not names)))
+    return errors.OK if exported.coverage.is_complete else errors.UNDETERMINED
 
 
 @contextmanager
 def job_progress(output: Output, template: str) -> "Iterator[Callable[[int], None]]":
-    """Yield a function that shows a number of jobs: live on a terminal, else now and then."""
+    """Yield a callback that shows a job count: live on a terminal, else every `LOG_SECONDS`."""
     line, is_live = LiveLine(), is_terminal(sys.stderr)
     interval = REDRAW_SECONDS if is_live else LOG_SECONDS
     due = time.monotonic() + interval
@@ -90,31 +90,33 @@ def job_progress(output: Output, template: str) -> "Iterator[Callable[[int], Non
         line.end()
 
 
-def _values(done: "Exported") -> dict[str, object]:
-    tally = done.tally
-    states: dict[object, dict[str, int]] = {queue: {} for queue in done.queues}
+def _values(exported: "Exported") -> dict[str, object]:
+    tally = exported.tally
+    states: dict[object, dict[str, int]] = {queue: {} for queue in exported.queues}
     for (queue, state), number in tally.jobs.items():
         states[queue][state] = number
     unwritable = sum(map(len, tally.unwritable.values()))
     return {
-        "bytes": done.size,
+        "bytes": exported.size,
         "jobs": tally.jobs.total(),
         "schedulers": tally.schedulers,
         "queues": [
             {"prefix": queue.prefix, "queue": queue.name, "db": queue.db, "counts": states[queue]}
-            for queue in done.queues
+            for queue in exported.queues
         ],
         "unknown_keys": tally.unknown_keys.total() + unwritable,
         "unwritable_jobs": unwritable,
         "children_outside": sorted(map(printable, tally.outside)),
-        "coverage": done.coverage.values(),
+        "coverage": exported.coverage.values(),
     }
 
 
-def _summary(server: str, file: Path, done: "Exported", *, is_search: bool) -> "Iterator[str]":
-    tally = done.tally
-    queues = f"{len(done.queues):,} queues" if len(done.queues) != 1 else str(done.queues[0])
-    size = human_bytes(done.size)
+def _summary(server: str, file: Path, exported: "Exported", *, is_search: bool) -> "Iterator[str]":
+    tally = exported.tally
+    queues = (
+        f"{len(exported.queues):,} queues" if len(exported.queues) != 1 else str(exported.queues[0])
+    )
+    size = human_bytes(exported.size)
     yield f"exported {tally.jobs.total():,} jobs of {queues} from {server} to {file} ({size})"
     states: Counter[str] = Counter()
     for (_queue, state), number in tally.jobs.items():
@@ -124,14 +126,14 @@ def _summary(server: str, file: Path, done: "Exported", *, is_search: bool) -> "
         parts.append(f"schedulers: {tally.schedulers:,}")
     if parts:
         yield f"  {', '.join(parts)}"
-    if not done.coverage.is_complete:
-        yield f"the export is PARTIAL: {done.coverage}"
+    if not exported.coverage.is_complete:
+        yield f"the export is PARTIAL: {exported.coverage}"
     elif is_search:
-        yield f"  {done.coverage}"
+        yield f"  {exported.coverage}"
 
 
-def _warnings(done: "Exported") -> "Iterator[str]":
-    tally = done.tally
+def _warnings(exported: "Exported") -> "Iterator[str]":
+    tally = exported.tally
     if tally.outside:
         names = ", ".join(map(printable, sorted(tally.outside)[:SHOWN]))
         yield f"parents wait for children in queues that are not exported; name them too: {names}"

@@ -17,17 +17,17 @@ SHOWN = 20
 """Log lines, children and lines of a stack trace that are printed; JSON has all."""
 
 LONGEST = 4_000
-"""Characters of a value that are printed."""
+"""Values are truncated to this many characters."""
 
 LABEL = 10
-"""Columns before a value. Nothing from the server starts a line."""
+"""Width of the label column. Job data is always indented, so it cannot pose as our output."""
 
 TIMES = {"added": b"timestamp", "started": b"processedOn", "finished": b"finishedOn"}
 VALUES = {"data": b"data", "options": b"opts", "progress": b"progress", "result": b"returnvalue"}
 
 
 def text(found: JobDetail) -> str:
-    """Return a job for people."""
+    """Return a job's details as text."""
     head = f"job {escaped(_text(found.job.id))} of {found.queue}: {found.state or 'in no state'}"
     rows = (f"{label:<{LABEL}}{_cut(escaped(value))}" for label, value in _rows(found) if value)
     return "\n".join((head, *rows))
@@ -38,29 +38,30 @@ def _cut(value: str) -> str:
     return value if more <= 0 else f"{value[:LONGEST]}… and {more:,} characters: --json"
 
 
-def _rows(found: JobDetail) -> Iterator[tuple[str, str]]:
-    fields = found.job.fields
+def _rows(detail: JobDetail) -> Iterator[tuple[str, str]]:
+    fields = detail.job.fields
     yield "name", _text(fields.get(b"name", b""))
     yield from ((label, _time(fields.get(name, b""))) for label, name in TIMES.items())
-    if (due := _due_ms(found)) is not None:
+    if (due := _due_ms(detail)) is not None:
         yield "due", _time(b"%d" % due)
-    options = _decoded(found, b"opts")
+    options = _decoded(detail, b"opts")
     allowed = options.get("attempts") if isinstance(options, dict) else None
-    yield "attempts", f"{_attempts(found)} of {allowed or 1}"
+    yield "attempts", f"{_attempts(detail)} of {allowed or 1}"
     yield from ((label, _text(fields.get(name, b""))) for label, name in VALUES.items())
     yield "error", _text(fields.get(b"failedReason", b""))
-    traces = _decoded(found, b"stacktrace")
+    traces = _decoded(detail, b"stacktrace")
     if isinstance(traces, list) and traces:
         yield from _listed("stack", [line.strip() for line in str(traces[-1]).split("\n")])
-    logs = [*map(_text, found.job.more.get("logs", ()))]
+    logs = [*map(_text, detail.job.more.get("logs", ()))]
     earlier = [f"({len(logs) - SHOWN:,} earlier lines: --json)"] if len(logs) > SHOWN else []
     yield from _listed("logs", earlier + logs[-SHOWN:], most=SHOWN + 1)
     yield "parent", _text(fields.get(b"parentKey", b""))
-    if children := found.children:
+    if children := detail.children:
         counts = Counter(child.status for child in children)
         yield "children", ", ".join(f"{count:,} {status}" for status, count in counts.items())
         lines = (
-            f"{one.status:<10}{_text(one.key)}  {printable(_text(one.result))}" for one in children
+            f"{child.status:<10}{_text(child.key)}  {printable(_text(child.result))}"
+            for child in children
         )
         yield from _listed("", [line.rstrip() for line in lines])
 
@@ -83,19 +84,19 @@ def _time(stored: bytes) -> str:
         return _text(stored)
 
 
-def _due_ms(found: JobDetail) -> int | None:
-    score = float(found.job.place) if found.state == "delayed" else math.inf
+def _due_ms(detail: JobDetail) -> int | None:
+    score = float(detail.job.place) if detail.state == "delayed" else math.inf
     return int(score) // DELAY_UNIT if math.isfinite(score) else None
 
 
-def _attempts(found: JobDetail) -> int:
-    stored = found.job.fields.get(b"atm") or found.job.fields.get(b"attemptsMade", b"")
+def _attempts(detail: JobDetail) -> int:
+    stored = detail.job.fields.get(b"atm") or detail.job.fields.get(b"attemptsMade", b"")
     return int(stored) if stored.isdigit() else 0
 
 
-def _decoded(found: JobDetail, name: bytes) -> object:
+def _decoded(detail: JobDetail, name: bytes) -> object:
     """Return a field as a JSON value; as text if strict JSON could not hold it."""
-    stored = found.job.fields.get(name) or b"null"
+    stored = detail.job.fields.get(name) or b"null"
     try:
         value = loads(name.decode(), stored, int, float)
         json.dumps(value, allow_nan=False)
@@ -117,7 +118,7 @@ def values(found: JobDetail) -> dict[str, object]:
         "stacktrace": _decoded(found, b"stacktrace") or [],
         "logs": [*map(_text, found.job.more.get("logs", ()))],
         "children": [
-            {"key": _text(one.key), "status": one.status, "result": _text(one.result) or None}
-            for one in found.children
+            {"key": _text(child.key), "status": child.status, "result": _text(child.result) or None}
+            for child in found.children
         ],
     }

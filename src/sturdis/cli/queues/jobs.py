@@ -52,18 +52,17 @@ REMOVABLE = STATES[:5]
 
 CHANGEABLE = {"retry": ("failed", "completed"), "promote": ("delayed",), "remove": REMOVABLE}
 """The states that --state can name, for each task."""
-"""Those that `remove` offers, as `tasks.REMOVABLE`, which is too slow to import for --help."""
 
 SHOWN = 100
-"""Jobs that `find` looks for by default."""
+"""The default `--limit` of `find`."""
 
 REASONS = 5
-"""Reasons of failures that a plan lists."""
+"""Maximum number of errors, or of example job ids, that a plan lists."""
 
 
 @dataclass(frozen=True)
 class SearchOptions:
-    """What is searched for, as it was typed."""
+    """The filter options, as they were typed."""
 
     states: Sequence[str]
     where: str | None
@@ -76,11 +75,11 @@ class SearchOptions:
 
     @property
     def is_narrow(self) -> bool:
-        """Whether anything was named but a state."""
+        """Whether there is any filter besides `--state`."""
         return self.search(()).is_narrow
 
     def search(self, default: Sequence[str], ids: Sequence[str] = ()) -> "Search":
-        """Return the search.
+        """Build the `Search`; `default` gives the states to search without `--state`.
 
         Raises:
             UsageError: The condition is not valid.
@@ -98,7 +97,7 @@ class SearchOptions:
 
 
 def _not_empty(_ctx: click.Context, param: click.Parameter, value: object) -> object:
-    # an unset variable, which would select all jobs
+    # An empty filter usually comes from an unset shell variable, and would match all jobs.
     if value == "" or (isinstance(value, tuple) and "" in value):
         raise click.BadParameter("it is empty", param=param)
     return value
@@ -119,7 +118,7 @@ ids_argument = click.argument("ids", nargs=-1, metavar="[ID…]", callback=_not_
 
 
 def _filters(*, can_fail: bool) -> "Sequence[Callable[[Any], Any]]":
-    """Return the filter options; those about failures are hidden where no job has failed."""
+    """Return the filter options. Without `can_fail`, those for failed jobs are hidden."""
     return (
         criterion(
             "--data",
@@ -160,7 +159,7 @@ def _filters(*, can_fail: bool) -> "Sequence[Callable[[Any], Any]]":
 
 
 def search_options(states: Sequence[str]) -> Callable[[Command], Command]:
-    """Return what adds the options of `SearchOptions` to a command, which takes them as `what`."""
+    """Return a decorator that adds the filter options, passed to the command as `what`."""
 
     def add(command: Command) -> Command:
         @functools.wraps(command)
@@ -239,9 +238,9 @@ def find(
         _Progress() as progress,
     ):
         jobs = finding.find(link, named(queue), search, progress.searched, unevaluated)
-        found = finding.complete(link, named(queue), list(islice(jobs, limit)))
+        matches = finding.complete(link, named(queue), list(islice(jobs, limit)))
     if output.json:
-        jobs_found = [undo_file.values(named(queue), one.state, one.job) for one in found]
+        jobs_found = [undo_file.values(named(queue), match.state, match.job) for match in matches]
         values = _names(named(queue)) | {
             "queue": queue,
             "searched": progress.total,
@@ -249,7 +248,7 @@ def find(
         }
         output.value(values | _unevaluated_values(unevaluated))
     else:
-        _show_found(output, [*map(_line, found)], limit, progress.total, queue, unevaluated)
+        _show_found(output, [*map(_line, matches)], limit, progress.total, queue, unevaluated)
     return OK
 
 
@@ -266,20 +265,20 @@ def _find_everywhere(
         place.opened(output, target, "queues find", reads_only=True) as (link, server, _commands),
         Masters(link) as masters,
     ):
-        with search_progress(output, "looking for queues") as looking:
-            snapshots, coverage = discovery.find(masters, progress=looking)
-        names = [one.queue for one in snapshots]
+        with search_progress(output, "looking for queues") as on_progress:
+            snapshots, coverage = discovery.find(masters, progress=on_progress)
+        names = [snapshot.queue for snapshot in snapshots]
         with _Progress() as progress:
-            found = finding.find_everywhere(
+            matches = finding.find_everywhere(
                 masters, names, search, limit, searched=progress.searched, unevaluated=unevaluated
             )
     if output.json:
-        jobs = [undo_file.values(queue, one.state, one.job) for queue, one in found]
+        jobs = [undo_file.values(queue, match.state, match.job) for queue, match in matches]
         values = {"target": server, "searched": progress.total, "jobs": jobs}
         output.value(values | _unevaluated_values(unevaluated) | {"coverage": coverage.values()})
     else:
-        width = max((len(queue.short) for queue, _one in found), default=0)
-        lines = [f"{queue.short:<{width}} {_line(one)}" for queue, one in found]
+        width = max((len(queue.short) for queue, _match in matches), default=0)
+        lines = [f"{queue.short:<{width}} {_line(match)}" for queue, match in matches]
         where = f"{len(names):,} queues" if len(names) != 1 else names[0].short
         _show_found(output, lines, limit, progress.total, where, unevaluated)
         if not coverage.is_complete:
@@ -288,48 +287,53 @@ def _find_everywhere(
 
 
 def _show_found(
-    output: Output, lines: Sequence[str], limit: int, total: int, where: str, left: "Unevaluated"
+    output: Output,
+    lines: Sequence[str],
+    limit: int,
+    total: int,
+    where: str,
+    unevaluated: "Unevaluated",
 ) -> None:
     for line in lines:
         output.text(line)
     more = ", and there may be more: --limit" if len(lines) == limit else ""
     output.text(f"{len(lines):,} jobs of {total:,} searched in {where}{more}")
-    if left.reasons:
-        output.text(_unevaluated_text(left))
+    if unevaluated.reasons:
+        output.text(_unevaluated_text(unevaluated))
 
 
-def _unevaluated_text(found: "Unevaluated") -> str:
+def _unevaluated_text(unevaluated: "Unevaluated") -> str:
     """Return how many jobs could not be evaluated, and the first of them."""
     from sturdis.replies import text
 
-    first = islice(found.reasons.items(), REASONS)
+    first = islice(unevaluated.reasons.items(), REASONS)
     lines = (f"  job {printable(text(job))}: {printable(why)}" for job, why in first)
-    head = f"{len(found.reasons):,} jobs could not be evaluated, and are left out:"
+    head = f"{len(unevaluated.reasons):,} jobs could not be evaluated, and are left out:"
     return "\n".join((head, *lines))
 
 
-def _unevaluated_values(found: "Unevaluated") -> dict[str, object]:
-    first = dict(islice(found.reasons.items(), SHOWN))
-    return {"unevaluated": len(found.reasons), "unevaluated_jobs": _reason_values(first)}
+def _unevaluated_values(unevaluated: "Unevaluated") -> dict[str, object]:
+    first = dict(islice(unevaluated.reasons.items(), SHOWN))
+    return {"unevaluated": len(unevaluated.reasons), "unevaluated_jobs": _reason_values(first)}
 
 
 def _reason_values(reasons: Mapping[bytes, str]) -> list[dict[str, str]]:
     return [{"id": os.fsdecode(job), "why": why} for job, why in reasons.items()]
 
 
-def _line(found: "Found") -> str:
+def _line(match: "Found") -> str:
     from sturdis.bullmq.signature import headline
 
-    get = found.job.fields.get
+    get = match.job.fields.get
     about = get(b"failedReason") or get(b"data", b"")
     shown = shortened(printable(headline(about.decode(errors="replace"))), 45)
     name = shortened(printable(get(b"name", b"").decode(errors="replace")), 12)
-    job = escaped(found.job.id.decode(errors="replace"))  # whole, since other tasks take it
-    return f"{found.state:<9} {job:<10} {name:<12} {shown}"
+    job = escaped(match.job.id.decode(errors="replace"))  # not shortened, so that it can be copied
+    return f"{match.state:<9} {job:<10} {name:<12} {shown}"
 
 
 class _Progress:
-    """How far a search is, on a terminal."""
+    """Counts the searched jobs, and shows the count on a terminal."""
 
     def __init__(self) -> None:
         self.total = 0
@@ -495,31 +499,31 @@ def _show_plan(output: Output, server: str, plan: "Plan") -> None:
 
 
 def _stayed_lines(stayed: Mapping[bytes, str]) -> list[str]:
-    """Return a line for each reason, with the first of its jobs."""
+    """Return a line for each reason why jobs stay unchanged, with example ids."""
     ids: dict[str, list[str]] = {}
     for job, why in stayed.items():
         ids.setdefault(why, []).append(escaped(job.decode(errors="replace")))
-    return [f"{len(some):>9,}  {why}: {listed(some, REASONS)}" for why, some in ids.items()]
+    return [f"{len(jobs):>9,}  {why}: {listed(jobs, REASONS)}" for why, jobs in ids.items()]
 
 
 def _plan(plan: "Plan", file: "Path | None") -> str:
     from sturdis.queues import change_rules
 
-    found = plan.selected
-    states = ", ".join(f"{len(places):,} {state}" for state, places in found.places.items())
+    selected = plan.selected
+    states = ", ".join(f"{len(places):,} {state}" for state, places in selected.places.items())
     cause = "" if plan.stayed else ": no such jobs"
     nothing = f"nothing to {plan.action}{cause} in {plan.queue}"
-    lines = [f"{plan.action} {states} jobs of {plan.queue}" if found.count else nothing]
-    if not (found.count or plan.stayed):
+    lines = [f"{plan.action} {states} jobs of {plan.queue}" if selected.count else nothing]
+    if not (selected.count or plan.stayed):
         lines.append(_searched_text(plan))
     elif "waiting" in plan.states and "prioritized" not in plan.states:
         # The table of queues counts them as waiting.
         lines.append("Prioritized jobs were not searched; to include any, add --state prioritized")
-    reasons = found.reasons.most_common(REASONS)
+    reasons = selected.reasons.most_common(REASONS)
     lines += [f"{times:>9,}  {printable(reason)}" for reason, times in reasons]
-    if others := found.reasons.total() - sum(times for _reason, times in reasons):
+    if others := selected.reasons.total() - sum(times for _reason, times in reasons):
         lines.append(f"{others:>9,}  with other errors")
-    if plan.resets_attempts and found.count:
+    if plan.resets_attempts and selected.count:
         lines.append("They get all their attempts again.")
     if plan.stayed:
         lines += [f"{len(plan.stayed):,} jobs stay:", *_stayed_lines(plan.stayed)]

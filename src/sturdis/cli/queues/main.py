@@ -37,20 +37,20 @@ if TYPE_CHECKING:
     from sturdis.reach.reached import Reached
 
 LOOK_SECONDS = 1.0
-"""Time between the two looks that give the rates."""
+"""Interval between the two readings from which the rates are computed."""
 
 WATCH_SECONDS = 2.0
-"""Time between two looks of `--watch`."""
+"""Refresh interval of `--watch`."""
 
 SHOWN = 20
-"""Queues that a terminal shows without `--all`."""
+"""Maximum number of queues shown on a terminal without `--all`."""
 
 
 class TaskGroup(FoldingGroup):
     """A group that runs `list` if no task is named."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Put `list` before anything but a task and `--help`."""
+        """Insert `list` unless the first argument is a subcommand or `--help`."""
         if not args or args[0] not in {*self.commands, *ctx.help_option_names}:
             args = ["list", *args]
         return super().parse_args(ctx, args)
@@ -90,20 +90,22 @@ def list_queues(
     with place.reached(output, target, "queues", reads_only=True) as server:
         if watch:
             retrying = functools.partial(_retrying, output)
-            looks = run.watch_server(
+            tables = run.watch_server(
                 server, every=WATCH_SECONDS, search_seconds=seconds, interrupted=retrying
             )
             with contextlib.suppress(KeyboardInterrupt):
-                _follow(output, server, looks)
+                _follow(output, server, tables)
             return errors.OK
         with search_progress(output, "looking for queues") as progress:
-            looks = run.watch_server(
+            tables = run.watch_server(
                 server, every=LOOK_SECONDS, search_seconds=seconds, progress=progress
             )
-            (found,) = islice(looks, 1)
+            (overview,) = islice(tables, 1)
     name, most = server.name, None if shows_all or not is_terminal(sys.stdout) else SHOWN
-    output.value(_values(name, found)) if output.json else output.text(_text(name, found, most))
-    return reading_status(found.coverage)
+    output.value(_values(name, overview)) if output.json else output.text(
+        _text(name, overview, most)
+    )
+    return reading_status(overview.coverage)
 
 
 def _retrying(output: Output, error: errors.TargetError) -> None:
@@ -135,77 +137,88 @@ def show(
         commands,
     ):
         if job is not None:
-            one = lookup.look(link, queues.named(queue), os.fsencode(job))
-            output.value(queue_job.values(one)) if output.json else output.text(queue_job.text(one))
+            job_info = lookup.look(link, queues.named(queue), os.fsencode(job))
+            output.value(queue_job.values(job_info)) if output.json else output.text(
+                queue_job.text(job_info)
+            )
             return
-        found = detail.look(link, queues.named(queue))
+        queue_info = detail.look(link, queues.named(queue))
     if output.json:
-        output.value(queue_detail.values(found, commands))
+        output.value(queue_detail.values(queue_info, commands))
     else:
-        output.text(queue_detail.text(found, commands))
+        output.text(queue_detail.text(queue_info, commands))
 
 
-def _follow(output: Output, server: "Reached", looks: "Iterator[Table]") -> None:
-    """Print each look: over the last one on a terminal, as far as it has room, else below it."""
-    for found in looks:
-        name = found.server if server.kind == "sentinel" else server.name
+def _follow(output: Output, server: "Reached", tables: "Iterator[Table]") -> None:
+    """Print each new table. On a terminal, it replaces the last one and is cut to fit."""
+    for overview in tables:
+        name = overview.server if server.kind == "sentinel" else server.name
         if output.json:
-            output.value(_values(name, found))
+            output.value(_values(name, overview))
         elif not is_terminal(sys.stdout):
-            output.text(_text(name, found, None))
+            output.text(_text(name, overview, None))
         else:
             room = shutil.get_terminal_size().lines - 1
-            lines = _text(name, found, max(1, room - AROUND - len(found.coverage.gaps))).split(
-                "\n"
-            )[:room]
+            lines = _text(
+                name, overview, max(1, room - AROUND - len(overview.coverage.gaps))
+            ).split("\n")[:room]
             screen = "\x1b[K\n".join(lines)
             click.echo(f"\x1b[H{screen}\x1b[K\x1b[J")
 
 
 AROUND = 4
-"""Lines around the rows of the table: its head, the sums, and what is left out."""
+"""Screen lines reserved for the table's header, totals and notes."""
 
 ALIGNED = 60
-"""Length from which a name no longer widens the other rows."""
+"""Queue names of this length or more do not widen the name column."""
 
 ROOMY = 90
-"""Width of a terminal that shows all columns."""
+"""Minimum terminal width at which all columns are shown."""
 
 WIDTHS = {
     "waiting": 8, "active": 7, "delayed": 8, "failed": 7, "oldest": 8, "running": 8,
     "in/s": 6, "out/s": 6, "workers": 8, "parents": 8,
 }  # fmt: skip
-"""The columns after the name of a queue. Scripts count them, so one that comes and goes is last."""
+"""Column widths. Scripts rely on column positions, so the optional `parents` comes last."""
 
 
-def _text(target: str, found: "Table", most: int | None) -> str:
+def _text(target: str, overview: "Table", most: int | None) -> str:
     from sturdis.queues import table
 
-    shown = found.rows[:most]
+    shown = overview.rows[:most]
     widths = _widths(shown)
-    room = max(12, columns(sys.stdout) - sum(widths.values()))
-    names = [row.queue.short for row in found.rows]
-    names = (table.abbreviated(names, room - 1) if is_terminal(sys.stdout) else names)[:most]
-    room = max([room, *(len(name) + 1 for name in names if len(name) < ALIGNED)])
-    head = "queue".ljust(room) + "".join(name.rjust(width) for name, width in widths.items())
-    sums = ", ".join(f"{count:,} {state}" for state, count in table.total(found.rows).items())
-    if parents := sum(row.parents for row in found.rows):
+    name_width = max(12, columns(sys.stdout) - sum(widths.values()))
+    names = [row.queue.short for row in overview.rows]
+    names = (table.abbreviated(names, name_width - 1) if is_terminal(sys.stdout) else names)[:most]
+    name_width = max([name_width, *(len(name) + 1 for name in names if len(name) < ALIGNED)])
+    head = "queue".ljust(name_width) + "".join(name.rjust(width) for name, width in widths.items())
+    sums = ", ".join(f"{count:,} {state}" for state, count in table.total(overview.rows).items())
+    if parents := sum(row.parents for row in overview.rows):
         sums += f", {parents:,} waiting for children"
     rows = (
-        f"{name} ".ljust(room) + _cells(row, widths) for name, row in zip(names, shown, strict=True)
+        f"{name} ".ljust(name_width) + _cells(row, widths)
+        for name, row in zip(names, shown, strict=True)
     )
     lines = [paint(head, "cyan"), *rows] if shown else []
     lines += [f"{row.queue} was paused {row.pause}" for row in shown if row.pause]
-    if found.coverage.nodes > 1:
-        target += f" (a Redis Cluster with {found.coverage.nodes} masters)"
-    none = "no queues" if found.coverage.is_complete else "the search is incomplete, and found none"
-    lines.append(f"{target}: {_queues(len(found.rows))}; {sums}" if shown else f"{target}: {none}")
-    lines += _notes(found, len(found.rows) - len(shown))
+    if overview.coverage.nodes > 1:
+        target += f" (a Redis Cluster with {overview.coverage.nodes} masters)"
+    none = (
+        "no queues" if overview.coverage.is_complete else "the search is incomplete, and found none"
+    )
+    lines.append(
+        f"{target}: {_queues(len(overview.rows))}; {sums}" if shown else f"{target}: {none}"
+    )
+    lines += _notes(overview, len(overview.rows) - len(shown))
     return "\n".join(lines)
 
 
 def _widths(rows: "Sequence[Row]") -> "Mapping[str, int]":
-    """Return the columns: `parents` if any wait; on a narrow terminal `running` if it is long."""
+    """Return the widths of the columns to show.
+
+    `parents` appears only if a parent waits. A narrow terminal drops `running`, unless a job has
+    been active for long.
+    """
     from sturdis.queues.table import SLOW_SECONDS
 
     widths = dict(WIDTHS)
@@ -221,18 +234,18 @@ def _queues(number: int) -> str:
     return "1 queue" if number == 1 else f"{number:,} queues"
 
 
-def _notes(found: "Table", hidden: int) -> Iterator[str]:
+def _notes(overview: "Table", hidden: int) -> Iterator[str]:
     """Yield what the table leaves out."""
     from msgspec.structs import replace
 
     if hidden:
         yield f"{hidden:,} more: {sturdis()} queues --all"
-    if found.unreadable:
-        yield f"{found.unreadable:,} more may be queues, but this user may not read their keys"
-    if found.searched < found.total and not found.coverage.failures:
-        searched = f"only {found.searched:,} of {found.total:,} keys were searched"
+    if overview.unreadable:
+        yield f"{overview.unreadable:,} more may be queues, but this user may not read their keys"
+    if overview.searched < overview.total and not overview.coverage.failures:
+        searched = f"only {overview.searched:,} of {overview.total:,} keys were searched"
         yield f"{searched}: there may be more; --all searches to the end"
-    elif gaps := replace(found.coverage, unread=0).gaps:
+    elif gaps := replace(overview.coverage, unread=0).gaps:
         yield from gaps
 
 
@@ -276,15 +289,15 @@ def _short(number: float) -> str:
     return f"{number:.0f}T"
 
 
-def _values(target: str, found: "Table") -> dict[str, object]:
+def _values(target: str, overview: "Table") -> dict[str, object]:
     return {
         "target": target,
-        "queues": [_row_values(row) for row in found.rows],
-        "seconds": round(found.seconds, 3),
-        "unreadable": found.unreadable,
-        "keys": found.total,
-        "searched": found.searched,
-        "coverage": found.coverage.values(),
+        "queues": [_row_values(row) for row in overview.rows],
+        "seconds": round(overview.seconds, 3),
+        "unreadable": overview.unreadable,
+        "keys": overview.total,
+        "searched": overview.searched,
+        "coverage": overview.coverage.values(),
     }
 
 

@@ -23,10 +23,10 @@ SAMPLED, MEASURED, SEARCH_SECONDS = 2_000, 200, 10.0
 """Deprecated: limits of the sampling that `queues.memory.measure` does."""
 
 SECONDS = 20.0
-"""Budget without `--all`."""
+"""Time limit of the scan without `--all`."""
 
 SHOWN = 30
-"""Parts of the data that are listed as text, the largest first."""
+"""Maximum number of rows in the text output, the largest first."""
 
 
 @click.command("memory", cls=TargetCommand)

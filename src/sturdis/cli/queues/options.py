@@ -70,7 +70,9 @@ class Place:
     def reached(
         self, output: Output, target: str | None, *verb: str, reads_only: bool = False
     ) -> "Iterator[Reached]":
-        """Yield the server; arguments as for `opened`. A change names it first, and needs a master.
+        """Yield the server; arguments as for `opened`.
+
+        Unless `reads_only`, it must be a master, and its name is printed first.
 
         Raises:
             SturdisError: The options do not go together, or the server cannot be reached.
@@ -78,16 +80,16 @@ class Place:
         from sturdis.reach.server import reach
 
         request, spec = self.request(output, target, *verb)
-        with reach(request, spec, reads_only=reads_only) as found:
+        with reach(request, spec, reads_only=reads_only) as server:
             if not reads_only:
-                found.require_master(verb[0])
-                announce(output, found)
-            elif found.kind == "replica":
+                server.require_master(verb[0])
+                announce(output, server)
+            elif server.kind == "replica":
                 output.warning(
-                    f"{found.name} is a replica of {found.replica_of or 'another server'}:"
+                    f"{server.name} is a replica of {server.replica_of or 'another server'}:"
                     " its data may lag, and workers connect to the master"
                 )
-            yield found
+            yield server
 
     @contextmanager
     def opened(
@@ -97,8 +99,8 @@ class Place:
 
         Args:
             output: Where warnings go.
-            target: As it was typed.
-            verb: What was typed.
+            target: The address from the command line; None if there is none.
+            verb: The command's words, for messages and suggested commands.
             reads_only: Whether the task changes nothing.
 
         Raises:

@@ -35,18 +35,21 @@ def pause(
     from sturdis.bullmq.queues import named
     from sturdis.queues import change_rules
 
-    one = named(queue)
+    parsed = named(queue)
     with place.opened(output, target, "queues pause", queue) as (link, server, commands):
-        done: dict[str, object] = {"queue": one.base, "changed": False, "why": why}
-        with logged(output, "pause", server, done):
-            done["changed"] = change_rules.pause(link, one, why, release)
+        log_entry: dict[str, object] = {"queue": parsed.base, "changed": False, "why": why}
+        with logged(output, "pause", server, log_entry):
+            log_entry["changed"] = change_rules.pause(link, parsed, why, release)
     if output.json:
-        output.value({"target": server, **_names(one), **done})
+        output.value({"target": server, **_names(parsed), **log_entry})
     else:
-        # BullMQ 5 loses jobs when it resumes a queue to which BullMQ 6 has added some
-        name = one.base if queue.startswith("-") else queue
+        # Suggest our own resume: BullMQ 5 loses jobs when it resumes a queue to which BullMQ 6 has
+        # added some.
+        name = parsed.base if queue.startswith("-") else queue
         resume = f"{commands.sturdis('queues resume', name)}\n  lets workers go on"
-        output.text(f"paused {one}\n{resume}" if done["changed"] else f"{one} was paused already")
+        output.text(
+            f"paused {parsed}\n{resume}" if log_entry["changed"] else f"{parsed} was paused already"
+        )
 
 
 @click.command("resume", cls=TargetCommand)
@@ -66,15 +69,15 @@ def resume(
         raise click.UsageError("Name either a QUEUE or --restored.")
     if queue is None:
         return _resume_restored(output, target, place)
-    one = named(queue)
+    parsed = named(queue)
     with place.opened(output, target, "queues resume", queue) as (link, server, _commands):
-        done: dict[str, object] = {"queue": one.base, "changed": False}
-        with logged(output, "resume", server, done):
-            done["changed"] = change_rules.resume(link, one)
+        log_entry: dict[str, object] = {"queue": parsed.base, "changed": False}
+        with logged(output, "resume", server, log_entry):
+            log_entry["changed"] = change_rules.resume(link, parsed)
     if output.json:
-        output.value({"target": server, **_names(one), **done})
+        output.value({"target": server, **_names(parsed), **log_entry})
     else:
-        output.text(f"resumed {one}" if done["changed"] else f"{one} was not paused")
+        output.text(f"resumed {parsed}" if log_entry["changed"] else f"{parsed} was not paused")
     return OK
 
 
@@ -89,12 +92,14 @@ def _resume_restored(output: Output, target: str | None, place: Place) -> int:
         place.opened(output, target, "queues resume", "--restored") as (link, server, _commands),
         Masters(link) as masters,
     ):
-        found, coverage = discovery.find(masters)
-        for queue in (one.queue for one in found if pausing.is_paused_by_restore(one)):
-            done: dict[str, object] = {"queue": queue.base, "changed": False}
+        snapshots, coverage = discovery.find(masters)
+        for queue in (
+            snapshot.queue for snapshot in snapshots if pausing.is_paused_by_restore(snapshot)
+        ):
+            log_entry: dict[str, object] = {"queue": queue.base, "changed": False}
             master = masters.link_of(queue)
-            with logged(output, "resume", server, done), queues.selected(master, queue.db):
-                done["changed"] = change_rules.resume(master, queue)
+            with logged(output, "resume", server, log_entry), queues.selected(master, queue.db):
+                log_entry["changed"] = change_rules.resume(master, queue)
             resumed.append(queue)
     for gap in coverage.gaps:
         output.warning(f"more queues may be paused: {gap}")

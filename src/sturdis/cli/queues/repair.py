@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from sturdis.queues.repair.run import Outcome
 
 SHOWN = 12
-"""Steps that are listed."""
+"""Maximum number of steps in the text output."""
 
 
 @click.command("repair", cls=TargetCommand)
@@ -153,18 +153,18 @@ def _apply(
     from sturdis.queues.undo_file import Export
 
     server, commands = at
-    done: dict[str, object] = {"jobs": 0, "export": file and str(file.absolute())}
+    log_entry: dict[str, object] = {"jobs": 0, "export": file and str(file.absolute())}
     with (
-        logged(output, "repair", server, done, f"\n{_undo(commands, file)}" if file else ""),
+        logged(output, "repair", server, log_entry, f"\n{_undo(commands, file)}" if file else ""),
         Export(file, server=server, db=checked.masters.entry.db, reason="repair") as export,
         step_progress(output) as progress,
     ):
 
-        def tell(fixed: int) -> None:
-            done["jobs"] = fixed
+        def record_progress(fixed: int) -> None:
+            log_entry["jobs"] = fixed
             progress(f"fixed {fixed:,}; Ctrl-C ends it safely")
 
-        return run(checked, plan, export, release=release, done=tell)
+        return run(checked, plan, export, release=release, done=record_progress)
 
 
 def _undo(commands: "Commands", file: "Path") -> str:
@@ -200,7 +200,7 @@ def _show(
             "target": server,
             "dry_run": outcomes is None and bool(plan.steps),
             "fixed": sum(fixed),
-            "steps": [_step_values(*one, commands) for one in zip(plan.steps, fixed, strict=True)],
+            "steps": [_step_values(*row, commands) for row in zip(plan.steps, fixed, strict=True)],
             "left": [queue_check.problem_values(problem, commands) for problem in plan.left],
             "stuck": [queue_check.problem_values(problem, commands) for problem in plan.stuck],
             "exports": [str(path.absolute()) for path in exports],
@@ -223,7 +223,7 @@ def _step_values(step: "Step", fixed: int, commands: "Commands") -> dict[str, ob
 def _results(outcomes: "Sequence[Outcome]") -> "Iterator[str]":
     total = sum(outcome.step.problem.count for outcome in outcomes)
     yield f"fixed {sum(outcome.fixed for outcome in outcomes):,} of {total:,}"
-    for outcome in [one for one in outcomes if one.skipped][:SHOWN]:
+    for outcome in [result for result in outcomes if result.skipped][:SHOWN]:
         problem = outcome.step.problem
         why = _WHY_SKIPPED.get(outcome.step.action, "")
         yield f"  left {outcome.skipped:,} of {problem.kind.value} in {problem.queue}: changed{why}"

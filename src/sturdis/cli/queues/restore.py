@@ -115,11 +115,11 @@ def _heading(saved: "Saved") -> "Iterator[str]":
         yield f"file     written {' '.join(origin)}"
 
 
-def _databases(saved: "Saved", where: "Mapping[Queue, Queue]", db: int) -> "Iterator[str]":
-    moved = {queue.db or 0 for queue, to in where.items() if to.db is None} - {db}
+def _databases(saved: "Saved", destinations: "Mapping[Queue, Queue]", db: int) -> "Iterator[str]":
+    moved = {queue.db or 0 for queue, target in destinations.items() if target.db is None} - {db}
     if saved.databases and moved:
         yield f"the jobs were in database {moved.pop()}, and go into database {db}"
-    elif not saved.databases and any(to.db is None for to in where.values()):
+    elif not saved.databases and any(target.db is None for target in destinations.values()):
         yield f"the file does not name its database: the jobs go into database {db}"
 
 

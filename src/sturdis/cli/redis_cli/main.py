@@ -137,7 +137,7 @@ def _is_read_only(link: "Link", words: "Sequence[str]") -> bool:
 
 def _warn_of_one_node(output: Output, server: "Reached", words: "Sequence[str]") -> None:
     if server.kind == "cluster" and words[0].lower() in PER_NODE:
-        others = [str(at) for at in server.masters if str(at) != server.name]
+        others = [str(master) for master in server.masters if str(master) != server.name]
         output.warning(
             f"{words[0].upper()} covers only the node {server.name} of this Redis Cluster;"
             f" it leaves out {', '.join((*others, *server.unreached)) or 'no other master'}"
@@ -156,9 +156,11 @@ def _prompt(
 
         @functools.cache
         def master() -> "Link":
-            found = stack.enter_context(receiver("", request, spec))
-            announce(output, found)
-            return stack.enter_context(found.link(found.address.with_db(db), reply_seconds=None))
+            reached = stack.enter_context(receiver("", request, spec))
+            announce(output, reached)
+            return stack.enter_context(
+                reached.link(reached.address.with_db(db), reply_seconds=None)
+            )
 
         def send(link: "Link", words: "Sequence[str]") -> "Reply":
             _refuse_streams(words)
@@ -168,7 +170,7 @@ def _prompt(
             try:
                 reply = link.call(*map(os.fsencode, words))
             except (TargetError, KeyboardInterrupt):
-                master.cache_clear()  # after a failover it is another one
+                master.cache_clear()  # look the master up again, in case of a failover
                 raise
             _show(output, words, reply)
             return reply
@@ -207,7 +209,7 @@ def _refuse_streams(words: "Sequence[str]") -> None:
 
 
 def _is_answered_once(words: "Sequence[str]") -> bool:
-    """Return whether a command has one reply; the client splits `CLIENT REPLY` in one word."""
+    """Return whether a command gets exactly one reply. `CLIENT REPLY` may come as one word."""
     name, *rest = " ".join(words).lower().split() or [""]
     silenced = (name, *rest[:1]) == ("client", "reply") and rest[1:2] != ["on"]
     return name not in NOT_ONE_REPLY and not silenced

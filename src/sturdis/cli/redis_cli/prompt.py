@@ -16,13 +16,13 @@ from sturdis.redis.client import Link
 from sturdis.replies import ErrorReply, Reply
 
 LONGEST_HISTORY = 1000
-"""Lines that are kept."""
+"""Maximum number of lines in the history file."""
 
 BEFORE_SECRETS = (
     "auth", "auth2", "masterauth", "masteruser", "requirepass", "setuser", "tls-key-file-pass",
     "tls-client-key-file-pass",
 )  # fmt: skip
-"""Words of commands that contain a password."""
+"""A line with one of these words may contain a password, and is kept out of the history."""
 
 Send = Callable[[Link, Sequence[str]], Reply]
 
@@ -39,7 +39,7 @@ class Prompt:
     Args:
         output: Where errors are printed.
         address: The server.
-        name: What the prompt calls it.
+        name: The server's name in the prompt.
         send: Sends one command, prints its reply and returns it.
         connect: Opens a connection, as `Link` does.
 
@@ -65,7 +65,10 @@ class Prompt:
         return f"{self._name.removesuffix(f'/{self._address.db}')}{db}>"
 
     def run(self) -> None:
-        """Return after `exit`, Ctrl-D or Ctrl-C; during a command, Ctrl-C only gives that up."""
+        """Read commands until `exit`, Ctrl-D or Ctrl-C.
+
+        During a command, Ctrl-C abandons only that command.
+        """
         for line in _lines(self):
             try:
                 self._answer(_split(line))
@@ -109,7 +112,7 @@ def _lines(prompt: Prompt) -> Iterator[str]:
                     str(prompt), default="", show_default=False, prompt_suffix=" "
                 )
             except click.Abort:
-                click.echo()  # the cursor is behind the prompt
+                click.echo()  # end the prompt's line
                 return
             line = typed.strip()
             if line.lower() in ("exit", "quit"):
@@ -122,7 +125,7 @@ def _lines(prompt: Prompt) -> Iterator[str]:
 
 @contextlib.contextmanager
 def _history() -> Iterator[Callable[[str], None]]:
-    """Let the arrow keys bring earlier lines back, also those of earlier prompts."""
+    """Load and save the readline history, and yield the function that adds a line to it."""
     try:
         import readline
     except ImportError:  # some builds of Python have none

@@ -16,7 +16,7 @@ from sturdis.errors import UsageError
 from sturdis.invocation import sturdis
 
 DELETING = {"del", "hdel", "srem", "unlink", "zrem"}
-"""Commands that delete any number of things, so that one more argument is no error."""
+"""Variadic delete commands, which would silently take a trailing address as one more argument."""
 
 NAMING_A_SERVER = {
     OPTION, "-u", "-h", "-p", "--master-name", "--db", "-n", "--namespace", "--context", "--spec",
@@ -34,15 +34,17 @@ class RedisCliCommand(TargetCommand):
         Raises:
             UsageError: `usage`.
         """
-        if args == ["-h"]:  # with anything else it names a host, and a health check must not pass
+        # Only on its own: otherwise -h names a host, and printing help would let a health check
+        # pass.
+        if args == ["-h"]:
             args = ["--help"]
         arguments = self.split(ctx, args).arguments
-        start = next((at for at in arguments if not addresses.has_scheme(args[at])), None)
+        start = next((index for index in arguments if not addresses.has_scheme(args[index])), None)
         if start is None or ctx.resilient_parsing:
             return super().parse_args(ctx, args)
         refuse_addresses(args[start : start + 1])
         _refuse_late_target(args[start:])
-        names = {name for one in self.get_params(ctx) for name in one.opts if is_option(name)}
+        names = {name for param in self.get_params(ctx) for name in param.opts if is_option(name)}
         return super().parse_args(ctx, [*args[:start], "--", *_literal(args[start:], names)])
 
 
@@ -59,11 +61,11 @@ def _refuse_late_target(words: Sequence[str]) -> None:
 
 def _literal(words: Sequence[str], options: set[str]) -> list[str]:
     """Return the Redis command, without a `--` that protects words that look like our options."""
-    ours = [at for at, word in enumerate(words) if word.partition("=")[0] in options]
+    ours = [index for index, word in enumerate(words) if word.partition("=")[0] in options]
     if ours and "--" in words[: ours[0]]:
-        at = words.index("--")
-        return [*words[:at], *words[at + 1 :]]
-    naming = [at for at in ours if words[at].partition("=")[0] in NAMING_A_SERVER]
+        index = words.index("--")
+        return [*words[:index], *words[index + 1 :]]
+    naming = [index for index in ours if words[index].partition("=")[0] in NAMING_A_SERVER]
     if not naming:
         return list(words)
     option = words[naming[0]].partition("=")[0]
@@ -84,7 +86,7 @@ def named_target(
     Raises:
         UsageError: `usage`: several do; `usage.address`.
     """
-    named = [one for one in (target, url) if one is not None]
+    named = [address for address in (target, url) if address is not None]
     if host is not None or port is not None:
         if host is not None and (not host or is_option(host)):
             raise UsageError(

@@ -31,7 +31,7 @@ from sturdis.redis.client import Link
 from sturdis.units import counted
 
 SHOWN = 8
-"""Ids or lines that are named; JSON has all."""
+"""Maximum number of job ids or line numbers in one message; JSON has all."""
 
 SHOWN_QUEUES = 20
 
@@ -64,19 +64,20 @@ class Origin:
     closing: Sequence[str] = ()
     """The last lines of the result."""
     again: bool = False
-    """Whether jobs return although they may have run since they were saved."""
+    """Whether to restore jobs even if they may have run since they were saved."""
     skipped: int = 0
     """Jobs that are not in the file, since the server has them or they ran."""
     saved: Saved | None = None
-    """For a file that the user has named: what it has."""
+    """The parsed contents of a file that the user named; None for a restore from a backup."""
     repeat: str = ""
-    """For such a file: the command that restores it, to which advice adds an option."""
+    """For a named file, the command line to repeat with further options; otherwise empty."""
 
 
 def run(output: Output, server: Reached, path: Path, origin: Origin, choices: Choices) -> int:
     """Show what restoring a file would change, ask, restore it, and return the exit status.
 
-    The status is `CHECK_FAILED` if the file undoes a task, and something could not be put back.
+    The status is `CHECK_FAILED` if the file is the undo of a command such as `queues remove`, and
+    something could not be put back.
     """
     saved = origin.saved or read(path)
     options = Options(origin.again, choices.release, choices.new_ids, choices.source_db)
@@ -95,7 +96,8 @@ def run(output: Output, server: Reached, path: Path, origin: Origin, choices: Ch
         output.value(values) if output.json else output.text("\n".join(lines))
         return OK
     result, mapping = Restored.of(plan), None
-    # With nothing to restore, the server still notes which jobs others have replaced.
+    # Even with nothing to restore, --yes records on the server which jobs were replaced by newer
+    # ones with the same deduplication id.
     if plan.is_empty and not (plan.duplicates and choices.yes):
         summary = lines
     else:
@@ -107,8 +109,10 @@ def run(output: Output, server: Reached, path: Path, origin: Origin, choices: Ch
             result = _restore(
                 output, server.name, link, path, plan=plan, origin=origin, options=options
             )
-        if since := set(result.renamed) - set(plan.renamed):  # ids that were taken meanwhile
-            mapping = _write_mapping(output, server, [*since], mapping)
+        if newly_renamed := set(result.renamed) - set(
+            plan.renamed
+        ):  # ids that were taken meanwhile
+            mapping = _write_mapping(output, server, [*newly_renamed], mapping)
         summary = [*_summary(result, origin, mapping, server.commands)]
         summary += () if plan.is_empty else origin.closing
     for warning in _warnings(result):
@@ -125,19 +129,19 @@ def _restore(
     output: Output, server: str, link: Link, path: Path, *,
     plan: Plan, origin: Origin, options: Options,
 ) -> Restored:  # fmt: skip
-    done: dict[str, object] = {"jobs": 0, "queues": [*map(str, plan.saved.releases)]}
+    log_entry: dict[str, object] = {"jobs": 0, "queues": [*map(str, plan.saved.releases)]}
     if origin.saved:
-        done["export"] = str(path.absolute())
+        log_entry["export"] = str(path.absolute())
     template = f"restored {{:,}} of {plan.jobs.total():,} jobs; after Ctrl-C, run the command again"
-    with logged(output, "restore", server, done), job_progress(output, template) as show:
+    with logged(output, "restore", server, log_entry), job_progress(output, template) as show:
 
-        def tell(back: int) -> None:
-            done["jobs"] = back
-            show(back)
+        def record_progress(restored: int) -> None:
+            log_entry["jobs"] = restored
+            show(restored)
 
         if not plan.is_empty:
             origin.prepare(link)
-        return restore.restore(link, path, plan.saved, tell, **asdict(options))
+        return restore.restore(link, path, plan.saved, record_progress, **asdict(options))
 
 
 def _write_mapping(
@@ -183,28 +187,28 @@ def _waiting_parents(children: Sequence[FailedChild], commands: Commands) -> Ite
     """Yield the parents that failed children hold up, and the commands that end their wait."""
     if not children:
         return
-    parents = [*dict.fromkeys(units.printable(one.parent) for one in children)]
+    parents = [*dict.fromkeys(units.printable(child.parent) for child in children)]
     yield f"stuck    {counted(len(parents), 'parent')} ({units.listed(parents, SHOWN)})"
     yield "         in waiting-children, until you retry the children that return as failed:"
     ids: dict[Queue, list[str]] = {}
-    for one in children[:SHOWN_CHILDREN]:
-        ids.setdefault(one.queue, []).append(one.id)
-    for queue, some in ids.items():
-        yield f"         {queue_task(commands, 'retry', queue, *literally(some))}"
+    for child in children[:SHOWN_CHILDREN]:
+        ids.setdefault(child.queue, []).append(child.id)
+    for queue, child_ids in ids.items():
+        yield f"         {queue_task(commands, 'retry', queue, *literally(child_ids))}"
     others = "names the other children, and " if children[SHOWN_CHILDREN:] else ""
     check = commands.sturdis("queues check")
     yield f"         {check}\n           {others}shows how to release or fail the parents instead"
 
 
 def _exceptions(plan: Plan, origin: Origin) -> Iterator[str]:
-    """Yield the lines about jobs that do not return as they were."""
+    """Yield the plan's lines about jobs that are renamed, skipped or without a parent."""
     if plan.renamed:
         yield f"renames  {_ids(plan.renamed)} whose ids other jobs have, to ID-TIMESTAMP"
     if damaged := plan.saved.damaged:
         cause = units.printable(plan.saved.causes[damaged[0]])
         yield f"skips    {numbered_lines(damaged)}, which cannot be read: {cause}"
-    if there := plan.present + origin.skipped:
-        yield f"skips    {counted(there, 'job')} that the server has, or that ran since"
+    if present := plan.present + origin.skipped:
+        yield f"skips    {counted(present, 'job')} that the server has, or that ran since"
     yield from _left_out(Restored.of(plan), origin, "skips   ")
     if parents := plan.parents_gone_on:
         named = units.listed([*map(units.printable, parents)], SHOWN)
@@ -213,7 +217,7 @@ def _exceptions(plan: Plan, origin: Origin) -> Iterator[str]:
 
 
 def _left_out(result: Restored, origin: Origin, label: str) -> Iterator[str]:
-    """Yield the jobs that an option would restore, for the plan and for the result."""
+    """Yield lines about skipped jobs, with the option that would restore them."""
 
     def advice(option: str, effect: str) -> str:
         if origin.repeat:
@@ -268,19 +272,19 @@ def _warnings(result: Restored) -> Iterator[str]:
 
 
 def numbered_lines(numbers: Sequence[int]) -> str:
-    """Return the numbers of some lines of a file, for people: `lines 3, 7`."""
+    """Format line numbers: `lines 3, 7`."""
     return f"line{'s' * (len(numbers) != 1)} {units.listed([*map(str, numbers)], SHOWN)}"
 
 
 def _by_queue(plan: Plan) -> dict[Queue, dict[str, int]]:
-    found: dict[Queue, dict[str, int]] = {}
+    counts: dict[Queue, dict[str, int]] = {}
     for (queue, state), number in (+plan.jobs).most_common():
-        found.setdefault(queue, {})[state] = number
-    return found
+        counts.setdefault(queue, {})[state] = number
+    return counts
 
 
 def _ids(jobs: Sequence[Conflict]) -> str:
-    ids = [f"{one.queue.short} {units.printable(one.id)}" for one in jobs]
+    ids = [f"{job.queue.short} {units.printable(job.id)}" for job in jobs]
     return f"{counted(len(ids), 'job')} ({units.listed(ids, SHOWN)})"
 
 
@@ -289,17 +293,19 @@ def _queue_values(queue: Queue) -> dict[str, object]:
 
 
 def _job_values(jobs: Sequence[Conflict], origin: Origin) -> list[dict[str, object]]:
-    # A file that the user has named may not tell its database, so there `db` can be null.
+    # A file that the user has named may not record its database, so there `db` can be null.
     return [
-        _queue_values(one.queue)
-        | ({"db": one.queue.db} if origin.saved else {})
-        | {"id": one.id, "new_id": one.new_id}
-        for one in jobs
+        _queue_values(job.queue)
+        | ({"db": job.queue.db} if origin.saved else {})
+        | {"id": job.id, "new_id": job.new_id}
+        for job in jobs
     ]
 
 
 def _child_values(children: Sequence[FailedChild]) -> list[dict[str, object]]:
-    return [_queue_values(one.queue) | {"id": one.id, "parent": one.parent} for one in children]
+    return [
+        _queue_values(child.queue) | {"id": child.id, "parent": child.parent} for child in children
+    ]
 
 
 def plan_values(plan: Plan, origin: Origin | None = None) -> dict[str, object]:

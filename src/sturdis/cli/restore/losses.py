@@ -15,7 +15,7 @@ from sturdis.recover.outcomes import queue_values
 from sturdis.restore import times
 
 SHOWN_QUEUES = 5
-"""Queues of a loss that are named; JSON has all."""
+"""Maximum number of queues named for one loss; JSON has all."""
 
 
 @dataclass(frozen=True)
@@ -24,11 +24,11 @@ class Offer:
 
     status: Status
     options: Sequence[str] = ()
-    """The typed options that each command repeats."""
+    """Options from the command line, which each suggested command repeats."""
 
     @property
     def losses(self) -> list[Loss]:
-        """The oldest first."""
+        """All losses, the oldest first, followed by a suspected one if there is any."""
         suspected = self.status.suspected
         return [*self.status.losses, *([suspected] if suspected else [])]
 
@@ -43,7 +43,7 @@ class Offer:
         return restore_command(advice.store, queues, into, (*point, *self.options))
 
     def text(self, *, with_commands: bool) -> str:
-        """Return the numbered losses, after what the backup may have missed."""
+        """Return the backup's warnings and the numbered list of losses."""
         lines = [f"from     {self.status.advice.store}"]
         lines += [f"warning  {fault}" for fault in self.status.faults]
         lines += [f"note     {note}" for note in self.status.notes]
@@ -55,7 +55,7 @@ class Offer:
         return hanging(lines)
 
     def values(self) -> dict[str, object]:
-        """Return the same for JSON."""
+        """Return the losses and the backup's warnings for JSON."""
         losses = [
             {
                 "time_ms": loss.time_ms,
@@ -74,9 +74,12 @@ class Offer:
         return {"store": status.advice.store, "losses": losses, **doubts}
 
     def print_only(self, output: Output, refusal: SturdisError) -> int:
-        """Print a command for each loss, and end as the refused restore of all data would."""
+        """Print the undo command for each loss, then an error; return the exit status.
+
+        `refusal` is the error that prevented a restore of all data, and gives the code and status.
+        """
         what, why, do = refusal.what, refusal.why, refusal.do
-        # A backup that has only queues could not have been meant as a whole.
+        # A backup by exports cannot restore a whole server, so that refusal is not worth showing.
         whole = "" if refusal.code == "archive.foreign" else f", and {what}: {why}"
         if not (self.losses or whole):
             what, why = "nothing was restored", "the backup holds no lost jobs"

@@ -42,25 +42,25 @@ if TYPE_CHECKING:
     from sturdis.target import TargetRequest
 
 SHOWN = 10
-"""Queues that are printed; JSON has all."""
+"""Maximum number of queues in the text output; JSON has all."""
 
 SHOWN_GAPS = 3
-"""Gaps that are printed."""
+"""Maximum number of gaps in the archive that are printed."""
 
 SHOWN_FLUSHES = 3
-"""Flushes that are named beside the one that was chosen."""
+"""Maximum number of other flushes mentioned besides the chosen one."""
 
 _QUEUE_OPTIONS = ("include_removed", "new_ids", "rerun_active", "again", "release", "only")
 
 _ONLY_QUEUES = (
     "archive.foreign", "target.in_use", "target.not_allowed", "target.refused", "usage.not_agreed",
 )  # fmt: skip
-"""Errors that refuse a restore of all data before its plan, but allow one of queues."""
+"""Error codes that rule out a restore of all data, but still allow restoring lost jobs."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class _Typed:
-    """The command line."""
+    """The parsed options of `restore`."""
 
     store: str
     moment: str
@@ -214,7 +214,7 @@ def _restore_all_or_losses(output: Output, typed: _Typed, wanted: "Wanted") -> i
 
     def check(planned: "Restored") -> None:
         nonlocal is_planned
-        # After a flush the server is empty, and so is the latest point. That is not what is wanted.
+        # After a flush, the latest point is as empty as the server. The user wants the lost jobs.
         if not (planned.keys or planned.libraries) and (offer := _offer(typed)).losses:
             if not typed.yes:
                 what, why = "the latest point is empty", "a restore of it would bring back nothing"
@@ -292,19 +292,21 @@ def _resolve(output: Output, typed: _Typed, wanted: "Wanted") -> "Resolved":
     points.refuse_time_of_day(store, chains, typed.moment)
     deleted_jobs = run.flush_check(typed.store, typed.server, show_copying)
     try:
-        found = points.resolve(store, chains, wanted, (), show_copying, deleted_jobs=deleted_jobs)
+        resolved = points.resolve(
+            store, chains, wanted, (), show_copying, deleted_jobs=deleted_jobs
+        )
     except points.AmbiguousError as error:
-        found = _ask_which(output, typed, error)
-    _name_other_flushes(output, found)
-    if found.doubt:
-        output.warning(found.doubt)
-    _warn_of_future(output, found.point, "this is the same as --to latest")
-    if earlier := points.shrinkage_before(store, chains, found.point):
+        resolved = _ask_which(output, typed, error)
+    _name_other_flushes(output, resolved)
+    if resolved.doubt:
+        output.warning(resolved.doubt)
+    _warn_of_future(output, resolved.point, "this is the same as --to latest")
+    if earlier := points.shrinkage_before(store, chains, resolved.point):
         output.warning(
             f"an earlier point has far more data: {earlier}; see --to {earlier.position}"
         )
-        return replace(found, earlier=earlier)
-    return found
+        return replace(resolved, earlier=earlier)
+    return resolved
 
 
 def _ask_which(output: Output, typed: _Typed, error: "AmbiguousError") -> "Resolved":
@@ -315,8 +317,8 @@ def _ask_which(output: Output, typed: _Typed, error: "AmbiguousError") -> "Resol
         raise error
     choices = error.choices[-points.SHOWN :]
     output.aside(f"{len(error.choices):,} accidents fit; the last {len(choices)}:")
-    for number, one in enumerate(filter(None, (one.accident for one in choices)), start=1):
-        output.aside(f"{number:>3}  {times.shown(one.time_ms)}  {one}")
+    for number, choice in enumerate(filter(None, (choice.accident for choice in choices)), start=1):
+        output.aside(f"{number:>3}  {times.shown(choice.time_ms)}  {choice}")
     number = click.prompt(
         "Go back to before which?", type=click.IntRange(1, len(choices)), err=True
     )
@@ -330,16 +332,16 @@ def _warn_of_future(output: Output, point: "Wanted", effect: str) -> None:
         output.warning(f"{times.shown(point.time_ms)} is in the future: {effect}")
 
 
-def _name_other_flushes(output: Output, found: "Resolved") -> None:
+def _name_other_flushes(output: Output, resolved: "Resolved") -> None:
     from sturdis.restore import times
 
-    # Those that may have deleted jobs matter most, so they stay when the list is cut.
-    others = sorted(found.other_flushes, key=lambda one: one.deleted_jobs is None)
-    for one in others[-SHOWN_FLUSHES:]:
-        effect = "it deleted no jobs" if one.deleted_jobs is False else "it is earlier"
+    # Sort flushes that may have deleted jobs last, since only the end of the list is shown.
+    others = sorted(resolved.other_flushes, key=lambda flush: flush.deleted_jobs is None)
+    for flush in others[-SHOWN_FLUSHES:]:
+        effect = "it deleted no jobs" if flush.deleted_jobs is False else "it is earlier"
         output.warning(
-            f"not chosen: the {one.event} at {times.shown(one.event.time_ms)}, since {effect};"
-            f" --to {one.event.position} goes back to before it"
+            f"not chosen: the {flush.event} at {times.shown(flush.event.time_ms)}, since {effect};"
+            f" --to {flush.event.position} goes back to before it"
         )
     if len(others) > SHOWN_FLUSHES:
         more = len(others) - SHOWN_FLUSHES
@@ -475,11 +477,11 @@ def _restore_point(
     from sturdis.restore import run
 
     store, place = typed.store, typed.place
-    found = _resolve(output, typed, wanted)
-    request = run.RestoreRequest(store, found.point, typed.server, typed.pause)
+    resolved = _resolve(output, typed, wanted)
+    request = run.RestoreRequest(store, resolved.point, typed.server, typed.pause)
 
     def describe(planned: "Restored") -> str:
-        return _text(replace(planned, gaps=found.gaps), store, found)
+        return _text(replace(planned, gaps=resolved.gaps), store, resolved)
 
     if typed.replace:
         target = typed.target()
@@ -498,21 +500,25 @@ def _restore_point(
             cli_output.ask("Write it there?", yes=typed.yes, refused="nothing was written", do=do)
 
         restored = run.restore_into(request, typed.target(), agree, show_copying)
-    restored = replace(restored, gaps=found.gaps)
+    restored = replace(restored, gaps=resolved.gaps)
     if output.json:
-        more = {"accident": found.accident and found.accident.values(), "earlier": found.earlier}
+        more = {
+            "accident": resolved.accident and resolved.accident.values(),
+            "earlier": resolved.earlier,
+        }
         others = [
-            one.event.values() | {"deleted_jobs": one.deleted_jobs} for one in found.other_flushes
+            flush.event.values() | {"deleted_jobs": flush.deleted_jobs}
+            for flush in resolved.other_flushes
         ]
         target_name = restored.place if typed.is_server and restored.place else None
         output.value(
             _values(restored)
             | _values(more)
             | {"target": target_name, "other_flushes": others}
-            | {"doubt": found.doubt, "store": store}
+            | {"doubt": resolved.doubt, "store": store}
         )
     else:
-        output.text(_text(restored, store, found, typed.server))
+        output.text(_text(restored, store, resolved, typed.server))
 
 
 def _values(result: object) -> dict[str, object]:
@@ -522,17 +528,17 @@ def _values(result: object) -> dict[str, object]:
     return values
 
 
-def _point_lines(restored: "Restored", asked: "Resolved | None") -> list[str]:
+def _point_lines(restored: "Restored", resolved: "Resolved | None") -> list[str]:
     from sturdis.archive.layout import shown_time
     from sturdis.restore import plan, times
 
     latest = ", the last that is stored" if restored.is_latest else ""
     lines = [f"moment   {times.shown(restored.time_ms)}{latest}, {restored.position}"]
-    accident = asked.accident if asked else None
+    accident = resolved.accident if resolved else None
     if accident:
         lines.append(f"before   {accident}")
-    elif asked and isinstance(asked.point, plan.AtTime):
-        lines.append(f"for      {times.shown(asked.point.time_ms)}")
+    elif resolved and isinstance(resolved.point, plan.AtTime):
+        lines.append(f"for      {times.shown(resolved.point.time_ms)}")
     if restored.unfinished_ms:
         begun = shown_time(restored.unfinished_ms)
         lines.append(f"missing  what was written since: the snapshot of {begun} is not complete")
@@ -545,8 +551,10 @@ def _point_lines(restored: "Restored", asked: "Resolved | None") -> list[str]:
     return lines
 
 
-def _text(restored: "Restored", store: str, asked: "Resolved", program: str | None = None) -> str:
-    lines = _point_lines(restored, asked)
+def _text(
+    restored: "Restored", store: str, resolved: "Resolved", program: str | None = None
+) -> str:
+    lines = _point_lines(restored, resolved)
     for queue, states in list(restored.jobs.items())[:SHOWN]:
         counted = ", ".join(f"{count} {state}" for state, count in states.items())
         lines.append(f"queue    {units.printable(queue)}: {counted or 'no jobs'}")

@@ -1,4 +1,4 @@
-"""`sturdis restore --queue` and `--all-queues`: what the source says, around the one restore."""
+"""`sturdis restore --queue` and `--all-queues`: finds lost jobs in a backup, and restores them."""
 
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
@@ -29,7 +29,7 @@ from sturdis.restore import times
 from sturdis.restore.run import temporary_folder
 
 FindLeftOut = Callable[[Collection[Queue]], Sequence[LeftOut]]
-"""Returns the losses of other databases than the target's, given the queues taken from there."""
+"""Given the restored queues, returns the losses in databases that the target does not cover."""
 
 _FATES = {
     "ran": ("skips", "that ran since", ""),
@@ -57,7 +57,7 @@ _FATES = {
         f"they return as failed, for `{sturdis()} queues retry`; --rerun-active runs them again",
     ),
 }
-"""For each fate in the plan: its label, its description, and what the user can do."""
+"""For each reason why a job is not restored as it was: a label, a description and advice."""
 
 
 def wait_for_archiver(output: Output, store: str, link: Link) -> bool:
@@ -75,7 +75,7 @@ def recover_queues(
     yes: bool,
     find_left_out: FindLeftOut = lambda _restored: (),
 ) -> int:
-    """Have the source write what was lost, show the plan, and restore it; return the status.
+    """Extract the lost jobs from a backup, show the plan and restore; return the exit status.
 
     Without a server it only shows what the archive has.
 
@@ -87,26 +87,27 @@ def recover_queues(
     with signals.unwinding(), temporary_folder("undo") as folder:
         path = folder / "lost.jsonl"
         with _advising_other_databases(find_left_out):
-            found = _find(source, request, server, path)
-        left_out = find_left_out(found.exported_queues)
-        origin = origin_of(source, found, request.store, server, left_out)
-        # With a time, every accident after it was asked for.
-        status = UNDETERMINED if found.unopened and found.since_ms is not None else OK
-        if found.outcomes and server:
+            recovery = _find(source, request, server, path)
+        left_out = find_left_out(recovery.exported_queues)
+        origin = origin_of(source, recovery, request.store, server, left_out)
+        # A time asks for all later accidents, so the result is unknown if a missing encryption key
+        # hid part of the archive.
+        status = UNDETERMINED if recovery.unopened and recovery.since_ms is not None else OK
+        if recovery.outcomes and server:
             restore_jobs.run(output, server, path, origin, choices)
             return status
-        saved = export_reader.read(path) if found.outcomes else export_reader.Saved()
+        saved = export_reader.read(path) if recovery.outcomes else export_reader.Saved()
     names = _searched(request.queues, server.address.db if server and left_out else None)
-    if not found.outcomes:
+    if not recovery.outcomes:
         what = f"whether anything was deleted from {names} is unknown, so nothing was restored"
-        if found.unopened:
-            raise ArchiveError("archive.key", what, why=str(found.unopened), do=ADD_KEY)
-        source.require_coverage(request, found, what, has_server=server is not None)
+        if recovery.unopened:
+            raise ArchiveError("archive.key", what, why=str(recovery.unopened), do=ADD_KEY)
+        source.require_coverage(request, recovery, what, has_server=server is not None)
     plan = Plan(saved, saved.jobs, schedulers=saved.schedulers)
     if output.json:
         values = {"target": server and server.name, "dry_run": dry_run, **origin.values}
         output.value(values | restore_jobs.plan_values(plan))
-    elif found.outcomes:
+    elif recovery.outcomes:
         unseen = "unknown  which of them the server has, and which ids are in use: add --into"
         lines = (*origin.heading, *restore_jobs.plan_lines(plan, origin), *origin.notes, unseen)
         output.text("\n".join(lines))
@@ -123,7 +124,7 @@ def _searched(queues: Sequence[Queue], db: int | None) -> str:
 
 @contextmanager
 def _advising_other_databases(find_left_out: FindLeftOut) -> Iterator[None]:
-    """An accident that is not found may have been in another database."""
+    """If no matching accident is found, add the losses in other databases to the error."""
     try:
         yield
     except ArchiveError as error:
@@ -147,8 +148,8 @@ def origin_of(
     server: Reached | None,
     left_out: Sequence[LeftOut] = (),
 ) -> restore_jobs.Origin:
-    """Return what the plan and the result say about the source."""
-    paused = [str(one.queue) for one in found.outcomes if one.pause_as]
+    """Return the headings, notes and JSON fields that the backup adds to a restore's output."""
+    paused = [str(outcome.queue) for outcome in found.outcomes if outcome.pause_as]
     closing = []
     if paused and server:
         resume = server.commands.sturdis("queues resume", "--restored")
@@ -166,47 +167,47 @@ def origin_of(
         prepare=partial(pauses.pause, outcomes=found.outcomes),
         closing=closing,
         skipped=_back_already(found),
-        again=any(one.has_repeats for one in found.outcomes),
+        again=any(outcome.has_repeats for outcome in found.outcomes),
     )
 
 
 def fate_lines(outcomes: Sequence[Outcome]) -> Iterator[str]:
     """Yield the lines about the jobs and schedulers that do not return as they were."""
     for fate, (label, description, advice) in _FATES.items():
-        if number := sum(one.jobs[fate] for one in outcomes):
-            ids = _ids(outcomes, [one.examples.get(fate, ()) for one in outcomes])
+        if number := sum(outcome.jobs[fate] for outcome in outcomes):
+            ids = _ids(outcomes, [outcome.examples.get(fate, ()) for outcome in outcomes])
             yield f"{label:8} {units.counted(number, 'job')}{ids} {description}"
             yield from [f"         {advice}"] if advice else []
-    names = [one.removed_schedulers for one in outcomes]
+    names = [outcome.removed_schedulers for outcome in outcomes]
     if number := sum(map(len, names)):
         schedulers = f"{units.counted(number, 'scheduler')}{_ids(outcomes, names)}"
         yield f"skips    {schedulers} that the application removed"
         yield "         --include-removed restores them too"
 
 
-def _limits(found: Found) -> Iterator[str]:
-    """Yield what the source cannot know or leaves as it is, and the pauses."""
-    if found.unopened:
-        yield f"unknown  {found.unopened}"
-    doubtful = [one for one in found.outcomes if one.jobs["unknown"]]
-    for one in doubtful[:SHOWN]:
-        why = "were deleted with it" if one.was_deleted else "have a gap"
-        jobs = units.counted(one.jobs["unknown"], "job")
-        yield f"unknown  whether {jobs} of {one.queue.short} ran since: its events {why}"
-        yield f"         may have run{_ids([one], [one.examples.get('unknown', ())])}"
+def _limits(recovery: Found) -> Iterator[str]:
+    """Yield the plan's caveats: unknown outcomes, queues to pause, and accidents not undone."""
+    if recovery.unopened:
+        yield f"unknown  {recovery.unopened}"
+    doubtful = [outcome for outcome in recovery.outcomes if outcome.jobs["unknown"]]
+    for outcome in doubtful[:SHOWN]:
+        why = "were deleted with it" if outcome.was_deleted else "have a gap"
+        jobs = units.counted(outcome.jobs["unknown"], "job")
+        yield f"unknown  whether {jobs} of {outcome.queue.short} ran since: its events {why}"
+        yield f"         may have run{_ids([outcome], [outcome.examples.get('unknown', ())])}"
     if len(doubtful) > SHOWN:
         yield f"unknown  the same for {len(doubtful) - SHOWN:,} more queues; --json lists all"
     if doubtful:
         yield "         those that did will run again"
-    if number := sum(one.deduplicated for one in found.outcomes):
+    if number := sum(outcome.deduplicated for outcome in recovery.outcomes):
         jobs = units.counted(number, "deduplicated job")
         yield f"unknown  whether the application has added {jobs} again, and that has run"
-    if paused := [str(one.queue) for one in found.outcomes if one.pause_as]:
+    if paused := [str(outcome.queue) for outcome in recovery.outcomes if outcome.pause_as]:
         yield f"pauses   {units.listed(paused, SHOWN)}, until you resume; --no-pause does not"
-    for other in found.others[:SHOWN]:
+    for other in recovery.others[:SHOWN]:
         yield f"leaves   {times.shown(other.time_ms)}  {other.what}; see --to {other.point}"
-    if len(found.others) > SHOWN:
-        yield f"leaves   {len(found.others) - SHOWN:,} more accidents; --json lists all"
+    if len(recovery.others) > SHOWN:
+        yield f"leaves   {len(recovery.others) - SHOWN:,} more accidents; --json lists all"
 
 
 def _left_out_lines(left_out: Sequence[LeftOut]) -> Iterator[str]:
@@ -217,39 +218,39 @@ def _left_out_lines(left_out: Sequence[LeftOut]) -> Iterator[str]:
         yield f"leaves   {len(left_out) - SHOWN:,} more losses of other databases; --json lists all"
 
 
-def _unwritable_lines(found: Found, store: str) -> Iterator[str]:
-    ids = [outcome.unwritable for outcome in found.outcomes]
+def _unwritable_lines(recovery: Found, store: str) -> Iterator[str]:
+    ids = [outcome.unwritable for outcome in recovery.outcomes]
     if not any(ids):
         return
-    jobs = f"{units.counted(sum(map(len, ids)), 'job')} of Bull{_ids(found.outcomes, ids)}"
+    jobs = f"{units.counted(sum(map(len, ids)), 'job')} of Bull{_ids(recovery.outcomes, ids)}"
     yield f"lacks    {jobs}: a restore of queues cannot write ids that are keys of BullMQ"
-    accidents = [event for event in found.events if event.kind != "remove"] or found.events
+    accidents = [event for event in recovery.events if event.kind != "remove"] or recovery.events
     point = accidents[0].position if len(accidents) == 1 else "TIME"
     yield "         a whole restore brings them back:"
     yield f"         {PLAIN.sturdis('restore', store, '--to', point, '--into', 'DIR')}"
     yield f"         `{sturdis()} archive status` reports them until you accept their loss"
 
 
-def _back_already(found: Found) -> int:
-    return sum(one.jobs["back"] + one.jobs["present"] for one in found.outcomes)
+def _back_already(recovery: Found) -> int:
+    return sum(outcome.jobs["back"] + outcome.jobs["present"] for outcome in recovery.outcomes)
 
 
 def _ids(outcomes: Sequence[Outcome], by_queue: Sequence[Sequence[str]]) -> str:
     ids = [
-        units.printable(job if len(outcomes) == 1 else f"{one.queue.short} {job}")
-        for one, some in zip(outcomes, by_queue, strict=True)
-        for job in some
+        units.printable(job if len(outcomes) == 1 else f"{outcome.queue.short} {job}")
+        for outcome, jobs in zip(outcomes, by_queue, strict=True)
+        for job in jobs
     ]
     return f" (id{'s' * (len(ids) > 1)} {units.listed(ids, SHOWN)})" if ids else ""
 
 
-def _values(found: Found) -> dict[str, object]:
-    outcomes = found.outcomes
+def _values(recovery: Found) -> dict[str, object]:
+    outcomes = recovery.outcomes
     values: dict[str, object] = {
         fate: [
-            queue_values(one.queue) | {"id": job}
-            for one in outcomes
-            for job in one.examples.get(fate, ())
+            queue_values(outcome.queue) | {"id": job}
+            for outcome in outcomes
+            for job in outcome.examples.get(fate, ())
         ]
         for fate in NAMED
     }
@@ -259,18 +260,19 @@ def _values(found: Found) -> dict[str, object]:
         for job in outcome.examples.get("unknown", ())
     ]
     values["removed_schedulers"] = [
-        queue_values(one.queue) | {"id": name}
-        for one in outcomes
-        for name in one.removed_schedulers
+        queue_values(outcome.queue) | {"id": name}
+        for outcome in outcomes
+        for name in outcome.removed_schedulers
     ]
     values["unwritable"] = [
         queue_values(outcome.queue) | {"id": job}
         for outcome in outcomes
         for job in outcome.unwritable
     ]
-    values["unopened_until_ms"] = found.unopened and found.unopened.until_ms
-    values["back_already"] = _back_already(found)
+    values["unopened_until_ms"] = recovery.unopened and recovery.unopened.until_ms
+    values["back_already"] = _back_already(recovery)
     values["other_accidents"] = [
-        {"time_ms": one.time_ms, "description": one.what, "to": one.point} for one in found.others
+        {"time_ms": other.time_ms, "description": other.what, "to": other.point}
+        for other in recovery.others
     ]
     return values

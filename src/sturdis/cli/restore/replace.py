@@ -31,7 +31,7 @@ def run(
     yes: bool,
     dry_run: bool,
 ) -> None:
-    """Show the plan, ask, and replace the server's data; `describe` words the restore point."""
+    """Show the plan, ask, and replace the server's data; `describe` formats the restore point."""
     import msgspec
 
     from sturdis.restore import replacing
@@ -52,15 +52,15 @@ def run(
     def emptied(position: str) -> None:
         output.aside(f"emptied  to undo that: {command(position)}")
 
-    done = replacing.replace_data(request, target, agree, show_copying, emptied)
+    result = replacing.replace_data(request, target, agree, show_copying, emptied)
     if output.json:
-        values = msgspec.to_builtins(done)
-        places = {"target": done.restored.place, "store": request.store}
+        values = msgspec.to_builtins(result)
+        places = {"target": result.restored.place, "store": request.store}
         output.value(values.pop("restored") | values | places)
     elif not dry_run:
-        output.text(f"restored {done.restored.keys} keys, as of {done.restored.position}")
-        if done.undo is not None:
-            output.text(f"undo     {command(done.undo)}")
+        output.text(f"restored {result.restored.keys} keys, as of {result.restored.position}")
+        if result.undo is not None:
+            output.text(f"undo     {command(result.undo)}")
 
 
 def _plan(planned: "Replacement") -> str:

@@ -1,6 +1,6 @@
-"""What Tab offers for a word: drills, environments, contexts, queues.
+"""Shell completion for drills, environments, kubectl contexts and queue names.
 
-Whatever cannot be read or reached offers nothing: an error would be printed into the command line.
+Errors yield no candidates, since a message would be printed into the user's command line.
 """
 
 from collections.abc import Callable, Iterable
@@ -13,14 +13,14 @@ from sturdis.errors import SturdisError
 Completer = Callable[[click.Context, click.Parameter, str], list[str]]
 
 LOOK_SECONDS = 1.0
-"""Longest search for queues."""
+"""Time limit of the search for queue names."""
 
 SAMPLE = 100
-"""Keys that are looked at first."""
+"""Number of keys sampled before the scan."""
 
 
-def _of(names: Callable[[click.Context], Iterable[str]]) -> Completer:
-    """Return a completer that offers those of some names that begin as typed."""
+def _completer(names: Callable[[click.Context], Iterable[str]]) -> Completer:
+    """Return a click completer that filters the result of `names` by the typed prefix."""
 
     def complete(ctx: click.Context, _parameter: click.Parameter, typed: str) -> list[str]:
         try:
@@ -61,11 +61,11 @@ def _queues(ctx: click.Context) -> Iterable[str]:
     server = at_address(request, reads_only=True)
     try:
         with server.link(life_seconds=2 * LOOK_SECONDS) as link:
-            found = search.search_queues(link, sample=SAMPLE, seconds=LOOK_SECONDS)
+            result = search.search_queues(link, sample=SAMPLE, seconds=LOOK_SECONDS)
     except client.RefusedError:
         return ()
-    return (one.queue.short for one in found.queues if one.queue.db is None)
+    return (snapshot.queue.short for snapshot in result.queues if snapshot.queue.db is None)
 
 
-drills, environments = _of(_drills), _of(_environments)
-contexts, queue_names = _of(_contexts), _of(_queues)
+drills, environments = _completer(_drills), _completer(_environments)
+contexts, queue_names = _completer(_contexts), _completer(_queues)

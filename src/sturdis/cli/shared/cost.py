@@ -7,12 +7,12 @@ from sturdis.cli.shared.output import Output
 
 
 class Cost(NamedTuple):
-    """The commands that a verb sends to such a server, rounded up; a test counts them."""
+    """An upper estimate of the Redis commands that a verb sends. A test checks the figures."""
 
     fixed: int
     per_queue: int
     per_key: float = 0.0
-    """For verbs that read every job."""
+    """Commands per key on the server; 0 unless the verb reads every job."""
 
 
 COSTS: Mapping[str, Cost] = {
@@ -31,7 +31,7 @@ COSTS: Mapping[str, Cost] = {
 """Other verbs send a few commands for each job that they are given."""
 
 KEYS_A_STEP = 1_000
-"""Keys that one SCAN passes."""
+"""Keys covered by one SCAN call."""
 
 
 def describe(provider: str, verb: str, keys: int | None) -> str | None:
@@ -50,13 +50,13 @@ def describe(provider: str, verb: str, keys: int | None) -> str | None:
 
 
 def announcer(output: Output, verb: Sequence[str]) -> Callable[[str, int | None], None]:
-    """Return what prints the cost of a verb to stderr once, given the provider and its keys."""
-    is_said = False
+    """Return a callback that prints a verb's cost once, given the provider and the key count."""
+    is_printed = False
 
     def announce(provider: str, keys: int | None) -> None:
-        nonlocal is_said
-        if verb and not is_said and (line := describe(provider, verb[0], keys)):
-            is_said = True
+        nonlocal is_printed
+        if verb and not is_printed and (line := describe(provider, verb[0], keys)):
+            is_printed = True
             output.aside(line)
 
     return announce

@@ -35,7 +35,10 @@ expect_option = click.option(
 
 
 def stated(typed: Sequence[str], named: "Spec | None") -> tuple[str, ...]:
-    """Return the statements of the named spec, or else of the one in this folder, and the typed."""
+    """Return the spec's expectations followed by those of `--expect`.
+
+    The spec is `named`, or else the default one.
+    """
     from sturdis.spec.load import SPEC_VARIABLE, STDIN, load_spec
 
     if named is not None or os.environ.get(SPEC_VARIABLE) != STDIN:  # it can be read only once

@@ -1,4 +1,4 @@
-"""How `verify` and `doctor` print what they found: a line on what is well, then each problem."""
+"""Formats the reports of `verify` and `doctor`: a summary, then each problem."""
 
 import re
 import sys
@@ -13,7 +13,7 @@ COLOURS = {
     "pass": "green", "warn": "yellow", "unknown": "yellow", "fail": "red",
     "minor": "yellow", "serious": "yellow", "critical": "red",
 }  # fmt: skip
-"""By verdict and by severity."""
+"""The colour of each verdict and severity."""
 
 INDENT = "  "
 
@@ -38,18 +38,20 @@ def report(
 
     Args:
         target: What was examined.
-        summary: About all of it, in a line or two.
+        summary: The overall result, in a line or two.
         aside: Passed checks and notes.
-        problems: The worst last.
+        problems: The findings, sorted with the worst last.
     """
     width = columns(sys.stdout)
-    beside = [
-        _entry(one, width) if isinstance(one, Entry) else "\n".join(wrapped(one, width, INDENT))
-        for one in aside
+    notes = [
+        _entry(entry, width)
+        if isinstance(entry, Entry)
+        else "\n".join(wrapped(entry, width, INDENT))
+        for entry in aside
     ]
     counts = [part for line in summary.split("\n") for part in wrapped(line, width, INDENT)]
-    parts = [target, "\n".join(counts), *(["\n".join(beside)] if beside else [])]
-    return "\n\n".join((*parts, *(_entry(one, width) for one in problems)))
+    parts = [target, "\n".join(counts), *(["\n".join(notes)] if notes else [])]
+    return "\n\n".join((*parts, *(_entry(entry, width) for entry in problems)))
 
 
 def remarks(notes: Iterable[str]) -> str:
@@ -60,7 +62,7 @@ def remarks(notes: Iterable[str]) -> str:
 
 
 def steps(title: str, commands: Iterable[str]) -> str:
-    """Return a sentence, and below it what to try."""
+    """Return a wrapped title with a list of suggested commands indented below it."""
     width = columns(sys.stdout)
     lines = wrapped(title, width)
     for command in commands:
@@ -69,11 +71,15 @@ def steps(title: str, commands: Iterable[str]) -> str:
     return "\n".join(lines)
 
 
-def _entry(one: Entry, width: int) -> str:
-    name = f"[{one.id}]"
-    lines = wrapped(f"{one.label}{name}: {one.text}", width, INDENT)
-    lines[0] = paint(one.label, COLOURS.get(one.label, "white")) + lines[0][len(one.label) :]
-    for label, text in (("seen:", one.seen), ("why:", one.why), ("do:", commands_last(one.do))):
+def _entry(entry: Entry, width: int) -> str:
+    name = f"[{entry.id}]"
+    lines = wrapped(f"{entry.label}{name}: {entry.text}", width, INDENT)
+    lines[0] = paint(entry.label, COLOURS.get(entry.label, "white")) + lines[0][len(entry.label) :]
+    for label, text in (
+        ("seen:", entry.seen),
+        ("why:", entry.why),
+        ("do:", commands_last(entry.do)),
+    ):
         if text:
             lines += _below(f"{INDENT}{label:<6}", text, width)
     return "\n".join(lines)
@@ -90,11 +96,11 @@ _END = r"[,;:.]?(?: {2,}|`|$)|[,;:.] "
 _UNBROKEN = re.compile(
     rf"(?P<gap> *)(?P<word>`[^`]+`\S*|[`(]?(?:{_PROGRAM})(?: {_WORD})+?(?={_END})\S*|\S+)"
 )
-"""A word, what is quoted, or a whole command up to the punctuation behind it."""
+"""Matches a unit that must not be wrapped: a word, text in backticks, or a whole command."""
 
 
 def wrapped(line: str, width: int, indent: str = "") -> list[str]:
-    """Return a line in lines of at most `width` columns.
+    """Wrap a line to `width` columns.
 
     Commands stay whole, however long they are: half of one must not be pasted.
 
@@ -104,9 +110,9 @@ def wrapped(line: str, width: int, indent: str = "") -> list[str]:
         indent: Begins each line but the first.
     """
     lines = [""]
-    for found in _UNBROKEN.finditer(line):
-        if lines[-1].strip() and len(lines[-1] + found[0]) > width:
-            lines.append(indent + found["word"])
+    for match in _UNBROKEN.finditer(line):
+        if lines[-1].strip() and len(lines[-1] + match[0]) > width:
+            lines.append(indent + match["word"])
         else:
-            lines[-1] += found[0]
+            lines[-1] += match[0]
     return lines

@@ -15,7 +15,7 @@ TOPIC = "targets"
 """`sturdis help targets` describes the options that a command's own help only names."""
 
 FEWEST_FOLDED = 5
-"""Fewer shared options than this are described in place."""
+"""A command with fewer shared options than this describes them in its own help."""
 
 HINTS: Mapping[tuple[str, ...], str] = {
     ("backup", "dump", "save", "snapshot"): (
@@ -58,7 +58,7 @@ HINTS: Mapping[tuple[str, ...], str] = {
     ("ui", "dashboard"): "sturdis queues board    serves bull-board",
     ("shell", "exec", "redis-cli", "ping"): "sturdis cli [COMMAND]    sends a Redis command",
 }
-"""Words that other tools use, and the commands that do it here."""
+"""Maps command names from other tools to the equivalent Sturdis commands."""
 
 QUEUE_TASKS = ("board", "clean", "export", "find", "pause", "promote", "remove", "resume", "retry")
 """Subcommands of `queues` that people type without it."""

@@ -26,16 +26,16 @@ if TYPE_CHECKING:
     from sturdis.restore.in_cluster import Task
 
 OWN_OPTIONS = ("--context", "--namespace", "--spec", "--env")
-"""They select the deployment, and are not passed on."""
+"""Options that select the deployment. They are not passed to the command in the pod."""
 
 LOCAL_OPTIONS = (
     "--target", "--into", "--server", "--password-file", "--tls-ca", "--tls-cert", "--tls-key",
     "--tls-server-name", "--tls-insecure", "--master-name",
 )  # fmt: skip
-"""They name a file of this machine, or a server; the pod has the deployment's own."""
+"""Options that name a local file or a server. They are refused together with `--context`."""
 
 WITH_DATA_IN_OUTPUT = ("log",)
-"""Commands that print job data, in which nothing may be taken for advice."""
+"""Commands that print job data. Their stdout is relayed without rewriting suggested commands."""
 
 
 def cluster_options(command: Command) -> Command:
@@ -113,7 +113,7 @@ def _save_new_ids(output: Output, task: "Task") -> None:
 
 
 def with_local_paths(text: str) -> str:
-    """Return output of the pod with the paths that its lists of new ids have on this machine."""
+    """Replace the pod's paths of `new-ids` files in its output by those of the local copies."""
     from sturdis.local.running import state_folder
     from sturdis.render.task_pod import NEW_IDS
 
@@ -124,10 +124,10 @@ def with_local_paths(text: str) -> str:
 
 
 def typed_words(ctx: click.Context) -> list[str]:
-    """Return the command and its typed options, as the pod is to get them.
+    """Return the command line to run in the pod: the verb and the options that the user gave.
 
     Raises:
-        UsageError: An option has no meaning there; `usage.moment`.
+        UsageError: An option cannot be used in a pod; or `usage.moment`: `--to` is invalid.
     """
     json = ["--json"] if ctx.ensure_object(Output).json else []
     return [*_verb(ctx), *_typed_options(ctx), *json]
@@ -157,7 +157,7 @@ def _typed_options(ctx: click.Context) -> Iterator[str]:
             yield flag if value else option.secondary_opts[0]
         else:
             values = value if option.multiple else (value,)
-            yield from (f"{flag}={_as_text(option, flag, one)}" for one in values)
+            yield from (f"{flag}={_as_text(option, flag, item)}" for item in values)
 
 
 def _as_text(option: click.Option, flag: str, value: object) -> str:
@@ -202,7 +202,7 @@ def posix_zone(name: str) -> str:
 
 
 _PROGRAM = re.compile(f"(?:{re.escape(sturdis())}|sturdis) ")
-"""How advice from the pod begins: as we asked it to, or in an older image with the plain name."""
+"""Matches the program name in the pod's suggested commands; older images always print `sturdis`."""
 
 _ADVICE = re.compile(
     rf"{_PROGRAM.pattern}(restore|doctor|(?:archive|queues) (?!run)[a-z]+)\b([^\r\n`\";]*)"
@@ -217,15 +217,15 @@ def localized(text: str, commands: Commands, implied: Sequence[str]) -> str:
         commands: Names the deployment.
         implied: The store, the server and its program, which `--context` stands for.
     """
-    values = "|".join(re.escape(one) for one in (*implied, "STORE", "TARGET"))
+    values = "|".join(re.escape(item) for item in (*implied, "STORE", "TARGET"))
     option = "(?:--(?:into|target|server)[ =])?"
     words = re.compile(rf" (?:--replace|{option}'?(?:{values})'?)(?![\w/])")
 
-    def rewrite(found: re.Match[str]) -> str:
-        if re.search(r"--into (?:DIR|PLACE)|--server PATH", found[2]):
-            return found[0]  # advice for this machine
-        rest = re.sub(rf" {option}redis://\S+", "", words.sub("", found[2]))
-        return commands.sturdis(found[1]) + rest
+    def rewrite(match: re.Match[str]) -> str:
+        if re.search(r"--into (?:DIR|PLACE)|--server PATH", match[2]):
+            return match[0]  # advice for this machine
+        rest = re.sub(rf" {option}redis://\S+", "", words.sub("", match[2]))
+        return commands.sturdis(match[1]) + rest
 
     return _ADVICE.sub(rewrite, text)
 
@@ -256,7 +256,8 @@ class _Relay:
     def _received(self, channel: int, data: bytes) -> None:
         data = self._held.pop(channel, b"") + data
         last_line = data.rpartition(b"\n")[2]
-        # Only a question, or a line of progress, must be shown before its end.
+        # Buffer an incomplete line so that it can be rewritten. On a terminal, prompts and progress
+        # must appear at once, so only a line with a suggested command is buffered.
         may_wait = not self._has_terminal or _PROGRAM.search(last_line.decode(errors="replace"))
         if self._rewrites and may_wait:
             data, self._held[channel] = data.removesuffix(last_line), last_line
@@ -289,7 +290,7 @@ def _raw_terminal() -> Iterator[int]:
 
 @contextlib.contextmanager
 def _no_input() -> Iterator[int]:
-    """Yield a pipe that is at its end."""
+    """Yield a file descriptor that is at EOF, to use as standard input."""
     reading, writing = os.pipe()
     os.close(writing)
     try:

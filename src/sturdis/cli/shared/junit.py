@@ -14,17 +14,17 @@ CLASS = "sturdis.verify"
 NOT_JUDGED = (Verdict.UNKNOWN, Verdict.NOT_APPLICABLE)
 
 _NOT_XML = re.compile("[^\t\n\r\x20-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
-"""What XML 1.0 cannot hold, however it is written: section 2.2, Char."""
+"""Characters that XML 1.0 forbids, even escaped: section 2.2, Char."""
 
 
 def of_report(report: Report) -> str:
     """Return a report as XML."""
     tally = Counter(finding.verdict for finding in report.findings if not finding.accepted)
-    skipped = sum(one.accepted or one.verdict in NOT_JUDGED for one in report.findings)
+    skipped = sum(finding.accepted or finding.verdict in NOT_JUDGED for finding in report.findings)
     suite = _suite(len(report.findings), tally[Verdict.FAIL], 0, skipped)
-    properties = _below(suite, "properties")
-    _below(properties, "property", name="target", value=report.target)
-    _below(properties, "property", name="verdict", value=report.verdict.value)
+    properties = _add_child(suite, "properties")
+    _add_child(properties, "property", name="target", value=report.target)
+    _add_child(properties, "property", name="verdict", value=report.verdict.value)
     for finding in report.findings:
         _case(suite, finding)
     return _text(suite)
@@ -33,9 +33,9 @@ def of_report(report: Report) -> str:
 def of_error(error: SturdisError) -> str:
     """Return an error as XML, to replace the report of an earlier run."""
     suite = _suite(1, 0, 1, 0)
-    case = _below(suite, "testcase", classname=CLASS, name="target")
-    element = _below(case, "error", type=error.code, message=error.what)
-    element.text = _valid(f"why: {error.why}\ndo: {error.do}")
+    case = _add_child(suite, "testcase", classname=CLASS, name="target")
+    element = _add_child(case, "error", type=error.code, message=error.what)
+    element.text = _xml_safe(f"why: {error.why}\ndo: {error.do}")
     return _text(suite)
 
 
@@ -45,26 +45,26 @@ def _suite(tests: int, failures: int, errors: int, skipped: int) -> ET.Element:
 
 
 def _case(suite: ET.Element, finding: Finding) -> None:
-    case = _below(suite, "testcase", classname=CLASS, name=finding.check)
+    case = _add_child(suite, "testcase", classname=CLASS, name=finding.check)
     text = f"{finding.promise}\nseen: {finding.seen}"
     if finding.verdict is not Verdict.PASS:
         text += f"\nwhy: {finding.why}\ndo: {finding.do}"
     if finding.accepted:
-        _below(case, "skipped", message=f"accepted: {finding.seen}")
+        _add_child(case, "skipped", message=f"accepted: {finding.seen}")
     elif finding.verdict is Verdict.FAIL:
-        failure = _below(case, "failure", type="fail", message=finding.seen)
-        failure.text = _valid(text)
+        failure = _add_child(case, "failure", type="fail", message=finding.seen)
+        failure.text = _xml_safe(text)
     elif finding.verdict in NOT_JUDGED:
-        _below(case, "skipped", message=finding.seen)
-    _below(case, "system-out").text = _valid(f"{finding.verdict.value}: {text}")
+        _add_child(case, "skipped", message=finding.seen)
+    _add_child(case, "system-out").text = _xml_safe(f"{finding.verdict.value}: {text}")
 
 
-def _below(parent: ET.Element, tag: str, **attributes: str) -> ET.Element:
-    valid = {name: _valid(value) for name, value in attributes.items()}
+def _add_child(parent: ET.Element, tag: str, **attributes: str) -> ET.Element:
+    valid = {name: _xml_safe(value) for name, value in attributes.items()}
     return ET.SubElement(parent, tag, valid)
 
 
-def _valid(text: str) -> str:
+def _xml_safe(text: str) -> str:
     return units.visible(_NOT_XML.sub("\ufffd", text))
 
 

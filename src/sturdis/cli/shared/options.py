@@ -80,7 +80,7 @@ def _store_of_up() -> str:
 
 
 store_argument = click.argument("store", metavar="[STORE]", default=_store_of_up)
-"""Adds the address of an archive to a command; default: that of the `up` which runs its server."""
+"""The STORE argument. It defaults to the archive of the running `up`."""
 
 
 def key_option(command: Command) -> Command:
@@ -171,13 +171,16 @@ def named_spec(spec_file: Path | None, environment: str | None) -> "Spec | None"
 
 
 def typed_spec(spec_file: Path | None, environment: str | None) -> Commands:
-    """Return commands that name the spec as it was typed."""
+    """Return a `Commands` whose suggested commands repeat `--spec` and `--env`."""
     file = None if spec_file is None else str(spec_file)
     return Commands(spec_file=file, environment=environment, saved_jobs=_free_name(SAVED_JOBS))
 
 
 def _free_name(wanted: str) -> str:
-    """An export refuses a file that exists, and a restore of that would bring back older jobs."""
+    """Return an unused file name for a suggested export.
+
+    An export refuses an existing file, and restoring that file would bring back older jobs.
+    """
     name, number = wanted, 1
     while os.path.lexists(name):
         number += 1
@@ -239,13 +242,13 @@ class ReachOptions:
     def server(
         self, output: Output, address: str | None, *verb: str, typed: Commands = PLAIN
     ) -> "TargetRequest":
-        """Return the server that a verb is asked to work on; warn where others see the password.
+        """Return the request for a server at an address, and warn if its password is exposed.
 
         Args:
             output: Where warnings go.
-            address: As it was typed; None: it was not.
+            address: The address from the command line; None if there is none.
             verb: The verb, with its arguments, to suggest it again with an address.
-            typed: Names the spec that was typed.
+            typed: The result of `typed_spec`.
 
         Raises:
             UsageError: `usage.address`.
@@ -289,7 +292,7 @@ class ReachOptions:
 
         Args:
             output: Where warnings go.
-            address: As it was typed; None: it was not.
+            address: The address from the command line; None if there is none.
             where: The cluster, if one is named.
             verb: As for `server`.
             typed: As for `server`.

@@ -41,11 +41,11 @@ class Output:
             self.text("\n".join(lines), err=True)
 
     def warning(self, text: str) -> None:
-        """Print a line of advice to stderr, whatever standard output is for."""
+        """Print a warning to stderr, also with `--json`."""
         self.aside(f"{paint('warning:', 'yellow', sys.stderr)} {text}")
 
     def aside(self, text: str) -> None:
-        """Print to stderr what is not the answer; a failure to do so is ignored."""
+        """Print a side message to stderr, ignoring write errors."""
         with contextlib.suppress(OutputError):
             self.text(text, err=True)
 
@@ -79,11 +79,11 @@ class Output:
 
 
 _COLOUR = re.compile("(\x1b\\[(?:0|1|3[1236])m)")
-"""What `paint` writes, and no more."""
+"""Matches the ANSI codes that `paint` writes. All other control sequences are escaped."""
 
 
 def _plain(text: str) -> bytes:
-    """Return what is printed of a text: all but our colours is harmless to a terminal."""
+    """Encode text for the terminal, escaping all control sequences except our own colours."""
     text = text.encode(errors="surrogateescape").decode(errors="surrogateescape")
     parts = _COLOUR.split(text)
     shown = (part if number % 2 else visible(part) for number, part in enumerate(parts))
@@ -91,7 +91,7 @@ def _plain(text: str) -> bytes:
 
 
 def lost(stream: TextIO, error: OSError) -> OutputError:
-    """Silence `stream`, which did not take the answer, and return the error."""
+    """Redirect `stream` to /dev/null after a failed write, and return the error to raise."""
     _print_no_more(stream)
     return OutputError(
         "output.lost",
@@ -115,17 +115,17 @@ def labelled(label: str, text: str, indent: str = "") -> str:
 
 
 def hanging(entries: Iterable[str]) -> str:
-    """Join entries that begin with a label in nine columns, and indent their later lines."""
+    """Join entries, indenting continuation lines past their nine-column labels."""
     return "\n".join(commands_last(entry).replace("\n", "\n" + " " * 9) for entry in entries)
 
 
 def is_terminal(stream: object) -> bool:
-    """Return whether a person reads `stream`; a closed one is None."""
+    """Return whether `stream` is a terminal. It may be None, as a closed standard stream is."""
     return bool(getattr(stream, "isatty", lambda: False)())
 
 
 NARROWEST, USUAL, WIDEST = 40, 80, 100
-"""Columns of text for people; longer lines are hard to read."""
+"""Minimum, default and maximum text width in columns."""
 
 
 def columns(stream: object) -> int:
@@ -147,7 +147,7 @@ def can_ask() -> bool:
 
 
 def ask(question: str, *, yes: bool, refused: str, do: str, problems: Sequence[str] = ()) -> None:
-    """Return when the user agrees, with `yes` or on the terminal.
+    """Ask for confirmation unless `yes` is set, and raise if it is not given.
 
     Args:
         question: Asked if there is a terminal.

@@ -44,7 +44,7 @@ class Seconds(click.FloatRange):
 
 
 class Days(Seconds):
-    """The same in days."""
+    """A duration within a range, where a bare number and the result are in days."""
 
     unit_seconds = 86_400.0
 
@@ -62,7 +62,7 @@ class LiveLine:
         self.is_shown = True
 
     def end(self) -> None:
-        """Go to a fresh line."""
+        """Clear the line, if it is shown."""
         if self.is_shown:
             click.echo("\r\x1b[K", nl=False, err=True)
             self.is_shown = False
@@ -82,14 +82,17 @@ def shown_meanwhile(text: str) -> Iterator[None]:
 
 @dataclass
 class StageLine:
-    """What is waited for: on a terminal one line, else a line for each change but its numbers."""
+    """Shows the current stage of a long operation.
+
+    A terminal gets one live line. Otherwise a line is printed when more than its numbers change.
+    """
 
     output: Output
     stage: str = ""
     line: LiveLine = field(default_factory=LiveLine)
 
     def show(self, stage: str) -> None:
-        """Show what is waited for now."""
+        """Show the current stage."""
         words = "".join(char for char in stage if not char.isdigit())
         if is_terminal(sys.stderr):
             self.line.show(stage)
@@ -98,13 +101,13 @@ class StageLine:
         self.stage = words
 
     def end(self) -> None:
-        """Go to a fresh line."""
+        """Clear the live line."""
         self.line.end()
 
 
 @dataclass
 class WaitingLine:
-    """The progress of a wait, and the troubles that were printed already."""
+    """Shows progress while waiting for Kubernetes, and warns once of each problem."""
 
     output: Output
     warned: set[str] = field(default_factory=set)
@@ -130,12 +133,12 @@ class WaitingLine:
         self.stage = now.stage
 
     def end(self) -> None:
-        """Go to a fresh line."""
+        """Clear the live line."""
         self.line.end()
 
 
 def show_copying(step: "CopyProgress") -> None:
-    """Show how far files are read or written, on a terminal alone."""
+    """Show the percentage of a file transfer, if stderr is a terminal."""
     if is_terminal(sys.stderr):
         share = f" {100 * step.done // step.total} %" if step.total else ""
         click.echo(f"\r{step.doing}{share}\x1b[K\r", nl=False, err=True)

@@ -27,7 +27,7 @@ ABOUT_TARGETS = (
 
 
 class Positions(NamedTuple):
-    """Positions among the words of a command line."""
+    """The indexes of the options and the arguments in a command line."""
 
     options: list[int]
     arguments: list[int]
@@ -38,8 +38,9 @@ class Positions(NamedTuple):
 class TargetCommand(FoldingCommand):
     """A command with the option `--target`, whose value may also be typed as an argument.
 
-    Among other arguments, only a word with a Redis scheme before `--` is the target. Any word
-    serves where its place leaves no doubt: there are no other arguments, or the target is required.
+    If the command has other arguments, the target is the one with a Redis scheme before `--`. No
+    scheme is needed if the position is unambiguous: the command has no other arguments, or requires
+    a target.
     """
 
     def __init__(self, *arguments: Any, needs_target: bool = False, **options: Any) -> None:
@@ -59,47 +60,47 @@ class TargetCommand(FoldingCommand):
             UsageError: `usage`: more than one target is named.
         """
         options, arguments, literal = self.split(ctx, args)
-        typed = {args[at].partition("=")[0] for at in options}
+        typed = {args[index].partition("=")[0] for index in options}
         ctx.ensure_object(Output).json |= "--json" in typed  # for the errors below
-        if "--context" in typed - {name for one in self.params for name in one.opts}:
+        if "--context" in typed - {name for param in self.params for name in param.opts}:
             raise _not_in_kubernetes(ctx)
-        others = sum(isinstance(one, click.Argument) for one in self.params)
+        argument_count = sum(isinstance(param, click.Argument) for param in self.params)
         if not ctx.allow_interspersed_args:
-            arguments = list(takewhile(lambda at: addresses.has_scheme(args[at]), arguments))
-        targets = [at for at in arguments if addresses.has_scheme(args[at])]
-        every = [*arguments, *literal]
-        if not others:
-            targets = every
-        elif self._needs_target and not targets and len(every) > others:
-            targets = every[:1]
-        named = len(targets) + sum(args[at].partition("=")[0] == OPTION for at in options)
+            arguments = list(takewhile(lambda index: addresses.has_scheme(args[index]), arguments))
+        targets = [index for index in arguments if addresses.has_scheme(args[index])]
+        positionals = [*arguments, *literal]
+        if not argument_count:
+            targets = positionals
+        elif self._needs_target and not targets and len(positionals) > argument_count:
+            targets = positionals[:1]
+        named = len(targets) + sum(args[index].partition("=")[0] == OPTION for index in options)
         if named > 1 and not ctx.resilient_parsing:
-            # This refuses a misspelled option, whose value has passed for a target.
+            # A misspelled option's value can look like a target: let click report that first.
             self.make_parser(ctx).parse_args([*args])
             raise several_targets(ctx)
         if not named and not ctx.resilient_parsing:
-            refuse_addresses(args[at] for at in arguments)
-        words = (word for at, word in enumerate(args) if at not in targets)
-        rest = super().parse_args(ctx, [*(f"{OPTION}={args[at]}" for at in targets), *words])
+            refuse_addresses(args[index] for index in arguments)
+        words = (word for index, word in enumerate(args) if index not in targets)
+        rest = super().parse_args(ctx, [*(f"{OPTION}={args[index]}" for index in targets), *words])
         if self._needs_target and not (named or "--context" in typed or ctx.resilient_parsing):
             raise click.MissingParameter(ctx=ctx, param_hint="'TARGET'", param_type="argument")
         return rest
 
     def split(self, ctx: click.Context, words: Sequence[str]) -> Positions:
         """Return where options and arguments stand; the values of options are neither."""
-        options = (one for one in self.get_params(ctx) if isinstance(one, click.Option))
-        with_value = {name for one in options if not one.is_flag for name in one.opts}
-        found, is_value = Positions([], [], []), False
+        options = (param for param in self.get_params(ctx) if isinstance(param, click.Option))
+        with_value = {name for param in options if not param.is_flag for name in param.opts}
+        positions, is_value = Positions([], [], []), False
         for position, word in enumerate(words):
             if is_value:
                 is_value = False
             elif word == "--":
-                found.literal.extend(range(position + 1, len(words)))
+                positions.literal.extend(range(position + 1, len(words)))
                 break
             else:
                 is_value = word in with_value
-                (found.options if is_option(word) else found.arguments).append(position)
-        return found
+                (positions.options if is_option(word) else positions.arguments).append(position)
+        return positions
 
 
 def _target_option() -> SharedOption:

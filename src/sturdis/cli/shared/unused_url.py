@@ -1,4 +1,4 @@
-"""Says that a command works on another server than the one in the application's variables."""
+"""Warns when a command's target differs from the server in REDIS_URL or REDIS_HOST."""
 
 import os
 from collections.abc import Mapping, Sequence
@@ -41,7 +41,7 @@ def explain(
         return f"{unused}: --context names the target"
     try:
         chosen = targets.choose(replace(request, fallbacks=()), environ, found)
-    except SturdisError:  # the variable serves after all, or the command ends with this error
+    except SturdisError:  # either the variable is used as a fallback, or the command fails anyway
         return ""
     named = _named(environ)
     if named is not None and _is_same(named, chosen):
@@ -77,5 +77,7 @@ def _is_same(named: Address, chosen: targets.ResolvedTarget) -> bool:
     if named.reaches(used.host, used.port):
         return True
     # The variables that `up` gives its command still name the first master after a failover.
-    at = chosen.running.at if chosen.running else None
-    return at is not None and (at.answers_at(named) or str(named.without_login()) == at.first_url)
+    up_server = chosen.running.at if chosen.running else None
+    return up_server is not None and (
+        up_server.answers_at(named) or str(named.without_login()) == up_server.first_url
+    )

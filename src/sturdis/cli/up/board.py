@@ -16,7 +16,7 @@ from sturdis.up.supervisor import Notice, Ready
 def beside(
     output: Output, password: str | None, notify: NotifyBoth, *, beside_command: bool
 ) -> Iterator[NotifyBoth]:
-    """Yield what passes notices on, and starts the page once the server is ready.
+    """Wrap `notify` so that bull-board starts once the server is ready, and stops on exit.
 
     Raises:
         MachineError: `machine.no_board`, before any server starts if a package is missing.
@@ -27,8 +27,8 @@ def beside(
         def notify_and_serve(notice: Notice | ArchiveNotice) -> None:
             notify(notice)
             if isinstance(notice, Ready):
-                at = Address(notice.serving.host, notice.serving.port, password=password)
-                page = running.enter_context(board.Board(command, at))
+                address = Address(notice.serving.host, notice.serving.port, password=password)
+                page = running.enter_context(board.Board(command, address))
                 if output.json:
                     output.value({"event": "board", "url": page.url}, err=beside_command)
                 else:

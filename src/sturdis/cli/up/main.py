@@ -125,7 +125,7 @@ def command(
 
     texts = {"--data": data, "--server": server, "--bind": bind, "--archive": archive}
     _refuse_contradictions(texts, ephemeral=ephemeral, adopt=adopt)
-    _refuse_idle_key(archive)
+    _refuse_key_without_archive(archive)
     page = _page_port(watch_port, watch=watch, ephemeral=ephemeral)
     if detach:
         _refuse_input(command_line, password_file, spec_file)
@@ -142,7 +142,7 @@ def command(
 
 
 def _page_port(watch_port: int | None, *, watch: bool, ephemeral: bool) -> int | None:
-    """Return the port for the page of `watch`; None: nothing is watched."""
+    """Return the port of the status page of `watch`; None if `watch` is not run."""
     if watch_port is not None or not watch:
         return watch_port
     from sturdis.render.watch import PORT
@@ -169,33 +169,33 @@ def _run(output: Output, request: "UpRequest", *, board: bool, page: int | None)
         from sturdis.up.archiving import refuse_idle_keep
 
         refuse_idle_keep(request)
-    _heal(output, request)
+    _restore_if_empty(output, request)
     beside_command = bool(request.command)
     notify = up_notices.printing(output, beside_command=beside_command)
-    with ExitStack() as beside:
+    with ExitStack() as stack:
         if board:
             from sturdis.cli.up import board as up_board
 
             serving = up_board.beside(
                 output, request.password, notify, beside_command=beside_command
             )
-            notify = beside.enter_context(serving)
+            notify = stack.enter_context(serving)
         if page is not None:
             from sturdis.cli.up import watch as up_watch
 
-            notify = beside.enter_context(up_watch.beside(output, request, page, notify))
+            notify = stack.enter_context(up_watch.beside(output, request, page, notify))
         return run.up(request, notify)
 
 
 def _typed_options() -> Iterator[str]:
-    """Yield the options of this command line, but for -d and --json."""
-    typed = click.get_current_context()
-    for option in typed.command.params:
-        value = typed.params.get(str(option.name))
-        is_typed = typed.get_parameter_source(str(option.name)) is ParameterSource.COMMANDLINE
+    """Yield the options of this command line, except -d and --json."""
+    ctx = click.get_current_context()
+    for option in ctx.command.params:
+        value = ctx.params.get(str(option.name))
+        is_typed = ctx.get_parameter_source(str(option.name)) is ParameterSource.COMMANDLINE
         if is_typed and value is not None and option.name not in ("detach", "command_line"):
-            for one in value if option.multiple else (value,):
-                yield from (option.opts[0],) if one is True else (option.opts[0], str(one))
+            for item in value if option.multiple else (value,):
+                yield from (option.opts[0],) if item is True else (option.opts[0], str(item))
 
 
 def _detached(output: Output, page: int | None) -> int:
@@ -233,7 +233,7 @@ def _refuse_input(command_line: tuple[str, ...], *files: Path | None) -> None:
         )
 
 
-def _refuse_idle_key(archive: str | None) -> None:
+def _refuse_key_without_archive(archive: str | None) -> None:
     """Refuse --key-file without --archive: it does not encrypt the data folder.
 
     Raises:
@@ -261,7 +261,7 @@ def _refuse_board(board: bool) -> None:
         )
 
 
-def _heal(output: Output, request: "UpRequest") -> None:
+def _restore_if_empty(output: Output, request: "UpRequest") -> None:
     """Restore the data from the archive, if there is one and the folder is empty."""
     if request.archive is None:
         return

@@ -25,11 +25,11 @@ BAR_STEPS = 100
 """Steps of the progress bar: per cent."""
 
 PRINTED_STEP = 25
-"""Per cent from one line about loading to the next where there is no terminal."""
+"""Without a terminal, loading progress is printed in steps of this many per cent."""
 
 
 def printing(output: Output, *, beside_command: bool) -> NotifyBoth:
-    """Return what prints each notice, of the server or of its archiver."""
+    """Return a callback that prints the notices of the server and of its archiver."""
     from sturdis.cli.archive import notices as archive_notices
 
     of_server = (json_notices if output.json else text_notices)(
@@ -47,7 +47,7 @@ def printing(output: Output, *, beside_command: bool) -> NotifyBoth:
 
 
 def json_notices(output: Output, *, beside_command: bool) -> Notify:
-    """Print each notice as JSON; beside a command, whose standard output is its own, to stderr."""
+    """Return a callback that prints notices as JSON; to stderr if `up` also runs a command."""
 
     def notify(notice: Notice) -> None:
         output.value(_values(notice), err=beside_command)
@@ -69,7 +69,8 @@ def text_notices(output: Output, *, beside_command: bool) -> Notify:
                 text, to_stderr = banner(serving, ending), False
             case supervisor.Ready(serving=serving):
                 text, to_stderr = f"sturdis: {serving.url}  {serving.server}", True
-                if serving.note and serving.sentinels is None:  # else it tells of the password
+                # With sentinels, the note is about the password.
+                if serving.note and serving.sentinels is None:
                     text += f"\nsturdis: {serving.note}"
             case _:
                 text, to_stderr = "\n".join(f"sturdis: {line}" for line in _lines(notice)), True
@@ -80,7 +81,7 @@ def text_notices(output: Output, *, beside_command: bool) -> Notify:
 
 
 class _Progress:
-    """How much of its data a server has read: a bar on a terminal, else a line now and then."""
+    """Shows the server's loading progress: a bar on a terminal, else occasional lines."""
 
     def __init__(self) -> None:
         self._bar: click._termui_impl.ProgressBar[int] | None = None
@@ -177,7 +178,7 @@ EVENTS: Mapping[type[Notice], str] = {
     supervisor.Ended: "ended",
     supervisor.ServesAgain: "serving",
 }
-"""Notice to the name of its event in JSON; its fields are the rest."""
+"""The `event` of each notice in JSON; the notice's fields are the other keys."""
 
 
 def _values(notice: Notice) -> Mapping[str, object]:
@@ -192,7 +193,7 @@ def _values(notice: Notice) -> Mapping[str, object]:
 
 
 def ready_values(serving: UpServer) -> dict[str, object]:
-    """Return for JSON that a server is ready."""
+    """Return the JSON event `ready`."""
     return {
         "event": "ready",
         "url": serving.url,
@@ -211,13 +212,13 @@ def ready_values(serving: UpServer) -> dict[str, object]:
         "sentinels": serving.sentinels
         and {
             "master_name": serving.sentinels.master_name,
-            "addresses": [f"{at.host}:{at.port}" for at in serving.sentinels.addresses],
+            "addresses": [f"{node.host}:{node.port}" for node in serving.sentinels.addresses],
         },
     }
 
 
 def banner(serving: UpServer, following: str) -> str:
-    """Return what is shown of a server that is ready; `following` is what to type next."""
+    """Return the banner for a ready server; `following` is the suggested next command."""
     untested = "" if serving.tested else ", a release that Sturdis is not tested with"
     lasting = ", removed at the end" if serving.ephemeral else ""
     locked = ", with a password" if serving.password_required else ""

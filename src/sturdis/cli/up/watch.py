@@ -21,14 +21,14 @@ from sturdis.watch.run import Settings, View, Watcher
 from sturdis.watch.state import name_beside_up
 
 LAST_ROUND_SECONDS = 10
-"""How long the end of `up` waits for a round, which may be delivering a message."""
+"""How long `up` waits on exit for a running check, which may be delivering a message."""
 
 
 @contextmanager
 def beside(
     output: Output, request: UpRequest, port: int, notify: NotifyBoth
 ) -> Iterator[NotifyBoth]:
-    """Yield what passes notices on, and starts to watch once the server is ready.
+    """Wrap `notify` so that `watch` starts once the server is ready, and stops on exit.
 
     Raises:
         UsageError: `usage`, before any server starts if a URL for messages is invalid.
@@ -56,7 +56,7 @@ def beside(
 
 @contextmanager
 def _watching(
-    output: Output, request: UpRequest, settings: Settings, at: UpServer, port: int
+    output: Output, request: UpRequest, settings: Settings, server: UpServer, port: int
 ) -> Iterator[None]:
     def event(values: dict[str, object], text: str) -> None:
         if output.json:
@@ -70,11 +70,11 @@ def _watching(
             event({"event": "message", **message.values()}, f"{message.body}\n")
 
     with ExitStack() as stack:
-        if at.ephemeral:
+        if server.ephemeral:
             state = stack.enter_context(tempfile.TemporaryDirectory(prefix="sturdis-watch-"))
             settings = replace(settings, state=Path(state))
-        named = replace(settings, name=name_beside_up(at))
-        address = str(at.sentinels.addresses[0]) if at.sentinels else at.url
+        named = replace(settings, name=name_beside_up(server))
+        address = str(server.sentinels.addresses[0]) if server.sentinels else server.url
         target = TargetRequest(address, request.password)
         watcher = stack.enter_context(Watcher(target, request.spec, named, output.warning))
         page = stack.enter_context(Page(watcher, "127.0.0.1", port))
