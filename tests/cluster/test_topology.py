@@ -131,7 +131,7 @@ def runbook() -> dict[str, list[str]]:
 
 @pytest.mark.tier("gitops")
 @pytest.mark.xdist_group("namespace redis or Argo CD")
-def test_the_runbook_for_git_and_argo_cd(cluster, tmp_path, tell):
+def test_gitops_runbook_changes_topology_both_ways(cluster, tmp_path, tell):
     def follow(topology: str, part: str) -> str:
         kept.repository.spec.write_text(kept.text(f"{closed}topology: {topology}\n"))
         printed = ""

@@ -154,7 +154,7 @@ def test_copies_into_the_root_of_a_volume(tmp_path):
     assert answer.stdout.split()[-3:] == ["appendonlydir", "lost+found", "server.json"]
 
 
-def test_a_setting_that_was_on_stays_on(tmp_path):
+def test_keeps_aof_auto_gc_disabled_if_it_was(tmp_path):
     with start_server(tmp_path / "data", *AOF, "--aof-disable-auto-gc", "yes") as server:
         assert copy(url(server), tmp_path / "copy").returncode == 0
         assert keeps_history(server) == "yes"

@@ -190,7 +190,7 @@ def test_high_job_volume_is_a_note_on_its_queue():
     assert "100% of the new jobs went to bull:mails" in notes(seen)[0]
 
 
-def test_fetches_that_find_no_job():
+def test_reports_polling_that_finds_no_job():
     found = only(loaded(0.3, bzpopmin=(1500, 9000), rpoplpush=(1500, 900)))
     assert (found.id, found.queue, "drainDelay" in found.do) == ("load.polling", "mails", True)
 

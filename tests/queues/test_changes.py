@@ -235,7 +235,7 @@ def test_jobs_stay_visible_to_older_bullmq(server, link, depends):
     assert link.call("ZCARD", queue.key("failed")) == 0
 
 
-def test_prioritized_job_is_not_restored_unordered_on_older_bullmq(server, link, tmp_path):
+def test_restoring_a_prioritized_job_on_older_bullmq_needs_the_release(server, link, tmp_path):
     queue, file = Queue("bull", "mails"), tmp_path / "jobs"
     link.call("HSET", queue.key("meta"), "opts.maxLenEvents", 10_000)
     link.call("HSET", queue.key("1"), "opts", "{}", "timestamp", 1, "priority", 7, "name", "x")

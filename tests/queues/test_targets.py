@@ -210,7 +210,7 @@ def test_the_table_follows_a_failover(tmp_path):
     assert (after.rows[0].waiting, failures[0].code) == (2, "target.lost")
 
 
-def test_probe_rejects_an_unknown_context(tmp_path):
+def test_probe_with_a_context_fails_without_a_kubeconfig(tmp_path):
     env = {**os.environ, "KUBECONFIG": str(tmp_path / "missing")}
     assert error_code(sturdis("probe", "mails", "--context", "prod", env=env)) == "cluster.none"
 

@@ -195,7 +195,7 @@ def test_counts_jobs_for_any_queue_name(server_path, tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_large_keyspace_scan_does_not_block_clients(tmp_path):
+def test_script_skips_search_over_100000_keys(tmp_path):
     with start_server(tmp_path / "data", "--enable-debug-command", "yes") as server:
         server.call("DEBUG", "POPULATE", 100_001)
         told = server.call("EVAL", pod_scripts.every_queue_script(), 0)

@@ -162,7 +162,7 @@ def test_copy_kept_by_a_pod_opens_without_a_named_server(sh, tmp_path):
         assert up.cli("get", "job").strip() == "kept"
 
 
-def test_held_files_outlive_their_replacement(sh, tmp_path):
+def test_held_files_survive_replacement(sh, tmp_path):
     parts = tmp_path / "data" / guard.FOLDER
     parts.mkdir(parents=True)
     (parts / "a.1.incr.aof").write_text("early")

@@ -136,7 +136,7 @@ def test_the_pod_is_confined_and_has_no_token():
         assert "runAsUser" not in one["securityContext"]
 
 
-def test_the_start_budget_is_the_annotated_sum():
+def test_startup_probe_matches_the_annotated_budget():
     spec = specfile.parse("{memory: {limit: 8Gi}, storage: {size: 20Gi}}", source="sturdis.yaml")
     workload = objects.deployment(spec)["statefulset.yaml"]
     told = workload["metadata"]["annotations"]["sturdis/startup-budget"]

@@ -38,7 +38,7 @@ def test_the_commands_leave_exactly_the_restored_keys(live, restored):
 
 
 @given(strategies.integers(0, 1023), strategies.integers(0, 1023))
-def test_a_mark_counts_only_in_the_database_that_it_names(spare, db):
+def test_spare_mark_applies_only_to_its_database(spare, db):
     assert swap.is_spare(db, swap.mark(spare, b"0123")) is (db == spare)
 
 

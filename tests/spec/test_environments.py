@@ -73,7 +73,7 @@ environments:
     assert base.monitoring.thresholds.connections == 100
 
 
-def test_null_for_keep_removes_nothing_in_an_environment_too():
+def test_null_keep_in_an_environment_disables_pruning():
     file = read("archive: {keep: 7d}\nenvironments: {prod: {archive: {keep: null}}, stage: {}}")
     assert file.deployment("prod").spec.archive.keep is None
     assert file.deployment("stage").spec.archive.keep == "7d"

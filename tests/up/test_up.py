@@ -188,7 +188,7 @@ def test_reports_forced_kill(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_a_signal_before_the_start_leaves_no_folder(tmp_path):
+def test_signal_before_startup_leaves_no_folder(tmp_path):
     slow = tmp_path / "slow-server"
     slow.write_text("#!/bin/sh\ntouch asked; exec sleep 30\n")
     slow.chmod(0o755)

@@ -197,7 +197,7 @@ def test_advice_at_most_doubles_a_foreign_servers_limit():
     assert raise_limit(Spec(), facts).startswith("sturdis cli config set maxmemory 2gb")
 
 
-def test_the_advice_for_a_full_machine_can_be_the_only_step():
+def test_full_host_gets_advice_to_add_memory():
     full = {"maxmemory": str(GIB), "used_memory": str(GIB)}
     facts = replace(on_machine(memory_limit=GIB), info=INFO | full, has_spec=False)
     assert raise_limit(Spec(), facts) == "give the server more memory, and raise maxmemory"

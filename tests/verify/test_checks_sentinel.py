@@ -53,7 +53,7 @@ def test_judges_sentinel_replies(seen, check, verdict, evidence):
 
 
 @pytest.mark.parametrize(("closed", "verdict"), [(True, Verdict.PASS), (False, Verdict.WARN)])
-def test_servers_without_a_password_may_be_taken_over(closed, verdict):
+def test_checks_that_sentinel_members_have_a_password(closed, verdict):
     facts = replace(HEALTHY, sentinels=WELL, password_required=closed)
     assert {one.check: one.verdict for one in checks.check(Spec(), facts).findings}[
         "sentinel.password"

@@ -38,7 +38,7 @@ def facts(**fields):
         ({"connected_clients": 63_999}, "clients", Verdict.FAIL),
     ],
 )
-def test_verdicts(fields, check, verdict):
+def test_judges_dragonfly_facts(fields, check, verdict):
     found = checks.check(Spec(), facts(**fields)).findings
     assert [one.verdict for one in found if one.check == check] == [verdict]
 

@@ -143,7 +143,7 @@ def fail_snapshot(server: Server) -> None:
 
 
 @pytest.mark.parametrize("cure", [" bgsave", "stop-writes-on-bgsave-error"])
-def test_a_failed_snapshot(server, tmp_path, cure):
+def test_advice_fixes_a_failed_snapshot(server, tmp_path, cure):
     in_the_way = tmp_path / "data/dump.rdb"
     in_the_way.mkdir()
     fail_snapshot(server)
@@ -189,7 +189,7 @@ def test_orphaned_replica_is_promoted_unless_a_sentinel_monitors_it(server, serv
     assert_jobs_flow(url_of(server))
 
 
-def test_a_lone_server_that_waits_for_replicas(server):
+def test_advice_fixes_min_replicas_on_a_lone_server(server):
     server.call("CONFIG", "SET", "min-replicas-to-write", 1)
     with repeating(lambda: server.call("SET", "a", "b")):
         found = only_critical(examined(server))
@@ -203,7 +203,7 @@ def test_cluster_without_slots_gets_no_advice_to_start_masters(tmp_path):
         assert "--cluster fix" in told(examined(node), "slots.served").do
 
 
-def test_a_server_without_a_free_connection(server):
+def test_maxclients_is_a_critical_finding(server):
     with Link(Address(LOOPBACK, server.port)) as application:
         application.call("CONFIG", "SET", "maxclients", 1)
         answer = sturdis("doctor", url_of(server), "--json")
@@ -214,7 +214,7 @@ def test_a_server_without_a_free_connection(server):
     assert_jobs_flow(url_of(server))
 
 
-def test_paused_writes(server):
+def test_advice_unpauses_writes(server):
     server.call("CLIENT", "PAUSE", 3_600_000, "WRITE")
     found = only_critical(examined(server))
     shown = sturdis("verify", url_of(server), "--write").stdout
