@@ -417,15 +417,13 @@ class Problem(Struct, frozen=True):
             "{id}": literally([self.first or next(iter(self.examples), "")]),
             "{children}": literally(self.children),
         }
-        return tuple(
-            Cure(
-                ("queues", *(one for word in command.split() for one in values.get(word, [word])))
-                if command
-                else (),
-                note.format(prefix=self.queue.prefix),
-            )
-            for command, note in DESCRIPTIONS[self.kind].cures
-        )
+        cures = []
+        for command, note in DESCRIPTIONS[self.kind].cures:
+            words = ["queues"] if command else []
+            for word in command.split():
+                words += values.get(word, [word])
+            cures.append(Cure(tuple(words), note.format(prefix=self.queue.prefix)))
+        return tuple(cures)
 
 
 def _argument(queue: Queue) -> str:

@@ -191,8 +191,8 @@ def _job_lines(plan: "Plan") -> Iterator[str]:
     yield _line("keys", f"{before} if truncated, {after} repaired")
     queues = sorted({*plan.before, *plan.after})
     if len(queues) > SHOWN:
-        old, new = (sum(sum(counts.values()) for counts in by_queue.values()) for by_queue in
-                    (plan.before, plan.after))  # fmt: skip
+        old = sum(sum(counts.values()) for counts in plan.before.values())
+        new = sum(sum(counts.values()) for counts in plan.after.values())
         yield _line("jobs", f"{old} if truncated, {new} repaired, in {len(queues)} queues")
         return
     for queue in queues:

@@ -76,15 +76,13 @@ def _with_workers(
         return activity
     if isinstance(activity.clients, Unseen) or isinstance(activity.queues, Unseen):
         return activity
-    elsewhere = [
-        client
-        for samples in activity.queues
-        if not activity.named_for(samples.queue)
-        for node in nodes
-        if isinstance(node.activity, ServerActivity)
-        for client in node.activity.named_for(samples.queue)
-    ]
-    return structs.replace(activity, clients=(*activity.clients, *elsewhere))
+    activities = [node.activity for node in nodes if isinstance(node.activity, ServerActivity)]
+    clients = [*activity.clients]
+    for samples in activity.queues:
+        if not activity.named_for(samples.queue):
+            for other in activities:
+                clients += other.named_for(samples.queue)
+    return structs.replace(activity, clients=tuple(clients))
 
 
 def merge(target: str, nodes: Sequence[Diagnoses], unreached: Mapping[str, str]) -> Diagnoses:

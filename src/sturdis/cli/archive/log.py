@@ -57,12 +57,12 @@ def log_command(
     queue_name = os.fsencode(queue or "")
 
     def is_wanted(command: "StreamCommand") -> bool:
+        if name is None:
+            is_selected = command.name not in NOISE
+        else:
+            is_selected = command.name == os.fsencode(name.upper())
         return (
-            (
-                command.name not in NOISE
-                if name is None
-                else command.name == os.fsencode(name.upper())
-            )
+            is_selected
             and (queue is None or command.is_of_queue(queue_name))
             and (job is None or command.names_job(os.fsencode(job), queue_name))
         )

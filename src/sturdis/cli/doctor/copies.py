@@ -49,11 +49,8 @@ def compare(
             ):
                 results.append(copies.compare(path, master, work))
             output.text(_text(results[-1]), err=output.json)
-    removed = [
-        result.path
-        for result in results
-        if result.is_redundant and copies.is_kept_by(server, result.path)
-    ]
+    redundant = [result.path for result in results if result.is_redundant]
+    removed = [path for path in redundant if copies.is_kept_by(server, path)]
     if dry_run:
         removed = []
     if removed:

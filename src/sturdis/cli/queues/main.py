@@ -102,9 +102,10 @@ def list_queues(
             )
             (overview,) = islice(tables, 1)
     name, most = server.name, None if shows_all or not is_terminal(sys.stdout) else SHOWN
-    output.value(_values(name, overview)) if output.json else output.text(
-        _text(name, overview, most)
-    )
+    if output.json:
+        output.value(_values(name, overview))
+    else:
+        output.text(_text(name, overview, most))
     return reading_status(overview.coverage)
 
 
@@ -138,9 +139,10 @@ def show(
     ):
         if job is not None:
             job_info = lookup.look(link, queues.named(queue), os.fsencode(job))
-            output.value(queue_job.values(job_info)) if output.json else output.text(
-                queue_job.text(job_info)
-            )
+            if output.json:
+                output.value(queue_job.values(job_info))
+            else:
+                output.text(queue_job.text(job_info))
             return
         queue_info = detail.look(link, queues.named(queue))
     if output.json:
@@ -159,9 +161,8 @@ def _follow(output: Output, server: "Reached", tables: "Iterator[Table]") -> Non
             output.text(_text(name, overview, None))
         else:
             room = shutil.get_terminal_size().lines - 1
-            lines = _text(
-                name, overview, max(1, room - AROUND - len(overview.coverage.gaps))
-            ).split("\n")[:room]
+            max_rows = max(1, room - AROUND - len(overview.coverage.gaps))
+            lines = _text(name, overview, max_rows).split("\n")[:room]
             screen = "\x1b[K\n".join(lines)
             click.echo(f"\x1b[H{screen}\x1b[K\x1b[J")
 
@@ -264,12 +265,12 @@ def _cells(row: "Row", widths: "Mapping[str, int]") -> str:
         "workers": "paused" if row.is_paused else workers,
     }
     marked = {"no workers": "workers", "failing": "failed", "paused": "workers", "behind": "oldest"}
-    return "".join(
-        paint(cells[column].rjust(width), "yellow" if row.state in {"paused", "behind"} else "red")
-        if column == marked.get(row.state)
-        else cells[column].rjust(width)
-        for column, width in widths.items()
-    )
+    colour = "yellow" if row.state in {"paused", "behind"} else "red"
+    line = ""
+    for column, width in widths.items():
+        cell = cells[column].rjust(width)
+        line += paint(cell, colour) if column == marked.get(row.state) else cell
+    return line
 
 
 def _age(seconds: float) -> str:

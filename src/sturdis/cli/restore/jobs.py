@@ -109,10 +109,8 @@ def run(output: Output, server: Reached, path: Path, origin: Origin, choices: Ch
             result = _restore(
                 output, server.name, link, path, plan=plan, origin=origin, options=options
             )
-        if newly_renamed := set(result.renamed) - set(
-            plan.renamed
-        ):  # ids that were taken meanwhile
-            mapping = _write_mapping(output, server, [*newly_renamed], mapping)
+        if taken_meanwhile := set(result.renamed) - set(plan.renamed):
+            mapping = _write_mapping(output, server, [*taken_meanwhile], mapping)
         summary = [*_summary(result, origin, mapping, server.commands)]
         summary += () if plan.is_empty else origin.closing
     for warning in _warnings(result):

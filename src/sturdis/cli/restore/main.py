@@ -502,23 +502,25 @@ def _restore_point(
         restored = run.restore_into(request, typed.target(), agree, show_copying)
     restored = replace(restored, gaps=resolved.gaps)
     if output.json:
-        more = {
-            "accident": resolved.accident and resolved.accident.values(),
-            "earlier": resolved.earlier,
-        }
-        others = [
-            flush.event.values() | {"deleted_jobs": flush.deleted_jobs}
-            for flush in resolved.other_flushes
-        ]
-        target_name = restored.place if typed.is_server and restored.place else None
-        output.value(
-            _values(restored)
-            | _values(more)
-            | {"target": target_name, "other_flushes": others}
-            | {"doubt": resolved.doubt, "store": store}
-        )
+        output.value(_point_values(restored, resolved, typed))
     else:
         output.text(_text(restored, store, resolved, typed.server))
+
+
+def _point_values(restored: "Restored", resolved: "Resolved", typed: _Typed) -> dict[str, object]:
+    accident = resolved.accident and resolved.accident.values()
+    other_flushes = [
+        flush.event.values() | {"deleted_jobs": flush.deleted_jobs}
+        for flush in resolved.other_flushes
+    ]
+    return {
+        **_values(restored),
+        **_values({"accident": accident, "earlier": resolved.earlier}),
+        "target": restored.place if typed.is_server and restored.place else None,
+        "other_flushes": other_flushes,
+        "doubt": resolved.doubt,
+        "store": typed.store,
+    }
 
 
 def _values(result: object) -> dict[str, object]:
@@ -558,8 +560,8 @@ def _text(
     for queue, states in list(restored.jobs.items())[:SHOWN]:
         counted = ", ".join(f"{count} {state}" for state, count in states.items())
         lines.append(f"queue    {units.printable(queue)}: {counted or 'no jobs'}")
-    if left := len(restored.jobs) - SHOWN:
-        lines += [f"queue    and {left} more"] if left > 0 else []
+    if len(restored.jobs) > SHOWN:
+        lines.append(f"queue    and {len(restored.jobs) - SHOWN} more")
     functions = f", functions of {restored.libraries} libraries" if restored.libraries else ""
     lines.append(f"keys     {restored.keys}{functions}")
     if restored.idempotent_streams:

@@ -90,8 +90,7 @@ def recover_queues(
             recovery = _find(source, request, server, path)
         left_out = find_left_out(recovery.exported_queues)
         origin = origin_of(source, recovery, request.store, server, left_out)
-        # A time asks for all later accidents, so the result is unknown if a missing encryption key
-        # hid part of the archive.
+        # --to TIME covers all later accidents, and an undecrypted part of the archive may hide one.
         status = UNDETERMINED if recovery.unopened and recovery.since_ms is not None else OK
         if recovery.outcomes and server:
             restore_jobs.run(output, server, path, origin, choices)

@@ -108,9 +108,8 @@ class _Server:
                 if isinstance(reply, tuple) and reply:
                     config[name] = text(reply[1])
             info = self._info(link)
-        if not servers.is_dragonfly(info) and not {"appendonly", "appendfilename", "dir"} <= {
-            *config
-        }:
+        shows_paths = {"appendonly", "appendfilename", "dir"} <= config.keys()
+        if not servers.is_dragonfly(info) and not shows_paths:
             self._allowed(ErrorReply("CONFIG GET does not show where the server keeps its files"))
         if "appendonly" not in config:
             raise TargetError(

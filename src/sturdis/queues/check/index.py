@@ -166,17 +166,10 @@ class Index:
         After round 0, only findings that the previous round also had are stored.
         """
         number = self._number(queue)
-        rows = [
-            (
-                round_,
-                number,
-                finding.kind.value,
-                *finding[1:],
-                topic,
-                b"" if topic is Topic.SCHEDULERS else finding.name,
-            )
-            for finding in found
-        ]
+        rows = []
+        for finding in found:
+            subject = b"" if topic is Topic.SCHEDULERS else finding.name
+            rows.append((round_, number, finding.kind.value, *finding[1:], topic, subject))
         self._database.executemany(
             "INSERT OR IGNORE INTO findings"
             " SELECT ?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12"

@@ -80,17 +80,15 @@ def _read_settled(checked: CheckedQueue, ids: Sequence[bytes]) -> Jobs:
 def _read_hashes(checked: CheckedQueue, jobs: Jobs) -> None:
     """Classify each hash as a job, a partial hash or foreign; find leftover logs and flow keys."""
     link, key = checked.link, checked.queue.key
-    batches = (
-        [
-            ("EXISTS", key(job + b":lock")),
-            *(
-                ("TYPE", key(b"%s:%s" % (job, part.encode())))
-                for part in (() if facts.fields.timestamp else layout.JOB_PARTS)
-            ),
-            ("HEXISTS", key(job), "opts") if facts.fields.timestamp else ("HLEN", key(job)),
-        ]
-        for job, facts in jobs.items()
-    )
+    batches = []
+    for job, facts in jobs.items():
+        commands: list[Command] = [("EXISTS", key(job + b":lock"))]
+        if facts.fields.timestamp:
+            commands.append(("HEXISTS", key(job), "opts"))
+        else:
+            commands += [("TYPE", key(job + b":" + part.encode())) for part in layout.JOB_PARTS]
+            commands.append(("HLEN", key(job)))
+        batches.append(commands)
     small = []
     for job, (lock, *types, last) in zip([*jobs], ask_each(link, batches), strict=True):
         facts = jobs[job]._replace(is_locked=lock == 1)

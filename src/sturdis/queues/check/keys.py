@@ -109,13 +109,14 @@ class Census:
 
     def add(self, keys: Sequence[bytes], *, measure_outside: bool) -> None:
         """Account for a page of keys."""
-        places = [*map(self._owners.locate, keys)]
-        relevant = [
-            (key, place, None if place else self._former_queue(key))
-            for key, place in zip(keys, places, strict=True)
-            if not place or place[0] in self._chosen
-        ]
-        relevant = [entry for entry in relevant if measure_outside or entry[1] or entry[2]]
+        relevant = []
+        for key in keys:
+            place = self._owners.locate(key)
+            if place and place[0] not in self._chosen:
+                continue
+            former_queue = None if place else self._former_queue(key)
+            if measure_outside or place or former_queue:
+                relevant.append((key, place, former_queue))
         by_queue: dict[Queue, list[_Key]] = defaultdict(list)
         former = []
         for (key, place, queue), size in zip(relevant, self._sizes(relevant), strict=True):

@@ -236,14 +236,12 @@ class _Fixer(Struct, frozen=True):
         link, queue = self.link, self.queue
         expiring = repair_cases.expiring(link, queue, findings)
         persistent = [finding for finding in findings if finding.name not in expiring]
-        partial = [
-            finding for finding in persistent if finding.stamp.startswith(b"|")
-        ]  # it has no timestamp
+        # A stamp begins with the job's timestamp, which a partial hash lacks.
+        partial = [finding for finding in persistent if finding.stamp.startswith(b"|")]
         cases = repair_cases.leftovers(link, queue, partial)
         if self.step.problem.kind not in (*LEAKS, Kind.UNPROVEN):
-            cases += repair_cases.whole_jobs(
-                link, queue, [finding for finding in findings if finding.name in expiring]
-            )
+            with_ttl = [finding for finding in findings if finding.name in expiring]
+            cases += repair_cases.whole_jobs(link, queue, with_ttl)
         whole = [finding for finding in persistent if not finding.stamp.startswith(b"|")]
         return len(self._save_and_apply(cases)) + (self._drop_jobs(whole) if whole else 0)
 
